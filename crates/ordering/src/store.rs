@@ -9,10 +9,8 @@
 //! - [`Reporter`] and [`TopicProgressReporter`] build the reports that the store sends to ordering groups.
 //! - [`PendingAppends`] decides when a push is acknowledged.
 //! - [`LogRollover`] starts a new origin log after an outage.
-//! - [`SourceSelector`] chooses the replica from which a follower fetches a log.
 //! - [`PendingPayloads`] holds records whose large payload has not arrived yet.
 //! - [`SizeTracker`] measures topics that have a retention size.
-//! - [`IncarnationTracker`] detects peers whose data directory was copied or rolled back.
 //! - [`UnknownTopics`] detects records whose topic is never created.
 //!
 //! **Invariant** (I3): IDs are accepted only if they continue their topic, and records only if they continue
@@ -25,7 +23,6 @@ pub mod catalog;
 pub mod copy;
 pub mod effects;
 pub mod events;
-pub mod incarnations;
 pub mod log;
 pub mod pending_payloads;
 pub mod producers;
@@ -35,7 +32,6 @@ pub mod reports;
 pub mod rollover;
 pub mod runs;
 pub mod sizes;
-pub mod source;
 pub mod topic;
 pub mod topic_progress;
 pub mod unknown;
@@ -48,7 +44,6 @@ pub use catalog::{Catalog, GroupCatalog, LogCatalog, TopicCatalog};
 pub use copy::{CopiedIndex, CopiedLog, CopiedTopic};
 pub use effects::{CatalogEffect, Discarded, RowWrite, StagedChange};
 pub use events::{EntryEvents, InconsistentEvent, OrderEvent};
-pub use incarnations::IncarnationTracker;
 pub use log::{AcceptResult, LogNo, LogState};
 pub use pending_payloads::{PendingPayloads, QuotaKey};
 pub use producers::{ProducerLimitError, ProducerTracker};
@@ -58,7 +53,6 @@ pub use reports::{LogReport, Report, Reporter};
 pub use rollover::LogRollover;
 pub use runs::RunWindow;
 pub use sizes::{SizeChunk, SizeTracker};
-pub use source::{SourceCandidate, SourceRequest, SourceSelector};
 pub use topic::{IndexRun, TopicIndex};
 pub use topic_progress::TopicProgressReporter;
 pub use unknown::UnknownTopics;

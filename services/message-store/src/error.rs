@@ -1,7 +1,8 @@
-//! Startup errors.
+//! The store's errors.
 
 use thiserror::Error;
 use trunkline_ports::StorageError;
+use trunkline_wire::{Status, status};
 
 /// The reason why a message store failed to start.
 #[derive(Debug, Error)]
@@ -31,4 +32,14 @@ pub enum StartError {
     /// The cluster map does not contain this node.
     #[error("node {0} is not a message store of the cluster map")]
     NotInMap(trunkline_types::NodeId),
+}
+
+/// Returns the error for a peer that did not respond in time.
+pub(crate) fn peer_timeout() -> Status {
+    Status::unavailable("the peer did not respond in time")
+}
+
+/// Returns the error for a write that was rejected because the disk is nearly full.
+pub(crate) fn disk_full() -> Status {
+    status::disk_full("the disk's free space is below its reserve")
 }

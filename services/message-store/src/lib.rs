@@ -3,21 +3,27 @@
 //! Its callers are push and pop servers, never clients. The message-id service decides the order of messages,
 //! and the subscription-position service tracks acknowledgements.
 //!
-//! A record takes this path:
-//! 1. `grpc` receives it, and `worker::append` adds it to an origin log.
-//! 2. `write_batcher` writes it to disk while `worker::source` sends it to the followers.
-//! 3. On each follower, `worker::follower` writes and acknowledges it.
-//! 4. `worker::order` reports it to a voter, and indexes the order event that assigns its ID.
-//! 5. `worker::read` serves it from the `recent` cache, or `cold` reads it from disk. `repair` replaces a
-//!    corrupt record.
+//! One task, the `worker`, owns all mutable state. It is divided into components, each of which has its own
+//! inputs (`input.rs`) and its own network tasks. A record passes through them in this order:
 //!
-//! Other modules:
-//! - `keys` defines the on-disk format, and `recover` loads it at startup.
-//! - `payloads` transfers large payloads in chunks, before their records are written.
-//! - `times` converts between message IDs and commit times.
-//! - `layout` interprets the cluster map, and `dial` starts the matching tasks: `replication_stream`,
-//!   `session_stream`, `copy_index` and `copy_logs`.
-//! - `stream_queue` lets the worker send to streams without blocking.
+//! | component | responsibility |
+//! |---|---|
+//! | `append` | Appends records from push servers to origin logs, and acknowledges the pushes. |
+//! | `replication` | Sends records to followers, and accepts records from sources. |
+//! | `sequencing` | Reports durable records to a voter, and indexes the order events that assign their IDs. |
+//! | `read` | Serves reads from pop servers. |
+//! | `retention` | Measures topics, and deletes trimmed records from disk. |
+//!
+//! The other components handle less common cases:
+//!
+//! | component | responsibility |
+//! |---|---|
+//! | `blobs` | Transfers large payloads in chunks, before their records are written. |
+//! | `catchup` | Copies the index and closed logs from other stores, after a long absence. |
+//! | `repair` | Replaces a corrupt record or chunk with a copy from another replica. |
+//!
+//! The components share `state`, which holds the catalog and gives access to the `disk`. `service` implements
+//! the RPCs, which reach the worker through its `handle`.
 //!
 //! **Invariant** (I1, I2): a record is acknowledged or reported as durable only after `Storage::write` has
 //! resolved.
@@ -25,31 +31,31 @@
 //! **Invariant** (I10): records are deleted only because of a committed order event, for example if they lie
 //! beyond a log's committed end. Chunks are deleted with their record, or if they never had one.
 
-mod cold;
+mod append;
+mod blobs;
+mod catchup;
 mod convert;
-mod copy_index;
-mod copy_logs;
-mod dial;
+mod disk;
 mod diverged;
 mod error;
-mod grpc;
+mod flush_timer;
 mod handle;
-mod keys;
+mod identity;
 mod layout;
 mod metrics;
 mod options;
-mod payloads;
-mod read_stream;
-mod recent;
-mod recover;
+mod publish;
+mod read;
 mod repair;
-mod replication_stream;
-mod session_stream;
+mod replication;
+mod retention;
+mod rpc_context;
+mod sequencing;
+mod service;
+mod state;
 mod stats;
 mod stream_queue;
-mod times;
 mod worker;
-mod write_batcher;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,16 +66,17 @@ use tokio::time::{sleep, timeout};
 use trunkline_ports::{NodeContext, Router, Storage};
 use trunkline_runtime::{Service, Shutdown, replaced};
 
+pub use disk::keys::COLUMN_FAMILIES;
 pub use error::StartError;
-pub use keys::COLUMN_FAMILIES;
 pub use options::Options;
 
+use blobs::chunks::ChunkDisk;
 use diverged::DivergedGroups;
 use handle::WorkerHandle;
 use layout::Layout;
 use metrics::Metrics;
-use payloads::ChunkDisk;
 use repair::Repairer;
+use rpc_context::RpcContext;
 use stats::StoreStats;
 use worker::{Worker, WorkerInit};
 
@@ -94,21 +101,21 @@ pub async fn start(
     options.validate().map_err(StartError::Options)?;
     let me = ctx.identity.node;
     let layout = Layout::new(ctx.map(), me).ok_or(StartError::NotInMap(me))?;
-    let recovered = recover::recover(&*storage, &layout, me, ctx.identity.incarnation).await?;
+    let recovered = disk::recover::recover(&*storage, &layout, me, ctx.identity.incarnation).await?;
     let (handle, inputs, wake) = WorkerHandle::new();
     let metrics = Metrics::register(metrics);
     let stats = Arc::new(StoreStats::default());
-    let repairs = Repairer::new(ctx.clone(), handle.clone(), storage.clone(), metrics.clone());
+    let repairer = Repairer::new(ctx.clone(), handle.clone(), storage.clone(), metrics.clone());
     let chunk_disk = ChunkDisk::new(storage.clone());
     let diverged = DivergedGroups::new(ctx.clone(), metrics.groups_diverged.clone(), &recovered.diverged);
-    let service = grpc::StoreService {
+    let rpc = RpcContext {
         diverged: diverged.clone(),
         ctx: ctx.clone(),
         handle: handle.clone(),
         storage: storage.clone(),
         chunk_disk: chunk_disk.clone(),
         cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
-        repairs: repairs.clone(),
+        repairer: repairer.clone(),
         metrics: metrics.clone(),
     };
     let process = ctx.process.clone();
@@ -122,7 +129,7 @@ pub async fn start(
         layout,
         recovered,
         diverged,
-        repairer: repairs,
+        repairer,
         chunk_disk,
         metrics,
         stats: stats.clone(),
@@ -132,7 +139,7 @@ pub async fn start(
     process.spawn("store-worker", worker.run());
     let (status, ready) = (stats.clone(), stats.clone());
     Ok(Service {
-        internal: grpc::router(&service),
+        internal: service::router(&rpc),
         public: Router::new(),
         status: Arc::new(move || status.status()),
         ready: Arc::new(move || ready.is_ready()),

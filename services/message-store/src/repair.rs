@@ -1,25 +1,32 @@
-//! Repairs an unreadable or corrupt record by fetching it from another replica and writing it back. Repairs
-//! run one at a time, so that a badly damaged disk overloads neither this store nor its peers.
+//! Repairs an unreadable or corrupt record or payload chunk by fetching it from another replica and writing it
+//! back. Repairs run one at a time, so that a badly damaged disk overloads neither this store nor its peers.
 
-mod chunk;
+pub(crate) mod input;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use thiserror::Error;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 use trunkline_ordering::store::LogNo;
-use trunkline_ports::{CallOptions, NodeContext, Peer, ScanLimit, Storage, StorageError, TrafficClass};
+use trunkline_ports::{Batch, CallOptions, NodeContext, Peer, Storage, TrafficClass};
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, REPAIRS_WAITING_MAX};
 use trunkline_types::{LogId, TopicId, checksum};
+use trunkline_wire::Code;
 use trunkline_wire::internal::replication_service::FETCH_RECORD;
-use trunkline_wire::internal::{FetchRecordRequest, Record};
+use trunkline_wire::internal::{FetchRecordRequest, Record, RecordAddress};
 
-use crate::handle::{Input, WorkerHandle};
-use crate::keys::{self, LogRow};
+use self::input::RepairInput;
+use crate::blobs::fetch;
+use crate::disk::keys::{self, LogRow};
+use crate::disk::payloads::{self, PayloadRef};
+use crate::disk::rows;
+use crate::handle::WorkerHandle;
 use crate::metrics::Metrics;
-use crate::worker::load;
+use crate::read::input::ReadInput;
+use crate::state::StoreState;
 
 /// The number of lost records to remember, so that each is logged once. Beyond this, a record may be logged
 /// again.
@@ -76,16 +83,16 @@ impl Repairer {
         let _permit = inner.waiting.try_acquire().map_err(|_| RepairError::Busy)?;
         let mut lost = inner.lost.lock().await;
         // Another task may have repaired the record while this one waited for the lock.
-        if let Ok(Some(record)) = read_intact(&*inner.storage, log, seq).await {
+        if let Ok(Some(record)) = rows::read_intact(&*inner.storage, log, seq).await {
             return Ok(record);
         }
         let name = inner.log_id(log).await.ok_or(RepairError::Deleted)?;
-        let replicas = inner.handle.request(|reply| Input::Replicas { log: name, seq, reply }).await;
+        let replicas = inner.handle.request(|reply| RepairInput::Replicas { log: name, seq, reply }).await;
         let replicas = replicas.ok().flatten().ok_or(RepairError::Deleted)?;
         match inner.fetch(name, seq, &replicas).await {
             Ok((record, from)) => {
                 let at = (log, seq);
-                let rewritten = |reply| Input::Rewrite { log: name, at, record: record.clone(), reply };
+                let rewritten = |reply| RepairInput::Rewrite { log: name, at, record: record.clone(), reply };
                 inner.handle.request(rewritten).await.map_err(|_| RepairError::Deleted)?;
                 tracing::warn!(log = %name, seq, %from, "repaired an unreadable record from another replica");
                 inner.metrics.repaired.inc();
@@ -109,12 +116,12 @@ impl Repairer {
 
     /// Returns a topic's lowest retained ID, or `None` if the topic is unknown or deleted.
     pub(crate) async fn earliest(&self, topic: TopicId) -> Option<u64> {
-        self.0.handle.request(|reply| Input::Earliest { topic, reply }).await.ok().flatten()
+        self.0.handle.request(|reply| ReadInput::Earliest { topic, reply }).await.ok().flatten()
     }
 
     /// Returns whether an operator has allowed readers to skip this message if no replica has an intact copy.
     pub(crate) async fn is_declared_lost(&self, topic: TopicId, id: u64) -> bool {
-        let below = self.0.handle.request(|reply| Input::DeclaredLostBelow { topic, reply }).await;
+        let below = self.0.handle.request(|reply| ReadInput::DeclaredLostBelow { topic, reply }).await;
         below.is_ok_and(|below| id < below)
     }
 
@@ -124,6 +131,66 @@ impl Repairer {
         let repair = async move {
             if let Err(error) = repairer.repair(log, seq).await {
                 tracing::debug!(log = log.0, seq, %error, "failed to repair a record");
+            }
+        };
+        self.0.ctx.process.spawn("store-repair", repair);
+    }
+
+    /// Repairs a chunk, and returns it once it is durable again.
+    pub(crate) async fn repair_chunk(
+        &self,
+        at: (LogNo, u64),
+        payload_ref: &PayloadRef,
+        chunk: u32,
+    ) -> Result<Bytes, RepairError> {
+        let inner = &*self.0;
+        let _permit = inner.waiting.try_acquire().map_err(|_| RepairError::Busy)?;
+        let _lock = inner.lost.lock().await;
+        // Another task may have repaired the chunk while this one waited for the lock.
+        if let Some(bytes) = payloads::read_chunk(&*inner.storage, payload_ref, chunk).await {
+            return Ok(bytes);
+        }
+        // A purged payload needs no repair.
+        if !inner.has_payload(at, payload_ref).await {
+            return Err(RepairError::Deleted);
+        }
+        let log = inner.log_id(at.0).await.ok_or(RepairError::Deleted)?;
+        let replicas = inner.handle.request(|reply| RepairInput::Replicas { log, seq: at.1, reply }).await;
+        let replicas = replicas.ok().flatten().ok_or(RepairError::Deleted)?;
+        let (bytes, from) =
+            inner.fetch_chunk(log, at.1, payload_ref, chunk, &replicas).await.inspect_err(|error| {
+                if *error == RepairError::Lost {
+                    tracing::error!(%log, seq = at.1, chunk, "a chunk is corrupt on every replica");
+                    inner.metrics.lost.inc();
+                }
+            })?;
+        // Check again, because the fetch may have been slow. If the payload has been purged, a crash between
+        // the write and the final check would leak the chunk.
+        if !inner.has_payload(at, payload_ref).await {
+            return Err(RepairError::Deleted);
+        }
+        let mut batch = Batch::new();
+        batch.put(keys::CHUNKS, keys::chunk_key(payload_ref.number, chunk), bytes.clone());
+        // A disk failure stops the process elsewhere.
+        inner.storage.write(batch).await.map_err(|_| RepairError::Deleted)?;
+        if !inner.has_payload(at, payload_ref).await {
+            // The payload was purged during the write, so delete the chunk again.
+            let mut batch = Batch::new();
+            payloads::drop_chunks(&mut batch, payload_ref.number);
+            let _ = inner.storage.write(batch).await;
+            return Err(RepairError::Deleted);
+        }
+        tracing::warn!(%log, seq = at.1, chunk, %from, "repaired an unreadable chunk from another replica");
+        inner.metrics.repaired.inc();
+        Ok(bytes)
+    }
+
+    /// Starts repairing a chunk in a background task.
+    pub(crate) fn chunk_in_background(&self, at: (LogNo, u64), payload_ref: PayloadRef, chunk: u32) {
+        let repairer = self.clone();
+        let repair = async move {
+            if let Err(error) = repairer.repair_chunk(at, &payload_ref, chunk).await {
+                tracing::debug!(log = at.0.0, seq = at.1, chunk, %error, "failed to repair a chunk");
             }
         };
         self.0.ctx.process.spawn("store-repair", repair);
@@ -163,19 +230,59 @@ impl Inner {
         }
         Err(if unreachable { RepairError::Unreachable } else { RepairError::Lost })
     }
+
+    /// Returns whether this record still exists on disk and refers to this payload.
+    async fn has_payload(&self, (log, seq): (LogNo, u64), payload_ref: &PayloadRef) -> bool {
+        let found = payloads::find_for_record(&*self.storage, log, seq).await;
+        found.is_ok_and(|found| found.is_some_and(|found| found.number == payload_ref.number))
+    }
+
+    /// Returns an intact copy of a chunk and the address of the replica that provided it. A replica that
+    /// responds with `NOT_FOUND` or `DATA_LOSS` counts as reachable.
+    async fn fetch_chunk(
+        &self,
+        log: LogId,
+        sequence: u64,
+        payload_ref: &PayloadRef,
+        chunk: u32,
+        replicas: &[Arc<str>],
+    ) -> Result<(Bytes, Arc<str>), RepairError> {
+        let mut unreachable = false;
+        for address in replicas {
+            let record = RecordAddress { log: Some(log.into()), sequence };
+            match fetch::fetch_chunk(&self.ctx, address, record, payload_ref, chunk).await {
+                Ok(Some(bytes)) => return Ok((bytes, address.clone())),
+                Ok(None) => {}
+                Err(status) => {
+                    tracing::debug!(%address, %status, "failed to fetch a chunk from a replica");
+                    unreachable |= !matches!(status.code(), Code::NotFound | Code::DataLoss);
+                }
+            }
+        }
+        Err(if unreachable { RepairError::Unreachable } else { RepairError::Lost })
+    }
 }
 
 fn is_intact(record: &Record, log: LogId) -> bool {
     checksum(&record.body) == record.checksum && TopicId(record.topic_id).bucket() == log.bucket
 }
 
-/// Reads a record from disk. Returns `None` if it is missing or corrupt. An I/O failure is an error, because
-/// it does not prove corruption.
-pub(crate) async fn read_intact(
-    storage: &dyn Storage,
-    log: LogNo,
-    seq: u64,
-) -> Result<Option<Record>, StorageError> {
-    let (records, _) = load::records(storage, log, seq, seq + 1, ScanLimit::rows(1)).await?;
-    Ok(records.into_iter().next())
+/// Runs a step of a repair on the worker.
+pub(crate) fn on_input(store: &mut StoreState, input: RepairInput) {
+    match input {
+        RepairInput::Replicas { log, seq, reply } => {
+            let _ =
+                reply.send(is_kept(store, &log, seq).then(|| store.topology().replica_addresses(log.bucket)));
+        }
+        RepairInput::Rewrite { log, at: (log_no, seq), record, reply } => {
+            if is_kept(store, &log, seq) {
+                store.batcher.rewrite(log_no, seq, &record, (log, reply));
+            }
+        }
+    }
+}
+
+/// Returns `false` if a formerly durable record was dropped because it lay beyond its log's end.
+fn is_kept(store: &StoreState, log: &LogId, seq: u64) -> bool {
+    store.catalog.find_log(log).is_none_or(|log| seq < store.catalog.log(log).durable_end())
 }

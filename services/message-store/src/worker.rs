@@ -1,126 +1,50 @@
 //! The task that owns all of a store's mutable state.
 //!
-//! Streams, RPC handlers and sessions feed it through one bounded queue. Each iteration takes the available
-//! inputs, steps the pure state machines of `trunkline_ordering::store`, and flushes once: one batch to disk
-//! and one message per stream. The worker waits only for its next event, never for I/O.
+//! Streams, RPC handlers and sessions feed it through one bounded queue. Each iteration passes the available
+//! inputs to their components, and then flushes once: one batch to disk and one message per stream. The worker
+//! waits only for its next event, never for I/O.
 //!
-//! - [`append`]: the coordinator role, which appends records from push servers.
-//! - [`source`] and [`follower`]: the sending and receiving sides of replication.
-//! - [`identity`]: detects data directories that were rolled back or copied.
-//! - [`large`]: tracks large payloads until their records are durable.
-//! - [`order`]: sends reports to voters and applies their order events.
-//! - [`publish`]: publishes the status and gauges.
-//! - [`purge`]: deletes trimmed and discarded records from disk.
-//! - [`skip`]: skips records that were trimmed before they were replicated.
-//! - [`sizes`]: measures topics that have a retention size limit.
-//! - [`read`]: serves reads from pop servers.
-//! - [`load`]: reads from disk on the worker's behalf.
+//! This file makes no decisions. It routes inputs, disk completions and [`Effect`]s, and fixes the order of the
+//! flush and of the periodic steps.
 
-pub(crate) mod append;
-mod flush_timer;
-pub(crate) mod follower;
-mod identity;
-mod large;
-pub(crate) mod load;
-pub(crate) mod order;
-mod publish;
-mod purge;
-pub(crate) mod read;
-mod sizes;
-mod skip;
-pub(crate) mod source;
-
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
-use trunkline_ordering::store::{
-    Catalog, CatalogEffect, IncarnationTracker, LogNo, RowWrite, StagedChange, UnknownTopics,
-};
+use trunkline_ordering::store::{CatalogEffect, RowWrite, StagedChange};
 use trunkline_ports::{NodeContext, Storage};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::PROGRESS_INTERVAL;
-use trunkline_types::{NodeId, TopicId};
-use trunkline_wire::internal::DiskBehind;
 
-use crate::copy_index::IndexCopy;
-use crate::dial::OutboundTasks;
+use crate::append::Coordinator;
+use crate::blobs::Blobs;
+use crate::blobs::chunks::ChunkDisk;
+use crate::blobs::fetch::PayloadFetcher;
+use crate::catchup::CatchUp;
+use crate::disk::loader::{LoadPurpose, LoadResult};
+use crate::disk::recover::Recovered;
+use crate::disk::write_batcher::BatchCompletion;
 use crate::diverged::DivergedGroups;
+use crate::flush_timer::FlushTimer;
 use crate::handle::{Input, WorkerHandle};
-use crate::layout::{Layout, PeerStore};
+use crate::layout::Layout;
 use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::payloads::ChunkDisk;
-use crate::payloads::fetch::PayloadFetcher;
-use crate::recent::RecentRecords;
-use crate::recover::Recovered;
-use crate::repair::Repairer;
+use crate::publish;
+use crate::read::Readers;
+use crate::repair::{self, Repairer};
+use crate::replication::Replication;
+use crate::retention::purge::Purger;
+use crate::retention::sizes::TopicSizes;
+use crate::sequencing::Sequencer;
+use crate::state::{Effect, StoreState};
 use crate::stats::StoreStats;
-use crate::write_batcher::{BatchCompletion, WriteBatcher};
-use append::Coordinator;
-use flush_timer::FlushTimer;
-use follower::FollowerState;
-use large::LargePayloads;
-use load::Loader;
-use order::Sessions;
-use purge::Purger;
-use read::Readers;
-use sizes::TopicSizes;
-use source::Follower;
 
 /// The maximum number of inputs received in one batch.
 const INPUT_BATCH_MAX: usize = 256;
 /// The interval for checking announcements, pulls and stalled followers, while there are any.
 const FAST_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The state of a message store. The submodules implement its roles.
-#[derive(Debug)]
-pub(crate) struct Worker {
-    pub(crate) ctx: NodeContext,
-    pub(crate) options: Options,
-    pub(crate) shutdown: Shutdown,
-    pub(crate) handle: WorkerHandle,
-    pub(crate) layout: Layout,
-    pub(crate) catalog: Catalog,
-    pub(crate) recent: RecentRecords,
-    pub(crate) batcher: WriteBatcher,
-    pub(crate) metrics: Metrics,
-    pub(crate) stats: Arc<StoreStats>,
-    pub(crate) coordinator: Coordinator,
-    pub(crate) followers: BTreeMap<NodeId, Follower>,
-    /// The incarnations of other stores observed in log IDs and on replication streams.
-    pub(crate) incarnations: IncarnationTracker,
-    /// Stores that have less on disk than they once acknowledged.
-    pub(crate) rolled_back: BTreeMap<NodeId, DiskBehind>,
-    pub(crate) replication: FollowerState,
-    pub(crate) sessions: Sessions,
-    pub(crate) diverged: DivergedGroups,
-    pub(crate) readers: Readers,
-    pub(crate) loads: Loader,
-    pub(crate) repairer: Repairer,
-    pub(crate) large: LargePayloads,
-    /// The tasks that connect to peers and voters. They stop with the worker.
-    pub(crate) outbound: OutboundTasks,
-    /// The index copies in progress, by ordering group.
-    pub(crate) index_copies: BTreeMap<u16, IndexCopy>,
-    unknown_topics: UnknownTopics,
-    pub(crate) purges: Purger,
-    pub(crate) sizes: TopicSizes,
-    /// Logs that have received records since the last flush.
-    pub(crate) grown: BTreeSet<LogNo>,
-    /// Catalog effects to run at the next flush.
-    pub(crate) effects: Vec<CatalogEffect>,
-    pub(crate) flush_timer: FlushTimer,
-    inputs: mpsc::Receiver<Input>,
-    wake: Arc<Notify>,
-    started: Instant,
-    /// When the once-per-second tasks run next.
-    next_second_at: Instant,
-    /// When the next [`FAST_INTERVAL`] check runs, if one is needed.
-    next_fast_tick_at: Option<Instant>,
-}
 
 /// The parts that a worker is built from.
 #[derive(Debug)]
@@ -140,51 +64,85 @@ pub(crate) struct WorkerInit {
     pub(crate) stats: Arc<StoreStats>,
 }
 
+/// The event loop of a message store, and its components.
+pub(crate) struct Worker {
+    store: StoreState,
+    coordinator: Coordinator,
+    replication: Replication,
+    sequencer: Sequencer,
+    readers: Readers,
+    blobs: Blobs,
+    catch_up: CatchUp,
+    purger: Purger,
+    sizes: TopicSizes,
+
+    ctx: NodeContext,
+    shutdown: Shutdown,
+    metrics: Metrics,
+    stats: Arc<StoreStats>,
+    inputs: mpsc::Receiver<Input>,
+    wake: Arc<Notify>,
+    flush_timer: FlushTimer,
+    /// When the once-per-second steps run next.
+    next_second_at: Instant,
+    /// When the next [`FAST_INTERVAL`] check runs, if one is needed.
+    next_fast_tick_at: Option<Instant>,
+}
+
 impl Worker {
+    /// Creates the components, and starts their connections to peers and voters.
     pub(crate) fn new(init: WorkerInit, storage: Arc<dyn Storage>) -> Self {
-        let now = Instant::now();
+        let WorkerInit { ctx, options, shutdown, handle, layout, diverged, metrics, wake, .. } = init;
         let Recovered { catalog, incarnations, effects, copying, unsequenced, checkpoints, .. } =
             init.recovered;
-        let fetcher = PayloadFetcher::new(init.ctx.clone(), init.handle.clone(), init.chunk_disk);
-        let buckets = init.layout.assigned.len();
+        let fetcher = PayloadFetcher::new(ctx.clone(), handle.clone(), init.chunk_disk);
+        let buckets = layout.assigned.len();
         let mut worker = Self {
-            recent: RecentRecords::new(init.options.record_cache_bytes),
-            batcher: WriteBatcher::new(storage.clone()),
-            coordinator: Coordinator::new(buckets),
-            followers: BTreeMap::new(),
-            incarnations,
-            rolled_back: BTreeMap::new(),
-            replication: FollowerState::default(),
-            sessions: Sessions::new(&init.layout, checkpoints),
-            diverged: init.diverged,
-            readers: Readers::default(),
-            loads: Loader::new(storage.clone()),
-            large: LargePayloads::new(fetcher, unsequenced),
-            repairer: init.repairer,
-            outbound: OutboundTasks::default(),
-            index_copies: BTreeMap::new(),
-            unknown_topics: UnknownTopics::default(),
-            purges: Purger::new(storage, init.options.reclaim_interval),
+            store: StoreState::new(layout, catalog, effects, &storage, options.record_cache_bytes),
+            coordinator: Coordinator::new(
+                ctx.clone(),
+                shutdown.clone(),
+                diverged.clone(),
+                metrics.clone(),
+                buckets,
+            ),
+            replication: Replication::new(
+                ctx.clone(),
+                handle.clone(),
+                init.repairer,
+                metrics.clone(),
+                incarnations,
+                options.catch_up_bytes,
+            ),
+            sequencer: Sequencer::new(
+                ctx.clone(),
+                handle.clone(),
+                diverged.clone(),
+                metrics.clone(),
+                checkpoints,
+            ),
+            readers: Readers::new(ctx.clone(), diverged.clone(), metrics.clone(), wake.clone()),
+            blobs: Blobs::new(ctx.clone(), metrics.clone(), fetcher, unsequenced),
+            catch_up: CatchUp::new(ctx.clone(), handle.clone(), storage.clone(), diverged, metrics.clone()),
+            purger: Purger::new(ctx.clone(), handle, metrics.clone(), storage, options.reclaim_interval),
             sizes: TopicSizes::default(),
-            grown: BTreeSet::new(),
-            effects,
-            flush_timer: FlushTimer::new(),
-            inputs: init.inputs,
-            wake: init.wake,
-            started: now,
-            next_second_at: now + PROGRESS_INTERVAL,
-            next_fast_tick_at: None,
-            ctx: init.ctx,
-            options: init.options,
-            shutdown: init.shutdown,
-            handle: init.handle,
-            layout: init.layout,
-            catalog,
-            metrics: init.metrics,
+            ctx,
+            shutdown,
+            metrics,
             stats: init.stats,
+            inputs: init.inputs,
+            wake,
+            flush_timer: FlushTimer::new(),
+            next_second_at: Instant::now() + PROGRESS_INTERVAL,
+            next_fast_tick_at: None,
         };
-        worker.dial();
-        copying.into_iter().for_each(|(group, saved_index)| worker.resume_copy(group, saved_index));
+        worker.replication.dial(worker.store.topology());
+        worker.sequencer.set_layout(&worker.store.layout);
+        for (group, saved_index) in copying {
+            if worker.sequencer.begin_copying(group) {
+                worker.catch_up.resume_index_copy(&worker.store, group, saved_index);
+            }
+        }
         worker
     }
 
@@ -196,20 +154,20 @@ impl Worker {
             // Run timers first, because under load the biased `select!` never reaches its timer branch.
             self.on_timers();
             self.flush();
-            let waits = [self.batcher.due(), self.readers.due(), self.flush_timer.next()];
+            let waits = [self.store.batcher.due(), self.readers.due(), self.flush_timer.next()];
             let timers = [Some(self.next_second_at), self.next_fast_tick_at].into_iter().chain(waits);
             let timer = timers.flatten().min().unwrap_or(self.next_second_at);
             tokio::select! {
                 biased;
                 () = self.shutdown.stopped() => return,
-                completion = self.batcher.next() => match completion {
+                completion = self.store.batcher.next() => match completion {
                     Ok(completion) => self.on_written(completion),
                     Err(error) => {
                         tracing::error!(%error, "a write failed: the outcome of pending pushes is unknown");
                         return self.ctx.process.fail(&format!("the store cannot write: {error}"));
                     }
                 },
-                Some(loaded) = self.loads.next() => self.on_loaded(loaded),
+                Some(loaded) = self.store.loader.next() => self.on_loaded(loaded),
                 count = self.inputs.recv_many(&mut inputs, INPUT_BATCH_MAX) => {
                     if count == 0 {
                         return;
@@ -239,62 +197,28 @@ impl Worker {
         }
     }
 
-    /// Returns the time since the worker started, which is the clock of the pure state machines.
-    pub(crate) fn now(&self) -> Duration {
-        self.started.elapsed()
-    }
-
-    pub(crate) fn me(&self) -> NodeId {
-        self.ctx.identity.node
-    }
-
     fn on_input(&mut self, input: Input) {
+        let (store, blobs) = (&mut self.store, &mut self.blobs);
         match input {
-            Input::AppendOpened { stream, tx } => self.on_append_opened(stream, tx),
-            Input::Append { stream, records, permit } => self.append(stream, records, permit),
-            Input::Read { request, reply } => drop(reply.send(self.look_up_read(&request))),
-            Input::ReadsOpened { stream, tx } => self.on_reads_opened(stream, tx),
-            Input::Reads { stream, reads, cancelled, received_bytes } => {
-                self.on_reads(stream, reads, &cancelled, received_bytes);
+            Input::Append(input) => self.coordinator.on_input(store, blobs, input),
+            Input::Blob(input) => blobs.on_input(store, input),
+            Input::CatchUp(input) => {
+                self.catch_up.on_input(
+                    store,
+                    blobs,
+                    |log, end| self.coordinator.waits_below(log, end),
+                    input,
+                );
             }
-            Input::Times { query, reply } => drop(reply.send(self.times(query))),
-            Input::Locate { log, reply } => drop(reply.send(self.locate(&log))),
-            Input::Replicas { log, seq, reply } => drop(reply.send(self.replicas(&log, seq))),
-            Input::Rewrite { log, at, record, reply } => self.rewrite(log, at, &record, reply),
-            Input::FindTopic { name, reply } => drop(reply.send(self.find_topic(&name))),
-            Input::FollowerConnected { node, incarnation, stream, tx } => {
-                self.on_follower_connected(node, incarnation, stream, tx)
+            Input::Read(input) => {
+                self.readers.on_input(store, &|group| self.catch_up.is_copying(group), input)
             }
-            Input::FollowerFrame { node, stream, frame } => self.on_follower_frame(node, stream, frame),
-            Input::SourceConnected { node, incarnation, stream, tx } => {
-                self.on_source_connected(node, incarnation, stream, tx)
-            }
-            Input::SourceFrame { node, stream, frame, permit } => {
-                self.on_source_frame(node, stream, frame, permit)
-            }
-            Input::SourceDisconnected { node } => self.on_source_disconnected(node),
-            Input::SessionOpened { plan, stream, tx } => self.on_session_opened(plan, stream, tx),
-            Input::SessionFrame { plan, stream, response } => self.on_session_frame(plan, stream, response),
-            Input::CopySnapshot { group, buckets, reply } => self.copy_snapshot(group, &buckets, reply),
-            Input::CopyPart { group, stream, part, permit } => self.on_copy_part(group, stream, part, permit),
-            Input::CopyEnded { group, event_index } => self.on_copy_ended(group, event_index),
-            Input::DeclaredLostBelow { topic, reply } => drop(reply.send(self.declared_lost_below(topic))),
-            Input::Earliest { topic, reply } => drop(reply.send(self.earliest(topic))),
-            Input::TrimmedUntil { from, orders, reply } => {
-                let _ = reply.send(self.catalog.trimmed_until(from, &orders.runs, &orders.discarded_runs));
-            }
-            Input::SkipTrimmed { log, until, orders, reply } => {
-                let _ = reply.send(self.skip_in_copy(log, until, &orders));
-            }
-            Input::Reclaimed { bytes } => self.on_reclaimed(bytes),
-            Input::UploadBegin { header, reply } => drop(reply.send(self.begin_upload(header))),
-            Input::UploadDone { upload, chunks } => self.on_upload_done(upload, chunks),
-            Input::UploadClosed { upload } => self.on_upload_closed(upload),
-            Input::PayloadFetched { log, seq, complete } => self.on_payload_fetched(log, seq, complete),
-            Input::LocatePayload { log, seq, reply } => drop(reply.send(self.locate_payload(&log, seq))),
-            Input::LocateMessage { topic, id, reply } => drop(reply.send(self.locate_message(topic, id))),
-            Input::CopiedRecords { copied, permit } => self.on_copied_records(copied, permit),
+            Input::Repair(input) => repair::on_input(store, input),
+            Input::Replication(input) => self.replication.on_input(store, blobs, input),
+            Input::Retention(input) => self.purger.on_input(input),
+            Input::Sequencing(input) => self.sequencer.on_input(store, input),
         }
+        self.route_effects();
     }
 
     /// Handles a batch that has become durable.
@@ -302,135 +226,169 @@ impl Worker {
         self.metrics.writes.inc();
         self.metrics.written_bytes.inc_by(completion.bytes as u64);
         for (&log, &end) in &completion.ends {
-            if self.catalog.get(log).is_none() {
-                continue; // The log has been closed before these records.
+            // The log may have been closed before these records, and forgotten.
+            if self.store.catalog.get(log).is_some() {
+                self.store.on_durable(log, end);
+                self.blobs.on_durable(log, end);
+                self.replication.on_durable(&self.store, log);
             }
-            let mut effects = std::mem::take(&mut self.effects);
-            self.catalog.written(log, end, &mut effects);
-            self.effects = effects;
-            self.on_large_durable(log, end);
-            self.on_replica_progress(log);
-            self.on_durable(log);
         }
-        self.settle(&completion.settled);
-        self.purges.schedule_merges(completion.merged);
+        self.store.publish(completion.settled);
+        self.route_effects();
+        self.purger.schedule_merges(completion.merged);
         for (log, reply) in completion.rewritten {
-            self.grown.extend(self.catalog.find_log(&log)); // Followers may wait for it.
+            if let Some(log) = self.store.catalog.find_log(&log) {
+                self.store.mark_grown(log); // Followers may wait for the repaired record.
+            }
             let _ = reply.send(());
         }
         for reply in completion.waiters {
             let _ = reply.send(());
         }
-        for (snapshot, reply) in completion.snapshots {
-            let _ = reply.send(Ok(snapshot));
-        }
+        completion.callbacks.into_iter().for_each(|callback| callback());
     }
 
-    /// Makes staged catalog changes visible, and notifies the pushes and reads that wait for them.
-    pub(crate) fn settle(&mut self, settled: &[StagedChange]) {
-        let mut effects = std::mem::take(&mut self.effects);
-        self.catalog.publish(settled, &mut effects);
-        self.effects = effects;
-        for settled in settled {
-            match settled {
-                StagedChange::Ordered { log, from, runs } => {
-                    self.on_records_ordered(*log, *from, runs);
-                    runs.iter().for_each(|run| self.on_indexed(run.topic));
+    /// Passes the result of a background read to the component that started it.
+    fn on_loaded(&mut self, loaded: LoadResult) {
+        let store = &mut self.store;
+        match loaded {
+            LoadResult::Index { topic, runs } => store.on_index_loaded(topic, runs),
+            LoadResult::Runs { log, runs } => store.on_runs_loaded(log, &runs),
+            LoadResult::Records { read, records, damaged } => {
+                self.replication.on_records_loaded(store, read, records, damaged)
+            }
+            LoadResult::PurgePage(page) => self.purger.purge_page(store, &page),
+            LoadResult::Discarded(page) => self.purger.purge_discarded(store, page),
+            LoadResult::OrderedRuns { log, orders, purpose } => match purpose {
+                LoadPurpose::Prefix { index_version } => {
+                    let is_current = self.catch_up.index_version() == Some(index_version);
+                    self.purger.merge_prefix(store, log, &orders, is_current);
                 }
-                StagedChange::Copied { topics, .. } => {
-                    topics.iter().for_each(|(topic, _)| self.on_indexed(*topic))
+                LoadPurpose::Skip { until } => self.replication.skip(store, &self.blobs, log, until, &orders),
+                LoadPurpose::Payload { seq } => self.blobs.on_fetch_failed(store, log, seq, &orders),
+                LoadPurpose::Serve(read) => self.replication.on_record_missing(store, read, &orders),
+            },
+            LoadResult::Chunks { topic, chunks } => self.sizes.on_chunks_loaded(store, topic, chunks),
+            LoadResult::Sizes { topic, from, bytes } => {
+                self.sizes.on_sizes_loaded(store, topic, from, &bytes)
+            }
+            LoadResult::Failed(error) => {
+                tracing::error!(%error, "a read failed");
+                self.ctx.process.fail(&format!("the store cannot read: {error}"));
+            }
+        }
+        self.route_effects();
+    }
+
+    /// Passes the queued effects to the components that they concern.
+    fn route_effects(&mut self) {
+        while let Some(effect) = self.store.next_effect() {
+            let store = &mut self.store;
+            match effect {
+                Effect::OriginLogOpened { log, replaced } => {
+                    self.replication.on_origin_log_opened(log, replaced)
                 }
-                StagedChange::EventIndex { .. } | StagedChange::Trimmed { .. } => {}
+                Effect::ReplicaProgress { log, stored_end, everywhere_end } => {
+                    self.coordinator.on_replica_progress(store, log, stored_end, everywhere_end);
+                }
+                Effect::RemoteProgress { log, is_caught_up } => {
+                    self.coordinator.on_remote_progress(store, log, is_caught_up)
+                }
+                Effect::RemoteFollowerConnected(node) => self.coordinator.on_remote_follower(store, node),
+                Effect::RecordsWanted { node, log } => self.replication.request(store, node, log),
+                Effect::Published(changes) => changes.iter().for_each(|change| self.on_published(change)),
+                Effect::Truncated { log, end } => self.blobs.on_truncated(store, log, end),
+                Effect::DivergenceChanged(group) => self.release_reads(group),
+                Effect::IndexBehind { group, events_from } => {
+                    self.catch_up.begin_index_copy(store, group, events_from);
+                    self.release_reads(group);
+                }
+                Effect::OrderCopied { log, from, runs } => {
+                    self.coordinator.on_records_ordered(store, log, from, &runs)
+                }
+                Effect::IndexCopied(group) => self.sequencer.end_copying(group),
+                Effect::TopicSizeChanged(topic) => self.sequencer.topic_changed(store, topic),
+                Effect::TopicPurged(topic) => self.sizes.forget(topic),
             }
         }
     }
 
-    /// Adds catalog rows to the next write. Records that the rows drop leave memory immediately.
-    pub(crate) fn write_rows(&mut self, rows: Vec<RowWrite>) {
-        for row in &rows {
-            if let RowWrite::DropBeyond { log, end } = row {
-                self.recent.drop_from(*log, *end);
-                self.drop_large_beyond(*log, *end);
+    /// Notifies the pushes and reads that wait for a catalog change.
+    fn on_published(&mut self, change: &StagedChange) {
+        let store = &self.store;
+        match change {
+            StagedChange::Ordered { log, from, runs } => {
+                self.coordinator.on_records_ordered(store, *log, *from, runs);
+                runs.iter().for_each(|run| self.readers.on_indexed(store, run.topic));
             }
+            StagedChange::Copied { topics, .. } => {
+                topics.iter().for_each(|(topic, _)| self.readers.on_indexed(store, *topic));
+            }
+            StagedChange::EventIndex { .. } | StagedChange::Trimmed { .. } => {}
         }
-        self.batcher.add_rows(&self.catalog, rows);
     }
 
-    /// Runs the catalog's effects, including any effects that these produce.
-    fn apply_effects(&mut self) {
-        while !self.effects.is_empty() {
-            for effect in std::mem::take(&mut self.effects) {
-                match effect {
-                    CatalogEffect::Readable(topic) => {
-                        self.batcher.save_watermark(topic);
-                        self.on_readable(topic);
-                        self.forget_cold_runs(topic);
-                        let group = self.catalog.group_of(topic.bucket());
-                        self.sessions.topic_changed(group, topic);
-                    }
-                    CatalogEffect::LoadIndex { topic, from } => self.loads.index(topic, from),
-                    CatalogEffect::LoadRuns { log, from } => self.loads.runs(log, from),
-                    CatalogEffect::Reportable(log) => self.mark_reportable(log),
-                    CatalogEffect::Complete(log) => self.write_rows(vec![RowWrite::Log(log)]),
-                    CatalogEffect::Purge(topic) => self.purges.schedule_topic(topic),
-                    CatalogEffect::PurgeDiscarded(_) => self.purges.schedule_discarded(),
+    fn release_reads(&mut self, group: u16) {
+        self.readers.release_group(&self.store, &|group| self.catch_up.is_copying(group), group);
+    }
+
+    /// Runs the catalog's effects, which have accumulated since the last flush.
+    fn route_catalog_effects(&mut self) {
+        let store = &mut self.store;
+        for effect in store.take_catalog_effects() {
+            match effect {
+                CatalogEffect::Readable(topic) => {
+                    store.batcher.save_watermark(topic);
+                    self.readers.on_readable(store, topic);
+                    store.forget_cold_runs(topic);
+                    self.sequencer.topic_changed(store, topic);
                 }
+                CatalogEffect::LoadIndex { topic, from } => store.loader.index(topic, from),
+                CatalogEffect::LoadRuns { log, from } => store.loader.runs(log, from),
+                CatalogEffect::Reportable(log) => self.sequencer.mark_reportable(store, log),
+                CatalogEffect::Complete(log) => {
+                    store.batcher.add_rows(&store.catalog, vec![RowWrite::Log(log)])
+                }
+                CatalogEffect::Purge(topic) => self.purger.schedule_topic(topic),
+                CatalogEffect::PurgeDiscarded(_) => self.purger.schedule_discarded(),
             }
         }
     }
 
-    /// Starts the pending writes and sends the pending messages on all streams.
+    /// Starts the pending writes and sends the pending messages on all streams. No step emits an [`Effect`].
     fn flush(&mut self) {
-        self.apply_effects();
-        self.step_purges();
+        self.route_catalog_effects();
+        let (store, is_tick) = (&mut self.store, self.flush_timer.is_tick());
+        self.purger.flush(store, self.catch_up.index_version());
         let now = Instant::now();
-        self.batcher.flush(&self.catalog, now, self.flush_timer.write_at(now));
-        self.offer_grown();
-        self.flush_followers();
-        self.flush_sources();
-        self.forget_complete();
-        self.flush_results();
-        self.flush_sessions();
-        self.flush_readers();
-        let replicating = self.replication.needs_tick() || self.source_needs_tick();
-        if replicating || self.sessions.needs_tick() {
+        store.batcher.flush(&store.catalog, now, self.flush_timer.write_at(now));
+        self.replication.flush(store, &self.blobs, is_tick);
+        for log in store.catalog.take_complete() {
+            self.coordinator.on_log_closed(store, log);
+            self.replication.forget(store, log);
+            self.blobs.forget(log);
+            self.sequencer.on_log_closed(store, log);
+            store.forget(log);
+        }
+        self.coordinator.flush();
+        self.sequencer.flush(store, &|topic| self.sizes.excess_below(topic), is_tick);
+        self.readers.flush(store);
+        if self.replication.needs_tick() || self.sequencer.needs_tick() {
             self.flush_timer.arm();
         }
-        for topic in self.recent.evict(|log| self.catalog.durable_end(log)) {
-            self.forget_cold_runs(topic);
-        }
+        store.evict();
         self.stats.set_waiting(self.coordinator.waiting());
-        if self.next_fast_tick_at.is_none() && self.needs_fast_tick() {
+        if self.next_fast_tick_at.is_none() && self.replication.needs_progress_check(store) {
             self.next_fast_tick_at = Some(Instant::now() + FAST_INTERVAL);
         }
-    }
-
-    /// Removes closed and complete logs from memory, after clearing every reference to them.
-    fn forget_complete(&mut self) {
-        for log in self.catalog.take_complete() {
-            let name = self.catalog.log(log).log_id;
-            self.on_log_closed(log);
-            self.forget_served(log);
-            self.forget_replicated(log);
-            self.forget_large(log);
-            self.sessions.log_closed(self.catalog.group_of(name.bucket), name);
-            self.grown.remove(&log);
-            self.catalog.forget(log);
-        }
-    }
-
-    fn needs_fast_tick(&self) -> bool {
-        self.follower_needs_fast_tick() || self.source_needs_fast_tick()
     }
 
     fn on_timers(&mut self) {
         let now = Instant::now();
         self.flush_timer.poll(now);
-        self.release_late_reads(now);
-        if self.next_fast_tick_at.is_some_and(|at| at <= now) {
-            self.next_fast_tick_at = None;
-            self.follower_tick();
-            self.source_tick();
+        self.readers.release_late_reads(now);
+        if self.next_fast_tick_at.take_if(|at| *at <= now).is_some() {
+            self.replication.check_progress(&self.store);
         }
         if self.next_second_at <= now {
             self.next_second_at = now + PROGRESS_INTERVAL;
@@ -439,74 +397,43 @@ impl Worker {
     }
 
     fn each_second(&mut self) {
-        self.expire_appends();
-        self.remove_closed_followers();
-        self.maintain_sessions();
-        self.batcher.save_peer_progress();
-        self.copy_incomplete_logs();
-        self.check_unknown_topics();
-        self.maintain_large_payloads();
-        self.sweep_readers();
-        self.retry_skips();
-        self.count_sizes();
-        self.retry_deferred_purges();
-        self.reclaim_space();
+        self.coordinator.each_second(&self.store);
+        self.replication.remove_closed_followers(&self.store);
+        self.sequencer.each_second(&mut self.store);
+        self.route_effects();
+        self.store.batcher.save_peer_progress();
+        self.catch_up.each_second(&self.store);
+        self.sequencer.check_unknown_topics(&self.store);
+        self.blobs.each_second(&mut self.store);
+        self.route_effects();
+        self.readers.each_second(&self.store);
+        self.replication.retry_skips(&mut self.store);
+        self.sizes.each_second(&mut self.store);
+        self.route_effects();
+        self.purger.retry_deferred();
+        self.purger.reclaim_space();
         self.publish();
+    }
+
+    fn publish(&mut self) {
+        let replication = self.replication.status(&self.store);
+        let is_copying = |group| self.catch_up.is_copying(group);
+        publish::publish(&self.store, replication, is_copying, &self.stats, &self.metrics);
     }
 
     /// Adopts a new version of the cluster map.
     fn on_map(&mut self) {
-        let map = self.ctx.map();
-        if map.version == self.layout.map.version {
+        let (map, store) = (self.ctx.map(), &mut self.store);
+        if map.version == store.layout.map.version {
             return;
         }
         // A map without this node means that it was replaced and is about to stop.
-        let Some(layout) = Layout::new(map, self.me()) else { return };
-        self.catalog.set_replicated(layout.assigned.clone());
+        let Some(layout) = Layout::new(map, store.me()) else { return };
         self.coordinator.resize(layout.assigned.len());
-        let before = std::mem::replace(&mut self.layout, layout);
-        self.outbound.log_copies = None; // The copy restarts with the new replicas.
-        self.peers_changed(&before);
-        self.sessions.set_layout(&self.layout);
-        self.dial();
-        self.restart_copies();
-    }
-
-    /// Forgets the progress of removed peers, and marks new peers as not yet connected.
-    fn peers_changed(&mut self, before: &Layout) {
-        let is_removed = |peer: &&PeerStore| self.layout.peer(peer.node).is_none();
-        for removed in before.peers.iter().filter(is_removed).cloned().collect::<Vec<_>>() {
-            self.remove_follower(removed.node);
-            self.on_source_disconnected(removed.node);
-            let same_datacenter =
-                self.layout.peers.iter().filter(|peer| peer.datacenter == removed.datacenter);
-            let remaining: Vec<NodeId> = same_datacenter.map(|peer| peer.node).collect();
-            let logs: Vec<LogNo> = self.catalog.all_open_logs().collect();
-            for log in logs {
-                self.catalog.log_mut(log).forget_store(
-                    removed.node,
-                    removed.datacenter,
-                    remaining.iter().copied(),
-                );
-            }
-        }
-        let is_new = |peer: &&PeerStore| before.peer(peer.node).is_none();
-        let new: Vec<NodeId> = self.layout.peers.iter().filter(is_new).map(|peer| peer.node).collect();
-        new.into_iter().for_each(|node| self.on_source_disconnected(node));
-    }
-
-    /// Counts and logs records of unknown topics. Such records block their log until the topic is known.
-    fn check_unknown_topics(&mut self) {
-        let (records, due) = self.unknown_topics.check(&self.catalog, self.now());
-        self.metrics.unknown_topics.set(i64::try_from(records).unwrap_or(i64::MAX));
-        for (log, topic) in due {
-            tracing::warn!(%log, %topic, "records of an unknown topic are blocking their log");
-        }
-    }
-
-    /// Returns the ID and encoded options of the topic with this name.
-    fn find_topic(&self, name: &str) -> Option<(TopicId, Vec<u8>)> {
-        let id = self.catalog.find_topic(name)?;
-        self.catalog.topic(id).map(|topic| (id, topic.options.clone()))
+        let before = store.set_layout(layout);
+        self.catch_up.cancel_log_copies();
+        self.replication.on_topology_changed(store, &before.topology);
+        self.sequencer.set_layout(&store.layout);
+        self.catch_up.restart_index_copies(store);
     }
 }

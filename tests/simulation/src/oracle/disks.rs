@@ -16,7 +16,7 @@ use super::number_of;
 use super::record::MessageNumber;
 
 /// The column families of a store that hold messages. The names must match
-/// `services/message-store/src/keys.rs`.
+/// `services/message-store/src/disk/keys.rs`.
 const RECORDS: &str = "records";
 const PAYLOADS: &str = "payloads";
 const CHUNKS: &str = "chunks";

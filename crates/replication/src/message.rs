@@ -1,0 +1,88 @@
+//! The contents of the protocol's messages, independent of their encoding.
+
+use std::time::Duration;
+
+use trunkline_types::{LogId, NodeId, Sequence};
+
+/// How long the least urgent traffic waits for a message to piggyback on. This applies to a sibling's copy of
+/// records from another datacenter, and to acknowledgements of such records.
+const LINGER_MAX: Duration = Duration::from_millis(64);
+
+/// Returns whether a stream that last sent at `sent_at` has been idle for long enough to send the least
+/// urgent traffic on its own.
+pub(crate) fn is_linger_over(now: Duration, sent_at: Duration) -> bool {
+    now.saturating_sub(sent_at) >= LINGER_MAX
+}
+
+/// The facts about a follower from which its sources compute the relays of its datacenter.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FollowerStatus {
+    /// Whether the follower has caught up with its siblings since it started, and can act as relay.
+    pub can_relay: bool,
+    /// The stores that the follower cannot replicate from.
+    pub unreachable: Vec<NodeId>,
+}
+
+/// A follower's request to start or stop sending a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogRequest {
+    /// The requested log.
+    pub log: LogId,
+    /// The first sequence that the follower lacks.
+    pub from: Sequence,
+    /// Whether this cancels an earlier request.
+    pub stop: bool,
+}
+
+/// One part of a message from a follower to a source.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FollowerOutput<L> {
+    /// Send the follower's status.
+    Status(FollowerStatus),
+    /// Send the accepted end and the durable end of this log, so that the source knows where to start.
+    Cursor(L),
+    /// Send the notice that all cursors have been sent.
+    CursorsDone,
+    /// Send this request.
+    Request(LogRequest),
+    /// Acknowledge records of a log that is closed and complete here, so that the source stops sending it.
+    AckClosed {
+        /// The closed log.
+        log: LogId,
+        /// The end of the records that the source has sent.
+        end: Sequence,
+    },
+    /// Acknowledge the durable end of this log.
+    Ack(L),
+}
+
+/// One part of a message from a source to a follower, or a disk read for a later message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SourceOutput<L, R> {
+    /// Send the durable end of this log.
+    Announce(L),
+    /// Send the notice that the initial announcements are complete.
+    AnnouncementsDone,
+    /// Send consecutive records.
+    Records {
+        /// The log of the records.
+        log: L,
+        /// The sequence of the first record.
+        from: Sequence,
+        /// The records. Never empty.
+        records: Vec<R>,
+        /// The approximate encoded size of the records.
+        bytes: usize,
+    },
+    /// Read records from disk, and pass them to [`Source::on_loaded`](crate::Source::on_loaded).
+    Load {
+        /// The log to read.
+        log: L,
+        /// The first sequence to read.
+        from: Sequence,
+        /// The log's durable end, at which the read must stop.
+        until: Sequence,
+        /// The approximate maximum size of the result.
+        bytes: usize,
+    },
+}

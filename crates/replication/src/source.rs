@@ -1,0 +1,584 @@
+//! The source side of replication: tracks what each follower has and sends it the rest.
+//!
+//! New records are sent first. Catch-up gets a bounded share, and the total of unacknowledged bytes is
+//! bounded too. Logs that a follower lacks but is not being sent are announced to it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use trunkline_types::{Incarnation, Lane, LogId, NodeId, Sequence};
+
+use crate::announcements::Announcements;
+use crate::message::{FollowerStatus, LogRequest, SourceOutput, is_linger_over};
+use crate::topology::{PeerStore, Topology};
+use crate::view::{LogInfo, RecordCache, StoreView};
+use crate::window::Window;
+
+/// A follower that is more than this many records behind in a log is catching up on it.
+const FRESH_RECORDS_MAX: u64 = 512;
+/// The minimum time without acknowledgements after which a follower counts as stalled.
+const STALL_MIN: Duration = Duration::from_millis(200);
+/// The target size of the records in one message. A single larger record is sent alone.
+const MESSAGE_BYTES: usize = 512 << 10;
+/// The target size of one log's records before the next log gets a turn.
+const TURN_BYTES: usize = 128 << 10;
+/// The estimated encoded size of a record without its body.
+const RECORD_OVERHEAD_BYTES: usize = 64;
+/// Sending new records pauses while a follower has this many unacknowledged bytes.
+const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
+/// The maximum number of announcements per message.
+const ANNOUNCEMENTS_MAX: usize = 1_000;
+
+/// Evidence that a follower has less on disk than it once acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rollback {
+    /// The log that has lost records.
+    pub log: LogId,
+    /// The durable end that an earlier incarnation of the follower acknowledged.
+    pub acknowledged_end: Sequence,
+    /// The durable end that the follower reports now.
+    pub current_end: Sequence,
+}
+
+/// A store's state as the source of its followers. `R` is the driver's record type.
+///
+/// Events for a follower that is not connected are ignored.
+#[derive(Debug)]
+pub struct Source<L, R> {
+    followers: BTreeMap<NodeId, FollowerLink<L, R>>,
+    /// The logs that this store currently appends to. Its other logs are only sent as catch-up.
+    current_logs: BTreeSet<L>,
+    rollbacks: BTreeMap<NodeId, Rollback>,
+    catch_up_bytes_max: usize,
+}
+
+/// Connections.
+impl<L: Copy + Ord, R: Clone> Source<L, R> {
+    /// Creates a source that pauses a follower's catch-up at `catch_up_bytes_max` unacknowledged bytes.
+    pub fn new(catch_up_bytes_max: usize) -> Self {
+        Self {
+            followers: BTreeMap::new(),
+            current_logs: BTreeSet::new(),
+            rollbacks: BTreeMap::new(),
+            catch_up_bytes_max,
+        }
+    }
+
+    /// Adds a follower, replacing its earlier stream. It gets no records until [`Self::on_cursors_done`].
+    pub fn connect(&mut self, peer: &PeerStore, incarnation: Incarnation) {
+        self.followers.insert(peer.node, FollowerLink::new(peer.clone(), incarnation));
+    }
+
+    /// Removes a follower and returns it. If it is in another datacenter, announces this store's own logs to
+    /// its siblings so that they can request them.
+    pub fn disconnect(&mut self, store: &impl StoreView<L>, node: NodeId) -> Option<PeerStore> {
+        let peer = self.followers.remove(&node)?.peer;
+        if !peer.is_local {
+            let me = store.topology().me();
+            self.announce_to_siblings(store, node, peer.datacenter, |log| store.log(log).id.node == me);
+        }
+        Some(peer)
+    }
+
+    /// Returns the followers that can act as relay.
+    pub fn relays(&self) -> impl Iterator<Item = NodeId> {
+        self.followers.iter().filter(|(_, follower)| follower.status.can_relay).map(|(&node, _)| node)
+    }
+
+    /// Returns the evidence against `node`, if [`Self::check_durable_end`] has ever rejected it. All later
+    /// incarnations of that store must be rejected too, because it may have lost other data.
+    pub fn rollback_of(&self, node: NodeId) -> Option<Rollback> {
+        self.rollbacks.get(&node).copied()
+    }
+
+    /// Checks a follower's durable end of `log` against what its earlier incarnations acknowledged.
+    ///
+    /// # Errors
+    /// Returns the evidence if `end` is lower. The driver must reject and disconnect the follower.
+    pub fn check_durable_end(
+        &mut self,
+        store: &impl StoreView<L>,
+        node: NodeId,
+        log: L,
+        end: Sequence,
+    ) -> Result<(), Rollback> {
+        let Some(follower) = self.followers.get(&node) else { return Ok(()) };
+        let acknowledged_end = store.acknowledged_before(log, node, follower.incarnation.counter);
+        if end >= acknowledged_end {
+            return Ok(());
+        }
+        let rollback = Rollback { log: store.log(log).id, acknowledged_end, current_end: end };
+        self.rollbacks.insert(node, rollback);
+        Err(rollback)
+    }
+}
+
+/// Messages from followers.
+impl<L: Copy + Ord, R: Clone> Source<L, R> {
+    /// Handles a follower's cursor: `next` is the first sequence of `log` that it lacks.
+    pub fn on_cursor(&mut self, node: NodeId, log: L, next: Sequence) {
+        if let Some(follower) = self.followers.get_mut(&node) {
+            follower.cursors.insert(log, Cursor { next: next.max(Sequence::FIRST), ..Cursor::default() });
+        }
+    }
+
+    /// Starts sending to a follower that has sent all its cursors.
+    pub fn on_cursors_done(&mut self, store: &impl StoreView<L>, node: NodeId) {
+        let Some(follower) = self.followers.get_mut(&node) else { return };
+        follower.is_ready = true;
+        follower.announcements.begin();
+        for log in store.open_logs() {
+            follower.offer(store, &self.current_logs, log);
+            follower.announce(store, log);
+        }
+    }
+
+    /// Releases the window of the records below `end`, which the follower has acknowledged.
+    pub fn on_ack(&mut self, node: NodeId, log: L, end: Sequence, now: Duration) {
+        if let Some(follower) = self.followers.get_mut(&node) {
+            follower.window.release(log, end, now);
+        }
+    }
+
+    /// Avoids sending the records below `end` to the incarnation `counter` of a follower, because it has them
+    /// or does not need them.
+    pub fn advance_cursor(&mut self, node: NodeId, counter: u32, log: L, end: Sequence) {
+        if let Some(follower) = self.followers.get_mut(&node)
+            && follower.incarnation.counter == counter
+        {
+            let cursor = follower.cursors.entry(log).or_default();
+            cursor.next = cursor.next.max(end);
+        }
+    }
+
+    /// Handles a request to start or stop sending `log`. A start moves the cursor, backward if necessary, and
+    /// treats the log's unacknowledged records as lost.
+    pub fn on_request(
+        &mut self,
+        store: &impl StoreView<L>,
+        node: NodeId,
+        log: L,
+        request: LogRequest,
+        now: Duration,
+    ) {
+        let Some(follower) = self.followers.get_mut(&node) else { return };
+        let cursor = follower.cursors.entry(log).or_default();
+        cursor.is_requested = !request.stop;
+        if !request.stop {
+            (cursor.next, cursor.awaits_skip) = (request.from.max(Sequence::FIRST), false);
+            follower.window.release(log, Sequence::MAX, now);
+            follower.offer(store, &self.current_logs, log);
+        }
+    }
+
+    /// Handles a follower's status, which may make it a relay. Announces the logs of the origins that it can
+    /// no longer reach.
+    pub fn on_status(&mut self, store: &impl StoreView<L>, node: NodeId, status: FollowerStatus) {
+        let Some(follower) = self.followers.get_mut(&node) else { return };
+        let before = std::mem::replace(&mut follower.status, status);
+        for log in store.open_logs() {
+            follower.offer(store, &self.current_logs, log);
+            let origin = store.log(log).id.node;
+            if follower.status.unreachable.contains(&origin) && !before.unreachable.contains(&origin) {
+                follower.announce(store, log);
+            }
+        }
+    }
+}
+
+/// Local events.
+impl<L: Copy + Ord, R: Clone> Source<L, R> {
+    /// Notes that this store has started to append to `log`, in place of `replaced`.
+    pub fn on_origin_log_opened(&mut self, log: L, replaced: Option<L>) {
+        if let Some(replaced) = replaced {
+            self.current_logs.remove(&replaced);
+        }
+        self.current_logs.insert(log);
+    }
+
+    /// Queues a log that has new records for the followers that are sent it.
+    pub fn on_grown(&mut self, store: &impl StoreView<L>, log: L) {
+        for follower in self.followers.values_mut() {
+            follower.offer(store, &self.current_logs, log);
+        }
+    }
+
+    /// Announces a log's new durable end to the remote followers that may have no other source.
+    pub fn on_durable(&mut self, store: &impl StoreView<L>, log: L) {
+        let (topology, LogInfo { id, ended, .. }) = (store.topology(), store.log(log));
+        let lacks_source = |follower: &&FollowerLink<L, R>| {
+            let lacks_relay = id.node == topology.me()
+                && follower.relay(topology, id).is_none_or(|relay| !self.followers.contains_key(&relay));
+            ended || lacks_relay || follower.status.unreachable.contains(&id.node)
+        };
+        let remote = self.followers.values().filter(|follower| !follower.peer.is_local);
+        let nodes: Vec<NodeId> = remote.filter(lacks_source).map(|follower| follower.peer.node).collect();
+        for node in nodes {
+            self.followers.entry(node).and_modify(|follower| follower.announce(store, log));
+        }
+    }
+
+    /// Handles the result of a [`SourceOutput::Load`]. `records` is empty if the first one is unreadable.
+    pub fn on_loaded(&mut self, node: NodeId, log: L, from: Sequence, records: Vec<R>) {
+        let Some(follower) = self.followers.get_mut(&node) else { return };
+        follower.is_loading = false;
+        if records.is_empty() {
+            // Unless the record is trimmed, the follower will switch to another source.
+            follower.unqueue(log);
+        } else {
+            follower.loaded = Some((log, from, records));
+        }
+    }
+
+    /// Handles the trimmed records `from..to`, which a follower needs. Returns whether the driver must send a
+    /// skip. The log then pauses until the follower requests the rest.
+    ///
+    /// Returns `false` if earlier records must be sent first. The trimmed range is then detected again.
+    pub fn on_trimmed(&mut self, node: NodeId, log: L, from: Sequence, to: Sequence) -> bool {
+        let cursor = self.followers.get_mut(&node).and_then(|follower| follower.cursors.get_mut(&log));
+        let Some(cursor) = cursor.filter(|cursor| cursor.next == from) else { return false };
+        (cursor.next, cursor.awaits_skip) = (to, true);
+        true
+    }
+
+    /// Removes the state of a log that is closed and complete.
+    pub fn forget(&mut self, log: L, now: Duration) {
+        self.current_logs.remove(&log);
+        for follower in self.followers.values_mut() {
+            follower.window.release(log, Sequence::MAX, now);
+            follower.cursors.remove(&log);
+            follower.announcements.remove(log);
+        }
+    }
+
+    /// Returns whether [`Self::check_progress`] has anything to check.
+    pub fn needs_progress_check(&self) -> bool {
+        self.followers.values().any(|follower| {
+            !follower.announcements.is_empty() || (!follower.peer.is_local && !follower.window.is_empty())
+        })
+    }
+
+    /// Schedules the pending announcements. If a remote follower has stalled, announces its unacknowledged
+    /// logs to its siblings.
+    pub fn check_progress(&mut self, store: &impl StoreView<L>, now: Duration) {
+        let stalled = self.followers.values().filter(|follower| follower.is_stalled(now));
+        let stalled: Vec<(NodeId, u16, Vec<L>)> = stalled
+            .map(|follower| (follower.peer.node, follower.peer.datacenter, follower.window.logs().collect()))
+            .collect();
+        for (node, datacenter, logs) in stalled {
+            self.announce_to_siblings(store, node, datacenter, |log| logs.binary_search(&log).is_ok());
+        }
+        for follower in self.followers.values_mut() {
+            follower.announcements.tick();
+        }
+    }
+
+    fn announce_to_siblings(
+        &mut self,
+        store: &impl StoreView<L>,
+        node: NodeId,
+        datacenter: u16,
+        is_selected: impl Fn(L) -> bool,
+    ) {
+        for sibling in self.followers.values_mut() {
+            if sibling.peer.node != node && sibling.peer.datacenter == datacenter {
+                store
+                    .open_logs()
+                    .filter(|&log| is_selected(log))
+                    .for_each(|log| sibling.announce(store, log));
+            }
+        }
+    }
+}
+
+/// Messages to followers.
+impl<L: Copy + Ord, R: Clone> Source<L, R> {
+    /// Returns the followers with records that wait for a tick of the driver's batch timer.
+    pub fn lingering(&self) -> impl Iterator<Item = NodeId> {
+        let waiting =
+            self.followers.values().filter(|follower| !follower.fresh.is_empty() && !follower.is_urgent);
+        waiting.map(|follower| follower.peer.node)
+    }
+
+    /// Returns whether the driver should call [`Self::poll`] for this follower. `is_tick` is true at a tick of
+    /// the driver's batch timer.
+    pub fn is_due(&self, node: NodeId, now: Duration, is_tick: bool) -> bool {
+        let Some(follower) = self.followers.get(&node).filter(|follower| follower.is_ready) else {
+            return false;
+        };
+        let may_send = follower.is_urgent || (is_tick && is_linger_over(now, follower.sent_at));
+        follower.announcements.is_due()
+            || (may_send && !follower.fresh.is_empty())
+            || !follower.catch_up.is_empty()
+            || follower.loaded.is_some()
+    }
+
+    /// Appends the parts of the next message to `out`: announcements, new records, and then catch-up. Appends
+    /// nothing if the follower's window is full.
+    pub fn poll<C: RecordCache<L, Record = R>>(
+        &mut self,
+        store: &impl StoreView<L>,
+        cache: &C,
+        node: NodeId,
+        now: Duration,
+        out: &mut Vec<SourceOutput<L, R>>,
+    ) {
+        let Some(follower) = self.followers.get_mut(&node) else { return };
+        let (logs, is_done) = follower.announcements.take(ANNOUNCEMENTS_MAX);
+        out.extend(logs.into_iter().map(SourceOutput::Announce));
+        out.extend(is_done.then_some(SourceOutput::AnnouncementsDone));
+        let mut message_bytes = 0;
+        for is_catch_up in [false, true] {
+            while message_bytes < MESSAGE_BYTES {
+                let turn = if is_catch_up {
+                    follower.next_catch_up(store, cache, self.catch_up_bytes_max, out)
+                } else {
+                    follower.next_fresh(store, cache)
+                };
+                let Some((log, from, records)) = turn else { break };
+                let bytes = records.iter().map(|record| C::body_bytes(record) + RECORD_OVERHEAD_BYTES).sum();
+                let end = from + records.len() as u64;
+                follower
+                    .cursors
+                    .entry(log)
+                    .and_modify(|cursor| (cursor.next, cursor.is_queued) = (end, false));
+                // Lane 1 records do not count against the window, because the follower may wait minutes for
+                // their payloads.
+                if store.log(log).id.lane != Lane::LARGE {
+                    follower.window.on_sent(log, end, bytes, is_catch_up, now);
+                }
+                follower.offer(store, &self.current_logs, log);
+                message_bytes += bytes;
+                out.push(SourceOutput::Records { log, from, records, bytes });
+            }
+        }
+        // This batch has already lingered, so send the rest immediately.
+        follower.is_urgent = !follower.fresh.is_empty();
+    }
+
+    /// Notes that the driver has sent a message to this follower.
+    pub fn on_sent(&mut self, node: NodeId, now: Duration) {
+        if let Some(follower) = self.followers.get_mut(&node) {
+            follower.sent_at = now;
+        }
+    }
+}
+
+/// One follower's position in one log.
+#[derive(Clone, Copy, Debug)]
+struct Cursor {
+    /// The next sequence to send. The follower has, or has been sent, all earlier ones.
+    next: Sequence,
+    is_requested: bool,
+    /// The log is in the follower's fresh or catch-up queue, or is being read from disk.
+    is_queued: bool,
+    /// The follower was sent a skip up to `next`. Sending pauses until it has verified the skip and requests
+    /// the rest, because records sent earlier would only use up the window of other logs.
+    awaits_skip: bool,
+}
+
+impl Default for Cursor {
+    fn default() -> Self {
+        Self { next: Sequence::FIRST, is_requested: false, is_queued: false, awaits_skip: false }
+    }
+}
+
+/// Consecutive records with their log and first sequence.
+type Turn<L, R> = (L, Sequence, Vec<R>);
+
+/// The state of the stream to one follower.
+#[derive(Debug)]
+struct FollowerLink<L, R> {
+    peer: PeerStore,
+    incarnation: Incarnation,
+    status: FollowerStatus,
+    /// The follower has sent all its cursors.
+    is_ready: bool,
+    /// Holds only what the follower has reported or requested on this stream, not the progress of its earlier
+    /// incarnations.
+    cursors: BTreeMap<L, Cursor>,
+    /// Logs with a few new records to send.
+    fresh: VecDeque<L>,
+    /// A log in `fresh` must be sent immediately. Otherwise they piggyback on another message or wait for a
+    /// tick.
+    is_urgent: bool,
+    sent_at: Duration,
+    /// Logs on which the follower is catching up.
+    catch_up: VecDeque<L>,
+    /// Records are being read from disk for this follower.
+    is_loading: bool,
+    /// Records that were read from disk and have not been sent yet.
+    loaded: Option<Turn<L, R>>,
+    announcements: Announcements<L>,
+    window: Window<L>,
+}
+
+impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
+    fn new(peer: PeerStore, incarnation: Incarnation) -> Self {
+        Self {
+            peer,
+            incarnation,
+            status: FollowerStatus::default(),
+            is_ready: false,
+            cursors: BTreeMap::new(),
+            fresh: VecDeque::new(),
+            is_urgent: false,
+            sent_at: Duration::ZERO,
+            catch_up: VecDeque::new(),
+            is_loading: false,
+            loaded: None,
+            announcements: Announcements::new(),
+            window: Window::new(),
+        }
+    }
+
+    /// Returns the relay of a log in the follower's datacenter, according to the follower's status.
+    fn relay(&self, topology: &Topology, log: LogId) -> Option<NodeId> {
+        topology.relay(log.bucket, self.peer.datacenter, &self.status.unreachable)
+    }
+
+    /// Returns whether this is a remote follower that has stopped acknowledging records.
+    fn is_stalled(&self, now: Duration) -> bool {
+        !self.peer.is_local && self.window.is_stalled(now, STALL_MIN.max(self.peer.round_trip * 2))
+    }
+
+    /// Returns whether a log is sent to this follower. A sibling gets every log except those it is writing, a
+    /// remote relay gets this store's own logs, and any replica gets the logs that it requests.
+    fn should_send(&self, topology: &Topology, id: LogId, cursor: Cursor) -> bool {
+        let node = self.peer.node;
+        if !topology.is_replica(node, id.bucket) {
+            return false;
+        }
+        if cursor.is_requested {
+            return true;
+        }
+        if self.peer.is_local {
+            return !(id.node == node && id.incarnation == self.incarnation);
+        }
+        id.node == topology.me() && self.status.can_relay && self.relay(topology, id) == Some(node)
+    }
+
+    /// Queues `log` if it has records to send.
+    fn offer(&mut self, store: &impl StoreView<L>, current_logs: &BTreeSet<L>, log: L) {
+        if !self.is_ready {
+            return;
+        }
+        let (topology, LogInfo { id, accepted_end, .. }) = (store.topology(), store.log(log));
+        let cursor = self.cursors.get(&log).copied().unwrap_or_default();
+        if cursor.is_queued
+            || cursor.awaits_skip
+            || cursor.next >= accepted_end
+            || !self.should_send(topology, id, cursor)
+        {
+            return;
+        }
+        self.cursors.insert(log, Cursor { is_queued: true, ..cursor });
+        let is_superseded = id.node == topology.me() && !current_logs.contains(&log);
+        if is_superseded || accepted_end - cursor.next > FRESH_RECORDS_MAX {
+            self.catch_up.push_back(log);
+        } else {
+            self.fresh.push_back(log);
+            // A sibling's copy of remote records is not urgent, because readers try the relay first and the
+            // leader counts datacenters, not stores.
+            self.is_urgent |= !self.peer.is_local || topology.is_local(id.node);
+        }
+    }
+
+    /// Announces `log` if the follower may be behind on it.
+    fn announce(&mut self, store: &impl StoreView<L>, log: L) {
+        let (topology, LogInfo { id, durable_end, .. }) = (store.topology(), store.log(log));
+        let cursor = self.cursors.get(&log).copied().unwrap_or_default();
+        if self.is_ready
+            && topology.is_replica(self.peer.node, id.bucket)
+            && durable_end > cursor.next
+            && (self.peer.is_local || !self.should_send(topology, id, cursor))
+        {
+            self.announcements.add(log);
+        }
+    }
+
+    /// Returns the next records from the fresh queue, unless the window is full.
+    fn next_fresh<C: RecordCache<L, Record = R>>(
+        &mut self,
+        store: &impl StoreView<L>,
+        cache: &C,
+    ) -> Option<Turn<L, R>> {
+        while self.window.bytes() < IN_FLIGHT_BYTES_MAX {
+            let log = self.fresh.pop_front()?;
+            let Some(next) = self.next_to_send(log) else { continue };
+            let records = cached_records(store, cache, log, next);
+            if !records.is_empty() {
+                return Some((log, next, records));
+            }
+            // The records have left the cache, so read them from disk as catch-up.
+            self.catch_up.push_back(log);
+        }
+        None
+    }
+
+    /// Returns the next catch-up records, unless their share of the window is full. If they are not in memory,
+    /// appends a disk read to `out` instead.
+    fn next_catch_up<C: RecordCache<L, Record = R>>(
+        &mut self,
+        store: &impl StoreView<L>,
+        cache: &C,
+        bytes_max: usize,
+        out: &mut Vec<SourceOutput<L, R>>,
+    ) -> Option<Turn<L, R>> {
+        if self.window.catch_up_bytes() >= bytes_max || self.is_loading {
+            return None;
+        }
+        if let Some((log, from, records)) = self.loaded.take() {
+            match self.next_to_send(log) {
+                Some(next) if next == from => return Some((log, from, records)),
+                // The follower has requested another position in the meantime.
+                Some(_) => self.catch_up.push_back(log),
+                None => {}
+            }
+        }
+        loop {
+            let log = self.catch_up.pop_front()?;
+            let Some(next) = self.next_to_send(log) else { continue };
+            let records = cached_records(store, cache, log, next);
+            if !records.is_empty() {
+                return Some((log, next, records));
+            }
+            let until = store.log(log).durable_end;
+            if next < until {
+                self.is_loading = true;
+                out.push(SourceOutput::Load { log, from: next, until, bytes: TURN_BYTES });
+                return None;
+            }
+            self.unqueue(log);
+        }
+    }
+
+    /// Returns the next sequence to send of a dequeued log, or `None` if it must not be sent now.
+    fn next_to_send(&mut self, log: L) -> Option<Sequence> {
+        let cursor = self.cursors.get_mut(&log)?;
+        cursor.is_queued &= !cursor.awaits_skip;
+        cursor.is_queued.then_some(cursor.next)
+    }
+
+    fn unqueue(&mut self, log: L) {
+        if let Some(cursor) = self.cursors.get_mut(&log) {
+            cursor.is_queued = false;
+        }
+    }
+}
+
+/// Returns about [`TURN_BYTES`] of cached records, starting at `from`.
+fn cached_records<L: Copy, C: RecordCache<L>>(
+    store: &impl StoreView<L>,
+    cache: &C,
+    log: L,
+    from: Sequence,
+) -> Vec<C::Record> {
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    for seq in from.up_to(store.log(log).accepted_end) {
+        let Some(record) = cache.get(log, seq).filter(|_| bytes < TURN_BYTES) else { break };
+        bytes += C::body_bytes(record);
+        records.push(record.clone());
+    }
+    records
+}

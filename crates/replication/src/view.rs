@@ -1,0 +1,52 @@
+//! Read-only access to the driver's logs and cached records.
+
+use trunkline_types::{LogId, NodeId, Sequence};
+
+use crate::topology::Topology;
+
+/// The progress of one origin log in this store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogInfo {
+    /// The log's cluster-wide ID.
+    pub id: LogId,
+    /// The end of the records that this store has received, whether or not they are durable.
+    pub accepted_end: Sequence,
+    /// The end of the records that are durable in this store.
+    pub durable_end: Sequence,
+    /// The log's final end, once its ordering group has closed it.
+    pub closed: Option<Sequence>,
+    /// Whether the origin is known to append no more records.
+    pub ended: bool,
+}
+
+/// The state of the local store that the protocol's decisions depend on.
+///
+/// The state machines query only logs that the driver has passed to them and has not asked them to forget.
+pub trait StoreView<L> {
+    /// Returns the current placement of replicas.
+    fn topology(&self) -> &Topology;
+
+    /// Returns the logs that take part in replication: all except those that are closed and complete here.
+    fn open_logs(&self) -> impl Iterator<Item = L>;
+
+    /// Returns the local progress of `log`.
+    fn log(&self, log: L) -> LogInfo;
+
+    /// Returns the highest durable end of `log` that `peer` has acknowledged or announced.
+    fn acknowledged_by(&self, log: L, peer: NodeId) -> Sequence;
+
+    /// Returns the highest durable end of `log` that `peer` reported in its incarnations before `counter`.
+    fn acknowledged_before(&self, log: L, peer: NodeId, counter: u32) -> Sequence;
+}
+
+/// The records that a source can send without reading from disk.
+pub trait RecordCache<L> {
+    /// The driver's record type, which the protocol treats as opaque.
+    type Record: Clone;
+
+    /// Returns a record if it is in memory.
+    fn get(&self, log: L, seq: Sequence) -> Option<&Self::Record>;
+
+    /// Returns the size of a record's body in bytes.
+    fn body_bytes(record: &Self::Record) -> usize;
+}

@@ -1,0 +1,525 @@
+//! The coordinator role: appends records from push servers to the current origin log of their bucket, and
+//! sends a result at each ack level that they reach.
+
+pub(crate) mod input;
+mod spans;
+pub(crate) mod stream;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::sync::OwnedSemaphorePermit;
+use trunkline_ordering::group::{OrderedRun, Predecessor};
+use trunkline_ordering::store::{AppendStage, AppendUpdate, LogNo, LogRollover, PendingAppends, Run};
+use trunkline_ports::{NodeContext, Span};
+use trunkline_runtime::Shutdown;
+use trunkline_types::limits::DEADLINE_MAX;
+use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, ProducerSeq, TopicId};
+use trunkline_wire::Status;
+use trunkline_wire::convert::{Malformed, producer};
+use trunkline_wire::internal::{
+    Accepted, AppendRecord, AppendResponse, AppendResult, Barrier, Duplicate, Everywhere, Ordered, Record,
+    Stored, append_result,
+};
+use trunkline_wire::status::{self, reason};
+use trunkline_wire::v1::AckLevel;
+
+use self::input::AppendInput;
+use self::spans::PushSpans;
+use crate::blobs::Blobs;
+use crate::convert;
+use crate::diverged::DivergedGroups;
+use crate::metrics::Metrics;
+use crate::state::{Effect, StoreState};
+use crate::stream_queue::StreamTx;
+
+/// The maximum number of pushes waiting for a result. Further pushes are rejected.
+const WAITING_MAX: usize = 1 << 18;
+/// The maximum number of unsent results per stream. A stream that exceeds it is closed.
+const UNSENT_RESULTS_MAX: usize = 1 << 17;
+/// The retry delay suggested to a push that was rejected because too many are waiting.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+
+/// Identifies a push by its stream ID and its tag in that stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct PushId {
+    stream: u64,
+    tag: u64,
+}
+
+#[derive(Debug)]
+struct AppendStream {
+    tx: StreamTx<AppendResponse>,
+    results: Vec<AppendResult>,
+}
+
+/// The coordinator's origin logs and the pushes that are waiting for results.
+#[derive(Debug)]
+pub(crate) struct Coordinator {
+    ctx: NodeContext,
+    shutdown: Shutdown,
+    diverged: DivergedGroups,
+    metrics: Metrics,
+    /// This incarnation's current lane 0 log of each bucket.
+    current: Vec<Option<LogNo>>,
+    /// This incarnation's lane 1 log of each bucket.
+    current_large: BTreeMap<Bucket, LogNo>,
+    /// Decides, for each bucket, when to start an overtaking log.
+    rollovers: Vec<LogRollover>,
+    appends: BTreeMap<LogNo, PendingAppends<PushId>>,
+    streams: BTreeMap<u64, AppendStream>,
+    /// Streams that have unsent results.
+    streams_with_results: BTreeSet<u64>,
+    waiting: usize,
+    spans: PushSpans<PushId>,
+}
+
+impl Coordinator {
+    pub(crate) fn new(
+        ctx: NodeContext,
+        shutdown: Shutdown,
+        diverged: DivergedGroups,
+        metrics: Metrics,
+        buckets: usize,
+    ) -> Self {
+        Self {
+            ctx,
+            shutdown,
+            diverged,
+            metrics,
+            current: vec![None; buckets],
+            current_large: BTreeMap::new(),
+            rollovers: vec![LogRollover::default(); buckets],
+            appends: BTreeMap::new(),
+            streams: BTreeMap::new(),
+            streams_with_results: BTreeSet::new(),
+            waiting: 0,
+            spans: PushSpans::new(),
+        }
+    }
+
+    pub(crate) fn on_input(&mut self, store: &mut StoreState, blobs: &mut Blobs, input: AppendInput) {
+        match input {
+            AppendInput::Opened { stream, tx } => {
+                self.streams.insert(stream, AppendStream { tx, results: Vec::new() });
+            }
+            AppendInput::Append { stream, records, permit } => {
+                self.append(store, blobs, stream, records, permit)
+            }
+            AppendInput::BeginUpload { header, reply } => {
+                let admitted = self.admit(store, header.topic, None);
+                let _ = reply.send(admitted.and_then(|()| blobs.begin_upload(header)));
+            }
+        }
+    }
+
+    /// Adopts the bucket count of a new cluster map.
+    pub(crate) fn resize(&mut self, buckets: usize) {
+        self.current.resize(buckets, None);
+        self.rollovers.resize(buckets, LogRollover::default());
+    }
+
+    /// Returns the number of pushes that are waiting for a result.
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting
+    }
+
+    /// Returns whether the limit on waiting pushes has been reached.
+    fn is_full(&self) -> bool {
+        self.waiting >= WAITING_MAX
+    }
+
+    /// Returns whether a push is waiting for a record of this log below `end`.
+    pub(crate) fn waits_below(&self, log: LogNo, end: u64) -> bool {
+        self.appends.get(&log).is_some_and(|appends| appends.has_pending_below(end))
+    }
+
+    fn append(
+        &mut self,
+        store: &mut StoreState,
+        blobs: &mut Blobs,
+        stream: u64,
+        records: Vec<AppendRecord>,
+        permit: OwnedSemaphorePermit,
+    ) {
+        for record in records {
+            let push = PushId { stream, tag: record.tag };
+            let span = self.ctx.traces.child_span(Some(&record.traceparent), "append");
+            if let Err(rejection) = self.append_one(store, blobs, push, record, span.as_ref()) {
+                self.metrics.rejected.inc();
+                span.inspect(|span| span.attribute("refused", rejection.message().to_owned()));
+                let rejection =
+                    append_result::Kind::Rejected(status::to_message(&status::not_stored(&rejection)));
+                self.queue_result(push, rejection);
+            }
+        }
+        store.batcher.hold_permit(permit);
+    }
+
+    fn append_one(
+        &mut self,
+        store: &mut StoreState,
+        blobs: &mut Blobs,
+        push: PushId,
+        append: AppendRecord,
+        span: Option<&Span>,
+    ) -> Result<(), Status> {
+        let level = match AckLevel::try_from(append.level) {
+            Ok(AckLevel::None) => None,
+            Ok(AckLevel::Unspecified | AckLevel::Local) => Some(AppendStage::Stored),
+            Ok(AckLevel::Ordered) => Some(AppendStage::Ordered),
+            Ok(AckLevel::Everywhere) => Some(AppendStage::Everywhere),
+            Err(_) => return Err(status::invalid("level", "is unknown")),
+        };
+        if level.is_some_and(|level| self.waiting >= waiting_max(level)) {
+            return Err(status::overloaded("too many pushes are waiting for this ack level", RETRY_AFTER));
+        }
+        if let Some(barrier) = append.barrier {
+            return self.barrier(store, push, barrier, append.timeout_ms);
+        }
+        let record = append.record.ok_or_else(|| status::invalid("record", "is missing"))?;
+        let run = convert::record_run(&record)?;
+        self.admit(store, run.topic, run.producer_seq)?;
+        let (log, seq) = match append.upload {
+            0 => self.append_small(store, &record, run),
+            upload => self.append_large(store, blobs, &record, run, upload)?,
+        };
+        let duplicate = run
+            .producer_seq
+            .is_some_and(|key| store.catalog.producers_mut().record_appended(run.topic, &key));
+        self.metrics.appended.inc();
+        match level {
+            None => {
+                span.inspect(|span| span.event("accepted"));
+                self.queue_result(push, append_result::Kind::Accepted(Accepted {}));
+            }
+            Some(level) => {
+                let deadline = deadline(store.now(), append.timeout_ms);
+                self.wait_for(log, seq, push, level, deadline, duplicate);
+                if let Some(span) = span {
+                    self.spans.begin(push, span.clone(), level, deadline);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn append_small(&mut self, store: &mut StoreState, record: &Record, run: Run) -> (LogNo, u64) {
+        let (now, bucket) = (store.now(), run.topic.bucket());
+        let log = self.current_log(store, bucket, now);
+        let seq = store.catalog.log(log).accepted_end();
+        store.catalog.accept(log, seq, &[run]);
+        store.add_record(log, seq, record, run);
+        if store.layout.datacenters > 1 {
+            self.rollovers[usize::from(bucket.0)].appended(now);
+        }
+        (log, seq)
+    }
+
+    fn append_large(
+        &mut self,
+        store: &mut StoreState,
+        blobs: &mut Blobs,
+        record: &Record,
+        run: Run,
+        upload: u64,
+    ) -> Result<(LogNo, u64), Status> {
+        let payload_ref = blobs.claim_upload(upload, record)?;
+        let log = self.current_large_log(store, run.topic.bucket());
+        let seq = store.catalog.log(log).accepted_end();
+        store.catalog.accept(log, seq, &[run]);
+        blobs.add_record(store, log, seq, record, run, payload_ref);
+        self.metrics.payloads_uploaded.inc();
+        Ok((log, seq))
+    }
+
+    /// Handles a barrier. It completes when all records in the current log of its bucket and lane are
+    /// sequenced, or immediately if it names a producer that has no unsequenced records.
+    fn barrier(
+        &mut self,
+        store: &StoreState,
+        push: PushId,
+        barrier: Barrier,
+        timeout_ms: u32,
+    ) -> Result<(), Status> {
+        let bucket = Bucket(u16::try_from(barrier.bucket).map_err(|_| Malformed("barrier.bucket"))?);
+        let log = match u8::try_from(barrier.lane).map(Lane) {
+            Ok(Lane::SMALL) => self.current.get(usize::from(bucket.0)).copied().flatten(),
+            Ok(Lane::LARGE) => self.current_large.get(&bucket).copied(),
+            _ => return Err(Malformed("barrier.lane").into()),
+        };
+        let producer_id =
+            (!barrier.producer_id.is_empty()).then(|| producer(&barrier.producer_id)).transpose()?;
+        let waits =
+            |producer_id| store.catalog.producers().has_unsequenced(TopicId(barrier.topic_id), &producer_id);
+        let log = log.filter(|_| producer_id.is_none_or(waits));
+        let open = log.and_then(|log| Some((log, store.catalog.get(log)?)));
+        match open {
+            Some(_) if self.is_full() => {
+                return Err(status::overloaded("too many pushes are waiting for results", RETRY_AFTER));
+            }
+            Some((log, state)) if state.ordered_end() < state.accepted_end() => {
+                let last = state.accepted_end() - 1;
+                self.wait_for(
+                    log,
+                    last,
+                    push,
+                    AppendStage::Ordered,
+                    deadline(store.now(), timeout_ms),
+                    false,
+                );
+            }
+            _ => self.queue_result(push, append_result::Kind::Ordered(Ordered { message_id: 0 })),
+        }
+        Ok(())
+    }
+
+    /// Registers a push that waits for a record to reach `level`.
+    fn wait_for(
+        &mut self,
+        log: LogNo,
+        seq: u64,
+        push: PushId,
+        level: AppendStage,
+        deadline: Duration,
+        duplicate: bool,
+    ) {
+        self.appends.entry(log).or_default().push(seq, push, level, deadline, duplicate);
+        self.waiting += 1;
+    }
+
+    /// Checks that a record of this topic may be appended. An unknown topic is allowed, because its order
+    /// event may still be on its way.
+    fn admit(
+        &self,
+        store: &StoreState,
+        topic: TopicId,
+        producer_seq: Option<ProducerSeq>,
+    ) -> Result<(), Status> {
+        if self.shutdown.is_draining() {
+            return Err(status::unavailable(reason::DRAINING, "the store is draining"));
+        }
+        if topic.counter() == 0 || !store.catalog.is_replica_of(topic.bucket()) {
+            return Err(status::failed_precondition(
+                reason::STALE,
+                "this store is not a replica of the topic's bucket",
+            ));
+        }
+        self.diverged.check(topic.bucket())?;
+        if store.catalog.is_deleted(topic) {
+            return Err(status::not_found("the topic was deleted"));
+        }
+        if self.is_full() {
+            return Err(status::overloaded("too many pushes are waiting for results", RETRY_AFTER));
+        }
+        let within_limits = producer_seq.map_or(Ok(()), |key| store.catalog.producers().check(topic, &key));
+        within_limits.map_err(|error| status::producer_limit(error.to_string()))
+    }
+
+    /// Returns the bucket's current lane 0 log. Opens a new one if there is none or an overtaking log is due.
+    fn current_log(&mut self, store: &mut StoreState, bucket: Bucket, now: Duration) -> LogNo {
+        let index = usize::from(bucket.0);
+        let current = self.current[index];
+        let overtaking = self.rollovers[index].take_due(now);
+        let predecessor = match current {
+            Some(log) if !overtaking => return log,
+            Some(log) => {
+                let (ordinal, end) =
+                    (store.catalog.log(log).log_id.ordinal.0, store.catalog.log(log).accepted_end());
+                Some(Predecessor { ordinal, end, overtaking })
+            }
+            None => None,
+        };
+        let ordinal = Ordinal(predecessor.map_or(1, |before| before.ordinal + 1));
+        let (node, incarnation) = (store.me(), self.ctx.identity.incarnation);
+        let name = LogId { bucket, node, incarnation, lane: Lane(0), ordinal };
+        let log = store.open_log(name, predecessor);
+        self.current[index] = Some(log);
+        store.emit(Effect::OriginLogOpened { log, replaced: current });
+        if predecessor.is_some() {
+            tracing::info!(log = %name, "an outage has ended: fresh messages overtake the backlog");
+        }
+        log
+    }
+
+    /// Returns this incarnation's lane 1 log of a bucket, opening it if necessary. Lane 1 has no overtaking
+    /// logs.
+    fn current_large_log(&mut self, store: &mut StoreState, bucket: Bucket) -> LogNo {
+        if let Some(&log) = self.current_large.get(&bucket) {
+            return log;
+        }
+        let (node, incarnation) = (store.me(), self.ctx.identity.incarnation);
+        let name = LogId { bucket, node, incarnation, lane: Lane::LARGE, ordinal: Ordinal(1) };
+        let log = store.open_log(name, None);
+        self.current_large.insert(bucket, log);
+        store.emit(Effect::OriginLogOpened { log, replaced: None });
+        log
+    }
+
+    /// Sends `Stored` and `Everywhere` results for the records of `log` below these ends.
+    pub(crate) fn on_replica_progress(
+        &mut self,
+        store: &StoreState,
+        log: LogNo,
+        stored_end: u64,
+        everywhere_end: u64,
+    ) {
+        let results = self.step(log, |appends, results| {
+            appends.stored(stored_end, results);
+            appends.everywhere(everywhere_end, results);
+        });
+        self.queue_results(store, log, results);
+    }
+
+    /// Notes that more of one of this store's logs is durable in another datacenter.
+    pub(crate) fn on_remote_progress(&mut self, store: &StoreState, log: LogNo, is_caught_up: bool) {
+        let bucket = usize::from(store.catalog.log(log).log_id.bucket.0);
+        if self.current.get(bucket) == Some(&Some(log)) {
+            self.rollovers[bucket].progressed(store.now(), is_caught_up);
+        }
+    }
+
+    /// Sends `Ordered` and `Duplicate` results for records that have been sequenced.
+    pub(crate) fn on_records_ordered(
+        &mut self,
+        store: &StoreState,
+        log: LogNo,
+        from: u64,
+        runs: &[OrderedRun],
+    ) {
+        let results = self.step(log, |appends, results| appends.ordered(from, runs, results));
+        self.queue_results(store, log, results);
+    }
+
+    /// Completes the pushes of a closed log. A log closes only after every replica in every datacenter has it
+    /// on disk up to its end.
+    pub(crate) fn on_log_closed(&mut self, store: &StoreState, log: LogNo) {
+        let results = self.step(log, |appends, results| appends.everywhere(u64::MAX, results));
+        self.queue_results(store, log, results);
+        let waiting = self.appends.remove(&log).map_or(0, |appends| appends.len());
+        self.waiting -= waiting;
+    }
+
+    fn queue_results(&mut self, store: &StoreState, log: LogNo, results: Vec<AppendUpdate<PushId>>) {
+        let name = store.catalog.log(log).log_id;
+        for result in results {
+            self.spans.on_result(&result);
+            match result {
+                AppendUpdate::Stored { push, seq, duplicate } => {
+                    let stored = Stored { log: Some(name.into()), sequence: seq, duplicate };
+                    self.queue_result(push, append_result::Kind::Stored(stored));
+                }
+                AppendUpdate::Ordered { push, id } => {
+                    self.queue_result(push, append_result::Kind::Ordered(Ordered { message_id: id }));
+                }
+                AppendUpdate::Duplicate { push } => {
+                    self.queue_result(push, append_result::Kind::Duplicate(Duplicate {}));
+                }
+                AppendUpdate::Everywhere { push } => {
+                    let datacenters =
+                        store.layout.map.active_datacenters().map(|dc| dc.name.0.clone()).collect();
+                    self.queue_result(push, append_result::Kind::Everywhere(Everywhere { datacenters }));
+                }
+            }
+        }
+    }
+
+    /// Notes that a follower in another datacenter has connected, which may end an outage.
+    pub(crate) fn on_remote_follower(&mut self, store: &StoreState, node: NodeId) {
+        let now = store.now();
+        for (bucket, rollover) in (0u16..).zip(self.rollovers.iter_mut()) {
+            if store.topology().is_replica(node, Bucket(bucket)) {
+                rollover.follower_connected(now);
+            }
+        }
+    }
+
+    /// Sends the queued results. Drops streams that are closed or too far behind.
+    pub(crate) fn flush(&mut self) {
+        let streams = &mut self.streams;
+        self.streams_with_results.retain(|id| {
+            let Some(stream) = streams.get_mut(id) else { return false };
+            if stream.tx.is_closed() || stream.results.len() > UNSENT_RESULTS_MAX {
+                streams.remove(id);
+                return false;
+            }
+            if !stream.tx.has_capacity() {
+                return true;
+            }
+            let results = std::mem::take(&mut stream.results);
+            stream.tx.send(AppendResponse { hello: None, results });
+            false
+        });
+    }
+
+    /// Drops pushes that have timed out or whose stream has closed.
+    pub(crate) fn each_second(&mut self, store: &StoreState) {
+        let now = store.now();
+        self.streams.retain(|_, stream| !stream.tx.is_closed());
+        let streams = &self.streams;
+        for appends in self.appends.values_mut() {
+            appends.expire(now, |push| !streams.contains_key(&push.stream));
+        }
+        self.spans.expire(now, |push| !streams.contains_key(&push.stream));
+        self.appends.retain(|_, appends| !appends.is_empty());
+        self.waiting = self.appends.values().map(PendingAppends::len).sum();
+    }
+
+    fn queue_result(&mut self, push: PushId, kind: append_result::Kind) {
+        if let Some(stream) = self.streams.get_mut(&push.stream) {
+            stream.results.push(AppendResult { tag: push.tag, kind: Some(kind) });
+            self.streams_with_results.insert(push.stream);
+        }
+    }
+
+    /// Applies `step` to the pushes waiting for one log, and returns the results that it produces.
+    fn step(
+        &mut self,
+        log: LogNo,
+        step: impl FnOnce(&mut PendingAppends<PushId>, &mut Vec<AppendUpdate<PushId>>),
+    ) -> Vec<AppendUpdate<PushId>> {
+        let mut results = Vec::new();
+        if let Some(appends) = self.appends.get_mut(&log) {
+            let before = appends.len();
+            step(appends, &mut results);
+            self.waiting -= before - appends.len();
+        }
+        results
+    }
+}
+
+/// Returns the number of waiting pushes at which pushes at `level` are rejected. The levels that stall when
+/// other datacenters are unreachable are rejected earlier, so that their backlog leaves capacity for the lower
+/// levels (I7).
+fn waiting_max(level: AppendStage) -> usize {
+    match level {
+        AppendStage::Stored => WAITING_MAX,
+        AppendStage::Ordered => WAITING_MAX / 4 * 3,
+        AppendStage::Everywhere => WAITING_MAX / 2,
+    }
+}
+
+/// Returns the deadline of a push. A timeout of 0 selects the maximum.
+fn deadline(now: Duration, timeout_ms: u32) -> Duration {
+    match timeout_ms {
+        0 => now + DEADLINE_MAX,
+        ms => now + Duration::from_millis(ms.into()).min(DEADLINE_MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn higher_levels_are_rejected_first() {
+        let full = |waiting: usize| {
+            [AppendStage::Stored, AppendStage::Ordered, AppendStage::Everywhere]
+                .map(|level| waiting >= waiting_max(level))
+        };
+        assert_eq!(full(131_071), [false, false, false]);
+        assert_eq!(full(131_072), [false, false, true]);
+        assert_eq!(full(196_608), [false, true, true]);
+        assert_eq!(full(262_144), [true, true, true]);
+    }
+}

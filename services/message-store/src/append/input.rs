@@ -1,0 +1,20 @@
+//! The inputs of the coordinator.
+
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use trunkline_wire::Status;
+use trunkline_wire::internal::{AppendRecord, AppendResponse};
+
+use crate::blobs::input::UploadHeader;
+use crate::disk::keys::PayloadNo;
+use crate::stream_queue::StreamTx;
+
+/// A message from a push server's append or upload stream.
+#[derive(Debug)]
+pub(crate) enum AppendInput {
+    /// A push server opened an append stream.
+    Opened { stream: u64, tx: StreamTx<AppendResponse> },
+    /// Appends records. `permit` holds their queue capacity until they are durable.
+    Append { stream: u64, records: Vec<AppendRecord>, permit: OwnedSemaphorePermit },
+    /// Registers an upload and returns its payload number.
+    BeginUpload { header: UploadHeader, reply: oneshot::Sender<Result<PayloadNo, Status>> },
+}

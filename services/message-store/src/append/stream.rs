@@ -1,0 +1,132 @@
+//! The network side of an `Append` stream. Applies admission control, passes a push server's records to the
+//! worker, and sends back the results.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use trunkline_ports::process::failure_timeout;
+use trunkline_ports::{Receiver, Responder};
+use trunkline_types::checksum;
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
+use trunkline_wire::internal::{
+    AppendRecord, AppendRequest, AppendResponse, AppendResult, Record, append_result,
+};
+use trunkline_wire::{Status, status};
+
+use crate::append::input::AppendInput;
+use crate::error::{disk_full, peer_timeout};
+use crate::rpc_context::RpcContext;
+use crate::stream_queue::StreamRx;
+
+/// The retry delay suggested to a push that was rejected because the append queue is full.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+
+/// Serves one push server's stream.
+pub(crate) async fn serve(
+    rpc: &RpcContext,
+    mut requests: Receiver<AppendRequest>,
+    responses: Responder<AppendResponse>,
+) -> Result<(), Status> {
+    let first = timeout(CONNECT_TIMEOUT, requests.next())
+        .await
+        .map_err(|_| peer_timeout())??
+        .ok_or_else(peer_timeout)?;
+    rpc.ctx.check_envelope(first.hello.as_ref())?;
+    let hello_response = AppendResponse { hello: Some(rpc.ctx.envelope()), results: Vec::new() };
+    send_response(&responses, &hello_response).await?;
+    let (tx, mut rx) = rpc.handle.stream_queue();
+    let stream = rpc.handle.next_stream_id();
+    rpc.handle.send(AppendInput::Opened { stream, tx }).await?;
+    tokio::select! {
+        biased;
+        ended = receive_appends(rpc, stream, first.records, &mut requests, &responses) => ended,
+        ended = send_results(&mut rx, &responses) => ended,
+    }
+}
+
+async fn receive_appends(
+    rpc: &RpcContext,
+    stream: u64,
+    first: Vec<AppendRecord>,
+    requests: &mut Receiver<AppendRequest>,
+    responses: &Responder<AppendResponse>,
+) -> Result<(), Status> {
+    let mut records = first;
+    loop {
+        if !records.is_empty() {
+            admit_records(rpc, stream, records, responses).await?;
+        }
+        match requests.next().await? {
+            Some(request) => records = request.records,
+            None => return Ok(()),
+        }
+    }
+}
+
+/// Applies admission control and queues the records for the worker. A record rejected here was neither
+/// written nor replicated.
+async fn admit_records(
+    rpc: &RpcContext,
+    stream: u64,
+    mut records: Vec<AppendRecord>,
+    responses: &Responder<AppendResponse>,
+) -> Result<(), Status> {
+    let mut rejected = Vec::new();
+    records.retain(|append| {
+        let matches_checksum = |record: &Record| checksum(&record.body) == record.checksum;
+        let is_valid = append.record.as_ref().map_or(append.barrier.is_some(), matches_checksum);
+        if !is_valid {
+            rejected
+                .push(rejection(append.tag, &status::invalid("record.checksum", "does not match the body")));
+        }
+        is_valid
+    });
+    let bytes = records.iter().filter_map(|append| append.record.as_ref()).map(|r| r.body.len() + 64).sum();
+    let permit = if rpc.storage.has_free_space() {
+        rpc.handle
+            .try_reserve_append(bytes)
+            .ok_or_else(|| status::overloaded("the store's append queue is full", RETRY_AFTER))
+    } else {
+        Err(disk_full())
+    };
+    match permit {
+        Ok(permit) if !records.is_empty() => {
+            rpc.handle.send(AppendInput::Append { stream, records, permit }).await?;
+        }
+        Ok(_) => {}
+        Err(status) => rejected.extend(records.iter().map(|append| rejection(append.tag, &status))),
+    }
+    if rejected.is_empty() {
+        return Ok(());
+    }
+    send_response(responses, &AppendResponse { hello: None, results: rejected }).await
+}
+
+fn rejection(tag: u64, error: &Status) -> AppendResult {
+    let error = status::to_message(&status::not_stored(error));
+    AppendResult { tag, kind: Some(append_result::Kind::Rejected(error)) }
+}
+
+/// Sends the worker's results to the push server, and heartbeats when there are none.
+async fn send_results(
+    rx: &mut StreamRx<AppendResponse>,
+    responses: &Responder<AppendResponse>,
+) -> Result<(), Status> {
+    loop {
+        match timeout(HEARTBEAT_INTERVAL, rx.next()).await {
+            Ok(Some(response)) => send_response(responses, &response).await?,
+            Ok(None) => {
+                return Err(Status::unavailable("the caller did not read the append results fast enough"));
+            }
+            Err(_) => send_response(responses, &AppendResponse::default()).await?,
+        }
+    }
+}
+
+async fn send_response(
+    responses: &Responder<AppendResponse>,
+    response: &AppendResponse,
+) -> Result<(), Status> {
+    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| peer_timeout())?;
+    sent.map_err(|_| Status::unavailable("the stream is closed"))
+}

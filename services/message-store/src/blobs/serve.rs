@@ -1,0 +1,177 @@
+//! Serves a large payload chunk by chunk, limited by the caller's credit. Chunks of a payload that is still
+//! arriving are forwarded as they become durable.
+
+use bytes::Bytes;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use trunkline_ordering::store::LogNo;
+use trunkline_ports::process::failure_timeout;
+use trunkline_ports::{Receiver, Responder};
+use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, HEARTBEAT_INTERVAL};
+use trunkline_types::{LogId, TopicId};
+use trunkline_wire::Status;
+use trunkline_wire::convert::{Malformed, number};
+use trunkline_wire::internal::{
+    MessageAddress, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, RecordAddress, read_payload_request,
+};
+use trunkline_wire::status::{failed_precondition, not_found, reason, unavailable};
+
+use crate::blobs::chunks::STALLED_AFTER;
+use crate::blobs::input::{BlobInput, PayloadLocation};
+use crate::convert;
+use crate::disk::payloads::{self, PayloadRef};
+use crate::error::peer_timeout;
+use crate::read::cold;
+use crate::read::input::ReadInput;
+use crate::repair::RepairError;
+use crate::rpc_context::RpcContext;
+
+/// A payload that is being served.
+struct PayloadReader {
+    at: (LogNo, u64),
+    payload_ref: PayloadRef,
+    /// The number of durable chunks, or `None` if the payload is complete.
+    durable_chunks: Option<watch::Receiver<u32>>,
+    /// Whether to repair a corrupt chunk before responding. True for reads by message ID, which come from pop
+    /// servers.
+    repair: bool,
+}
+
+/// Handles a `READ_PAYLOAD` call.
+pub(crate) async fn serve(
+    rpc: RpcContext,
+    mut requests: Receiver<ReadPayloadRequest>,
+    responses: Responder<ReadPayloadResponse>,
+) -> Result<(), Status> {
+    let first = timeout(CONNECT_TIMEOUT, requests.next())
+        .await
+        .map_err(|_| peer_timeout())??
+        .ok_or_else(peer_timeout)?;
+    rpc.ctx.check_envelope(first.hello.as_ref())?;
+    let mut reader = match first.target.ok_or(Malformed("of"))? {
+        read_payload_request::Target::Record(address) => open_by_record(&rpc, address).await?,
+        read_payload_request::Target::Message(address) => open_by_message(&rpc, address).await?,
+    };
+    let payload = Some((*reader.payload_ref.descriptor).clone());
+    send_response(&responses, &ReadPayloadResponse { payload, chunk: Bytes::new() }).await?;
+    let mut credit = first.credit;
+    for next in first.first_chunk..reader.payload_ref.descriptor.count() {
+        while credit == 0 {
+            let more = timeout(DEADLINE_MAX, requests.next()).await.map_err(|_| peer_timeout())??;
+            let Some(more) = more else { return Ok(()) };
+            credit = credit.saturating_add(more.credit);
+        }
+        credit -= 1;
+        reader.wait_for(next, &responses).await?;
+        let chunk = reader.read(&rpc, next).await?;
+        rpc.metrics.payload_bytes.inc_by(chunk.len() as u64);
+        send_response(&responses, &ReadPayloadResponse { payload: None, chunk }).await?;
+    }
+    Ok(())
+}
+
+async fn open_by_record(rpc: &RpcContext, address: RecordAddress) -> Result<PayloadReader, Status> {
+    let (log, seq) = (convert::log_id(address.log)?, number(address.sequence, "sequence")?);
+    let not_here = || not_found("this store does not have the payload");
+    let log = match rpc.handle.request(|reply| BlobInput::LocatePayload { log, seq, reply }).await? {
+        Some(PayloadLocation::InFlight { log, payload_ref, durable_chunks }) => {
+            return Ok(PayloadReader {
+                at: (log, seq),
+                payload_ref,
+                durable_chunks: Some(durable_chunks),
+                repair: false,
+            });
+        }
+        Some(PayloadLocation::OnDisk(log)) => log,
+        None => find_closed_log(rpc, &log, seq).await?.ok_or_else(not_here)?,
+    };
+    let payload_ref = payloads::find_for_record(&*rpc.storage, log, seq)
+        .await
+        .map_err(|error| cold::storage_status(&error))?;
+    Ok(PayloadReader {
+        at: (log, seq),
+        payload_ref: payload_ref.ok_or_else(not_here)?,
+        durable_chunks: None,
+        repair: false,
+    })
+}
+
+async fn find_closed_log(rpc: &RpcContext, log: &LogId, seq: u64) -> Result<Option<LogNo>, Status> {
+    let located = cold::locate_closed(&*rpc.storage, log).await?;
+    Ok(located.filter(|location| seq < location.durable).map(|location| location.log))
+}
+
+/// Looks up a payload in the index. Returns `NOT_FOUND` if the message is not readable here.
+async fn open_by_message(rpc: &RpcContext, address: MessageAddress) -> Result<PayloadReader, Status> {
+    let (topic_id, id) = (address.topic_id, number(address.message_id, "message_id")?);
+    let not_here = || not_found(format!("message {id} is not readable on this store"));
+    let topic = TopicId(topic_id);
+    rpc.diverged.check(topic.bucket())?;
+    let runs = rpc.handle.request(|reply| ReadInput::LocateMessage { topic, id, reply }).await?;
+    let request = ReadRequest { topic_id, from: id, max_messages: 1, ..ReadRequest::default() };
+    let runs = cold::find_index_runs(&*rpc.storage, &request, id + 1, 1, runs.ok_or_else(not_here)?).await;
+    let runs = runs.map_err(|error| cold::storage_status(&error))?;
+    let run = runs.into_iter().find(|run| run.first <= id && id < run.end()).ok_or_else(not_here)?;
+    let at = (run.log, run.seq_of(id));
+    let payload_ref = payloads::find_for_record(&*rpc.storage, at.0, at.1)
+        .await
+        .map_err(|error| cold::storage_status(&error))?;
+    let not_large = || failed_precondition(reason::NOT_LARGE, format!("message {id} has no large payload"));
+    Ok(PayloadReader {
+        at,
+        payload_ref: payload_ref.ok_or_else(not_large)?,
+        durable_chunks: None,
+        repair: true,
+    })
+}
+
+impl PayloadReader {
+    /// Waits until `chunk` is durable here, sending heartbeats. Fails if the payload stalls or is dropped.
+    async fn wait_for(
+        &mut self,
+        chunk: u32,
+        responses: &Responder<ReadPayloadResponse>,
+    ) -> Result<(), Status> {
+        let Some(durable_chunks) = &mut self.durable_chunks else { return Ok(()) };
+        let mut progress_at = Instant::now();
+        while *durable_chunks.borrow_and_update() <= chunk {
+            match timeout(HEARTBEAT_INTERVAL, durable_chunks.changed()).await {
+                Ok(Ok(())) => progress_at = Instant::now(),
+                Ok(Err(_)) if *durable_chunks.borrow() > chunk => return Ok(()),
+                Ok(Err(_)) => return Err(not_found("the payload was dropped from this store")),
+                Err(_) if progress_at.elapsed() >= STALLED_AFTER => {
+                    return Err(unavailable(
+                        reason::UNREACHABLE,
+                        "the payload's transfer to this store has stalled",
+                    ));
+                }
+                Err(_) => send_response(responses, &ReadPayloadResponse::default()).await?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn read(&self, rpc: &RpcContext, next: u32) -> Result<Bytes, Status> {
+        if let Some(bytes) = payloads::read_chunk(&*rpc.storage, &self.payload_ref, next).await {
+            return Ok(bytes);
+        }
+        if !self.repair {
+            // The calling store can use another replica, so repair the chunk in the background.
+            rpc.repairer.chunk_in_background(self.at, self.payload_ref.clone(), next);
+            return Err(Status::data_loss(format!("chunk {next} cannot be read here")));
+        }
+        let repaired = rpc.repairer.repair_chunk(self.at, &self.payload_ref, next).await;
+        repaired.map_err(|error| match error {
+            RepairError::Deleted => not_found("the payload is no longer retained"),
+            error => cold::repair_status(error, &format!("chunk {next} of a payload")),
+        })
+    }
+}
+
+async fn send_response(
+    responses: &Responder<ReadPayloadResponse>,
+    response: &ReadPayloadResponse,
+) -> Result<(), Status> {
+    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| peer_timeout())?;
+    sent.map_err(|_| Status::unavailable("the stream is closed"))
+}

@@ -1,0 +1,123 @@
+//! Receives a large payload from a push server, and acknowledges each chunk once it is durable.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_ports::process::failure_timeout;
+use trunkline_ports::{Process, Receiver, Responder};
+use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, PAYLOAD_IDLE_MAX};
+use trunkline_types::{TopicId, checksum};
+use trunkline_wire::Status;
+use trunkline_wire::convert::chunked_payload::{check_sizes, count, length};
+use trunkline_wire::internal::{UploadRequest, UploadResponse};
+use trunkline_wire::status::{self, not_stored};
+
+use crate::append::input::AppendInput;
+use crate::blobs::chunks::ChunkWriter;
+use crate::blobs::input::{BlobInput, UploadHeader};
+use crate::disk::keys::PayloadNo;
+use crate::error::{disk_full, peer_timeout};
+use crate::handle::WorkerHandle;
+use crate::rpc_context::RpcContext;
+
+/// How long a complete upload waits for its record.
+const RECORD_TIMEOUT: Duration = DEADLINE_MAX;
+
+/// Notifies the worker when the upload stream ends for any reason, so that a payload without a record is
+/// deleted.
+struct UploadGuard {
+    handle: WorkerHandle,
+    process: Process,
+    upload: PayloadNo,
+}
+
+impl Drop for UploadGuard {
+    fn drop(&mut self) {
+        let (handle, upload) = (self.handle.clone(), self.upload);
+        let notify = async move {
+            // Sending fails only if the process is shutting down. The next start then deletes the payload.
+            let _ = handle.send(BlobInput::UploadClosed { upload }).await;
+        };
+        self.process.spawn("store-upload-gone", notify);
+    }
+}
+
+/// Handles an `UPLOAD` call until the caller closes the stream. All errors occur before a record is appended.
+pub(crate) async fn serve(
+    rpc: RpcContext,
+    mut requests: Receiver<UploadRequest>,
+    responses: Responder<UploadResponse>,
+) -> Result<(), Status> {
+    let first = timeout(CONNECT_TIMEOUT, requests.next())
+        .await
+        .map_err(|_| peer_timeout())??
+        .ok_or_else(peer_timeout)?;
+    rpc.ctx.check_envelope(first.hello.as_ref())?;
+    check_sizes(first.bytes, first.chunk_bytes).map_err(|malformed| not_stored(&malformed.into()))?;
+    if !rpc.storage.has_free_space() {
+        return Err(not_stored(&disk_full()));
+    }
+    let header =
+        UploadHeader { topic: TopicId(first.topic_id), bytes: first.bytes, chunk_bytes: first.chunk_bytes };
+    let upload = rpc.handle.request(|reply| AppendInput::BeginUpload { header, reply }).await?;
+    let upload = upload.map_err(|error| not_stored(&error))?;
+    let _guard = UploadGuard { handle: rpc.handle.clone(), process: rpc.ctx.process.clone(), upload };
+    send_response(&responses, UploadResponse { upload: upload.0, written: 0 }).await?;
+    let chunks = receive_chunks(&rpc, header, upload, &mut requests, &responses).await?;
+    let written = u32::try_from(chunks.len()).unwrap_or(u32::MAX);
+    rpc.handle.send(BlobInput::UploadDone { upload, chunks }).await?;
+    send_response(&responses, UploadResponse { upload: 0, written }).await?;
+    // The caller closes the stream once it has the record's result or gives up.
+    let _ = timeout(RECORD_TIMEOUT, requests.next()).await;
+    Ok(())
+}
+
+/// Receives and writes all chunks. Returns their checksums once they are durable.
+async fn receive_chunks(
+    rpc: &RpcContext,
+    header: UploadHeader,
+    upload: PayloadNo,
+    requests: &mut Receiver<UploadRequest>,
+    responses: &Responder<UploadResponse>,
+) -> Result<Vec<u64>, Status> {
+    let total = count(header.bytes, header.chunk_bytes);
+    let mut chunks = ChunkWriter::new(rpc.chunk_disk.clone(), upload, 0);
+    let mut checksums = Vec::new();
+    let mut idle_at = Instant::now() + PAYLOAD_IDLE_MAX;
+    while chunks.written() < total {
+        let ahead = chunks.next() - chunks.written();
+        let may_receive = chunks.next() < total && ahead < trunkline_types::limits::UPLOAD_CHUNKS_AHEAD;
+        tokio::select! {
+            biased;
+            written = chunks.next_written() => {
+                let written = written.map_err(|error| rpc.on_write_error(&error))?;
+                idle_at = Instant::now() + PAYLOAD_IDLE_MAX;
+                if written < total {
+                    send_response(responses, UploadResponse { upload: 0, written }).await?;
+                }
+            }
+            request = timeout_at(idle_at, requests.next()), if may_receive => {
+                let request = request.map_err(|_| peer_timeout())??.ok_or_else(peer_timeout)?;
+                idle_at = Instant::now() + PAYLOAD_IDLE_MAX;
+                let next = chunks.next();
+                let expected = length(header.bytes, header.chunk_bytes, next);
+                let is_valid = request.chunk.len() as u64 == expected
+                    && checksum(&request.chunk) == request.checksum;
+                if !is_valid {
+                    return Err(status::invalid("chunk", format!("{next} does not match its length or checksum")));
+                }
+                checksums.push(request.checksum);
+                chunks.push(request.chunk);
+            }
+        }
+    }
+    Ok(checksums)
+}
+
+async fn send_response(
+    responses: &Responder<UploadResponse>,
+    response: UploadResponse,
+) -> Result<(), Status> {
+    let sent = timeout(failure_timeout(), responses.send(&response)).await.map_err(|_| peer_timeout())?;
+    sent.map_err(|_| Status::unavailable("the stream is closed"))
+}

@@ -1,0 +1,104 @@
+//! The inputs of the catch-up component, and its replies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use trunkline_ordering::group::{OrderedRun, Predecessor};
+use trunkline_ordering::store::{CopiedTopic, LogNo};
+use trunkline_types::{Bucket, LogId, NodeId, ProducerSeq, TopicId};
+use trunkline_wire::Status;
+use trunkline_wire::internal::{self, IncarnationsEnded, Record};
+
+use crate::disk::rows::OrderedRuns;
+
+/// A message from a task that sends or receives a copy.
+#[derive(Debug)]
+pub(crate) enum CatchUpInput {
+    /// Takes a snapshot for another store that is copying the index.
+    CopySnapshot {
+        group: u16,
+        buckets: BTreeSet<Bucket>,
+        reply: oneshot::Sender<Result<IndexSnapshot, Status>>,
+    },
+    /// One message of an incoming index copy.
+    CopyPart { group: u16, stream: u64, part: IndexPart, permit: OwnedSemaphorePermit },
+    /// All buckets of an incoming index copy have arrived.
+    CopyEnded { group: u16, event_index: u64 },
+    /// Returns the end of the trimmed range that starts at sequence `from`.
+    TrimmedUntil { from: u64, orders: OrderedRuns, reply: oneshot::Sender<u64> },
+    /// Records of a closed log arrived from another store.
+    CopiedRecords { copied: CopiedRecords, permit: OwnedSemaphorePermit },
+}
+
+/// Validated consecutive records of a closed log, starting at sequence `from`.
+#[derive(Debug)]
+pub(crate) struct CopiedRecords {
+    pub(super) log: LogId,
+    pub(super) from: u64,
+    pub(super) records: Vec<Record>,
+}
+
+/// The catalog's state for a set of buckets at one point in time.
+#[derive(Debug, Default)]
+pub(crate) struct IndexSnapshot {
+    pub(super) event_index: u64,
+    pub(super) logs: Vec<internal::CopiedLog>,
+    pub(super) topics: Vec<internal::CopiedTopic>,
+    pub(super) incarnations_ended: Vec<IncarnationsEnded>,
+    pub(super) everywhere: u64,
+    /// Logs with this number or a higher one were opened after the snapshot.
+    pub(super) next_log: LogNo,
+    /// Prevents trimmed rows from being merged while the snapshot exists.
+    pub(super) merge_guard: Arc<()>,
+}
+
+/// One validated message of an index copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct IndexPart {
+    /// The event index that the whole stream reflects.
+    pub(super) event_index: u64,
+    /// Events up to this index are durable in every datacenter. Set only in the first message.
+    pub(super) everywhere: u64,
+    pub(super) incarnations_ended: Vec<(NodeId, u32)>,
+    pub(super) topics: Vec<CopiedTopic>,
+    pub(super) logs: Vec<SourceLog>,
+    pub(super) ordered: Vec<SourceRuns>,
+    pub(super) sequences: Vec<SourceSequences>,
+    /// Tuples of topic, first ID and commit time in milliseconds.
+    pub(super) times: Vec<(TopicId, u64, u64)>,
+    /// True for the last message of a complete copy.
+    pub(super) done: bool,
+}
+
+/// A log as the source describes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SourceLog {
+    /// The number that refers to this log within the stream.
+    pub(super) stream_number: u32,
+    pub(super) name: LogId,
+    pub(super) predecessor: Option<Predecessor>,
+    /// The ordering group's number for the log, or `None` if the log is closed.
+    pub(super) number: Option<u32>,
+    /// The exclusive end of the sequenced records.
+    pub(super) ordered: u64,
+}
+
+/// Consecutive ordered runs of one log, starting at sequence `from`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SourceRuns {
+    pub(super) stream_number: u32,
+    pub(super) from: u64,
+    pub(super) runs: Vec<OrderedRun>,
+    /// Maps the first sequence of each discarded run to the index of the event that discarded it.
+    pub(super) discarded_runs: BTreeMap<u64, u64>,
+}
+
+/// A range of producer sequence numbers that maps to consecutive message IDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SourceSequences {
+    pub(super) topic: TopicId,
+    pub(super) first: ProducerSeq,
+    pub(super) first_id: u64,
+    pub(super) count: u64,
+}

@@ -1,0 +1,244 @@
+//! Copies the records of closed logs from other stores, for a store that missed them while the logs were
+//! open.
+//!
+//! Replication streams carry only open logs. Other stores keep a closed and complete log only on disk, so it
+//! has to be requested by its ID. The order events give the end of each closed log, and guarantee that every
+//! store that was a replica when it closed has it up to that end.
+
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use tokio::time::{Instant, timeout};
+use trunkline_ordering::store::LogNo;
+use trunkline_ports::process::failure_timeout;
+use trunkline_ports::{CallOptions, NodeContext, Peer, Responder, ScanLimit, Storage, TrafficClass};
+use trunkline_runtime::Backoff;
+use trunkline_types::limits::{CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE};
+use trunkline_types::{LogId, TopicId, checksum};
+use trunkline_wire::convert::{Malformed, number};
+use trunkline_wire::internal::replication_service::COPY_LOG;
+use trunkline_wire::internal::{CopyLogRequest, CopyLogResponse, Record};
+use trunkline_wire::{Message as _, Status};
+
+use crate::catchup::input::{CatchUpInput, CopiedRecords};
+use crate::convert;
+use crate::disk::rows;
+use crate::error::peer_timeout;
+use crate::handle::WorkerHandle;
+use crate::read::cold;
+use crate::replication::input::ReplicationInput;
+use crate::rpc_context::RpcContext;
+use crate::state::StoreState;
+
+/// The size limit of one message. A single larger record is sent alone.
+const FRAME_LIMIT: ScanLimit = ScanLimit { rows: 512, bytes: 256 << 10 };
+/// The delay after a round in which no source returned any records.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The backoff between checks for pending payloads.
+const PAYLOAD_POLL: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
+
+/// A closed log of which this store lacks the sequences `next..end`.
+#[derive(Debug)]
+pub(super) struct IncompleteLog {
+    log: LogNo,
+    name: LogId,
+    next: u64,
+    end: u64,
+    /// The addresses of the other replicas, nearest first.
+    sources: Vec<Arc<str>>,
+}
+
+impl IncompleteLog {
+    pub(super) fn new(store: &StoreState, log: LogNo) -> Self {
+        let state = store.catalog.log(log);
+        let sources = store.topology().replica_addresses(state.log_id.bucket);
+        Self { log, name: state.log_id, next: state.accepted_end(), end: state.closed.unwrap_or(1), sources }
+    }
+}
+
+/// Copies as much of these logs as the sources have, a few logs at a time. The next task retries the rest.
+pub(super) async fn fetch_all(
+    ctx: NodeContext,
+    handle: WorkerHandle,
+    storage: Arc<dyn Storage>,
+    incomplete: Vec<IncompleteLog>,
+) {
+    let fetcher = LogFetcher { ctx, handle, storage };
+    let fetched = futures::stream::iter(incomplete.into_iter().map(|log| fetcher.fetch_log(log)));
+    let copied: u64 =
+        fetched.buffer_unordered(LOGS_COPIED_AT_ONCE).fold(0, |total, count| ready(total + count)).await;
+    if copied == 0 {
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+struct LogFetcher {
+    ctx: NodeContext,
+    handle: WorkerHandle,
+    storage: Arc<dyn Storage>,
+}
+
+impl LogFetcher {
+    /// Copies one log, trying each source until it is complete. Returns the number of sequences gained.
+    async fn fetch_log(&self, mut log: IncompleteLog) -> u64 {
+        let begin = log.next;
+        for source in log.sources.clone() {
+            if let Err(status) = self.fetch_from(&mut log, source.clone()).await {
+                tracing::debug!(log = %log.name, %source, %status, "failed to copy a closed log from this source");
+            }
+            if log.next >= log.end {
+                break;
+            }
+        }
+        log.next - begin
+    }
+
+    async fn fetch_from(&self, log: &mut IncompleteLog, source: Arc<str>) -> Result<(), Status> {
+        let peer = Peer::new(source, TrafficClass::Replication);
+        let opening = self.ctx.network.open(&peer, COPY_LOG, CallOptions::default());
+        let (sender, mut receiver) =
+            timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| peer_timeout())??;
+        let envelope = Some(self.ctx.envelope());
+        let request = CopyLogRequest { envelope, log: Some(log.name.into()), from: log.next };
+        sender.send(&request).await.map_err(|_| peer_timeout())?;
+        while log.next < log.end {
+            let frame =
+                timeout(failure_timeout() * 2, receiver.next()).await.map_err(|_| peer_timeout())??;
+            let Some(frame) = frame else {
+                return Err(Status::unavailable("the source's log is also incomplete"));
+            };
+            let permit = self.handle.reserve_replication(frame.encoded_len()).await?;
+            let copied = validate(log, frame)?;
+            self.skip_trimmed(log, copied.from).await?;
+            log.next += copied.records.len() as u64;
+            if !copied.records.is_empty() {
+                self.handle.send(CatchUpInput::CopiedRecords { copied, permit }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Skips to `until`, because the source has trimmed the records before it. Fails unless this store's own
+    /// index confirms the trim.
+    async fn skip_trimmed(&self, log: &mut IncompleteLog, until: u64) -> Result<(), Status> {
+        let (deadline, mut backoff) = (Instant::now() + COPIED_PAYLOADS_WAIT_MAX, PAYLOAD_POLL);
+        while log.next < until {
+            let orders = rows::orders(&*self.storage, log.log, log.next, false).await;
+            let orders = orders.map_err(|error| cold::storage_status(&error))?;
+            let (log_no, before) = (log.log, log.next);
+            let result = self
+                .handle
+                .request(|reply| ReplicationInput::SkipTrimmed { log: log_no, until, orders, reply })
+                .await?;
+            // Wait instead of failing, because another source would be blocked in the same way.
+            if result.awaits_payloads && Instant::now() < deadline {
+                backoff.wait(&self.ctx.process).await;
+                continue;
+            }
+            log.next = result.accepted;
+            if result.awaits_payloads || log.next < before {
+                return Err(Status::unavailable("earlier records are still waiting for payloads"));
+            }
+            if log.next == before {
+                return Err(Status::unavailable("the local index does not confirm the trim"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks that the records continue the log, belong to its bucket and match their checksums.
+fn validate(log: &IncompleteLog, frame: CopyLogResponse) -> Result<CopiedRecords, Malformed> {
+    let from = number(frame.from, "from")?;
+    let end = from.saturating_add(frame.records.len() as u64);
+    let makes_progress = !frame.records.is_empty() || from > log.next;
+    if from < log.next || end > log.end || !makes_progress {
+        return Err(Malformed("from"));
+    }
+    let is_valid = |record: &Record| {
+        TopicId(record.topic_id).bucket() == log.name.bucket && checksum(&record.body) == record.checksum
+    };
+    if !frame.records.iter().all(is_valid) {
+        return Err(Malformed("record"));
+    }
+    Ok(CopiedRecords { log: log.name, from, records: frame.records })
+}
+
+/// Handles a `COPY_LOG` call: streams the durable records of a log, whether it is closed or not.
+pub(crate) async fn serve(
+    rpc: &RpcContext,
+    request: CopyLogRequest,
+    responses: Responder<CopyLogResponse>,
+) -> Result<(), Status> {
+    rpc.ctx.check_envelope(request.envelope.as_ref())?;
+    let (log, mut from) = (convert::log_id(request.log)?, number(request.from, "from")?);
+    let Some(location) = rpc.locate(log).await? else { return Ok(()) };
+    let send = async |from, records| {
+        let sent = timeout(failure_timeout(), responses.send(&CopyLogResponse { from, records })).await;
+        sent.map_err(|_| peer_timeout())?.map_err(|_| Status::unavailable("the stream is closed"))
+    };
+    while from < location.durable {
+        let read = rows::records(&*rpc.storage, location.log, from, location.durable, FRAME_LIMIT).await;
+        let (records, _) = read.map_err(|error| cold::storage_status(&error))?;
+        if records.is_empty() {
+            from = trimmed_end(rpc, location.log, from).await?;
+            // No later record can imply the trimmed range, so send an empty message at the end.
+            if from == location.durable {
+                send(from, records).await?;
+            }
+        } else {
+            let next = from + records.len() as u64;
+            send(from, records).await?;
+            from = next;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the end of the trimmed range that starts at the unreadable record `from`. If the record is
+/// corrupt instead of trimmed, starts a repair and fails.
+async fn trimmed_end(rpc: &RpcContext, log: LogNo, from: u64) -> Result<u64, Status> {
+    let orders = rows::orders(&*rpc.storage, log, from, false).await.map_err(|e| cold::storage_status(&e))?;
+    let next = rpc.handle.request(|reply| CatchUpInput::TrimmedUntil { from, orders, reply }).await?;
+    if next == from {
+        rpc.repairer.in_background(log, from);
+        return Err(Status::unavailable("a record is unreadable on this store; use another replica"));
+    }
+    Ok(next)
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_types::{Bucket, Incarnation, Lane, NodeId, Ordinal};
+
+    use super::*;
+
+    #[test]
+    fn validate_requires_intact_consecutive_records() {
+        let (incarnation, ordinal) = (Incarnation { counter: 1, random: 1 }, Ordinal(1));
+        let name = LogId { bucket: Bucket(3), node: NodeId(1), incarnation, lane: Lane(0), ordinal };
+        let log = IncompleteLog { log: LogNo(1), name, next: 4, end: 6, sources: Vec::new() };
+        let record = |bucket| {
+            let body = bytes::Bytes::from_static(b"body");
+            let topic_id = TopicId::new(1, Bucket(bucket)).0;
+            Record { topic_id, checksum: checksum(&body), body, ..Record::default() }
+        };
+        let frame = |from, records| CopyLogResponse { from, records };
+        let damaged = Record { checksum: 1, ..record(3) };
+        for (name, from, records, is_accepted) in [
+            ("the next record", 4, vec![record(3)], true),
+            ("to its end", 4, vec![record(3), record(3)], true),
+            ("after a trimmed range", 5, vec![record(3)], true),
+            ("everything is trimmed", 6, vec![], true),
+            ("known already", 3, vec![record(3)], false),
+            ("beyond its end", 4, vec![record(3); 3], false),
+            ("nothing", 4, vec![], false),
+            ("of another bucket", 4, vec![record(3), record(2)], false),
+            ("a corrupt one", 4, vec![damaged], false),
+        ] {
+            assert_eq!(validate(&log, frame(from, records)).is_ok(), is_accepted, "{name}");
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! The on-disk format and all access to it.
+//!
+//! - [`keys`] defines the format, and [`recover`] loads it at startup.
+//! - [`write_batcher`] collects the worker's writes, and [`loader`] runs its reads in the background.
+//! - [`rows`] and [`payloads`] read and edit rows for any task.
+//! - [`recent`] caches the newest records.
+
+pub(crate) mod keys;
+pub(crate) mod loader;
+pub(crate) mod payloads;
+pub(crate) mod recent;
+pub(crate) mod recover;
+pub(crate) mod rows;
+pub(crate) mod write_batcher;

@@ -1,0 +1,404 @@
+//! The on-disk format: the column families and the encoding of their keys and values.
+//!
+//! Numbers in keys are big-endian so that they sort numerically. Decoders return `None` for malformed input.
+//! Golden tests pin the encodings, and the row `meta/format` stores the format version.
+
+mod fields;
+mod meta;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use trunkline_ordering::group::{OrderedRun, Predecessor};
+use trunkline_ordering::store::{Discarded, IndexRun, LogNo, Run, SizeChunk};
+use trunkline_ports::ColumnFamily;
+use trunkline_ports::storage::AccessPattern;
+use trunkline_types::{
+    Bucket, Incarnation, IntervalSet, Lane, LogId, NodeId, Ordinal, ProducerId, ProducerSeq, TopicId,
+};
+use trunkline_wire::Message as _;
+use trunkline_wire::internal::{ChunkedPayload, Record};
+
+pub(crate) use fields::PayloadNo;
+use fields::{FieldReader, NUMBER_MAX};
+pub(crate) use meta::*;
+
+/// The access pattern of column families keyed by [`record_key`]: each log is appended to at its end.
+const BY_SEQUENCE: AccessPattern = AccessPattern::Appended { prefix: 4 };
+
+/// (log number, sequence) → record.
+pub(crate) const RECORDS: ColumnFamily = ColumnFamily::for_payloads("records").with_access(BY_SEQUENCE);
+/// Log number → [`LogRow`].
+pub(crate) const LOGS: ColumnFamily = ColumnFamily::new("logs");
+/// Log ID → (log number, end). Contains only logs that are closed and complete.
+pub(crate) const CLOSED: ColumnFamily = ColumnFamily::new("closed");
+/// (log number, first sequence) → the runs of one write batch. Gives the topics and producers of records
+/// without reading them.
+pub(crate) const RUNS: ColumnFamily = ColumnFamily::new("runs").with_access(BY_SEQUENCE);
+/// (topic, first ID) → (log number, first sequence, count). The topic is the key prefix, so lookups skip
+/// files without rows of that topic.
+pub(crate) const INDEX: ColumnFamily = ColumnFamily::new("index").with_prefix(8);
+/// (log number, first sequence) → (topic, first ID, count). Runs of duplicates also have their first
+/// deduplication key.
+pub(crate) const ORDERS: ColumnFamily = ColumnFamily::new("orders").with_access(BY_SEQUENCE);
+/// (topic, producer, first sequence number) → (first ID, count).
+pub(crate) const SEQUENCES: ColumnFamily = ColumnFamily::new("sequences");
+/// (topic, producer) → the ranges of its sequence numbers that have IDs.
+pub(crate) const PRODUCERS: ColumnFamily =
+    ColumnFamily::new("producers").with_access(AccessPattern::ReadAtStart);
+/// (log number, sequence) → (payload number, payload description), for records with large payloads.
+pub(crate) const PAYLOADS: ColumnFamily = ColumnFamily::new("payloads");
+/// (payload number, chunk index) → the chunk's bytes.
+pub(crate) const CHUNKS: ColumnFamily = ColumnFamily::for_chunks("chunks");
+/// Topic → [`TopicRow`].
+pub(crate) const TOPICS: ColumnFamily = ColumnFamily::new("topics");
+/// Topic → (next ID, first unreadable ID). The second value is a lower bound, which recovery advances.
+pub(crate) const MARKS: ColumnFamily = ColumnFamily::new("marks").with_access(AccessPattern::ReadAtStart);
+/// (topic, first ID) → the commit time of this ID and of all IDs up to the next row.
+pub(crate) const TIMES: ColumnFamily = ColumnFamily::new("times");
+/// Topic → (lowest retained ID, lowest ID that has not been purged from disk).
+pub(crate) const TRIMS: ColumnFamily = ColumnFamily::new("trims");
+/// (log number, first sequence) → a run of discarded records that has not been purged yet.
+pub(crate) const DISCARDED: ColumnFamily = ColumnFamily::new("voids");
+/// (topic, first ID) → (end ID, bytes), for topics with a retention size limit.
+pub(crate) const SIZES: ColumnFamily = ColumnFamily::new("sizes");
+/// The format version and other small state. [`Meta`] lists the kinds of rows.
+pub(crate) const META: ColumnFamily = ColumnFamily::new("meta");
+
+/// All column families of a message store. Open the storage that is passed to [`crate::start`] with these.
+pub const COLUMN_FAMILIES: &[ColumnFamily] = &[
+    RECORDS, LOGS, CLOSED, RUNS, INDEX, ORDERS, SEQUENCES, PRODUCERS, TOPICS, MARKS, TIMES, TRIMS, DISCARDED,
+    SIZES, META, PAYLOADS, CHUNKS,
+];
+
+/// Returns the key of a sequence in a log, for the column families that are keyed by both.
+pub(crate) fn record_key(log: LogNo, seq: u64) -> Bytes {
+    [&log.0.to_be_bytes()[..], &seq.to_be_bytes()].concat().into()
+}
+
+/// Returns the exclusive upper bound of a log's [`record_key`]s.
+pub(crate) fn log_end_key(log: LogNo) -> Bytes {
+    record_key(LogNo(log.0 + 1), 0)
+}
+
+pub(crate) fn log_key(log: LogNo) -> Bytes {
+    Bytes::copy_from_slice(&log.0.to_be_bytes())
+}
+
+pub(crate) fn decode_log_key(key: &[u8]) -> Option<LogNo> {
+    FieldReader(key).u32().map(LogNo)
+}
+
+pub(crate) fn topic_key(topic: TopicId) -> Bytes {
+    Bytes::copy_from_slice(&topic.0.to_be_bytes())
+}
+
+/// Returns the key of a message ID in a topic.
+pub(crate) fn id_key(topic: TopicId, id: u64) -> Bytes {
+    [topic.0.to_be_bytes(), id.to_be_bytes()].concat().into()
+}
+
+/// Decodes an [`id_key`].
+pub(crate) fn decode_id_key(key: &[u8]) -> Option<(TopicId, u64)> {
+    let mut fields = FieldReader(key);
+    Some((TopicId(fields.u64()?), fields.u64()?))
+}
+
+pub(crate) fn time_value(ms: u64) -> Bytes {
+    Bytes::copy_from_slice(&ms.to_be_bytes())
+}
+
+pub(crate) fn decode_time(value: &[u8]) -> Option<u64> {
+    FieldReader(value).u64()
+}
+
+pub(crate) fn producer_key(topic: TopicId, producer: &ProducerId) -> Bytes {
+    [&topic.0.to_be_bytes()[..], &producer.0].concat().into()
+}
+
+pub(crate) fn decode_producer_key(key: &[u8]) -> Option<(TopicId, ProducerId)> {
+    let mut key = FieldReader(key);
+    Some((TopicId(key.u64()?), ProducerId(key.take()?)))
+}
+
+/// Encodes a set of sequence numbers as half-open ranges.
+pub(crate) fn ranges_value(sequences: &IntervalSet) -> Bytes {
+    let ranges: Vec<(u64, u64)> = sequences.iter().map(|range| (range.start, range.end)).collect();
+    encode(&ranges)
+}
+
+pub(crate) fn decode_ranges(value: &[u8]) -> Option<IntervalSet> {
+    let ranges: Vec<(u64, u64)> = decode(value)?;
+    Some(ranges.into_iter().map(|(start, end)| start..end).collect())
+}
+
+pub(crate) fn sequence_key(topic: TopicId, dedup_key: &ProducerSeq) -> Bytes {
+    [&topic.0.to_be_bytes()[..], &dedup_key.producer.0, &dedup_key.sequence.to_be_bytes()].concat().into()
+}
+
+pub(crate) fn decode_sequence_key(key: &[u8]) -> Option<(TopicId, ProducerSeq)> {
+    let mut key = FieldReader(key);
+    let (topic, producer) = (TopicId(key.u64()?), ProducerId(key.take()?));
+    Some((topic, ProducerSeq { producer, sequence: key.u64()? }))
+}
+
+/// Returns the exclusive upper bound of the keys that start with `topic`.
+pub(crate) fn topic_end_key(topic: TopicId) -> Bytes {
+    topic_key(TopicId(topic.0.saturating_add(1)))
+}
+
+pub(crate) fn chunk_key(payload: PayloadNo, chunk: u32) -> Bytes {
+    [&payload.0.to_be_bytes()[..], &chunk.to_be_bytes()].concat().into()
+}
+
+/// Returns the exclusive upper bound of a payload's chunk keys.
+pub(crate) fn chunks_end_key(payload: PayloadNo) -> Bytes {
+    chunk_key(PayloadNo(payload.0 + 1), 0)
+}
+
+pub(crate) fn payload_value(payload: PayloadNo, descriptor: &ChunkedPayload) -> Bytes {
+    [&payload.0.to_be_bytes()[..], &descriptor.encode_to_vec()].concat().into()
+}
+
+pub(crate) fn decode_payload(value: &[u8]) -> Option<(PayloadNo, ChunkedPayload)> {
+    let mut fields = FieldReader(value);
+    let number = PayloadNo(fields.u64()?);
+    ChunkedPayload::decode(fields.0).ok().map(|descriptor| (number, descriptor))
+}
+
+pub(crate) fn log_id_key(log: &LogId) -> Bytes {
+    let LogId { bucket, node, incarnation, lane, ordinal } = log;
+    let (bucket, node, counter) =
+        (bucket.0.to_be_bytes(), node.0.to_be_bytes(), incarnation.counter.to_be_bytes());
+    let (random, ordinal) = (incarnation.random.to_be_bytes(), ordinal.0.to_be_bytes());
+    [&bucket[..], &node, &counter, &random, &[lane.0], &ordinal].concat().into()
+}
+
+pub(crate) fn closed_value(log: LogNo, end: u64) -> Bytes {
+    record_key(log, end)
+}
+
+pub(crate) fn decode_closed(value: &[u8]) -> Option<(LogNo, u64)> {
+    decode_record_key(value)
+}
+
+pub(crate) fn decode_record_key(key: &[u8]) -> Option<(LogNo, u64)> {
+    let mut fields = FieldReader(key);
+    Some((LogNo(fields.u32()?), fields.number()?))
+}
+
+pub(crate) fn decode_topic_key(key: &[u8]) -> Option<TopicId> {
+    FieldReader(key).u64().map(TopicId)
+}
+
+pub(crate) fn index_value(run: &IndexRun) -> Bytes {
+    [&run.log.0.to_be_bytes()[..], &run.seq.to_be_bytes(), &run.count.to_be_bytes()].concat().into()
+}
+
+pub(crate) fn decode_index_run(key: &[u8], value: &[u8]) -> Option<IndexRun> {
+    let (mut key, mut value) = (FieldReader(key.get(8..)?), FieldReader(value));
+    Some(IndexRun {
+        first: key.number()?,
+        log: LogNo(value.u32()?),
+        seq: value.number()?,
+        count: value.number()?,
+    })
+}
+
+pub(crate) fn order_value(run: &OrderedRun) -> Bytes {
+    let mut value = [run.topic.0, run.first_id, run.count].map(u64::to_be_bytes).concat();
+    if let Some(dedup_key) = run.producer_seq.filter(|_| run.is_duplicate()) {
+        value.extend(dedup_key.producer.0);
+        value.extend(dedup_key.sequence.to_be_bytes());
+    }
+    value.into()
+}
+
+pub(crate) fn decode_ordered_run(value: &[u8]) -> Option<OrderedRun> {
+    let mut value = FieldReader(value);
+    let (topic, first_id, count) = (TopicId(value.u64()?), value.number()?, value.number()?);
+    let producer_seq = match value.take() {
+        Some(producer) => Some(ProducerSeq { producer: ProducerId(producer), sequence: value.u64()? }),
+        None => None,
+    };
+    Some(OrderedRun { topic, first_id, count, producer_seq })
+}
+
+pub(crate) fn pair_value(a: u64, b: u64) -> Bytes {
+    [a.to_be_bytes(), b.to_be_bytes()].concat().into()
+}
+
+pub(crate) fn decode_pair(value: &[u8]) -> Option<(u64, u64)> {
+    let mut value = FieldReader(value);
+    Some((value.u64()?, value.u64()?))
+}
+
+pub(crate) fn discarded_value(discarded: &Discarded) -> Bytes {
+    [&discarded.count.to_be_bytes()[..], &discarded.group.to_be_bytes(), &discarded.index.to_be_bytes()]
+        .concat()
+        .into()
+}
+
+pub(crate) fn decode_discarded(value: &[u8]) -> Option<Discarded> {
+    let mut value = FieldReader(value);
+    Some(Discarded { count: value.number()?, group: value.u16()?, index: value.u64()? })
+}
+
+/// Decodes a row of [`SIZES`].
+pub(crate) fn decode_size_chunk(key: &[u8], value: &[u8]) -> Option<SizeChunk> {
+    let (end, bytes) = decode_pair(value)?;
+    Some(SizeChunk { first: FieldReader(key.get(8..)?).u64()?, end, bytes })
+}
+
+pub(crate) fn record_value(record: &Record) -> Bytes {
+    record.encode_to_vec().into()
+}
+
+pub(crate) fn decode_record(value: Bytes) -> Option<Record> {
+    Record::decode(value).ok()
+}
+
+/// Encodes consecutive runs, each as its topic, count and first deduplication key.
+pub(crate) fn runs_value(runs: &[Run]) -> Bytes {
+    let runs: Vec<_> = runs.iter().map(|run| (run.topic, run.count, run.producer_seq)).collect();
+    encode(&runs)
+}
+
+pub(crate) fn decode_runs(value: &[u8]) -> Option<Vec<Run>> {
+    let runs: Vec<(TopicId, u64, Option<ProducerSeq>)> = decode(value)?;
+    let total = runs.iter().try_fold(0_u64, |total, (_, count, _)| total.checked_add(*count))?;
+    let runs = runs.into_iter().map(|(topic, count, producer_seq)| Run { topic, count, producer_seq });
+    (total <= NUMBER_MAX).then(|| runs.collect())
+}
+
+/// A row of `logs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LogRow {
+    bucket: u16,
+    node: u64,
+    counter: u32,
+    random: u64,
+    lane: u8,
+    ordinal: u32,
+    pub(crate) predecessor: Option<Predecessor>,
+    /// The exclusive end of the log, if it is closed.
+    pub(crate) closed: Option<u64>,
+    /// The log is closed and durable here up to its end.
+    pub(crate) complete: bool,
+}
+
+impl LogRow {
+    pub(crate) fn new(
+        name: LogId,
+        predecessor: Option<Predecessor>,
+        closed: Option<u64>,
+        complete: bool,
+    ) -> Self {
+        let Incarnation { counter, random } = name.incarnation;
+        let (bucket, node, lane, ordinal) = (name.bucket.0, name.node.0, name.lane.0, name.ordinal.0);
+        Self { bucket, node, counter, random, lane, ordinal, predecessor, closed, complete }
+    }
+
+    pub(crate) fn name(&self) -> LogId {
+        LogId {
+            bucket: Bucket(self.bucket),
+            node: NodeId(self.node),
+            incarnation: Incarnation { counter: self.counter, random: self.random },
+            lane: Lane(self.lane),
+            ordinal: Ordinal(self.ordinal),
+        }
+    }
+}
+
+/// A row of `topics`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TopicRow {
+    pub(crate) name: String,
+    pub(crate) options: Vec<u8>,
+    /// The index of the order event that deleted the topic.
+    pub(crate) deleted_at: Option<u64>,
+    /// The topic has been fully purged, and this row is only a tombstone.
+    pub(crate) purged: bool,
+}
+
+pub(crate) fn encode<T: Serialize>(row: &T) -> Bytes {
+    postcard::to_stdvec(row).expect("writing to memory cannot fail").into()
+}
+
+pub(crate) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Option<T> {
+    postcard::from_bytes(value).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_bytes() {
+        let run = IndexRun { first: 5, log: LogNo(1), seq: 7, count: 2 };
+        let (key, value) = (id_key(TopicId(3), 5), index_value(&run));
+        assert_eq!(key[..], [0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 5]);
+        assert_eq!(value[..], [0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 2]);
+        assert_eq!(decode_index_run(&key, &value), Some(run));
+        assert_eq!((decode_id_key(&key), decode_time(&time_value(300))), (Some((TopicId(3), 5)), Some(300)));
+        assert_eq!(time_value(300)[..], [0, 0, 0, 0, 0, 0, 1, 44]);
+        assert_eq!(record_key(LogNo(1), 2)[..], [0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]);
+        assert_eq!(decode_record_key(&record_key(LogNo(9), 8)), Some((LogNo(9), 8)));
+        let order = OrderedRun { topic: TopicId(3), first_id: 5, count: 2, producer_seq: None };
+        assert_eq!(decode_ordered_run(&order_value(&order)), Some(order));
+        let discarded = Discarded { count: 2, group: 3, index: 4 };
+        assert_eq!(discarded_value(&discarded)[..], [0, 0, 0, 0, 0, 0, 0, 2, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4]);
+        assert_eq!(decode_discarded(&discarded_value(&discarded)), Some(discarded));
+        let counted = SizeChunk { first: 5, end: 7, bytes: 9 };
+        assert_eq!(decode_size_chunk(&id_key(TopicId(3), 5), &pair_value(7, 9)), Some(counted));
+        let dedup_key = ProducerSeq { producer: ProducerId([7; 16]), sequence: 9 };
+        let duplicates = OrderedRun { first_id: 0, producer_seq: Some(dedup_key), ..order };
+        assert_eq!(order_value(&duplicates)[24..], [&[7; 16][..], &[0, 0, 0, 0, 0, 0, 0, 9]].concat());
+        assert_eq!(decode_ordered_run(&order_value(&duplicates)), Some(duplicates));
+        assert_eq!(order_value(&OrderedRun { producer_seq: Some(dedup_key), ..order }), order_value(&order));
+        let key = sequence_key(TopicId(3), &dedup_key);
+        assert_eq!(key[..], [&[0, 0, 0, 0, 0, 0, 0, 3][..], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 9]].concat());
+        assert_eq!(decode_sequence_key(&key), Some((TopicId(3), dedup_key)));
+        assert_eq!(producer_key(TopicId(3), &dedup_key.producer)[..], key[..24]);
+        assert_eq!(decode_producer_key(&key[..24]), Some((TopicId(3), dedup_key.producer)));
+        let sequences: IntervalSet = [1..300, 301..302].into_iter().collect();
+        assert_eq!(ranges_value(&sequences)[..], [2, 1, 0xac, 2, 0xad, 2, 0xae, 2]);
+        assert_eq!(decode_ranges(&ranges_value(&sequences)), Some(sequences));
+        let incarnation = Incarnation { counter: 3, random: 4 };
+        let name =
+            LogId { bucket: Bucket(1), node: NodeId(2), incarnation, lane: Lane(0), ordinal: Ordinal(5) };
+        let predecessor = Some(Predecessor { ordinal: 4, end: 300, overtaking: true });
+        let row = LogRow::new(name, predecessor, Some(9), false);
+        assert_eq!(encode(&row)[..], [1, 2, 3, 4, 0, 5, 1, 4, 0xac, 2, 1, 1, 9, 0]);
+        assert_eq!(decode::<LogRow>(&encode(&row)).map(|row| row.name()), Some(name));
+        assert_eq!(
+            log_id_key(&name)[..],
+            [0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 5]
+        );
+        assert_eq!(decode_closed(&closed_value(LogNo(7), 9)), Some((LogNo(7), 9)));
+        let plain = Run { topic: TopicId(7), count: 2, producer_seq: None };
+        let producer_seq = Run { topic: TopicId(300), count: 1, producer_seq: Some(dedup_key) };
+        let value = runs_value(&[plain, producer_seq]);
+        assert_eq!(value[..], [&[2, 7, 2, 0, 0xac, 2, 1, 1][..], &[7; 16], &[9]].concat());
+        assert_eq!(decode_runs(&value), Some(vec![plain, producer_seq]));
+        let (number, next) = (PayloadNo::new(incarnation, 7), PayloadNo::new(incarnation, 8));
+        assert_eq!(chunk_key(number, 5)[..], [0, 0, 0, 3, 0, 0, 0, 7, 0, 0, 0, 5]);
+        assert_eq!(chunks_end_key(number), chunk_key(next, 0));
+        let descriptor = ChunkedPayload { bytes: 3, chunk_bytes: 2, checksum: 1, chunks: vec![4, 5] };
+        let value = payload_value(number, &descriptor);
+        assert_eq!(value[..14], [0, 0, 0, 3, 0, 0, 0, 7, 8, 3, 16, 2, 25, 1]);
+        assert_eq!(decode_payload(&value), Some((number, descriptor)));
+        let record = Record { topic_id: 1, checksum: 2, body: Bytes::from_static(b"x"), ..Record::default() };
+        assert_eq!(record_value(&record)[..], [8, 1, 17, 2, 0, 0, 0, 0, 0, 0, 0, 26, 1, b'x']);
+    }
+
+    #[test]
+    fn rows_with_extreme_numbers_are_corrupt() {
+        let (topic, count) = (TopicId(3), u64::MAX);
+        assert_eq!(decode_record_key(&record_key(LogNo(1), u64::MAX)), None);
+        assert_eq!(
+            decode_ordered_run(&order_value(&OrderedRun { topic, first_id: 1, count, producer_seq: None })),
+            None
+        );
+        assert_eq!(decode_runs(&runs_value(&[Run { topic, count, producer_seq: None }; 2])), None);
+    }
+}

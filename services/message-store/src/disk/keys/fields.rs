@@ -1,0 +1,44 @@
+//! Building blocks of keys and values.
+
+use trunkline_types::Incarnation;
+
+/// The store-local number of a large payload: the incarnation counter in the high 32 bits, and a counter
+/// within that incarnation in the low 32 bits. Never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PayloadNo(pub(crate) u64);
+
+impl PayloadNo {
+    pub(crate) fn new(incarnation: Incarnation, counter: u32) -> Self {
+        Self(u64::from(incarnation.counter) << 32 | u64::from(counter))
+    }
+}
+
+/// The highest valid sequence, message ID or count. A higher one means that the row is corrupt.
+pub(super) const NUMBER_MAX: u64 = 1 << 56;
+/// A cursor that reads big-endian fields from a byte slice.
+pub(super) struct FieldReader<'a>(pub(super) &'a [u8]);
+
+impl FieldReader<'_> {
+    pub(super) fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (head, rest) = self.0.split_first_chunk::<N>()?;
+        self.0 = rest;
+        Some(*head)
+    }
+
+    pub(super) fn u16(&mut self) -> Option<u16> {
+        self.take().map(u16::from_be_bytes)
+    }
+
+    pub(super) fn u32(&mut self) -> Option<u32> {
+        self.take().map(u32::from_be_bytes)
+    }
+
+    /// Reads a sequence, a message ID or a count.
+    pub(super) fn number(&mut self) -> Option<u64> {
+        self.u64().filter(|number| *number <= NUMBER_MAX)
+    }
+
+    pub(super) fn u64(&mut self) -> Option<u64> {
+        self.take().map(u64::from_be_bytes)
+    }
+}

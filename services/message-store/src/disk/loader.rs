@@ -1,0 +1,298 @@
+//! Disk reads that run in the background for the worker. Their concurrency and the size of their results are
+//! bounded.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use trunkline_ordering::store::{Discarded, DurableEnds, IndexRun, LogNo, PurgePlan, Run, SizeChunk};
+use trunkline_ports::{ScanLimit, Storage, StorageError};
+use trunkline_types::{NodeId, TopicId};
+use trunkline_wire::internal::Record;
+
+use crate::disk::keys::{self, PayloadNo};
+use crate::disk::payloads;
+use crate::disk::rows::{self, OrderedRuns, ROWS_MAX};
+
+const LOADS_MAX: usize = 32;
+/// The maximum number of record bytes per read when measuring a topic.
+const SIZES_BYTES: usize = 1 << 20;
+
+/// The rows needed to purge the next part of a topic.
+#[derive(Debug)]
+pub(crate) struct PurgePage {
+    pub(crate) purge: PurgePlan,
+    /// The topic's next index runs.
+    pub(crate) runs: Vec<IndexRun>,
+    /// There are no index runs after `runs`.
+    pub(crate) is_last: bool,
+    /// The first ID of the commit time row that covers the first run. Earlier time rows can be deleted.
+    pub(crate) times_from: u64,
+    pub(crate) payloads: PayloadNumbers,
+}
+
+/// One page of discarded runs to purge.
+#[derive(Debug)]
+pub(crate) struct DiscardedPage {
+    pub(crate) discarded_runs: Vec<(LogNo, u64, Discarded)>,
+    pub(crate) payloads: PayloadNumbers,
+    /// The logs' durable ends when the read started.
+    pub(crate) written: DurableEnds,
+    /// The key at which the next page starts, if there is one.
+    pub(crate) next: Option<Bytes>,
+}
+
+/// The large payloads of records to purge, by log and sequence.
+pub(crate) type PayloadNumbers = BTreeMap<(LogNo, u64), PayloadNo>;
+
+/// A position in a log that is read from disk for the follower `node`, on its connection `stream`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FollowerRead {
+    pub(crate) node: NodeId,
+    pub(crate) stream: u64,
+    pub(crate) log: LogNo,
+    pub(crate) from: u64,
+}
+
+/// The result of a background read.
+#[derive(Debug)]
+pub(crate) enum LoadResult {
+    /// Index runs that the catalog requested.
+    Index {
+        topic: TopicId,
+        runs: Vec<IndexRun>,
+    },
+    /// A log's runs with their first sequences, which the catalog requested.
+    Runs {
+        log: LogNo,
+        runs: Vec<(u64, Run)>,
+    },
+    /// Records for a follower's catch-up. `damaged` means that the next record is missing or corrupt.
+    Records {
+        read: FollowerRead,
+        records: Vec<Record>,
+        damaged: bool,
+    },
+    PurgePage(PurgePage),
+    Discarded(DiscardedPage),
+    OrderedRuns {
+        log: LogNo,
+        orders: OrderedRuns,
+        purpose: LoadPurpose,
+    },
+    /// The saved size chunks of a topic.
+    Chunks {
+        topic: TopicId,
+        chunks: Vec<SizeChunk>,
+    },
+    /// The sizes of a topic's messages, starting at ID `from`.
+    Sizes {
+        topic: TopicId,
+        from: u64,
+        bytes: Vec<u64>,
+    },
+    Failed(StorageError),
+}
+
+/// The reason for reading a log's ordered runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LoadPurpose {
+    /// To merge the log's trimmed prefix into one row. `index_version` detects an index copy that replaces
+    /// the rows in the meantime.
+    Prefix { index_version: u64 },
+    /// To verify a source's claim that the records below `until` are trimmed.
+    Skip { until: u64 },
+    /// To check whether a missing record that a follower needs is trimmed.
+    Serve(FollowerRead),
+    /// To check whether a record whose payload could not be fetched is trimmed.
+    Payload { seq: u64 },
+}
+
+/// The background reads that are in flight or queued.
+pub(crate) struct Loader {
+    storage: Arc<dyn Storage>,
+    in_flight: FuturesUnordered<BoxFuture<'static, LoadResult>>,
+    waiting: VecDeque<BoxFuture<'static, LoadResult>>,
+}
+
+impl fmt::Debug for Loader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Loader").field("in_flight", &self.in_flight.len()).finish_non_exhaustive()
+    }
+}
+
+impl Loader {
+    pub(crate) fn new(storage: Arc<dyn Storage>) -> Self {
+        Self { storage, in_flight: FuturesUnordered::new(), waiting: VecDeque::new() }
+    }
+
+    /// Returns the next completed read. Stays pending if there are no reads. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Option<LoadResult> {
+        while self.in_flight.len() < LOADS_MAX
+            && let Some(load) = self.waiting.pop_front()
+        {
+            self.in_flight.push(load);
+        }
+        if self.in_flight.is_empty() {
+            return futures::future::pending().await;
+        }
+        self.in_flight.next().await
+    }
+
+    /// Reads a topic's index runs, starting with the run that contains `from`.
+    pub(crate) fn index(&mut self, topic: TopicId, from: u64) {
+        let storage = self.storage.clone();
+        self.push(async move {
+            let runs = rows::index_runs(&*storage, topic, from, u64::MAX, ROWS_MAX).await?;
+            Ok(LoadResult::Index { topic, runs })
+        });
+    }
+
+    /// Reads the topics and producers of a log's records, starting at `from`.
+    pub(crate) fn runs(&mut self, log: LogNo, from: u64) {
+        let storage = self.storage.clone();
+        self.push(async move {
+            let before = storage
+                .scan_reverse(
+                    keys::RUNS,
+                    keys::record_key(log, 0),
+                    keys::record_key(log, from),
+                    ScanLimit::rows(1),
+                )
+                .await?;
+            let limit = ScanLimit::rows(ROWS_MAX);
+            let after =
+                storage.scan(keys::RUNS, keys::record_key(log, from), keys::log_end_key(log), limit).await?;
+            let mut runs = Vec::new();
+            for (key, value) in before.into_iter().chain(after) {
+                let (_, mut seq) = keys::decode_record_key(&key).ok_or_else(|| rows::corrupt("runs"))?;
+                for run in keys::decode_runs(&value).ok_or_else(|| rows::corrupt("runs"))? {
+                    runs.push((seq, run));
+                    seq += run.count;
+                }
+            }
+            Ok(LoadResult::Runs { log, runs })
+        });
+    }
+
+    /// Reads up to about `bytes` of the records below `until`, for a follower.
+    pub(crate) fn records(&mut self, read: FollowerRead, until: u64, bytes: usize) {
+        let storage = self.storage.clone();
+        self.push(async move {
+            let limit = ScanLimit { rows: ROWS_MAX, bytes };
+            let (records, damaged) = rows::records(&*storage, read.log, read.from, until, limit).await?;
+            Ok(LoadResult::Records { read, records, damaged })
+        });
+    }
+
+    /// Reads the next page of a topic's purge.
+    pub(crate) fn purge_page(&mut self, purge: PurgePlan) {
+        let (storage, topic, from) = (self.storage.clone(), purge.topic, purge.from);
+        self.push(async move {
+            let runs = rows::index_runs(&*storage, topic, from, u64::MAX, ROWS_MAX).await?;
+            let is_last = runs.len() < ROWS_MAX - 1;
+            let times_from = rows::commit_time(&*storage, topic, from).await?.map_or(0, |(first, _)| first);
+            let ranges = runs.iter().map(|run| (run.log, run.seq..run.seq + run.count));
+            let payloads = payload_numbers(&*storage, ranges).await?;
+            Ok(LoadResult::PurgePage(PurgePage { purge, runs, is_last, times_from, payloads }))
+        });
+    }
+
+    /// Reads a page of discarded runs across all logs, starting at the key `from`.
+    pub(crate) fn discarded_runs(&mut self, from: Bytes, written: DurableEnds) {
+        let storage = self.storage.clone();
+        self.push(async move {
+            let end = Bytes::from_static(&[0xff; 16]);
+            let rows = storage.scan(keys::DISCARDED, from, end, ScanLimit::rows(ROWS_MAX)).await?;
+            let next = rows.last().filter(|_| rows.len() == ROWS_MAX);
+            let next = next.map(|(last, _)| [&last[..], &[0]].concat().into());
+            let discarded_runs = rows.iter().map(|(key, value)| {
+                let ((log, seq), discarded) =
+                    keys::decode_record_key(key).zip(keys::decode_discarded(value))?;
+                Some((log, seq, discarded))
+            });
+            let discarded_runs: Vec<_> =
+                discarded_runs.collect::<Option<_>>().ok_or_else(|| rows::corrupt("voids"))?;
+            let ranges = discarded_runs
+                .iter()
+                .map(|(log, seq, discarded): &(_, _, Discarded)| (*log, *seq..*seq + discarded.count));
+            let payloads = payload_numbers(&*storage, ranges).await?;
+            Ok(LoadResult::Discarded(DiscardedPage { discarded_runs, payloads, written, next }))
+        });
+    }
+
+    /// Reads a log's ordered runs, starting at `from`.
+    pub(crate) fn orders(&mut self, log: LogNo, from: u64, purpose: LoadPurpose) {
+        let storage = self.storage.clone();
+        self.push(async move {
+            let orders =
+                rows::orders(&*storage, log, from, matches!(purpose, LoadPurpose::Prefix { .. })).await?;
+            Ok(LoadResult::OrderedRuns { log, orders, purpose })
+        });
+    }
+
+    /// Reads the saved size chunks of a topic.
+    pub(crate) fn size_chunks(&mut self, topic: TopicId) {
+        let storage = self.storage.clone();
+        self.push(async move {
+            let (from, to) = (keys::id_key(topic, 0), keys::id_key(topic, u64::MAX));
+            let rows = storage.scan(keys::SIZES, from, to, ScanLimit::rows(usize::MAX)).await?;
+            let chunks =
+                rows.iter().map(|(key, value)| keys::decode_size_chunk(key, value)).collect::<Option<_>>();
+            Ok(LoadResult::Chunks { topic, chunks: chunks.ok_or_else(|| rows::corrupt("sizes"))? })
+        });
+    }
+
+    /// Reads the sizes of a prefix of the messages `from..until`. An unreadable message counts as 0 bytes, so
+    /// that it does not block the count.
+    pub(crate) fn sizes(&mut self, topic: TopicId, from: u64, until: u64) {
+        let storage = self.storage.clone();
+        self.push(async move {
+            let (mut bytes, mut next) = (Vec::new(), from);
+            for run in rows::index_runs(&*storage, topic, from, until, ROWS_MAX).await? {
+                if run.first > next || run.end() <= next || bytes.len() >= ROWS_MAX {
+                    break;
+                }
+                let end = run.end().min(until);
+                let limit = ScanLimit { rows: ROWS_MAX, bytes: SIZES_BYTES };
+                let (seq, count) = (run.seq_of(next), end - next);
+                let (records, damaged) = rows::records(&*storage, run.log, seq, seq + count, limit).await?;
+                let first = bytes.len();
+                bytes.extend(records.iter().map(|record| record.body.len() as u64));
+                bytes.extend(damaged.then_some(0));
+                for (payload_seq, payload) in
+                    payloads::find_in_range(&*storage, run.log, seq..seq + count).await?
+                {
+                    let at = usize::try_from(payload_seq - seq).unwrap_or(usize::MAX).saturating_add(first);
+                    bytes.get_mut(at).into_iter().for_each(|bytes| *bytes += payload.descriptor.bytes);
+                }
+                next = from + bytes.len() as u64;
+                if next < end {
+                    break;
+                }
+            }
+            Ok(LoadResult::Sizes { topic, from, bytes })
+        });
+    }
+
+    fn push(&mut self, load: impl Future<Output = Result<LoadResult, StorageError>> + Send + 'static) {
+        self.waiting.push_back(Box::pin(async move { load.await.unwrap_or_else(LoadResult::Failed) }));
+    }
+}
+
+async fn payload_numbers(
+    storage: &dyn Storage,
+    ranges: impl Iterator<Item = (LogNo, Range<u64>)>,
+) -> Result<PayloadNumbers, StorageError> {
+    let mut payloads = PayloadNumbers::new();
+    for (log, ranges) in ranges {
+        let found = payloads::find_in_range(storage, log, ranges).await?;
+        payloads.extend(found.into_iter().map(|(seq, payload)| ((log, seq), payload.number)));
+    }
+    Ok(payloads)
+}

@@ -1,0 +1,76 @@
+//! The rows of large payloads. Their chunks are stored outside the logs, under a store-local payload number.
+//!
+//! A payload is written before its record, and the record's batch links the two. A payload that has no record
+//! after a crash was therefore never acknowledged, and is deleted at the next start.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use trunkline_ordering::store::LogNo;
+use trunkline_ports::storage::Row;
+use trunkline_ports::{Batch, ScanLimit, Storage, StorageError};
+use trunkline_wire::internal::ChunkedPayload;
+
+use crate::disk::keys::{self, PayloadNo};
+use crate::disk::rows;
+
+/// The local number and the description (size and checksums) of a payload that is stored or being stored
+/// here.
+#[derive(Clone, Debug)]
+pub(crate) struct PayloadRef {
+    pub(crate) number: PayloadNo,
+    pub(crate) descriptor: Arc<ChunkedPayload>,
+}
+
+/// Returns the payload of a durable record, or `None` if the record has no large payload.
+pub(crate) async fn find_for_record(
+    storage: &dyn Storage,
+    log: LogNo,
+    seq: u64,
+) -> Result<Option<PayloadRef>, StorageError> {
+    let Some(row) = storage.get(keys::PAYLOADS, keys::record_key(log, seq)).await? else { return Ok(None) };
+    let (number, descriptor) = keys::decode_payload(&row).ok_or_else(|| rows::corrupt("payloads"))?;
+    Ok(Some(PayloadRef { number, descriptor: Arc::new(descriptor) }))
+}
+
+/// Reads one chunk. Returns `None` if it is missing, unreadable or corrupt.
+pub(crate) async fn read_chunk(storage: &dyn Storage, payload_ref: &PayloadRef, index: u32) -> Option<Bytes> {
+    let bytes = storage.get(keys::CHUNKS, keys::chunk_key(payload_ref.number, index)).await.ok().flatten()?;
+    payload_ref.descriptor.is_valid_chunk(index, &bytes).then_some(bytes)
+}
+
+/// Deletes the chunks of a payload. If the payload has a record, the caller must delete the linking row in
+/// the same batch.
+pub(crate) fn drop_chunks(batch: &mut Batch, payload: PayloadNo) {
+    batch.delete_range(keys::CHUNKS, keys::chunk_key(payload, 0), keys::chunks_end_key(payload));
+}
+
+/// Deletes a payload that has no record on this disk.
+pub(crate) fn drop_pending(batch: &mut Batch, payload: PayloadNo) {
+    drop_chunks(batch, payload);
+    batch.delete(keys::META, keys::pending_payload_key(payload));
+}
+
+/// Returns the sequence and payload of each record in `seqs` that has a large payload.
+pub(crate) async fn find_in_range(
+    storage: &dyn Storage,
+    log: LogNo,
+    seqs: Range<u64>,
+) -> Result<Vec<(u64, PayloadRef)>, StorageError> {
+    let (from, to) = (keys::record_key(log, seqs.start), keys::record_key(log, seqs.end));
+    let rows = storage.scan(keys::PAYLOADS, from, to, ScanLimit::rows(usize::MAX)).await?;
+    let payload = |(key, value): &Row| {
+        let ((_, seq), (number, descriptor)) =
+            keys::decode_record_key(key).zip(keys::decode_payload(value))?;
+        Some((seq, PayloadRef { number, descriptor: Arc::new(descriptor) }))
+    };
+    let payloads: Option<Vec<(u64, PayloadRef)>> = rows.iter().map(payload).collect();
+    payloads.ok_or_else(|| rows::corrupt("payloads"))
+}
+
+/// Deletes the payload of a record. `batch` must also delete the record.
+pub(crate) fn drop_with_record(batch: &mut Batch, log: LogNo, seq: u64, payload: PayloadNo) {
+    drop_chunks(batch, payload);
+    batch.delete(keys::PAYLOADS, keys::record_key(log, seq));
+}

@@ -1,0 +1,176 @@
+//! The cache of recent records, which serves most reads and replication. All logs share one size limit.
+
+use std::collections::VecDeque;
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::time::Duration;
+
+use bytes::Bytes;
+use trunkline_ordering::store::LogNo;
+use trunkline_types::TopicId;
+use trunkline_wire::internal::Record;
+
+use crate::disk::keys;
+
+/// The memory overhead of a cached record: its slot in the log's cache, at worst one eviction unit, and the
+/// reference count of its buffer.
+const RECORD_OVERHEAD_BYTES: usize = size_of::<Record>() + size_of::<EvictionUnit>() + 32;
+/// The maximum size of an eviction unit.
+const UNIT_BYTES_MAX: usize = 256 << 10;
+
+/// The cached consecutive records of one log.
+#[derive(Debug, Default)]
+struct LogCache {
+    /// The sequence of the first record.
+    base: u64,
+    records: VecDeque<Record>,
+}
+
+/// Consecutive records of one log that are evicted together.
+#[derive(Debug)]
+struct EvictionUnit {
+    log: LogNo,
+    /// The exclusive end sequence.
+    end: u64,
+    bytes: usize,
+    /// When the first record was added.
+    added_at: Duration,
+}
+
+/// A FIFO cache of records. A record is never evicted before it is durable.
+#[derive(Debug)]
+pub(crate) struct RecentRecords {
+    /// Contains only logs that have cached records.
+    logs: BTreeMap<LogNo, LogCache>,
+    /// Eviction units, oldest first.
+    units: VecDeque<EvictionUnit>,
+    bytes: usize,
+    max_bytes: usize,
+}
+
+impl RecentRecords {
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        Self { logs: BTreeMap::new(), units: VecDeque::new(), bytes: 0, max_bytes }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns when the oldest cached record was added.
+    pub(crate) fn oldest_added_at(&self) -> Option<Duration> {
+        self.units.front().map(|unit| unit.added_at)
+    }
+
+    /// Adds the next record of a log, and returns its on-disk encoding.
+    ///
+    /// The cached copy shares that encoding's buffer. `record` itself points into a receive buffer, and
+    /// caching it would keep the whole buffer alive without accounting for it.
+    pub(crate) fn push(&mut self, log: LogNo, seq: u64, record: &Record, now: Duration) -> Bytes {
+        let value = keys::record_value(record);
+        let record = keys::decode_record(value.clone()).expect("it has just been encoded");
+        let bytes = value.len() + RECORD_OVERHEAD_BYTES;
+        let cache = self.logs.entry(log).or_default();
+        if cache.base + cache.records.len() as u64 != seq {
+            cache.records.clear();
+        }
+        if cache.records.is_empty() {
+            cache.base = seq;
+        }
+        cache.records.push_back(record);
+        self.bytes += bytes;
+        match self.units.back_mut() {
+            Some(unit) if unit.log == log && unit.bytes + bytes <= UNIT_BYTES_MAX => {
+                unit.end = seq + 1;
+                unit.bytes += bytes;
+            }
+            _ => self.units.push_back(EvictionUnit { log, end: seq + 1, bytes, added_at: now }),
+        }
+        value
+    }
+
+    pub(crate) fn get(&self, log: LogNo, seq: u64) -> Option<&Record> {
+        let cache = self.logs.get(&log)?;
+        let at = usize::try_from(seq.checked_sub(cache.base)?).ok()?;
+        cache.records.get(at)
+    }
+
+    /// Removes a log's records from the sequence `end` on.
+    pub(crate) fn drop_from(&mut self, log: LogNo, end: u64) {
+        if let Some(cache) = self.logs.get_mut(&log) {
+            let keep = end.saturating_sub(cache.base);
+            cache.records.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
+        }
+    }
+
+    /// Evicts the oldest durable records until the cache is within its limit. Returns the topics of the
+    /// evicted records.
+    pub(crate) fn evict(&mut self, durable: impl Fn(LogNo) -> u64) -> Vec<TopicId> {
+        let mut topics = Vec::new();
+        while self.bytes > self.max_bytes {
+            let Some(unit) = self.units.front().filter(|unit| durable(unit.log) >= unit.end) else {
+                break;
+            };
+            if let Entry::Occupied(mut cache) = self.logs.entry(unit.log) {
+                let records = cache.get_mut();
+                while records.base < unit.end
+                    && let Some(record) = records.records.pop_front()
+                {
+                    topics.push(TopicId(record.topic_id));
+                    records.base += 1;
+                }
+                if records.records.is_empty() {
+                    cache.remove();
+                }
+            }
+            self.bytes -= unit.bytes;
+            self.units.pop_front();
+        }
+        topics.dedup();
+        topics
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(bytes: usize) -> Record {
+        Record { topic_id: 1, checksum: 0, body: vec![0; bytes].into(), ..Record::default() }
+    }
+
+    #[test]
+    fn cached_record_releases_receive_buffer() {
+        let buffer = Bytes::from(vec![7; 64 << 10]);
+        let received = Record { producer_id: buffer.slice(..16), body: buffer.slice(16..100), ..record(0) };
+        let mut recent = RecentRecords::new(1 << 20);
+        let value = recent.push(LogNo(1), 1, &received, Duration::ZERO);
+        assert_eq!(
+            (recent.get(LogNo(1), 1), keys::decode_record(value).as_ref()),
+            (Some(&received), Some(&received))
+        );
+        drop(received);
+        assert!(buffer.is_unique());
+    }
+
+    #[test]
+    fn evicts_oldest_durable_records_first() {
+        let mut recent = RecentRecords::new(3 * (100 << 10));
+        for seq in 1..=4 {
+            recent.push(LogNo(1), seq, &record(100 << 10), Duration::from_secs(seq));
+            recent.push(LogNo(2), seq + 10, &record(10), Duration::from_secs(seq));
+        }
+        assert_eq!(recent.evict(|_| 1), []);
+        assert_eq!(recent.oldest_added_at(), Some(Duration::from_secs(1)));
+        assert!(recent.get(LogNo(1), 1).is_some(), "not on disk");
+        assert_eq!(recent.evict(|_| 99), [TopicId(1)]);
+        assert!(recent.get(LogNo(1), 1).is_none() && recent.get(LogNo(1), 2).is_none());
+        assert!(recent.oldest_added_at() > Some(Duration::from_secs(1)));
+        assert_eq!(recent.get(LogNo(1), 4).map(|record| record.body.len()), Some(100 << 10));
+        assert_eq!(recent.get(LogNo(2), 14).map(|record| record.body.len()), Some(10));
+        recent.drop_from(LogNo(2), 14);
+        assert!(recent.get(LogNo(2), 14).is_none());
+        recent.push(LogNo(3), 1, &record(4 * (100 << 10)), Duration::from_secs(9));
+        recent.evict(|_| 99);
+        assert!((recent.logs.is_empty(), recent.bytes()) == (true, 0), "an evicted log leaves no state");
+    }
+}

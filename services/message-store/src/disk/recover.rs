@@ -1,0 +1,233 @@
+//! Rebuilds the store's in-memory state from disk at startup. It reads no records: the end of each open log
+//! comes from the runs of its last write.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use trunkline_ordering::store::{Catalog, CatalogEffect, LogNo};
+use trunkline_ports::{Batch, ScanLimit, Storage};
+use trunkline_replication::IncarnationTracker;
+use trunkline_types::{Incarnation, Lane, NodeId};
+use trunkline_wire::internal::AppliedHash;
+
+use crate::disk::keys::{self, LogRow, Meta, PayloadNo, PeerProgress, TopicRow};
+use crate::disk::payloads;
+use crate::disk::rows::{PAGE_LIMIT, RowScanner};
+use crate::error::StartError;
+use crate::layout::Layout;
+
+/// The state loaded from disk at startup.
+#[derive(Debug)]
+pub(crate) struct Recovered {
+    /// The catalog as of the last durable write.
+    pub(crate) catalog: Catalog,
+    /// The newest observed incarnation of each other store.
+    pub(crate) incarnations: IncarnationTracker,
+    /// Effects for the worker to run first, such as loading more index rows.
+    pub(crate) effects: Vec<CatalogEffect>,
+    /// Groups with an interrupted index copy, and the event index that its rows reflect. These copies must be
+    /// repeated.
+    pub(crate) copying: BTreeMap<u16, u64>,
+    pub(crate) unsequenced: UnsequencedPayloads,
+    /// The running hash of each group's latest order events.
+    pub(crate) checkpoints: BTreeMap<u16, AppliedHash>,
+    /// Groups whose order here differs from a voter's.
+    pub(crate) diverged: Vec<u16>,
+}
+
+/// The payloads of durable records that are not sequenced yet, by log and sequence. They must be deleted if
+/// their log is closed before them.
+pub(crate) type UnsequencedPayloads = BTreeMap<(LogNo, u64), PayloadNo>;
+
+/// Loads the store's state, and deletes payloads that have no record.
+pub(crate) async fn recover(
+    storage: &dyn Storage,
+    layout: &Layout,
+    me: NodeId,
+    incarnation: Incarnation,
+) -> Result<Recovered, StartError> {
+    check_format(storage).await?;
+    let (mut copying, mut incarnations, mut orphans) =
+        (BTreeMap::new(), IncarnationTracker::default(), Batch::new());
+    let (mut checkpoints, mut diverged) = (BTreeMap::new(), Vec::new());
+    let mut catalog = Catalog::new(layout.assigned.clone(), layout.map.ordering_groups);
+    recover_logs(storage, &mut catalog, me, incarnation).await?;
+    let mut rows = RowScanner::new(keys::META);
+    while let Some((key, value)) = rows.next(storage).await? {
+        match keys::decode_meta(&key, &value) {
+            Some(Meta::EventIndex { group, index }) => catalog.recover_group(group, index),
+            Some(Meta::Number { log: Some(log), .. }) if catalog.get(log).is_none() => {
+                return Err(StartError::Corrupt("meta"));
+            }
+            Some(Meta::Number { group, number, log }) => catalog.recover_number(group, number, log),
+            Some(Meta::IncarnationsEnded { group, node, counter }) => {
+                catalog.recover_ended_incarnations(group, node, counter)
+            }
+            Some(Meta::Seen { node, incarnation }) => incarnations.observe(node, incarnation),
+            Some(Meta::PendingPayload(payload)) => payloads::drop_pending(&mut orphans, payload),
+            Some(Meta::Copying { group, upto }) => drop(copying.insert(group, upto)),
+            Some(Meta::Everywhere { group, index }) => catalog.recover_durable_everywhere(group, index),
+            Some(Meta::Checkpoint { group, applied }) => drop(checkpoints.insert(group, applied)),
+            Some(Meta::Diverged { group }) => diverged.push(group),
+            Some(Meta::PeerProgress { node, progress: PeerProgress { counter, log, end } }) => {
+                if let Some(peer) = layout.topology.peer(node).filter(|_| catalog.get(log).is_some()) {
+                    catalog.log_mut(log).record_store_ack(node, counter, peer.datacenter, end);
+                }
+            }
+            None if &key[..] == keys::FORMAT_KEY => {}
+            None => return Err(StartError::Corrupt("meta")),
+        }
+    }
+    let mut rows = RowScanner::new(keys::TOPICS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("topics"))?;
+        let row: TopicRow = keys::decode(&value).ok_or(StartError::Corrupt("topics"))?;
+        if row.purged {
+            catalog.recover_purged_topic(id);
+        } else {
+            catalog.recover_topic(id, row.name, row.options, row.deleted_at);
+        }
+    }
+    let mut rows = RowScanner::new(keys::MARKS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("marks"))?;
+        let (next, readable) = keys::decode_pair(&value).ok_or(StartError::Corrupt("marks"))?;
+        catalog.recover_watermark(id, next, readable);
+    }
+    let mut rows = RowScanner::new(keys::TRIMS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("trims"))?;
+        let (trimmed, purged) = keys::decode_pair(&value).ok_or(StartError::Corrupt("trims"))?;
+        catalog.recover_trim(id, trimmed, purged);
+    }
+    let mut rows = RowScanner::new(keys::PRODUCERS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let (topic, producer) = keys::decode_producer_key(&key).ok_or(StartError::Corrupt("producers"))?;
+        let sequences = keys::decode_ranges(&value).ok_or(StartError::Corrupt("producers"))?;
+        catalog.recover_producer(topic, producer, sequences);
+    }
+    let mut effects = Vec::new();
+    catalog.recovered(&mut effects);
+    for log in catalog.all_open_logs().map(|log| catalog.log(log).log_id) {
+        incarnations.observe(log.node, log.incarnation);
+    }
+    // A payload without a record was never acknowledged, and its transfer will not resume.
+    if !orphans.is_empty() {
+        storage.write(orphans).await?;
+    }
+    let unsequenced = recover_unsequenced(storage, &catalog).await?;
+    Ok(Recovered { catalog, incarnations, effects, copying, unsequenced, checkpoints, diverged })
+}
+
+async fn recover_unsequenced(
+    storage: &dyn Storage,
+    catalog: &Catalog,
+) -> Result<UnsequencedPayloads, StartError> {
+    let mut unsequenced = UnsequencedPayloads::new();
+    let logs = catalog.all_open_logs().map(|log| (log, catalog.log(log)));
+    for (log, state) in logs.filter(|(_, state)| state.log_id.lane == Lane::LARGE) {
+        let mut from = state.ordered_end();
+        loop {
+            let (first, end) = (keys::record_key(log, from), keys::log_end_key(log));
+            let rows = storage.scan(keys::PAYLOADS, first, end, PAGE_LIMIT).await?;
+            for (key, value) in &rows {
+                let (_, seq) = keys::decode_record_key(key).ok_or(StartError::Corrupt("payloads"))?;
+                let (payload, _) = keys::decode_payload(value).ok_or(StartError::Corrupt("payloads"))?;
+                unsequenced.insert((log, seq), payload);
+                from = seq + 1;
+            }
+            if rows.len() < PAGE_LIMIT.rows {
+                break;
+            }
+        }
+    }
+    Ok(unsequenced)
+}
+
+/// Checks the format version, or writes it if the storage is new.
+async fn check_format(storage: &dyn Storage) -> Result<(), StartError> {
+    let key = Bytes::from_static(keys::FORMAT_KEY);
+    match storage.get(keys::META, key.clone()).await? {
+        Some(value) => {
+            let format =
+                value[..].try_into().map(u32::from_be_bytes).map_err(|_| StartError::Corrupt("meta"))?;
+            if format == keys::FORMAT { Ok(()) } else { Err(StartError::Format(format, keys::FORMAT)) }
+        }
+        None => {
+            let mut batch = Batch::new();
+            batch.put(keys::META, key, keys::FORMAT.to_be_bytes().to_vec());
+            Ok(storage.write(batch).await?)
+        }
+    }
+}
+
+async fn recover_logs(
+    storage: &dyn Storage,
+    catalog: &mut Catalog,
+    me: NodeId,
+    incarnation: Incarnation,
+) -> Result<(), StartError> {
+    let mut rows = RowScanner::new(keys::LOGS);
+    let mut expected = 0;
+    while let Some((key, value)) = rows.next(storage).await? {
+        let row: LogRow = keys::decode(&value).ok_or(StartError::Corrupt("logs"))?;
+        let (name, log_no) = (row.name(), LogNo(expected));
+        if key != keys::log_key(log_no) {
+            return Err(StartError::Corrupt("logs"));
+        }
+        if name.node == me && name.incarnation.counter >= incarnation.counter {
+            return Err(StartError::StaleIncarnation { found: name.incarnation, own: incarnation });
+        }
+        expected += 1;
+        if row.complete {
+            catalog.recover_closed(&name);
+            continue;
+        }
+        let (durable, ordered) = (durable_end(storage, log_no).await?, ordered_end(storage, log_no).await?);
+        catalog.recover_log(name, row.predecessor, row.closed, durable, ordered);
+    }
+    Ok(())
+}
+
+/// Returns a log's durable end according to its runs. The records themselves may be unreadable; they are
+/// repaired when they are read.
+async fn durable_end(storage: &dyn Storage, log: LogNo) -> Result<u64, StartError> {
+    let last = storage
+        .scan_reverse(keys::RUNS, keys::record_key(log, 0), keys::log_end_key(log), ScanLimit::rows(1))
+        .await?;
+    let Some((key, value)) = last.first() else { return Ok(1) };
+    let (_, seq) = keys::decode_record_key(key).ok_or(StartError::Corrupt("runs"))?;
+    let runs = keys::decode_runs(value).ok_or(StartError::Corrupt("runs"))?;
+    Ok(seq + runs.iter().map(|run| run.count).sum::<u64>())
+}
+
+async fn ordered_end(storage: &dyn Storage, log: LogNo) -> Result<u64, StartError> {
+    let last = storage
+        .scan_reverse(keys::ORDERS, keys::record_key(log, 0), keys::log_end_key(log), ScanLimit::rows(1))
+        .await?;
+    let Some((key, value)) = last.first() else { return Ok(1) };
+    let (_, seq) = keys::decode_record_key(key).ok_or(StartError::Corrupt("orders"))?;
+    let run = keys::decode_ordered_run(value).ok_or(StartError::Corrupt("orders"))?;
+    Ok(seq + run.count)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use trunkline_testkit::{MapBuilder, MemoryStorage};
+    use trunkline_types::Role;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn number_of_a_missing_log_is_corrupt() {
+        let map = Arc::new(MapBuilder::three_datacenters().build());
+        let me = map.nodes_of(Role::MessageStore).next().unwrap().id;
+        let (storage, mut batch) = (MemoryStorage::new(), Batch::new());
+        batch.put(keys::META, keys::number_key(0, 1), keys::number_value(Some(LogNo(7))));
+        storage.write(batch).await.unwrap();
+        let recovered = recover(&storage, &Layout::new(map, me).unwrap(), me, Incarnation::default()).await;
+        assert!(matches!(recovered, Err(StartError::Corrupt("meta"))));
+    }
+}

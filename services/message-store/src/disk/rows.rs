@@ -1,0 +1,233 @@
+//! Reads and decodes rows. These functions need only the storage, so any task can call them.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use trunkline_ordering::group::OrderedRun;
+use trunkline_ordering::store::{Discarded, IndexRun, LogNo};
+use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, Storage, StorageError};
+use trunkline_types::{TopicId, checksum};
+use trunkline_wire::internal::Record;
+
+use crate::disk::keys;
+
+/// The maximum number of rows per read.
+pub(crate) const ROWS_MAX: usize = 512;
+/// The page size of a scan over a whole range.
+pub(crate) const PAGE_LIMIT: ScanLimit = ScanLimit::rows(4_096);
+
+/// The sequencing results of a range of a log's records, as stored on disk.
+#[derive(Debug, Default)]
+pub(crate) struct OrderedRuns {
+    /// Consecutive runs with their first sequences.
+    pub(crate) runs: Vec<(u64, OrderedRun)>,
+    /// Discarded runs that have not been purged, by first sequence.
+    pub(crate) discarded_runs: BTreeMap<u64, Discarded>,
+    /// The first sequences of the log's oldest remaining write batches, in ascending order.
+    pub(crate) writes: Vec<u64>,
+}
+
+/// Reads one page of a log's ordered runs, starting with the run that contains `from`. With `with_writes`,
+/// also reads where the log's write batches start.
+pub(crate) async fn orders(
+    storage: &dyn Storage,
+    log: LogNo,
+    from: u64,
+    with_writes: bool,
+) -> Result<OrderedRuns, StorageError> {
+    let (begin, end) = (keys::record_key(log, 0), keys::log_end_key(log));
+    let after = keys::record_key(log, from.saturating_add(1));
+    let mut rows =
+        storage.scan_reverse(keys::ORDERS, begin.clone(), after.clone(), ScanLimit::rows(1)).await?;
+    rows.extend(storage.scan(keys::ORDERS, after, end.clone(), ScanLimit::rows(ROWS_MAX)).await?);
+    let run = |(key, value): &(Bytes, Bytes)| {
+        Some((keys::decode_record_key(key)?.1, keys::decode_ordered_run(value)?))
+    };
+    let runs: Option<Vec<(u64, OrderedRun)>> = rows.iter().map(run).collect();
+    let runs = runs.ok_or_else(|| corrupt("orders"))?;
+    let Some(until) = runs.last().map(|(seq, run)| seq + run.count) else {
+        return Ok(OrderedRuns::default());
+    };
+    let until = keys::record_key(log, until);
+    let first = keys::record_key(log, runs[0].0);
+    let rows = storage.scan(keys::DISCARDED, first, until, ScanLimit::rows(usize::MAX)).await?;
+    let discarded = |(key, value): &(Bytes, Bytes)| {
+        Some((keys::decode_record_key(key)?.1, keys::decode_discarded(value)?))
+    };
+    let discarded_runs = rows.iter().map(discarded).collect::<Option<_>>().ok_or_else(|| corrupt("voids"))?;
+    let mut writes = Vec::new();
+    if with_writes {
+        let rows = storage.scan(keys::RUNS, begin, end, ScanLimit::rows(ROWS_MAX)).await?;
+        let ranges = rows.iter().map(|(key, _)| Some(keys::decode_record_key(key)?.1));
+        writes = ranges.collect::<Option<_>>().ok_or_else(|| corrupt("runs"))?;
+    }
+    Ok(OrderedRuns { runs, discarded_runs, writes })
+}
+
+/// Returns the error for an undecodable row of the named column family.
+pub(crate) fn corrupt(family: &str) -> StorageError {
+    StorageError::Corrupt(format!("a row of {family}"))
+}
+
+/// Reads at most `max` index runs for the IDs `from..until`, starting with the run that contains `from`.
+pub(crate) async fn index_runs(
+    storage: &dyn Storage,
+    topic: TopicId,
+    from: u64,
+    until: u64,
+    max: usize,
+) -> Result<Vec<IndexRun>, StorageError> {
+    let first = (keys::id_key(topic, 0), keys::id_key(topic, from.saturating_add(1)));
+    let mut rows = storage.scan_reverse(keys::INDEX, first.0, first.1.clone(), ScanLimit::rows(1)).await?;
+    if max > 1 {
+        let end = keys::id_key(topic, until);
+        rows.extend(storage.scan(keys::INDEX, first.1, end, ScanLimit::rows(max - 1)).await?);
+    }
+    let run =
+        |(key, value): &(Bytes, Bytes)| keys::decode_index_run(key, value).ok_or_else(|| corrupt("index"));
+    rows.iter().map(run).collect()
+}
+
+/// Reads the durable records `from..until` of a log, within `limit`. Returns the leading intact records, and
+/// whether the next one is missing or corrupt.
+pub(crate) async fn records(
+    storage: &dyn Storage,
+    log: LogNo,
+    from: u64,
+    until: u64,
+    limit: ScanLimit,
+) -> Result<(Vec<Record>, bool), StorageError> {
+    let rows = match storage
+        .scan(keys::RECORDS, keys::record_key(log, from), keys::record_key(log, until), limit)
+        .await
+    {
+        // Part of the range is corrupt, so read as many records as possible individually.
+        Err(StorageError::Corrupt(_)) => return read_individually(storage, log, from..until, limit).await,
+        rows => rows?,
+    };
+    let mut records = Vec::with_capacity(rows.len());
+    for (seq, (key, value)) in (from..until).zip(rows) {
+        match decode_intact(value).filter(|_| keys::decode_record_key(&key) == Some((log, seq))) {
+            Some(record) => records.push(record),
+            None => return Ok((records, true)),
+        }
+    }
+    // A scan returns at least one row if any exists.
+    let damaged = records.is_empty() && from < until;
+    Ok((records, damaged))
+}
+
+/// Reads the durable records of several ranges in order, within `limit`. Returns the leading intact records,
+/// so the result is empty if the first one is corrupt.
+pub(crate) async fn replay(
+    storage: &dyn Storage,
+    runs: &[(LogNo, Range<u64>)],
+    limit: ScanLimit,
+) -> Result<Vec<Record>, StorageError> {
+    let part = |(log, seqs): &(LogNo, Range<u64>)| KeyRange {
+        from: keys::record_key(*log, seqs.start),
+        to: keys::record_key(*log, seqs.end),
+        rows: usize::try_from(seqs.end - seqs.start).unwrap_or(usize::MAX),
+    };
+    let rows = match storage.replay(keys::RECORDS, runs.iter().map(part).collect(), limit).await {
+        // Some range is corrupt, so read as much of the first one as possible.
+        Err(StorageError::Corrupt(_)) => {
+            let Some((log, seqs)) = runs.first() else { return Ok(Vec::new()) };
+            return Ok(read_individually(storage, *log, seqs.clone(), limit).await?.0);
+        }
+        rows => rows?,
+    };
+    let ranges = runs.iter().flat_map(|(log, seqs)| seqs.clone().map(|seq| (*log, seq)));
+    let is_next =
+        |(place, (key, _)): &((LogNo, u64), (Bytes, Bytes))| keys::decode_record_key(key) == Some(*place);
+    let next = ranges.zip(rows).take_while(is_next);
+    Ok(next.map_while(|(_, (_, value))| decode_intact(value)).collect())
+}
+
+async fn read_individually(
+    storage: &dyn Storage,
+    log: LogNo,
+    range: Range<u64>,
+    limit: ScanLimit,
+) -> Result<(Vec<Record>, bool), StorageError> {
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    for seq in range.take(limit.rows) {
+        let value = match storage.get(keys::RECORDS, keys::record_key(log, seq)).await {
+            Err(StorageError::Corrupt(_)) => None,
+            value => value?,
+        };
+        let Some(record) = value.and_then(decode_intact) else { return Ok((records, true)) };
+        bytes += record.body.len();
+        if bytes > limit.bytes && !records.is_empty() {
+            break;
+        }
+        records.push(record);
+    }
+    Ok((records, false))
+}
+
+fn decode_intact(value: Bytes) -> Option<Record> {
+    keys::decode_record(value).filter(|record| checksum(&record.body) == record.checksum)
+}
+
+/// Reads a record from disk. Returns `None` if it is missing or corrupt. An I/O failure is an error, because
+/// it does not prove corruption.
+pub(crate) async fn read_intact(
+    storage: &dyn Storage,
+    log: LogNo,
+    seq: u64,
+) -> Result<Option<Record>, StorageError> {
+    let (records, _) = records(storage, log, seq, seq + 1, ScanLimit::rows(1)).await?;
+    Ok(records.into_iter().next())
+}
+
+/// Returns the first ID and the commit time of the row that covers `id`.
+pub(crate) async fn commit_time(
+    storage: &dyn Storage,
+    topic: TopicId,
+    id: u64,
+) -> Result<Option<(u64, u64)>, StorageError> {
+    let (from, to) = (keys::id_key(topic, 0), keys::id_key(topic, id.saturating_add(1)));
+    let rows = storage.scan_reverse(keys::TIMES, from, to, ScanLimit::rows(1)).await?;
+    let row = |(key, value): &(Bytes, Bytes)| {
+        let (_, first) = keys::decode_id_key(key).ok_or_else(|| corrupt("times"))?;
+        Ok((first, keys::decode_time(value).ok_or_else(|| corrupt("times"))?))
+    };
+    rows.first().map(row).transpose()
+}
+
+/// Iterates over the rows of a column family, reading one page at a time.
+pub(crate) struct RowScanner {
+    family: ColumnFamily,
+    from: Bytes,
+    end: Bytes,
+    page: std::vec::IntoIter<(Bytes, Bytes)>,
+    more: bool,
+}
+
+impl RowScanner {
+    pub(crate) fn new(family: ColumnFamily) -> Self {
+        Self::within(family, Bytes::new(), Bytes::from_static(&[0xff; 32]))
+    }
+
+    /// Iterates over the keys in `from..end`.
+    pub(crate) fn within(family: ColumnFamily, from: Bytes, end: Bytes) -> Self {
+        Self { family, from, end, page: Vec::new().into_iter(), more: true }
+    }
+
+    pub(crate) async fn next(
+        &mut self,
+        storage: &dyn Storage,
+    ) -> Result<Option<(Bytes, Bytes)>, StorageError> {
+        if self.page.len() == 0 && self.more {
+            let rows = storage.scan(self.family, self.from.clone(), self.end.clone(), PAGE_LIMIT).await?;
+            self.more = rows.len() == PAGE_LIMIT.rows;
+            if let Some((last, _)) = rows.last() {
+                self.from = [&last[..], &[0]].concat().into();
+            }
+            self.page = rows.into_iter();
+        }
+        Ok(self.page.next())
+    }
+}

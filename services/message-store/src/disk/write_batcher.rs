@@ -1,0 +1,409 @@
+//! Group commit: collects the worker's writes into batches, each of which needs one fsync.
+//!
+//! Several batches can be in flight, and they complete in order. A failed write stops the process. Records
+//! pushed in this datacenter are written immediately. Two kinds of writes linger briefly so that they can
+//! share an fsync:
+//! - Index rows, because their content is already committed in Raft and no caller waits for them.
+//! - Records from other datacenters, because the delay is small compared with the WAN latency that their
+//!   callers (ORDERED, EVERYWHERE, and LOCAL while the sibling is down) already pay.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::FuturesOrdered;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::Instant;
+use trunkline_ordering::store::{Catalog, LogNo, RowWrite, Run, StagedChange, TRIMMED_TOPIC};
+use trunkline_ports::{Batch, Storage, StorageError};
+use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
+use trunkline_types::{Incarnation, LogId, NodeId, ProducerId, ProducerSeq, TopicId};
+use trunkline_wire::internal::{AppliedHash, Record};
+
+use crate::disk::keys::{self, PayloadNo, PeerProgress};
+use crate::disk::payloads::{self, PayloadRef};
+
+/// The maximum number of batches in flight. Further writes accumulate in the next batch.
+const WRITES_MAX: usize = 4;
+/// How long index rows wait for records to share an fsync with.
+const ROWS_LINGER: Duration = Duration::from_millis(40);
+
+/// The state changes and notifications that become due when a batch is durable.
+#[derive(Default)]
+pub(crate) struct BatchCompletion {
+    /// The new durable end (exclusive) of each log that has records in the batch.
+    pub(crate) ends: BTreeMap<LogNo, u64>,
+    /// Catalog changes that take effect once the batch is durable.
+    pub(crate) settled: Vec<StagedChange>,
+    /// Callbacks that wait for all earlier writes to be durable.
+    pub(crate) callbacks: Vec<Box<dyn FnOnce() + Send>>,
+    /// Callers that wait for all earlier writes to be durable.
+    pub(crate) waiters: Vec<oneshot::Sender<()>>,
+    /// The logs of repaired records, and the callers that wait for the repairs.
+    pub(crate) rewritten: Vec<(LogId, oneshot::Sender<()>)>,
+    /// Logs whose trimmed prefix was merged into a single row.
+    pub(crate) merged: Vec<LogNo>,
+    /// The approximate size of the batch.
+    pub(crate) bytes: usize,
+    /// The queue capacity that the batch's records occupy. Released on drop.
+    permits: Vec<OwnedSemaphorePermit>,
+}
+
+/// The batch that is currently accepting writes.
+#[derive(Default)]
+struct OpenBatch {
+    batch: Batch,
+    completion: BatchCompletion,
+    /// The first sequence and the runs of each log's records in this batch.
+    runs: BTreeMap<LogNo, (u64, Vec<Run>)>,
+    /// Topics whose next ID or watermark must be saved.
+    marks: BTreeSet<TopicId>,
+    /// Producers whose sequence ranges must be saved.
+    producers: BTreeSet<(TopicId, ProducerId)>,
+    /// A caller waits for this batch, so it is written without lingering.
+    urgent: bool,
+    /// The batch contains records from other datacenters.
+    has_remote_records: bool,
+    /// When to write the batch if it does not become urgent before.
+    due: Option<Instant>,
+}
+
+impl OpenBatch {
+    /// Also checks `runs`, because skipped records add a run but no row.
+    fn is_empty(&self) -> bool {
+        self.batch.is_empty() && self.runs.is_empty()
+    }
+}
+
+/// Batches all of the worker's writes and tracks the batches in flight.
+pub(crate) struct WriteBatcher {
+    storage: Arc<dyn Storage>,
+    open: OpenBatch,
+    /// Peer progress that has not been added to a batch yet.
+    peer_progress: BTreeMap<NodeId, PeerProgress>,
+    /// Closed batches that wait for a free write slot.
+    sealed: VecDeque<(Batch, BatchCompletion)>,
+    in_flight: VecDeque<BatchCompletion>,
+    writes: FuturesOrdered<BoxFuture<'static, Result<(), StorageError>>>,
+}
+
+impl fmt::Debug for WriteBatcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WriteBatcher").field("in_flight", &self.in_flight.len()).finish_non_exhaustive()
+    }
+}
+
+impl WriteBatcher {
+    pub(crate) fn new(storage: Arc<dyn Storage>) -> Self {
+        Self {
+            storage,
+            open: OpenBatch::default(),
+            peer_progress: BTreeMap::new(),
+            sealed: VecDeque::new(),
+            in_flight: VecDeque::new(),
+            writes: FuturesOrdered::new(),
+        }
+    }
+
+    /// Adds an accepted record. `value` is encoded by [`keys::record_value`], `run` describes its topic and
+    /// producer, and `is_local` is true if it was pushed in this datacenter.
+    pub(crate) fn add_record(&mut self, log: LogNo, seq: u64, value: Bytes, run: Run, is_local: bool) {
+        let open = &mut self.open;
+        open.urgent |= is_local;
+        open.has_remote_records |= !is_local;
+        open.completion.bytes += value.len();
+        open.batch.put(keys::RECORDS, keys::record_key(log, seq), value);
+        open.completion.ends.insert(log, seq + 1);
+        let (_, runs) = open.runs.entry(log).or_insert((seq, Vec::new()));
+        match runs.last_mut() {
+            Some(last) if last.continues_with(&run) => last.count += 1,
+            _ => runs.push(run),
+        }
+    }
+
+    /// Adds a repaired record that replaces an unreadable one.
+    pub(crate) fn rewrite(
+        &mut self,
+        log: LogNo,
+        seq: u64,
+        record: &Record,
+        waiter: (LogId, oneshot::Sender<()>),
+    ) {
+        let value = keys::record_value(record);
+        self.open.urgent = true;
+        self.open.completion.bytes += value.len();
+        self.open.batch.put(keys::RECORDS, keys::record_key(log, seq), value);
+        self.open.completion.rewritten.push(waiter);
+    }
+
+    /// Links a fully stored payload to its record, and removes the payload's pending marker.
+    pub(crate) fn link_payload(&mut self, log: LogNo, seq: u64, payload_ref: &PayloadRef) {
+        let batch = &mut self.open.batch;
+        batch.put(
+            keys::PAYLOADS,
+            keys::record_key(log, seq),
+            keys::payload_value(payload_ref.number, &payload_ref.descriptor),
+        );
+        batch.delete(keys::META, keys::pending_payload_key(payload_ref.number));
+    }
+
+    /// Deletes the payload chunks of a dropped record.
+    pub(crate) fn drop_chunks(&mut self, payload: PayloadNo) {
+        payloads::drop_chunks(&mut self.open.batch, payload);
+    }
+
+    /// Holds `permit` until the open batch is durable. Releases it immediately if the batch is empty.
+    pub(crate) fn hold_permit(&mut self, permit: OwnedSemaphorePermit) {
+        if !self.open.is_empty() {
+            self.open.completion.permits.push(permit);
+        }
+    }
+
+    /// Defers catalog changes until the open batch is durable.
+    pub(crate) fn defer(&mut self, settled: Vec<StagedChange>) {
+        self.open.completion.settled.extend(settled);
+    }
+
+    /// Runs `callback` on the worker once all writes added so far are durable.
+    pub(crate) fn run_when_durable(&mut self, callback: impl FnOnce() + Send + 'static) {
+        self.barrier();
+        self.open.completion.callbacks.push(Box::new(callback));
+    }
+
+    /// Notifies `reply` once all writes added so far are durable.
+    pub(crate) fn notify_when_durable(&mut self, reply: oneshot::Sender<()>) {
+        self.barrier();
+        self.open.completion.waiters.push(reply);
+    }
+
+    /// Forces a write by rewriting the format row, so that there is a batch to wait for.
+    fn barrier(&mut self) {
+        self.open.batch.put(keys::META, keys::FORMAT_KEY.to_vec(), keys::FORMAT.to_be_bytes().to_vec());
+        self.open.urgent = true;
+    }
+
+    /// Adds the newest observed incarnation of another store to the next write.
+    pub(crate) fn save_incarnation(&mut self, node: NodeId, incarnation: Incarnation) {
+        self.open.batch.put(keys::META, keys::seen_key(node), keys::seen_value(incarnation));
+    }
+
+    /// Keeps a peer's latest progress for [`Self::save_peer_progress`].
+    pub(crate) fn peer_progress(&mut self, node: NodeId, progress: PeerProgress) {
+        self.peer_progress.insert(node, progress);
+    }
+
+    /// Adds the peers' progress to the next write. Called once a second, so that it does not cost a write per message.
+    pub(crate) fn save_peer_progress(&mut self) {
+        for (node, progress) in std::mem::take(&mut self.peer_progress) {
+            let (key, value) = keys::peer_progress_row(node, progress);
+            self.open.batch.put(keys::META, key, value);
+        }
+    }
+
+    /// Adds to the next write whether a group has diverged.
+    pub(crate) fn save_diverged(&mut self, group: u16, is_diverged: bool) {
+        if is_diverged {
+            self.open.batch.put(keys::META, keys::diverged_key(group), Bytes::new());
+        } else {
+            self.open.batch.delete(keys::META, keys::diverged_key(group));
+        }
+    }
+
+    /// Adds the running hash of a group's latest order events to the next write.
+    pub(crate) fn save_checkpoint(&mut self, group: u16, applied: AppliedHash) {
+        let value = keys::pair_value(applied.index, applied.hash);
+        self.open.batch.put(keys::META, keys::checkpoint_key(group), value);
+    }
+
+    /// Saves the topic's next ID and watermark with the next write.
+    pub(crate) fn save_watermark(&mut self, topic: TopicId) {
+        self.open.marks.insert(topic);
+    }
+
+    /// Adds catalog rows to the next write.
+    pub(crate) fn add_rows(&mut self, catalog: &Catalog, rows: Vec<RowWrite>) {
+        for row in rows {
+            self.add_row(catalog, row);
+        }
+    }
+
+    fn add_row(&mut self, catalog: &Catalog, row: RowWrite) {
+        let batch = &mut self.open.batch;
+        self.open.completion.bytes += 64;
+        match row {
+            RowWrite::Log(log_no) => put_log(batch, catalog, log_no),
+            RowWrite::DropBeyond { log, end } => {
+                for family in [keys::RECORDS, keys::RUNS, keys::PAYLOADS] {
+                    batch.delete_range(family, keys::record_key(log, end), keys::log_end_key(log));
+                }
+            }
+            RowWrite::LogNumber { group, number, log } => {
+                batch.put(keys::META, keys::number_key(group, number), keys::number_value(log));
+            }
+            RowWrite::RemoveLogNumber { group, number } => {
+                batch.delete(keys::META, keys::number_key(group, number))
+            }
+            RowWrite::Copying { group, upto: Some(upto) } => {
+                batch.put(keys::META, keys::copying_key(group), upto.to_be_bytes().to_vec());
+            }
+            RowWrite::Copying { group, upto: None } => batch.delete(keys::META, keys::copying_key(group)),
+            RowWrite::Topic(id) => put_topic(batch, catalog, id),
+            RowWrite::Watermark(id) => self.save_watermark(id),
+            RowWrite::Index { topic, run } => {
+                batch.put(keys::INDEX, keys::id_key(topic, run.first), keys::index_value(&run));
+            }
+            RowWrite::Order { log, seq, run } => {
+                batch.put(keys::ORDERS, keys::record_key(log, seq), keys::order_value(&run));
+            }
+            RowWrite::CommitTime { topic, id, ms } => {
+                batch.put(keys::TIMES, keys::id_key(topic, id), keys::time_value(ms));
+            }
+            RowWrite::Trim(id) => {
+                if let Some(topic) = catalog.topic(id) {
+                    let value = keys::pair_value(topic.earliest(), topic.purged_below);
+                    batch.put(keys::TRIMS, keys::topic_key(id), value);
+                }
+            }
+            RowWrite::Discarded { log, seq, discarded } => {
+                batch.put(keys::DISCARDED, keys::record_key(log, seq), keys::discarded_value(&discarded));
+            }
+            RowWrite::DurableEverywhere { group, index } => {
+                batch.put(keys::META, keys::everywhere_key(group), index.to_be_bytes().to_vec());
+            }
+            RowWrite::Sequences { topic, first, first_id, count } => {
+                batch.put(
+                    keys::SEQUENCES,
+                    keys::sequence_key(topic, &first),
+                    keys::pair_value(first_id, count),
+                );
+            }
+            RowWrite::Producer { topic, producer } => drop(self.open.producers.insert((topic, producer))),
+            RowWrite::ForgetProducer { topic, producer } => {
+                let sequence = |sequence| keys::sequence_key(topic, &ProducerSeq { producer, sequence });
+                batch.delete_range(keys::SEQUENCES, sequence(0), sequence(u64::MAX));
+                batch.delete(keys::PRODUCERS, keys::producer_key(topic, &producer));
+            }
+            RowWrite::ForgetProducers(topic) => {
+                for family in [keys::SEQUENCES, keys::PRODUCERS] {
+                    batch.delete_range(family, keys::topic_key(topic), keys::topic_end_key(topic));
+                }
+            }
+            RowWrite::IncarnationsEnded { group, node, counter } => {
+                batch.put(
+                    keys::META,
+                    keys::incarnations_ended_key(group, node),
+                    counter.to_be_bytes().to_vec(),
+                );
+            }
+            RowWrite::EventIndex { group, index } => {
+                batch.put(keys::META, keys::event_index_key(group), index.to_be_bytes().to_vec());
+            }
+        }
+    }
+
+    /// Records that the sequences `from..to` of a log were skipped, because they were trimmed before they
+    /// were replicated here.
+    pub(crate) fn add_skipped(&mut self, log: LogNo, from: u64, to: u64) {
+        let open = &mut self.open;
+        open.has_remote_records = true;
+        open.completion.ends.insert(log, to);
+        let (_, runs) = open.runs.entry(log).or_insert((from, Vec::new()));
+        runs.push(Run { topic: TRIMMED_TOPIC, count: to - from, producer_seq: None });
+    }
+
+    /// Notes that the open batch merges the trimmed prefix of `log`.
+    pub(crate) fn note_merged(&mut self, log: LogNo) {
+        self.open.completion.merged.push(log);
+    }
+
+    /// Lets `edit` add operations, usually deletions, to the next write.
+    pub(crate) fn edit_batch(&mut self, edit: impl FnOnce(&mut Batch)) {
+        edit(&mut self.open.batch);
+    }
+
+    /// Returns when the open batch must be written, or `None` if it has no deadline or no write slot is free.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.open.due.filter(|_| self.writes.len() < WRITES_MAX)
+    }
+
+    /// Starts writing the batches that are ready, up to [`WRITES_MAX`]. Records from other datacenters linger
+    /// until `remote_deadline`.
+    pub(crate) fn flush(&mut self, catalog: &Catalog, now: Instant, remote_deadline: Instant) {
+        if self.open.completion.bytes >= GROUP_COMMIT_BYTES_MAX {
+            self.seal(catalog);
+        }
+        if !self.open.is_empty() {
+            let latest = if self.open.has_remote_records { remote_deadline } else { now + ROWS_LINGER };
+            self.open.due = Some(self.open.due.map_or(latest, |due| due.min(latest)));
+        }
+        while self.writes.len() < WRITES_MAX {
+            let ready = self.open.urgent || self.open.due.is_some_and(|due| due <= now);
+            if self.sealed.is_empty() && ready {
+                self.seal(catalog);
+            }
+            let Some((batch, completion)) = self.sealed.pop_front() else { return };
+            self.writes.push_back(self.storage.write(batch));
+            self.in_flight.push_back(completion);
+        }
+    }
+
+    /// Closes the open batch and queues it for writing.
+    fn seal(&mut self, catalog: &Catalog) {
+        if self.open.is_empty() {
+            return;
+        }
+        let OpenBatch { mut batch, completion, runs, marks, producers, .. } = std::mem::take(&mut self.open);
+        for (log, (seq, runs)) in runs {
+            batch.put(keys::RUNS, keys::record_key(log, seq), keys::runs_value(&runs));
+        }
+        for id in marks {
+            if let Some(topic) = catalog.topic(id) {
+                let value = keys::pair_value(topic.staged_next, topic.watermark() + 1);
+                batch.put(keys::MARKS, keys::topic_key(id), value);
+            }
+        }
+        for (topic, producer) in producers {
+            // A producer that has been forgotten in the meantime was deleted by its `ForgetProducer` row.
+            if let Some(sequences) =
+                catalog.producers().sequences(topic, &producer).filter(|set| !set.is_empty())
+            {
+                let value = keys::ranges_value(sequences);
+                batch.put(keys::PRODUCERS, keys::producer_key(topic, &producer), value);
+            }
+        }
+        self.sealed.push_back((batch, completion));
+    }
+
+    /// Waits for the oldest write in flight to complete. Stays pending if there is none. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<BatchCompletion, StorageError> {
+        if self.writes.is_empty() {
+            return futures::future::pending().await;
+        }
+        let result = self.writes.next().await.expect("a write is in flight");
+        let completion = self.in_flight.pop_front().expect("every write has a completion");
+        result.map(|()| completion)
+    }
+}
+
+fn put_log(batch: &mut Batch, catalog: &Catalog, log_no: LogNo) {
+    let log = catalog.log(log_no);
+    let row = keys::LogRow::new(log.log_id, log.predecessor, log.closed, log.is_complete());
+    batch.put(keys::LOGS, keys::log_key(log_no), keys::encode(&row));
+    if let Some(end) = log.closed.filter(|_| log.is_complete()) {
+        batch.put(keys::CLOSED, keys::log_id_key(&log.log_id), keys::closed_value(log_no, end));
+        // The index now describes these records, so their runs are no longer needed.
+        batch.delete_range(keys::RUNS, keys::record_key(log_no, 0), keys::log_end_key(log_no));
+    }
+}
+
+fn put_topic(batch: &mut Batch, catalog: &Catalog, id: TopicId) {
+    let Some(topic) = catalog.topic(id) else { return };
+    let (name, options) = (topic.name.clone(), topic.options.clone());
+    let deleted_at = topic.deleted.then_some(topic.deleted_at);
+    let row = keys::TopicRow { name, options, deleted_at, purged: false };
+    batch.put(keys::TOPICS, keys::topic_key(id), keys::encode(&row));
+}

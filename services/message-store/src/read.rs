@@ -1,0 +1,365 @@
+//! Serves reads from pop servers. Each pop server multiplexes all its reads over one `Reads` stream.
+//!
+//! A read is looked up only when it is ready and its stream has capacity for the result. Until then only the
+//! request is kept, so the window bounds the memory that a slow reader can occupy.
+//!
+//! [`lookup`] answers from memory, on the worker. The RPC's own task ([`stream`]) reads older messages
+//! ([`cold`]) and commit times ([`times`]) from disk.
+
+pub(crate) mod cold;
+mod disk_permits;
+pub(crate) mod input;
+mod lookup;
+mod queue;
+pub(crate) mod stream;
+pub(crate) mod times;
+mod waiting;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use trunkline_ordering::store::TopicIndex;
+use trunkline_ports::NodeContext;
+use trunkline_types::TopicId;
+use trunkline_types::limits::{READ_RESPONSE_BYTES_MAX, READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX};
+use trunkline_wire::Status;
+use trunkline_wire::internal::{ReadRequest, TaggedRead};
+use trunkline_wire::status::{self, reason};
+
+use self::disk_permits::DiskReadPermits;
+use self::input::{PreparedRead, ReadInput, ReadLookup};
+use self::lookup::read_limits;
+use self::queue::{PendingRead, ReadQueue};
+use self::waiting::WaitingReads;
+use crate::diverged::DivergedGroups;
+use crate::metrics::Metrics;
+use crate::state::StoreState;
+use crate::stream_queue::StreamTx;
+
+/// The retry delay suggested to a read that was rejected because too many reads are queued.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// Disk reads start only while fewer bytes than this are in flight. The rest of the window is reserved for
+/// reads from memory.
+const FROM_DISK_BYTES_MAX: u64 = READS_IN_FLIGHT_BYTES_MAX / 2;
+
+#[derive(Debug)]
+struct ReadStream {
+    tx: StreamTx<Vec<PreparedRead>>,
+    /// Reads that are ready to be looked up.
+    ready: ReadQueue,
+    /// Ready reads that are waiting for a disk permit. They are queued separately so that they do not block
+    /// reads from memory.
+    disk_queue: ReadQueue,
+    disk_permits: DiskReadPermits,
+    /// The topic and the message ID of each waiting read, by tag.
+    waits: BTreeMap<u64, (TopicId, u64)>,
+    /// The total counted bytes of the results sent.
+    sent_bytes: u64,
+    /// The total counted bytes that the pop server has confirmed.
+    received_bytes: u64,
+}
+
+impl ReadStream {
+    fn in_flight_bytes(&self) -> u64 {
+        self.sent_bytes.saturating_sub(self.received_bytes)
+    }
+
+    fn can_send(&self) -> bool {
+        (!self.ready.is_empty() || self.can_read_disk())
+            && self.in_flight_bytes() < READS_IN_FLIGHT_BYTES_MAX
+            && self.tx.has_capacity()
+    }
+
+    /// Returns whether a read in the disk queue can start.
+    fn can_read_disk(&self) -> bool {
+        !self.disk_queue.is_empty()
+            && self.disk_permits.is_available()
+            && self.in_flight_bytes() < FROM_DISK_BYTES_MAX
+    }
+
+    fn mark_ready(&mut self, pending: PendingRead) {
+        self.waits.remove(&pending.tag);
+        self.ready.push_back(pending);
+    }
+}
+
+/// All `Reads` streams and their waiting reads.
+///
+/// The parameter `is_copying` returns whether the index of an ordering group is being copied to this store.
+#[derive(Debug)]
+pub(crate) struct Readers {
+    ctx: NodeContext,
+    diverged: DivergedGroups,
+    metrics: Metrics,
+    /// Wakes the worker.
+    wake: Arc<Notify>,
+    streams: BTreeMap<u64, ReadStream>,
+    waiting: WaitingReads,
+}
+
+impl Readers {
+    pub(crate) fn new(
+        ctx: NodeContext,
+        diverged: DivergedGroups,
+        metrics: Metrics,
+        wake: Arc<Notify>,
+    ) -> Self {
+        Self { ctx, diverged, metrics, wake, streams: BTreeMap::new(), waiting: WaitingReads::default() }
+    }
+
+    pub(crate) fn on_input(
+        &mut self,
+        store: &mut StoreState,
+        is_copying: &impl Fn(u16) -> bool,
+        input: ReadInput,
+    ) {
+        match input {
+            ReadInput::Opened { stream, tx } => self.on_opened(stream, tx),
+            ReadInput::Reads { stream, reads, cancelled, received_bytes } => {
+                if self.streams.contains_key(&stream) {
+                    self.update_stream(stream, &cancelled, received_bytes);
+                    reads.into_iter().for_each(|read| self.add_read(store, is_copying, stream, read));
+                }
+            }
+            ReadInput::Read { request, reply } => {
+                drop(reply.send(lookup::read(store, &self.metrics, &request)))
+            }
+            ReadInput::Times { query, reply } => drop(reply.send(lookup::times(store, query, is_copying))),
+            ReadInput::Locate { log, reply } => drop(reply.send(lookup::locate(store, &log))),
+            ReadInput::LocateMessage { topic, id, reply } => {
+                drop(reply.send(lookup::locate_message(store, topic, id)))
+            }
+            ReadInput::FindTopic { name, reply } => drop(reply.send(lookup::find_topic(store, &name))),
+            ReadInput::Earliest { topic, reply } => drop(reply.send(lookup::earliest(store, topic))),
+            ReadInput::DeclaredLostBelow { topic, reply } => {
+                let _ = reply.send(lookup::declared_lost_below(store, topic));
+            }
+        }
+    }
+
+    fn on_opened(&mut self, stream: u64, tx: StreamTx<Vec<PreparedRead>>) {
+        let reads = ReadStream {
+            tx,
+            ready: ReadQueue::default(),
+            disk_queue: ReadQueue::default(),
+            disk_permits: DiskReadPermits::new(self.wake.clone()),
+            waits: BTreeMap::new(),
+            sent_bytes: 0,
+            received_bytes: 0,
+        };
+        self.streams.insert(stream, reads);
+    }
+
+    /// Applies the cancellations and the flow control of a stream.
+    fn update_stream(&mut self, stream_id: u64, cancelled: &[u64], received_bytes: u64) {
+        let Self { streams, waiting, .. } = self;
+        let Some(stream) = streams.get_mut(&stream_id) else { return };
+        stream.received_bytes = stream.received_bytes.max(received_bytes);
+        for tag in cancelled {
+            if let Some((topic, from)) = stream.waits.remove(tag) {
+                waiting.cancel(topic, from, stream_id, *tag);
+            }
+        }
+        if !cancelled.is_empty() {
+            let cancelled: BTreeSet<u64> = cancelled.iter().copied().collect();
+            stream.ready.retain(|pending| !cancelled.contains(&pending.tag));
+            stream.disk_queue.retain(|pending| !cancelled.contains(&pending.tag));
+        }
+    }
+
+    /// Validates a new read, and queues it as ready or waiting.
+    fn add_read(
+        &mut self,
+        store: &StoreState,
+        is_copying: &impl Fn(u16) -> bool,
+        stream_id: u64,
+        TaggedRead { tag, read, wait, traceparent }: TaggedRead,
+    ) {
+        let mut request = read.unwrap_or_default();
+        let (_, bytes) = read_limits(&request);
+        request.max_bytes = (bytes as u64).min(READ_RESPONSE_BYTES_MAX);
+        let topic = TopicId(request.topic_id);
+        let waits_for = |topic: &&TopicIndex| {
+            !topic.deleted && request.from > topic.watermark() && request.from >= topic.earliest()
+        };
+        let state = store.catalog.topic(topic).filter(waits_for);
+        let (waits, indexed) =
+            (wait && state.is_some(), state.is_some_and(|topic| request.from < topic.next_id()));
+        let slot = waits.then(|| self.waiting.reserve(topic)).flatten();
+        let is_full = if waits { slot.is_none() } else { self.queued() >= READ_WAITERS_MAX };
+        let rejection = if request.from == 0 {
+            Some(status::invalid("from", "must be at least 1"))
+        } else if let Err(rejection) = self.check_readable(store, is_copying, &request) {
+            Some(rejection)
+        } else if is_full {
+            Some(status::overloaded("too many reads are waiting", RETRY_AFTER))
+        } else {
+            None
+        };
+        let span = self.ctx.traces.child_span(Some(&traceparent), "read");
+        let Self { streams, waiting, .. } = self;
+        let Some(stream) = streams.get_mut(&stream_id) else { return };
+        let slot = slot.filter(|_| rejection.is_none());
+        let pending = PendingRead { tag, request, rejection, span };
+        if let Some(slot) = slot {
+            stream.waits.insert(tag, (topic, pending.request.from));
+            waiting.add(topic, stream_id, pending, indexed, slot);
+        } else {
+            stream.mark_ready(pending);
+        }
+    }
+
+    /// Rejects a read that another store must serve, because the order here has diverged or its index is
+    /// being copied.
+    fn check_readable(
+        &self,
+        store: &StoreState,
+        is_copying: &impl Fn(u16) -> bool,
+        request: &ReadRequest,
+    ) -> Result<(), Status> {
+        let topic = TopicId(request.topic_id);
+        self.diverged.check(topic.bucket())?;
+        if is_copying(store.catalog.group_of(topic.bucket()))
+            && store.catalog.topic(topic).is_none_or(|topic| request.from > topic.watermark())
+        {
+            return Err(status::unavailable(
+                reason::UNREACHABLE,
+                "this store is copying its index after falling behind; use another replica",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Ends the waiting reads of a group that currently applies no events, so that the pop server uses
+    /// another store.
+    pub(crate) fn release_group(
+        &mut self,
+        store: &StoreState,
+        is_copying: &impl Fn(u16) -> bool,
+        group: u16,
+    ) {
+        let mut released = self.waiting.take_topics(|topic| store.catalog.group_of(topic.bucket()) == group);
+        for (_, pending) in &mut released {
+            pending.rejection = self.check_readable(store, is_copying, &pending.request).err();
+        }
+        self.mark_ready(released);
+    }
+
+    /// Wakes the reads that a topic's new watermark satisfies.
+    pub(crate) fn on_readable(&mut self, store: &StoreState, topic: TopicId) {
+        let Some(watermark) = store.catalog.topic(topic).map(TopicIndex::watermark) else { return };
+        let readable = self.waiting.take_readable(topic, watermark);
+        self.mark_ready(readable);
+    }
+
+    /// Starts the timeout of reads whose message is now ordered but not yet readable here.
+    pub(crate) fn on_indexed(&mut self, store: &StoreState, topic: TopicId) {
+        if let Some(state) =
+            store.catalog.topic(topic).filter(|state| state.watermark() + 1 < state.next_id())
+        {
+            self.waiting.on_indexed(topic, &(state.watermark() + 1..state.next_id()));
+        }
+    }
+
+    /// Releases the reads whose message has been ordered but unreadable for too long.
+    pub(crate) fn release_late_reads(&mut self, now: Instant) {
+        let late = self.waiting.take_late(now);
+        self.mark_ready(late);
+    }
+
+    /// Removes closed streams, and releases the waiting reads of deleted topics. Called once a second.
+    pub(crate) fn each_second(&mut self, store: &StoreState) {
+        let Self { streams, waiting, .. } = self;
+        streams.retain(|_, stream| !stream.tx.is_closed());
+        waiting.retain_streams(|stream| streams.contains_key(&stream));
+        let is_deleted = |topic: TopicId| store.catalog.topic(topic).is_none_or(|topic| topic.deleted);
+        let released = waiting.take_topics(is_deleted);
+        self.mark_ready(released);
+    }
+
+    /// Sends the results of ready reads on all streams that have capacity. This does not wait for a tick,
+    /// because the order events that make messages readable are already batched.
+    pub(crate) fn flush(&mut self, store: &StoreState) {
+        let due = self.streams.iter().filter(|(_, stream)| stream.can_send());
+        let due: Vec<u64> = due.map(|(&stream_id, _)| stream_id).collect();
+        for stream_id in due {
+            while self.send_to_reader(store, stream_id) {}
+        }
+    }
+
+    fn send_to_reader(&mut self, store: &StoreState, stream_id: u64) -> bool {
+        let Some(stream) = self.streams.get_mut(&stream_id).filter(|stream| stream.can_send()) else {
+            return false;
+        };
+        let (mut ready, mut disk_queue) =
+            (std::mem::take(&mut stream.ready), std::mem::take(&mut stream.disk_queue));
+        let (disk_permits, in_flight) = (stream.disk_permits.clone(), stream.in_flight_bytes());
+        let (mut results, mut bytes) = (Vec::new(), 0);
+        while bytes < READ_RESPONSE_BYTES_MAX {
+            let disk_permits = Some(&disk_permits).filter(|disk_permits| {
+                disk_permits.is_available() && in_flight + bytes < FROM_DISK_BYTES_MAX
+            });
+            let next = ready.pop_front().or_else(|| disk_permits.and_then(|_| disk_queue.pop_front()));
+            let Some(pending) = next else { break };
+            match self.prepare_read(store, pending, disk_permits) {
+                Ok(prepared) => {
+                    bytes += prepared.counted_bytes;
+                    results.push(prepared);
+                }
+                Err(pending) => disk_queue.push_back(pending),
+            }
+        }
+        if let Some(stream) = self.streams.get_mut(&stream_id) {
+            (stream.ready, stream.disk_queue) = (ready, disk_queue);
+            stream.sent_bytes += bytes;
+            if !results.is_empty() {
+                stream.tx.send(results);
+            }
+        }
+        true
+    }
+
+    /// Looks up a read. Returns it as the error if it needs the disk and no permit is available.
+    fn prepare_read(
+        &self,
+        store: &StoreState,
+        pending: PendingRead,
+        disk_permits: Option<&DiskReadPermits>,
+    ) -> Result<PreparedRead, PendingRead> {
+        let PendingRead { tag, request, rejection, span } = pending;
+        let lookup = rejection.map_or_else(|| Ok(lookup::read(store, &self.metrics, &request)), Err);
+        let (counted_bytes, disk_permit) = match &lookup {
+            Ok(ReadLookup::Ready(found)) => {
+                (found.records.iter().map(|record| record.body.len() as u64).sum(), None)
+            }
+            Ok(ReadLookup::Cold { .. }) => match disk_permits.and_then(DiskReadPermits::try_acquire) {
+                // Count the maximum size, because the actual size is not known yet.
+                Some(disk_permit) => (request.max_bytes, Some(disk_permit)),
+                None => return Err(PendingRead { tag, request, rejection: None, span }),
+            },
+            Err(_) => (0, None),
+        };
+        Ok(PreparedRead { tag, request, lookup, counted_bytes, disk_permit, span })
+    }
+
+    /// Returns when the next waiting read times out on a message that is ordered but not readable.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.waiting.due()
+    }
+
+    /// Returns the number of reads that are ready and still queued.
+    fn queued(&self) -> usize {
+        self.streams.values().map(|stream| stream.ready.len() + stream.disk_queue.len()).sum()
+    }
+
+    fn mark_ready(&mut self, reads: Vec<(u64, PendingRead)>) {
+        for (stream, pending) in reads {
+            if let Some(stream) = self.streams.get_mut(&stream) {
+                stream.mark_ready(pending);
+            }
+        }
+    }
+}

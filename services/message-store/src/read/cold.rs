@@ -1,0 +1,250 @@
+//! Disk reads that run outside the worker: messages that have left the cache, and the state of a record for
+//! `Resolve`.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use trunkline_ordering::group::OrderedRun;
+use trunkline_ordering::store::{IndexRun, LogNo, TRIMMED_TOPIC};
+use trunkline_ports::{ScanLimit, Storage, StorageError};
+use trunkline_types::{LogId, ProducerSeq, TopicId};
+use trunkline_wire::Status;
+use trunkline_wire::internal::{ReadRequest, ReadResponse, ResolveRequest, ResolveResponse};
+use trunkline_wire::status::{self, reason};
+
+use crate::disk::{keys, rows};
+use crate::read::input::LogLocation;
+use crate::read::lookup::read_limits;
+use crate::repair::{RepairError, Repairer};
+
+/// The delay between index lookups. Index rows reach the disk shortly after their messages become readable.
+const INDEX_RETRY_DELAY: Duration = Duration::from_millis(10);
+const INDEX_ATTEMPTS_MAX: usize = 10;
+/// The retry delay suggested to a read that was rejected because the repair queue is full.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+
+/// Converts a storage error to a gRPC status.
+pub(crate) fn storage_status(error: &StorageError) -> Status {
+    match error {
+        StorageError::Corrupt(subject) => Status::data_loss(format!("corrupt: {subject}")),
+        StorageError::Full(_) | StorageError::Failed(_) => Status::unavailable(error.to_string()),
+    }
+}
+
+/// Fills `response` with messages from disk, from its `first_id` up to its watermark. `cached_runs` are the
+/// index runs that the worker had in memory.
+pub(crate) async fn read(
+    storage: &dyn Storage,
+    repairer: &Repairer,
+    request: ReadRequest,
+    mut response: ReadResponse,
+    cached_runs: Vec<IndexRun>,
+) -> Result<ReadResponse, Status> {
+    let (topic, requested_id) = (TopicId(request.topic_id), request.from);
+    // Start at `first_id`, which skips expired messages.
+    let request = &ReadRequest { from: response.first_id, ..request };
+    let watermark = response.watermark;
+    let (messages, bytes_max) = read_limits(request);
+    let until = (watermark + 1).min(request.from.saturating_add(messages as u64));
+    let runs = find_index_runs(storage, request, until, messages, cached_runs)
+        .await
+        .map_err(|e| storage_status(&e))?;
+    let record_ranges = record_ranges(&runs, request.from, until);
+    let limit = ScanLimit { rows: messages, bytes: bytes_max };
+    response.records = rows::replay(storage, &record_ranges, limit).await.map_err(|e| storage_status(&e))?;
+    // Valid records are returned right away. A corrupt record is repaired only when it is the first one of a
+    // read.
+    if response.records.is_empty()
+        && let Some((log, seqs)) = record_ranges.first()
+    {
+        // The message may have been trimmed since the worker responded. The next read reports that.
+        let earliest = repairer.earliest(topic).await;
+        if earliest.is_none_or(|earliest| request.from < earliest) {
+            return Ok(response);
+        }
+        match repairer.repair(*log, seqs.start).await {
+            Ok(record) => response.records.push(record),
+            // Report the expired range before the lost message first.
+            Err(RepairError::Lost) if requested_id < request.from => {}
+            Err(RepairError::Lost) if repairer.is_declared_lost(topic, requested_id).await => {
+                response.lost = true
+            }
+            Err(error) => {
+                let subject = format!("message {} of topic {}", request.from, request.topic_id);
+                return Err(repair_status(error, &subject));
+            }
+        }
+    }
+    Ok(response)
+}
+
+/// Returns the log and sequence ranges that hold the IDs `from..until`, stopping at the first gap in `runs`.
+fn record_ranges(runs: &[IndexRun], from: u64, until: u64) -> Vec<(LogNo, Range<u64>)> {
+    let (mut record_ranges, mut next) = (Vec::new(), from);
+    for run in runs.iter().filter(|run| run.end() > from) {
+        if run.first > next || next >= until {
+            break;
+        }
+        let seq = run.seq_of(next);
+        let end = run.end().min(until);
+        record_ranges.push((run.log, seq..seq + (end - next)));
+        next = end;
+    }
+    record_ranges
+}
+
+/// Converts a repair failure to a gRPC status. `subject` describes the record or chunk.
+pub(crate) fn repair_status(error: RepairError, subject: &str) -> Status {
+    let subject = format!("{subject}: {error}");
+    match error {
+        RepairError::Lost => Status::data_loss(subject),
+        RepairError::Busy => status::overloaded(subject, RETRY_AFTER),
+        RepairError::Deleted | RepairError::Unreachable => status::unavailable(reason::UNREACHABLE, subject),
+    }
+}
+
+/// Returns the index runs from the request's first ID on. Uses `cached_runs` if they cover that ID. Otherwise
+/// reads from disk, and retries briefly because the rows may not have been written yet.
+pub(crate) async fn find_index_runs(
+    storage: &dyn Storage,
+    request: &ReadRequest,
+    until: u64,
+    max: usize,
+    cached_runs: Vec<IndexRun>,
+) -> Result<Vec<IndexRun>, StorageError> {
+    let covers =
+        |runs: &[IndexRun]| runs.iter().any(|run| run.first <= request.from && request.from < run.end());
+    let mut runs = cached_runs;
+    for _ in 0..INDEX_ATTEMPTS_MAX {
+        if covers(&runs) {
+            break;
+        }
+        runs = rows::index_runs(storage, TopicId(request.topic_id), request.from, until, max).await?;
+        if !covers(&runs) {
+            tokio::time::sleep(INDEX_RETRY_DELAY).await;
+        }
+    }
+    Ok(runs)
+}
+
+/// Looks up a log that is closed and complete. Such logs are kept only on disk.
+pub(crate) async fn locate_closed(storage: &dyn Storage, log: &LogId) -> Result<Option<LogLocation>, Status> {
+    let row = storage.get(keys::CLOSED, keys::log_id_key(log)).await.map_err(|e| storage_status(&e))?;
+    let Some(row) = row else { return Ok(None) };
+    let (log, end) = keys::decode_closed(&row).ok_or_else(|| storage_status(&rows::corrupt("closed")))?;
+    Ok(Some(LogLocation { log, durable: end, ordered: end, closed: Some(end) }))
+}
+
+/// Returns the state of a record according to this store's disk. `earliest` is the topic's lowest retained
+/// ID, or `None` if the topic is unknown or deleted.
+pub(crate) async fn resolve(
+    storage: &dyn Storage,
+    request: &ResolveRequest,
+    location: LogLocation,
+    earliest: Option<u64>,
+) -> Result<ResolveResponse, Status> {
+    let seq = request.sequence;
+    let mut response = ResolveResponse {
+        beyond_end: location.closed.is_some_and(|end| seq >= end),
+        ..ResolveResponse::default()
+    };
+    if seq < location.durable {
+        let value = storage
+            .get(keys::RECORDS, keys::record_key(location.log, seq))
+            .await
+            .map_err(|e| storage_status(&e))?;
+        let record = value.and_then(keys::decode_record);
+        response.on_disk = record
+            .is_some_and(|record| record.checksum == request.checksum && record.topic_id == request.topic_id);
+    }
+    if seq < location.ordered
+        && let Some(run) =
+            read_ordered_run(storage, location.log, seq).await.map_err(|e| storage_status(&e))?
+    {
+        // A trimmed run no longer identifies its topic or IDs. For a deleted topic, only the deletion is
+        // known.
+        let is_trimmed = run.topic == TRIMMED_TOPIC;
+        response.sequenced = !is_trimmed || earliest.is_none();
+        response.message_id = run.first_id;
+        let is_expired = run.first_id > 0 && earliest.is_some_and(|earliest| run.first_id < earliest);
+        response.expired = is_expired || (is_trimmed && earliest.is_some());
+        if let Some(key) = run.producer_seq.filter(|_| run.is_duplicate()) {
+            let first = find_original(storage, run.topic, key).await.map_err(|e| storage_status(&e))?;
+            (response.duplicate, response.on_disk) = (true, first.is_some_and(|(_, on_disk)| on_disk));
+            response.message_id = first.map_or(0, |(id, _)| id);
+            response.expired = response.message_id > 0 && earliest.is_some_and(|at| response.message_id < at);
+        }
+    }
+    Ok(response)
+}
+
+/// Returns the ID of the message with this deduplication key, and whether that message is on this disk.
+/// Returns `None` if the key is unknown, for example because the producer was forgotten.
+async fn find_original(
+    storage: &dyn Storage,
+    topic: TopicId,
+    of: ProducerSeq,
+) -> Result<Option<(u64, bool)>, StorageError> {
+    let from = keys::sequence_key(topic, &ProducerSeq { sequence: 0, ..of });
+    let to = keys::sequence_key(topic, &of.plus(1));
+    let rows = storage.scan_reverse(keys::SEQUENCES, from, to, ScanLimit::rows(1)).await?;
+    let Some((key, value)) = rows.first() else { return Ok(None) };
+    let (_, first) = keys::decode_sequence_key(key).ok_or_else(|| rows::corrupt("sequences"))?;
+    let (first_id, count) = keys::decode_pair(value).ok_or_else(|| rows::corrupt("sequences"))?;
+    let nth = of.sequence - first.sequence;
+    if nth >= count {
+        return Ok(None);
+    }
+    let id = first_id + nth;
+    let runs = rows::index_runs(storage, topic, id, id + 1, 1).await?;
+    let on_disk = match runs.first().filter(|run| run.first <= id && id < run.end()) {
+        Some(run) => storage.get(keys::RECORDS, keys::record_key(run.log, run.seq_of(id))).await?.is_some(),
+        None => false,
+    };
+    Ok(Some((id, on_disk)))
+}
+
+/// Returns the sequencing result of one record, as a run of length 1.
+async fn read_ordered_run(
+    storage: &dyn Storage,
+    log: LogNo,
+    seq: u64,
+) -> Result<Option<OrderedRun>, StorageError> {
+    let (from, to): (Bytes, Bytes) = (keys::record_key(log, 0), keys::record_key(log, seq + 1));
+    let rows = storage.scan_reverse(keys::ORDERS, from, to, ScanLimit::rows(1)).await?;
+    let Some((key, value)) = rows.first() else { return Ok(None) };
+    let (_, first) = keys::decode_record_key(key).ok_or_else(|| rows::corrupt("orders"))?;
+    let run = keys::decode_ordered_run(value).ok_or_else(|| rows::corrupt("orders"))?;
+    let nth = seq - first;
+    if nth >= run.count {
+        return Ok(None);
+    }
+    let first_id = if run.first_id == 0 { 0 } else { run.first_id + nth };
+    Ok(Some(OrderedRun {
+        first_id,
+        count: 1,
+        producer_seq: run.producer_seq.map(|key| key.plus(nth)),
+        ..run
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_ranges_stop_at_gaps() {
+        let run = |first, log, seq, count| IndexRun { first, log: LogNo(log), seq, count };
+        let runs = [run(1, 1, 10, 5), run(6, 2, 3, 1), run(7, 1, 15, 4), run(20, 1, 19, 4)];
+        let record_ranges = |from, until| {
+            let record_ranges = record_ranges(&runs, from, until);
+            record_ranges.into_iter().map(|(log, seqs)| (log.0, seqs.start, seqs.end)).collect::<Vec<_>>()
+        };
+        assert_eq!(record_ranges(3, 9), [(1, 12, 15), (2, 3, 4), (1, 15, 17)]);
+        assert_eq!(record_ranges(7, 8), [(1, 15, 16)]);
+        assert_eq!(record_ranges(1, 100), [(1, 10, 15), (2, 3, 4), (1, 15, 19)], "stops at a gap");
+        assert_eq!(record_ranges(12, 100), [], "starts in a gap");
+        assert_eq!(record_ranges(22, 100), [(1, 21, 23)]);
+    }
+}

@@ -1,0 +1,92 @@
+//! The inputs of the read component, and its replies.
+
+use tokio::sync::oneshot;
+use trunkline_ordering::store::{IndexRun, LogNo};
+use trunkline_ports::Span;
+use trunkline_types::{LogId, TopicId};
+use trunkline_wire::Status;
+use trunkline_wire::internal::{ReadRequest, ReadResponse, TaggedRead};
+
+use crate::read::disk_permits::DiskReadPermit;
+use crate::stream_queue::StreamTx;
+
+/// A read or a lookup from an RPC handler.
+#[derive(Debug)]
+pub(crate) enum ReadInput {
+    /// Looks up the messages for a unary read.
+    Read { request: ReadRequest, reply: oneshot::Sender<ReadLookup> },
+    /// A pop server opened a `Reads` stream.
+    Opened { stream: u64, tx: StreamTx<Vec<PreparedRead>> },
+    /// New reads, cancellations and flow control from a `Reads` stream.
+    Reads { stream: u64, reads: Vec<TaggedRead>, cancelled: Vec<u64>, received_bytes: u64 },
+    /// Returns the in-memory state needed to look up a topic's commit times.
+    Times { query: TimesQuery, reply: oneshot::Sender<Result<Option<TopicTimes>, Status>> },
+    /// Returns the state of a log that is in the catalog.
+    Locate { log: LogId, reply: oneshot::Sender<Option<LogLocation>> },
+    /// Returns the ID and encoded options of a topic.
+    FindTopic { name: String, reply: oneshot::Sender<Option<(TopicId, Vec<u8>)>> },
+    /// Returns the topic's `declared_lost_below` option.
+    DeclaredLostBelow { topic: TopicId, reply: oneshot::Sender<u64> },
+    /// Returns the topic's lowest retained ID.
+    Earliest { topic: TopicId, reply: oneshot::Sender<Option<u64>> },
+    /// Returns the cached index runs of a message, or `None` if it is not readable here.
+    LocateMessage { topic: TopicId, id: u64, reply: oneshot::Sender<Option<Vec<IndexRun>>> },
+}
+
+/// The result of looking up a read in the worker's memory.
+#[derive(Debug)]
+pub(crate) enum ReadLookup {
+    /// The response is complete.
+    Ready(ReadResponse),
+    /// The records must be read from disk, from the response's `first_id` up to its watermark. `runs` are
+    /// their index runs, as far as those are in memory.
+    Cold { response: ReadResponse, runs: Vec<IndexRun> },
+}
+
+/// A read of a `Reads` stream, together with its lookup result or the reason for its rejection.
+#[derive(Debug)]
+pub(crate) struct PreparedRead {
+    pub(crate) tag: u64,
+    pub(crate) request: ReadRequest,
+    pub(crate) lookup: Result<ReadLookup, Status>,
+    /// The number of bytes that the read counts against the stream's window.
+    pub(crate) counted_bytes: u64,
+    /// Held until the disk read finishes. `None` if the read does not need the disk.
+    pub(crate) disk_permit: Option<DiskReadPermit>,
+    /// The read's tracing span, which ends when this value is dropped.
+    pub(crate) span: Option<Span>,
+}
+
+/// The local number of a log, and the exclusive ends of its durable records, its sequenced records and, if it
+/// is closed, the log itself.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogLocation {
+    pub(crate) log: LogNo,
+    pub(crate) durable: u64,
+    pub(crate) ordered: u64,
+    pub(crate) closed: Option<u64>,
+}
+
+/// A request for the in-memory state that a time lookup needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TimesQuery {
+    pub(crate) topic: TopicId,
+    /// The ID whose commit time is requested, or 0.
+    pub(crate) id: u64,
+    /// The lookup needs all rows, including those that are not durable yet.
+    pub(crate) all_rows: bool,
+}
+
+/// The worker's state of a topic, for a time lookup.
+#[derive(Debug)]
+pub(crate) struct TopicTimes {
+    pub(crate) deleted: bool,
+    /// The lowest retained ID.
+    pub(crate) earliest: u64,
+    /// The next ID, according to the order events applied so far.
+    pub(crate) next: u64,
+    /// The commit time of the requested ID, if it is recent enough to be in memory.
+    pub(crate) commit_time_ms: Option<u64>,
+    /// Resolves when the rows of all IDs below `next` are on disk.
+    pub(crate) on_disk: Option<oneshot::Receiver<()>>,
+}

@@ -1,0 +1,123 @@
+//! Answers reads and lookups from the worker's memory.
+
+use tokio::sync::oneshot;
+use trunkline_ordering::store::{IndexRun, TopicIndex};
+use trunkline_types::limits::{READ_BYTES_MAX, READ_MESSAGES_MAX};
+use trunkline_types::{LogId, TopicId};
+use trunkline_wire::internal::{ReadRequest, ReadResponse};
+use trunkline_wire::status::{self, reason};
+use trunkline_wire::v1::TopicOptions;
+use trunkline_wire::{Message as _, Status};
+
+use crate::metrics::Metrics;
+use crate::read::input::{LogLocation, ReadLookup, TimesQuery, TopicTimes};
+use crate::state::StoreState;
+
+/// Looks up a read in memory, without waiting for new messages.
+pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest) -> ReadLookup {
+    let id = TopicId(request.topic_id);
+    let mut response = ReadResponse { first_id: request.from, earliest: 1, ..ReadResponse::default() };
+    response.topic_deleted = store.catalog.is_deleted(id);
+    let Some(topic) = store.catalog.topic(id) else {
+        response.unknown_topic = !response.topic_deleted;
+        return ReadLookup::Ready(response);
+    };
+    (response.watermark, response.indexed) = (topic.watermark(), topic.next_id() - 1);
+    if response.topic_deleted {
+        return ReadLookup::Ready(response);
+    }
+    // A `first_id` above the requested ID tells the caller that the IDs in between have expired.
+    (response.earliest, response.first_id) = (topic.earliest(), request.from.max(topic.earliest()));
+    let (messages, bytes_max) = read_limits(request);
+    let mut bytes = 0;
+    let mut next = response.first_id;
+    while next <= topic.watermark() && response.records.len() < messages {
+        let found = topic.find(next).and_then(|run| store.recent.get(run.log, run.seq_of(next)));
+        let Some(record) = found else { break };
+        bytes += record.body.len();
+        if bytes > bytes_max && !response.records.is_empty() {
+            break;
+        }
+        response.records.push(record.clone());
+        next += 1;
+    }
+    if response.records.is_empty() && response.first_id <= topic.watermark() {
+        metrics.cold_reads.inc();
+        let runs = topic.runs_from(response.first_id, messages);
+        return ReadLookup::Cold { response, runs };
+    }
+    metrics.reads.inc();
+    ReadLookup::Ready(response)
+}
+
+/// Returns a topic's lowest retained ID, or `None` if the topic is unknown or deleted.
+pub(super) fn earliest(store: &StoreState, topic: TopicId) -> Option<u64> {
+    store.catalog.topic(topic).filter(|topic| !topic.deleted).map(TopicIndex::earliest)
+}
+
+/// Returns the topic's `declared_lost_below` option, or 0 if the topic is unknown.
+pub(super) fn declared_lost_below(store: &StoreState, topic: TopicId) -> u64 {
+    let options = store.catalog.topic(topic).and_then(|topic| TopicOptions::decode(&topic.options[..]).ok());
+    options.map_or(0, |options| options.declared_lost_below)
+}
+
+/// Returns the state of a log that is in the catalog.
+pub(super) fn locate(store: &StoreState, name: &LogId) -> Option<LogLocation> {
+    let log = store.catalog.find_log(name)?;
+    let state = store.catalog.log(log);
+    Some(LogLocation {
+        log,
+        durable: state.durable_end(),
+        ordered: state.ordered_end(),
+        closed: state.closed,
+    })
+}
+
+/// Returns the cached index runs of a message, or `None` if it is not readable here.
+pub(super) fn locate_message(store: &StoreState, topic: TopicId, id: u64) -> Option<Vec<IndexRun>> {
+    let topic = store.catalog.topic(topic).filter(|topic| !topic.deleted)?;
+    (topic.earliest()..=topic.watermark()).contains(&id).then(|| topic.runs_from(id, 1))
+}
+
+/// Returns the ID and encoded options of the topic with this name.
+pub(super) fn find_topic(store: &StoreState, name: &str) -> Option<(TopicId, Vec<u8>)> {
+    let id = store.catalog.find_topic(name)?;
+    store.catalog.topic(id).map(|topic| (id, topic.options.clone()))
+}
+
+/// Returns the state for a time lookup, or `None` if the topic is unknown here.
+pub(super) fn times(
+    store: &mut StoreState,
+    query: TimesQuery,
+    is_copying: impl Fn(u16) -> bool,
+) -> Result<Option<TopicTimes>, Status> {
+    if is_copying(store.catalog.group_of(query.topic.bucket())) {
+        return Err(status::unavailable(
+            reason::STALE,
+            "this store is copying its index; use another replica",
+        ));
+    }
+    let Some(topic) = store.catalog.topic(query.topic) else { return Ok(None) };
+    let (deleted, earliest, next) = (topic.deleted, topic.earliest(), topic.staged_next);
+    let commit_time_ms = topic.recent_commit_time(query.id.max(earliest));
+    let on_disk = query.all_rows.then(|| {
+        let (waiter, on_disk) = oneshot::channel();
+        store.batcher.notify_when_durable(waiter);
+        on_disk
+    });
+    Ok(Some(TopicTimes { deleted, earliest, next, commit_time_ms, on_disk }))
+}
+
+/// Returns the message and byte limits of a read. A requested limit of 0 selects the maximum. The first
+/// message is returned regardless of its size.
+pub(crate) fn read_limits(request: &ReadRequest) -> (usize, usize) {
+    let messages = match usize::try_from(request.max_messages).unwrap_or(usize::MAX) {
+        0 => READ_MESSAGES_MAX,
+        messages => messages.min(READ_MESSAGES_MAX),
+    };
+    let bytes = match usize::try_from(request.max_bytes).unwrap_or(usize::MAX) {
+        0 => READ_BYTES_MAX,
+        bytes => bytes.min(READ_BYTES_MAX),
+    };
+    (messages, bytes)
+}

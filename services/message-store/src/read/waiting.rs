@@ -1,0 +1,126 @@
+//! Reads that wait until a topic's watermark reaches them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::{Range, RangeInclusive};
+
+use tokio::time::Instant;
+use trunkline_ports::{Budget, Reservation};
+use trunkline_types::TopicId;
+use trunkline_types::limits::{READ_THROUGH_AFTER, READ_WAITERS_MAX};
+
+use crate::read::queue::PendingRead;
+
+/// The topic, the awaited message ID, the stream and the tag of a read.
+type Key = (TopicId, u64, u64, u64);
+
+#[derive(Debug)]
+struct Waiter {
+    read: PendingRead,
+    /// Set if the awaited message is ordered but not readable here. At this time the read returns empty, so
+    /// that the pop server tries another store.
+    late_at: Option<Instant>,
+    _slot: Reservation,
+}
+
+/// All waiting reads, ordered by topic and awaited ID.
+#[derive(Debug)]
+pub(super) struct WaitingReads {
+    waiters: BTreeMap<Key, Waiter>,
+    slots: Budget,
+    /// The deadlines of late reads with their topics, earliest first. Only reads that arrived, or whose
+    /// message was ordered, within the last `READ_THROUGH_AFTER` have an entry.
+    late: VecDeque<(Instant, TopicId)>,
+}
+
+impl Default for WaitingReads {
+    fn default() -> Self {
+        Self { waiters: BTreeMap::new(), slots: Budget::new(READ_WAITERS_MAX), late: VecDeque::new() }
+    }
+}
+
+/// The keys of all reads that wait for one of `ids`.
+fn keys(topic: TopicId, ids: RangeInclusive<u64>) -> RangeInclusive<Key> {
+    (topic, *ids.start(), 0, 0)..=(topic, *ids.end(), u64::MAX, u64::MAX)
+}
+
+impl WaitingReads {
+    /// Reserves a slot for one more waiting read, or returns `None` if `topic` has used up its share.
+    pub(super) fn reserve(&self, topic: TopicId) -> Option<Reservation> {
+        self.slots.try_reserve(topic.0, 1)
+    }
+
+    /// Adds a waiting read. `indexed` is true if its message is already ordered.
+    pub(super) fn add(
+        &mut self,
+        topic: TopicId,
+        stream: u64,
+        read: PendingRead,
+        indexed: bool,
+        _slot: Reservation,
+    ) {
+        let late_at = indexed.then(|| Instant::now() + READ_THROUGH_AFTER);
+        self.late.extend(late_at.map(|at| (at, topic)));
+        self.waiters.insert((topic, read.request.from, stream, read.tag), Waiter { read, late_at, _slot });
+    }
+
+    /// Removes the waiters in `keys` for which `which` is true, and returns them with their streams.
+    fn take(
+        &mut self,
+        keys: RangeInclusive<Key>,
+        which: impl Fn(&Waiter) -> bool,
+    ) -> Vec<(u64, PendingRead)> {
+        let taken = self.waiters.extract_if(keys, |_, waiter| which(waiter));
+        taken.map(|((_, _, stream, _), waiter)| (stream, waiter.read)).collect()
+    }
+
+    /// Removes and returns the reads that wait for an ID up to `watermark`.
+    pub(super) fn take_readable(&mut self, topic: TopicId, watermark: u64) -> Vec<(u64, PendingRead)> {
+        self.take(keys(topic, 0..=watermark), |_| true)
+    }
+
+    /// Removes and returns all reads of the topics that match `predicate`.
+    pub(super) fn take_topics(&mut self, predicate: impl Fn(TopicId) -> bool) -> Vec<(u64, PendingRead)> {
+        let taken = self.waiters.extract_if(.., |&(topic, ..), _| predicate(topic));
+        taken.map(|((_, _, stream, _), waiter)| (stream, waiter.read)).collect()
+    }
+
+    pub(super) fn cancel(&mut self, topic: TopicId, from: u64, stream: u64, tag: u64) {
+        self.waiters.remove(&(topic, from, stream, tag));
+    }
+
+    /// Drops the reads of closed streams.
+    pub(super) fn retain_streams(&mut self, is_open: impl Fn(u64) -> bool) {
+        self.waiters.retain(|&(_, _, stream, _), _| is_open(stream));
+    }
+
+    /// Starts the timeout of the reads that wait for `ids`, which are ordered but not readable here.
+    pub(super) fn on_indexed(&mut self, topic: TopicId, ids: &Range<u64>) {
+        let late_at = Instant::now() + READ_THROUGH_AFTER;
+        let mut any = false;
+        for (_, waiter) in self.waiters.range_mut(keys(topic, ids.start..=ids.end)) {
+            if waiter.late_at.is_none() && ids.contains(&waiter.read.request.from) {
+                waiter.late_at = Some(late_at);
+                any = true;
+            }
+        }
+        if any {
+            self.late.push_back((late_at, topic));
+        }
+    }
+
+    /// Returns the earliest timeout.
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.late.front().map(|&(at, _)| at)
+    }
+
+    /// Removes and returns the reads whose timeout has passed.
+    pub(super) fn take_late(&mut self, now: Instant) -> Vec<(u64, PendingRead)> {
+        let mut late = Vec::new();
+        while let Some((_, topic)) = self.late.pop_front_if(|(at, _)| *at <= now) {
+            late.extend(
+                self.take(keys(topic, 0..=u64::MAX), |waiter| waiter.late_at.is_some_and(|at| at <= now)),
+            );
+        }
+        late
+    }
+}

@@ -1,0 +1,757 @@
+//! Replicates origin logs between stores, by driving the state machines of [`trunkline_replication`].
+//!
+//! The store plays both roles with each peer: [`Source`] on the stream that the peer has opened, and
+//! [`Follower`] on the stream that this store has opened. This component validates the messages, applies them
+//! to the catalog and to the state machines, and sends what those produce. [`stream`] is the network side.
+
+pub(crate) mod input;
+mod messages;
+pub(crate) mod stream;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use thiserror::Error;
+use tokio::sync::OwnedSemaphorePermit;
+use trunkline_ordering::group::Predecessor;
+use trunkline_ordering::store::{AcceptResult, LogNo, LogState, Run};
+use trunkline_ports::NodeContext;
+use trunkline_ports::process::TaskGuard;
+use trunkline_replication::{
+    Follower, FollowerOutput, IncarnationTracker, LogOwner, RecordCache, Rollback, SkipClaim, Source,
+    SourceChange, SourceOutput, Topology,
+};
+use trunkline_types::{Incarnation, Lane, LogId, NodeId, Sequence};
+use trunkline_wire::convert::{Malformed, number};
+use trunkline_wire::internal::{
+    DurableAck, LogRecords, LogSkip, Record, ReplicateRequest, ReplicateResponse, ReplicationStatus,
+    replicate_rejected,
+};
+
+use self::input::{ReplicationInput, SkipResult};
+use crate::blobs::Blobs;
+use crate::disk::keys::PeerProgress;
+use crate::disk::loader::{FollowerRead, LoadPurpose};
+use crate::disk::recent::RecentRecords;
+use crate::disk::rows::OrderedRuns;
+use crate::handle::WorkerHandle;
+use crate::metrics::Metrics;
+use crate::repair::Repairer;
+use crate::state::{Effect, StoreState};
+use crate::stream_queue::StreamTx;
+use crate::{convert, identity};
+
+/// The worker's end of a replication stream.
+struct Connection<T> {
+    /// The incarnation of the peer.
+    incarnation: Incarnation,
+    stream: u64,
+    /// Dropping this closes the stream.
+    tx: StreamTx<T>,
+}
+
+/// A stream to a follower.
+struct FollowerConnection {
+    connection: Connection<ReplicateResponse>,
+    /// Trimmed ranges to send with the next message.
+    skips: Vec<LogSkip>,
+}
+
+/// The reason for closing a follower's stream.
+#[derive(Debug, Error)]
+enum FollowerError {
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    #[error("the follower's disk was rolled back")]
+    RolledBack(Rollback),
+}
+
+/// The records that can be sent from memory: the cached ones, and those that wait for their payloads.
+struct MemoryRecords<'a> {
+    recent: &'a RecentRecords,
+    blobs: &'a Blobs,
+}
+
+impl RecordCache<LogNo> for MemoryRecords<'_> {
+    type Record = Record;
+
+    fn get(&self, log: LogNo, seq: Sequence) -> Option<&Record> {
+        self.recent.get(log, seq.0).or_else(|| self.blobs.pending_record(log, seq.0))
+    }
+
+    fn body_bytes(record: &Record) -> usize {
+        record.body.len()
+    }
+}
+
+/// The replication streams of a store, in both directions.
+pub(crate) struct Replication {
+    ctx: NodeContext,
+    handle: WorkerHandle,
+    repairer: Repairer,
+    metrics: Metrics,
+    /// The incarnations of other stores observed in log IDs and on replication streams.
+    incarnations: IncarnationTracker,
+    source: Source<LogNo, Record>,
+    followers: BTreeMap<NodeId, FollowerConnection>,
+    follower: Follower<LogNo>,
+    sources: BTreeMap<NodeId, Connection<ReplicateRequest>>,
+    /// The task that connects to each peer, and the address that it uses.
+    tasks: BTreeMap<NodeId, (Arc<str>, TaskGuard)>,
+    /// Buffers for the output of the state machines. They are empty between flushes.
+    source_output: Vec<SourceOutput<LogNo, Record>>,
+    follower_output: Vec<FollowerOutput<LogNo>>,
+}
+
+/// Events that concern both roles.
+impl Replication {
+    /// Creates the component. [`Self::dial`] connects it to the peers.
+    pub(crate) fn new(
+        ctx: NodeContext,
+        handle: WorkerHandle,
+        repairer: Repairer,
+        metrics: Metrics,
+        incarnations: IncarnationTracker,
+        catch_up_bytes: usize,
+    ) -> Self {
+        Self {
+            source: Source::new(catch_up_bytes),
+            followers: BTreeMap::new(),
+            follower: Follower::new(ctx.identity.incarnation),
+            sources: BTreeMap::new(),
+            tasks: BTreeMap::new(),
+            source_output: Vec::new(),
+            follower_output: Vec::new(),
+            ctx,
+            handle,
+            repairer,
+            metrics,
+            incarnations,
+        }
+    }
+
+    pub(crate) fn on_input(&mut self, store: &mut StoreState, blobs: &mut Blobs, input: ReplicationInput) {
+        match input {
+            ReplicationInput::FollowerConnected { node, incarnation, stream, tx } => {
+                self.on_follower_connected(store, node, Connection { incarnation, stream, tx });
+            }
+            ReplicationInput::FollowerFrame { node, stream, frame } => {
+                self.on_follower_frame(store, node, stream, frame)
+            }
+            ReplicationInput::SourceConnected { node, incarnation, stream, tx } => {
+                self.on_source_connected(store, node, Connection { incarnation, stream, tx });
+            }
+            ReplicationInput::SourceFrame { node, stream, frame, permit } => {
+                self.on_source_frame(store, blobs, node, stream, frame, permit);
+            }
+            ReplicationInput::SourceDisconnected { node } => self.on_source_disconnected(store, node),
+            ReplicationInput::SkipTrimmed { log, until, orders, reply } => {
+                self.skip(store, blobs, log, until, &orders);
+                let accepted = store.catalog.get(log).map_or(until, LogState::accepted_end);
+                let _ = reply.send(SkipResult { accepted, awaits_payloads: blobs.awaits_payloads(log) });
+            }
+        }
+    }
+
+    /// Starts and stops the connecting tasks to match `topology`. Unaffected tasks keep running.
+    pub(crate) fn dial(&mut self, topology: &Topology) {
+        self.tasks
+            .retain(|&node, (address, _)| topology.peer(node).is_some_and(|peer| peer.address == *address));
+        for peer in topology.peers() {
+            self.tasks.entry(peer.node).or_insert_with(|| {
+                let task =
+                    stream::replicate(self.ctx.clone(), self.handle.clone(), peer.node, peer.address.clone());
+                (peer.address.clone(), self.ctx.process.spawn("store-follow", task).abort_on_drop())
+            });
+        }
+    }
+
+    /// Forgets the progress of removed peers, and connects to new ones.
+    pub(crate) fn on_topology_changed(&mut self, store: &mut StoreState, before: &Topology) {
+        for removed in before.peers() {
+            if store.topology().peer(removed.node).is_some() {
+                continue;
+            }
+            self.remove_follower(store, removed.node);
+            self.on_source_disconnected(store, removed.node);
+            let peers = store.layout.topology.peers().iter();
+            let remaining = peers.filter(|peer| peer.datacenter == removed.datacenter).map(|peer| peer.node);
+            for log in store.catalog.all_open_logs().collect::<Vec<_>>() {
+                store.catalog.log_mut(log).forget_store(removed.node, removed.datacenter, remaining.clone());
+            }
+        }
+        for added in store.topology().peers().iter().filter(|peer| before.peer(peer.node).is_none()) {
+            self.on_source_disconnected(store, added.node);
+        }
+        self.dial(store.topology());
+    }
+
+    /// Acknowledges and announces a log's new durable end.
+    pub(crate) fn on_durable(&mut self, store: &StoreState, log: LogNo) {
+        self.follower.on_durable(store, log);
+        self.source.on_durable(store, log);
+    }
+
+    /// Removes the state of a closed and complete log.
+    pub(crate) fn forget(&mut self, store: &StoreState, log: LogNo) {
+        self.source.forget(log, store.now());
+        self.follower.forget(log);
+    }
+
+    /// Sends the messages that are due, as far as the streams have capacity.
+    pub(crate) fn flush(&mut self, store: &mut StoreState, blobs: &Blobs, is_tick: bool) {
+        for log in store.take_grown() {
+            self.source.on_grown(store, log);
+        }
+        self.flush_followers(store, blobs, is_tick);
+        let now = store.now();
+        for (&node, source) in &self.sources {
+            while self.follower.is_due(node, now, is_tick) && source.tx.has_capacity() {
+                self.follower.poll(node, now, &mut self.follower_output);
+                source.tx.send(messages::to_source(store, node, self.follower_output.drain(..)));
+            }
+        }
+    }
+
+    /// Returns whether records or acknowledgements are waiting for a tick of the flush timer.
+    pub(crate) fn needs_tick(&self) -> bool {
+        self.follower
+            .lingering()
+            .any(|node| self.sources.get(&node).is_some_and(|source| !source.tx.is_closed()))
+            || self.source.lingering().any(|node| is_open(&self.followers, node))
+    }
+
+    /// Returns whether [`Self::check_progress`] has anything to check.
+    pub(crate) fn needs_progress_check(&self, store: &StoreState) -> bool {
+        self.follower.needs_progress_check(store) || self.source.needs_progress_check()
+    }
+
+    /// Looks for stalled sources and followers, and schedules pending announcements.
+    pub(crate) fn check_progress(&mut self, store: &StoreState) {
+        self.try_become_relay(store);
+        self.follower.check_progress(store, store.now());
+        self.remove_closed_followers(store);
+        self.source.check_progress(store, store.now());
+    }
+
+    /// Returns how far this store lags behind each peer's own origin logs.
+    pub(crate) fn status(&mut self, store: &StoreState) -> Vec<ReplicationStatus> {
+        let lags = store.topology().peers().iter().zip(self.follower.lag(store, store.now()));
+        lags.map(|(peer, lag)| ReplicationStatus {
+            from: peer.node.0,
+            from_datacenter: store.layout.datacenter_name(peer.datacenter).to_owned(),
+            connected: lag.connected,
+            records_behind: lag.records,
+            behind_ms: u64::try_from(lag.time.as_millis()).unwrap_or(u64::MAX),
+        })
+        .collect()
+    }
+
+    /// Checks that `incarnation` is the newest one of `node`. The error is a conflicting incarnation that
+    /// this store has seen or that the order events imply.
+    fn check_incarnation(
+        &mut self,
+        store: &mut StoreState,
+        node: NodeId,
+        incarnation: Incarnation,
+    ) -> Result<(), Incarnation> {
+        let before = self.incarnations.newest(node);
+        self.incarnations.admit(node, incarnation)?;
+        if before != Some(incarnation) {
+            store.batcher.save_incarnation(node, incarnation);
+        }
+        let ended = store.catalog.incarnations_ended_below(node);
+        if incarnation.counter < ended { Err(Incarnation { counter: ended, random: 0 }) } else { Ok(()) }
+    }
+
+    /// Records a peer's durable end of a log. `counter` is the peer's incarnation counter.
+    fn on_peer_progress(&mut self, store: &mut StoreState, node: NodeId, counter: u32, log: LogNo, end: u64) {
+        let Some(datacenter) = store.topology().peer(node).map(|peer| peer.datacenter) else { return };
+        if end > store.catalog.log(log).acknowledged_by(node) {
+            store.batcher.peer_progress(node, PeerProgress { counter, log, end });
+        }
+        if store.catalog.log_mut(log).record_store_ack(node, counter, datacenter, end) {
+            self.on_datacenter_progress(store, log, datacenter);
+        }
+        self.source.advance_cursor(node, counter, log, Sequence(end));
+        store.emit_replica_progress(log);
+    }
+
+    /// Handles progress of a log in a datacenter. Unless this store is the log's coordinator, it passes the
+    /// progress on to the log's source, toward the coordinator.
+    fn on_datacenter_progress(&mut self, store: &mut StoreState, log: LogNo, datacenter: u16) {
+        let (state, local_datacenter) = (store.catalog.log(log), store.topology().local_datacenter());
+        if datacenter == local_datacenter {
+            return;
+        }
+        if state.log_id.node == store.me() {
+            let is_caught_up = state.remote_end(local_datacenter) >= state.accepted_end();
+            store.emit(Effect::RemoteProgress { log, is_caught_up });
+            store.emit_replica_progress(log);
+        } else {
+            self.follower.on_remote_progress(log);
+        }
+    }
+
+    fn try_become_relay(&mut self, store: &StoreState) {
+        if self.follower.try_become_relay(store) {
+            self.update_status();
+        }
+    }
+
+    fn update_status(&mut self) {
+        self.follower.update_status(self.source.relays().filter(|&node| is_open(&self.followers, node)));
+    }
+}
+
+/// The source role.
+impl Replication {
+    /// Notes that the coordinator has started to append to `log`, in place of `replaced`.
+    pub(crate) fn on_origin_log_opened(&mut self, log: LogNo, replaced: Option<LogNo>) {
+        self.source.on_origin_log_opened(log, replaced);
+    }
+
+    /// Handles records that were read from disk for a follower. `damaged` means that the next record is
+    /// missing or corrupt.
+    pub(crate) fn on_records_loaded(
+        &mut self,
+        store: &mut StoreState,
+        read: FollowerRead,
+        records: Vec<Record>,
+        damaged: bool,
+    ) {
+        if damaged {
+            // The record may have been trimmed instead of damaged.
+            let from = read.from + records.len() as u64;
+            store.loader.orders(read.log, from, LoadPurpose::Serve(FollowerRead { from, ..read }));
+        }
+        if self.follower_connection(read.node, read.stream).is_some() {
+            self.source.on_loaded(read.node, read.log, Sequence(read.from), records);
+        }
+    }
+
+    /// Handles a missing record that a follower needs: sends a skip if it is trimmed, and repairs it otherwise.
+    pub(crate) fn on_record_missing(&mut self, store: &StoreState, read: FollowerRead, orders: &OrderedRuns) {
+        let FollowerRead { node, stream, log, from } = read;
+        let to = store.catalog.trimmed_until(from, &orders.runs, &orders.discarded_runs);
+        if to == from {
+            self.repairer.in_background(log, from);
+        } else if let Some(state) = store.catalog.get(log)
+            && let Some(follower) = self.followers.get_mut(&node)
+            && follower.connection.stream == stream
+            && self.source.on_trimmed(node, log, Sequence(from), Sequence(to))
+        {
+            follower.skips.push(messages::skip(state, from, to));
+        }
+    }
+
+    /// Removes the followers whose streams have ended.
+    pub(crate) fn remove_closed_followers(&mut self, store: &StoreState) {
+        let closed: Vec<NodeId> =
+            self.followers.keys().copied().filter(|&node| !is_open(&self.followers, node)).collect();
+        closed.into_iter().for_each(|node| self.remove_follower(store, node));
+    }
+
+    fn remove_follower(&mut self, store: &StoreState, node: NodeId) {
+        self.followers.remove(&node);
+        if self.source.disconnect(store, node).is_some_and(|peer| peer.is_local) {
+            self.update_status();
+        }
+    }
+
+    /// Returns a follower's connection, unless `stream` has ended or been replaced.
+    fn follower_connection(&self, node: NodeId, stream: u64) -> Option<&Connection<ReplicateResponse>> {
+        self.followers
+            .get(&node)
+            .map(|follower| &follower.connection)
+            .filter(|connection| connection.stream == stream)
+    }
+
+    fn on_follower_connected(
+        &mut self,
+        store: &mut StoreState,
+        node: NodeId,
+        connection: Connection<ReplicateResponse>,
+    ) {
+        let Some(peer) = store.topology().peer(node).cloned() else { return };
+        if let Some(rollback) = self.source.rollback_of(node) {
+            return reject(&connection, messages::disk_behind(rollback));
+        }
+        let incarnation = connection.incarnation;
+        if let Err(other) = self.check_incarnation(store, node, incarnation) {
+            if other.counter == incarnation.counter {
+                tracing::warn!(%node, %incarnation, %other, "rejecting a follower: two processes have this incarnation counter");
+            }
+            return reject(&connection, replicate_rejected::Reason::OtherIncarnation(other.into()));
+        }
+        if !peer.is_local {
+            store.emit(Effect::RemoteFollowerConnected(node));
+        }
+        self.source.connect(&peer, incarnation);
+        self.followers.insert(node, FollowerConnection { connection, skips: Vec::new() });
+    }
+
+    fn on_follower_frame(
+        &mut self,
+        store: &mut StoreState,
+        node: NodeId,
+        stream: u64,
+        frame: ReplicateRequest,
+    ) {
+        let Some(&Connection { incarnation, .. }) = self.follower_connection(node, stream) else { return };
+        match self.apply_follower_frame(store, node, incarnation.counter, frame) {
+            Ok(()) => return,
+            Err(FollowerError::Malformed(malformed)) => {
+                tracing::warn!(%node, %malformed, "closing a follower's stream after a malformed message");
+            }
+            Err(FollowerError::RolledBack(rollback)) => {
+                let Rollback { log, acknowledged_end, current_end } = rollback;
+                tracing::warn!(%node, %incarnation, %log, %acknowledged_end, %current_end, "rejecting a follower: its disk was rolled back");
+                if let Some(connection) = self.follower_connection(node, stream) {
+                    reject(connection, messages::disk_behind(rollback));
+                }
+            }
+        }
+        self.remove_follower(store, node);
+    }
+
+    fn apply_follower_frame(
+        &mut self,
+        store: &mut StoreState,
+        node: NodeId,
+        counter: u32,
+        frame: ReplicateRequest,
+    ) -> Result<(), FollowerError> {
+        for cursor in frame.cursors {
+            let name = convert::log_id(cursor.log)?;
+            let (next, on_disk) = (number(cursor.next, "next")?, number(cursor.on_disk, "on_disk")?);
+            if let Some(log) = store.catalog.find_log(&name) {
+                self.source.on_cursor(node, log, Sequence(next));
+                self.on_follower_durable_end(store, node, counter, log, on_disk)?;
+            }
+        }
+        for ack in frame.on_disk {
+            self.on_follower_ack(store, node, counter, ack)?;
+        }
+        for request in frame.requests {
+            let request = messages::log_request(request)?;
+            if let Some(log) = store.catalog.find_log(&request.log) {
+                self.source.on_request(store, node, log, request, store.now());
+            }
+        }
+        if let Some(status) = frame.status {
+            self.source.on_status(store, node, messages::follower_status(status));
+            self.update_status();
+        }
+        if frame.cursors_done {
+            self.source.on_cursors_done(store, node);
+        }
+        Ok(())
+    }
+
+    fn on_follower_ack(
+        &mut self,
+        store: &mut StoreState,
+        node: NodeId,
+        counter: u32,
+        ack: DurableAck,
+    ) -> Result<(), FollowerError> {
+        let (name, end) = (convert::log_id(ack.log)?, number(ack.end, "end")?);
+        let Some(log) = store.catalog.find_log(&name) else { return Ok(()) };
+        self.source.on_ack(node, log, Sequence(end), store.now());
+        for other in ack.other_datacenters {
+            let end = number(other.end, "other_datacenters.end")?;
+            if let Some(datacenter) = store.layout.datacenter_index(&other.datacenter)
+                && store.catalog.log_mut(log).record_datacenter_ack(datacenter, end)
+            {
+                self.on_datacenter_progress(store, log, datacenter);
+            }
+        }
+        if ack.closed {
+            // The follower dropped the records beyond the closed log's end. That is not data loss, and `end`
+            // may exceed what it has.
+            self.source.advance_cursor(node, counter, log, Sequence(end));
+            return Ok(());
+        }
+        self.on_follower_durable_end(store, node, counter, log, end)
+    }
+
+    /// Handles a follower's durable end of a log that is open there, and checks it for a rollback.
+    fn on_follower_durable_end(
+        &mut self,
+        store: &mut StoreState,
+        node: NodeId,
+        counter: u32,
+        log: LogNo,
+        end: u64,
+    ) -> Result<(), FollowerError> {
+        self.source.check_durable_end(store, node, log, Sequence(end)).map_err(FollowerError::RolledBack)?;
+        self.on_peer_progress(store, node, counter, log, end);
+        Ok(())
+    }
+
+    fn flush_followers(&mut self, store: &mut StoreState, blobs: &Blobs, is_tick: bool) {
+        let now = store.now();
+        for (&node, FollowerConnection { connection, skips }) in &mut self.followers {
+            while (self.source.is_due(node, now, is_tick) || !skips.is_empty())
+                && connection.tx.has_capacity()
+            {
+                let records = MemoryRecords { recent: &store.recent, blobs };
+                self.source.poll(store, &records, node, now, &mut self.source_output);
+                let mut frame =
+                    ReplicateResponse { skips: std::mem::take(skips), ..ReplicateResponse::default() };
+                let mut frame_bytes = 0;
+                for part in self.source_output.drain(..) {
+                    match part {
+                        SourceOutput::Announce(log) => {
+                            frame.ends.push(messages::announcement(store.catalog.log(log)))
+                        }
+                        SourceOutput::AnnouncementsDone => frame.announced = true,
+                        SourceOutput::Records { log, from, records, bytes } => {
+                            frame.records.push(messages::records(store.catalog.log(log), from, records));
+                            frame_bytes += bytes as u64;
+                        }
+                        SourceOutput::Load { log, from, until, bytes } => {
+                            let read = FollowerRead { node, stream: connection.stream, log, from: from.0 };
+                            store.loader.records(read, until.0, bytes);
+                        }
+                    }
+                }
+                if frame.records.is_empty()
+                    && frame.ends.is_empty()
+                    && frame.skips.is_empty()
+                    && !frame.announced
+                {
+                    break;
+                }
+                if !store.topology().is_local(node) {
+                    self.metrics.wan_bytes.inc_by(frame_bytes);
+                }
+                self.metrics.replicated_out_bytes.inc_by(frame_bytes);
+                self.source.on_sent(node, now);
+                connection.tx.send(frame);
+            }
+        }
+    }
+}
+
+/// The follower role.
+impl Replication {
+    /// Requests `log` from the source `node`, starting at its accepted end.
+    pub(crate) fn request(&mut self, store: &StoreState, node: NodeId, log: LogNo) {
+        self.follower.request(store, node, log);
+    }
+
+    /// Skips the records of `log` up to `until`, as far as `orders` confirms that they are trimmed.
+    pub(crate) fn skip(
+        &mut self,
+        store: &mut StoreState,
+        blobs: &Blobs,
+        log: LogNo,
+        until: u64,
+        orders: &OrderedRuns,
+    ) {
+        let Some(state) = store.catalog.get(log) else { return };
+        // Records that wait for payloads must be written first, because the durable part of a log has no
+        // gaps. The skip is retried later.
+        if blobs.awaits_payloads(log) {
+            return;
+        }
+        let trimmed_end =
+            store.catalog.trimmed_until(state.accepted_end(), &orders.runs, &orders.discarded_runs);
+        if let Some(skipped) = store.catalog.skip(log, trimmed_end.min(until)) {
+            tracing::debug!(log = %store.catalog.log(log).log_id, ?skipped, "records are gone: they are passed over");
+            self.metrics.skipped.inc_by(skipped.end - skipped.start);
+            store.batcher.add_skipped(log, skipped.start, skipped.end);
+        }
+        self.follower.on_skipped(store, log);
+    }
+
+    /// Retries pending skips, because the index may confirm them by now. Called once a second.
+    pub(crate) fn retry_skips(&mut self, store: &mut StoreState) {
+        for claim in self.follower.retry_skips(store) {
+            verify_skip(store, claim);
+        }
+    }
+
+    fn on_source_connected(
+        &mut self,
+        store: &mut StoreState,
+        node: NodeId,
+        connection: Connection<ReplicateRequest>,
+    ) {
+        let Some(peer) = store.topology().peer(node).cloned() else { return };
+        let incarnation = connection.incarnation;
+        if let Err(other) = self.check_incarnation(store, node, incarnation) {
+            tracing::debug!(%node, %incarnation, %other, "ignoring a source because another incarnation of it was seen");
+            return;
+        }
+        self.follower.connect(store, &peer);
+        self.sources.insert(node, connection);
+        self.update_status();
+    }
+
+    fn on_source_disconnected(&mut self, store: &StoreState, node: NodeId) {
+        self.sources.remove(&node);
+        self.follower.disconnect(node, store.now());
+        self.update_status();
+    }
+
+    fn on_source_frame(
+        &mut self,
+        store: &mut StoreState,
+        blobs: &mut Blobs,
+        node: NodeId,
+        stream: u64,
+        frame: ReplicateResponse,
+        permit: OwnedSemaphorePermit,
+    ) {
+        let Some(source) = self.sources.get(&node).filter(|source| source.stream == stream) else { return };
+        if let Err(malformed) = self.apply_source_frame(store, blobs, node, source.incarnation.counter, frame)
+        {
+            tracing::warn!(%node, %malformed, "closing the stream from a source after a malformed message");
+            self.sources.remove(&node); // The stream closes and its task reconnects.
+            self.follower.close(node);
+        }
+        store.batcher.hold_permit(permit);
+    }
+
+    fn apply_source_frame(
+        &mut self,
+        store: &mut StoreState,
+        blobs: &mut Blobs,
+        node: NodeId,
+        counter: u32,
+        frame: ReplicateResponse,
+    ) -> Result<(), Malformed> {
+        if let Some(reason) = frame.rejected.and_then(|rejected| rejected.reason) {
+            identity::stop_rejected(&self.ctx, node, reason);
+            return Ok(());
+        }
+        for announcement in frame.ends {
+            let (name, end) = (convert::log_id(announcement.log)?, number(announcement.end, "end")?);
+            if let Some(log) = self.open_log(store, name, convert::predecessor(announcement.predecessor)) {
+                self.on_peer_progress(store, node, counter, log, end);
+                self.follower.on_announced(store, log, Sequence(end), store.now());
+            }
+        }
+        if frame.announced {
+            self.follower.on_announcements_done(store, node, store.now());
+        }
+        for records in frame.records {
+            self.accept_records(store, blobs, node, counter, records)?;
+        }
+        for skip in frame.skips {
+            self.on_skip(store, node, skip)?;
+        }
+        self.try_become_relay(store);
+        Ok(())
+    }
+
+    /// Finds or opens the log that a source refers to. Returns `None` if this store must not replicate it.
+    fn open_log(
+        &mut self,
+        store: &mut StoreState,
+        name: LogId,
+        predecessor: Option<Predecessor>,
+    ) -> Option<LogNo> {
+        match self.follower.owner_of(store.topology(), name) {
+            LogOwner::Other => {}
+            LogOwner::This => return None,
+            LogOwner::Conflicting => {
+                let incarnation = self.ctx.identity.incarnation;
+                let evidence =
+                    format!("a peer has log {name} of this node, but this is incarnation {incarnation}");
+                identity::stop_rolled_back(&self.ctx, &evidence);
+            }
+        }
+        if store.catalog.is_closed_and_complete(&name) || !store.catalog.is_replica_of(name.bucket) {
+            return None;
+        }
+        self.incarnations.observe(name.node, name.incarnation);
+        Some(store.open_log(name, predecessor))
+    }
+
+    fn accept_records(
+        &mut self,
+        store: &mut StoreState,
+        blobs: &mut Blobs,
+        node: NodeId,
+        counter: u32,
+        sent: LogRecords,
+    ) -> Result<(), Malformed> {
+        let (name, from) = (convert::log_id(sent.log)?, convert::positive(sent.from, "from")?);
+        let end = Sequence(from) + sent.records.len() as u64;
+        let Some(log) = self.open_log(store, name, convert::predecessor(sent.predecessor)) else {
+            self.acknowledge_if_closed(store, node, name, end);
+            return Ok(());
+        };
+        let runs = sent.records.iter().map(convert::record_run).collect::<Result<Vec<Run>, _>>()?;
+        if runs.iter().any(|run| run.topic.bucket() != name.bucket) {
+            return Err(Malformed("record.topic_id"));
+        }
+        self.source.advance_cursor(node, counter, log, end);
+        let admitted = blobs.admissible_records(store, node, log, from, &sent.records)?;
+        if admitted == 0 && !sent.records.is_empty() {
+            return Ok(()); // Too many records are waiting for payloads.
+        }
+        let AcceptResult::New(new) = store.catalog.accept(log, from, &runs[..admitted]) else {
+            self.follower.on_gap(store, node, log);
+            return Ok(());
+        };
+        let repeated = usize::try_from(new.start - from).unwrap_or(usize::MAX);
+        for (seq, (record, run)) in new.clone().zip(sent.records.into_iter().zip(runs).skip(repeated)) {
+            self.metrics.replicated_in.inc();
+            if name.lane == Lane::LARGE {
+                blobs.await_payload(store, node, log, seq, record, run);
+            } else {
+                store.add_record(log, seq, &record, run);
+            }
+        }
+        if let Some(SourceChange { previous }) =
+            self.follower.on_records(store, node, log, new.is_empty(), store.now())
+        {
+            let is_local = |node| store.topology().is_local(node);
+            let (origin, boot) = (name.node, name.incarnation.counter);
+            let (was_near, is_near) = (previous.map(is_local), is_local(node));
+            tracing::debug!(log = %name, %origin, boot, holder = %node, ?was_near, is_near, "a log comes another way");
+        }
+        Ok(())
+    }
+
+    fn on_skip(&mut self, store: &mut StoreState, node: NodeId, skip: LogSkip) -> Result<(), Malformed> {
+        let name = convert::log_id(skip.log)?;
+        let from = Sequence(convert::positive(skip.from, "skips.from")?);
+        let to = Sequence(number(skip.to, "skips.to")?);
+        let Some(log) = self.open_log(store, name, convert::predecessor(skip.predecessor)) else {
+            self.acknowledge_if_closed(store, node, name, to);
+            return Ok(());
+        };
+        if let Some(claim) = self.follower.on_skip(store, node, log, from, to) {
+            verify_skip(store, claim);
+        }
+        Ok(())
+    }
+
+    fn acknowledge_if_closed(&mut self, store: &StoreState, node: NodeId, log: LogId, end: Sequence) {
+        if store.catalog.is_closed_and_complete(&log) {
+            self.follower.on_closed_log(node, log, end);
+        }
+    }
+}
+
+/// Reads the index rows that can confirm a claim. [`Replication::skip`] gets the result.
+fn verify_skip(store: &mut StoreState, claim: SkipClaim<LogNo>) {
+    store.loader.orders(claim.log, claim.from.0, LoadPurpose::Skip { until: claim.until.0 });
+}
+
+fn is_open(followers: &BTreeMap<NodeId, FollowerConnection>, node: NodeId) -> bool {
+    followers.get(&node).is_some_and(|follower| !follower.connection.tx.is_closed())
+}
+
+/// Sends a rejection to a follower. If the queue is full, the follower gets it on its next stream.
+fn reject(follower: &Connection<ReplicateResponse>, reason: replicate_rejected::Reason) {
+    if follower.tx.has_capacity() {
+        follower.tx.send(messages::rejection(reason));
+    }
+}

@@ -1,0 +1,8 @@
+//! Applies retention on this store. The ordering groups decide what expires, and commit it as trims.
+//!
+//! - [`sizes`] measures the topics that have a retention size, so that their groups can trim them.
+//! - [`purge`] deletes trimmed and discarded records from disk, and reclaims the space.
+
+pub(crate) mod input;
+pub(crate) mod purge;
+pub(crate) mod sizes;

@@ -1,0 +1,69 @@
+//! The resources that RPC handlers share.
+
+use std::sync::Arc;
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+use trunkline_ports::{NodeContext, Storage, StorageError};
+use trunkline_types::LogId;
+use trunkline_wire::Status;
+use trunkline_wire::internal::{ReadRequest, ReadResponse};
+
+use crate::blobs::chunks::ChunkDisk;
+use crate::diverged::DivergedGroups;
+use crate::handle::WorkerHandle;
+use crate::metrics::Metrics;
+use crate::read::cold;
+use crate::read::input::{LogLocation, ReadInput, ReadLookup};
+use crate::repair::Repairer;
+
+/// Gives an RPC handler access to the worker and, for reads and payloads, directly to the disk.
+#[derive(Clone)]
+pub(crate) struct RpcContext {
+    pub(crate) ctx: NodeContext,
+    pub(crate) handle: WorkerHandle,
+    pub(crate) diverged: DivergedGroups,
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) chunk_disk: ChunkDisk,
+    /// Limits the number of concurrent disk reads.
+    pub(crate) cold_reads: Arc<Semaphore>,
+    pub(crate) repairer: Repairer,
+    pub(crate) metrics: Metrics,
+}
+
+impl RpcContext {
+    /// Stops the process after a failed write, because the state of the disk is unknown. Returns the status
+    /// for the caller.
+    pub(crate) fn on_write_error(&self, error: &StorageError) -> Status {
+        tracing::error!(%error, "a write failed");
+        self.ctx.process.fail(&format!("the store cannot write: {error}"));
+        Status::unavailable(error.to_string())
+    }
+
+    /// Completes the worker's lookup, reading the records from disk if necessary.
+    pub(crate) async fn complete_read(
+        &self,
+        request: &ReadRequest,
+        lookup: ReadLookup,
+    ) -> Result<ReadResponse, Status> {
+        match lookup {
+            ReadLookup::Ready(response) => Ok(response),
+            ReadLookup::Cold { response: found, runs } => {
+                let _permit = self.acquire_disk_permit().await?;
+                cold::read(&*self.storage, &self.repairer, *request, found, runs).await
+            }
+        }
+    }
+
+    /// Waits for a permit to read from disk.
+    pub(crate) async fn acquire_disk_permit(&self) -> Result<SemaphorePermit<'_>, Status> {
+        self.cold_reads.acquire().await.map_err(|_| Status::unavailable("the store is shutting down"))
+    }
+
+    /// Looks up a log in the catalog, or among the closed logs on disk.
+    pub(crate) async fn locate(&self, log: LogId) -> Result<Option<LogLocation>, Status> {
+        match self.handle.request(|reply| ReadInput::Locate { log, reply }).await? {
+            Some(location) => Ok(Some(location)),
+            None => cold::locate_closed(&*self.storage, &log).await,
+        }
+    }
+}

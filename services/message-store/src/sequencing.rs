@@ -1,0 +1,515 @@
+//! Sessions with voters: sends reports and progress reports, and applies order events to the index.
+
+pub(crate) mod input;
+mod resync_backoff;
+mod stream;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+
+use trunkline_ordering::store::{
+    Catalog, LogNo, Reporter, RowWrite, StagedChange, TopicProgressReporter, UnknownTopics,
+};
+use trunkline_ports::NodeContext;
+use trunkline_ports::process::TaskGuard;
+use trunkline_types::TopicId;
+use trunkline_types::limits::SESSION_BATCH_BYTES_MAX;
+use trunkline_wire::Message as _;
+use trunkline_wire::alias::AliasEncoder;
+use trunkline_wire::convert::{Malformed, number};
+use trunkline_wire::internal::{
+    AppliedHash, Digest, GroupCursor, OrderEvents, SessionHello, SessionRequest, SessionRequests,
+    session_request, session_response,
+};
+
+use self::input::SequencingInput;
+use self::resync_backoff::ResyncBackoff;
+use crate::diverged::DivergedGroups;
+use crate::handle::WorkerHandle;
+use crate::layout::{Layout, SessionPlan};
+use crate::metrics::Metrics;
+use crate::state::{Effect, StoreState};
+use crate::stream_queue::StreamTx;
+use crate::{convert, identity};
+
+/// The maximum number of progress reports and digests queued for a slow voter.
+const PERIODIC_QUEUE_MAX: usize = 1_024;
+
+/// An open session with a voter.
+#[derive(Debug)]
+struct Session {
+    stream: u64,
+    tx: StreamTx<SessionRequests>,
+    aliases: AliasEncoder,
+    hello_due: bool,
+    periodic: VecDeque<PeriodicRequest>,
+    /// The stream was full, so sending resumes as soon as it has capacity, without waiting for a tick.
+    is_blocked: bool,
+    /// The last request was a report. Reports alternate with periodic requests.
+    after_report: bool,
+    /// The group of the last report. Groups are served round-robin.
+    last_group: u16,
+}
+
+/// A request that is sent once a second for an ordering group.
+#[derive(Debug)]
+enum PeriodicRequest {
+    Progress(u16),
+    Digest(u16),
+}
+
+/// The reporting state of one ordering group.
+#[derive(Debug)]
+struct GroupReports {
+    plan: usize,
+    reports: Reporter,
+    topics: TopicProgressReporter,
+    /// The group may have something to report.
+    dirty: bool,
+    /// The index up to which the voter has applied entries and sent all events.
+    applied: u64,
+    /// The index is being copied from another store. Events are ignored until the copy ends.
+    copying: bool,
+    backoff: ResyncBackoff,
+}
+
+impl GroupReports {
+    /// Reports everything again from the start.
+    fn restart(&mut self, catalog: &Catalog) {
+        self.reports.restart(catalog);
+        self.topics.restart(catalog);
+        self.dirty = true;
+    }
+}
+
+/// This store's sessions (one per session plan) and reporting state (one per ordering group).
+#[derive(Debug)]
+pub(crate) struct Sequencer {
+    ctx: NodeContext,
+    handle: WorkerHandle,
+    diverged: DivergedGroups,
+    metrics: Metrics,
+    sessions: BTreeMap<usize, Session>,
+    groups: BTreeMap<u16, GroupReports>,
+    /// The running hash of each group's latest events. Each new session compares it with the voter's.
+    checkpoints: BTreeMap<u16, AppliedHash>,
+    unknown_topics: UnknownTopics,
+    /// The task that maintains the session of each plan.
+    tasks: Vec<(SessionPlan, TaskGuard)>,
+}
+
+impl Sequencer {
+    /// Creates a sequencer without groups. [`Self::set_layout`] adds them.
+    pub(crate) fn new(
+        ctx: NodeContext,
+        handle: WorkerHandle,
+        diverged: DivergedGroups,
+        metrics: Metrics,
+        checkpoints: BTreeMap<u16, AppliedHash>,
+    ) -> Self {
+        Self {
+            ctx,
+            handle,
+            diverged,
+            metrics,
+            sessions: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            checkpoints,
+            unknown_topics: UnknownTopics::default(),
+            tasks: Vec::new(),
+        }
+    }
+
+    pub(crate) fn on_input(&mut self, store: &mut StoreState, input: SequencingInput) {
+        match input {
+            SequencingInput::SessionOpened { plan, stream, tx } => {
+                self.on_session_opened(store, plan, stream, tx)
+            }
+            SequencingInput::SessionFrame { plan, stream, response } => {
+                self.on_session_frame(store, plan, stream, response)
+            }
+        }
+    }
+
+    /// Adopts a new layout. Closes all sessions, but keeps each group's reporting state. Restarts the
+    /// session tasks if the plans have changed.
+    pub(crate) fn set_layout(&mut self, layout: &Layout) {
+        self.sessions.clear();
+        let mut before = std::mem::take(&mut self.groups);
+        for (plan, session_plan) in layout.plans.iter().enumerate() {
+            for &group in &session_plan.groups {
+                let mut state = before.remove(&group).unwrap_or_else(|| GroupReports {
+                    plan,
+                    reports: Reporter::new(group),
+                    topics: TopicProgressReporter::new(group),
+                    dirty: false,
+                    applied: 0,
+                    copying: false,
+                    backoff: ResyncBackoff::default(),
+                });
+                state.plan = plan;
+                self.groups.insert(group, state);
+            }
+        }
+        if self.tasks.iter().map(|(plan, _)| plan).ne(layout.plans.iter()) {
+            self.tasks.clear();
+            for (index, plan) in layout.plans.iter().enumerate() {
+                let task = stream::run(self.ctx.clone(), self.handle.clone(), index, plan.clone());
+                self.tasks
+                    .push((plan.clone(), self.ctx.process.spawn("store-session", task).abort_on_drop()));
+            }
+        }
+    }
+
+    /// Includes the topic in the next progress report.
+    pub(crate) fn topic_changed(&mut self, store: &StoreState, topic: TopicId) {
+        if let Some(state) = self.groups.get_mut(&store.catalog.group_of(topic.bucket())) {
+            state.topics.touch(topic);
+        }
+    }
+
+    /// Closes a group's session. Its task then reconnects.
+    fn end(&mut self, group: u16) {
+        if let Some(plan) = self.groups.get(&group).map(|group| group.plan) {
+            self.sessions.remove(&plan);
+        }
+    }
+
+    /// Stops reporting a log that is closed and complete.
+    pub(crate) fn on_log_closed(&mut self, store: &StoreState, log: LogNo) {
+        let log = store.catalog.log(log).log_id;
+        if let Some(state) = self.groups.get_mut(&store.catalog.group_of(log.bucket)) {
+            state.reports.closed(log);
+            state.dirty = true;
+        }
+    }
+
+    /// Returns whether a request is waiting for the next tick.
+    pub(crate) fn needs_tick(&self) -> bool {
+        let has_session = |plan| self.sessions.get(plan).is_some_and(|session| !session.is_blocked);
+        self.sessions.values().any(|session| !session.is_blocked && !session.periodic.is_empty())
+            || self.groups.values().any(|group| group.dirty && has_session(&group.plan))
+    }
+
+    /// Marks the group's index as being copied. Returns `false` if it already is, or if the group is unknown.
+    pub(crate) fn begin_copying(&mut self, group: u16) -> bool {
+        self.groups.get_mut(&group).is_some_and(|state| !std::mem::replace(&mut state.copying, true))
+    }
+
+    /// Ends the copy and restarts the session, so that it streams the events that follow the copy.
+    pub(crate) fn end_copying(&mut self, group: u16) {
+        if let Some(state) = self.groups.get_mut(&group) {
+            state.copying = false;
+        }
+        self.end(group);
+    }
+
+    fn on_session_opened(
+        &mut self,
+        store: &StoreState,
+        plan: usize,
+        stream: u64,
+        tx: StreamTx<SessionRequests>,
+    ) {
+        // The new voter may have applied less than the previous one.
+        for group in self.groups.values_mut().filter(|group| group.plan == plan) {
+            group.applied = 0;
+        }
+        let session = Session {
+            stream,
+            tx,
+            aliases: AliasEncoder::default(),
+            hello_due: true,
+            periodic: VecDeque::new(),
+            is_blocked: false,
+            after_report: false,
+            last_group: 0,
+        };
+        self.sessions.insert(plan, session);
+        for group in self.groups.values_mut().filter(|group| group.plan == plan) {
+            group.restart(&store.catalog);
+        }
+    }
+
+    fn on_session_frame(
+        &mut self,
+        store: &mut StoreState,
+        plan: usize,
+        stream: u64,
+        kind: session_response::Kind,
+    ) {
+        if self.sessions.get(&plan).is_none_or(|session| session.stream != stream) {
+            return;
+        }
+        let result = match kind {
+            session_response::Kind::Welcome(_)
+            | session_response::Kind::Heartbeat(_)
+            | session_response::Kind::Stalled(_) => Ok(()),
+            session_response::Kind::Compared(compared) => convert::ordering_group(compared.group)
+                .map(|group| self.on_checkpoint_compared(store, group, compared.matches)),
+            session_response::Kind::Events(events) => self.apply_events(store, events),
+            session_response::Kind::Restart(restart) => convert::ordering_group(restart.group).map(|group| {
+                if let Some(state) = self.groups.get_mut(&group) {
+                    state.restart(&store.catalog);
+                }
+            }),
+            session_response::Kind::EventsUnavailable(behind) => convert::ordering_group(behind.group)
+                .and_then(|group| {
+                    let events_from = number(behind.events_from, "behind.facts_from")?;
+                    if !self.diverged.contains(group) && self.begin_copying(group) {
+                        store.emit(Effect::IndexBehind { group, events_from });
+                    }
+                    Ok(())
+                }),
+        };
+        if let Err(malformed) = result {
+            tracing::warn!(%malformed, "closing a session after a malformed message");
+            self.sessions.remove(&plan);
+        }
+    }
+
+    /// Handles the result of the voter's comparison of a checkpoint with its own history.
+    fn on_checkpoint_compared(&mut self, store: &mut StoreState, group: u16, matches: bool) {
+        if self.diverged.set(group, !matches) {
+            store.batcher.save_diverged(group, !matches);
+            store.emit(Effect::DivergenceChanged(group));
+        }
+    }
+
+    /// Stages a voter's order events in the catalog. Pauses the group if they do not continue the index.
+    fn apply_events(&mut self, store: &mut StoreState, events: OrderEvents) -> Result<(), Malformed> {
+        let group = convert::ordering_group(events.group)?;
+        let is_paused = |state: &GroupReports| state.copying || state.backoff.is_paused();
+        if self.groups.get(&group).is_none_or(is_paused) || self.diverged.contains(group) {
+            return Ok(());
+        }
+        let applied = number(events.applied, "facts.applied")?;
+        let (mut rows, mut settled) = (Vec::new(), Vec::new());
+        let mut inconsistent = None;
+        for entry in events.entries {
+            let entry = convert::entry_events(entry)?;
+            if let Err(error) = store.catalog.stage(group, entry, &mut rows, &mut settled) {
+                inconsistent = Some(error);
+                break;
+            }
+        }
+        if inconsistent.is_none()
+            && let Some(state) = self.groups.get_mut(&group)
+        {
+            // The applied index alone does not justify a write. It is saved with the next events, or within a
+            // second.
+            state.applied = state.applied.max(applied);
+            if events.hash != 0 && self.checkpoints.get(&group).is_none_or(|own| own.index < applied) {
+                self.checkpoints.insert(group, AppliedHash { index: applied, hash: events.hash });
+            }
+            if !rows.is_empty() {
+                state.backoff.reset();
+                self.stage_applied(store, group, &mut rows, &mut settled);
+            }
+        }
+        store.apply_staged(rows, settled);
+        let (me, incarnation) = (store.me(), self.ctx.identity.incarnation.counter);
+        if let Some((_, ended)) =
+            store.catalog.incarnations_ended(group).find(|(node, end)| *node == me && *end > incarnation)
+        {
+            identity::stop_superseded(&self.ctx, ended, "a later incarnation of this node was seen");
+        }
+        if let Some(error) = inconsistent
+            && let Some(state) = self.groups.get_mut(&group)
+        {
+            let pause = state.backoff.start_pause(store.now());
+            tracing::error!(group, %error, ?pause, "the order events do not continue the index; requesting them again after a pause");
+        }
+        Ok(())
+    }
+
+    /// Stages the index that the voter has applied, and writes the checkpoint with the group's rows.
+    fn stage_applied(
+        &mut self,
+        store: &mut StoreState,
+        group: u16,
+        rows: &mut Vec<RowWrite>,
+        settled: &mut Vec<StagedChange>,
+    ) {
+        let applied = self.groups.get(&group).map_or(0, |state| state.applied);
+        store.catalog.stage_index(group, applied, rows, settled);
+        if let Some(checkpoint) = self.checkpoints.get(&group).filter(|_| !rows.is_empty()) {
+            store.batcher.save_checkpoint(group, *checkpoint);
+        }
+    }
+
+    /// Queues progress reports and digests, saves the voters' applied indexes, and resumes paused groups.
+    /// Called once a second.
+    pub(crate) fn each_second(&mut self, store: &mut StoreState) {
+        let now = store.now();
+        let due = |(group, state): (&u16, &mut GroupReports)| state.backoff.take_due(now).then_some(*group);
+        let due: Vec<u16> = self.groups.iter_mut().filter_map(due).collect();
+        due.into_iter().for_each(|group| self.end(group));
+        // A diverged group sends no progress report, because its index counts entries of another history.
+        let groups = self.groups.iter().filter(|(group, _)| !self.diverged.contains(**group));
+        let groups: Vec<(u16, usize)> = groups.map(|(&group, state)| (group, state.plan)).collect();
+        for (group, plan) in groups {
+            let (mut rows, mut settled) = (Vec::new(), Vec::new());
+            self.stage_applied(store, group, &mut rows, &mut settled);
+            store.apply_staged(rows, settled);
+            if let Some(session) = self.sessions.get_mut(&plan)
+                && session.periodic.len() < PERIODIC_QUEUE_MAX
+            {
+                session.periodic.extend([PeriodicRequest::Progress(group), PeriodicRequest::Digest(group)]);
+            }
+        }
+    }
+
+    /// Counts and logs records of unknown topics. Such records block their log until the topic is known.
+    pub(crate) fn check_unknown_topics(&mut self, store: &StoreState) {
+        let (records, due) = self.unknown_topics.check(&store.catalog, store.now());
+        self.metrics.unknown_topics.set(i64::try_from(records).unwrap_or(i64::MAX));
+        for (log, topic) in due {
+            tracing::warn!(%log, %topic, "records of an unknown topic are blocking their log");
+        }
+    }
+
+    /// Includes the log in the next report.
+    pub(crate) fn mark_reportable(&mut self, store: &StoreState, log: LogNo) {
+        let Some(group) = store.catalog.get(log).map(|log| store.catalog.group_of(log.log_id.bucket)) else {
+            return;
+        };
+        if let Some(state) = self.groups.get_mut(&group) {
+            state.reports.touch(log);
+            state.dirty = true;
+        }
+    }
+
+    /// Sends the requests that are due. `excess_below` returns the ID below which a topic exceeds its retention
+    /// size, and that size in bytes.
+    pub(crate) fn flush(
+        &mut self,
+        store: &StoreState,
+        excess_below: &impl Fn(TopicId) -> (u64, u64),
+        is_tick: bool,
+    ) {
+        self.sessions.retain(|_, session| !session.tx.is_closed());
+
+        let due = |session: &Session| is_tick || session.hello_due || session.is_blocked;
+        let sessions = self.sessions.iter().filter(|(_, session)| due(session));
+        let plans: Vec<usize> = sessions.map(|(&plan, _)| plan).collect();
+        for plan in plans {
+            while self.send_to_voter(store, excess_below, plan) {}
+        }
+    }
+
+    /// Sends one message if there are requests and the stream has capacity. Returns whether it did.
+    fn send_to_voter(
+        &mut self,
+        store: &StoreState,
+        excess_below: &impl Fn(TopicId) -> (u64, u64),
+        plan: usize,
+    ) -> bool {
+        let (mut requests, mut bytes) = (Vec::new(), 0);
+        while bytes < SESSION_BATCH_BYTES_MAX
+            && let Some(kind) = self.next_request(store, excess_below, plan)
+            && let Some(session) = self.sessions.get_mut(&plan)
+        {
+            let mut request = SessionRequest { kind: Some(kind) };
+            session.aliases.encode(&mut request);
+            bytes += request.encoded_len();
+            requests.push(request);
+        }
+        let Some(session) = self.sessions.get(&plan).filter(|_| !requests.is_empty()) else {
+            return false;
+        };
+        session.tx.send(SessionRequests { requests });
+        true
+    }
+
+    /// Returns the next request, or `None` if there is none or the stream is full.
+    fn next_request(
+        &mut self,
+        store: &StoreState,
+        excess_below: &impl Fn(TopicId) -> (u64, u64),
+        plan: usize,
+    ) -> Option<session_request::Kind> {
+        let session = self.sessions.get_mut(&plan)?;
+        session.is_blocked = !session.tx.has_capacity();
+        if session.is_blocked {
+            return None;
+        }
+        if std::mem::take(&mut session.hello_due) {
+            return Some(self.hello(store, plan));
+        }
+        if std::mem::replace(&mut session.after_report, false)
+            && let Some(kind) = self.next_periodic(store, excess_below, plan)
+        {
+            return Some(kind);
+        }
+        self.next_report(store, plan).or_else(|| self.next_periodic(store, excess_below, plan))
+    }
+
+    /// Returns the next report, visiting the groups round-robin.
+    fn next_report(&mut self, store: &StoreState, plan: usize) -> Option<session_request::Kind> {
+        let Self { sessions, groups, .. } = self;
+        let session = sessions.get_mut(&plan)?;
+        let last = session.last_group;
+        let after = groups.range((Bound::Excluded(last), Bound::Unbounded));
+        let order: Vec<u16> = after.chain(groups.range(..=last)).map(|(&group, _)| group).collect();
+        for group in order {
+            let Some(state) = groups.get_mut(&group).filter(|state| state.plan == plan && state.dirty) else {
+                continue;
+            };
+            if let Some(report) = state.reports.next(&store.catalog) {
+                (session.last_group, session.after_report) = (group, true);
+                return Some(convert::report(group, report));
+            }
+            state.dirty = false;
+        }
+        None
+    }
+
+    /// Returns the next periodic request. A digest is sent only after all reports of its group.
+    fn next_periodic(
+        &mut self,
+        store: &StoreState,
+        excess_below: &impl Fn(TopicId) -> (u64, u64),
+        plan: usize,
+    ) -> Option<session_request::Kind> {
+        let Self { sessions, groups, .. } = self;
+        let session = sessions.get_mut(&plan)?;
+        loop {
+            let group = match *session.periodic.front()? {
+                PeriodicRequest::Progress(group) => {
+                    session.periodic.pop_front();
+                    let topics =
+                        groups.get_mut(&group).map(|state| state.topics.next(&store.catalog, excess_below));
+                    let progress = store.catalog.progress(group);
+                    return Some(convert::progress(group, progress, topics.unwrap_or_default()));
+                }
+                PeriodicRequest::Digest(group) => group,
+            };
+            let state = groups.get_mut(&group)?;
+            if let Some(report) = state.reports.next(&store.catalog) {
+                return Some(convert::report(group, report));
+            }
+            state.dirty = false;
+            session.periodic.pop_front();
+            if state.reports.is_up_to_date() {
+                return Some(digest(group, state.reports.digest()));
+            }
+        }
+    }
+
+    fn hello(&self, store: &StoreState, plan: usize) -> session_request::Kind {
+        let groups = store.layout.plans.get(plan).map_or(&[][..], |plan| &plan.groups);
+        let cursor = |&group: &u16| GroupCursor {
+            group: convert::pack_group(group),
+            events_from: store.catalog.events_from(group),
+            checkpoint: self.checkpoints.get(&group).copied(),
+        };
+        let groups = groups.iter().map(cursor).collect();
+        session_request::Kind::Hello(SessionHello { envelope: Some(self.ctx.envelope()), groups })
+    }
+}
+
+fn digest(group: u16, (session, digest, logs): (u64, u64, usize)) -> session_request::Kind {
+    let logs = u32::try_from(logs).unwrap_or(u32::MAX);
+    session_request::Kind::Digest(Digest { group: convert::pack_group(group), session, digest, logs })
+}

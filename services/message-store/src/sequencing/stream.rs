@@ -1,0 +1,171 @@
+//! The network side of a session with a voter.
+//!
+//! The store connects to the nearest voter that responds, and returns to the nearest one when that is ready
+//! again. It also leaves a stalled voter, which responds but does not receive its groups' commits, if another
+//! voter is ready.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+use trunkline_ports::process::failure_timeout;
+use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, TrafficClass};
+use trunkline_runtime::Backoff;
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SUSPECT_AFTER};
+use trunkline_wire::Status;
+use trunkline_wire::internal::node_service::GET_STATUS;
+use trunkline_wire::internal::order_service::SESSION;
+use trunkline_wire::internal::{
+    GetStatusRequest, Heartbeat, SessionRequest, SessionRequests, SessionResponses, session_request,
+    session_response,
+};
+
+use crate::error::peer_timeout;
+use crate::handle::WorkerHandle;
+use crate::layout::SessionPlan;
+use crate::sequencing::input::SequencingInput;
+use crate::stream_queue::StreamRx;
+
+const BACKOFF_FIRST: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The initial interval for probing the nearest voter while connected to another one. It starts short,
+/// because the nearest voter is probably just restarting, and backs off while that voter is not ready.
+const PROBE_FIRST: Duration = Duration::from_millis(500);
+const PROBE_MAX: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maintains the session of one plan until the task is aborted.
+pub(crate) async fn run(ctx: NodeContext, handle: WorkerHandle, plan_index: usize, plan: SessionPlan) {
+    let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
+    let mut probe = Backoff::new(PROBE_FIRST, PROBE_MAX);
+    let mut index = 0;
+    loop {
+        let Some(voter) = plan.voters.get(index) else { return };
+        let nearest = plan.voters.first().filter(|_| index > 0);
+        let (began, mut last_received) = (Instant::now(), None);
+        let stalled = Notify::new();
+        let session = session_once(&ctx, &handle, plan_index, voter, &mut last_received, &stalled);
+        let better = tokio::select! {
+            biased;
+            ended = session => {
+                if let Err(status) = ended {
+                    tracing::debug!(%voter, %status, "a session has ended");
+                }
+                None
+            }
+            () = wait_for_nearest(&ctx, nearest, &mut probe) => Some(0),
+            other = ready_voter(&ctx, &plan.voters, index, &stalled) => Some(other),
+        };
+        let was_stable = last_received.is_some() && backoff.reset_if_stable(began.elapsed());
+        if was_stable && index == 0 {
+            probe.reset();
+        }
+        // Redialing an unresponsive voter would cost a second timeout.
+        let was_responsive =
+            last_received.is_some_and(|last_received| last_received.elapsed() < SUSPECT_AFTER);
+        index =
+            better.unwrap_or(if was_stable && was_responsive { 0 } else { (index + 1) % plan.voters.len() });
+        if index == 0 {
+            backoff.wait(&ctx.process).await;
+        }
+    }
+}
+
+/// Runs one session until it ends. Sets `last_received` to the time of the voter's last message, and notifies
+/// `stalled` each time the voter reports that it is stalled.
+async fn session_once(
+    ctx: &NodeContext,
+    handle: &WorkerHandle,
+    plan: usize,
+    voter: &Arc<str>,
+    last_received: &mut Option<Instant>,
+    stalled: &Notify,
+) -> Result<(), Status> {
+    let peer = Peer::new(voter.clone(), TrafficClass::Calls);
+    let opening = ctx.network.open(&peer, SESSION, CallOptions::default());
+    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| peer_timeout())??;
+    let (tx, mut rx) = handle.stream_queue();
+    let stream = handle.next_stream_id();
+    handle.send(SequencingInput::SessionOpened { plan, stream, tx }).await?;
+    tokio::select! {
+        biased;
+        ended = receive(handle, plan, stream, &mut receiver, last_received, stalled) => ended,
+        ended = send_all(&mut rx, &sender) => ended,
+    }
+}
+
+async fn receive(
+    handle: &WorkerHandle,
+    plan: usize,
+    stream: u64,
+    receiver: &mut Receiver<SessionResponses>,
+    last_received: &mut Option<Instant>,
+    stalled: &Notify,
+) -> Result<(), Status> {
+    loop {
+        let message = timeout(failure_timeout(), receiver.next()).await.map_err(|_| peer_timeout())??;
+        let Some(message) = message else { return Ok(()) };
+        *last_received = Some(Instant::now());
+        for kind in message.responses.into_iter().filter_map(|response| response.kind) {
+            if matches!(kind, session_response::Kind::Stalled(_)) {
+                stalled.notify_one();
+            }
+            handle.send(SequencingInput::SessionFrame { plan, stream, response: kind }).await?;
+        }
+    }
+}
+
+async fn send_all(
+    rx: &mut StreamRx<SessionRequests>,
+    sender: &Sender<SessionRequests>,
+) -> Result<(), Status> {
+    loop {
+        let message = match timeout(HEARTBEAT_INTERVAL, rx.next()).await {
+            Ok(Some(message)) => message,
+            Ok(None) => return Ok(()),
+            Err(_) => heartbeat(),
+        };
+        let sent = timeout(failure_timeout(), sender.send(&message)).await.map_err(|_| peer_timeout())?;
+        sent.map_err(|_| Status::unavailable("the stream is closed"))?;
+    }
+}
+
+fn heartbeat() -> SessionRequests {
+    let kind = session_request::Kind::Heartbeat(Heartbeat {});
+    SessionRequests { requests: vec![SessionRequest { kind: Some(kind) }] }
+}
+
+/// Completes when the `nearest` voter is ready. Never completes if `nearest` is `None`.
+async fn wait_for_nearest(ctx: &NodeContext, nearest: Option<&Arc<str>>, probe: &mut Backoff) {
+    let Some(nearest) = nearest else { return futures::future::pending().await };
+    loop {
+        probe.wait(&ctx.process).await;
+        if is_ready(ctx, nearest).await {
+            return;
+        }
+    }
+}
+
+/// Returns the position of the nearest other voter that is ready while the `current` one is stalled.
+///
+/// The session stays open until there is one, because in a datacenter that is cut off a stalled voter is the best there is.
+async fn ready_voter(ctx: &NodeContext, voters: &[Arc<str>], current: usize, stalled: &Notify) -> usize {
+    loop {
+        stalled.notified().await;
+        let probes = voters
+            .iter()
+            .enumerate()
+            .map(|(index, voter)| async move { index != current && is_ready(ctx, voter).await });
+        if let Some(index) = join_all(probes).await.into_iter().position(|is_ready| is_ready) {
+            return index;
+        }
+    }
+}
+
+async fn is_ready(ctx: &NodeContext, voter: &Arc<str>) -> bool {
+    let peer = Peer::new(voter.clone(), TrafficClass::Calls);
+    let until = CallOptions::until(Instant::now() + PROBE_TIMEOUT);
+    ctx.network.call(&peer, GET_STATUS, &GetStatusRequest {}, until).await.is_ok_and(|status| status.ready)
+}

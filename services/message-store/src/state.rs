@@ -1,0 +1,243 @@
+//! The state that all components of the worker share, and the effects through which they notify each other.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use trunkline_ordering::group::{OrderedRun, Predecessor};
+use trunkline_ordering::store::{Catalog, CatalogEffect, IndexRun, LogNo, RowWrite, Run, StagedChange};
+use trunkline_ports::Storage;
+use trunkline_replication::{LogInfo, StoreView, Topology};
+use trunkline_types::{LogId, NodeId, Sequence, TopicId};
+use trunkline_wire::internal::Record;
+
+use crate::disk::loader::Loader;
+use crate::disk::recent::RecentRecords;
+use crate::disk::write_batcher::WriteBatcher;
+use crate::layout::Layout;
+
+/// A consequence of one component's step that concerns another component. The worker routes all effects, in
+/// order, before it takes the next step.
+#[derive(Debug)]
+pub(crate) enum Effect {
+    /// The coordinator has started to append to `log`, in place of `replaced`.
+    OriginLogOpened { log: LogNo, replaced: Option<LogNo> },
+    /// The records of `log` below `stored_end` are durable on two stores, and those below `everywhere_end` in
+    /// every datacenter.
+    ReplicaProgress { log: LogNo, stored_end: u64, everywhere_end: u64 },
+    /// More of one of this store's own logs is durable in another datacenter. `is_caught_up` means all of it.
+    RemoteProgress { log: LogNo, is_caught_up: bool },
+    /// A follower in another datacenter has connected.
+    RemoteFollowerConnected(NodeId),
+    /// Records of `log` that were turned away can be accepted now, and must be requested from `node` again.
+    RecordsWanted { node: NodeId, log: LogNo },
+    /// These catalog changes have become visible.
+    Published(Vec<StagedChange>),
+    /// The log was closed at `end`, and its records from there on were dropped.
+    Truncated { log: LogNo, end: u64 },
+    /// A group has diverged from its voter, or has been confirmed again.
+    DivergenceChanged(u16),
+    /// The voter has only the group's events from `events_from` on, so the index must be copied.
+    IndexBehind { group: u16, events_from: u64 },
+    /// An index copy contains the order of records that pushes are waiting for.
+    OrderCopied { log: LogNo, from: u64, runs: Vec<OrderedRun> },
+    /// The copy of a group's index is complete.
+    IndexCopied(u16),
+    /// A topic's retention size, or the range of its messages that exceeds it, has changed.
+    TopicSizeChanged(TopicId),
+    /// All rows of a deleted topic have been purged.
+    TopicPurged(TopicId),
+}
+
+/// The store's logs and index, and its access to the disk. The worker lends it to one component at a time.
+///
+/// The methods keep the catalog, the cache and the next write consistent with each other.
+#[derive(Debug)]
+pub(crate) struct StoreState {
+    pub(crate) layout: Layout,
+    pub(crate) catalog: Catalog,
+    pub(crate) recent: RecentRecords,
+    pub(crate) batcher: WriteBatcher,
+    pub(crate) loader: Loader,
+    /// Logs that have received records since the last flush.
+    grown: BTreeSet<LogNo>,
+    /// Catalog effects to run at the next flush.
+    catalog_effects: Vec<CatalogEffect>,
+    effects: VecDeque<Effect>,
+    started: Instant,
+}
+
+impl StoreState {
+    /// Creates the state from a recovered catalog and the effects of its recovery.
+    pub(crate) fn new(
+        layout: Layout,
+        catalog: Catalog,
+        catalog_effects: Vec<CatalogEffect>,
+        storage: &Arc<dyn Storage>,
+        cache_bytes: usize,
+    ) -> Self {
+        Self {
+            layout,
+            catalog,
+            recent: RecentRecords::new(cache_bytes),
+            batcher: WriteBatcher::new(storage.clone()),
+            loader: Loader::new(storage.clone()),
+            grown: BTreeSet::new(),
+            catalog_effects,
+            effects: VecDeque::new(),
+            started: Instant::now(),
+        }
+    }
+
+    /// Returns the time since the worker started, which is the clock of the pure state machines.
+    pub(crate) fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    pub(crate) fn me(&self) -> NodeId {
+        self.topology().me()
+    }
+
+    pub(crate) fn topology(&self) -> &Topology {
+        &self.layout.topology
+    }
+
+    /// Adopts a new layout, and returns the previous one.
+    pub(crate) fn set_layout(&mut self, layout: Layout) -> Layout {
+        self.catalog.set_replicated(layout.assigned.clone());
+        std::mem::replace(&mut self.layout, layout)
+    }
+
+    /// Queues an effect for the worker to route.
+    pub(crate) fn emit(&mut self, effect: Effect) {
+        self.effects.push_back(effect);
+    }
+
+    pub(crate) fn next_effect(&mut self) -> Option<Effect> {
+        self.effects.pop_front()
+    }
+
+    pub(crate) fn take_catalog_effects(&mut self) -> Vec<CatalogEffect> {
+        std::mem::take(&mut self.catalog_effects)
+    }
+
+    /// Returns the local number of a log. Adds the log to the catalog and to the next write if it is new.
+    pub(crate) fn open_log(&mut self, name: LogId, predecessor: Option<Predecessor>) -> LogNo {
+        let mut rows = Vec::new();
+        let log = self.catalog.open_log(name, predecessor, &mut rows);
+        self.batcher.add_rows(&self.catalog, rows);
+        log
+    }
+
+    /// Adds an accepted record to the cache and to the next write.
+    pub(crate) fn add_record(&mut self, log: LogNo, seq: u64, record: &Record, run: Run) {
+        let is_local = self.topology().is_local(self.catalog.log(log).log_id.node);
+        let value = self.recent.push(log, seq, record, self.now());
+        self.batcher.add_record(log, seq, value, run, is_local);
+        self.mark_grown(log);
+    }
+
+    /// Notes that `log` has records that can be sent to followers at the next flush.
+    pub(crate) fn mark_grown(&mut self, log: LogNo) {
+        self.grown.insert(log);
+    }
+
+    pub(crate) fn take_grown(&mut self) -> BTreeSet<LogNo> {
+        std::mem::take(&mut self.grown)
+    }
+
+    /// Records that `log` is durable here below `end`.
+    pub(crate) fn on_durable(&mut self, log: LogNo, end: u64) {
+        self.catalog.written(log, end, &mut self.catalog_effects);
+        self.emit_replica_progress(log);
+    }
+
+    /// Emits the ack levels that `log` has reached, after more of it has become durable on any store.
+    pub(crate) fn emit_replica_progress(&mut self, log: LogNo) {
+        let state = self.catalog.log(log);
+        let stored_end = state.stored_end(self.layout.is_only_replica(state.log_id.bucket));
+        let everywhere_end =
+            state.everywhere_end(self.topology().local_datacenter(), self.layout.datacenters);
+        self.emit(Effect::ReplicaProgress { log, stored_end, everywhere_end });
+    }
+
+    /// Applies staged changes, and adds their rows to the next write. Orderings take effect immediately
+    /// because they are committed. Changes that describe this store's disk wait until the rows are durable.
+    pub(crate) fn apply_staged(&mut self, rows: Vec<RowWrite>, changes: Vec<StagedChange>) {
+        for row in &rows {
+            if let RowWrite::DropBeyond { log, end } = *row {
+                self.recent.drop_from(log, end);
+                self.emit(Effect::Truncated { log, end });
+            }
+        }
+        self.batcher.add_rows(&self.catalog, rows);
+        let (later, now): (Vec<_>, Vec<_>) = changes.into_iter().partition(StagedChange::needs_disk);
+        self.publish(now);
+        self.batcher.defer(later);
+    }
+
+    /// Makes staged catalog changes visible.
+    pub(crate) fn publish(&mut self, changes: Vec<StagedChange>) {
+        self.catalog.publish(&changes, &mut self.catalog_effects);
+        self.emit(Effect::Published(changes));
+    }
+
+    /// Passes the index runs that the catalog has requested to it.
+    pub(crate) fn on_index_loaded(&mut self, topic: TopicId, runs: Vec<IndexRun>) {
+        self.catalog.index_loaded(topic, runs, &mut self.catalog_effects);
+    }
+
+    /// Passes the runs of a log that the catalog has requested to it.
+    pub(crate) fn on_runs_loaded(&mut self, log: LogNo, runs: &[(u64, Run)]) {
+        self.catalog.runs_loaded(log, runs, &mut self.catalog_effects);
+    }
+
+    /// Evicts durable records until the cache is within its limit.
+    pub(crate) fn evict(&mut self) {
+        for topic in self.recent.evict(|log| self.catalog.durable_end(log)) {
+            self.forget_cold_runs(topic);
+        }
+    }
+
+    /// Drops the topic's index runs whose records have left the cache. Called after an eviction, and when
+    /// messages become readable, because those may have been evicted earlier.
+    pub(crate) fn forget_cold_runs(&mut self, topic: TopicId) {
+        self.catalog.evict_cold_runs(topic, |log, seq| self.recent.get(log, seq).is_some());
+    }
+
+    /// Removes a closed and complete log. No component may refer to it any more.
+    pub(crate) fn forget(&mut self, log: LogNo) {
+        self.grown.remove(&log);
+        self.catalog.forget(log);
+    }
+}
+
+impl StoreView<LogNo> for StoreState {
+    fn topology(&self) -> &Topology {
+        &self.layout.topology
+    }
+
+    fn open_logs(&self) -> impl Iterator<Item = LogNo> {
+        self.catalog.all_open_logs()
+    }
+
+    fn log(&self, log: LogNo) -> LogInfo {
+        let state = self.catalog.log(log);
+        LogInfo {
+            id: state.log_id,
+            accepted_end: Sequence(state.accepted_end()),
+            durable_end: Sequence(state.durable_end()),
+            closed: state.closed.map(Sequence),
+            ended: state.ended,
+        }
+    }
+
+    fn acknowledged_by(&self, log: LogNo, peer: NodeId) -> Sequence {
+        Sequence(self.catalog.log(log).acknowledged_by(peer))
+    }
+
+    fn acknowledged_before(&self, log: LogNo, peer: NodeId, counter: u32) -> Sequence {
+        Sequence(self.catalog.log(log).acknowledged_before(peer, counter))
+    }
+}
