@@ -1,0 +1,5 @@
+//! Table tests of the replication state machines.
+
+mod follower;
+mod source;
+mod store;

@@ -1,0 +1,207 @@
+//! The decisions of a source.
+
+use std::ops::Range;
+
+use trunkline_replication::{FollowerStatus, LogRequest, Rollback, Source, SourceOutput};
+use trunkline_types::{Lane, NodeId, Sequence};
+
+use crate::store::{BACKUP, INCARNATION, ME, RELAY, SIBLING, Store, THIRD, log_id, ms};
+use Part::{Announce, Load, Records};
+
+type TestSource = Source<NodeId, usize>;
+
+/// A [`SourceOutput`] without its details.
+#[derive(Debug, PartialEq, Eq)]
+enum Part {
+    Announce(NodeId),
+    Records(NodeId, Range<u64>),
+    Load(NodeId, Range<u64>),
+}
+
+/// Returns a source that appends to its own log, with followers that have no records.
+fn source(store: &Store, followers: &[NodeId]) -> TestSource {
+    let mut source = Source::new(1 << 20);
+    source.on_origin_log_opened(ME, None);
+    for &node in followers {
+        source.connect(store.peer(node), INCARNATION);
+        source.on_status(store, node, FollowerStatus { can_relay: true, unreachable: Vec::new() });
+        source.on_cursors_done(store, node);
+    }
+    source
+}
+
+/// Returns everything that the source sends to `node` at time 0, with adjacent ranges of records merged.
+fn drain(source: &mut TestSource, store: &Store, node: NodeId) -> Vec<Part> {
+    let (mut parts, mut out) = (Vec::new(), Vec::new());
+    while source.is_due(node, ms(0), false) {
+        source.poll(store, store, node, ms(0), &mut out);
+        if out.is_empty() {
+            break;
+        }
+        for output in out.drain(..) {
+            match output {
+                SourceOutput::AnnouncementsDone => {}
+                SourceOutput::Announce(log) => parts.push(Announce(log)),
+                SourceOutput::Load { log, from, until, .. } => parts.push(Load(log, from.0..until.0)),
+                SourceOutput::Records { log, from, records, .. } => {
+                    let end = from.0 + records.len() as u64;
+                    match parts.last_mut() {
+                        Some(Records(last, range)) if (*last, range.end) == (log, from.0) => range.end = end,
+                        _ => parts.push(Records(log, from.0..end)),
+                    }
+                }
+            }
+        }
+    }
+    parts
+}
+
+fn request(source: &mut TestSource, store: &Store, node: NodeId, log: NodeId, from: u64, stop: bool) {
+    source.on_request(store, node, log, LogRequest { log: log_id(log), from: Sequence(from), stop }, ms(0));
+}
+
+#[test]
+fn log_is_sent_or_announced_by_role() {
+    let sent = |log| vec![Records(log, 1..4)];
+    for (name, log, node, can_relay, unreachable, expected) in [
+        ("own log to the relay", ME, RELAY, true, vec![], sent(ME)),
+        ("own log to a relay that is catching up", ME, RELAY, false, vec![], vec![Announce(ME)]),
+        ("own log to the backup", ME, BACKUP, true, vec![], vec![Announce(ME)]),
+        ("own log to the backup that replaces the relay", ME, BACKUP, true, vec![RELAY], sent(ME)),
+        ("another log to the relay", THIRD, RELAY, true, vec![], vec![Announce(THIRD)]),
+        (
+            "another log to the sibling",
+            THIRD,
+            SIBLING,
+            true,
+            vec![],
+            vec![Announce(THIRD), Records(THIRD, 1..4)],
+        ),
+        ("the sibling's current log", SIBLING, SIBLING, true, vec![], vec![Announce(SIBLING)]),
+    ] {
+        let store = Store::with_log(log, 4);
+        let mut source = source(&store, &[]);
+        source.connect(store.peer(node), INCARNATION);
+        source.on_status(&store, node, FollowerStatus { can_relay, unreachable });
+        assert_eq!(drain(&mut source, &store, node), [], "{name}: before the cursors");
+        source.on_cursors_done(&store, node);
+        assert_eq!(drain(&mut source, &store, node), expected, "{name}");
+    }
+}
+
+#[test]
+fn request_starts_rewinds_and_stops_a_log() {
+    let mut store = Store::with_log(THIRD, 9);
+    let mut source = source(&store, &[RELAY]);
+    assert_eq!(drain(&mut source, &store, RELAY), [Announce(THIRD)]);
+    for from in [5, 2] {
+        request(&mut source, &store, RELAY, THIRD, from, false);
+        assert_eq!(drain(&mut source, &store, RELAY), [Records(THIRD, from..9)]);
+    }
+    request(&mut source, &store, RELAY, THIRD, 9, true);
+    store.set_end(THIRD, 12);
+    source.on_grown(&store, THIRD);
+    assert_eq!(drain(&mut source, &store, RELAY), []);
+}
+
+#[test]
+fn window_pauses_sending_until_acknowledged() {
+    // Each record has 1 MiB. The window has 16 MiB, of which catch-up may use 1 MiB.
+    for (name, lane, end, first, after_ack) in [
+        ("new records", Lane::SMALL, 101, 1..17, vec![Records(ME, 17..18)]),
+        ("catch-up", Lane::SMALL, 1_001, 1..2, vec![Records(ME, 2..3)]),
+        ("lane 1 has no window", Lane::LARGE, 101, 1..101, vec![]),
+    ] {
+        let mut store = Store::with_log(ME, end);
+        store.record_bytes = 1 << 20;
+        store.logs.values_mut().for_each(|log| log.id.lane = lane);
+        let mut source = source(&store, &[RELAY]);
+        assert_eq!(drain(&mut source, &store, RELAY), [Records(ME, first)], "{name}");
+        source.on_ack(RELAY, ME, Sequence(2), ms(0));
+        assert_eq!(drain(&mut source, &store, RELAY), after_ack, "{name}");
+    }
+}
+
+#[test]
+fn only_remote_records_for_a_sibling_linger() {
+    for (log, now, is_tick, is_due) in
+        [(ME, 0, false, true), (THIRD, 63, true, false), (THIRD, 64, false, false), (THIRD, 64, true, true)]
+    {
+        let mut store = Store::with_log(log, 1);
+        let mut source = source(&store, &[SIBLING]);
+        drain(&mut source, &store, SIBLING);
+        store.set_end(log, 2);
+        source.on_grown(&store, log);
+        assert_eq!(source.is_due(SIBLING, ms(now), is_tick), is_due, "log {log} at {now}, tick: {is_tick}");
+    }
+}
+
+#[test]
+fn evicted_records_are_loaded_from_disk() {
+    let mut store = Store::with_log(ME, 9);
+    store.cached_from = 5;
+    let mut source = source(&store, &[RELAY]);
+    assert_eq!(drain(&mut source, &store, RELAY), [Load(ME, 1..9)]);
+    request(&mut source, &store, RELAY, ME, 3, false);
+    source.on_loaded(RELAY, ME, Sequence(1), vec![100; 4]);
+    assert_eq!(drain(&mut source, &store, RELAY), [Load(ME, 3..9)], "the cursor has moved");
+    source.on_loaded(RELAY, ME, Sequence(3), vec![100; 2]);
+    assert_eq!(drain(&mut source, &store, RELAY), [Records(ME, 3..9)]);
+}
+
+#[test]
+fn skip_pauses_a_log_until_it_is_requested() {
+    let store = Store::with_log(ME, 9);
+    let mut source = source(&store, &[RELAY]);
+    assert!(!source.on_trimmed(RELAY, ME, Sequence(2), Sequence(5)), "record 1 must be sent first");
+    assert!(source.on_trimmed(RELAY, ME, Sequence(1), Sequence(5)));
+    assert_eq!(drain(&mut source, &store, RELAY), []);
+    request(&mut source, &store, RELAY, ME, 5, false);
+    assert_eq!(drain(&mut source, &store, RELAY), [Records(ME, 5..9)]);
+}
+
+#[test]
+fn backup_gets_announcements_when_the_relay_fails() {
+    type Event = fn(&mut TestSource, &Store);
+    let cases: [(&str, Event, bool); 4] = [
+        ("slow", |source, store| source.check_progress(store, ms(200)), false),
+        ("stalled", |source, store| source.check_progress(store, ms(201)), true),
+        (
+            "acknowledged",
+            |source, store| {
+                source.on_ack(RELAY, ME, Sequence(4), ms(150));
+                source.check_progress(store, ms(900));
+            },
+            false,
+        ),
+        (
+            "disconnected",
+            |source, store| {
+                source.disconnect(store, RELAY);
+                source.check_progress(store, ms(0));
+            },
+            true,
+        ),
+    ];
+    for (name, event, is_announced) in cases {
+        let store = Store::with_log(ME, 4);
+        let mut source = source(&store, &[RELAY, BACKUP]);
+        drain(&mut source, &store, RELAY);
+        drain(&mut source, &store, BACKUP);
+        event(&mut source, &store);
+        assert_eq!(drain(&mut source, &store, BACKUP) == [Announce(ME)], is_announced, "{name}");
+    }
+}
+
+#[test]
+fn follower_that_lost_acknowledged_records_is_rejected() {
+    let mut store = Store::with_log(ME, 9);
+    store.acks.insert((ME, RELAY), 5);
+    let rollback = Rollback { log: log_id(ME), acknowledged_end: Sequence(5), current_end: Sequence(4) };
+    for (end, expected) in [(5, None), (4, Some(rollback))] {
+        let mut source = source(&store, &[RELAY]);
+        assert_eq!(source.check_durable_end(&store, RELAY, ME, Sequence(end)).err(), expected);
+        source.disconnect(&store, RELAY);
+        assert_eq!(source.rollback_of(RELAY), expected);
+    }
+}

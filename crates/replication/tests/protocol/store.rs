@@ -1,0 +1,112 @@
+//! An in-memory store in a cluster of three datacenters with two stores each, and one bucket.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use trunkline_replication::{LogInfo, PeerStore, RecordCache, StoreView, Topology};
+use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
+
+/// The store under test, which is the relay of its datacenter.
+pub(crate) const ME: NodeId = NodeId(1);
+pub(crate) const SIBLING: NodeId = NodeId(2);
+/// The higher-ranked store of the second datacenter.
+pub(crate) const RELAY: NodeId = NodeId(3);
+/// The lower-ranked store of the second datacenter.
+pub(crate) const BACKUP: NodeId = NodeId(4);
+/// The higher-ranked store of the third datacenter.
+pub(crate) const THIRD: NodeId = NodeId(5);
+/// The current incarnation of every store.
+pub(crate) const INCARNATION: Incarnation = Incarnation { counter: 2, random: 7 };
+
+pub(crate) fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
+}
+
+pub(crate) fn log_id(origin: NodeId) -> LogId {
+    LogId {
+        bucket: Bucket(0),
+        node: origin,
+        incarnation: INCARNATION,
+        lane: Lane::SMALL,
+        ordinal: Ordinal(1),
+    }
+}
+
+/// Logs are keyed by their origin. A record is represented by its size.
+pub(crate) struct Store {
+    topology: Topology,
+    pub(crate) logs: BTreeMap<NodeId, LogInfo>,
+    /// The durable end that a peer (second) has reported for a log (first), in incarnation 1.
+    pub(crate) acks: BTreeMap<(NodeId, NodeId), u64>,
+    pub(crate) record_bytes: usize,
+    /// Records below this sequence are only on disk.
+    pub(crate) cached_from: u64,
+}
+
+impl Store {
+    /// Creates a store that has the log of `origin` on disk up to `end`.
+    pub(crate) fn with_log(origin: NodeId, end: u64) -> Self {
+        let replicas: Vec<(u16, NodeId)> = (0..6).map(|n| (n / 2, NodeId(u64::from(n) + 1))).collect();
+        let peer = |&(datacenter, node): &(u16, NodeId)| PeerStore {
+            node,
+            address: "".into(),
+            datacenter,
+            is_local: datacenter == 0,
+            round_trip: ms(70) * u32::from(datacenter),
+        };
+        let topology = Topology::new(ME, 0, replicas[1..].iter().map(peer).collect(), vec![replicas]);
+        let mut store = Self {
+            topology,
+            logs: BTreeMap::new(),
+            acks: BTreeMap::new(),
+            record_bytes: 100,
+            cached_from: 1,
+        };
+        store.set_end(origin, end);
+        store
+    }
+
+    pub(crate) fn set_end(&mut self, origin: NodeId, end: u64) {
+        let (id, end) = (log_id(origin), Sequence(end));
+        self.logs
+            .insert(origin, LogInfo { id, accepted_end: end, durable_end: end, closed: None, ended: false });
+    }
+
+    pub(crate) fn peer(&self, node: NodeId) -> &PeerStore {
+        self.topology.peer(node).expect("the node is a peer")
+    }
+}
+
+impl StoreView<NodeId> for Store {
+    fn topology(&self) -> &Topology {
+        &self.topology
+    }
+
+    fn open_logs(&self) -> impl Iterator<Item = NodeId> {
+        self.logs.keys().copied()
+    }
+
+    fn log(&self, log: NodeId) -> LogInfo {
+        self.logs[&log]
+    }
+
+    fn acknowledged_by(&self, log: NodeId, peer: NodeId) -> Sequence {
+        Sequence(self.acks.get(&(log, peer)).copied().unwrap_or(1))
+    }
+
+    fn acknowledged_before(&self, log: NodeId, peer: NodeId, counter: u32) -> Sequence {
+        if counter > 1 { self.acknowledged_by(log, peer) } else { Sequence::FIRST }
+    }
+}
+
+impl RecordCache<NodeId> for Store {
+    type Record = usize;
+
+    fn get(&self, _: NodeId, seq: Sequence) -> Option<&usize> {
+        (seq.0 >= self.cached_from).then_some(&self.record_bytes)
+    }
+
+    fn body_bytes(record: &usize) -> usize {
+        *record
+    }
+}
