@@ -18,7 +18,7 @@ pub fn client() -> anyhow::Result<Client> {
         Err(_) => Endpoints::dev(),
     };
     let process = OsProcess::new(|reason| panic!("{reason}")).process();
-    let network = Network::new(GrpcTransport::new(process.clone(), "example".into(), None));
+    let network = Network::new(GrpcTransport::new(process.clone()));
     Ok(Client::new(network, process, &endpoints, Options::default()))
 }
 

@@ -11,7 +11,6 @@ use trunkline_cli::Context;
 use trunkline_ports::{Network, Process};
 use trunkline_runtime::OsProcess;
 use trunkline_transport::GrpcTransport;
-use trunkline_types::DatacenterName;
 
 use crate::cluster_init::Bootstrapper;
 use crate::dev::Dev;
@@ -177,6 +176,6 @@ fn context() -> Context {
 /// Creates the gRPC network and the process handle for client commands.
 fn network() -> (Network, Process) {
     let process = OsProcess::new(|_| std::process::abort()).process();
-    let transport = GrpcTransport::new(process.clone(), DatacenterName::default(), None);
+    let transport = GrpcTransport::new(process.clone());
     (Network::new(transport), process)
 }

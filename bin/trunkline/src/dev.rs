@@ -178,7 +178,7 @@ impl Cluster {
         let os_process = OsProcess::new(|_| ());
         let process = os_process.process();
         let deadline = Instant::now() + START_TIMEOUT;
-        let network = Network::new(GrpcTransport::new(process.clone(), DatacenterName::default(), None));
+        let network = Network::new(GrpcTransport::new(process.clone()));
         let bootstrapper = Bootstrapper { network, process, deadline };
         let file = self.layout.map_file();
         let init = bootstrapper.ensure_cluster(&file);
@@ -222,7 +222,7 @@ async fn open_admin(
     let os_process = OsProcess::new(|_| ());
     let process = os_process.process();
     let wan = env.wan.clone();
-    let network = Network::new(GrpcTransport::new(process.clone(), datacenter.clone(), wan.clone()));
+    let network = Network::new(env.grpc_transport(&process, &datacenter));
     let cache = Arc::new(MapCache::open("admin", None, CLUSTER, env.round_trips.clone())?);
     let map = cache.watch();
     let poller = MapPoller {

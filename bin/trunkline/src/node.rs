@@ -11,10 +11,12 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
-use trunkline_ports::{Identity, NodeContext};
+use trunkline_ports::{Identity, NodeContext, Process};
 use trunkline_runtime::{KillOnDrop, OsProcess, Shutdown};
 use trunkline_storage::{Directory, RocksStorage, SharedMemory};
-use trunkline_transport::{InProcessRegistration, InProcessTransport, Listener, Wan};
+use trunkline_transport::{
+    GrpcTransport, InProcessRegistration, InProcessTransport, Listener, Wan, WanDialer,
+};
 use trunkline_types::{ClusterMap, DatacenterName, Role};
 use trunkline_wire::internal::GetStatusResponse;
 
@@ -54,6 +56,17 @@ pub(crate) struct Environment {
     pub(crate) traced: bool,
     /// The newest map that other nodes of this process have, used as the starting map.
     pub(crate) newest_map: Option<Arc<ClusterMap>>,
+}
+
+impl Environment {
+    /// Returns a gRPC transport for a caller in `datacenter`. It passes through the emulated WAN, if there is one.
+    pub(crate) fn grpc_transport(&self, process: &Process, datacenter: &DatacenterName) -> GrpcTransport {
+        let Some(wan) = self.wan.clone() else { return GrpcTransport::new(process.clone()) };
+        GrpcTransport::over(
+            process.clone(),
+            Arc::new(WanDialer::new(wan, datacenter.clone(), process.clone())),
+        )
+    }
 }
 
 /// The start-up progress of a node.

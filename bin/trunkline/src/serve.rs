@@ -177,7 +177,7 @@ async fn open_admin(
     let os_process = OsProcess::new(|_| ());
     let process = os_process.process();
     let datacenter = DatacenterName(config.node.datacenter.clone());
-    let network = Network::new(GrpcTransport::new(process.clone(), datacenter.clone(), None));
+    let network = Network::new(GrpcTransport::new(process.clone()));
     let cache = Arc::new(MapCache::open("admin", None, &shared.cluster_name, None)?);
     let map = cache.watch();
     // This process's own nodes are also sources of the map.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, duplex, split};
 use tokio::time::{Instant, sleep_until};
-use trunkline_ports::Process;
+use trunkline_rpc::Process;
 use trunkline_types::limits::DELAY_LINE_BYTES_MAX;
 
 use crate::wan::WanLink;

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
-use trunkline_ports::{Handler, Process};
-use trunkline_wire::Status;
-use trunkline_wire::status::{self, reason};
+use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
+use trunkline_rpc::{Handler, Process};
 
 /// Wraps `handler` so that each call runs as a task of `process`. Calls fail with `UNAVAILABLE` once that
 /// process has stopped, even if the listener is still running.
@@ -51,9 +51,9 @@ mod tests {
     use std::sync::Mutex;
 
     use tokio::time::Instant;
-    use trunkline_ports::Router;
+    use trunkline_api::v1::{GetTopicRequest, GetTopicResponse, topic_service};
+    use trunkline_rpc::Router;
     use trunkline_runtime::OsProcess;
-    use trunkline_wire::v1::{GetTopicRequest, GetTopicResponse, topic_service};
 
     use super::*;
 
@@ -65,7 +65,7 @@ mod tests {
     }
 
     async fn call(handler: &Handler) -> Result<bytes::Bytes, Status> {
-        let context = trunkline_ports::CallContext { deadline: Instant::now(), trace: None, meter: None };
+        let context = trunkline_rpc::CallContext { deadline: Instant::now(), trace: None, meter: None };
         match handler {
             Handler::Unary(handler) => handler(context, bytes::Bytes::new()).await,
             Handler::Streaming(_) => panic!("registered as unary"),

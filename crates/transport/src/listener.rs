@@ -1,76 +1,53 @@
 //! Accepts connections on a socket and serves gRPC on them.
 
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout_at};
-use trunkline_ports::Process;
-use trunkline_ports::process::TaskGuard;
+use trunkline_channel::Socket;
+use trunkline_rpc::Process;
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::limits::CONNECTIONS_PER_LISTENER_MAX;
 
-use crate::hosting::Routes;
 use crate::listener::connections::Connections;
 use crate::listener::dispatch::RequestDispatcher;
-use crate::socket::{Accept, Socket};
+use crate::routes::Routes;
 
-pub(crate) mod connections;
+mod connections;
 mod dispatch;
+mod framing;
 mod health;
-pub(crate) mod limits;
+mod kind;
+mod layers;
+mod limits;
 mod preface_timeout;
+mod read_ahead;
+mod request;
 mod serving;
 
+pub use kind::{ListenerKind, Page, Pages};
 pub use limits::{ClientLimits, ClientOptions};
 
 /// Pause after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The kind of traffic that a listener accepts. Selects reflection, the limits and the HTTP pages.
-#[derive(Clone, Debug)]
-pub enum ListenerKind {
-    /// Calls from other nodes.
-    Internal,
-    /// Calls from clients, with server reflection and limits on calls and memory.
-    Clients(ClientLimits),
-    /// Calls from operators, with pages over plain HTTP in addition to gRPC.
-    Admin(Pages),
-}
+/// Accepts incoming connections.
+pub trait Accept: Send + 'static {
+    /// Waits for the next connection.
+    ///
+    /// # Errors
+    /// Returns the I/O error of a failed accept. The listener pauses and tries again.
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Socket>>>;
 
-/// A response to a plain HTTP GET from a browser or a metrics scraper.
-#[derive(Clone, Debug)]
-pub struct Page {
-    /// The HTTP status code.
-    pub status: u16,
-    /// The value of the `Content-Type` header.
-    pub content_type: &'static str,
-    /// The response body.
-    pub body: Bytes,
-}
-
-type FindPage = Arc<dyn Fn(&str) -> Option<Page> + Send + Sync>;
-
-/// The HTTP pages of an admin listener, as a function from path to page.
-#[derive(Clone)]
-pub struct Pages(FindPage);
-
-impl Pages {
-    /// Wraps `find`, which returns the page for a path, or `None` for a 404.
-    pub fn new(find: impl Fn(&str) -> Option<Page> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(find))
-    }
-}
-
-impl fmt::Debug for Pages {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Pages")
+    /// Returns how many accepted connections the whole process may keep open; `None` if they need no file descriptors.
+    fn connections_max(&self) -> Option<usize> {
+        None
     }
 }
 

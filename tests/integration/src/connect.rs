@@ -18,7 +18,7 @@ fn process() -> OsProcess {
 
 /// Returns a test client for the datacenter `name`. See [`Client::new`].
 pub fn client(name: &str, push: &str, pop: &str) -> Client {
-    let network = Network::new(GrpcTransport::new(process().process(), name.into(), None));
+    let network = Network::new(GrpcTransport::new(process().process()));
     Client::new(name, network, push, pop)
 }
 
@@ -43,7 +43,7 @@ fn rust_client_at(
     };
     let endpoints = Endpoints::new(clients.iter().map(endpoint).collect()).expect("at least one");
     let process = process().process();
-    let network = Network::new(GrpcTransport::new(process.clone(), clients[0].name().into(), None));
+    let network = Network::new(GrpcTransport::new(process.clone()));
     trunkline_client::Client::new(network, process, &endpoints, options)
 }
 

@@ -66,7 +66,7 @@ impl FaultProxy {
         let (mut endpoints, mut listeners) = (Vec::new(), Vec::new());
         for client in clients {
             let upstream = Upstream {
-                network: Network::new(GrpcTransport::new(process.clone(), client.name().into(), None)),
+                network: Network::new(GrpcTransport::new(process.clone())),
                 peer: Peer::new(client.address(), TrafficClass::Calls),
                 datacenter: client.name().to_owned(),
                 faults: faults.clone(),

@@ -9,7 +9,7 @@ use trunkline_ports::{Identity, Network, NodeContext, Router, Traces};
 use trunkline_runtime::{OsProcess, Shutdown};
 use trunkline_storage::RocksStorage;
 use trunkline_telemetry::MissingParent;
-use trunkline_transport::{BoundSocket, GrpcTransport, Listener, ListenerKind, Routes};
+use trunkline_transport::{BoundSocket, Listener, ListenerKind, Routes};
 use trunkline_types::{ClusterMap, Incarnation, NodeId, NodeStatus};
 use trunkline_wire::internal::GetStatusResponse;
 
@@ -157,7 +157,7 @@ fn node_context(
         address: spec.advertise.clone(),
         name: spec.name.clone(),
     };
-    let remote = GrpcTransport::new(process.clone(), spec.datacenter.clone(), env.wan.clone());
+    let remote = env.grpc_transport(&process, &spec.datacenter);
     let transport = env.in_process.transport(spec.datacenter.clone(), remote);
     let traces = if env.traced { trunkline_telemetry::traces(&spec.name) } else { Traces::default() };
     NodeContext {

@@ -10,11 +10,11 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::{sleep, timeout};
-use trunkline_ports::{Budget, Process, Reservation, ResponseMeter};
+use trunkline_api::{Status, status};
+use trunkline_rpc::{Budget, Process, Reservation, ResponseMeter};
 use trunkline_types::limits::OVERLOAD_RETRY;
-use trunkline_wire::{Status, status};
 
-use super::limits::{CallClass, ClientLimits, is_bulk_read};
+use super::limits::{CallClass, ClientLimits};
 
 /// How long the request side of a finished call stays open. See [`Call::close_request`].
 const LINGER: Duration = Duration::from_secs(5);
@@ -191,13 +191,12 @@ impl InFlight {
         (Self { call: Call { connection, class: CallClass::of(path) }, slot: None, _finished }, finished)
     }
 
-    /// Applies the limits that can reject a call before its request is read.
-    pub(crate) fn admit(&mut self, path: &str) -> Result<(), Status> {
-        let Some(limits) = self.call.limits() else { return Ok(()) };
-        if self.call.class == CallClass::Poll || is_bulk_read(path) {
-            self.call.check_headroom()?;
+    /// Takes one of the listener's slots for calls of this class, until the call has finished. Does nothing if the
+    /// listener is not for clients.
+    pub(crate) fn take_slot(&mut self) -> Result<(), Status> {
+        if let Some(limits) = self.call.limits() {
+            self.slot = Some(limits.slot(self.call.class, self.call.connection.id)?);
         }
-        self.slot = Some(limits.slot(self.call.class, self.call.connection.id)?);
         Ok(())
     }
 }
@@ -211,6 +210,10 @@ impl Drop for InFlight {
 impl Call {
     pub(crate) fn process(&self) -> &Process {
         &self.connection.all.process
+    }
+
+    pub(crate) fn class(&self) -> CallClass {
+        self.class
     }
 
     pub(crate) fn is_from_client(&self) -> bool {

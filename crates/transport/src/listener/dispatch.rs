@@ -1,30 +1,50 @@
-//! Admits each request of a listener and routes it to a page, health, reflection or a method.
+//! Routes each request of a listener to a page, or through the layers to health, reflection or a handler.
 
 use std::convert::Infallible;
+use std::future::ready;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::TryStreamExt as _;
+use futures::future::Either;
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame, Incoming};
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic_reflection::server::Builder;
-use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
-use trunkline_ports::Process;
-use trunkline_wire::status;
+use tower::{ServiceExt as _, service_fn};
+use trunkline_api::{Status, status};
+use trunkline_rpc::{CallContext, Handler, Process};
+use trunkline_types::limits::STREAM_QUEUE_MAX;
 
-use crate::framing::{self, RequestReader};
-use crate::hosting::{self, Routes};
+use crate::bounds::NO_DEADLINE_TIMEOUT;
 use crate::listener::connections::{AcceptedConnection, InFlight};
+use crate::listener::framing::{self, RequestReader};
 use crate::listener::health::Health;
-use crate::listener::{ListenerKind, Pages};
+use crate::listener::kind::{ListenerKind, Pages};
+use crate::listener::layers;
+use crate::listener::request::Request;
+use crate::response_stream::ResponseStream;
+use crate::routes::Routes;
 
 type Response = http::Response<Body>;
 type TonicService = BoxCloneSyncService<http::Request<Body>, Response, Infallible>;
 
 /// The largest request of the health and reflection services. Their errors repeat parts of it.
 const TONIC_REQUEST_BYTES_MAX: usize = 1_024;
+
+/// Responses that wait in the queue of a client's stream. A longer queue would only hold more of a slow client's data.
+const CLIENT_STREAM_QUEUE_MAX: usize = 1;
+
+/// The destination of a gRPC call.
+enum Target {
+    Handler(Handler),
+    /// Health or reflection.
+    Tonic(TonicService),
+    /// The method is not served. The call passes through the layers before it gets this error.
+    Missing(Status),
+}
 
 /// Routes every request of one listener.
 pub(super) struct RequestDispatcher {
@@ -63,34 +83,69 @@ impl RequestDispatcher {
         self.pages.is_some()
     }
 
-    pub(super) async fn handle(
+    /// Handles one request. Dropping the future cancels the handler, which happens when the caller has gone.
+    pub(super) fn handle(
         &self,
         connection: Arc<AcceptedConnection>,
         request: http::Request<Incoming>,
-    ) -> Response {
+    ) -> impl Future<Output = Response> + Send + use<> {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
-        let (mut in_flight, finished) = InFlight::start(connection, path);
+        let (in_flight, finished) = InFlight::start(connection, path);
         if let Some(pages) = &self.pages
             && head.method == http::Method::GET
         {
-            return page(pages, path);
+            return Either::Left(ready(page(pages, path)));
         }
         let reader = RequestReader::new(in_flight.call.clone(), &head, body, finished);
-        if let Err(rejection) = in_flight.admit(path) {
-            return framing::error_response(rejection);
-        }
-        let service = match &self.reflection {
-            _ if path.starts_with("/grpc.health.v1.") => &self.health,
-            Some((v1, _)) if path.starts_with("/grpc.reflection.v1.") => v1,
-            Some((_, v1alpha)) if path.starts_with("/grpc.reflection.v1alpha.") => v1alpha,
-            _ => {
-                let response = hosting::handle_request(&self.routes, in_flight, head, reader).await;
-                return response.unwrap_or_else(framing::error_response);
-            }
-        };
-        Box::pin(call_tonic(service.clone(), in_flight, head, reader)).await
+        let target = self.target(path);
+        let is_unary = matches!(target, Target::Handler(Handler::Unary(_)));
+        let request = Request::new(head, in_flight, is_unary, (target, reader));
+        let response = layers::stack(service_fn(call_target)).oneshot(request);
+        Either::Right(response.unwrap_or_else(framing::error_response))
     }
+
+    fn target(&self, path: &str) -> Target {
+        match &self.reflection {
+            _ if path.starts_with("/grpc.health.v1.") => Target::Tonic(self.health.clone()),
+            Some((v1, _)) if path.starts_with("/grpc.reflection.v1.") => Target::Tonic(v1.clone()),
+            Some((_, v1alpha)) if path.starts_with("/grpc.reflection.v1alpha.") => {
+                Target::Tonic(v1alpha.clone())
+            }
+            _ => self.routes.find(path).map_or_else(Target::Missing, Target::Handler),
+        }
+    }
+}
+
+/// The innermost service: reads the messages of a call that all layers have accepted, and runs its handler.
+async fn call_target(request: Request<(Target, RequestReader)>) -> Result<Response, Status> {
+    let Request { head, in_flight, deadline, trace, body: (target, reader), .. } = request;
+    let handler = match target {
+        Target::Handler(handler) => handler,
+        Target::Tonic(service) => return Ok(Box::pin(call_tonic(service, in_flight, head, reader)).await),
+        Target::Missing(error) => return Err(error),
+    };
+    // A long poll must not keep its headers in memory.
+    drop(head);
+    let call = &in_flight.call;
+    let context = CallContext {
+        deadline: deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE_TIMEOUT),
+        trace,
+        meter: call.meter(),
+    };
+    let messages = match handler {
+        Handler::Unary(handler) => {
+            let (request, _reservation) = reader.unary().await?;
+            let response = handler(context, request).await?;
+            futures::stream::iter([Ok(response)]).boxed()
+        }
+        Handler::Streaming(handler) => {
+            let handled = |responder| handler(context, reader.stream(), responder);
+            let queue_max = if call.is_from_client() { CLIENT_STREAM_QUEUE_MAX } else { STREAM_QUEUE_MAX };
+            ResponseStream::spawn(handled, deadline, queue_max, call.process()).boxed()
+        }
+    };
+    Ok(framing::response(in_flight, messages))
 }
 
 /// Calls a service that tonic implements, with the same limits and decompression as our own methods.
@@ -122,7 +177,7 @@ async fn call_tonic(
 }
 
 fn page(pages: &Pages, path: &str) -> Response {
-    let (status, content_type, body) = match (pages.0)(path) {
+    let (status, content_type, body) = match pages.find(path) {
         Some(page) => (page.status, page.content_type, page.body),
         None => (404, "text/plain; charset=utf-8", "not found\n".into()),
     };
@@ -138,7 +193,7 @@ fn page(pages: &Pages, path: &str) -> Response {
 fn reflection() -> (TonicService, TonicService) {
     let builder = || {
         Builder::configure()
-            .register_encoded_file_descriptor_set(trunkline_wire::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(trunkline_api::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .register_file_descriptor_set(status::detail_descriptors())
     };

@@ -10,7 +10,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health as Served, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::hosting::Routes;
+use crate::routes::Routes;
 
 /// The service name for liveness probes. It is always `SERVING`, because restarting a node that waits for
 /// other nodes does not help.

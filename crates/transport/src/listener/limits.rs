@@ -6,12 +6,12 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use trunkline_ports::{Budget, Reservation};
+use trunkline_api::v1::{pop_service, push_service};
+use trunkline_api::{Status, status};
+use trunkline_rpc::{Budget, Reservation};
 use trunkline_types::limits::{
     CLIENT_CALLS_MAX, CLIENT_POLLS_MAX, CLIENT_REQUEST_BYTES_MAX, CLIENT_RESPONSE_BYTES_MAX, OVERLOAD_RETRY,
 };
-use trunkline_wire::v1::{pop_service, push_service, topic_service};
-use trunkline_wire::{Status, status};
 
 /// Concurrent reflection streams.
 const REFLECTION_CALLS_MAX: usize = 256;
@@ -74,12 +74,6 @@ impl CallClass {
             _ => Self::Other,
         }
     }
-}
-
-/// Whether the method has large responses and no side effects, so that a response can be replaced by an error.
-pub(crate) fn is_bulk_read(path: &str) -> bool {
-    [pop_service::READ.path(), pop_service::LIST_SUBSCRIPTIONS.path(), topic_service::LIST_TOPICS.path()]
-        .contains(&path)
 }
 
 /// The budgets of one [`CallClass`]. Their owners are connections.

@@ -6,9 +6,8 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
+use trunkline_channel::Socket;
 use trunkline_types::limits::LISTENER_FIRST_BYTES_TIMEOUT;
-
-use crate::socket::Socket;
 
 /// Length of the HTTP/2 preface. Keepalive pings cannot detect a dead client until it has arrived.
 pub(super) const PREFACE_BYTES: usize = 24;

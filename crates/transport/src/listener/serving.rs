@@ -9,19 +9,17 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::sync::watch;
+use trunkline_channel::Socket;
+use trunkline_channel::http2::{FRAME_SIZE, ProcessExecutor, coalesce_writes};
 use trunkline_types::limits::{
     CLIENT_STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES, LISTENER_KEEPALIVE_INTERVAL,
     LISTENER_KEEPALIVE_TIMEOUT, STREAM_RESETS_MAX, STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX,
 };
 
-use crate::coalescer::coalesce_writes;
-use crate::connection::FRAME_SIZE;
-use crate::executor::ProcessExecutor;
-use crate::framing::count_head;
 use crate::listener::connections::AcceptedConnection;
 use crate::listener::dispatch::RequestDispatcher;
+use crate::listener::framing::count_head;
 use crate::listener::preface_timeout::{PREFACE_BYTES, PrefaceTimeout};
-use crate::socket::Socket;
 
 /// The receive window of a client's connection. The budget for unread data limits the memory. This window exceeds one
 /// connection's default share of that budget, so that stalled streams do not block the other calls on their connection.

@@ -1,7 +1,7 @@
 //! Contract tests of the transport port, over TCP and over the in-process transport.
 
+mod in_process;
 mod limits;
-mod neighbors;
 mod over_tcp;
 
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
-use trunkline_ports::{
+use trunkline_rpc::{
     CallContext, CallOptions, Network, Peer, Process, Receiver, Responder, Router, Sender, TrafficClass,
 };
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{
     BoundSocket, ClientLimits, ClientOptions, GrpcTransport, InProcessRegistration, InProcessTransport,
-    Listener, ListenerKind, Page, Pages, Routes, Wan,
+    Listener, ListenerKind, Page, Pages, Routes, Wan, WanDialer,
 };
 use trunkline_wire::internal::{BootstrapRequest as Frame, BootstrapResponse as Answer};
 use trunkline_wire::method::{Streaming, Unary};
@@ -117,7 +117,13 @@ impl Fixture {
         if let Some(wan) = &wan {
             wan.add_address(address.clone(), "sea".into());
         }
-        let network = Network::new(GrpcTransport::new(process(), "nyc".into(), wan));
+        let caller = process();
+        let network = Network::new(match wan {
+            Some(wan) => {
+                GrpcTransport::over(caller.clone(), Arc::new(WanDialer::new(wan, "nyc".into(), caller)))
+            }
+            None => GrpcTransport::new(caller),
+        });
         let listener = Some(listener);
         let (local, registration) = (InProcessTransport::default(), None);
         Self { network, listener, local, registration, address, served, routes, healthy, events }
@@ -128,7 +134,7 @@ impl Fixture {
         let mut fixture = Self::with(ListenerKind::Internal).await;
         fixture.listener = None;
         fixture.join();
-        let fallback = GrpcTransport::new(process(), "nyc".into(), None);
+        let fallback = GrpcTransport::new(process());
         fixture.network = Network::new(fixture.local.transport("nyc".into(), fallback));
         fixture
     }

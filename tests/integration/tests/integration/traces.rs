@@ -32,7 +32,7 @@ fn sdk_client(at: &trunkline_integration::Client) -> Client {
     let endpoint = Endpoint { datacenter: at.name().into(), address: at.address().into() };
     let endpoints = Endpoints::new(vec![endpoint]).expect("one");
     let process = OsProcess::new(|reason| panic!("the client's process ends: {reason}")).process();
-    let network = Network::new(GrpcTransport::new(process.clone(), at.name().into(), None));
+    let network = Network::new(GrpcTransport::new(process.clone()));
     Client::new(network, process, &endpoints, Options::default())
 }
 

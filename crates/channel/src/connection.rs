@@ -15,11 +15,11 @@ use tokio_util::io::InspectReader;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::client::GrpcService;
-use trunkline_ports::Process;
+use trunkline_api::status::{self, reason};
+use trunkline_rpc::Process;
 use trunkline_types::limits::{
     CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, STREAM_RESETS_MAX, STREAM_WINDOW_BYTES,
 };
-use trunkline_wire::status::{self, reason};
 
 use crate::coalescer::coalesce_writes;
 use crate::executor::ClientExecutor;
@@ -27,7 +27,7 @@ use crate::socket::Socket;
 
 /// The maximum HTTP/2 frame size. It exceeds the default of 16 KiB because most messages between stores are
 /// larger.
-pub(crate) const FRAME_SIZE: u32 = 64 * 1024;
+pub const FRAME_SIZE: u32 = 64 * 1024;
 
 /// A cheap handle to a connection. The connection ends when the peer disconnects or the last handle is
 /// dropped.

@@ -11,10 +11,10 @@ use futures::future::poll_immediate;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tokio::sync::{Semaphore, mpsc, oneshot};
+use trunkline_api::Status;
+use trunkline_channel::http2::FRAME_SIZE;
 use trunkline_types::limits::CLIENT_STREAM_WINDOW_BYTES;
-use trunkline_wire::Status;
 
-use crate::connection::FRAME_SIZE;
 use crate::listener::connections::{Call, counted};
 
 const QUEUE_BYTES: u32 = 4 * FRAME_SIZE;

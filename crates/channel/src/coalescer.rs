@@ -20,11 +20,14 @@ const BUFFER_BYTES_MAX: usize = 16 * 1024;
 
 /// The buffering socket that the connection writes to. Its lock is never contended, because only the
 /// connection's task uses it.
-pub(crate) struct CoalescingSocket<S>(Arc<Mutex<WriteBuffer<S>>>);
+#[derive(Debug)]
+pub struct CoalescingSocket<S>(Arc<Mutex<WriteBuffer<S>>>);
 
 /// Drives a connection and sends its buffered writes after each poll.
-pub(crate) struct WriteCoalescer<S>(Arc<Mutex<WriteBuffer<S>>>);
+#[derive(Debug)]
+pub struct WriteCoalescer<S>(Arc<Mutex<WriteBuffer<S>>>);
 
+#[derive(Debug)]
 struct WriteBuffer<S> {
     socket: S,
     /// The unsent bytes. The buffer is empty and unallocated between polls, unless the peer reads slowly.
@@ -34,7 +37,7 @@ struct WriteBuffer<S> {
 }
 
 /// Wraps `socket`. The connection uses the first half and must be driven by the second.
-pub(crate) fn coalesce_writes<S: Socket>(socket: S) -> (CoalescingSocket<S>, WriteCoalescer<S>) {
+pub fn coalesce_writes<S: Socket>(socket: S) -> (CoalescingSocket<S>, WriteCoalescer<S>) {
     let shared = WriteBuffer { socket, bytes: BytesMut::new(), failed: None };
     let shared = Arc::new(Mutex::new(shared));
     (CoalescingSocket(shared.clone()), WriteCoalescer(shared))
@@ -46,7 +49,7 @@ fn lock<S>(shared: &Mutex<WriteBuffer<S>>) -> MutexGuard<'_, WriteBuffer<S>> {
 
 impl<S: Socket> WriteCoalescer<S> {
     /// Drives `connection` to completion.
-    pub(crate) async fn run<F: Future>(&self, connection: Pin<&mut F>) -> F::Output {
+    pub async fn run<F: Future>(&self, connection: Pin<&mut F>) -> F::Output {
         self.run_expecting(connection, || false).await
     }
 

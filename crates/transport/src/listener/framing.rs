@@ -19,13 +19,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
-use trunkline_ports::Reservation;
+use trunkline_api::{entries, status};
+use trunkline_rpc::Reservation;
 use trunkline_types::limits::{DEADLINE_MAX, FRAME_BYTES_MAX};
-use trunkline_wire::{entries, status};
 
-use crate::hosting::too_large;
+use crate::bounds::too_large;
 use crate::listener::connections::{AcceptedConnection, Call, InFlight, counted};
-use crate::read_ahead;
+use crate::listener::read_ahead;
 
 /// A message starts with a compression flag and its length as a big-endian `u32`.
 const PREFIX_BYTES: usize = 5;

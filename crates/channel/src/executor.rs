@@ -1,4 +1,4 @@
-//! Executors that spawn hyper's tasks in the node's process, so that they end with it.
+//! Executors that spawn hyper's tasks in a process, so that they end with it.
 
 use std::future::Future;
 use std::pin::pin;
@@ -6,15 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use hyper::rt::Executor;
-use trunkline_ports::Process;
+use trunkline_rpc::Process;
 
 use crate::coalescer::WriteCoalescer;
 use crate::socket::Socket;
 
 type SocketCoalescer = WriteCoalescer<Box<dyn Socket>>;
 
+/// Spawns hyper's tasks in a [`Process`].
 #[derive(Clone, Debug)]
-pub(crate) struct ProcessExecutor(pub(crate) Process);
+pub struct ProcessExecutor(pub Process);
 
 impl<F> Executor<F> for ProcessExecutor
 where

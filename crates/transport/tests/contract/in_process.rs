@@ -36,7 +36,7 @@ async fn crashed_node_can_be_replaced() {
 #[tokio::test]
 async fn other_datacenters_use_the_network() {
     let fixture = Fixture::in_process().await;
-    let fallback = GrpcTransport::new(process(), "sea".into(), None);
+    let fallback = GrpcTransport::new(process());
     let from_sea = Network::new(fixture.local.transport("sea".into(), fallback));
     let error =
         from_sea.call(&fixture.peer(), ECHO, &frame("x"), call_options()).await.expect_err("nobody listens");

@@ -13,16 +13,19 @@ use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
-use trunkline_ports::{CallContext, CallOptions, Handler, Peer, Process, RawStream, Transport};
+use trunkline_api::Status;
+use trunkline_api::status::{self, deadline_exceeded};
+use trunkline_rpc::{CallContext, CallOptions, Handler, Peer, Process, RawStream, Transport};
 use trunkline_types::DatacenterName;
 use trunkline_types::limits::{
     DEADLINE_DEFAULT, DEADLINE_MAX, FRAME_BYTES_MAX, OVERLOAD_RETRY, STREAM_QUEUE_MAX,
     STREAMS_PER_CONNECTION_MAX,
 };
-use trunkline_wire::{Status, status};
 
+use crate::bounds::{NO_DEADLINE_TIMEOUT, too_large};
 use crate::handler_task::run_in_process;
-use crate::hosting::{NO_DEADLINE_TIMEOUT, ResponseStream, Routes, deadline_exceeded, too_large};
+use crate::response_stream::ResponseStream;
+use crate::routes::Routes;
 
 const SLOTS: u32 = STREAMS_PER_CONNECTION_MAX;
 

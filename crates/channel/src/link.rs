@@ -14,10 +14,10 @@ use http::uri::{Authority, Scheme};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
+use trunkline_api::status;
 use trunkline_types::limits::{
     OVERLOAD_RETRY, RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, STREAMS_PER_CONNECTION_MAX,
 };
-use trunkline_wire::status;
 
 use crate::connection::{Connection, unreachable};
 use crate::dial::{DialError, Dialer};
@@ -270,7 +270,7 @@ mod tests {
         assert!(connection.is_closed());
 
         let (sender, seen) = tokio::sync::oneshot::channel();
-        process.spawn("service", async { sender.send(trunkline_ports::process::failure_timeout()).unwrap() });
+        process.spawn("service", async { sender.send(trunkline_rpc::process::failure_timeout()).unwrap() });
         assert_eq!(seen.await, Ok(Duration::from_secs(7)));
     }
 

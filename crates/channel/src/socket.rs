@@ -5,6 +5,7 @@ use std::io;
 
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 
 /// An ordered, bidirectional byte stream.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -20,16 +21,23 @@ pub trait Dial: fmt::Debug + Send + Sync + 'static {
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>>;
 }
 
-/// Accepts incoming connections.
-pub trait Accept: Send + 'static {
-    /// Waits for the next connection.
-    ///
-    /// # Errors
-    /// Returns the I/O error of a failed accept. The listener pauses and tries again.
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Socket>>>;
+/// Dials TCP sockets.
+#[derive(Debug)]
+pub(crate) struct Tcp;
 
-    /// Returns how many accepted connections the whole process may keep open; `None` if they need no file descriptors.
-    fn connections_max(&self) -> Option<usize> {
-        None
+impl Dial for Tcp {
+    fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
+        let address = address.to_owned();
+        Box::pin(async move { Ok(Box::new(connect_tcp(&address).await?) as Box<dyn Socket>) })
     }
+}
+
+/// Connects to `address`, given as `HOST:PORT`, with Nagle's algorithm disabled.
+///
+/// # Errors
+/// Returns the error of the name lookup or of the connection attempt.
+pub async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }

@@ -1,4 +1,4 @@
-//! The gRPC client for calls and streams to other nodes.
+//! Calls and streams over gRPC.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -17,20 +17,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::client::Grpc;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
-use trunkline_ports::{CallOptions, Peer, Process, RawStream, Transport};
-use trunkline_types::DatacenterName;
+use trunkline_api::status::{deadline_exceeded, not_stored};
+use trunkline_rpc::{CallOptions, Peer, Process, RawStream, Transport};
 use trunkline_types::limits::{DEADLINE_DEFAULT, FRAME_BYTES_MAX, STREAM_QUEUE_MAX};
-use trunkline_wire::status::not_stored;
 
 use crate::codec::RawCodec;
 use crate::connection::Connection;
-use crate::dial::{Dialer, Tcp};
-use crate::hosting::deadline_exceeded;
+use crate::dial::Dialer;
 use crate::link::Link;
-use crate::socket::Dial;
-use crate::wan::Wan;
+use crate::socket::{Dial, Tcp};
 
-/// A node's [`Transport`] over gRPC. It keeps one connection per address and traffic class, opened on first
+/// A [`Transport`] over gRPC. It keeps one connection per address and traffic class, opened on first
 /// use.
 #[derive(Clone, Debug)]
 pub struct GrpcTransport {
@@ -39,11 +36,9 @@ pub struct GrpcTransport {
 }
 
 impl GrpcTransport {
-    /// Creates a transport over TCP for a node in `datacenter`. If `wan` is set, connections to other
-    /// datacenters pass through its emulated delay.
-    pub fn new(process: Process, datacenter: DatacenterName, wan: Option<Arc<Wan>>) -> Self {
-        let tcp = Tcp { process: process.clone(), datacenter, wan };
-        Self::over(process, Arc::new(tcp))
+    /// Creates a transport over TCP. The tasks of its connections belong to `process`.
+    pub fn new(process: Process) -> Self {
+        Self::over(process, Arc::new(Tcp))
     }
 
     /// Creates a transport whose connections are opened by `dial`. Their tasks belong to `process`.

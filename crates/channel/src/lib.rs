@@ -1,0 +1,29 @@
+//! The client side of gRPC: an implementation of [`trunkline_rpc::Transport`] over HTTP/2. Nodes and the Rust
+//! client both use it. The server side is in `trunkline-transport`.
+//!
+//! - [`GrpcTransport`] makes calls and opens streams. It keeps one connection per address and traffic class,
+//!   and reconnects with backoff.
+//! - [`Dial`] provides the sockets: TCP, unless a simulation supplies its own.
+//! - [`http2`] has the parts of an HTTP/2 connection that the server side uses too.
+//!
+//! A call passes through `transport.rs`, `link.rs` (provides a live connection), `dial.rs` (opens one) and
+//! `connection.rs`. This crate never retries a call, because only the caller knows whether that is safe.
+
+mod coalescer;
+mod codec;
+mod connection;
+mod dial;
+mod executor;
+mod link;
+mod socket;
+mod transport;
+
+pub use socket::{Dial, Socket, connect_tcp};
+pub use transport::GrpcTransport;
+
+/// The parts of an HTTP/2 connection that both ends use.
+pub mod http2 {
+    pub use crate::coalescer::{CoalescingSocket, WriteCoalescer, coalesce_writes};
+    pub use crate::connection::FRAME_SIZE;
+    pub use crate::executor::ProcessExecutor;
+}
