@@ -74,7 +74,7 @@ impl fmt::Debug for Context {
 impl Context {
     /// Returns a client of the cluster that `connection` selects.
     pub(crate) fn client(&self, connection: &Connection) -> Result<Client, Failure> {
-        let client = Client::new(
+        let client = Client::with_network(
             self.network.clone(),
             self.process.clone(),
             &connection.endpoints,

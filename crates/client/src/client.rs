@@ -5,23 +5,19 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
+use trunkline_api::method::Unary;
+use trunkline_api::status::{reason, reason_of, unavailable};
+use trunkline_api::{Code, Message, Status};
+use trunkline_rpc::{CallOptions, Network, Process, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
-use trunkline_wire::method::Unary;
-use trunkline_wire::status::{reason, reason_of, unavailable};
-use trunkline_wire::{Code, Message, Status};
 
-use crate::endpoints::{Endpoint, Endpoints};
+use crate::endpoints::Endpoints;
+use crate::inner::Inner;
 use crate::options::Options;
 use crate::ping;
 use crate::producer::Producer;
-use crate::ranking::EndpointRanking;
-use crate::retry::{RetryBudget, RetryDecision, RetrySafety, retry_decision};
+use crate::retry::{RetryDecision, RetrySafety, retry_decision};
 
-/// The first step of the exponential retry backoff. The delay is jittered between half of the step and the
-/// full step.
-const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time that an idempotent attempt may take, in addition to its long-poll wait, before the client tries
 /// another endpoint. Applies only if there is another endpoint.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,6 +29,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
+    /// Becomes true once the first pings have identified the nearest endpoint.
+    measured: watch::Receiver<bool>,
     /// The index of the endpoint to which this client is pinned. A pinned client never fails over.
     pinned_endpoint: Option<usize>,
     /// Assigns the producer ID and sequence numbers for unary pushes. Shared between clones.
@@ -41,27 +39,6 @@ pub struct Client {
     trace: Option<Arc<str>>,
     /// Whether messages without a producer ID are assigned one.
     pub(crate) assigns_producer_ids: bool,
-}
-
-/// The state that all clones of a [`Client`] share.
-#[derive(Debug)]
-pub(crate) struct Inner {
-    pub(crate) network: Network,
-    pub(crate) process: Process,
-    pub(crate) options: Options,
-    endpoints: Vec<Endpoint>,
-    state: Mutex<State>,
-    /// Becomes true once the first pings have identified the nearest endpoint.
-    measured: watch::Receiver<bool>,
-}
-
-#[derive(Debug)]
-struct State {
-    ranking: EndpointRanking,
-    budget: RetryBudget,
-    /// The endpoint that served the last call that could have gone to any of them.
-    serving: Option<usize>,
-    failovers: u64,
 }
 
 /// The error returned by [`Client::only`] if the client has no endpoint for the datacenter.
@@ -83,22 +60,16 @@ pub(crate) struct CallParams {
 }
 
 impl Client {
-    /// Creates a client and spawns a background task that measures the latency of each endpoint.
-    pub fn new(network: Network, process: Process, endpoints: &Endpoints, options: Options) -> Self {
-        let endpoints: Vec<Endpoint> = endpoints.iter().cloned().collect();
-        let (measured_tx, measured) = watch::channel(endpoints.len() == 1);
-        let state = State {
-            ranking: EndpointRanking::new(endpoints.len()),
-            budget: RetryBudget::new(Instant::now()),
-            serving: None,
-            failovers: 0,
-        };
-        let state = Mutex::new(state);
-        let inner =
-            Arc::new(Inner { network, process: process.clone(), options, endpoints, state, measured });
-        process.spawn("nearness", ping::run(Arc::downgrade(&inner), measured_tx));
+    /// Creates a client that performs all I/O through `network` and `process`, and spawns a task that measures
+    /// the latency of each endpoint. This is for tools and for the simulator; applications use
+    /// [`Client::connect`].
+    pub fn with_network(network: Network, process: Process, endpoints: &Endpoints, options: Options) -> Self {
+        let inner = Arc::new(Inner::new(network, process, endpoints, options));
+        let (measured_tx, measured) = watch::channel(inner.endpoint_count() == 1);
+        inner.process.spawn("nearness", ping::run(Arc::downgrade(&inner), measured_tx));
         Self {
             inner,
+            measured,
             pinned_endpoint: None,
             producer: Arc::default(),
             trace: None,
@@ -111,19 +82,11 @@ impl Client {
     /// # Errors
     /// Returns [`UnknownDatacenter`] if the client has no endpoint for `datacenter`.
     pub fn only(&self, datacenter: &str) -> Result<Self, UnknownDatacenter> {
-        let index = self.inner.endpoints.iter().position(|endpoint| endpoint.datacenter == datacenter);
-        let Some(index) = index else {
-            let available: Vec<_> = self.datacenters();
-            return Err(UnknownDatacenter { name: datacenter.to_owned(), available: available.join(", ") });
+        let datacenters = self.datacenters();
+        let Some(index) = datacenters.iter().position(|name| name == datacenter) else {
+            return Err(UnknownDatacenter { name: datacenter.to_owned(), available: datacenters.join(", ") });
         };
-        let (inner, trace) = (self.inner.clone(), self.trace.clone());
-        Ok(Self {
-            inner,
-            pinned_endpoint: Some(index),
-            producer: Arc::default(),
-            trace,
-            assigns_producer_ids: self.assigns_producer_ids,
-        })
+        Ok(Self { pinned_endpoint: Some(index), producer: Arc::default(), ..self.clone() })
     }
 
     /// Returns a client that sends the given [W3C traceparent](https://www.w3.org/TR/trace-context/) with its
@@ -149,13 +112,13 @@ impl Client {
 
     /// Returns the names of all configured datacenters, in configuration order.
     pub fn datacenters(&self) -> Vec<String> {
-        self.inner.endpoints.iter().map(|endpoint| endpoint.datacenter.clone()).collect()
+        (0..self.inner.endpoint_count()).map(|endpoint| self.inner.datacenter(endpoint).to_owned()).collect()
     }
 
     /// Returns how often a unary call was served by a different datacenter than the previous one. Always 0 for a client
     /// that is bound to one datacenter.
     pub fn failovers(&self) -> u64 {
-        if self.can_fail_over() { self.inner.state().failovers } else { 0 }
+        if self.can_fail_over() { self.inner.failovers() } else { 0 }
     }
 
     /// Returns the deadline for a call that starts now and long-polls for `wait`.
@@ -169,13 +132,13 @@ impl Client {
         if let Some(pinned) = self.pinned_endpoint {
             return pinned;
         }
-        let mut measured = self.inner.measured.clone();
+        let mut measured = self.measured.clone();
         tokio::select! {
             biased;
             _ = measured.wait_for(|&measured| measured) => {}
             () = sleep_until(deadline) => {}
         }
-        let order = self.inner.state().ranking.order(Instant::now());
+        let order = self.inner.ranked_endpoints();
         let best = order.into_iter().min_by_key(|&endpoint| attempts[endpoint]);
         best.expect("there is an endpoint")
     }
@@ -186,12 +149,12 @@ impl Client {
 
     /// Returns a zeroed attempt counter for each endpoint.
     pub(crate) fn new_attempt_counts(&self) -> Vec<u32> {
-        vec![0; self.inner.endpoints.len()]
+        vec![0; self.inner.endpoint_count()]
     }
 
     /// Returns whether this client can fail over to another endpoint.
     pub(crate) fn can_fail_over(&self) -> bool {
-        self.pinned_endpoint.is_none() && self.inner.endpoints.len() > 1
+        self.pinned_endpoint.is_none() && self.inner.endpoint_count() > 1
     }
 
     /// Makes a unary call, retrying and failing over until it succeeds, the error is final, or the deadline
@@ -243,11 +206,7 @@ impl Client {
         let peer = self.inner.peer(endpoint, params.class);
         let response = self.inner.network.call(&peer, method, request, self.call_options(Some(until))).await;
         if response.is_ok() {
-            let mut state = self.inner.state();
-            state.ranking.record_success(endpoint);
-            if self.can_fail_over() && state.serving.replace(endpoint).is_some_and(|last| last != endpoint) {
-                state.failovers += 1;
-            }
+            self.inner.record_success(endpoint, self.can_fail_over());
         }
         response
     }
@@ -267,65 +226,20 @@ impl Client {
             RetryDecision::Final => return false,
             RetryDecision::FailOver { suspect } => {
                 if suspect {
-                    self.inner.state().ranking.record_failure(endpoint, now);
+                    self.inner.record_failure(endpoint);
                 }
                 rounds.map_or(Duration::ZERO, |&failures| self.inner.backoff(failures))
             }
             RetryDecision::After(delay) => delay + self.inner.backoff(1) / 2,
         };
         // Do not retry if the server would not have enough time to respond.
-        if now + pause + DEADLINE_MARGIN >= deadline || !self.inner.state().budget.withdraw(now) {
+        if now + pause + DEADLINE_MARGIN >= deadline || !self.inner.withdraw() {
             return false;
         }
         if !pause.is_zero() {
             sleep_until(now + pause).await;
         }
         true
-    }
-}
-
-impl Inner {
-    pub(crate) fn peer(&self, endpoint: usize, class: TrafficClass) -> Peer {
-        Peer::new(self.endpoints[endpoint].address.as_str(), class)
-    }
-
-    pub(crate) fn endpoint_count(&self) -> usize {
-        self.endpoints.len()
-    }
-
-    pub(crate) fn datacenter(&self, endpoint: usize) -> &str {
-        &self.endpoints[endpoint].datacenter
-    }
-
-    /// Records the round-trip time of a successful ping.
-    pub(crate) fn record_ping(&self, endpoint: usize, round_trip: Duration) {
-        let round_trip = if self.options.prefer_configured_order { Duration::ZERO } else { round_trip };
-        self.state().ranking.record_ping(endpoint, round_trip);
-    }
-
-    /// Records a failure, which moves the endpoint to the end of the ranking for a while.
-    pub(crate) fn record_failure(&self, endpoint: usize) {
-        self.state().ranking.record_failure(endpoint, Instant::now());
-    }
-
-    /// Credits the retry budget for a new call.
-    pub(crate) fn deposit(&self) {
-        self.state().budget.deposit();
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns the jittered backoff after `times` failed attempts, or zero if there were none.
-    pub(crate) fn backoff(&self, failures: u32) -> Duration {
-        if failures == 0 {
-            return Duration::ZERO;
-        }
-        let step = BACKOFF_INITIAL.saturating_mul(1 << (failures - 1).min(10)).min(BACKOFF_MAX);
-        let half = step / 2;
-        let micros = u64::try_from(half.as_micros()).unwrap_or(u64::MAX).max(1);
-        half + Duration::from_micros(self.process.random() % micros)
     }
 }
 

@@ -1,57 +1,25 @@
 //! The streaming [`Consumer`], which yields the messages of a subscription with a handle to ack or nack each
 //! one.
 
+mod command;
 mod delivery;
 mod outstanding;
 mod stream;
 mod worker;
 
-use std::time::Duration;
-
 use tokio::sync::mpsc;
+use trunkline_api::Status;
 use trunkline_types::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
-use trunkline_wire::Status;
-use trunkline_wire::v1::KeyShard;
 
 use crate::client::Client;
+use crate::options::ConsumeOptions;
+use command::Command;
 pub use delivery::{Acked, Delivery};
 use worker::Worker;
 
 /// The largest message credit that a server accepts.
 const MESSAGES_MAX: u32 = 100_000;
 const _: () = assert!(MESSAGES_MAX as u64 == CREDIT_MESSAGES_MAX);
-
-/// The flow control and deadline settings of a [`Consumer`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ConsumeOptions {
-    /// The maximum number of unsettled messages, counting those that the application holds and those that are
-    /// prefetched. Clamped to 1 to 100,000; defaults to 100. In IMMEDIATE mode, prefetched messages are lost
-    /// when the application exits.
-    pub messages_max: u32,
-    /// The maximum total size of unsettled messages, in bytes. One message may exceed it. Clamped to at most
-    /// 1 GiB; defaults to 8 MiB.
-    pub bytes_max: u64,
-    /// The total number of deliveries after which the consumer requests no more. Redeliveries count. `None`,
-    /// the default, means no limit.
-    pub total_max: Option<u64>,
-    /// If set, only messages with keys in this key shard are delivered.
-    pub key_shard: Option<KeyShard>,
-    /// The time for which the consumer keeps extending the ack deadline of an unsettled message. Defaults to
-    /// one hour.
-    pub processing_time_max: Duration,
-}
-
-impl Default for ConsumeOptions {
-    fn default() -> Self {
-        Self {
-            messages_max: 100,
-            bytes_max: 8 << 20,
-            total_max: None,
-            key_shard: None,
-            processing_time_max: Duration::from_secs(3_600),
-        }
-    }
-}
 
 /// An item returned by [`Consumer::next`].
 #[derive(Debug)]
@@ -79,7 +47,7 @@ pub enum Event {
 #[derive(Debug)]
 pub struct Consumer {
     events: mpsc::Receiver<Result<worker::QueuedEvent, Status>>,
-    worker: mpsc::Sender<worker::Command>,
+    worker: mpsc::Sender<Command>,
     /// The token of the last expired range returned. The next call to `next` acknowledges it.
     expired_range_token: Option<bytes::Bytes>,
 }
@@ -111,7 +79,7 @@ impl Consumer {
         if let Some(token) = &self.expired_range_token {
             // If the worker has stopped, the range cannot be acknowledged.
             if let Ok(permit) = self.worker.reserve().await {
-                permit.send(worker::Command::AckExpiredRange(token.clone()));
+                permit.send(Command::AckExpiredRange(token.clone()));
             }
             self.expired_range_token = None;
         }

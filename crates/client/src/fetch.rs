@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::{Instant, timeout};
-use trunkline_ports::{Receiver, TrafficClass};
+use trunkline_api::Status;
+use trunkline_api::v1::{FetchRequest, FetchResponse, LargePayload, pop_service};
+use trunkline_rpc::{Receiver, TrafficClass};
 use trunkline_types::{Checksum, checksum};
-use trunkline_wire::Status;
-use trunkline_wire::v1::{FetchRequest, FetchResponse, LargePayload, pop_service};
 
 use crate::client::{Client, IDEMPOTENT};
 use crate::retry::{RetryDecision, retry_decision};
@@ -81,7 +81,7 @@ impl Fetch {
             self.attempts[endpoint] += 1;
             let decision = match retry_decision(IDEMPOTENT, &error) {
                 // Another replica may have an intact copy.
-                RetryDecision::Final if error.code() == trunkline_wire::Code::DataLoss => {
+                RetryDecision::Final if error.code() == trunkline_api::Code::DataLoss => {
                     RetryDecision::FailOver { suspect: false }
                 }
                 decision => decision,

@@ -1,10 +1,36 @@
 //! The Rust client for Trunkline. It finds the nearest datacenter, fails over, retries when that is safe, and
 //! batches pushes while preserving their order.
 //!
-//! The client performs all I/O through [`trunkline_ports::Network`], so it runs both over gRPC and in the
-//! simulator. The caller supplies the transport.
+//! # Example
 //!
-//! - [`Endpoints`] lists the addresses of the datacenters.
+//! This program pushes a message and consumes it. Start a local cluster with `trunkline dev` to run it. It needs
+//! only this crate and `tokio`.
+//!
+//! ```no_run
+//! use trunkline_client::api::{AckLevel, Message, SubscriptionOptions};
+//! use trunkline_client::{Client, ConsumeOptions, Event};
+//!
+//! #[tokio::main(flavor = "current_thread")]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let client = Client::connect("nyc=127.0.0.1:7101,mci=127.0.0.1:7201,sea=127.0.0.1:7301").await?;
+//!     client.subscribe("greetings", "printer", SubscriptionOptions::default()).await?;
+//!
+//!     let message = Message { payload: "hello".into(), ..Message::default() };
+//!     client.push_one("greetings", message, AckLevel::Local).await?;
+//!
+//!     let mut consumer = client.consume("greetings", "printer", ConsumeOptions::default());
+//!     if let Some(Event::Message(delivery)) = consumer.next().await.transpose()? {
+//!         println!("{}: {:?}", delivery.id(), delivery.message().payload);
+//!         delivery.ack().await?;
+//!     }
+//!     consumer.close().await;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! # Overview
+//!
+//! - [`Client::connect`] creates a client, and [`Client::builder`] one with other options.
 //! - [`Client`] makes each call at the best available endpoint, and retries failures within a retry budget.
 //!   Pushes are retried too, because the cluster deduplicates them by producer ID and sequence number. A
 //!   message without a producer ID is retried only if it was certainly not stored.
@@ -13,11 +39,14 @@
 //!   memory or from a [`PayloadSource`].
 //! - [`Subscriber`] polls a subscription; each pop acknowledges the previous one.
 //! - [`Consumer`] streams a subscription, extends ack deadlines and reconnects automatically.
+//! - [`api`] has the messages of the gRPC API. Calls fail with a [`Status`], which [`status`] helps to inspect.
 
+mod builder;
 mod client;
 mod consumer;
 mod endpoints;
 mod fetch;
+mod inner;
 mod options;
 mod payload;
 mod ping;
@@ -30,17 +59,27 @@ mod subscriber;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
+mod tokio_process;
 mod topics;
 
+pub use builder::{ClientBuilder, ConnectError};
+pub use bytes::Bytes;
 pub use client::{Client, UnknownDatacenter};
-pub use consumer::{Acked, ConsumeOptions, Consumer, Delivery, Event};
+pub use consumer::{Acked, Consumer, Delivery, Event};
 pub use endpoints::{Endpoint, Endpoints, InvalidEndpoints};
 pub use fetch::Fetch;
-pub use options::{Options, StreamOptions};
+pub use options::{ConsumeOptions, Options, StreamOptions};
 pub use payload::PayloadSource;
+/// Protobuf's well-known types, such as the durations and timestamps in [`api`].
+pub use prost_types;
 pub use push::{PushError, PushOutcome, Pushed};
 pub use push_stream::{PendingPush, PushStream};
 pub use subscriber::Subscriber;
 /// The protobuf messages of the public API.
-pub use trunkline_wire::v1 as api;
-pub use trunkline_wire::{Code, Status};
+pub use trunkline_api::v1 as api;
+pub use trunkline_api::{Code, Status};
+
+/// Inspects the details of a [`Status`].
+pub mod status {
+    pub use trunkline_api::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
+}

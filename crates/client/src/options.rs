@@ -1,9 +1,9 @@
-//! Settings of a client and of its push streams.
+//! Settings of a client, its push streams and its consumers.
 
 use std::time::Duration;
 
+use trunkline_api::v1::{AckLevel, KeyShard};
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
-use trunkline_wire::v1::AckLevel;
 
 /// Settings that apply to all calls of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +69,38 @@ impl Default for StreamOptions {
             batch_bytes: 256 << 10,
             window: 4_096,
             reopen: false,
+        }
+    }
+}
+
+/// The flow control and deadline settings of a [`Consumer`](crate::Consumer).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConsumeOptions {
+    /// The maximum number of unsettled messages, counting those that the application holds and those that are
+    /// prefetched. Clamped to 1 to 100,000; defaults to 100. In IMMEDIATE mode, prefetched messages are lost
+    /// when the application exits.
+    pub messages_max: u32,
+    /// The maximum total size of unsettled messages, in bytes. One message may exceed it. Clamped to at most
+    /// 1 GiB; defaults to 8 MiB.
+    pub bytes_max: u64,
+    /// The total number of deliveries after which the consumer requests no more. Redeliveries count. `None`,
+    /// the default, means no limit.
+    pub total_max: Option<u64>,
+    /// If set, only messages with keys in this key shard are delivered.
+    pub key_shard: Option<KeyShard>,
+    /// The time for which the consumer keeps extending the ack deadline of an unsettled message. Defaults to
+    /// one hour.
+    pub processing_time_max: Duration,
+}
+
+impl Default for ConsumeOptions {
+    fn default() -> Self {
+        Self {
+            messages_max: 100,
+            bytes_max: 8 << 20,
+            total_max: None,
+            key_shard: None,
+            processing_time_max: Duration::from_secs(3_600),
         }
     }
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use trunkline_ports::{Sender, StreamClosed};
+use trunkline_api::v1::{PayloadChunk, PushStreamRequest};
+use trunkline_rpc::{Sender, StreamClosed};
 use trunkline_types::{Checksum, checksum};
-use trunkline_wire::v1::{PayloadChunk, PushStreamRequest};
 
 /// A random-access source of a large payload, such as a file. It must support repeated reads, because a
 /// failed push is sent again.

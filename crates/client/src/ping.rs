@@ -4,14 +4,15 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::select_ok;
 use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
-use trunkline_ports::{CallOptions, TrafficClass};
-use trunkline_wire::Code;
-use trunkline_wire::v1::{GetReceiptRequest, push_service};
+use trunkline_api::v1::{GetReceiptRequest, push_service};
+use trunkline_api::{Code, Status};
+use trunkline_rpc::{CallOptions, TrafficClass};
 
-use crate::client::Inner;
+use crate::inner::Inner;
 
 /// An endpoint that does not respond within this time counts as unreachable.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,6 +33,12 @@ pub(crate) async fn run(client: Weak<Inner>, measured: watch::Sender<bool>) {
     }
 }
 
+/// Pings all endpoints, and returns as soon as one responds. If none does, returns the error of the last one.
+pub(crate) async fn ping_any(inner: &Inner) -> Result<(), Status> {
+    let pings = (0..inner.endpoint_count()).map(|endpoint| Box::pin(ping(inner, endpoint)));
+    select_ok(pings).await.map(drop)
+}
+
 async fn ping_all(inner: &Arc<Inner>, measured: &watch::Sender<bool>) {
     let started = Instant::now();
     let mut pings: FuturesUnordered<_> =
@@ -41,8 +48,8 @@ async fn ping_all(inner: &Arc<Inner>, measured: &watch::Sender<bool>) {
     loop {
         match timeout_at(wait_until, pings.next()).await {
             Ok(None) => return,
-            Ok(Some(responded)) => {
-                if responded && !*measured.borrow() {
+            Ok(Some(outcome)) => {
+                if outcome.is_ok() && !*measured.borrow() {
                     let elapsed = started.elapsed();
                     wait_until = wait_until.min(started + elapsed + elapsed / 4 + Duration::from_millis(5));
                 }
@@ -55,21 +62,24 @@ async fn ping_all(inner: &Arc<Inner>, measured: &watch::Sender<bool>) {
     }
 }
 
-/// Pings one endpoint and returns whether it responded. The ping is a `GetReceipt` with an empty receipt,
+/// Pings one endpoint and records the result. The ping is a `GetReceipt` with an empty receipt,
 /// which the server rejects during validation without contacting another node.
-async fn ping(inner: &Inner, endpoint: usize) -> bool {
+async fn ping(inner: &Inner, endpoint: usize) -> Result<(), Status> {
     let started = Instant::now();
     let peer = inner.peer(endpoint, TrafficClass::Calls);
     let deadline = Some(started + PING_TIMEOUT);
     let options = CallOptions { deadline, trace: Some(UNSAMPLED_TRACEPARENT.to_owned()) };
     let request = GetReceiptRequest { receipt: String::new() };
     let response = inner.network.call(&peer, push_service::GET_RECEIPT, &request, options).await;
-    let is_alive = response.map_or_else(|error| error.code() == Code::InvalidArgument, |_| true);
-    if is_alive {
-        inner.record_ping(endpoint, started.elapsed());
-    } else {
-        tracing::debug!(datacenter = inner.datacenter(endpoint), "ping failed");
-        inner.record_failure(endpoint);
+    match response {
+        Err(error) if error.code() != Code::InvalidArgument => {
+            tracing::debug!(datacenter = inner.datacenter(endpoint), "ping failed");
+            inner.record_failure(endpoint);
+            Err(error)
+        }
+        _ => {
+            inner.record_ping(endpoint, started.elapsed());
+            Ok(())
+        }
     }
-    is_alive
 }

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use trunkline_ports::Process;
+use trunkline_api::v1::Message;
+use trunkline_rpc::Process;
 use trunkline_types::ProducerId;
-use trunkline_wire::v1::Message;
 
 /// The number of topics beyond which a new producer ID is generated.
 const TOPICS_MAX: usize = 1 << 16;

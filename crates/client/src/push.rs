@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use trunkline_ports::TrafficClass;
-use trunkline_wire::Status;
-use trunkline_wire::check;
-use trunkline_wire::status::{from_message, is_not_stored, reason, reason_of, to_message};
-use trunkline_wire::v1::{
+use trunkline_api::Status;
+use trunkline_api::check;
+use trunkline_api::status::{from_message, is_not_stored, reason, reason_of, to_message};
+use trunkline_api::v1::{
     AckLevel, GetReceiptRequest, GetReceiptResponse, Message, PushRequest, PushResult, push_service,
 };
+use trunkline_rpc::TrafficClass;
 
 use crate::client::{CallParams, Client, IDEMPOTENT, is_connection_error};
 use crate::options::StreamOptions;
@@ -35,7 +35,7 @@ pub struct Pushed {
 /// The error of a message that did not reach the requested ack level.
 #[derive(Clone, Debug)]
 pub struct PushError {
-    /// The cause. Unless `trunkline_wire::status::is_not_stored` returns true for it, the message may have
+    /// The cause. Unless [`is_not_stored`] returns true for it, the message may have
     /// been stored.
     pub status: Status,
     /// The receipt, if the message was stored despite the error.
@@ -58,6 +58,8 @@ impl std::fmt::Display for PushError {
         f.write_str(self.status.message())
     }
 }
+
+impl std::error::Error for PushError {}
 
 impl Client {
     /// Pushes messages to a topic, in order, and returns one result per message. The server creates a missing

@@ -4,17 +4,17 @@ mod worker;
 
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use trunkline_api::Status;
+use trunkline_api::check;
+use trunkline_api::v1::{LargeMessage, Message};
 use trunkline_types::limits::{BATCH_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
-use trunkline_wire::Status;
-use trunkline_wire::check;
-use trunkline_wire::v1::{LargeMessage, Message};
 
 use crate::client::Client;
 use crate::options::StreamOptions;
 use crate::payload::{PayloadSource, SharedPayload};
 use crate::push::PushOutcome;
-use worker::Worker;
+use worker::{QueuedPush, Worker};
 
 /// The capacity of the channel between the handle and its worker task, in messages.
 const QUEUED_MAX: usize = 256;
@@ -34,16 +34,6 @@ pub struct PushStream {
 /// The pending result of a message that was sent on a [`PushStream`].
 #[derive(Debug)]
 pub struct PendingPush(oneshot::Receiver<PushOutcome>);
-
-/// A message in the channel to the worker task.
-#[derive(Debug)]
-struct QueuedPush {
-    message: Message,
-    /// The payload, if it must be sent in chunks.
-    large: Option<SharedPayload>,
-    reply: oneshot::Sender<PushOutcome>,
-    permit: OwnedSemaphorePermit,
-}
 
 impl Client {
     /// Creates a stream of pushes to one topic. It connects to the nearest datacenter when the first message
@@ -133,5 +123,5 @@ impl PendingPush {
 
 fn closed_error() -> Status {
     let status = Status::unavailable("the stream is closed; open a new one");
-    trunkline_wire::status::not_stored(&status)
+    trunkline_api::status::not_stored(&status)
 }

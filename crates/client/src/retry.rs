@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_wire::status::{is_not_stored, reason, reason_of, retry_after, unavailable};
-use trunkline_wire::v1::Message;
-use trunkline_wire::{Code, Status};
+use trunkline_api::status::{is_not_stored, reason, reason_of, retry_after, unavailable};
+use trunkline_api::v1::Message;
+use trunkline_api::{Code, Status};
 
 /// Describes whether a call is safe to repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,7 +121,7 @@ impl RetryBudget {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_wire::status::{
+    use trunkline_api::status::{
         disk_full, failed_precondition, invalid, not_found, not_stored, overloaded, unavailable,
     };
 

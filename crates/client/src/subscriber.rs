@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use trunkline_ports::TrafficClass;
+use trunkline_api::Status;
+use trunkline_api::status::{reason, reason_of};
+use trunkline_api::v1::{PopRequest, PopResponse, pop_service};
+use trunkline_rpc::TrafficClass;
 use trunkline_types::limits::TOKENS_MAX;
-use trunkline_wire::Status;
-use trunkline_wire::status::{reason, reason_of};
-use trunkline_wire::v1::{PopRequest, PopResponse, pop_service};
 
 use crate::client::{CallParams, Client, IDEMPOTENT};
 use crate::subscriptions::{clamp_wait, wait_to_proto};

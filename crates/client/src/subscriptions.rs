@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use trunkline_ports::TrafficClass;
-use trunkline_wire::Status;
-use trunkline_wire::v1::{
+use trunkline_api::Status;
+use trunkline_api::v1::{
     AckRequest, DeleteSubscriptionRequest, ExtendDeadlineRequest, GetSubscriptionRequest,
     GetSubscriptionResponse, ListSubscriptionsRequest, ListSubscriptionsResponse, NackRequest, ReadRequest,
     ReadResponse, ReleaseRequest, SeekRequest, StartPosition, SubscribeRequest, Subscription,
     SubscriptionOptions, UpdateSubscriptionRequest, pop_service,
 };
+use trunkline_rpc::TrafficClass;
 
 use crate::client::{CallParams, Client, IDEMPOTENT};
 

@@ -1,6 +1,7 @@
 //! Tests of the client against scripted fake servers.
 
 mod calls;
+mod connecting;
 mod consuming;
 mod fakes;
 mod large;
@@ -41,7 +42,7 @@ impl Fixture {
         };
         let endpoints = Endpoints::new(servers.iter().map(endpoint).collect()).expect("three");
         let process = network.process("client", &"nyc".into());
-        let client = Client::new(network.network(&process), process.process(), &endpoints, options);
+        let client = Client::with_network(network.network(&process), process.process(), &endpoints, options);
         Self { network, servers, client }
     }
 

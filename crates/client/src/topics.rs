@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use trunkline_ports::TrafficClass;
-use trunkline_wire::v1::{
+use trunkline_api::v1::{
     CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, GetTopicResponse, ListTopicsRequest,
     ListTopicsResponse, Topic, TopicOptions, UpdateTopicRequest, topic_service,
 };
-use trunkline_wire::{Message, Status, method::Unary};
+use trunkline_api::{Message, Status, method::Unary};
+use trunkline_rpc::TrafficClass;
 
 use crate::client::{CallParams, Client, IDEMPOTENT};
 

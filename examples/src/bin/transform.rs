@@ -16,7 +16,7 @@ use trunkline_client::api::{
     AckLevel, AckMode, Earliest, Message, StartPosition, SubscriptionOptions, start_position,
 };
 use trunkline_client::{ConsumeOptions, Event, StreamOptions};
-use trunkline_examples::{client, message_with_payload};
+use trunkline_examples::{connect, message_with_payload};
 
 /// The first half of the producer ID. Each program that pushes to the output topic needs its own prefix.
 const PRODUCER_PREFIX: [u8; 8] = *b"capitals";
@@ -27,7 +27,7 @@ async fn main() -> anyhow::Result<()> {
     let (Some(from), Some(to)) = (arguments.next(), arguments.next()) else {
         bail!("usage: transform FROM TO");
     };
-    let (client, name) = (client()?, format!("transform-to-{to}"));
+    let (client, name) = (connect().await?, format!("transform-to-{to}"));
     let options = SubscriptionOptions {
         start: Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) }),
         ack_mode: AckMode::Explicit.into(),
@@ -60,7 +60,7 @@ async fn main() -> anyhow::Result<()> {
                 None => return Ok(()),
             },
             Some((source, outcome)) = in_flight.next() => {
-                outcome.map_err(|failure| failure.status)?;
+                outcome?;
                 // There is no need to await the ack. If it is lost, the input is redelivered and its output
                 // is deduplicated.
                 drop(source.ack());

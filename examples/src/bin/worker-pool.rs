@@ -21,7 +21,7 @@ use trunkline_client::api::{
     start_position,
 };
 use trunkline_client::{Client, ConsumeOptions, Event};
-use trunkline_examples::{client, message_with_payload};
+use trunkline_examples::{connect, message_with_payload};
 
 /// The consumer name. Pools with the same name share the work.
 const CONSUMER: &str = "worker-pool";
@@ -36,7 +36,7 @@ async fn main() -> anyhow::Result<()> {
     if command.is_empty() {
         bail!("COMMAND is missing");
     }
-    let client = client()?;
+    let client = connect().await?;
     client.subscribe(&topic, CONSUMER, options(&topic)).await?;
     let mut pool = JoinSet::new();
     for _ in 0_usize..workers {

@@ -75,7 +75,7 @@ impl ProbeConfig {
 
     fn client(&self) -> Client {
         let options = Options { deadline: DEADLINE, ..Options::default() };
-        Client::new(self.network.clone(), self.process.clone(), &self.endpoints, options)
+        Client::with_network(self.network.clone(), self.process.clone(), &self.endpoints, options)
     }
 }
 

@@ -42,9 +42,7 @@ fn rust_client_at(
         address: address(client).to_owned(),
     };
     let endpoints = Endpoints::new(clients.iter().map(endpoint).collect()).expect("at least one");
-    let process = process().process();
-    let network = Network::new(GrpcTransport::new(process.clone()));
-    trunkline_client::Client::new(network, process, &endpoints, options)
+    trunkline_client::Client::builder(endpoints).options(options).connect_lazy()
 }
 
 /// Runs a publisher and a consumer on each of `clients` until the returned load is dropped.

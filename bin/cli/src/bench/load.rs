@@ -160,7 +160,7 @@ fn failover_client(load: &LoadSpec, context: &Context, datacenter: &str) -> Clie
     let endpoints = Endpoints::new(endpoints).expect("the same ones in another order");
     // Keep the configured order, because on one machine all endpoints are equally near.
     let options = Options { prefer_configured_order: true, ..Options::default() };
-    Client::new(context.network.clone(), context.process.clone(), &endpoints, options)
+    Client::with_network(context.network.clone(), context.process.clone(), &endpoints, options)
 }
 
 async fn measure(

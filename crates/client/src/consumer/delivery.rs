@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
-use trunkline_wire::v1::{Message, ReceivedMessage};
-use trunkline_wire::{Status, status};
+use trunkline_api::v1::{Message, ReceivedMessage};
+use trunkline_api::{Status, status};
 
-use super::worker::Command;
+use super::command::Command;
 
 /// A delivered message. Settle it with [`Delivery::ack`], [`Delivery::nack`] or [`Delivery::release`].
 /// Dropping it without settling it nacks it.
@@ -18,9 +18,8 @@ use super::worker::Command;
 pub struct Delivery {
     received: Box<ReceivedMessage>,
     attempt: u32,
-    /// The delivery token, or `None` once the delivery is settled.
     nacks: u32,
-    /// `None` once it is settled.
+    /// The delivery token, or `None` once the delivery is settled.
     token: Option<Bytes>,
     /// Whether the application has received the delivery. Until then, dropping it releases it instead of
     /// nacking it.
@@ -34,7 +33,7 @@ pub struct Delivery {
 pub struct Acked(oneshot::Receiver<Result<(), Status>>);
 
 impl Delivery {
-    pub(super) fn new(delivery: trunkline_wire::v1::Delivery, worker: mpsc::Sender<Command>) -> Self {
+    pub(super) fn new(delivery: trunkline_api::v1::Delivery, worker: mpsc::Sender<Command>) -> Self {
         let received = Box::new(delivery.message.unwrap_or_default());
         let (attempt, nacks, token) = (delivery.attempt, delivery.nacks, Some(delivery.token));
         Self { received, attempt, nacks, token, is_started: false, worker }

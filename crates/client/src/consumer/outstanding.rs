@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use trunkline_api::Status;
+use trunkline_api::v1::{ConsumeExtension, ConsumeNack, ConsumeRequest};
 use trunkline_types::limits::TOKENS_MAX;
-use trunkline_wire::Status;
-use trunkline_wire::v1::{ConsumeExtension, ConsumeNack, ConsumeRequest};
 
 /// The number of renewals per ack deadline period.
 const RENEWALS_PER_DEADLINE: u32 = 3;

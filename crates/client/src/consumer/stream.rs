@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
-use trunkline_ports::{Receiver, Sender, StreamClosed, TrafficClass};
-use trunkline_wire::Status;
-use trunkline_wire::v1::{ConsumeRequest, ConsumeResponse, pop_service};
+use trunkline_api::Status;
+use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, pop_service};
+use trunkline_rpc::{Receiver, Sender, StreamClosed, TrafficClass};
 
 use crate::client::Client;
 

@@ -4,18 +4,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
+use trunkline_api::status::{from_message, reason, reason_of, retry_after};
+use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, ConsumeStart, Delivery as Received, Message};
+use trunkline_api::{Code, Status};
 use trunkline_types::limits::ACK_DEADLINE_DEFAULT;
-use trunkline_wire::status::{from_message, reason, reason_of, retry_after};
-use trunkline_wire::v1::{ConsumeRequest, ConsumeResponse, ConsumeStart, Delivery as Received, Message};
-use trunkline_wire::{Code, Status};
 
-use super::ConsumeOptions;
+use super::command::Command;
 use super::delivery::Delivery;
 use super::outstanding::Outstanding;
 use super::stream::ConsumeStream;
 use crate::client::{Client, IDEMPOTENT};
+use crate::options::ConsumeOptions;
 use crate::retry::{RetryDecision, retry_decision};
 
 /// The capacity of the command channel, which is large enough for one command per unsettled message.
@@ -29,22 +30,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKOFF_STEPS_MAX: u32 = 6;
 /// The delay before a rejected ack is sent again, if the server suggests none.
 const ACK_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// An operation that the application requests from the worker.
-#[derive(Debug)]
-pub(super) enum Command {
-    Ack {
-        token: Bytes,
-        reply: oneshot::Sender<Result<(), Status>>,
-    },
-    Nack {
-        token: Bytes,
-        delay: Option<Duration>,
-    },
-    Release(Bytes),
-    /// Acknowledges an expired range.
-    AckExpiredRange(Bytes),
-}
 
 /// An event that waits for the application to call `next`.
 #[derive(Debug)]

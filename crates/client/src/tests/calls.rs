@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_wire::Code;
-use trunkline_wire::status::{
+use trunkline_api::Code;
+use trunkline_api::status::{
     failed_precondition, is_not_stored, not_stored, overloaded, reason, reason_of, unavailable,
 };
-use trunkline_wire::v1::{AckLevel, ListTopicsRequest, Message, StartPosition};
+use trunkline_api::v1::{AckLevel, ListTopicsRequest, Message, StartPosition};
 
 use super::{Fixture, sleep_ms};
 

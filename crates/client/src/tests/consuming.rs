@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use trunkline_ports::{Receiver, Responder, Router};
-use trunkline_wire::status::{failed_precondition, reason, unavailable};
-use trunkline_wire::v1::{ConsumeRequest, ConsumeResponse, Delivery, ReceivedMessage, pop_service};
-use trunkline_wire::{Code, Status};
+use trunkline_api::status::{failed_precondition, reason, unavailable};
+use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, Delivery, ReceivedMessage, pop_service};
+use trunkline_api::{Code, Status};
+use trunkline_rpc::{Receiver, Responder, Router};
 
 use super::{Fixture, sleep_ms};
 use crate::{ConsumeOptions, Consumer, Event};

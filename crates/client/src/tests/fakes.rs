@@ -5,17 +5,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use trunkline_ports::{Receiver, Responder, Router};
-use trunkline_testkit::{SimulatedNetwork, SimulatedProcess};
-use trunkline_types::checksum;
-use trunkline_wire::Status;
-use trunkline_wire::status::{invalid, to_message};
-use trunkline_wire::v1::{
+use trunkline_api::Status;
+use trunkline_api::status::{invalid, to_message};
+use trunkline_api::v1::{
     AckLevel, AckResponse, Delivery, FetchRequest, FetchResponse, GetReceiptResponse, LargePayload,
     ListTopicsResponse, Message, PopResponse, PushResponse, PushResult, PushStreamRequest,
     PushStreamResponse, PushStreamResult, SeekResponse, Subscription, pop_service, push_service,
     topic_service,
 };
+use trunkline_rpc::{Receiver, Responder, Router};
+use trunkline_testkit::{SimulatedNetwork, SimulatedProcess};
+use trunkline_types::checksum;
 
 /// The chunk size of fetched payloads, in bytes.
 const CHUNK_BYTES: u32 = 1_000;

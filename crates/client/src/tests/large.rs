@@ -5,9 +5,9 @@ use std::io;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use trunkline_wire::status::{disk_full, is_not_stored, not_stored};
-use trunkline_wire::v1::{AckLevel, Message};
-use trunkline_wire::{Code, Status, status};
+use trunkline_api::status::{disk_full, is_not_stored, not_stored};
+use trunkline_api::v1::{AckLevel, Message};
+use trunkline_api::{Code, Status, status};
 
 use super::Fixture;
 use crate::{PayloadSource, StreamOptions};

@@ -1,9 +1,9 @@
 //! Tests that messages with producer IDs are retried safely after any failure.
 
 use futures::future::join_all;
-use trunkline_wire::Status;
-use trunkline_wire::status::{is_not_stored, not_stored, producer_limit, reason, reason_of, unavailable};
-use trunkline_wire::v1::{AckLevel, Message};
+use trunkline_api::Status;
+use trunkline_api::status::{is_not_stored, not_stored, producer_limit, reason, reason_of, unavailable};
+use trunkline_api::v1::{AckLevel, Message};
 
 use super::{Fixture, sleep_ms};
 use crate::{PendingPush, PushOutcome, PushStream, StreamOptions};

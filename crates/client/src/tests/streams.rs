@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use trunkline_api::status::{is_not_stored, not_stored, reason, unavailable, with_metadata};
+use trunkline_api::v1::Message;
+use trunkline_api::{Code, Status};
 use trunkline_types::limits::BATCH_MESSAGES_MAX;
-use trunkline_wire::status::{is_not_stored, not_stored, reason, unavailable, with_metadata};
-use trunkline_wire::v1::Message;
-use trunkline_wire::{Code, Status};
 
 use super::{Fixture, sleep_ms};
 use crate::{PendingPush, PushOutcome, PushStream, StreamOptions};

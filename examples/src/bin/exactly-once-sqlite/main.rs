@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use ledger::Ledger;
-use trunkline_examples::client;
+use trunkline_examples::connect;
 
 /// The maximum number of messages in one transaction.
 const BATCH_SIZE: u32 = 100;
@@ -27,7 +27,7 @@ async fn main() -> anyhow::Result<()> {
     let (Some(topic), Some(file)) = (arguments.next(), arguments.next()) else {
         bail!("usage: exactly-once-sqlite TOPIC DATABASE");
     };
-    let client = client()?;
+    let client = connect().await?;
     let mut ledger = Ledger::open(&file)?;
     loop {
         let position = ledger.position(&topic)?;

@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use trunkline_client::{Client, Endpoint, Endpoints, Options};
+use trunkline_client::{Client, Endpoint, Endpoints};
 use trunkline_integration::collector::{Collector, Span};
 use trunkline_integration::{Dev, eventually};
-use trunkline_ports::Network;
-use trunkline_runtime::OsProcess;
-use trunkline_transport::GrpcTransport;
 use trunkline_wire::v1::{AckLevel, Message};
 
 const WAIT: Duration = Duration::from_secs(60);
@@ -31,9 +28,7 @@ fn find_span<'a>(spans: &'a [Span], parent: Option<&Span>, node: &str, name: &st
 fn sdk_client(at: &trunkline_integration::Client) -> Client {
     let endpoint = Endpoint { datacenter: at.name().into(), address: at.address().into() };
     let endpoints = Endpoints::new(vec![endpoint]).expect("one");
-    let process = OsProcess::new(|reason| panic!("the client's process ends: {reason}")).process();
-    let network = Network::new(GrpcTransport::new(process.clone()));
-    Client::new(network, process, &endpoints, Options::default())
+    Client::builder(endpoints).connect_lazy()
 }
 
 #[tokio::test]

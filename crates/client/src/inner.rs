@@ -1,0 +1,116 @@
+//! The state that all clones of a client share: the endpoints, their ranking and the retry budget.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use trunkline_rpc::{Network, Peer, Process, TrafficClass};
+
+use crate::endpoints::{Endpoint, Endpoints};
+use crate::options::Options;
+use crate::ranking::EndpointRanking;
+use crate::retry::RetryBudget;
+
+/// The first step of the exponential retry backoff. The delay is jittered between half of the step and the
+/// full step.
+const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// The shared state of a client. An endpoint is identified by its index in configuration order.
+#[derive(Debug)]
+pub(crate) struct Inner {
+    pub(crate) network: Network,
+    pub(crate) process: Process,
+    pub(crate) options: Options,
+    endpoints: Vec<Endpoint>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    ranking: EndpointRanking,
+    budget: RetryBudget,
+    /// The endpoint that served the last call that could have gone to any of them.
+    serving: Option<usize>,
+    failovers: u64,
+}
+
+impl Inner {
+    pub(crate) fn new(network: Network, process: Process, endpoints: &Endpoints, options: Options) -> Self {
+        let endpoints: Vec<Endpoint> = endpoints.iter().cloned().collect();
+        let state = State {
+            ranking: EndpointRanking::new(endpoints.len()),
+            budget: RetryBudget::new(Instant::now()),
+            serving: None,
+            failovers: 0,
+        };
+        Self { network, process, options, endpoints, state: Mutex::new(state) }
+    }
+
+    pub(crate) fn peer(&self, endpoint: usize, class: TrafficClass) -> Peer {
+        Peer::new(self.endpoints[endpoint].address.as_str(), class)
+    }
+
+    pub(crate) fn endpoint_count(&self) -> usize {
+        self.endpoints.len()
+    }
+
+    pub(crate) fn datacenter(&self, endpoint: usize) -> &str {
+        &self.endpoints[endpoint].datacenter
+    }
+
+    /// Records the round-trip time of a successful ping.
+    pub(crate) fn record_ping(&self, endpoint: usize, round_trip: Duration) {
+        let round_trip = if self.options.prefer_configured_order { Duration::ZERO } else { round_trip };
+        self.state().ranking.record_ping(endpoint, round_trip);
+    }
+
+    /// Records a failure, which moves the endpoint to the end of the ranking for a while.
+    pub(crate) fn record_failure(&self, endpoint: usize) {
+        self.state().ranking.record_failure(endpoint, Instant::now());
+    }
+
+    /// Records a successful call. A call that `could_fail_over` counts as a failover if the previous such call was
+    /// served by another endpoint.
+    pub(crate) fn record_success(&self, endpoint: usize, could_fail_over: bool) {
+        let mut state = self.state();
+        state.ranking.record_success(endpoint);
+        if could_fail_over && state.serving.replace(endpoint).is_some_and(|last| last != endpoint) {
+            state.failovers += 1;
+        }
+    }
+
+    pub(crate) fn failovers(&self) -> u64 {
+        self.state().failovers
+    }
+
+    /// Returns the endpoints, best first.
+    pub(crate) fn ranked_endpoints(&self) -> Vec<usize> {
+        self.state().ranking.order(Instant::now())
+    }
+
+    /// Takes one retry from the retry budget. Returns false if the budget is used up.
+    pub(crate) fn withdraw(&self) -> bool {
+        self.state().budget.withdraw(Instant::now())
+    }
+
+    /// Credits the retry budget for a new call.
+    pub(crate) fn deposit(&self) {
+        self.state().budget.deposit();
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the jittered backoff after `times` failed attempts, or zero if there were none.
+    pub(crate) fn backoff(&self, failures: u32) -> Duration {
+        if failures == 0 {
+            return Duration::ZERO;
+        }
+        let step = BACKOFF_INITIAL.saturating_mul(1 << (failures - 1).min(10)).min(BACKOFF_MAX);
+        let half = step / 2;
+        let micros = u64::try_from(half.as_micros()).unwrap_or(u64::MAX).max(1);
+        half + Duration::from_micros(self.process.random() % micros)
+    }
+}

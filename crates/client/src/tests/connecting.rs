@@ -1,0 +1,39 @@
+//! Tests of [`Client::connect`] over TCP.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use trunkline_api::status::invalid;
+use trunkline_api::v1::{DeleteTopicResponse, push_service, topic_service};
+use trunkline_rpc::{Process, Router};
+use trunkline_transport::{BoundSocket, Listener, ListenerKind, Routes};
+
+use crate::tokio_process::TokioProcess;
+use crate::{Client, ConnectError};
+
+/// An address that refuses connections.
+const CLOSED: &str = "127.0.0.1:1";
+
+#[tokio::test]
+async fn connect_needs_only_one_reachable_datacenter() {
+    let routes = Routes::default();
+    routes.replace(
+        Router::new()
+            .unary(push_service::GET_RECEIPT, |_, _| async { Err(invalid("receipt", "is not a receipt")) })
+            .unary(topic_service::DELETE_TOPIC, |_, _| async { Ok(DeleteTopicResponse { deleted: true }) }),
+    );
+    let bound = BoundSocket::bind("127.0.0.1:0").await.unwrap();
+    let endpoints = format!("nyc={CLOSED},sea={}", bound.address().unwrap());
+    let process = Process::new(TokioProcess(Handle::current()));
+    let _listener = Listener::serve(bound, ListenerKind::Internal, routes, Arc::new(|| true), &process);
+
+    let client = Client::connect(&endpoints).await.unwrap();
+    assert!(client.delete_topic("t").await.unwrap());
+}
+
+#[tokio::test]
+async fn connect_reports_invalid_and_unreachable_endpoints() {
+    assert!(matches!(Client::connect("nyc").await, Err(ConnectError::InvalidEndpoints(_))));
+    let error = Client::connect(&format!("nyc={CLOSED}")).await.unwrap_err();
+    assert!(error.to_string().starts_with(&format!("no endpoint is reachable: {CLOSED}")), "{error}");
+}
