@@ -96,7 +96,8 @@ impl Consumer {
     /// Stops consuming and releases the prefetched messages, so that they do not count as failed attempts.
     ///
     /// Resolves when the application has settled or dropped every [`Delivery`] and a server has been
-    /// informed. It retries while no server is reachable, so use a timeout.
+    /// informed. If no server is reachable, it gives up about 10 s after the last delivery was settled. The
+    /// messages are then redelivered when their ack deadlines pass.
     pub async fn close(self) {
         drop(self.events);
         self.worker.closed().await;

@@ -23,8 +23,8 @@ use crate::retry::{RetryDecision, retry_decision};
 pub(super) const COMMANDS_MAX: usize = 200_000;
 /// The extra capacity of the event channel for expired ranges.
 pub(super) const EXPIRED_RANGES_MAX: usize = 1_024;
-/// The time to wait for pending acks after the consumer is dropped. A stream that lives longer than this also
-/// resets the backoff.
+/// The time to complete pending acks, nacks and releases, once the application has dropped the consumer and
+/// settled all deliveries. A stream that lives longer than this also resets the backoff.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The failure count at which the reconnect backoff stops growing.
 const BACKOFF_STEPS_MAX: u32 = 6;
@@ -55,6 +55,8 @@ pub(super) struct Worker {
     received_count: u64,
     /// The ack deadline that the server last reported.
     ack_deadline: Duration,
+    /// The time at which pending operations are abandoned. See [`Worker::update_close_deadline`].
+    close_deadline: Option<Instant>,
 }
 
 impl Worker {
@@ -86,6 +88,7 @@ impl Worker {
             unused_credit: (0, 0),
             received_count: 0,
             ack_deadline: ACK_DEADLINE_DEFAULT,
+            close_deadline: None,
         }
     }
 
@@ -117,10 +120,27 @@ impl Worker {
             let pause = if failures == 1 { Duration::ZERO } else { self.client.inner.backoff(failures) };
             tracing::debug!(%status, ?pause, "consume stream ended, reconnecting");
             sleep_until(Instant::now() + pause).await;
-            if self.events.is_closed() && self.outstanding.is_settled() {
+            if self.events.is_closed() && self.should_stop_reconnecting() {
                 return;
             }
         }
+    }
+
+    /// Returns whether a dropped consumer has nothing left to send, or has run out of time to send it.
+    fn should_stop_reconnecting(&mut self) -> bool {
+        while let Ok(command) = self.commands.try_recv() {
+            self.handle_command(command);
+        }
+        let close_deadline = self.update_close_deadline();
+        self.outstanding.is_settled() || close_deadline.is_some_and(|deadline| deadline <= Instant::now())
+    }
+
+    /// Returns the time at which the worker gives up, or `None` while the application can still request
+    /// operations. The timeout starts when the consumer is dropped and no delivery is unsettled, and it spans all
+    /// later streams.
+    fn update_close_deadline(&mut self) -> Option<Instant> {
+        let is_abandoned = self.events.is_closed() && self.outstanding.unsettled_totals().0 == 0;
+        is_abandoned.then(|| *self.close_deadline.get_or_insert_with(|| Instant::now() + CLOSE_TIMEOUT))
     }
 
     async fn fail(mut self, status: Status) {
@@ -138,11 +158,11 @@ impl Worker {
         let mut first = self.credit_request().unwrap_or_default();
         first.start = Some(self.start.clone());
         let mut stream = ConsumeStream::open(&self.client, endpoint, first, open_deadline).await?;
-        let (events, mut close_deadline) = (self.events.clone(), None);
+        let (events, mut is_stopping) = (self.events.clone(), false);
         self.outstanding.renew_within(Instant::now(), self.ack_deadline);
         loop {
-            if close_deadline.is_none() && self.events.is_closed() {
-                close_deadline = Some(Instant::now() + CLOSE_TIMEOUT);
+            if !is_stopping && self.events.is_closed() {
+                is_stopping = true;
                 // Send `stop` first, so that released messages are not delivered to this stream again.
                 stream.send(ConsumeRequest { stop: true, ..ConsumeRequest::default() });
             }
@@ -150,10 +170,11 @@ impl Worker {
                 self.outstanding.next_request().into_iter().for_each(|request| stream.send(request));
                 self.credit_request().into_iter().for_each(|request| stream.send(request));
             }
-            if close_deadline.is_some() && self.outstanding.is_settled() && stream.is_send_idle() {
+            if is_stopping && self.outstanding.is_settled() && stream.is_send_idle() {
                 stream.close(Instant::now() + CLOSE_TIMEOUT).await;
                 return Ok(());
             }
+            let close_deadline = self.update_close_deadline();
             tokio::select! {
                 biased;
                 response = stream.next() => self.handle_response(response?),
@@ -164,8 +185,8 @@ impl Worker {
                     renewals.into_iter().for_each(|request| stream.send(request));
                 }
                 () = sleep_until_or_forever(self.outstanding.acks_paused_until()) => self.outstanding.pause_acks(None),
-                () = events.closed(), if close_deadline.is_none() => {}
-                () = sleep_until_or_forever(close_deadline.filter(|_| self.outstanding.unsettled_totals().0 == 0)) => return Ok(()),
+                () = events.closed(), if !is_stopping => {}
+                () = sleep_until_or_forever(close_deadline) => return Ok(()),
             }
         }
     }

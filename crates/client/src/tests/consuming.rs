@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use trunkline_api::status::{failed_precondition, reason, unavailable};
 use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, Delivery, ReceivedMessage, pop_service};
 use trunkline_api::{Code, Status};
@@ -274,4 +275,29 @@ async fn close_releases_prefetched_messages() {
     consumer.close().await;
     let returned = servers.with(|state| (state.nacked.clone(), state.released.clone()));
     assert_eq!(returned, (vec![token(1)], vec![token(2), token(3), token(4)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_consumer_gives_up_on_unreachable_servers() {
+    let fixture = Fixture::new();
+    let servers = Servers::install(&fixture);
+    servers.push(1..=3);
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
+    let first = next(&mut consumer).await;
+    fixture.servers.iter().for_each(|server| server.process.crash());
+    let acked = first.ack();
+    timeout(Duration::from_secs(30), consumer.close()).await.expect("the worker stops");
+    assert_eq!(acked.await.expect_err("no server confirmed the ack").code(), Code::Unavailable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn delivery_can_be_acked_long_after_drop() {
+    let fixture = Fixture::new();
+    let servers = Servers::install(&fixture);
+    servers.push([1]);
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
+    let first = next(&mut consumer).await;
+    drop(consumer);
+    sleep_ms(60_000).await;
+    first.ack().await.expect("the close timeout starts only now");
 }
