@@ -110,6 +110,29 @@ pub fn owners(packages: &[Package]) -> Vec<Violation> {
     violations
 }
 
+/// Checks that `root` depends on no workspace members other than `allowed`, directly or indirectly.
+/// Dev-dependencies are exempt.
+pub fn reaches_only(packages: &[Package], root: &str, allowed: &[&str]) -> Vec<Violation> {
+    let member = |name: &str| packages.iter().find(|package| package.name == name);
+    let Some(start) = member(root) else { return vec![format!("{root} is not a workspace member")] };
+    let (mut pending, mut visited, mut violations) = (vec![start], BTreeSet::new(), Vec::new());
+    while let Some(package) = pending.pop() {
+        let shipped =
+            package.dependencies.iter().filter(|dependency| dependency.kind != DependencyKind::Development);
+        for dependency in shipped.filter_map(|dependency| member(&dependency.name)) {
+            if !allowed.contains(&dependency.name.as_str()) {
+                violations.push(format!(
+                    "{} depends on {}, which {root} must not need",
+                    package.name, dependency.name
+                ));
+            } else if visited.insert(&dependency.name) {
+                pending.push(dependency);
+            }
+        }
+    }
+    violations
+}
+
 /// Checks that a member inherits its dependencies, lints and package keys from the workspace. A member may
 /// add features, for example those of tokio that its tests need.
 ///
@@ -241,6 +264,24 @@ mod tests {
         assert!(violations[0].starts_with("trunkline-push depends on rocksdb"));
         assert!(violations[1].starts_with("trunkline-push depends on openraft-rt"));
         assert!(violations[2].starts_with("trunkline-pop depends on protox"));
+    }
+
+    #[test]
+    fn indirect_dependencies_are_reported() {
+        let packages = [
+            package(
+                "client",
+                Some(2),
+                &[("api", DependencyKind::Normal), ("wire", DependencyKind::Development)],
+            ),
+            package("api", Some(1), &[("wire", DependencyKind::Build), ("serde", DependencyKind::Normal)]),
+            package("wire", Some(0), &[]),
+        ];
+        assert_eq!(
+            reaches_only(&packages, "client", &["api"]),
+            ["api depends on wire, which client must not need"]
+        );
+        assert_eq!(reaches_only(&packages, "client", &["api", "wire"]), Vec::<String>::new());
     }
 
     const GOOD: &str = r#"

@@ -37,6 +37,25 @@ fn restricted_dependencies_stay_with_owners() {
     assert_none(manifests::owners(&packages()));
 }
 
+/// The client must not pull in the protocol between nodes, the server or the WAN emulation.
+#[test]
+fn client_depends_only_on_public_crates() {
+    let public = ["trunkline-api", "trunkline-channel", "trunkline-rpc", "trunkline-types"];
+    assert_none(manifests::reaches_only(&packages(), "trunkline-client", &public));
+}
+
+#[test]
+fn examples_depend_only_on_the_client() {
+    let examples = packages().into_iter().find(|package| package.name == "trunkline-examples").unwrap();
+    let shipped = examples
+        .dependencies
+        .into_iter()
+        .filter(|dependency| dependency.kind == manifests::DependencyKind::Normal);
+    let ours: Vec<_> =
+        shipped.map(|dependency| dependency.name).filter(|name| name.starts_with("trunkline-")).collect();
+    assert_eq!(ours, ["trunkline-client"]);
+}
+
 #[test]
 fn members_inherit_from_workspace() {
     let members = files(&["Cargo.toml"]).into_iter();
