@@ -18,67 +18,77 @@
 //!
 //! # Modules
 //!
-//! - [`effect`]: events and effects.
-//! - [`token`]: the signed tokens of deliveries and expired ranges.
-//! - [`policy`]: the subscription options that affect delivery.
-//! - [`locality`]: decides when the dispatcher should move to another datacenter.
-//! - `serving`: answers waiting Pops. `settling`: handles acks, nacks, releases and deadline extensions.
-//! - `ack_tracker`: acknowledged IDs and their commits.
-//! - `outstanding`: unacknowledged messages, with `history` for their attempts, and `keys` and `ready` for
-//!   their order.
-//! - `expired_ranges`: IDs that can no longer be delivered.
-//! - `prefetch`: messages in memory. `reading`: reads from stores.
-//! - `reserving`: acknowledges messages in advance for ack mode IMMEDIATE.
-
-pub mod effect;
-pub mod locality;
-pub mod policy;
-pub mod token;
+//! This file handles the events, validates tokens and builds the responses. Each submodule owns a part of the
+//! state:
+//!
+//! | module | contents |
+//! |---|---|
+//! | `client`, `effect`, `policy` | The inputs and outputs. |
+//! | `waiting` | Pops that have no response yet. |
+//! | `outstanding` | Unacknowledged messages, with `history` for their attempts, and `keys` and `ready` for their order. |
+//! | `redelivery` | Decides when a message is redelivered, and which attempts count. |
+//! | `ack_tracker` | Acknowledged IDs and their commits. |
+//! | `expired_ranges` | IDs that can no longer be delivered. |
+//! | `prefetch`, `reading` | Messages in memory, and the reads that fetch them. |
+//! | `reserving` | Acknowledgements in advance, for ack mode IMMEDIATE. |
+//! | `locality` | Decides when the dispatcher should move to another datacenter. |
 
 mod ack_tracker;
+mod client;
+mod effect;
 mod expired_ranges;
 mod history;
 mod keys;
+mod locality;
 mod outstanding;
+mod policy;
 mod prefetch;
 mod reading;
 mod ready;
+mod redelivery;
 mod reserving;
-mod serving;
-mod settling;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
 mod tests;
+mod waiting;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
+use std::mem;
 
-use trunkline_types::limits::WAITING_POPS_MAX;
-use trunkline_types::{FencingToken, Generation, IntervalSet};
+use trunkline_types::limits::{
+    DEAD_LETTERS_AT_ONCE, DELIVERY_WINDOW_MAX, UNCOMMITTED_DELIVERIES_MAX, WAITING_POPS_MAX,
+};
+use trunkline_types::{FencingToken, Generation, IntervalSet, MessageId};
 
+pub use client::{Client, Key, KeyShard};
 pub use effect::{
     AckRejection, DeliveredMessage, Effect, Event, ExhaustedMessage, ExpiredTokens, Pop, PopRejection,
     StoreRead,
 };
-pub use keys::{Key, KeyShard};
 pub use locality::Locality;
-pub use outstanding::Client;
 pub use policy::Policy;
 pub use prefetch::Payload;
-pub use token::{DeliveryToken, ExpiredRangeToken, InvalidToken, Token, TokenKey, subscription_check};
 
 use crate::position::{AckMode, AttemptCounts};
-use ack_tracker::AckTracker;
+use crate::token::{DeliveryToken, ExpiredRangeToken, Token, TokenKey, TokenSigner};
+use ack_tracker::{AckTracker, ClientAttempts, WaitingAck};
 use expired_ranges::ExpiredRanges;
-use outstanding::Outstanding;
+use history::{Attempt, DeliveryHistory};
+use keys::KeyOwner;
+use outstanding::{Outstanding, TokenValidity};
 use prefetch::PrefetchBuffer;
-use reading::Reading;
-use reserving::Reserving;
-use serving::WaitingPop;
+use reading::{InFlightRead, ReadNeed, ReadScheduler};
+use redelivery::Redelivery;
+use reserving::Reservations;
+use waiting::{Blocked, WaitingPops};
+
+/// The delay of a dead letter while the maximum number of others are in flight.
+const DEAD_LETTER_DELAY_MS: u64 = 1_000;
 
 /// The committed state of a subscription that a pop server has acquired. A [`Dispatcher`] starts from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ownership {
-    /// The [`subscription_check`] of the subscription.
+    /// The [`subscription_check`](crate::token::subscription_check) of the subscription.
     pub check: u32,
     /// The secret that signs the subscription's tokens.
     pub token_key: TokenKey,
@@ -89,11 +99,11 @@ pub struct Ownership {
     /// The fencing token that this dispatcher acquired.
     pub fencing_token: FencingToken,
     /// The first message ID of this generation.
-    pub start_id: u64,
+    pub start_id: MessageId,
     /// The IDs whose acknowledgement is committed.
     pub acknowledged: IntervalSet,
     /// The committed counts of failed attempts, by message ID.
-    pub counts: BTreeMap<u64, AttemptCounts>,
+    pub counts: BTreeMap<MessageId, AttemptCounts>,
     /// The subscription's delivery options.
     pub policy: Policy,
 }
@@ -102,26 +112,22 @@ pub struct Ownership {
 /// `M` is the message type. See the [module documentation](self).
 #[derive(Debug)]
 pub struct Dispatcher<M> {
-    check: u32,
-    token_key: TokenKey,
-    instance: u64,
-    generation: Generation,
-    fencing_token: FencingToken,
+    signer: TokenSigner,
     policy: Policy,
     acks: AckTracker,
     outstanding: Outstanding,
+    redelivery: Redelivery,
     /// Failed attempts under earlier dispatchers, by message ID.
-    counts: BTreeMap<u64, AttemptCounts>,
+    counts: BTreeMap<MessageId, AttemptCounts>,
     buffer: PrefetchBuffer<M>,
-    reading: Reading,
-    reserving: Reserving,
-    /// Pops that have no response yet, oldest first.
-    waiting: VecDeque<WaitingPop>,
+    reads: ReadScheduler,
+    reservations: Reservations,
+    waiting: WaitingPops,
     expired_ranges: ExpiredRanges,
     /// Messages for the dead-letter topic, each with the number of the commit that must succeed first.
     dead_letters: Vec<(u64, ExhaustedMessage<M>)>,
     /// The first ID that retention has not removed, as far as the stores have reported.
-    earliest: u64,
+    earliest: MessageId,
     /// Whether the subscription should move to another server. It moves once no client holds a message,
     /// because the next dispatcher would deliver those messages again.
     should_move: bool,
@@ -133,26 +139,29 @@ pub struct Dispatcher<M> {
 impl<M: Payload> Dispatcher<M> {
     /// Creates a dispatcher that has no deliveries outstanding.
     pub fn new(ownership: Ownership) -> Self {
-        let start_id = ownership.start_id.max(1);
+        let start_id = ownership.start_id.max(MessageId::FIRST);
         let acks = AckTracker::new(ownership.fencing_token, start_id, ownership.acknowledged);
         let buffer = PrefetchBuffer::new(acks.lowest());
         Self {
-            check: ownership.check,
-            token_key: ownership.token_key,
-            instance: ownership.instance,
-            generation: ownership.generation,
-            fencing_token: ownership.fencing_token,
+            signer: TokenSigner {
+                key: ownership.token_key,
+                check: ownership.check,
+                instance: ownership.instance,
+                generation: ownership.generation,
+                fencing_token: ownership.fencing_token,
+            },
             policy: ownership.policy,
             acks,
             outstanding: Outstanding::default(),
+            redelivery: Redelivery::default(),
             counts: ownership.counts,
             buffer,
-            reading: Reading::default(),
-            reserving: Reserving::default(),
-            waiting: VecDeque::new(),
+            reads: ReadScheduler::default(),
+            reservations: Reservations::default(),
+            waiting: WaitingPops::default(),
             expired_ranges: ExpiredRanges::default(),
             dead_letters: Vec::new(),
-            earliest: 0,
+            earliest: MessageId(0),
             should_move: false,
             releasing: false,
             ended: false,
@@ -161,35 +170,37 @@ impl<M: Payload> Dispatcher<M> {
 
     /// Handles one event at time `now_ms`, and appends the resulting effects to `effects`.
     pub fn step(&mut self, now_ms: u64, event: Event<M>, effects: &mut Vec<Effect<M>>) {
-        let expired = self.outstanding.expire(now_ms, &self.policy);
-        self.acks.record_counts(expired, now_ms);
+        let counts = self.redelivery.expire(&mut self.outstanding, now_ms, &self.policy);
+        self.acks.record_counts(counts, now_ms);
         self.expired_ranges.expire(now_ms);
         match event {
             Event::Pop(pop) => self.pop(now_ms, pop, effects),
             Event::Ack { ack, tokens, deadline_ms } => self.ack(now_ms, ack, &tokens, deadline_ms, effects),
             Event::Nack { ack, tokens } => self.nack(now_ms, ack, &tokens, effects),
-            Event::ReleaseDeliveries { ack, tokens } => self.release_deliveries(ack, &tokens, effects),
+            Event::ReleaseDeliveries { ack, tokens } => {
+                self.release_deliveries(now_ms, ack, &tokens, effects)
+            }
             Event::Extend { ack, tokens } => self.extend(ack, &tokens, effects),
             Event::Disconnected { client } => self.on_disconnect(&client, now_ms),
             Event::Stopped { client } => self.on_stop(&client, now_ms),
-            Event::Cancelled { pops } => self.waiting.retain(|waiting| !pops.contains(&waiting.pop.number)),
+            Event::Cancelled { pops } => self.waiting.cancel(|pop| pops.contains(&pop.number)),
             Event::Undelivered { deliveries, expired } => self.undo_deliveries(&deliveries, &expired),
             Event::DeadLettered { id } => self.on_dead_lettered(id, now_ms),
             Event::DeadLetterFailed { id, retry_ms } => {
                 self.outstanding.dead_lettering_failed(id, now_ms + retry_ms)
             }
-            Event::Read { number, first_id, messages, has_more: more, earliest } => {
+            Event::Read { number, first_id, messages, has_more, earliest } => {
                 self.expire_below(earliest);
-                self.read(now_ms, number, (first_id..).zip(messages), more);
+                self.on_read(now_ms, number, first_id.up_to(MessageId::MAX).zip(messages), has_more);
             }
             Event::Trimmed { earliest } => self.expire_below(earliest),
-            Event::Lost { number, id } => self.lost(now_ms, number, id),
-            Event::ReadFailed { number, retry_ms, corrupt_id: damaged } => {
-                self.read_failed(now_ms, number, retry_ms, damaged);
+            Event::Lost { number, id } => self.on_lost(now_ms, number, id),
+            Event::ReadFailed { number, retry_ms, corrupt_id } => {
+                self.reads.failed(now_ms, number, retry_ms, corrupt_id);
             }
             Event::Committed { number } => {
                 let committed = self.acks.committed(number, effects);
-                self.on_reservation_committed(&committed);
+                self.reservations.on_commit(&mut self.outstanding, &committed);
                 let dead = self.dead_letters.extract_if(.., |(commit, _)| *commit <= number);
                 effects.extend(dead.map(|(_, dead)| Effect::DeadLetter(dead)));
             }
@@ -227,8 +238,8 @@ impl<M: Payload> Dispatcher<M> {
             self.expired_ranges.next_due(),
             self.acks.wake_at(self.releasing),
             self.acks.next_ack_deadline(),
-            self.reading.wake_at(),
-            self.waiting_until(),
+            self.reads.wake_at(),
+            self.waiting.next_timeout(&self.reads, self.releasing),
         ]
         .into_iter()
         .flatten()
@@ -237,12 +248,12 @@ impl<M: Payload> Dispatcher<M> {
 
     /// Returns the subscription's position: the highest ID up to which all IDs are acknowledged. This
     /// includes acknowledgements that are not committed yet.
-    pub fn position(&self) -> u64 {
+    pub fn position(&self) -> MessageId {
         self.acks.lowest() - 1
     }
 
     /// Returns the IDs of the messages whose [`Effect::DeadLetter`] is waiting for a commit.
-    pub fn pending_dead_letters(&self) -> impl Iterator<Item = u64> {
+    pub fn pending_dead_letters(&self) -> impl Iterator<Item = MessageId> {
         self.dead_letters.iter().map(|(_, dead)| dead.id)
     }
 
@@ -253,7 +264,7 @@ impl<M: Payload> Dispatcher<M> {
 
     /// Returns this dispatcher's fencing token.
     pub fn fencing_token(&self) -> FencingToken {
-        self.fencing_token
+        self.signer.fencing_token
     }
 
     /// Returns whether the dispatcher can be released without losing an acknowledgement or redelivering a
@@ -293,7 +304,7 @@ impl<M: Payload> Dispatcher<M> {
     pub fn evict(&mut self) {
         if self.waiting.is_empty() {
             self.buffer.clear();
-            self.reading.stop();
+            self.reads.stop();
         } else {
             self.buffer.evict_delivered();
         }
@@ -309,8 +320,9 @@ impl<M: Payload> Dispatcher<M> {
         self.buffer.advance(self.acks.first_missing(self.buffer.next()));
         let missing = self.serve(now_ms, effects);
         self.reserve(now_ms);
-        self.time_out(now_ms, effects);
-        self.read_if_needed(now_ms, missing, effects);
+        self.waiting.time_out(now_ms, &self.reads, self.releasing, effects);
+        let need = missing.map_or_else(|| self.prefetch_need(), ReadNeed::Refetch);
+        effects.extend(self.reads.next_read(now_ms, need).map(Effect::Read));
         self.acks.time_out_acks(now_ms, effects);
         self.acks.commit_if_due(now_ms, self.releasing, effects);
         if self.releasing && self.acks.is_settled() {
@@ -330,14 +342,15 @@ impl<M: Payload> Dispatcher<M> {
             Client::Anonymous if settles_previous => self.acknowledge_all_of(&Client::Anonymous, now_ms),
             Client::Anonymous => pop.client = Client::TokensOnly,
             Client::Named(_) if settles_previous => {
-                let counts = self.outstanding.fail_unacknowledged(&pop.client, &self.policy);
+                let counts =
+                    self.redelivery.fail_unacknowledged(&mut self.outstanding, &pop.client, &self.policy);
                 self.acks.record_counts(counts, now_ms);
                 self.expired_ranges.requeue_all(&pop.client);
-                self.replace(&pop.client, effects);
+                self.waiting.replace(&pop.client, effects);
             }
-            Client::Named(_) => self.replace(&pop.client, effects),
+            Client::Named(_) => self.waiting.replace(&pop.client, effects),
             Client::Stream(_) => {
-                self.replace(&pop.client, effects);
+                self.waiting.replace(&pop.client, effects);
                 self.outstanding.undo_round(&pop.client, pop.round);
             }
             Client::TokensOnly => {}
@@ -348,12 +361,13 @@ impl<M: Payload> Dispatcher<M> {
             return;
         }
         let keeps_deliveries = settles_previous && matches!(pop.client, Client::Named(_));
-        let has_redeliveries = keeps_deliveries && self.outstanding.next_held_by(&pop.client, 0).is_some();
-        self.waiting.push_back(WaitingPop::new(now_ms, self.reading.started(), pop, has_redeliveries));
+        let has_redeliveries =
+            keeps_deliveries && self.outstanding.next_held_by(&pop.client, MessageId(0)).is_some();
+        self.waiting.push(now_ms, &self.reads, pop, has_redeliveries);
     }
 
     /// Returns the lowest ID that is neither acknowledged nor expired.
-    fn lowest(&self) -> u64 {
+    fn lowest(&self) -> MessageId {
         let mut id = self.acks.lowest();
         loop {
             let next = self.acks.first_missing(self.expired_ranges.first_unexpired(id));
@@ -367,13 +381,618 @@ impl<M: Payload> Dispatcher<M> {
     /// Ends the dispatcher, and redirects all waiting Pops and acks to its successor.
     fn end(&mut self, effects: &mut Vec<Effect<M>>) {
         self.ended = true;
-        for waiting in self.waiting.drain(..) {
-            effects
-                .push(Effect::PopRejected { pop: waiting.pop.number, reason: PopRejection::NotDispatcher });
-        }
+        self.waiting.reject_all(PopRejection::NotDispatcher, effects);
         for ack in self.acks.take_acks() {
             effects.push(Effect::AckRejected { ack: ack.number, reason: AckRejection::NotDispatcher });
         }
         effects.push(Effect::Ended);
+    }
+}
+
+/// A Pop response under construction.
+struct Response<M> {
+    owner: KeyOwner,
+    deliveries: Vec<DeliveredMessage<M>>,
+    bytes: u64,
+}
+
+/// Building responses.
+///
+/// A response first contains the messages that the client holds and has not acknowledged, then pending
+/// messages, and then new ones. A message is skipped while another recipient holds its key.
+impl<M: Payload> Dispatcher<M> {
+    /// Responds to the waiting Pops that can receive something, oldest first. Returns the first evicted ID
+    /// that one of them needs.
+    fn serve(&mut self, now_ms: u64, effects: &mut Vec<Effect<M>>) -> Option<MessageId> {
+        if self.releasing || self.waiting.is_empty() {
+            return None;
+        }
+        let mut missing = None;
+        // Once an ordinary Pop is blocked, all later ordinary Pops are blocked for the same reason.
+        let mut exhausted: Option<Blocked> = None;
+        let mut waiting = mem::take(&mut self.waiting);
+        waiting.serve(|pop, has_redeliveries| {
+            let is_ordinary =
+                !has_redeliveries && pop.shard.is_none() && !self.outstanding.has_own(&pop.into());
+            if is_ordinary && let Some(blocked) = exhausted {
+                return Err(blocked);
+            }
+            let response = self.build_response(pop, has_redeliveries, now_ms).inspect_err(|&blocked| {
+                if let Blocked::Evicted(id) = blocked {
+                    missing.get_or_insert(id);
+                }
+                if is_ordinary && blocked != Blocked::Isolation {
+                    exhausted = Some(blocked);
+                }
+            })?;
+            effects.push(response);
+            Ok(())
+        });
+        self.waiting = waiting;
+        missing
+    }
+
+    /// Builds the response to `pop`, or returns why it would be empty.
+    fn build_response(
+        &mut self,
+        pop: &Pop,
+        has_redeliveries: bool,
+        now_ms: u64,
+    ) -> Result<Effect<M>, Blocked> {
+        let mut response = Response { owner: pop.into(), deliveries: Vec::new(), bytes: 0 };
+        let stopped = self
+            .add_held(pop, has_redeliveries, now_ms, &mut response)
+            .and_then(|()| self.add_pending(pop, now_ms, &mut response))
+            .and_then(|()| self.add_new(pop, now_ms, &mut response));
+        let expired = self.report_expired_ranges(&pop.client, now_ms);
+        match stopped {
+            Err(Some(blocked)) if response.deliveries.is_empty() && expired.is_empty() => Err(blocked),
+            _ => Ok(Effect::Deliver { pop: pop.number, deliveries: response.deliveries, expired }),
+        }
+    }
+
+    fn report_expired_ranges(&mut self, client: &Client, now_ms: u64) -> Vec<ExpiredRangeToken> {
+        let ranges = self.expired_ranges.take(client, now_ms + self.policy.ack_deadline_ms);
+        let tokens: Vec<ExpiredRangeToken> =
+            ranges.into_iter().map(|range| self.signer.expired_range(range)).collect();
+        if self.is_immediate() {
+            tokens.iter().for_each(|token| self.acknowledge_range(token, now_ms));
+        }
+        tokens
+    }
+
+    /// Adds the messages that the client holds and has not acknowledged.
+    ///
+    /// Like the other `add_` functions, it returns `Err(None)` if the response is full, and
+    /// `Err(Some(reason))` if the next message is blocked.
+    fn add_held(
+        &mut self,
+        pop: &Pop,
+        has_redeliveries: bool,
+        now_ms: u64,
+        response: &mut Response<M>,
+    ) -> Result<(), Option<Blocked>> {
+        let mut last = MessageId(0);
+        while let Some(id) = self.outstanding.next_held_by(&pop.client, last).filter(|_| has_redeliveries) {
+            last = id;
+            if !self.outstanding.requeue_behind_key(id) {
+                self.offer(id, pop, now_ms, response)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_pending(
+        &mut self,
+        pop: &Pop,
+        now_ms: u64,
+        response: &mut Response<M>,
+    ) -> Result<(), Option<Blocked>> {
+        while let Some(id) = self.outstanding.next_for(&response.owner, pop.shard) {
+            self.offer(id, pop, now_ms, response)?;
+        }
+        Ok(())
+    }
+
+    fn add_new(&mut self, pop: &Pop, now_ms: u64, response: &mut Response<M>) -> Result<(), Option<Blocked>> {
+        let lowest = self.lowest();
+        loop {
+            let id = self.acks.first_missing(self.buffer.next());
+            // Check the window first. Nothing is read beyond it, so the absence of a message there cannot be
+            // confirmed.
+            if id.saturating_since(lowest) >= DELIVERY_WINDOW_MAX {
+                return Err(Some(Blocked::WindowFull));
+            }
+            let is_read = id < self.buffer.ahead();
+            if self.is_immediate() {
+                return Err(Some(self.reservations.blocked(&self.outstanding, is_read)));
+            }
+            if !is_read {
+                return Err(Some(Blocked::NoMessages));
+            }
+            let Some(message) = self.buffer.get(id) else { return Err(Some(Blocked::Evicted(id))) };
+            let key = message.key();
+            let is_other_shard = pop.shard.is_some_and(|shard| !shard.contains(key));
+            if is_other_shard || !self.outstanding.is_free(key, &response.owner) {
+                self.outstanding.defer(id, self.initial_history(id, key), false);
+            } else {
+                self.offer(id, pop, now_ms, response)?;
+            }
+            self.buffer.advance(id + 1);
+        }
+    }
+
+    /// Adds one message to the response, or expires or dead-letters it instead.
+    fn offer(
+        &mut self,
+        id: MessageId,
+        pop: &Pop,
+        now_ms: u64,
+        response: &mut Response<M>,
+    ) -> Result<(), Option<Blocked>> {
+        if id < self.earliest {
+            self.report_expired(id);
+            return Ok(());
+        }
+        if response.deliveries.len() as u64 >= pop.messages_max {
+            return Err(None);
+        }
+        if self.acks.deliveries_allowed() == 0 {
+            return Err(Some(Blocked::Uncommitted));
+        }
+        let Some(message) = self.buffer.get(id).cloned() else { return Err(Some(Blocked::Evicted(id))) };
+        if self.is_out_of_attempts(id) {
+            self.dead_letter(id, message, now_ms);
+            return Ok(());
+        }
+        if self.breaks_isolation(id, pop, response) {
+            return Err(Some(Blocked::Isolation));
+        }
+        if !response.deliveries.is_empty() && response.bytes + message.bytes() > pop.bytes_max {
+            return Err(None);
+        }
+        response.bytes += message.bytes();
+        let attempt = self.record_delivery(id, message.key(), pop, now_ms);
+        let token = self.signer.delivery(id, attempt.number);
+        let (attempt, nacks) = (attempt.reported, attempt.nacks);
+        response.deliveries.push(DeliveredMessage { token, attempt, nacks, message });
+        self.acks.record_delivery();
+        Ok(())
+    }
+
+    /// Whether delivering `id` would put a suspect into one batch with another message. A suspect is alone in its batch,
+    /// so checking the first message is enough.
+    fn breaks_isolation(&self, id: MessageId, pop: &Pop, response: &Response<M>) -> bool {
+        let first = if self.policy.batches_by_client(&pop.client) {
+            self.outstanding.held_by(&pop.client).next()
+        } else {
+            response.deliveries.first().map(|delivery| delivery.token.id)
+        };
+        let is_suspect = |id| self.redelivery.is_suspect(&self.outstanding, id, &pop.client);
+        first.is_some_and(|first| is_suspect(first) || is_suspect(id))
+    }
+
+    fn record_delivery(&mut self, id: MessageId, key: Option<Key>, pop: &Pop, now_ms: u64) -> Attempt {
+        if self.is_immediate() {
+            self.outstanding.remove(id);
+            return Attempt { number: 1, reported: 1, nacks: 0 };
+        }
+        let due_ms = now_ms + self.policy.ack_deadline_ms;
+        self.outstanding.deliver(id, self.initial_history(id, key), pop, due_ms)
+    }
+
+    /// Returns the initial history of a message that this dispatcher has not delivered yet.
+    fn initial_history(&self, id: MessageId, key: Option<Key>) -> DeliveryHistory {
+        DeliveryHistory::new(key, self.counts.get(&id).copied().unwrap_or_default())
+    }
+
+    fn is_out_of_attempts(&self, id: MessageId) -> bool {
+        let known = self.outstanding.history(id).map(DeliveryHistory::counts);
+        self.policy.is_out_of_attempts(known.or_else(|| self.counts.get(&id).copied()).unwrap_or_default())
+    }
+
+    /// Starts to push a message that is out of attempts to the dead-letter topic.
+    fn dead_letter(&mut self, id: MessageId, message: M, now_ms: u64) {
+        let history = self.initial_history(id, message.key());
+        if self.outstanding.dead_lettering() >= DEAD_LETTERS_AT_ONCE {
+            self.outstanding.postpone(id, history, now_ms + DEAD_LETTER_DELAY_MS);
+        } else {
+            let counts = self.outstanding.start_dead_lettering(id, history);
+            // Commit the counts first. After that commit, no dispatcher accepts an ack for the message.
+            self.acks.record_counts([(id, counts)], now_ms);
+            self.dead_letters
+                .push((self.acks.request_commit_number(), ExhaustedMessage { id, counts, message }));
+        }
+    }
+
+    fn is_immediate(&self) -> bool {
+        self.policy.ack_mode == AckMode::Immediate
+    }
+
+    /// In ack mode IMMEDIATE, reserves messages for the waiting Pops, or withdraws the reservations before the
+    /// dispatcher ends.
+    fn reserve(&mut self, now_ms: u64) {
+        if !self.is_immediate() {
+            return;
+        }
+        if self.releasing {
+            Reservations::withdraw(&mut self.outstanding, &mut self.acks);
+        } else {
+            let demand = self.waiting.reservation_demand();
+            self.reservations.reserve(
+                now_ms,
+                demand,
+                &mut self.buffer,
+                &mut self.outstanding,
+                &mut self.acks,
+            );
+        }
+    }
+}
+
+/// The result of validating a delivery token.
+enum TokenCheck {
+    /// The token can settle its message. `is_with_client` is set if the client still holds the message under
+    /// this exact token.
+    Valid {
+        is_with_client: bool,
+    },
+    /// The message is already acknowledged, by this client as far as the dispatcher knows.
+    AlreadyAcked,
+    Invalid,
+}
+
+/// Collects the invalid tokens of one request.
+#[derive(Default)]
+struct InvalidTokens(Option<ExpiredTokens>);
+
+impl InvalidTokens {
+    fn push(&mut self, index: usize, id: MessageId) {
+        self.0.get_or_insert(ExpiredTokens { indexes: Vec::new(), id }).indexes.push(index);
+    }
+}
+
+/// Acks, nacks, releases and deadline extensions.
+///
+/// A token of this dispatcher is valid unless the message has since been delivered to another client. A token
+/// of another dispatcher is valid unless this dispatcher has delivered the message.
+impl<M: Payload> Dispatcher<M> {
+    fn ack(
+        &mut self,
+        now_ms: u64,
+        ack: u64,
+        tokens: &[Token],
+        deadline_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) {
+        if self.ended {
+            effects.push(Effect::AckRejected { ack, reason: AckRejection::NotDispatcher });
+            return;
+        }
+        let mut ids = Vec::with_capacity(tokens.len());
+        let mut invalid = InvalidTokens::default();
+        for (index, token) in tokens.iter().enumerate() {
+            let id = self.accept_one(token, now_ms);
+            match id {
+                Ok(id) => ids.push(id),
+                Err(id) => invalid.push(index, id),
+            }
+        }
+        let waiting = WaitingAck { number: ack, deadline_ms, expired: invalid.0 };
+        self.acks.respond_when_committed(waiting, &ids, effects);
+    }
+
+    fn nack(&mut self, now_ms: u64, ack: u64, tokens: &[(Token, Option<u64>)], effects: &mut Vec<Effect<M>>) {
+        self.apply_each(ack, tokens, effects, |this, token, delay_ms| {
+            if let Some(id) = this.returned(token)? {
+                let counts = Redelivery::nack(&mut this.outstanding, id, now_ms, *delay_ms, &this.policy);
+                this.acks.record_counts(counts.map(|counts| (id, counts)), now_ms);
+            }
+            Ok(())
+        });
+    }
+
+    fn release_deliveries(&mut self, now_ms: u64, ack: u64, tokens: &[Token], effects: &mut Vec<Effect<M>>) {
+        let tokens: Vec<_> = tokens.iter().map(|&token| (token, ())).collect();
+        self.apply_each(ack, &tokens, effects, |this, token, ()| {
+            if let Some(id) = this.returned(token)? {
+                Redelivery::release(&mut this.outstanding, id, now_ms);
+            }
+            Ok(())
+        });
+    }
+
+    /// Validates the token of a nack or release. Returns the ID if the client still holds that message. If
+    /// the token is invalid, the error is its ID.
+    fn returned(&mut self, token: &Token) -> Result<Option<MessageId>, MessageId> {
+        match token {
+            Token::ExpiredRange(range_token) if self.signer.verify_range(range_token) => {
+                self.expired_ranges.requeue(range_token.range());
+                Ok(None)
+            }
+            Token::ExpiredRange(range_token) => Err(range_token.from),
+            Token::Delivery(token) => match self.check_token(token) {
+                TokenCheck::Valid { is_with_client } => {
+                    self.redelivery.record_progress(&self.outstanding, token.id);
+                    // A message that the client no longer holds is already waiting for redelivery.
+                    Ok(is_with_client.then_some(token.id))
+                }
+                TokenCheck::AlreadyAcked | TokenCheck::Invalid => Err(token.id),
+            },
+        }
+    }
+
+    /// Sets a new ack deadline for each token. See `Outstanding::extend`.
+    fn extend(&mut self, ack: u64, tokens: &[(Token, u64)], effects: &mut Vec<Effect<M>>) {
+        self.apply_each(ack, tokens, effects, |this, token, due_ms| match token {
+            Token::ExpiredRange(range_token) if this.signer.verify_range(range_token) => Ok(()),
+            Token::ExpiredRange(range_token) => Err(range_token.from),
+            Token::Delivery(token) => {
+                let is_own = token.fencing_token == this.signer.fencing_token
+                    && !matches!(this.check_token(token), TokenCheck::Invalid);
+                let extended = is_own && this.outstanding.extend(token.id, token.attempt, *due_ms);
+                if extended { Ok(()) } else { Err(token.id) }
+            }
+        });
+    }
+
+    /// Calls `act` for each token and responds at once. `act` returns the message ID as an error if the token
+    /// is invalid.
+    fn apply_each<T>(
+        &mut self,
+        ack: u64,
+        tokens: &[(Token, T)],
+        effects: &mut Vec<Effect<M>>,
+        act: impl Fn(&mut Self, &Token, &T) -> Result<(), MessageId>,
+    ) {
+        if self.ended {
+            effects.push(Effect::AckRejected { ack, reason: AckRejection::NotDispatcher });
+            return;
+        }
+        let mut invalid = InvalidTokens::default();
+        for (index, (token, argument)) in tokens.iter().enumerate() {
+            if let Err(id) = act(self, token, argument) {
+                invalid.push(index, id);
+            }
+        }
+        effects.push(match invalid.0 {
+            None => Effect::Acked { ack },
+            Some(expired) => Effect::AckRejected { ack, reason: AckRejection::Expired(expired) },
+        });
+    }
+
+    /// Acknowledges the tokens of a Pop. Invalid tokens are ignored.
+    fn accept(&mut self, tokens: &[Token], now_ms: u64) {
+        for token in tokens {
+            let _ = self.accept_one(token, now_ms);
+        }
+    }
+
+    /// Acknowledges one token, and returns its first ID. If the token is invalid, the error is that ID.
+    fn accept_one(&mut self, token: &Token, now_ms: u64) -> Result<MessageId, MessageId> {
+        match token {
+            Token::ExpiredRange(range_token) => {
+                if !self.signer.verify_range(range_token) {
+                    return Err(range_token.from);
+                }
+                self.acknowledge_range(range_token, now_ms);
+                Ok(range_token.from)
+            }
+            Token::Delivery(token) => match self.check_token(token) {
+                TokenCheck::Valid { .. } => {
+                    self.redelivery.record_progress(&self.outstanding, token.id);
+                    self.acknowledge(token.id, token.fencing_token, token.attempt, now_ms);
+                    Ok(token.id)
+                }
+                TokenCheck::AlreadyAcked => Ok(token.id),
+                TokenCheck::Invalid => Err(token.id),
+            },
+        }
+    }
+
+    fn check_token(&mut self, token: &DeliveryToken) -> TokenCheck {
+        if !self.signer.verify_delivery(token) {
+            return TokenCheck::Invalid;
+        }
+        let attempt = Some(token.attempt).filter(|_| token.fencing_token == self.signer.fencing_token);
+        if self.acks.is_acknowledged(token.id) {
+            let is_same_client = self.acks.was_acknowledged_by(token);
+            return if is_same_client { TokenCheck::AlreadyAcked } else { TokenCheck::Invalid };
+        }
+        if token.fencing_token > self.signer.fencing_token {
+            // A newer dispatcher may exist. If so, the next commit is rejected.
+            self.acks.request_commit();
+        }
+        match attempt.map(|attempt| self.outstanding.validity(token.id, attempt)) {
+            Some(TokenValidity::Valid { is_with_client }) => TokenCheck::Valid { is_with_client },
+            Some(TokenValidity::Superseded | TokenValidity::Unknown) => TokenCheck::Invalid,
+            None => {
+                // The window of an earlier dispatcher may have started above its committed position.
+                let reach = DELIVERY_WINDOW_MAX + UNCOMMITTED_DELIVERIES_MAX;
+                let is_near = token.id - self.acks.lowest() < reach;
+                // A message that is out of attempts may already be in the dead-letter topic.
+                if is_near && !self.outstanding.was_delivered(token.id) && !self.is_out_of_attempts(token.id)
+                {
+                    TokenCheck::Valid { is_with_client: false }
+                } else {
+                    TokenCheck::Invalid
+                }
+            }
+        }
+    }
+
+    /// Acknowledges `id` for the client that received `attempt` from `dispatcher`.
+    fn acknowledge(&mut self, id: MessageId, dispatcher: FencingToken, attempt: u32, now_ms: u64) {
+        let since = self.outstanding.remove(id);
+        let had_it_last = dispatcher == self.signer.fencing_token && attempt >= since;
+        let attempts = if had_it_last { since..=u32::MAX } else { attempt..=attempt };
+        self.acks.acknowledge_by(id, ClientAttempts { dispatcher, attempts }, now_ms);
+        self.forget(id);
+    }
+
+    fn acknowledge_all_of(&mut self, client: &Client, now_ms: u64) {
+        let held: Vec<MessageId> = self.outstanding.held_by(client).collect();
+        held.into_iter().for_each(|id| self.acknowledge(id, self.signer.fencing_token, u32::MAX, now_ms));
+        for range in self.expired_ranges.held_by(client) {
+            self.acknowledge_range(&self.signer.expired_range(range), now_ms);
+        }
+    }
+
+    fn acknowledge_range(&mut self, range_token: &ExpiredRangeToken, now_ms: u64) {
+        for id in self.outstanding.within(range_token.range()) {
+            self.outstanding.remove(id);
+        }
+        self.acks.acknowledge(range_token.range(), now_ms);
+        self.expired_ranges.acknowledged(&range_token.range());
+    }
+
+    /// Handles a Consume stream that has ended without a clean stop.
+    fn on_disconnect(&mut self, client: &Client, now_ms: u64) {
+        self.waiting.cancel(|pop| pop.client == *client);
+        let counts = self.redelivery.disconnect(&mut self.outstanding, client, now_ms, &self.policy);
+        self.acks.record_counts(counts, now_ms);
+        self.expired_ranges.requeue_all(client);
+    }
+
+    /// Handles a Consume stream that has ended cleanly.
+    fn on_stop(&mut self, client: &Client, now_ms: u64) {
+        let held: Vec<MessageId> = self.outstanding.held_by(client).collect();
+        held.into_iter().for_each(|id| Redelivery::release(&mut self.outstanding, id, now_ms));
+        self.on_disconnect(client, now_ms);
+    }
+
+    fn undo_deliveries(&mut self, deliveries: &[DeliveryToken], expired: &[ExpiredRangeToken]) {
+        for token in deliveries.iter().filter(|token| token.fencing_token == self.signer.fencing_token) {
+            if self.policy.ack_mode == AckMode::Immediate {
+                let key = self.buffer.get(token.id).and_then(Payload::key);
+                self.outstanding.defer(token.id, DeliveryHistory::new(key, AttemptCounts::default()), false);
+            } else {
+                self.outstanding.undo_delivery(token.id, token.attempt);
+            }
+        }
+        expired.iter().for_each(|range_token| self.expired_ranges.requeue(range_token.range()));
+    }
+
+    /// Acknowledges a message that is now in the dead-letter topic. None of its tokens remain valid.
+    fn on_dead_lettered(&mut self, id: MessageId, now_ms: u64) {
+        self.outstanding.remove(id);
+        self.outstanding.resume_postponed();
+        self.acks.acknowledge_by(
+            id,
+            ClientAttempts { dispatcher: self.signer.fencing_token, attempts: 0..=0 },
+            now_ms,
+        );
+        self.forget(id);
+    }
+
+    fn forget(&mut self, id: MessageId) {
+        self.buffer.remove(id);
+        self.counts.remove(&id);
+    }
+}
+
+/// Reads from stores, and messages that have expired or are lost.
+impl<M: Payload> Dispatcher<M> {
+    /// Returns the new messages that are worth reading now.
+    fn prefetch_need(&self) -> ReadNeed {
+        let from = self.acks.first_missing(self.buffer.ahead());
+        let in_window = from.saturating_since(self.lowest()) < DELIVERY_WINDOW_MAX;
+        // At the end of the topic, prefetch only while a Pop is waiting. The next Pop starts its own read.
+        let is_useful = self.reads.has_more() || !self.waiting.is_empty();
+        if !is_useful || !in_window || self.releasing || !self.buffer.should_prefetch() {
+            return ReadNeed::Nothing;
+        }
+        ReadNeed::Prefetch {
+            from,
+            capacity: self.buffer.prefetch_capacity(),
+            check_at_ms: self.waiting.check_at(&self.reads),
+        }
+    }
+
+    fn on_read(
+        &mut self,
+        now_ms: u64,
+        number: u64,
+        messages: impl Iterator<Item = (MessageId, M)>,
+        has_more: bool,
+    ) {
+        let Some(InFlightRead { request, is_refetch }) = self.reads.succeeded(number) else { return };
+        if is_refetch {
+            self.on_refetch(now_ms, request.from, messages);
+            return;
+        }
+        let mut is_empty = true;
+        for (id, message) in messages {
+            is_empty = false;
+            if !self.add_prefetched(id, message) {
+                break;
+            }
+        }
+        self.reads.prefetched(number, is_empty, has_more);
+    }
+
+    fn on_refetch(&mut self, now_ms: u64, from: MessageId, messages: impl Iterator<Item = (MessageId, M)>) {
+        for (id, message) in messages {
+            if self.outstanding.contains(id) {
+                self.buffer.add_refetched(from, id, message);
+            }
+        }
+        let is_needed = self.outstanding.contains(from) && from >= self.earliest;
+        if is_needed && self.buffer.get(from).is_none() {
+            self.reads.retry_later(now_ms);
+        }
+    }
+
+    /// Adds a prefetched message to the buffer. Returns `false` if there is a gap before `id`.
+    fn add_prefetched(&mut self, id: MessageId, message: M) -> bool {
+        let expected = self.acks.first_missing(self.buffer.ahead());
+        if id > expected {
+            return false;
+        }
+        if id == expected {
+            self.buffer.add_prefetched(id, message);
+        }
+        true
+    }
+
+    /// Handles a message that was declared lost. It is reported as expired once all earlier messages have
+    /// been delivered.
+    fn on_lost(&mut self, now_ms: u64, number: u64, id: MessageId) {
+        if !self.reads.found_lost(number) {
+            return;
+        }
+        if self.outstanding.contains(id) {
+            self.report_expired(id);
+        } else if id == self.buffer.next() {
+            self.report_expired(id);
+            self.buffer.advance(id + 1);
+        } else {
+            // Deliver the prefetched messages before it first, and then read it again.
+            self.reads.pause_prefetch(now_ms);
+        }
+    }
+
+    /// Reports a message that can never be read as expired.
+    fn report_expired(&mut self, id: MessageId) {
+        self.outstanding.remove(id);
+        self.buffer.remove(id);
+        self.expired_ranges.add(id..id + 1);
+    }
+
+    /// Handles the removal of all IDs below `earliest`. Those that no client holds are reported as expired.
+    fn expire_below(&mut self, earliest: MessageId) {
+        let earliest = earliest.max(self.earliest);
+        self.earliest = earliest;
+        // These may never be offered to a client again, for example if their key shard has no client.
+        for id in self.outstanding.pending_below(earliest) {
+            self.report_expired(id);
+        }
+        let from = self.buffer.next();
+        if from < earliest {
+            for range in self.acks.missing(from..earliest) {
+                self.expired_ranges.add(range);
+            }
+            self.buffer.expire(earliest);
+        }
     }
 }

@@ -2,19 +2,17 @@
 //!
 //! Subscription-position nodes propose entries, and every voter applies them in the same order. A commit
 //! takes effect only if it names the subscription's current instance, generation and fencing token. A
-//! dispatcher that was replaced, or that has missed a seek, therefore cannot move the position (I5).
+//! dispatcher that was replaced, or that has missed a seek, therefore cannot move the position (I5). Seeks,
+//! updates and deletions also name the state that their proposer saw, so that a delayed entry has no effect.
 //!
 //! - [`entry`]: the commands in the Raft log.
 //! - [`apply_result`]: the results that proposers receive.
 //! - [`subscription`]: the state of one subscription.
-//! - [`snapshot`]: serialization of the whole state.
 
 pub mod apply_result;
 pub mod entry;
-pub mod snapshot;
 pub mod subscription;
 
-mod administration;
 mod format;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
@@ -24,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, SUBSCRIPTIONS_PER_GROUP_MAX};
-use trunkline_types::{ConsumerName, FencingToken, IntervalSet, TopicId, TopicName};
+use trunkline_types::{ConsumerName, FencingToken, IntervalSet, MessageId, TopicId, TopicName};
 
 pub use apply_result::ApplyResult;
 pub use entry::{Acquire, Commit, Create, Delete, Entry, Seek, Update};
@@ -40,6 +38,8 @@ pub type SubscriptionKey = (TopicId, ConsumerName);
 
 /// The maximum number of subscriptions that one [`Positions::page`] call examines.
 const SCAN_MAX: usize = 10_000;
+/// The estimated encoded size of one subscription.
+const SUBSCRIPTION_BYTES: usize = 256;
 
 /// The replicated state of a position group: all of its subscriptions.
 #[derive(Debug)]
@@ -121,7 +121,7 @@ impl Positions {
     }
 
     /// Returns the lowest position of the topic's subscriptions in this group, or `None` if it has none.
-    pub fn lowest_position(&self, topic: TopicId) -> Option<u64> {
+    pub fn lowest_position(&self, topic: TopicId) -> Option<MessageId> {
         self.of_topic(topic).map(|(_, subscription)| subscription.position()).min()
     }
 
@@ -139,6 +139,34 @@ impl Positions {
         }
     }
 
+    /// Encodes all subscriptions in key order, for a Raft snapshot. The appendix holds their dead-letter
+    /// deduplication keys, by index in that order.
+    pub fn snapshot(&self) -> Vec<u8> {
+        let subscriptions: Vec<&Subscription> = self.subscriptions.values().collect();
+        let keys = (0_u64..).zip(subscriptions.iter().map(|subscription| &subscription.dead_letter_keys));
+        let appendix = keys.filter(|(_, keys)| !keys.is_empty()).collect();
+        format::append(
+            format::encode_large(&subscriptions, subscriptions.len() * SUBSCRIPTION_BYTES),
+            &appendix,
+        )
+    }
+
+    /// Replaces the state with the output of [`Self::snapshot`].
+    ///
+    /// # Errors
+    /// [`DecodeError`] if the bytes are malformed or have another format version. The state is then unchanged.
+    pub fn restore(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
+        let (subscriptions, mut keys): (Vec<Subscription>, BTreeMap<u64, DeadLetterDedupKeys>) =
+            format::decode(bytes)?;
+        let mut restored = Self::new(self.subscriptions_max);
+        for (index, mut subscription) in (0..).zip(subscriptions) {
+            subscription.dead_letter_keys = keys.remove(&index).unwrap_or_default();
+            restored.insert(subscription);
+        }
+        *self = restored;
+        Ok(())
+    }
+
     fn create(&mut self, index: u64, create: Create) -> ApplyResult {
         let key = (create.topic_id, create.consumer.clone());
         if let Some(existing) = self.subscriptions.get(&key) {
@@ -152,7 +180,7 @@ impl Positions {
         if self.subscriptions.len() >= self.subscriptions_max {
             return ApplyResult::Full;
         }
-        let subscription = Subscription::created(index, create);
+        let subscription = create.into_subscription(index);
         self.insert(subscription.clone());
         ApplyResult::Created(Box::new(subscription))
     }
@@ -187,6 +215,53 @@ impl Positions {
             }
             None => ApplyResult::TooManyRanges,
         }
+    }
+
+    fn seek(&mut self, seek: Seek) -> ApplyResult {
+        let Some(subscription) = self.subscriptions.get_mut(&(seek.topic_id, seek.consumer)) else {
+            return ApplyResult::NotFound;
+        };
+        let is_same = subscription.instance == seek.instance;
+        if is_same && seek.seek_id != 0 && subscription.last_seek == seek.seek_id {
+            return ApplyResult::SeekApplied {
+                subscription: Box::new(subscription.clone()),
+                previous_dispatcher: None,
+            };
+        }
+        // A delayed seek must not undo a newer one.
+        if !is_same || subscription.generation != seek.generation_seen {
+            return ApplyResult::Conflict(Box::new(subscription.clone()));
+        }
+        let previous_dispatcher = subscription.start_generation(seek.start_id, seek.seek_id);
+        ApplyResult::SeekApplied { subscription: Box::new(subscription.clone()), previous_dispatcher }
+    }
+
+    fn update(&mut self, update: Update) -> ApplyResult {
+        let Some(subscription) = self.subscriptions.get_mut(&(update.topic_id, update.consumer)) else {
+            return ApplyResult::NotFound;
+        };
+        let mut options = update.options;
+        options.start = subscription.options.start;
+        let is_same = subscription.instance == update.instance;
+        if is_same && subscription.options == options {
+            return ApplyResult::Updated(Box::new(subscription.clone()));
+        }
+        if !is_same || subscription.options != update.options_seen {
+            return ApplyResult::Conflict(Box::new(subscription.clone()));
+        }
+        subscription.options = options;
+        subscription.revision = subscription.revision.saturating_add(1);
+        ApplyResult::Updated(Box::new(subscription.clone()))
+    }
+
+    fn delete(&mut self, delete: Delete) -> ApplyResult {
+        let key: SubscriptionKey = (delete.topic_id, delete.consumer);
+        if self.subscriptions.get(&key).is_none_or(|current| current.instance != delete.instance) {
+            return ApplyResult::NotFound;
+        }
+        let Some(removed) = self.subscriptions.remove(&key) else { return ApplyResult::NotFound };
+        self.by_name.remove(&(removed.topic, removed.consumer, removed.topic_id));
+        ApplyResult::Deleted { previous_dispatcher: removed.dispatcher }
     }
 
     fn topic_deleted(&mut self, topic: TopicId) -> ApplyResult {
@@ -228,7 +303,11 @@ fn least_consumer() -> ConsumerName {
 
 /// Returns the union of `current` and the IDs of `added` from `start` on, or `None` if it has too many
 /// ranges.
-fn merge_acknowledged(current: &IntervalSet, added: &IntervalSet, start: u64) -> Option<IntervalSet> {
+fn merge_acknowledged(
+    current: &IntervalSet,
+    added: &IntervalSet,
+    MessageId(start): MessageId,
+) -> Option<IntervalSet> {
     let mut all = current.clone();
     for range in added.iter() {
         all.insert(range.start.max(start)..range.end.max(start));

@@ -16,11 +16,12 @@ mod servers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use trunkline_delivery::dispatcher::{Client, DeliveryToken, Dispatcher, Key, Payload, StoreRead, TokenKey};
+use trunkline_delivery::dispatcher::{Client, Dispatcher, Key, Payload, StoreRead};
 use trunkline_delivery::position::{
     AckMode, Commit, Create, Entry, Options, Positions, Retry, Start, Subscription,
 };
-use trunkline_types::{ConsumerName, TopicId, TopicName};
+use trunkline_delivery::token::{DeliveryToken, TokenKey};
+use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 
 use acts::{ResponseOutcome, action};
 
@@ -139,7 +140,7 @@ impl World {
             topic,
             consumer: consumer(),
             options,
-            start_id: 1,
+            start_id: MessageId(1),
             token_key: TokenKey(7, 8),
         };
         positions.apply(1, Entry::Create(create));
@@ -170,14 +171,14 @@ impl World {
         self.take_over(0);
         self.servers[1] = Server::default();
         for _ in 0..10_000 {
-            if self.found().position() == self.last {
+            if self.found().position().0 == self.last {
                 break;
             }
             self.pop(0, 0, 6, usize::MAX, ResponseOutcome::Received, false);
             self.advance(200);
             self.commit(0, true, true);
         }
-        assert_eq!(self.found().position(), self.last, "everything is acknowledged in the end");
+        assert_eq!(self.found().position().0, self.last, "everything is acknowledged in the end");
         let all = (1..=self.last).all(|id| self.processed.contains(&id));
         assert!(all || self.mode == AckMode::Immediate, "every message was delivered");
     }

@@ -1,17 +1,16 @@
 //! Tracks acknowledged IDs, and batches them into commits to the position group.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use trunkline_types::limits::{
     COMMIT_INTERVAL, UNCOMMITTED_DELIVERIES_COMMIT_AT, UNCOMMITTED_DELIVERIES_MAX, WAITING_ACKS_MAX,
 };
-use trunkline_types::{FencingToken, IntervalSet};
+use trunkline_types::{FencingToken, IntervalSet, MessageId};
 
-use super::Effect;
-use super::effect::{AckRejection, ExpiredTokens};
-use super::token::DeliveryToken;
+use super::effect::{AckRejection, Effect, ExpiredTokens};
 use crate::position::AttemptCounts;
+use crate::token::DeliveryToken;
 
 const COMMIT_INTERVAL_MS: u64 = 200;
 const _: () = assert!(COMMIT_INTERVAL.as_millis() == COMMIT_INTERVAL_MS as u128);
@@ -41,7 +40,7 @@ pub(super) struct ClientAttempts {
 struct InFlightCommit {
     number: u64,
     acknowledged: IntervalSet,
-    counts: BTreeMap<u64, AttemptCounts>,
+    counts: BTreeMap<MessageId, AttemptCounts>,
     acks: Vec<WaitingAck>,
     /// The delivery count when the commit was proposed. Its success confirms that the fencing token was valid
     /// for these deliveries.
@@ -53,21 +52,21 @@ struct InFlightCommit {
 pub(super) struct AckTracker {
     /// All attempts of this dispatcher. This is the default for IDs that are not in `acked_by`.
     all_attempts: ClientAttempts,
-    start_id: u64,
+    start_id: MessageId,
     /// All acknowledged IDs, whether committed or not.
     acknowledged: IntervalSet,
     /// The acknowledged IDs that are not part of any commit yet.
     uncommitted: IntervalSet,
     uncommitted_since_ms: u64,
     /// The changed attempt counts that are not part of any commit yet.
-    counts: BTreeMap<u64, AttemptCounts>,
+    counts: BTreeMap<MessageId, AttemptCounts>,
     /// Reserved IDs that were not delivered. The next commit makes them unacknowledged again.
     released: IntervalSet,
     /// The IDs that were acknowledged through this dispatcher, and for which it still knows the client.
     acked_here: IntervalSet,
     /// For IDs in `acked_here` that several clients have received: the attempts of the client that
     /// acknowledged.
-    acked_by: BTreeMap<u64, ClientAttempts>,
+    acked_by: BTreeMap<MessageId, ClientAttempts>,
     /// The Ack requests that wait for the next commit.
     acks: Vec<WaitingAck>,
     in_flight: Option<InFlightCommit>,
@@ -85,7 +84,7 @@ pub(super) struct AckTracker {
 }
 
 impl AckTracker {
-    pub(super) fn new(dispatcher: FencingToken, start_id: u64, acknowledged: IntervalSet) -> Self {
+    pub(super) fn new(dispatcher: FencingToken, start_id: MessageId, acknowledged: IntervalSet) -> Self {
         Self {
             all_attempts: ClientAttempts { dispatcher, attempts: 1..=u32::MAX },
             start_id,
@@ -107,26 +106,26 @@ impl AckTracker {
     }
 
     /// Returns the lowest ID that is not acknowledged.
-    pub(super) fn lowest(&self) -> u64 {
-        self.acknowledged.first_missing(self.start_id)
+    pub(super) fn lowest(&self) -> MessageId {
+        self.first_missing(self.start_id)
     }
 
-    pub(super) fn first_missing(&self, from: u64) -> u64 {
-        self.acknowledged.first_missing(from)
+    pub(super) fn first_missing(&self, from: MessageId) -> MessageId {
+        MessageId(self.acknowledged.first_missing(from.0))
     }
 
-    pub(super) fn missing(&self, range: std::ops::Range<u64>) -> Vec<std::ops::Range<u64>> {
-        self.acknowledged.missing(range)
+    pub(super) fn missing(&self, range: Range<MessageId>) -> impl Iterator<Item = Range<MessageId>> + use<> {
+        self.acknowledged.missing(MessageId::raw_range(&range)).into_iter().map(MessageId::range)
     }
 
-    pub(super) fn is_acknowledged(&self, id: u64) -> bool {
-        id < self.start_id || self.acknowledged.contains(id)
+    pub(super) fn is_acknowledged(&self, id: MessageId) -> bool {
+        id < self.start_id || self.acknowledged.contains(id.0)
     }
 
-    pub(super) fn acknowledge(&mut self, range: std::ops::Range<u64>, now_ms: u64) {
-        for new in self.acknowledged.missing(range) {
+    pub(super) fn acknowledge(&mut self, range: Range<MessageId>, now_ms: u64) {
+        for new in self.acknowledged.missing(MessageId::raw_range(&range)) {
             self.start_timer(now_ms);
-            self.counts.retain(|id, _| !new.contains(id));
+            self.counts.retain(|id, _| !new.contains(&id.0));
             self.acknowledged.insert(new.clone());
             self.uncommitted.insert(new);
         }
@@ -134,15 +133,15 @@ impl AckTracker {
 
     /// Acknowledges `id` and records its client. A repeated ack then succeeds only with a token from the
     /// attempts in `by`.
-    pub(super) fn acknowledge_by(&mut self, id: u64, by: ClientAttempts, now_ms: u64) {
+    pub(super) fn acknowledge_by(&mut self, id: MessageId, by: ClientAttempts, now_ms: u64) {
         self.acknowledge(id..id + 1, now_ms);
-        self.acked_here.insert(id..id + 1);
+        self.acked_here.insert(id.0..id.0 + 1);
         if by != self.all_attempts {
             self.acked_by.insert(id, by);
             if self.acked_by.len() > ACKED_BY_MAX
                 && let Some((oldest, _)) = self.acked_by.pop_first()
             {
-                self.acked_here.remove(0..oldest + 1);
+                self.acked_here.remove(0..oldest.0 + 1);
             }
         }
     }
@@ -150,7 +149,7 @@ impl AckTracker {
     /// Returns whether the message was acknowledged by the client that received `token`. For acknowledgements
     /// of earlier dispatchers this is unknown, and the result is `true` (see ADR 15).
     pub(super) fn was_acknowledged_by(&self, token: &DeliveryToken) -> bool {
-        if !self.acked_here.contains(token.id) {
+        if !self.acked_here.contains(token.id.0) {
             return true;
         }
         let by = self.acked_by.get(&token.id).unwrap_or(&self.all_attempts);
@@ -160,7 +159,7 @@ impl AckTracker {
     /// Records new counts of failed attempts for the next commit.
     pub(super) fn record_counts(
         &mut self,
-        counts: impl IntoIterator<Item = (u64, AttemptCounts)>,
+        counts: impl IntoIterator<Item = (MessageId, AttemptCounts)>,
         now_ms: u64,
     ) {
         for (id, counts) in counts {
@@ -171,8 +170,8 @@ impl AckTracker {
 
     /// Withdraws the acknowledgement of reserved IDs that were not delivered, so that the next dispatcher
     /// delivers them.
-    pub(super) fn release_reserved(&mut self, ids: impl IntoIterator<Item = u64>) {
-        for id in ids {
+    pub(super) fn release_reserved(&mut self, ids: impl IntoIterator<Item = MessageId>) {
+        for MessageId(id) in ids {
             self.uncommitted.remove(id..id + 1);
             self.released.insert(id..id + 1);
         }
@@ -213,7 +212,7 @@ impl AckTracker {
     pub(super) fn respond_when_committed<M>(
         &mut self,
         ack: WaitingAck,
-        ids: &[u64],
+        ids: &[MessageId],
         effects: &mut Vec<Effect<M>>,
     ) {
         let waiting = self.acks.len() + self.in_flight.as_ref().map_or(0, |commit| commit.acks.len());
@@ -288,7 +287,7 @@ impl AckTracker {
                 self.uncommitted.insert(range);
             }
             for (id, counts) in commit.counts {
-                if !self.acknowledged.contains(id) {
+                if !self.acknowledged.contains(id.0) {
                     self.counts.entry(id).or_insert(counts);
                 }
             }
@@ -342,8 +341,8 @@ impl AckTracker {
     }
 }
 
-fn overlaps(set: &IntervalSet, ids: &[u64]) -> bool {
-    !set.is_empty() && ids.iter().any(|&id| set.contains(id))
+fn overlaps(set: &IntervalSet, ids: &[MessageId]) -> bool {
+    !set.is_empty() && ids.iter().any(|id| set.contains(id.0))
 }
 
 fn response<M>(ack: WaitingAck) -> Effect<M> {

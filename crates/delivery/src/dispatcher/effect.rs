@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use trunkline_types::IntervalSet;
+use trunkline_types::{IntervalSet, MessageId};
 
-use super::keys::KeyShard;
-use super::outstanding::Client;
-use super::token::{DeliveryToken, ExpiredRangeToken, Token};
+use super::client::{Client, KeyShard};
 use crate::position::AttemptCounts;
+use crate::token::{DeliveryToken, ExpiredRangeToken, Token};
 
 /// A request for messages: a Pop call, or one poll on behalf of a Consume stream.
 #[derive(Clone, Debug)]
@@ -101,12 +100,12 @@ pub enum Event<M> {
     /// An [`Effect::DeadLetter`] has succeeded.
     DeadLettered {
         /// The message ID.
-        id: u64,
+        id: MessageId,
     },
     /// An [`Effect::DeadLetter`] has failed, or its outcome is unknown.
     DeadLetterFailed {
         /// The message ID.
-        id: u64,
+        id: MessageId,
         /// The delay before the next attempt.
         retry_ms: u64,
     },
@@ -116,25 +115,25 @@ pub enum Event<M> {
         /// The number of the read.
         number: u64,
         /// The message ID.
-        id: u64,
+        id: MessageId,
     },
     /// An [`Effect::Read`] has succeeded.
     Read {
         /// The number of the read.
         number: u64,
         /// The ID of the first message.
-        first_id: u64,
+        first_id: MessageId,
         /// Messages with consecutive IDs. May be empty.
         messages: Vec<M>,
         /// Whether the store has further messages after these.
         has_more: bool,
         /// The first ID that retention has not removed.
-        earliest: u64,
+        earliest: MessageId,
     },
     /// A store reported that retention has removed all IDs below `earliest`.
     Trimmed {
         /// The first ID that still exists.
-        earliest: u64,
+        earliest: MessageId,
     },
     /// An [`Effect::Read`] has failed.
     ReadFailed {
@@ -143,7 +142,7 @@ pub enum Event<M> {
         /// The delay before the next read.
         retry_ms: u64,
         /// The ID of a message that is corrupt on every replica, if that caused the failure.
-        corrupt_id: Option<u64>,
+        corrupt_id: Option<MessageId>,
     },
     /// An [`Effect::Commit`] has succeeded.
     Committed {
@@ -186,7 +185,7 @@ pub struct DeliveredMessage<M> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExhaustedMessage<M> {
     /// Its ID in the original topic.
-    pub id: u64,
+    pub id: MessageId,
     /// Its failed attempts.
     pub counts: AttemptCounts,
     /// The message.
@@ -234,7 +233,7 @@ pub enum Effect<M> {
         /// The IDs acknowledged since the previous commit.
         acknowledged: IntervalSet,
         /// The changed counts of failed attempts, by message ID.
-        counts: BTreeMap<u64, AttemptCounts>,
+        counts: BTreeMap<MessageId, AttemptCounts>,
         /// IDs that were reserved for ack mode IMMEDIATE but not delivered. They become unacknowledged again.
         released: IntervalSet,
     },
@@ -251,7 +250,7 @@ pub struct StoreRead {
     /// Identifies the read in the event that reports its result.
     pub number: u64,
     /// The first message ID to read.
-    pub from: u64,
+    pub from: MessageId,
     /// The maximum number of messages.
     pub messages_max: u64,
     /// The maximum total size of the messages.
@@ -270,7 +269,7 @@ pub enum PopRejection {
     /// No store returned the messages before the deadline.
     Unreadable,
     /// The message with this ID is corrupt on every replica.
-    Corrupt(u64),
+    Corrupt(MessageId),
     /// Too many Pops are already waiting on this subscription.
     TooManyWaiting,
     /// This server is no longer the subscription's dispatcher.
@@ -284,7 +283,7 @@ pub struct ExpiredTokens {
     /// Their indexes in the request, in ascending order. Never empty.
     pub indexes: Vec<usize>,
     /// The message ID of the first of these tokens.
-    pub id: u64,
+    pub id: MessageId,
 }
 
 /// The reason why an ack, nack, release or deadline extension failed.

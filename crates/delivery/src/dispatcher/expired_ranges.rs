@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use trunkline_types::IntervalSet;
 use trunkline_types::limits::EXPIRED_RANGES_MAX;
+use trunkline_types::{IntervalSet, MessageId};
 
-use super::outstanding::Client;
+use super::client::Client;
 
 /// A range that was reported to a client, which must acknowledge it by `due_ms`.
 #[derive(Debug)]
 struct ReportedRange {
-    to: u64,
+    to: MessageId,
     client: Client,
     due_ms: u64,
 }
@@ -20,19 +20,20 @@ struct ReportedRange {
 pub(super) struct ExpiredRanges {
     unreported: IntervalSet,
     /// Keyed by the first ID of the range.
-    reported: BTreeMap<u64, ReportedRange>,
+    reported: BTreeMap<MessageId, ReportedRange>,
 }
 
 impl ExpiredRanges {
-    pub(super) fn add(&mut self, range: Range<u64>) {
-        self.unreported.insert(range);
+    pub(super) fn add(&mut self, range: Range<MessageId>) {
+        self.unreported.insert(MessageId::raw_range(&range));
     }
 
     /// Returns the unreported ranges, and assigns them to `client` until `due_ms`.
-    pub(super) fn take(&mut self, client: &Client, due_ms: u64) -> Vec<Range<u64>> {
-        let ranges: Vec<Range<u64>> = self.unreported.iter().take(EXPIRED_RANGES_MAX).collect();
+    pub(super) fn take(&mut self, client: &Client, due_ms: u64) -> Vec<Range<MessageId>> {
+        let ranges: Vec<Range<MessageId>> =
+            self.unreported.iter().take(EXPIRED_RANGES_MAX).map(MessageId::range).collect();
         for range in &ranges {
-            self.unreported.remove(range.clone());
+            self.unreported.remove(MessageId::raw_range(range));
             self.reported
                 .insert(range.start, ReportedRange { to: range.end, client: client.clone(), due_ms });
         }
@@ -40,16 +41,16 @@ impl ExpiredRanges {
     }
 
     /// Returns the ranges that `client` has received and not acknowledged.
-    pub(super) fn held_by(&self, client: &Client) -> Vec<Range<u64>> {
+    pub(super) fn held_by(&self, client: &Client) -> Vec<Range<MessageId>> {
         let of_client = self.reported.iter().filter(|(_, reported)| reported.client == *client);
         of_client.map(|(&from, reported)| from..reported.to).collect()
     }
 
     /// Makes a reported range available to be reported again.
-    pub(super) fn requeue(&mut self, range: Range<u64>) {
+    pub(super) fn requeue(&mut self, range: Range<MessageId>) {
         // The token may belong to an earlier report with a different end.
         if let Some(reported) = self.reported.remove(&range.start) {
-            self.unreported.insert(range.start..reported.to);
+            self.add(range.start..reported.to);
         }
     }
 
@@ -60,13 +61,13 @@ impl ExpiredRanges {
 
     pub(super) fn expire(&mut self, now_ms: u64) {
         let due = self.reported.iter().filter(|(_, reported)| reported.due_ms <= now_ms);
-        let due: Vec<Range<u64>> = due.map(|(&from, reported)| from..reported.to).collect();
+        let due: Vec<Range<MessageId>> = due.map(|(&from, reported)| from..reported.to).collect();
         due.into_iter().for_each(|range| self.requeue(range));
     }
 
     /// Forgets a range that a client has acknowledged.
-    pub(super) fn acknowledged(&mut self, range: &Range<u64>) {
-        self.unreported.remove(range.clone());
+    pub(super) fn acknowledged(&mut self, range: &Range<MessageId>) {
+        self.unreported.remove(MessageId::raw_range(range));
         self.reported.retain(|&from, reported| !(range.contains(&from) && reported.to <= range.end));
     }
 
@@ -75,12 +76,12 @@ impl ExpiredRanges {
     }
 
     /// Returns the first ID at or above `from` that is not in an expired range.
-    pub(super) fn first_unexpired(&self, from: u64) -> u64 {
+    pub(super) fn first_unexpired(&self, from: MessageId) -> MessageId {
         let mut id = from;
         loop {
             let reported = self.reported.range(..=id).next_back().filter(|(_, reported)| reported.to > id);
-            let next =
-                reported.map_or_else(|| self.unreported.first_missing(id), |(_, reported)| reported.to);
+            let next = reported
+                .map_or_else(|| MessageId(self.unreported.first_missing(id.0)), |(_, reported)| reported.to);
             if next == id {
                 return id;
             }
@@ -94,9 +95,12 @@ impl ExpiredRanges {
 }
 
 #[cfg(test)]
-#[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
 mod tests {
     use super::*;
+
+    fn ids(range: Range<u64>) -> Range<MessageId> {
+        MessageId::range(range)
+    }
 
     fn client(name: &str) -> Client {
         Client::Named(name.into())
@@ -105,27 +109,30 @@ mod tests {
     #[test]
     fn nack_of_older_range_loses_nothing() {
         let mut expired = ExpiredRanges::default();
-        expired.add(1..9);
+        expired.add(ids(1..9));
         expired.take(&client("a"), 100);
-        expired.requeue(1..5);
-        assert_eq!(expired.take(&client("a"), 100), [1..9]);
+        expired.requeue(ids(1..5));
+        assert_eq!(expired.take(&client("a"), 100), [ids(1..9)]);
     }
 
     #[test]
     fn range_has_one_client_at_a_time() {
         let mut expired = ExpiredRanges::default();
-        expired.add(1..5);
-        assert_eq!(expired.take(&client("a"), 100), [1..5]);
+        expired.add(ids(1..5));
+        assert_eq!(expired.take(&client("a"), 100), [ids(1..5)]);
         assert_eq!(expired.take(&client("b"), 100), []);
-        expired.add(7..9);
-        assert_eq!((expired.first_unexpired(1), expired.first_unexpired(7)), (5, 9));
-        assert_eq!(expired.take(&client("b"), 200), [7..9]);
+        expired.add(ids(7..9));
+        assert_eq!(
+            (expired.first_unexpired(MessageId(1)).0, expired.first_unexpired(MessageId(7)).0),
+            (5, 9)
+        );
+        assert_eq!(expired.take(&client("b"), 200), [ids(7..9)]);
         expired.expire(100);
-        assert_eq!((expired.take(&client("b"), 300), expired.next_due()), (vec![1..5], Some(200)));
+        assert_eq!((expired.take(&client("b"), 300), expired.next_due()), (vec![ids(1..5)], Some(200)));
         expired.requeue_all(&client("b"));
-        assert_eq!(expired.take(&client("c"), 400), [1..5, 7..9]);
-        expired.acknowledged(&(1..5));
+        assert_eq!(expired.take(&client("c"), 400), [ids(1..5), ids(7..9)]);
+        expired.acknowledged(&ids(1..5));
         expired.expire(400);
-        assert_eq!(expired.take(&client("d"), 500), [7..9]);
+        assert_eq!(expired.take(&client("d"), 500), [ids(7..9)]);
     }
 }

@@ -1,8 +1,8 @@
 //! The delivery attempts of one message.
 
+use super::client::{Client, Key};
 use super::effect::Pop;
-use super::keys::{Key, KeyOwner};
-use super::outstanding::Client;
+use super::keys::KeyOwner;
 use crate::position::AttemptCounts;
 
 /// The delivery attempts of one unacknowledged message. Used to validate its tokens, and to decide when to

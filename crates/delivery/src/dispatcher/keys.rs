@@ -3,33 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use trunkline_types::MessageId;
+
+use super::client::{Client, Key};
 use super::effect::Pop;
-use super::outstanding::Client;
-
-/// The 64-bit hash of a message's key. Keys with the same hash are treated as one key, which only causes
-/// extra waiting.
-pub type Key = u64;
-
-/// A static partition of a subscription's keys: those whose hash modulo `members` equals `member`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeyShard {
-    /// The index of this shard. Less than `members`.
-    pub member: u32,
-    /// The number of shards.
-    pub members: u32,
-}
-
-impl KeyShard {
-    /// Returns whether `key` belongs to this shard. A message without a key belongs to every shard.
-    pub(super) fn contains(self, key: Option<Key>) -> bool {
-        key.is_none_or(|key| Self::member_of(key, self.members) == self.member)
-    }
-
-    /// Returns the index of the shard that contains `key`.
-    pub(super) fn member_of(key: Key, members: u32) -> u32 {
-        u32::try_from(key % u64::from(members.max(1))).expect("the remainder is below `members`")
-    }
-}
 
 /// The recipient that may get further messages of a key while earlier ones are unacknowledged.
 ///
@@ -58,13 +35,13 @@ impl From<&Pop> for KeyOwner {
 pub(super) struct KeyQueue {
     /// The IDs that the owner holds. Each stays with the owner until its own ack deadline, even if a lower ID
     /// has failed.
-    pub(super) delivered: BTreeSet<u64>,
+    pub(super) delivered: BTreeSet<MessageId>,
     /// The recipient of `delivered`.
     pub(super) owner: Option<KeyOwner>,
     /// The IDs that wait for delivery.
-    pub(super) waiting: BTreeSet<u64>,
+    pub(super) waiting: BTreeSet<MessageId>,
     /// The IDs that are being pushed to the dead-letter topic.
-    pub(super) dead_lettering: BTreeSet<u64>,
+    pub(super) dead_lettering: BTreeSet<MessageId>,
 }
 
 impl KeyQueue {
@@ -82,9 +59,9 @@ impl KeyQueue {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Head {
     /// Any recipient may receive this ID.
-    Anyone(u64),
+    Anyone(MessageId),
     /// Only this recipient may receive this ID.
-    Only(KeyOwner, u64),
+    Only(KeyOwner, MessageId),
     /// No message of the key can be delivered now.
     Blocked,
 }
@@ -134,7 +111,7 @@ impl KeyQueues {
     }
 
     /// Returns whether a lower ID of the key is waiting for delivery or being dead-lettered.
-    pub(super) fn waits_below(&self, key: Option<Key>, id: u64) -> bool {
+    pub(super) fn waits_below(&self, key: Option<Key>, id: MessageId) -> bool {
         let queue = key.and_then(|key| self.queues.get(&key));
         queue.is_some_and(|queue| {
             [&queue.waiting, &queue.dead_lettering].into_iter().any(|ids| any_below(ids, id))
@@ -142,13 +119,13 @@ impl KeyQueues {
     }
 
     /// Returns whether `id` is the lowest unacknowledged ID of its key.
-    pub(super) fn is_first(&self, key: Option<Key>, id: u64) -> bool {
+    pub(super) fn is_first(&self, key: Option<Key>, id: MessageId) -> bool {
         let queue = key.and_then(|key| self.queues.get(&key));
         !self.waits_below(key, id) && !queue.is_some_and(|queue| any_below(&queue.delivered, id))
     }
 }
 
 /// Returns whether any of `ids` is below `id`.
-fn any_below(ids: &BTreeSet<u64>, id: u64) -> bool {
+fn any_below(ids: &BTreeSet<MessageId>, id: MessageId) -> bool {
     ids.first().is_some_and(|&first| first < id)
 }

@@ -1,36 +1,20 @@
 //! The unacknowledged messages that the dispatcher has already delivered or skipped.
 //!
 //! Each is in one of three states. It is *delivered* to a client until an ack deadline, *pending* until it
-//! can be delivered or redelivered, or being pushed to the dead-letter topic.
-
-mod failures;
+//! can be delivered or redelivered, or being pushed to the dead-letter topic. This module keeps those states
+//! and their indexes. `redelivery` decides when a delivered message becomes pending again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Arc;
 
+use trunkline_types::MessageId;
+
+use super::client::{Client, Key, KeyShard};
 use super::effect::Pop;
 use super::history::{Attempt, DeliveryHistory};
-use super::keys::{Head, Key, KeyOwner, KeyQueues, KeyShard};
-use super::policy::Policy;
+use super::keys::{Head, KeyOwner, KeyQueues};
 use super::ready::Ready;
 use crate::position::AttemptCounts;
-
-/// The identity of a client, which determines when its unacknowledged messages are redelivered.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Client {
-    /// A Pop with neither a client ID nor tokens. It acknowledges everything that the previous anonymous Pop
-    /// received.
-    Anonymous,
-    /// A Pop with tokens but no client ID. Its unacknowledged messages are redelivered only at the ack
-    /// deadline.
-    TokensOnly,
-    /// A Pop with this client ID.
-    Named(Arc<str>),
-    /// The Consume stream with this ID. It keeps a message until it settles it, the ack deadline passes, or
-    /// the stream ends.
-    Stream(Arc<str>),
-}
 
 /// The client that holds a message, and its ack deadline.
 #[derive(Clone, Debug)]
@@ -52,10 +36,10 @@ struct Delivered {
 /// The messages that one client holds.
 #[derive(Debug, Default)]
 struct ClientDeliveries {
-    ids: BTreeSet<u64>,
+    ids: BTreeSet<MessageId>,
     /// For a stream, the round of its last response. `last` has the IDs in that response.
     round: u64,
-    last: Vec<u64>,
+    last: Vec<MessageId>,
     /// Whether a delivery has failed without a nack since the client last held nothing.
     has_failed: bool,
 }
@@ -83,21 +67,20 @@ pub(super) enum TokenValidity {
     Unknown,
 }
 
+/// The state of each unacknowledged message, indexed by client, by key and by due time.
 #[derive(Debug, Default)]
 pub(super) struct Outstanding {
-    delivered: BTreeMap<u64, Delivered>,
+    delivered: BTreeMap<MessageId, Delivered>,
     by_client: BTreeMap<Client, ClientDeliveries>,
     /// The ack deadlines of `delivered`, as (time, ID).
-    due: BTreeSet<(u64, u64)>,
-    pending: BTreeMap<u64, Pending>,
+    due: BTreeSet<(u64, MessageId)>,
+    pending: BTreeMap<MessageId, Pending>,
     /// The delivery times of the delayed messages in `pending`, as (time, ID).
-    delayed: BTreeSet<(u64, u64)>,
+    delayed: BTreeSet<(u64, MessageId)>,
     /// The delayed messages that wait because too many others are being dead-lettered.
-    postponed: BTreeSet<u64>,
+    postponed: BTreeSet<MessageId>,
     /// The messages that are being pushed to the dead-letter topic.
-    dead_lettering: BTreeMap<u64, DeliveryHistory>,
-    /// Streams that may be hung, with the message on which each has stalled. See [`failures`].
-    stalled: BTreeMap<Client, u64>,
+    dead_lettering: BTreeMap<MessageId, DeliveryHistory>,
     keys: KeyQueues,
     ready: Ready,
 }
@@ -120,23 +103,41 @@ impl Outstanding {
     }
 
     /// Returns whether this dispatcher has ever delivered the message.
-    pub(super) fn was_delivered(&self, id: u64) -> bool {
+    pub(super) fn was_delivered(&self, id: MessageId) -> bool {
         let pending = self.pending.get(&id).is_some_and(|pending| pending.history.attempt > 0);
         pending || self.delivered.contains_key(&id) || self.dead_lettering.contains_key(&id)
     }
 
     /// Returns whether the message is delivered or pending, so that its body may be needed.
-    pub(super) fn contains(&self, id: u64) -> bool {
+    pub(super) fn contains(&self, id: MessageId) -> bool {
         self.delivered.contains_key(&id) || self.pending.contains_key(&id)
     }
 
     /// Returns the IDs that `client` holds, in ascending order.
-    pub(super) fn held_by<'a>(&'a self, client: &Client) -> impl Iterator<Item = u64> + 'a {
+    pub(super) fn held_by<'a>(&'a self, client: &Client) -> impl Iterator<Item = MessageId> + 'a {
         self.by_client.get(client).into_iter().flat_map(|deliveries| &deliveries.ids).copied()
     }
 
+    /// Returns the number of messages that `client` holds.
+    pub(super) fn held_count(&self, client: &Client) -> usize {
+        self.by_client.get(client).map_or(0, |deliveries| deliveries.ids.len())
+    }
+
+    /// Returns the client that holds a message, and the recipient that holds its key.
+    pub(super) fn holder(&self, id: MessageId) -> Option<(&Client, &KeyOwner)> {
+        self.delivered.get(&id).map(|Delivered { assignment, .. }| (&assignment.client, &assignment.owner))
+    }
+
+    /// Returns the history of a message that a client holds, and whether it is the lowest unacknowledged message
+    /// of its key.
+    pub(super) fn held_mut(&mut self, id: MessageId) -> Option<(&mut DeliveryHistory, bool)> {
+        let history = &mut self.delivered.get_mut(&id)?.history;
+        let is_first_of_key = self.keys.is_first(history.key, id);
+        Some((history, is_first_of_key))
+    }
+
     /// Returns the lowest ID above `after` that `client` holds.
-    pub(super) fn next_held_by(&self, client: &Client, after: u64) -> Option<u64> {
+    pub(super) fn next_held_by(&self, client: &Client, after: MessageId) -> Option<MessageId> {
         self.by_client.get(client)?.ids.range(after + 1..).next().copied()
     }
 
@@ -146,7 +147,7 @@ impl Outstanding {
     }
 
     /// Returns the lowest pending ID that can be delivered to `owner` now.
-    pub(super) fn next_for(&mut self, owner: &KeyOwner, shard: Option<KeyShard>) -> Option<u64> {
+    pub(super) fn next_for(&mut self, owner: &KeyOwner, shard: Option<KeyShard>) -> Option<MessageId> {
         self.ready.next(owner, shard)
     }
 
@@ -156,12 +157,12 @@ impl Outstanding {
     }
 
     /// Returns the pending IDs in ascending order.
-    pub(super) fn pending(&self) -> impl Iterator<Item = u64> + '_ {
+    pub(super) fn pending(&self) -> impl Iterator<Item = MessageId> + '_ {
         self.pending.keys().copied()
     }
 
     /// Returns the pending IDs below `end`, except reservations whose commit is in flight.
-    pub(super) fn pending_below(&self, end: u64) -> Vec<u64> {
+    pub(super) fn pending_below(&self, end: MessageId) -> Vec<MessageId> {
         let committed =
             self.pending.range(..end).filter(|(_, pending)| pending.not_before_ms != UNTIL_RESUMED);
         committed.map(|(&id, _)| id).collect()
@@ -172,7 +173,7 @@ impl Outstanding {
     }
 
     /// Returns the delivered and pending IDs in `range`.
-    pub(super) fn within(&self, range: Range<u64>) -> Vec<u64> {
+    pub(super) fn within(&self, range: Range<MessageId>) -> Vec<MessageId> {
         let delivered = self.delivered.range(range.clone()).map(|(&id, _)| id);
         delivered.chain(self.pending.range(range).map(|(&id, _)| id)).collect()
     }
@@ -181,19 +182,19 @@ impl Outstanding {
         self.dead_lettering.len()
     }
 
-    pub(super) fn history(&self, id: u64) -> Option<&DeliveryHistory> {
+    pub(super) fn history(&self, id: MessageId) -> Option<&DeliveryHistory> {
         let pending = self.pending.get(&id).map(|pending| &pending.history);
         pending.or_else(|| self.delivered.get(&id).map(|delivered| &delivered.history))
     }
 
     /// Makes a new message pending instead of delivering it. With `is_paused`, it waits for
     /// [`Outstanding::resume`].
-    pub(super) fn defer(&mut self, id: u64, history: DeliveryHistory, is_paused: bool) {
+    pub(super) fn defer(&mut self, id: MessageId, history: DeliveryHistory, is_paused: bool) {
         self.insert_pending(id, history, if is_paused { UNTIL_RESUMED } else { 0 }, is_paused);
     }
 
     /// Ends the delay of a pending message.
-    pub(super) fn resume(&mut self, id: u64) {
+    pub(super) fn resume(&mut self, id: MessageId) {
         if let Some(history) = self.take_pending(id) {
             self.insert_pending(id, history, 0, false);
         }
@@ -201,7 +202,7 @@ impl Outstanding {
 
     /// Records the delivery of `id` to the client of `pop`. `new` is the history to use if the message has
     /// none yet.
-    pub(super) fn deliver(&mut self, id: u64, new: DeliveryHistory, pop: &Pop, due_ms: u64) -> Attempt {
+    pub(super) fn deliver(&mut self, id: MessageId, new: DeliveryHistory, pop: &Pop, due_ms: u64) -> Attempt {
         let client = &pop.client;
         let (existing, assignment) = match self.take_delivered(id) {
             Some(Delivered { history, assignment, .. }) => (Some(history), Some(assignment)),
@@ -223,7 +224,7 @@ impl Outstanding {
         attempt
     }
 
-    fn insert_delivered(&mut self, id: u64, delivered: Delivered) {
+    fn insert_delivered(&mut self, id: MessageId, delivered: Delivered) {
         let Assignment { client, owner, due_ms, .. } = &delivered.assignment;
         self.due.insert((*due_ms, id));
         if *client != Client::TokensOnly {
@@ -241,7 +242,7 @@ impl Outstanding {
 
     /// Removes a message that was acknowledged, has expired or was dead-lettered. Returns the first of the
     /// consecutive attempts that went to its last client.
-    pub(super) fn remove(&mut self, id: u64) -> u32 {
+    pub(super) fn remove(&mut self, id: MessageId) -> u32 {
         let delivered = self.take_delivered(id).map(|delivered| delivered.history);
         let pending = self.take_pending(id);
         let dead_lettered = self.take_dead_lettering(id);
@@ -249,7 +250,7 @@ impl Outstanding {
     }
 
     /// Undoes a delivery attempt whose response could not be sent.
-    pub(super) fn undo_delivery(&mut self, id: u64, attempt: u32) {
+    pub(super) fn undo_delivery(&mut self, id: MessageId, attempt: u32) {
         if self.delivered.get(&id).is_some_and(|delivered| delivered.history.attempt == attempt) {
             self.restore(id);
         }
@@ -267,7 +268,7 @@ impl Outstanding {
         }
     }
 
-    fn restore(&mut self, id: u64) {
+    fn restore(&mut self, id: MessageId) {
         match self.take_delivered(id).map(|delivered| delivered.earlier) {
             Some((history, Some(assignment))) => {
                 self.insert_delivered(id, Delivered { earlier: (history.clone(), None), history, assignment })
@@ -279,7 +280,7 @@ impl Outstanding {
 
     /// Makes a delivered message pending if a lower ID of its key has yet to be delivered, and returns
     /// whether it did. The attempt does not count as a failure.
-    pub(super) fn requeue_behind_key(&mut self, id: u64) -> bool {
+    pub(super) fn requeue_behind_key(&mut self, id: MessageId) -> bool {
         let key = self.delivered.get(&id).and_then(|delivered| delivered.history.key);
         let requeue_behind_key = self.keys.waits_below(key, id);
         if requeue_behind_key && let Some(Delivered { mut history, .. }) = self.take_delivered(id) {
@@ -290,42 +291,38 @@ impl Outstanding {
         requeue_behind_key
     }
 
-    /// Handles a nack. The message is redelivered after `delay_ms`, or after the delay of `policy`. Returns
-    /// the new counts, or `None` if no client held the message.
-    pub(super) fn nack(
-        &mut self,
-        id: u64,
-        now_ms: u64,
-        delay_ms: Option<u64>,
-        policy: &Policy,
-    ) -> Option<AttemptCounts> {
-        let Delivered { mut history, .. } = self.take_delivered(id)?;
-        history.nacks = history.nacks.saturating_add(1);
-        history.is_suspect = false;
-        history.clear_owner();
-        if !self.keys.is_first(history.key, id) {
-            history.excuse();
+    /// Makes a delivered message pending, so that it is redelivered after `delay_ms`.
+    pub(super) fn requeue(&mut self, id: MessageId, now_ms: u64, delay_ms: u64) {
+        if let Some(Delivered { history, .. }) = self.take_delivered(id) {
+            self.insert_pending(id, history, now_ms.saturating_add(delay_ms), delay_ms > 0);
         }
-        let counts = history.counts();
-        let delay_ms = delay_ms.filter(|_| !policy.is_out_of_attempts(counts));
-        let delay_ms = delay_ms.unwrap_or_else(|| policy.retry_delay_ms(counts));
-        self.insert_pending(id, history, now_ms.saturating_add(delay_ms), delay_ms > 0);
-        Some(counts)
     }
 
-    /// Makes a delivered message available at once, without counting the delivery.
-    pub(super) fn release_delivery(&mut self, id: u64) {
-        if let Some(Delivered { mut history, .. }) = self.take_delivered(id) {
-            history.release();
-            self.insert_pending(id, history, 0, false);
+    /// Returns the delivered IDs whose ack deadline has passed, earliest deadline first.
+    pub(super) fn overdue(&self, now_ms: u64) -> Vec<MessageId> {
+        self.due.range(..=(now_ms, MessageId::MAX)).map(|&(_, id)| id).collect()
+    }
+
+    /// Ends the delays that are over.
+    pub(super) fn resume_due(&mut self, now_ms: u64) {
+        while let Some(&(_, id)) = self.delayed.first().filter(|(due_ms, _)| *due_ms <= now_ms) {
+            self.resume(id);
         }
+    }
+
+    /// Records that a delivery to `client` has failed without a nack. Returns whether that has happened before
+    /// since the client last held nothing.
+    pub(super) fn mark_failed(&mut self, client: &Client) -> bool {
+        self.by_client
+            .get_mut(client)
+            .is_some_and(|deliveries| std::mem::replace(&mut deliveries.has_failed, true))
     }
 
     /// Sets a new ack deadline, and returns whether that was possible.
     ///
     /// After its deadline has passed, the last client can still get the message back. That fails if it has
     /// nacked the message, or if another client has received the message or another one of its key.
-    pub(super) fn extend(&mut self, id: u64, attempt: u32, due_ms: u64) -> bool {
+    pub(super) fn extend(&mut self, id: MessageId, attempt: u32, due_ms: u64) -> bool {
         let Some(history) = self.history(id) else { return false };
         let key = history.key;
         let Some((client, owner)) = history.last_recipient(attempt) else { return false };
@@ -345,7 +342,7 @@ impl Outstanding {
     }
 
     /// Records that the message is being pushed to the dead-letter topic, and returns its counts.
-    pub(super) fn start_dead_lettering(&mut self, id: u64, new: DeliveryHistory) -> AttemptCounts {
+    pub(super) fn start_dead_lettering(&mut self, id: MessageId, new: DeliveryHistory) -> AttemptCounts {
         let delivered = self.take_delivered(id).map(|delivered| delivered.history);
         let existing = delivered.or_else(|| self.take_pending(id));
         let mut history = existing.unwrap_or(new);
@@ -360,7 +357,7 @@ impl Outstanding {
     }
 
     /// Delays dead-lettering a message, because too many others are in flight.
-    pub(super) fn postpone(&mut self, id: u64, new: DeliveryHistory, not_before_ms: u64) {
+    pub(super) fn postpone(&mut self, id: MessageId, new: DeliveryHistory, not_before_ms: u64) {
         let delivered = self.take_delivered(id).map(|delivered| delivered.history);
         let existing = delivered.or_else(|| self.take_pending(id));
         self.insert_pending(id, existing.unwrap_or(new), not_before_ms, true);
@@ -376,7 +373,7 @@ impl Outstanding {
 
     /// Makes a message pending after its push to the dead-letter topic has failed, so that the push is
     /// retried.
-    pub(super) fn dead_lettering_failed(&mut self, id: u64, not_before_ms: u64) {
+    pub(super) fn dead_lettering_failed(&mut self, id: MessageId, not_before_ms: u64) {
         if let Some(history) = self.take_dead_lettering(id) {
             self.insert_pending(id, history, not_before_ms, true);
         }
@@ -389,7 +386,7 @@ impl Outstanding {
     }
 
     /// Returns the validity of this dispatcher's token for an unacknowledged message.
-    pub(super) fn validity(&self, id: u64, attempt: u32) -> TokenValidity {
+    pub(super) fn validity(&self, id: MessageId, attempt: u32) -> TokenValidity {
         if let Some(Delivered { history, .. }) = self.delivered.get(&id) {
             return match attempt {
                 0 => TokenValidity::Unknown,
@@ -409,7 +406,13 @@ impl Outstanding {
         }
     }
 
-    fn insert_pending(&mut self, id: u64, history: DeliveryHistory, not_before_ms: u64, is_delayed: bool) {
+    fn insert_pending(
+        &mut self,
+        id: MessageId,
+        history: DeliveryHistory,
+        not_before_ms: u64,
+        is_delayed: bool,
+    ) {
         let key = history.key;
         self.pending.insert(id, Pending { history, not_before_ms, is_delayed });
         if is_delayed {
@@ -434,7 +437,7 @@ impl Outstanding {
         self.ready.set_head(key, head);
     }
 
-    fn take_delivered(&mut self, id: u64) -> Option<Delivered> {
+    fn take_delivered(&mut self, id: MessageId) -> Option<Delivered> {
         let delivered = self.delivered.remove(&id)?;
         self.due.remove(&(delivered.assignment.due_ms, id));
         if let Some(deliveries) = self.by_client.get_mut(&delivered.assignment.client) {
@@ -450,7 +453,7 @@ impl Outstanding {
         Some(delivered)
     }
 
-    fn take_pending(&mut self, id: u64) -> Option<DeliveryHistory> {
+    fn take_pending(&mut self, id: MessageId) -> Option<DeliveryHistory> {
         let pending = self.pending.remove(&id)?;
         self.postponed.remove(&id);
         if pending.is_delayed {
@@ -466,7 +469,7 @@ impl Outstanding {
         Some(pending.history)
     }
 
-    fn take_dead_lettering(&mut self, id: u64) -> Option<DeliveryHistory> {
+    fn take_dead_lettering(&mut self, id: MessageId) -> Option<DeliveryHistory> {
         let history = self.dead_lettering.remove(&id)?;
         if let Some(key) = history.key {
             self.keys.update(key, |queue| queue.dead_lettering.remove(&id));

@@ -1,6 +1,6 @@
 //! The subscription options that affect delivery.
 
-use super::outstanding::Client;
+use super::client::Client;
 use crate::position::{AckMode, AttemptCounts, DeadLetter, Options, Retry};
 
 /// The maximum number of times that the retry delay doubles.

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use trunkline_types::MessageId;
 use trunkline_types::limits::{CACHED_BYTES_MAX, READ_AHEAD_BYTES_MAX, READ_AHEAD_MESSAGES_MAX};
 
-use super::keys::Key;
+use super::client::Key;
 
 /// The estimated fixed memory overhead of one cached message.
 const MESSAGE_BYTES: u64 = 256;
@@ -28,26 +29,26 @@ pub trait Payload: Clone {
 /// A cache of messages by ID, bounded in bytes. Only messages below `next` are evicted to make space.
 #[derive(Debug)]
 pub(super) struct PrefetchBuffer<M> {
-    messages: BTreeMap<u64, M>,
+    messages: BTreeMap<MessageId, M>,
     bytes: u64,
     /// The bytes of the messages from `next` on.
     ahead_bytes: u64,
     /// The first ID that has been neither delivered nor skipped.
-    next: u64,
+    next: MessageId,
     /// The end of the prefetched IDs, exclusive. Every unacknowledged message in `next..ahead` is cached.
-    ahead: u64,
+    ahead: MessageId,
 }
 
 impl<M: Payload> PrefetchBuffer<M> {
-    pub(super) fn new(next: u64) -> Self {
+    pub(super) fn new(next: MessageId) -> Self {
         Self { messages: BTreeMap::new(), bytes: 0, ahead_bytes: 0, next, ahead: next }
     }
 
-    pub(super) fn next(&self) -> u64 {
+    pub(super) fn next(&self) -> MessageId {
         self.next
     }
 
-    pub(super) fn ahead(&self) -> u64 {
+    pub(super) fn ahead(&self) -> MessageId {
         self.ahead
     }
 
@@ -55,7 +56,7 @@ impl<M: Payload> PrefetchBuffer<M> {
         self.bytes
     }
 
-    pub(super) fn get(&self, id: u64) -> Option<&M> {
+    pub(super) fn get(&self, id: MessageId) -> Option<&M> {
         self.messages.get(&id)
     }
 
@@ -72,7 +73,7 @@ impl<M: Payload> PrefetchBuffer<M> {
 
     /// Adds an evicted message that a read starting at `from` has fetched again. This may evict others, but
     /// not those of the same read, because a Pop is waiting for them.
-    pub(super) fn add_refetched(&mut self, from: u64, id: u64, message: M) {
+    pub(super) fn add_refetched(&mut self, from: MessageId, id: MessageId, message: M) {
         if id >= self.next {
             return;
         }
@@ -88,7 +89,7 @@ impl<M: Payload> PrefetchBuffer<M> {
     }
 
     /// Adds the next prefetched message.
-    pub(super) fn add_prefetched(&mut self, id: u64, message: M) {
+    pub(super) fn add_prefetched(&mut self, id: MessageId, message: M) {
         self.skip_ahead(id + 1);
         self.bytes += cost(&message);
         self.ahead_bytes += cost(&message);
@@ -100,12 +101,12 @@ impl<M: Payload> PrefetchBuffer<M> {
     }
 
     /// Excludes the IDs below `ahead` from prefetching.
-    pub(super) fn skip_ahead(&mut self, ahead: u64) {
+    pub(super) fn skip_ahead(&mut self, ahead: MessageId) {
         self.ahead = self.ahead.max(ahead);
     }
 
     /// Records that all IDs below `next` have been delivered, skipped, acknowledged or expired.
-    pub(super) fn advance(&mut self, next: u64) {
+    pub(super) fn advance(&mut self, next: MessageId) {
         let passed: u64 =
             self.messages.range(self.next..next.max(self.next)).map(|(_, message)| cost(message)).sum();
         self.ahead_bytes -= passed;
@@ -114,13 +115,13 @@ impl<M: Payload> PrefetchBuffer<M> {
     }
 
     /// Drops the prefetched messages below `earliest`, which have expired.
-    pub(super) fn expire(&mut self, earliest: u64) {
-        let expired: Vec<u64> = self.messages.range(self.next..earliest).map(|(&id, _)| id).collect();
+    pub(super) fn expire(&mut self, earliest: MessageId) {
+        let expired: Vec<MessageId> = self.messages.range(self.next..earliest).map(|(&id, _)| id).collect();
         expired.into_iter().for_each(|id| self.remove(id));
         self.advance(earliest);
     }
 
-    pub(super) fn remove(&mut self, id: u64) {
+    pub(super) fn remove(&mut self, id: MessageId) {
         if let Some(message) = self.messages.remove(&id) {
             self.bytes -= cost(&message);
             if id >= self.next {
@@ -165,26 +166,26 @@ mod tests {
 
     #[test]
     fn refetch_evicts_only_other_messages() {
-        let mut buffer = PrefetchBuffer::new(1);
-        for id in 1..=100 {
+        let mut buffer = PrefetchBuffer::new(MessageId::FIRST);
+        for id in (1..=100).map(MessageId) {
             buffer.add_prefetched(id, Message(true));
             buffer.advance(id + 1);
         }
-        buffer.add_prefetched(101, Message(true));
-        for from in [1, 50, 97, 30] {
-            for id in from..from + 3 {
+        buffer.add_prefetched(MessageId(101), Message(true));
+        for from in [1, 50, 97, 30].map(MessageId) {
+            for id in from.up_to(from + 3) {
                 buffer.add_refetched(from, id, Message(true));
                 assert!(buffer.bytes() <= CACHED_BYTES_MAX, "{} bytes with {id}", buffer.bytes());
             }
-            assert!((from..from + 3).all(|id| buffer.get(id).is_some()), "all of the last read: {from}");
-            assert!(buffer.get(101).is_some(), "prefetched messages are not evicted");
+            assert!(from.up_to(from + 3).all(|id| buffer.get(id).is_some()), "all of the last read: {from}");
+            assert!(buffer.get(MessageId(101)).is_some(), "prefetched messages are not evicted");
         }
     }
 
     #[test]
     fn empty_messages_count_against_limit() {
-        let mut buffer = PrefetchBuffer::new(1);
-        for id in 1..=100_000 {
+        let mut buffer = PrefetchBuffer::new(MessageId::FIRST);
+        for id in (1..=100_000).map(MessageId) {
             buffer.add_prefetched(id, Message(false));
             buffer.advance(id + 1);
         }

@@ -1,14 +1,12 @@
-//! Decides when to read from a store, and handles the results.
+//! Decides when to read from a store.
 //!
 //! A dispatcher has up to two reads in flight. A long poll prefetches new messages. An immediate read either
 //! fetches an evicted message again, or confirms that there is no new message before a Pop gets an empty
 //! response.
 
-use trunkline_types::limits::DELIVERY_WINDOW_MAX;
+use trunkline_types::MessageId;
 
-use super::Dispatcher;
-use super::effect::{Effect, StoreRead};
-use super::prefetch::Payload;
+use super::effect::StoreRead;
 
 /// The maximum number of evicted messages that one read fetches again.
 const REFETCH_MESSAGES_MAX: u64 = 100;
@@ -16,16 +14,33 @@ const REFETCH_BYTES_MAX: u64 = 1 << 20;
 /// The delay before the next read if a store did not return a message that is needed.
 const REFETCH_RETRY_MS: u64 = 100;
 
-/// A read in flight.
+/// The messages that the dispatcher needs from a store.
 #[derive(Debug)]
-struct InFlightRead {
-    request: StoreRead,
-    /// Whether it fetches evicted messages again, as opposed to new ones.
-    is_refetch: bool,
+pub(super) enum ReadNeed {
+    Nothing,
+    /// A Pop is waiting for this evicted message.
+    Refetch(MessageId),
+    /// New messages from ID `from` on.
+    Prefetch {
+        from: MessageId,
+        /// The free space of the buffer, as (messages, bytes).
+        capacity: (u64, u64),
+        /// When to confirm that there is no new message for a waiting Pop.
+        check_at_ms: Option<u64>,
+    },
 }
 
+/// A read in flight.
+#[derive(Debug)]
+pub(super) struct InFlightRead {
+    pub(super) request: StoreRead,
+    /// Whether it fetches evicted messages again, as opposed to new ones.
+    pub(super) is_refetch: bool,
+}
+
+/// Tracks the reads in flight and their results, and decides when the next one starts.
 #[derive(Debug, Default)]
-pub(super) struct Reading {
+pub(super) struct ReadScheduler {
     /// The number of reads started so far, which is also the number of the last one.
     started: u64,
     /// The long poll for new messages.
@@ -39,12 +54,12 @@ pub(super) struct Reading {
     /// When to confirm that there is no new message for a waiting Pop.
     check_at_ms: Option<u64>,
     /// The number of the last read that failed on a corrupt message, and that message's ID.
-    corrupt: Option<(u64, u64)>,
+    corrupt: Option<(u64, MessageId)>,
     /// Whether the last prefetch left further messages at the store.
     has_more: bool,
 }
 
-impl Reading {
+impl ReadScheduler {
     /// Returns the number of reads started so far.
     pub(super) fn started(&self) -> u64 {
         self.started
@@ -59,7 +74,7 @@ impl Reading {
     }
 
     /// Returns the ID of a message that a read with a number above `started` found corrupt on every replica.
-    pub(super) fn found_corrupt_since(&self, started: u64) -> Option<u64> {
+    pub(super) fn found_corrupt_since(&self, started: u64) -> Option<MessageId> {
         self.corrupt.filter(|&(number, _)| number > started).map(|(_, id)| id)
     }
 
@@ -69,10 +84,87 @@ impl Reading {
         self.has_more = false;
     }
 
-    /// Returns when [`super::Event::Time`] is needed.
+    /// Returns when the next read may be due.
     pub(super) fn wake_at(&self) -> Option<u64> {
         let retry_at = self.delayed.then_some(self.not_before_ms);
         [retry_at, self.check_at_ms].into_iter().flatten().min()
+    }
+
+    /// Returns whether the last prefetch left further messages at the store.
+    pub(super) fn has_more(&self) -> bool {
+        self.has_more
+    }
+
+    /// Returns the read to start now, if any.
+    pub(super) fn next_read(&mut self, now_ms: u64, need: ReadNeed) -> Option<StoreRead> {
+        (self.delayed, self.check_at_ms) = (false, None);
+        let (from, limits, wait, is_refetch) = match need {
+            ReadNeed::Nothing => return None,
+            ReadNeed::Refetch(id) => (id, (REFETCH_MESSAGES_MAX, REFETCH_BYTES_MAX), false, true),
+            ReadNeed::Prefetch { from, capacity, check_at_ms } => {
+                let is_check_due = check_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+                self.check_at_ms = check_at_ms.filter(|_| !is_check_due);
+                (from, capacity, !is_check_due, false)
+            }
+        };
+        // An immediate read may return messages, so the long poll starts only after it has finished.
+        let is_busy = self.immediate.is_some() || (wait && self.long_poll.is_some());
+        if is_busy || !self.may_start(now_ms) {
+            return None;
+        }
+        self.started += 1;
+        let (messages_max, bytes_max) = limits;
+        let request = StoreRead { number: self.started, from, messages_max, bytes_max, wait };
+        if wait {
+            self.long_poll = Some(request);
+        } else {
+            self.immediate = Some(InFlightRead { request, is_refetch });
+        }
+        Some(request)
+    }
+
+    /// Records that a read has succeeded. Returns that read, or `None` if it was superseded.
+    pub(super) fn succeeded(&mut self, number: u64) -> Option<InFlightRead> {
+        let read = self.finish(number)?;
+        (self.corrupt, self.not_before_ms) = (None, 0);
+        Some(read)
+    }
+
+    /// Records the result of a successful read of new messages.
+    pub(super) fn prefetched(&mut self, number: u64, is_empty: bool, has_more: bool) {
+        self.has_more = has_more;
+        if is_empty {
+            self.last_empty = number;
+        }
+    }
+
+    /// Records that a read has found a message that was declared lost. Returns `false` if the read was
+    /// superseded.
+    pub(super) fn found_lost(&mut self, number: u64) -> bool {
+        let is_current = self.finish(number).is_some();
+        if is_current {
+            self.corrupt = None;
+        }
+        is_current
+    }
+
+    /// Records that a read has failed, and delays the next one by `retry_ms`.
+    pub(super) fn failed(&mut self, now_ms: u64, number: u64, retry_ms: u64, corrupt_id: Option<MessageId>) {
+        if self.finish(number).is_some() {
+            self.corrupt = corrupt_id.map(|id| (number, id));
+            self.not_before_ms = now_ms + retry_ms;
+        }
+    }
+
+    /// Delays the next read, because a store did not return a message that is needed.
+    pub(super) fn retry_later(&mut self, now_ms: u64) {
+        self.not_before_ms = now_ms + REFETCH_RETRY_MS;
+    }
+
+    /// Like [`Self::retry_later`], and prefetches no more until a Pop is waiting.
+    pub(super) fn pause_prefetch(&mut self, now_ms: u64) {
+        self.has_more = false;
+        self.retry_later(now_ms);
     }
 
     /// Removes and returns the read with this number, or `None` if it was superseded.
@@ -82,166 +174,9 @@ impl Reading {
         waited.or_else(|| self.immediate.take_if(|read| read.request.number == number))
     }
 
-    fn failed(&mut self, now_ms: u64, retry_ms: u64) {
-        self.not_before_ms = now_ms + retry_ms;
-    }
-
     /// Returns whether the delay after a failed read is over. If not, schedules a wake-up.
     fn may_start(&mut self, now_ms: u64) -> bool {
         self.delayed = self.not_before_ms > now_ms;
         !self.delayed
-    }
-
-    fn start(&mut self, from: u64, limits: (u64, u64), wait: bool) -> StoreRead {
-        self.started += 1;
-        let (messages_max, bytes_max) = limits;
-        StoreRead { number: self.started, from, messages_max, bytes_max, wait }
-    }
-
-    fn start_long_poll(&mut self, from: u64, limits: (u64, u64)) -> StoreRead {
-        let request = self.start(from, limits, true);
-        self.long_poll = Some(request);
-        request
-    }
-
-    fn start_immediate(&mut self, from: u64, limits: (u64, u64), is_refetch: bool) -> StoreRead {
-        let request = self.start(from, limits, false);
-        self.immediate = Some(InFlightRead { request, is_refetch });
-        request
-    }
-}
-
-impl<M: Payload> Dispatcher<M> {
-    pub(super) fn read(
-        &mut self,
-        now_ms: u64,
-        number: u64,
-        messages: impl Iterator<Item = (u64, M)>,
-        has_more: bool,
-    ) {
-        let Some(InFlightRead { request, is_refetch }) = self.reading.finish(number) else { return };
-        (self.reading.corrupt, self.reading.not_before_ms) = (None, 0);
-        if is_refetch {
-            self.on_refetch(now_ms, request.from, messages);
-            return;
-        }
-        let mut is_empty = true;
-        for (id, message) in messages {
-            is_empty = false;
-            if !self.add_prefetched(id, message) {
-                break;
-            }
-        }
-        self.reading.has_more = has_more;
-        if is_empty {
-            self.reading.last_empty = request.number;
-        }
-    }
-
-    fn on_refetch(&mut self, now_ms: u64, from: u64, messages: impl Iterator<Item = (u64, M)>) {
-        for (id, message) in messages {
-            if self.outstanding.contains(id) {
-                self.buffer.add_refetched(from, id, message);
-            }
-        }
-        let is_needed = self.outstanding.contains(from) && from >= self.earliest;
-        if is_needed && self.buffer.get(from).is_none() {
-            self.reading.failed(now_ms, REFETCH_RETRY_MS);
-        }
-    }
-
-    /// Handles a message that was declared lost. It is reported as expired once all earlier messages have
-    /// been delivered.
-    pub(super) fn lost(&mut self, now_ms: u64, number: u64, id: u64) {
-        if self.reading.finish(number).is_none() {
-            return;
-        }
-        self.reading.corrupt = None;
-        if self.outstanding.contains(id) {
-            self.report_expired(id);
-        } else if id == self.buffer.next() {
-            self.report_expired(id);
-            self.buffer.advance(id + 1);
-        } else {
-            // Deliver the prefetched messages before it first, and then read it again.
-            self.reading.has_more = false;
-            self.reading.failed(now_ms, REFETCH_RETRY_MS);
-        }
-    }
-
-    /// Reports a message that can never be read as expired.
-    pub(super) fn report_expired(&mut self, id: u64) {
-        self.outstanding.remove(id);
-        self.buffer.remove(id);
-        self.expired_ranges.add(id..id + 1);
-    }
-
-    pub(super) fn read_failed(&mut self, now_ms: u64, number: u64, retry_ms: u64, corrupt: Option<u64>) {
-        if self.reading.finish(number).is_some() {
-            self.reading.corrupt = corrupt.map(|id| (number, id));
-            self.reading.failed(now_ms, retry_ms);
-        }
-    }
-
-    /// Starts the next read if one is needed. `missing` is an evicted message that a Pop is waiting for.
-    pub(super) fn read_if_needed(&mut self, now_ms: u64, missing: Option<u64>, effects: &mut Vec<Effect<M>>) {
-        (self.reading.delayed, self.reading.check_at_ms) = (false, None);
-        if let Some(id) = missing {
-            if self.reading.immediate.is_none() && self.reading.may_start(now_ms) {
-                let limits = (REFETCH_MESSAGES_MAX, REFETCH_BYTES_MAX);
-                effects.push(Effect::Read(self.reading.start_immediate(id, limits, true)));
-            }
-            return;
-        }
-        let from = self.acks.first_missing(self.buffer.ahead());
-        let in_window = from.saturating_sub(self.lowest()) < DELIVERY_WINDOW_MAX;
-        // At the end of the topic, prefetch only while a Pop is waiting. The next Pop starts its own read.
-        let is_useful = self.reading.has_more || !self.waiting.is_empty();
-        if !is_useful || !in_window || self.releasing || !self.buffer.should_prefetch() {
-            return;
-        }
-        let check_at = self.check_at();
-        let checks = check_at.is_some_and(|at_ms| at_ms <= now_ms);
-        self.reading.check_at_ms = check_at.filter(|_| !checks);
-        // An immediate read may return messages, so the long poll starts only after it has finished.
-        let is_free = self.reading.immediate.is_none() && (checks || self.reading.long_poll.is_none());
-        if is_free && self.reading.may_start(now_ms) {
-            let limits = self.buffer.prefetch_capacity();
-            let request = if checks {
-                self.reading.start_immediate(from, limits, false)
-            } else {
-                self.reading.start_long_poll(from, limits)
-            };
-            effects.push(Effect::Read(request));
-        }
-    }
-
-    /// Adds a prefetched message to the buffer. Returns `false` if there is a gap before `id`.
-    fn add_prefetched(&mut self, id: u64, message: M) -> bool {
-        let expected = self.acks.first_missing(self.buffer.ahead());
-        if id > expected {
-            return false;
-        }
-        if id == expected {
-            self.buffer.add_prefetched(id, message);
-        }
-        true
-    }
-
-    /// Handles the removal of all IDs below `earliest`. Those that no client holds are reported as expired.
-    pub(super) fn expire_below(&mut self, earliest: u64) {
-        let earliest = earliest.max(self.earliest);
-        self.earliest = earliest;
-        // These may never be offered to a client again, for example if their key shard has no client.
-        for id in self.outstanding.pending_below(earliest) {
-            self.report_expired(id);
-        }
-        let from = self.buffer.next();
-        if from < earliest {
-            for range in self.acks.missing(from..earliest) {
-                self.expired_ranges.add(range);
-            }
-            self.buffer.expire(earliest);
-        }
     }
 }

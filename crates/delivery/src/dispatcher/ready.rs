@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use trunkline_types::MessageId;
 use trunkline_types::limits::DELIVERY_WINDOW_MAX;
 
-use super::keys::{Head, Key, KeyOwner, KeyShard};
+use super::client::{Key, KeyShard};
+use super::keys::{Head, KeyOwner};
 
 /// Maximum size of all indexes together, in IDs. Clients choose their key shards, so the size needs a limit.
 /// A subscription normally uses one shard count, or two while it is resized, and each count indexes at most
@@ -16,33 +18,33 @@ const INDEX_OVERHEAD: u64 = 16;
 /// The lowest waiting ID of each key that no client holds, searchable by key shard.
 #[derive(Debug, Default)]
 struct FreeKeys {
-    keys: BTreeMap<u64, Key>,
+    keys: BTreeMap<MessageId, Key>,
     /// The IDs in `keys` by shard count and shard. An index is built when its shard is first used, so the
     /// backlog of a shard without a client is in none.
-    indexes: BTreeMap<u32, BTreeMap<u32, BTreeSet<u64>>>,
+    indexes: BTreeMap<u32, BTreeMap<u32, BTreeSet<MessageId>>>,
     /// The size of `indexes`, in IDs.
     indexed: u64,
 }
 
 impl FreeKeys {
-    fn insert(&mut self, id: u64, key: Key) {
+    fn insert(&mut self, id: MessageId, key: Key) {
         self.keys.insert(id, key);
         self.indexed += self.indexes_of(key).map(|index| u64::from(index.insert(id))).sum::<u64>();
         self.trim();
     }
 
-    fn remove(&mut self, id: u64) {
+    fn remove(&mut self, id: MessageId) {
         let Some(key) = self.keys.remove(&id) else { return };
         self.indexed -= self.indexes_of(key).map(|index| u64::from(index.remove(&id))).sum::<u64>();
     }
 
     /// Returns the lowest ID whose key belongs to `shard`.
-    fn first(&mut self, shard: Option<KeyShard>) -> Option<u64> {
+    fn first(&mut self, shard: Option<KeyShard>) -> Option<MessageId> {
         let lowest = *self.keys.first_key_value()?.0;
         let Some(shard) = shard else { return Some(lowest) };
         let index = self.indexes.entry(shard.members).or_default().entry(shard.member).or_insert_with(|| {
             let own = self.keys.iter().filter(|&(_, &key)| shard.contains(Some(key)));
-            let index: BTreeSet<u64> = own.map(|(&id, _)| id).collect();
+            let index: BTreeSet<MessageId> = own.map(|(&id, _)| id).collect();
             self.indexed += INDEX_OVERHEAD + index.len() as u64;
             index
         });
@@ -51,7 +53,7 @@ impl FreeKeys {
         first
     }
 
-    fn indexes_of(&mut self, key: Key) -> impl Iterator<Item = &mut BTreeSet<u64>> {
+    fn indexes_of(&mut self, key: Key) -> impl Iterator<Item = &mut BTreeSet<MessageId>> {
         let counts = self.indexes.iter_mut();
         counts.filter_map(move |(&members, indexes)| indexes.get_mut(&KeyShard::member_of(key, members)))
     }
@@ -75,20 +77,20 @@ impl FreeKeys {
 #[derive(Debug, Default)]
 pub(super) struct Ready {
     /// Messages without a key, which any client may receive.
-    unkeyed: BTreeSet<u64>,
+    unkeyed: BTreeSet<MessageId>,
     free: FreeKeys,
     /// Messages that only the current owner of their key may receive.
-    own: BTreeMap<KeyOwner, BTreeSet<u64>>,
+    own: BTreeMap<KeyOwner, BTreeSet<MessageId>>,
     /// The entry of each key in `free` or `own`.
     heads: BTreeMap<Key, Head>,
 }
 
 impl Ready {
-    pub(super) fn add(&mut self, id: u64) {
+    pub(super) fn add(&mut self, id: MessageId) {
         self.unkeyed.insert(id);
     }
 
-    pub(super) fn remove(&mut self, id: u64) {
+    pub(super) fn remove(&mut self, id: MessageId) {
         self.unkeyed.remove(&id);
     }
 
@@ -124,7 +126,7 @@ impl Ready {
     }
 
     /// Returns the lowest ID that `owner` may receive. The keys that it already holds are within its shard.
-    pub(super) fn next(&mut self, owner: &KeyOwner, shard: Option<KeyShard>) -> Option<u64> {
+    pub(super) fn next(&mut self, owner: &KeyOwner, shard: Option<KeyShard>) -> Option<MessageId> {
         let own = self.own.get(owner).and_then(BTreeSet::first).copied();
         [own, self.unkeyed.first().copied(), self.free.first(shard)].into_iter().flatten().min()
     }
@@ -143,7 +145,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn index_agrees_with_a_scan(steps in prop::collection::vec((0u64..20, any::<Key>(), 1u32..8), 1..100)) {
+        fn index_agrees_with_a_scan(steps in prop::collection::vec(((0u64..20).prop_map(MessageId), any::<Key>(), 1u32..8), 1..100)) {
             let mut free = FreeKeys::default();
             for (id, key, members) in steps {
                 if free.keys.contains_key(&id) { free.remove(id) } else { free.insert(id, key) }
@@ -168,10 +170,10 @@ mod tests {
     fn indexes_of_waiting_shards_survive_limit() {
         // All keys belong to member 0, whatever the count.
         let mut free = FreeKeys::default();
-        (1..=DELIVERY_WINDOW_MAX).for_each(|id| free.insert(id, 0));
+        (1..=DELIVERY_WINDOW_MAX).for_each(|id| free.insert(MessageId(id), 0));
         for members in 2..20 {
             assert_eq!(free.first(Some(KeyShard { member: 1, members })), None);
-            assert_eq!(free.first(Some(KeyShard { member: 0, members })), Some(1));
+            assert_eq!(free.first(Some(KeyShard { member: 0, members })), Some(MessageId(1)));
             assert!(size(&free) <= INDEXED_MAX && free.indexed == size(&free));
         }
         assert!((2..20).all(|members| free.indexes[&members].contains_key(&1)));
@@ -180,7 +182,7 @@ mod tests {
     #[test]
     fn empty_indexes_are_bounded() {
         let mut free = FreeKeys::default();
-        free.insert(1, 0);
+        free.insert(MessageId(1), 0);
         for shard in
             (1_017..=1_024).flat_map(|members| (1..members).map(move |member| KeyShard { member, members }))
         {

@@ -4,97 +4,94 @@
 //! reserves messages by acknowledging them in advance, in batches that grow with the demand. A dispatcher
 //! that ends cleanly withdraws its unused reservations. If it crashes, those messages are never delivered.
 
-use trunkline_types::IntervalSet;
 use trunkline_types::limits::RESERVED_MAX;
+use trunkline_types::{IntervalSet, MessageId};
 
-use super::Dispatcher;
+use super::ack_tracker::AckTracker;
 use super::history::DeliveryHistory;
-use super::prefetch::Payload;
-use super::serving::Blocked;
-use crate::position::{AckMode, AttemptCounts};
+use super::outstanding::Outstanding;
+use super::prefetch::{Payload, PrefetchBuffer};
+use super::waiting::Blocked;
+use crate::position::AttemptCounts;
 
 /// The batch size doubles if the previous batch was reserved less than this long ago.
 const GROWTH_WINDOW_MS: u64 = 1_000;
 
+/// Sizes the batches of reservations. A reserved message is pending in [`Outstanding`] until it is delivered.
 #[derive(Debug, Default)]
-pub(super) struct Reserving {
+pub(super) struct Reservations {
     /// The size of the previous batch, which was reserved at `since_ms`.
     batch: u64,
     since_ms: u64,
+    /// Whether the commit of that batch has yet to succeed.
     is_in_flight: bool,
 }
 
-impl<M: Payload> Dispatcher<M> {
-    pub(super) fn is_immediate(&self) -> bool {
-        self.policy.ack_mode == AckMode::Immediate
-    }
-
+impl Reservations {
     /// Returns why no reserved message is available. `is_read` is whether the next message has been
     /// prefetched.
-    pub(super) fn blocked_on_reservation(&self, is_read: bool) -> Blocked {
-        if self.outstanding.pending_len() as u64 >= RESERVED_MAX {
+    pub(super) fn blocked(&self, outstanding: &Outstanding, is_read: bool) -> Blocked {
+        if outstanding.pending_len() as u64 >= RESERVED_MAX {
             // All reserved messages belong to other key shards.
             Blocked::WindowFull
-        } else if is_read || self.reserving.is_in_flight {
+        } else if is_read || self.is_in_flight {
             Blocked::Unreserved
         } else {
             Blocked::NoMessages
         }
     }
 
-    pub(super) fn reserve(&mut self, now_ms: u64) {
-        if !self.is_immediate() {
+    /// Reserves the next batch if one is needed. `demand` is the number of messages that Pops are waiting for.
+    pub(super) fn reserve<M: Payload>(
+        &mut self,
+        now_ms: u64,
+        demand: u64,
+        buffer: &mut PrefetchBuffer<M>,
+        outstanding: &mut Outstanding,
+        acks: &mut AckTracker,
+    ) {
+        let wanted = demand.min(RESERVED_MAX);
+        let reserved = outstanding.pending_len() as u64;
+        if self.is_in_flight || (wanted == 0 && reserved * 2 >= self.batch) {
             return;
         }
-        if self.releasing {
-            self.release_reserved();
-        } else if !self.reserving.is_in_flight {
-            self.reserve_more(now_ms);
-        }
-    }
-
-    fn reserve_more(&mut self, now_ms: u64) {
-        let wanted = self.reservation_demand().min(RESERVED_MAX);
-        let reserved = self.outstanding.pending_len() as u64;
-        if wanted == 0 && reserved * 2 >= self.reserving.batch {
-            return;
-        }
-        let is_soon = now_ms < self.reserving.since_ms + GROWTH_WINDOW_MS;
-        let grown = if is_soon { (self.reserving.batch * 2).min(RESERVED_MAX) } else { 0 };
+        let is_soon = now_ms < self.since_ms + GROWTH_WINDOW_MS;
+        let grown = if is_soon { (self.batch * 2).min(RESERVED_MAX) } else { 0 };
         let batch = grown.max(wanted);
         let mut count = 0;
         while count < batch.min(RESERVED_MAX.saturating_sub(reserved)) {
-            let id = self.acks.first_missing(self.buffer.next());
-            let Some(message) = self.buffer.get(id).filter(|_| id < self.buffer.ahead()) else { break };
+            let id = acks.first_missing(buffer.next());
+            let Some(message) = buffer.get(id).filter(|_| id < buffer.ahead()) else { break };
             let history = DeliveryHistory::new(message.key(), AttemptCounts::default());
-            self.outstanding.defer(id, history, true);
-            self.acks.acknowledge(id..id + 1, now_ms);
-            self.buffer.advance(id + 1);
+            outstanding.defer(id, history, true);
+            acks.acknowledge(id..id + 1, now_ms);
+            buffer.advance(id + 1);
             count += 1;
         }
         if count > 0 {
-            self.reserving = Reserving { batch, since_ms: now_ms, is_in_flight: true };
-            self.acks.request_commit();
+            *self = Self { batch, since_ms: now_ms, is_in_flight: true };
+            acks.request_commit();
         }
     }
 
     /// Makes reserved messages deliverable if `committed` contains them.
-    pub(super) fn on_reservation_committed(&mut self, committed: &IntervalSet) {
-        if self.reserving.is_in_flight {
-            let ids: Vec<u64> = self.outstanding.pending().filter(|&id| committed.contains(id)).collect();
-            self.reserving.is_in_flight = ids.is_empty();
-            ids.into_iter().for_each(|id| self.outstanding.resume(id));
+    pub(super) fn on_commit(&mut self, outstanding: &mut Outstanding, committed: &IntervalSet) {
+        if self.is_in_flight {
+            let ids: Vec<MessageId> = outstanding.pending().filter(|id| committed.contains(id.0)).collect();
+            self.is_in_flight = ids.is_empty();
+            ids.into_iter().for_each(|id| outstanding.resume(id));
         }
     }
 
-    fn release_reserved(&mut self) {
-        if self.acks.is_committing() {
+    /// Withdraws the unused reservations, as soon as no commit is in flight.
+    pub(super) fn withdraw(outstanding: &mut Outstanding, acks: &mut AckTracker) {
+        if acks.is_committing() {
             return;
         }
-        let ids: Vec<u64> = self.outstanding.pending().collect();
+        let ids: Vec<MessageId> = outstanding.pending().collect();
         for &id in &ids {
-            self.outstanding.remove(id);
+            outstanding.remove(id);
         }
-        self.acks.release_reserved(ids);
+        acks.release_reserved(ids);
     }
 }

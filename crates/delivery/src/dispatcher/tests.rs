@@ -11,8 +11,6 @@ mod reading;
 mod takeovers;
 mod waiting;
 
-use trunkline_types::limits::DELIVERY_WINDOW_MAX;
-
 use super::*;
 use crate::position::Retry;
 
@@ -43,7 +41,7 @@ struct Harness {
     /// The commit in flight. It completes when the test calls `commit`.
     commit: Option<(u64, IntervalSet)>,
     /// The counts in that commit.
-    counts: BTreeMap<u64, AttemptCounts>,
+    counts: BTreeMap<MessageId, AttemptCounts>,
     released: IntervalSet,
     /// The keys of messages, by ID.
     keys: BTreeMap<u64, Key>,
@@ -60,7 +58,7 @@ fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
         instance: 9,
         generation: Generation(0),
         fencing_token: FencingToken(token),
-        start_id: 1,
+        start_id: MessageId(1),
         acknowledged: acknowledged.iter().cloned().collect(),
         counts: BTreeMap::new(),
         policy: Policy {
@@ -78,10 +76,10 @@ fn named(name: &str) -> Client {
 
 fn ids(deliveries: &[DeliveredMessage<Message>]) -> Vec<(u64, u32)> {
     assert!(
-        deliveries.iter().all(|delivery| delivery.message.0 == delivery.token.id),
+        deliveries.iter().all(|delivery| delivery.message.0 == delivery.token.id.0),
         "I3: the right message"
     );
-    deliveries.iter().map(|delivery| (delivery.token.id, delivery.token.attempt)).collect()
+    deliveries.iter().map(|delivery| (delivery.token.id.0, delivery.token.attempt)).collect()
 }
 
 fn tokens(deliveries: &[DeliveredMessage<Message>]) -> Vec<DeliveryToken> {
@@ -130,21 +128,21 @@ impl Harness {
                 other => self.effects.push(other),
             }
         }
-        let is_ready = |read: &StoreRead| !read.wait || read.from <= self.last;
+        let is_ready = |read: &StoreRead| !read.wait || read.from.0 <= self.last;
         if let Some(at) = self.reads.iter().position(is_ready) {
             let read = self.reads.remove(at);
-            let lost = self.lost.filter(|&id| id >= read.from);
-            if lost == Some(read.from) {
+            let lost = self.lost.filter(|&id| id >= read.from.0);
+            if lost == Some(read.from.0) {
                 return self.step(Event::Lost { number: read.number, id: read.from });
             }
-            let until = (read.from + read.messages_max).min(lost.unwrap_or(self.last + 1));
-            let messages = (read.from..until).map(|id| self.message(id)).collect();
+            let until = (read.from.0 + read.messages_max).min(lost.unwrap_or(self.last + 1));
+            let messages = (read.from.0..until).map(|id| self.message(id)).collect();
             self.step(Event::Read {
                 number: read.number,
                 first_id: read.from,
                 messages,
                 has_more: until <= self.last,
-                earliest: 1,
+                earliest: MessageId(1),
             });
         }
     }
@@ -167,13 +165,13 @@ impl Harness {
     fn push(&mut self, last: u64) {
         self.last = last;
         if let Some(read) = self.reads.pop() {
-            let messages = (read.from..=last).map(|id| self.message(id)).collect();
+            let messages = (read.from.0..=last).map(|id| self.message(id)).collect();
             self.step(Event::Read {
                 number: read.number,
                 first_id: read.from,
                 messages,
                 has_more: false,
-                earliest: 1,
+                earliest: MessageId(1),
             });
         }
     }

@@ -36,7 +36,7 @@ pub(super) fn encode_large(value: &impl Serialize, bytes: usize) -> Vec<u8> {
 }
 
 /// Adds an appendix to an encoded value. An empty appendix adds no bytes.
-pub(super) fn append(encoded: Vec<u8>, appendix: &BTreeMap<u64, impl Serialize>) -> Vec<u8> {
+pub(super) fn append(encoded: Vec<u8>, appendix: &BTreeMap<impl Serialize, impl Serialize>) -> Vec<u8> {
     if appendix.is_empty() {
         return encoded;
     }

@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use trunkline_types::limits::DELIVERY_COUNTS_MAX;
 use trunkline_types::{
-    ConsumerName, FencingToken, Generation, IntervalSet, NodeId, ProducerSeq, TopicId, TopicName,
+    ConsumerName, FencingToken, Generation, IntervalSet, MessageId, NodeId, ProducerSeq, TopicId, TopicName,
 };
 
-use super::entry::Create;
-use crate::dispatcher::TokenKey;
+use crate::token::TokenKey;
 
 /// The starting point that a client requested for a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +18,7 @@ pub enum Start {
     /// At the oldest message that retention has kept.
     Earliest,
     /// At this message ID.
-    Id(u64),
+    Id(MessageId),
     /// At the first message that was ordered at or after this time, in milliseconds since the Unix epoch.
     Time(u64),
 }
@@ -65,7 +64,7 @@ pub struct AttemptCounts {
 
 /// The producer ID and sequence number with which each message is pushed to the dead-letter topic, by message
 /// ID. Every dispatcher uses the same ones, so a repeated push is deduplicated.
-pub type DeadLetterDedupKeys = BTreeMap<u64, ProducerSeq>;
+pub type DeadLetterDedupKeys = BTreeMap<MessageId, ProducerSeq>;
 
 /// The options of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,7 +109,7 @@ pub struct Subscription {
     /// The number of seeks so far.
     pub generation: Generation,
     /// The first ID to deliver in this generation.
-    pub start_id: u64,
+    pub start_id: MessageId,
     /// The acknowledged IDs at or above `start_id`.
     pub acknowledged: IntervalSet,
     /// The current dispatcher. `None` before the first acquisition and after a seek.
@@ -118,7 +117,7 @@ pub struct Subscription {
     /// Incremented by each acquisition and each seek, which fences off the previous dispatcher. Starts at 0.
     pub fencing_token: FencingToken,
     /// The failed attempts of unacknowledged messages, by ID. Holds at most [`DELIVERY_COUNTS_MAX`] entries.
-    pub counts: BTreeMap<u64, AttemptCounts>,
+    pub counts: BTreeMap<MessageId, AttemptCounts>,
     /// The number of changes to the options so far.
     pub revision: u64,
     /// The ID of the seek that started this generation, or 0.
@@ -132,30 +131,10 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    pub(super) fn created(index: u64, create: Create) -> Self {
-        Self {
-            topic_id: create.topic_id,
-            topic: create.topic,
-            consumer: create.consumer,
-            instance: index,
-            options: create.options,
-            generation: Generation(0),
-            start_id: create.start_id.max(1),
-            acknowledged: IntervalSet::new(),
-            dispatcher: None,
-            fencing_token: FencingToken(0),
-            counts: BTreeMap::new(),
-            revision: 0,
-            last_seek: 0,
-            token_key: create.token_key,
-            dead_letter_keys: DeadLetterDedupKeys::new(),
-        }
-    }
-
     /// Starts a new generation without acknowledgements or a dispatcher. Returns the previous dispatcher.
-    pub(super) fn start_generation(&mut self, start_id: u64, seek: u64) -> Option<DispatcherNode> {
+    pub(super) fn start_generation(&mut self, start_id: MessageId, seek: u64) -> Option<DispatcherNode> {
         self.generation = Generation(self.generation.0.saturating_add(1));
-        (self.start_id, self.last_seek) = (start_id.max(1), seek);
+        (self.start_id, self.last_seek) = (start_id.max(MessageId::FIRST), seek);
         self.acknowledged = IntervalSet::new();
         self.counts = BTreeMap::new();
         self.dead_letter_keys = DeadLetterDedupKeys::new();
@@ -164,14 +143,14 @@ impl Subscription {
     }
 
     /// Returns the highest ID up to which all IDs are acknowledged.
-    pub fn position(&self) -> u64 {
-        self.acknowledged.first_missing(self.start_id).saturating_sub(1)
+    pub fn position(&self) -> MessageId {
+        MessageId(self.acknowledged.first_missing(self.start_id.0)).saturating_sub(1)
     }
 
     /// Merges newer counts, and drops those of acknowledged messages.
-    pub(super) fn merge_counts(&mut self, newer: BTreeMap<u64, AttemptCounts>) {
+    pub(super) fn merge_counts(&mut self, newer: BTreeMap<MessageId, AttemptCounts>) {
         self.counts.extend(newer);
-        self.counts.retain(|&id, _| id >= self.start_id && !self.acknowledged.contains(id));
+        self.counts.retain(|&id, _| id >= self.start_id && !self.acknowledged.contains(id.0));
         // Keep the lowest IDs, because they hold the position back.
         while self.counts.len() > DELIVERY_COUNTS_MAX {
             self.counts.pop_last();

@@ -5,7 +5,7 @@ use trunkline_types::limits::DELIVERY_COUNTS_MAX;
 use trunkline_types::{Generation, NodeId};
 
 use super::*;
-use crate::dispatcher::TokenKey;
+use crate::token::TokenKey;
 
 const TOPIC: TopicId = TopicId(7 << 16 | 5);
 
@@ -30,7 +30,7 @@ fn create(name: &str, start: Start, start_id: u64) -> Entry {
         topic,
         consumer: consumer(name),
         options: options(start),
-        start_id,
+        start_id: MessageId(start_id),
         token_key: TokenKey(7, 8),
     })
 }
@@ -65,7 +65,8 @@ fn commit(instance: u64, generation: u64, token: u64, ranges: &[std::ops::Range<
 
 fn commit_counts(counts: &[(u64, u32, u32)], acknowledged: &[std::ops::Range<u64>]) -> Entry {
     let Entry::Commit(commit) = commit(9, 0, 1, acknowledged) else { unreachable!() };
-    let counts = counts.iter().map(|&(id, deliveries, nacks)| (id, AttemptCounts { deliveries, nacks }));
+    let counts =
+        counts.iter().map(|&(id, deliveries, nacks)| (MessageId(id), AttemptCounts { deliveries, nacks }));
     Entry::Commit(Commit { counts: counts.collect(), ..commit })
 }
 
@@ -86,9 +87,12 @@ fn repeated_create_compares_requested_start() {
     let ApplyResult::Created(first) = positions.apply(9, create("c", Start::Latest, 5)) else {
         panic!("not created")
     };
-    assert_eq!((first.instance, first.position(), first.fencing_token), (9, 4, FencingToken(0)));
+    assert_eq!((first.instance, first.position().0, first.fencing_token), (9, 4, FencingToken(0)));
     assert_eq!(positions.apply(10, create("c", Start::Latest, 99)), ApplyResult::Existing(first.clone()));
-    assert_eq!(positions.apply(11, create("c", Start::Id(5), 5)), ApplyResult::OptionsDiffer(first.clone()));
+    assert_eq!(
+        positions.apply(11, create("c", Start::Id(MessageId(5)), 5)),
+        ApplyResult::OptionsDiffer(first.clone())
+    );
     assert_eq!(positions.apply(12, create("c", Start::Earliest, 1)), ApplyResult::OptionsDiffer(first));
 }
 
@@ -125,25 +129,25 @@ fn rejects_outdated_commits() {
         let mut positions = dispatched();
         let ApplyResult::Fenced(current) = positions.apply(11, entry) else { panic!("{case} was accepted") };
         assert_eq!((current.instance, current.fencing_token), (9, FencingToken(1)), "{case}");
-        assert_eq!(found(&positions).position(), 4, "{case}");
+        assert_eq!(found(&positions).position().0, 4, "{case}");
     }
     let mut positions = dispatched();
     assert_eq!(positions.apply(11, commit(9, 0, 1, &[5..7])), ApplyResult::Committed);
-    assert_eq!(found(&positions).position(), 6);
+    assert_eq!(found(&positions).position().0, 6);
 }
 
 #[test]
 fn position_stops_at_first_gap() {
     let mut positions = dispatched();
     assert_eq!(positions.apply(11, commit(9, 0, 1, &[8..10, 1..6])), ApplyResult::Committed);
-    assert_eq!(found(&positions).position(), 5, "6 and 7 are not acknowledged");
+    assert_eq!(found(&positions).position().0, 5, "6 and 7 are not acknowledged");
     assert_eq!(
         positions.apply(12, commit(9, 0, 1, &[])),
         ApplyResult::Committed,
         "an empty commit confirms the token"
     );
     assert_eq!(positions.apply(13, commit(9, 0, 1, &[6..8])), ApplyResult::Committed);
-    assert_eq!(found(&positions).position(), 9);
+    assert_eq!(found(&positions).position().0, 9);
     assert_eq!(
         found(&positions).acknowledged,
         [5..10].into_iter().collect(),
@@ -167,17 +171,17 @@ fn keeps_latest_counts_until_acknowledged() {
     positions.apply(11, commit_counts(&[(6, 1, 1), (7, 1, 0)], &[]));
     positions.apply(12, commit_counts(&[(6, 2, 1), (3, 1, 0), (8, 1, 0)], &[8..9]));
     let stored: Vec<_> =
-        found(&positions).counts.iter().map(|(&id, counts)| (id, counts.deliveries)).collect();
+        found(&positions).counts.iter().map(|(&id, counts)| (id.0, counts.deliveries)).collect();
     assert_eq!(stored, [(6, 2), (7, 1)], "counts of acknowledged and skipped IDs are dropped");
     positions.apply(13, acquire(1, 2));
     assert!(matches!(positions.apply(14, commit_counts(&[(6, 9, 9)], &[])), ApplyResult::Fenced(_)));
-    assert_eq!(found(&positions).counts[&6], AttemptCounts { deliveries: 2, nacks: 1 });
+    assert_eq!(found(&positions).counts[&MessageId(6)], AttemptCounts { deliveries: 2, nacks: 1 });
     let max = DELIVERY_COUNTS_MAX as u64;
     let all: Vec<_> = (0..=max).map(|id| (100 + id, 1, 0)).collect();
     let mut positions = dispatched();
     positions.apply(11, commit_counts(&all, &[]));
     let counts = &found(&positions).counts;
-    assert_eq!((counts.len(), counts.first_key_value().unwrap().0), (DELIVERY_COUNTS_MAX, &100));
+    assert_eq!((counts.len(), counts.first_key_value().unwrap().0), (DELIVERY_COUNTS_MAX, &MessageId(100)));
 }
 
 #[test]
@@ -188,11 +192,11 @@ fn releasing_reservations_needs_current_token() {
     let last = Commit { released: [7..9, 11..12].into_iter().collect(), ..last };
     assert_eq!(positions.apply(12, Entry::Commit(last.clone())), ApplyResult::Committed);
     let stored: Vec<_> = found(&positions).acknowledged.iter().collect();
-    assert_eq!((stored, found(&positions).position()), (vec![5..7, 9..11], 6));
+    assert_eq!((stored, found(&positions).position().0), (vec![5..7, 9..11], 6));
     positions.apply(13, acquire(1, 2));
     positions.apply(14, commit(9, 0, 2, &[7..9]));
     assert!(matches!(positions.apply(15, Entry::Commit(last)), ApplyResult::Fenced(_)), "it comes too late");
-    assert_eq!(found(&positions).position(), 10);
+    assert_eq!(found(&positions).position().0, 10);
 }
 
 #[test]
@@ -209,7 +213,7 @@ fn lists_by_topic_then_consumer() {
                 topic: TopicName::new(topic).unwrap(),
                 consumer: consumer(subscriber),
                 options: options(Start::Latest),
-                start_id: 1,
+                start_id: MessageId(1),
                 token_key: TokenKey(7, 8),
             }),
         );
@@ -231,19 +235,19 @@ fn lists_by_topic_then_consumer() {
 fn snapshot_round_trips() {
     let mut positions = dispatched();
     positions.apply(11, commit(9, 0, 1, &[5..6, 8..10]));
-    positions.apply(12, create("d", Start::Id(3), 3));
+    positions.apply(12, create("d", Start::Id(MessageId(3)), 3));
     let mut restored = Positions::default();
-    snapshot::restore(&mut restored, &snapshot::encode(&positions)).unwrap();
+    restored.restore(&positions.snapshot()).unwrap();
     assert_eq!(restored.subscriptions, positions.subscriptions);
     assert_eq!(restored.by_name, positions.by_name);
-    assert_eq!(snapshot::encode(&restored), snapshot::encode(&positions));
+    assert_eq!(restored.snapshot(), positions.snapshot());
 }
 
 #[test]
 fn encoding_is_stable_and_versioned() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     for (entry, golden) in [
-        (create("c", Start::Id(5), 5), "030085801c066f72646572730163020500b0ea01000000050708"),
+        (create("c", Start::Id(MessageId(5)), 5), "030085801c066f72646572730163020500b0ea01000000050708"),
         (
             acquire(3, 1),
             "030185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
@@ -261,7 +265,7 @@ fn encoding_is_stable_and_versioned() {
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
     }
     assert_eq!(
-        hex(&snapshot::encode(&dispatched())),
+        hex(&dispatched().snapshot()),
         concat!(
             "030185801c066f72646572730163090000b0ea010000000005000110303030303030303030303030303030",
             "31036e79630e3132372e302e302e313a37313033010000000708"
@@ -277,9 +281,9 @@ fn encoding_is_stable_and_versioned() {
 fn lowest_position_is_slowest_subscription() {
     let mut positions = dispatched();
     positions.apply(11, create("d", Start::Latest, 3));
-    assert_eq!(positions.lowest_position(TOPIC), Some(2));
+    assert_eq!(positions.lowest_position(TOPIC), Some(MessageId(2)));
     positions.apply(12, commit(9, 0, 1, &[5..20]));
-    assert_eq!(positions.lowest_position(TOPIC), Some(2));
+    assert_eq!(positions.lowest_position(TOPIC), Some(MessageId(2)));
     for other in [TopicId(TOPIC.0 - 1), TopicId(TOPIC.0 + 1)] {
         assert_eq!(positions.lowest_position(other), None);
     }
@@ -305,7 +309,7 @@ fn extreme_stored_counters_do_not_overflow() {
     let mut positions = Positions::default();
     positions.apply(1, create("c", Start::Earliest, 1));
     let stored = positions.subscriptions.values_mut().next().unwrap();
-    (stored.start_id, stored.fencing_token) = (0, FencingToken(u64::MAX));
-    assert_eq!(positions.lowest_position(TOPIC), Some(0));
+    (stored.start_id, stored.fencing_token) = (MessageId(0), FencingToken(u64::MAX));
+    assert_eq!(positions.lowest_position(TOPIC), Some(MessageId(0)));
     assert!(matches!(positions.apply(2, acquire(u64::MAX, 1)), ApplyResult::Acquired(_)));
 }

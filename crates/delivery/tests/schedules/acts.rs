@@ -115,8 +115,8 @@ impl World {
                 let tokens = self.tokens(client).into_iter().map(|token| (token, Some(delay_ms))).collect();
                 for token in &self.to_acknowledge[client] {
                     let state = &mut self.servers[server];
-                    if state.holds.get(&token.id).is_some_and(|held| held.token == *token) {
-                        state.holds.remove(&token.id);
+                    if state.holds.get(&token.id.0).is_some_and(|held| held.token == *token) {
+                        state.holds.remove(&token.id.0);
                     }
                 }
                 self.step(server, Event::Nack { ack, tokens });
@@ -126,7 +126,7 @@ impl World {
                 let (ack, due_ms) = (self.numbers, self.now_ms + u64::from(ACK_DEADLINE_MS));
                 let tokens = self.tokens(client).into_iter().map(|token| (token, due_ms)).collect();
                 for token in &self.to_acknowledge[client] {
-                    let held = self.servers[server].holds.get_mut(&token.id);
+                    let held = self.servers[server].holds.get_mut(&token.id.0);
                     if let Some(held) = held.filter(|held| held.matches(token)) {
                         held.due_ms = due_ms;
                     }

@@ -1,7 +1,8 @@
 //! The model's clients, and the checks on the messages that they receive.
 
-use trunkline_delivery::dispatcher::{DeliveredMessage, Event, Pop, Token};
+use trunkline_delivery::dispatcher::{DeliveredMessage, Event, Pop};
 use trunkline_delivery::position::AckMode;
+use trunkline_delivery::token::Token;
 
 use crate::acts::ResponseOutcome;
 use crate::{ACK_DEADLINE_MS, HeldDelivery, Message, STREAM, WaitingPop, World, client, key_of};
@@ -49,8 +50,8 @@ impl World {
     pub(super) fn forget_holds(&mut self, client: usize, server: usize) {
         for token in &self.to_acknowledge[client] {
             let holds = &mut self.servers[server].holds;
-            if holds.get(&token.id).is_some_and(|held| held.matches(token)) {
-                holds.remove(&token.id);
+            if holds.get(&token.id.0).is_some_and(|held| held.matches(token)) {
+                holds.remove(&token.id.0);
             }
         }
     }
@@ -78,7 +79,7 @@ impl World {
         let due_ms = self.now_ms + u64::from(ACK_DEADLINE_MS);
         let state = &mut self.servers[server];
         for token in deliveries.iter().map(|delivery| delivery.token) {
-            let id = token.id;
+            let id = token.id.0;
             if let Some(key) = key_of(id) {
                 let mut holds = state.holds.iter();
                 let others =
@@ -104,8 +105,8 @@ impl World {
 
     pub(super) fn deliver(&mut self, deliveries: &[DeliveredMessage<Message>]) {
         for delivery in deliveries {
-            assert_eq!(delivery.token.id, delivery.message.0);
-            let id = delivery.token.id;
+            assert_eq!(delivery.token.id.0, delivery.message.0);
+            let id = delivery.token.id.0;
             let is_first = self.delivered.insert(id);
             if self.mode == AckMode::Immediate {
                 assert!(is_first, "{id} came twice, at most once is promised");
@@ -115,7 +116,7 @@ impl World {
             }
         }
         let fresh = deliveries.iter().filter(|delivery| delivery.token.attempt == 1);
-        let fresh: Vec<u64> = fresh.map(|delivery| delivery.token.id).collect();
+        let fresh: Vec<u64> = fresh.map(|delivery| delivery.token.id.0).collect();
         assert!(fresh.is_sorted(), "{fresh:?}");
     }
 
@@ -125,7 +126,7 @@ impl World {
         processed: usize,
         deliveries: &[DeliveredMessage<Message>],
     ) {
-        for id in deliveries.iter().map(|delivery| delivery.token.id) {
+        for id in deliveries.iter().map(|delivery| delivery.token.id.0) {
             self.received.insert(id);
             if key_of(id).is_some() && self.mode != AckMode::Immediate {
                 let mut lower = (1..id).filter(|lower| key_of(*lower) == key_of(id));
@@ -135,6 +136,6 @@ impl World {
         }
         self.to_acknowledge[client] =
             deliveries.iter().take(processed).map(|delivery| delivery.token).collect();
-        self.processed.extend(self.to_acknowledge[client].iter().map(|token| token.id));
+        self.processed.extend(self.to_acknowledge[client].iter().map(|token| token.id.0));
     }
 }

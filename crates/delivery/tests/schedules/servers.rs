@@ -1,10 +1,9 @@
 //! The model's pop servers, which carry out the effects of their dispatchers.
 
-use trunkline_delivery::dispatcher::{
-    Dispatcher, Effect, Event, Ownership, Policy, StoreRead, subscription_check,
-};
+use trunkline_delivery::dispatcher::{Dispatcher, Effect, Event, Ownership, Policy, StoreRead};
 use trunkline_delivery::position::{AckMode, Acquire, ApplyResult, Commit, DispatcherNode, Entry};
-use trunkline_types::NodeId;
+use trunkline_delivery::token::subscription_check;
+use trunkline_types::{MessageId, NodeId};
 
 use crate::acts::ResponseOutcome;
 use crate::{Message, STREAM, Server, TOPIC, WaitingPop, World, consumer, key_of};
@@ -109,11 +108,11 @@ impl World {
 
     /// Completes a read that finds messages or does not wait.
     pub(super) fn read(&mut self, server: usize) {
-        let is_ready = |request: &mut StoreRead| !request.wait || request.from <= self.last;
+        let is_ready = |request: &mut StoreRead| !request.wait || request.from.0 <= self.last;
         let mut reads = self.servers[server].reads.iter_mut();
         if let Some(request) = reads.find_map(|read| read.take_if(is_ready)) {
-            let until = (request.from + request.messages_max).min(self.last + 1);
-            let messages = (request.from..until).map(Message).collect();
+            let until = (request.from.0 + request.messages_max).min(self.last + 1);
+            let messages = (request.from.0..until).map(Message).collect();
             self.step(
                 server,
                 Event::Read {
@@ -121,7 +120,7 @@ impl World {
                     first_id: request.from,
                     messages,
                     has_more: until <= self.last,
-                    earliest: 1,
+                    earliest: MessageId(1),
                 },
             );
         }

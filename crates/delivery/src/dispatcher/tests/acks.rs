@@ -16,9 +16,9 @@ fn redelivers_at_ack_deadline() {
     let rejected = harness.ack(&a);
     assert_eq!(
         harness.acked(rejected),
-        Some(Err(AckRejection::Expired(ExpiredTokens { indexes: vec![0], id: 1 })))
+        Some(Err(AckRejection::Expired(ExpiredTokens { indexes: vec![0], id: MessageId(1) })))
     );
-    assert_eq!(harness.dispatcher.position(), 0);
+    assert_eq!(harness.dispatcher.position().0, 0);
 }
 
 #[test]
@@ -87,14 +87,14 @@ fn rejects_tokens_of_other_deliveries() {
         |token| token.instance = 8,
         |token| token.generation = Generation(1),
         |token| token.attempt = 2,
-        |token| token.id = 3,
+        |token| token.id = MessageId(3),
     ] {
         let mut harness = Harness::new(1, &[], 3);
         let mut token = tokens(&harness.pop(named("a"), &[], 2))[0];
         change(&mut token);
         let ack = harness.ack(&[KEY.sign_delivery(token)]);
         assert!(matches!(harness.acked(ack), Some(Err(AckRejection::Expired(_)))), "{token:?}");
-        assert_eq!(harness.dispatcher.position(), 0, "{token:?}");
+        assert_eq!(harness.dispatcher.position().0, 0, "{token:?}");
     }
 }
 
@@ -102,18 +102,18 @@ fn rejects_tokens_of_other_deliveries() {
 fn forged_tokens_acknowledge_nothing() {
     let mut harness = Harness::new(2, &[], 4);
     let genuine = tokens(&harness.pop(named("a"), &[], 2))[0];
-    let undelivered = DeliveryToken { fencing_token: FencingToken(1), id: 3, ..genuine };
-    let range_token = harness.dispatcher.expired_range_token(1..2);
+    let undelivered = DeliveryToken { fencing_token: FencingToken(1), id: MessageId(3), ..genuine };
+    let range_token = harness.dispatcher.signer.expired_range(MessageId::range(1..2));
     let forged: [Token; 6] = [
-        DeliveryToken { id: 2, ..genuine }.into(),
+        DeliveryToken { id: MessageId(2), ..genuine }.into(),
         undelivered.into(),
-        DeliveryToken { fencing_token: FencingToken(3), id: 4, ..genuine }.into(),
+        DeliveryToken { fencing_token: FencingToken(3), id: MessageId(4), ..genuine }.into(),
         TokenKey(0, 0).sign_delivery(undelivered).into(),
-        ExpiredRangeToken { to: 1 << 40, ..range_token }.into(),
+        ExpiredRangeToken { to: MessageId(1 << 40), ..range_token }.into(),
         ExpiredRangeToken { signature: genuine.signature, ..range_token }.into(),
     ];
     harness.step(Event::Ack { ack: 77, tokens: forged.to_vec(), deadline_ms: 9_000 });
-    let rejected = ExpiredTokens { indexes: (0..forged.len()).collect(), id: 2 };
+    let rejected = ExpiredTokens { indexes: (0..forged.len()).collect(), id: MessageId(2) };
     assert_eq!(harness.acked(77), Some(Err(AckRejection::Expired(rejected))));
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [(1, 2), (2, 2), (3, 1), (4, 1)]);
 }

@@ -4,7 +4,7 @@ use super::*;
 
 fn harness(counts: &[(u64, u32)], last: u64) -> Harness {
     let policy = Policy { ack_mode: AckMode::Explicit, attempts_max: Some(3), ..ownership(1, &[]).policy };
-    let count = |&(id, deliveries): &(u64, u32)| (id, AttemptCounts { deliveries, nacks: 1 });
+    let count = |&(id, deliveries): &(u64, u32)| (MessageId(id), AttemptCounts { deliveries, nacks: 1 });
     Harness::with(Ownership { policy, counts: counts.iter().map(count).collect(), ..ownership(1, &[]) }, last)
 }
 
@@ -15,15 +15,9 @@ impl Harness {
         let is_move = |effect: &mut Effect<Message>| matches!(effect, Effect::DeadLetter(_));
         let moves = self.effects.extract_if(.., is_move);
         moves
-            .map(
-                |effect| {
-                    if let Effect::DeadLetter(dead) = effect {
-                        (dead.id, dead.counts)
-                    } else {
-                        unreachable!()
-                    }
-                },
-            )
+            .map(|effect| {
+                if let Effect::DeadLetter(dead) = effect { (dead.id.0, dead.counts) } else { unreachable!() }
+            })
             .collect()
     }
 }
@@ -42,14 +36,14 @@ fn dead_letters_after_last_attempt() {
     assert_eq!(harness.dead_letters(), [(1, AttemptCounts { deliveries: 3, nacks: 3 })]);
     let late = harness.ack(&[last.unwrap()]);
     assert!(matches!(harness.acked(late), Some(Err(AckRejection::Expired(_)))), "the push has started");
-    harness.step(Event::DeadLetterFailed { id: 1, retry_ms: 500 });
+    harness.step(Event::DeadLetterFailed { id: MessageId(1), retry_ms: 500 });
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
     harness.advance(500);
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [], "not to a client again");
     assert_eq!(harness.dead_letters().len(), 1);
-    assert_eq!(harness.dispatcher.position(), 0);
-    harness.step(Event::DeadLettered { id: 1 });
-    assert_eq!(harness.dispatcher.position(), 1);
+    assert_eq!(harness.dispatcher.position().0, 0);
+    harness.step(Event::DeadLettered { id: MessageId(1) });
+    assert_eq!(harness.dispatcher.position().0, 1);
     let late = harness.ack(&[last.unwrap()]);
     assert!(matches!(harness.acked(late), Some(Err(AckRejection::Expired(_)))), "it was not processed");
 }
@@ -103,7 +97,7 @@ fn only_first_of_key_uses_attempts() {
         }
         assert_eq!(ids(&harness.pop(client.clone(), &[], 9)), [], "{case}: the key waits until 1 is moved");
         assert_eq!(harness.dead_letters().iter().map(|(id, _)| *id).collect::<Vec<_>>(), [1], "{case}");
-        harness.step(Event::DeadLettered { id: 1 });
+        harness.step(Event::DeadLettered { id: MessageId(1) });
         let last = harness.pop(client, &[], 9);
         assert_eq!((ids(&last), last[0].attempt), (vec![(2, next_attempt)], next_attempt), "{case}");
     }
@@ -118,7 +112,7 @@ fn limits_concurrent_dead_letters() {
     let first = harness.dead_letters();
     assert_eq!(first.len(), DEAD_LETTERS_AT_ONCE);
     let waiting = harness.start_pop(named("a"), &[], 9, 9_000);
-    first.iter().for_each(|(id, _)| harness.step(Event::DeadLettered { id: *id }));
+    first.iter().for_each(|(id, _)| harness.step(Event::DeadLettered { id: MessageId(*id) }));
     assert_eq!(
         (harness.dead_letters().len(), harness.outcome(waiting)),
         (DEAD_LETTERS_AT_ONCE, None),
@@ -138,7 +132,7 @@ fn dead_letter_waits_for_commit() {
     harness.step(Event::CommitFailed { number, retry_ms: 100 });
     assert!(!is_moved(&harness));
     harness.advance(100);
-    assert_eq!(harness.counts[&1], AttemptCounts { deliveries: 3, nacks: 2 });
+    assert_eq!(harness.counts[&MessageId(1)], AttemptCounts { deliveries: 3, nacks: 2 });
     harness.commit();
     assert!(is_moved(&harness));
     let mut next = self::harness(&[(1, 3)], 1);
@@ -154,7 +148,7 @@ fn rejects_ack_after_failed_dead_letter() {
     harness.nack(&[(delivered[0], None)]).unwrap();
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
     assert_eq!(harness.dead_letters().len(), 1);
-    harness.step(Event::DeadLetterFailed { id: 1, retry_ms: 500 });
+    harness.step(Event::DeadLetterFailed { id: MessageId(1), retry_ms: 500 });
     let late = harness.ack(&delivered);
     assert!(matches!(harness.acked(late), Some(Err(AckRejection::Expired(_)))));
 }
@@ -178,11 +172,11 @@ fn poison_message_spares_its_batch() {
             let (mut done, mut crashes) = (Vec::new(), 0);
             for _ in 0..20 {
                 let batch = tokens(&harness.pop(client.clone(), &[], 9));
-                if batch.iter().any(|token| token.id == 3) {
+                if batch.iter().any(|token| token.id.0 == 3) {
                     crashes += 1;
                     crash(&mut harness);
                 } else {
-                    done.extend(batch.iter().map(|token| token.id));
+                    done.extend(batch.iter().map(|token| token.id.0));
                     harness.ack(&batch);
                 }
             }
@@ -228,8 +222,10 @@ fn released_deliveries_are_not_attempts() {
     let client = Client::Stream("s".into());
     for round in 0..10 {
         let delivered = harness.pop(client.clone(), &[], 9);
-        let attempts: Vec<_> =
-            delivered.iter().map(|delivery| (delivery.token.id, delivery.attempt, delivery.nacks)).collect();
+        let attempts: Vec<_> = delivered
+            .iter()
+            .map(|delivery| (delivery.token.id.0, delivery.attempt, delivery.nacks))
+            .collect();
         assert_eq!(attempts, [(1, 1, 0), (2, 1, 0)], "round {round}");
         harness.step(Event::ReleaseDeliveries { ack: 77, tokens: vec![delivered[0].token.into(); 2] });
         assert_eq!(harness.acked(77), Some(Ok(())));
@@ -252,10 +248,10 @@ fn run_stream(attempts: u32, interval_ms: u64, acked: &[u64]) -> Vec<u64> {
     for _ in 0..1_200 {
         harness.last = (1 + (harness.now_ms - start_ms) / interval_ms).min(5);
         let mut delivered = tokens(&harness.pop(Client::Stream("s".into()), &[], 9));
-        delivered.retain(|token| acked.contains(&token.id));
+        delivered.retain(|token| acked.contains(&token.id.0));
         harness.ack(&delivered);
         for (id, _) in harness.dead_letters() {
-            harness.step(Event::DeadLettered { id });
+            harness.step(Event::DeadLettered { id: MessageId(id) });
             dead.push(id);
         }
         harness.advance(1_000);
@@ -308,10 +304,10 @@ fn poison_message_spares_multi_pop_batch() {
                 batch.extend(tokens(&harness.pop(client.clone(), &[], 1)));
                 harness.advance(10);
             }
-            if batch.iter().any(|token| token.id == 3) {
+            if batch.iter().any(|token| token.id.0 == 3) {
                 harness.advance(30_000);
             } else {
-                done.extend(batch.iter().map(|token| token.id));
+                done.extend(batch.iter().map(|token| token.id.0));
                 harness.ack(&batch);
             }
         }

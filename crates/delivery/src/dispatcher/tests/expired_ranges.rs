@@ -11,18 +11,25 @@ fn range_is_reported_until_acknowledged() {
         };
         (pop, deliveries, expired)
     };
-    let ranges =
-        |expired: &[ExpiredRangeToken]| expired.iter().map(|token| token.from..token.to).collect::<Vec<_>>();
+    let ranges = |expired: &[ExpiredRangeToken]| {
+        expired.iter().map(|token| token.from.0..token.to.0).collect::<Vec<_>>()
+    };
     let waiting = harness.start_pop(named("a"), &[], 9, 5_000);
     let read = harness.reads.pop().unwrap();
     let messages = vec![Message(4, None), Message(5, None)];
-    harness.step(Event::Read { number: read.number, first_id: 4, messages, has_more: false, earliest: 4 });
+    harness.step(Event::Read {
+        number: read.number,
+        first_id: MessageId(4),
+        messages,
+        has_more: false,
+        earliest: MessageId(4),
+    });
     let (pop, deliveries, expired) = response(&mut harness);
     assert_eq!((pop, ids(&deliveries)), (waiting, vec![(4, 1), (5, 1)]));
     assert_eq!(ranges(&expired), [1..4]);
     harness.advance(210);
     assert_eq!(
-        (harness.dispatcher.position(), &harness.commit),
+        (harness.dispatcher.position().0, &harness.commit),
         (0, &None),
         "no client has acknowledged the range"
     );
@@ -38,7 +45,7 @@ fn range_is_reported_until_acknowledged() {
     harness.pops += 1;
     let (ack, deadline_ms) = (harness.pops, harness.now_ms + 9_000);
     harness.step(Event::Ack { ack, tokens: vec![expired[0].into()], deadline_ms });
-    assert_eq!((harness.dispatcher.position(), harness.commit()), (3, vec![1..4]));
+    assert_eq!((harness.dispatcher.position().0, harness.commit()), (3, vec![1..4]));
     assert_eq!(harness.acked(ack), Some(Ok(())));
 }
 
@@ -47,8 +54,8 @@ fn expired_range_does_not_fill_window() {
     let mut harness = Harness::new(1, &[], 0);
     harness.start_pop(named("a"), &[], 9, 5_000);
     let read = harness.reads.pop().unwrap();
-    let first_id = 2 * DELIVERY_WINDOW_MAX;
-    let messages = vec![Message(first_id, None)];
+    let first_id = MessageId(2 * DELIVERY_WINDOW_MAX);
+    let messages = vec![Message(first_id.0, None)];
     harness.step(Event::Read {
         number: read.number,
         first_id,
@@ -59,7 +66,7 @@ fn expired_range_does_not_fill_window() {
     let Some(Effect::Deliver { deliveries, expired, .. }) = harness.effects.pop() else {
         panic!("no answer")
     };
-    assert_eq!((ids(&deliveries), expired[0].to), (vec![(first_id, 1)], first_id));
+    assert_eq!((ids(&deliveries), expired[0].to), (vec![(first_id.0, 1)], first_id));
 }
 
 /// Pops one message, and returns the delivered IDs and the expired IDs.
@@ -69,8 +76,8 @@ fn pop_one(harness: &mut Harness, client: &str) -> (Vec<u64>, Vec<u64>) {
     let Some(Effect::Deliver { deliveries, expired, .. }) = harness.effects.pop() else {
         panic!("no answer")
     };
-    let delivered = deliveries.iter().map(|delivery| delivery.token.id).collect();
-    (delivered, expired.iter().flat_map(|token| token.from..token.to).collect())
+    let delivered = deliveries.iter().map(|delivery| delivery.token.id.0).collect();
+    (delivered, expired.iter().flat_map(|token| token.from.0..token.to.0).collect())
 }
 
 #[test]
@@ -87,7 +94,7 @@ fn lost_redelivery_is_reported_as_expired() {
     harness.lost = Some(1);
     harness.dispatcher.evict();
     assert_eq!(pop_one(&mut harness, "a"), (vec![], vec![1]));
-    assert_eq!((harness.dispatcher.outstanding(), harness.dispatcher.position()), (0, 0));
+    assert_eq!((harness.dispatcher.outstanding(), harness.dispatcher.position().0), (0, 0));
 }
 
 #[test]
@@ -97,7 +104,7 @@ fn expiry_removes_messages_that_wait() {
     let delayed = tokens(&harness.pop(named("a"), &[], 1));
     harness.nack(&[(delayed[0], Some(3_600_000))]).unwrap();
     let held = tokens(&harness.pop(named("b"), &[], 9));
-    harness.step(Event::Trimmed { earliest: 4 });
+    harness.step(Event::Trimmed { earliest: MessageId(4) });
     assert_eq!(pop_one(&mut harness, "a"), (vec![], vec![1, 2]));
     let ack = harness.ack(&held);
     harness.commit_all();
@@ -109,7 +116,7 @@ fn expiry_keeps_a_reservation_in_flight() {
     let policy = Policy { ack_mode: AckMode::Immediate, ..ownership(1, &[]).policy };
     let mut harness = Harness::with(Ownership { policy, ..ownership(1, &[]) }, 2);
     harness.start_pop(named("a"), &[], 1, 0);
-    harness.step(Event::Trimmed { earliest: 2 });
+    harness.step(Event::Trimmed { earliest: MessageId(2) });
     harness.commit_all();
     let pop = harness.start_pop(named("b"), &[], 1, 0);
     harness.commit_all();

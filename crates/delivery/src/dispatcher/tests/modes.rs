@@ -29,7 +29,7 @@ impl Harness {
 }
 
 fn expired(indexes: &[usize], id: u64) -> Result<(), AckRejection> {
-    Err(AckRejection::Expired(ExpiredTokens { indexes: indexes.to_vec(), id }))
+    Err(AckRejection::Expired(ExpiredTokens { indexes: indexes.to_vec(), id: MessageId(id) }))
 }
 
 #[test]
@@ -70,10 +70,10 @@ fn nack_redelivers_after_delay() {
         assert_eq!((delivery.attempt, delivery.nacks), (attempt, attempt - 1), "counted once each");
     }
     harness.advance(210);
-    let counts: Vec<_> = harness.counts.iter().map(|(&id, counts)| (id, counts.nacks)).collect();
+    let counts: Vec<_> = harness.counts.iter().map(|(&id, counts)| (id.0, counts.nacks)).collect();
     assert_eq!((harness.commit(), counts), (vec![], vec![(1, 2)]), "later counts wait for the next commit");
     harness.advance(210);
-    assert_eq!(harness.counts[&1], AttemptCounts { deliveries: 4, nacks: 4 });
+    assert_eq!(harness.counts[&MessageId(1)], AttemptCounts { deliveries: 4, nacks: 4 });
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn stream_keeps_deliveries_until_closed() {
         assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(2, 2), (3, 2), (4, 2)], "at once");
         harness.advance(210);
         assert_eq!(
-            harness.counts.keys().copied().collect::<Vec<_>>(),
+            harness.counts.keys().map(|id| id.0).collect::<Vec<_>>(),
             [2, 3, 4],
             "a message may have crashed the client"
         );

@@ -9,7 +9,7 @@ fn next_pop_acknowledges_its_tokens() {
     assert_eq!(ids(&first), [(1, 1), (2, 1)]);
     let second = harness.pop(named("a"), &tokens(&first), 10);
     assert_eq!(ids(&second), [(3, 1), (4, 1), (5, 1)]);
-    assert_eq!((harness.dispatcher.position(), harness.dispatcher.outstanding()), (2, 3));
+    assert_eq!((harness.dispatcher.position().0, harness.dispatcher.outstanding()), (2, 3));
     harness.advance(210);
     assert_eq!(harness.commit(), [1..3], "the commit is asynchronous");
 }
@@ -20,7 +20,7 @@ fn unacknowledged_messages_come_first() {
     let first = tokens(&harness.pop(named("a"), &[], 4));
     let second = harness.pop(named("a"), &[first[1]], 4);
     assert_eq!(ids(&second), [(1, 2), (3, 2), (4, 2), (5, 1)]);
-    assert_eq!(harness.dispatcher.position(), 0, "I5: message 1 is unacknowledged");
+    assert_eq!(harness.dispatcher.position().0, 0, "I5: message 1 is unacknowledged");
     let third = harness.pop(named("a"), &tokens(&second)[1..], 4);
     assert_eq!(ids(&third), [(1, 3), (6, 1), (7, 1), (8, 1)]);
 }
@@ -41,7 +41,7 @@ fn competing_clients_acknowledge_independently() {
     let b = harness.pop(named("b"), &[], 2);
     assert_eq!((ids(&a), ids(&b)), (vec![(1, 1), (2, 1)], vec![(3, 1), (4, 1)]));
     assert_eq!(ids(&harness.pop(named("b"), &tokens(&b), 2)), [(5, 1), (6, 1)]);
-    assert_eq!(harness.dispatcher.position(), 0, "a is slow, and its messages hold the position");
+    assert_eq!(harness.dispatcher.position().0, 0, "a is slow, and its messages hold the position");
     harness.advance(210);
     assert_eq!(harness.commit(), [3..5], "an exact set, never a high-water mark");
 }
@@ -52,9 +52,9 @@ fn anonymous_pop_acknowledges_previous_one() {
     let named_deliveries = harness.pop(named("a"), &[], 1);
     assert_eq!(ids(&harness.pop(Client::Anonymous, &[], 2)), [(2, 1), (3, 1)]);
     assert_eq!(ids(&harness.pop(Client::Anonymous, &[], 2)), [(4, 1), (5, 1)]);
-    assert_eq!(harness.dispatcher.position(), 0, "the named client still holds message 1");
+    assert_eq!(harness.dispatcher.position().0, 0, "the named client still holds message 1");
     harness.pop(named("a"), &tokens(&named_deliveries), 1);
-    assert_eq!(harness.dispatcher.position(), 3);
+    assert_eq!(harness.dispatcher.position().0, 3);
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn tokens_only_pop_acknowledges_exactly() {
     let first = harness.pop(Client::Anonymous, &[], 2);
     let second = harness.pop(Client::TokensOnly, &tokens(&first)[..1], 2);
     assert_eq!(ids(&second), [(3, 1), (4, 1)]);
-    assert_eq!(harness.dispatcher.position(), 1, "2 was not named");
+    assert_eq!(harness.dispatcher.position().0, 1, "2 was not named");
     harness.advance(30_000);
     let again = harness.pop(Client::TokensOnly, &[], 9);
     assert_eq!(ids(&again), [(2, 2), (3, 2), (4, 2), (5, 1), (6, 1)]);
@@ -82,9 +82,9 @@ fn undo_restores_earlier_delivery() {
     let mut harness = Harness::new(1, &[], 3);
     let first = tokens(&harness.pop(named("a"), &[], 1));
     let second = tokens(&harness.pop(named("a"), &[], 2));
-    assert_eq!(second.iter().map(|token| (token.id, token.attempt)).collect::<Vec<_>>(), [(1, 2), (2, 1)]);
+    assert_eq!(second.iter().map(|token| (token.id.0, token.attempt)).collect::<Vec<_>>(), [(1, 2), (2, 1)]);
     harness.step(Event::Undelivered { deliveries: second, expired: Vec::new() });
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(2, 1), (3, 1)], "a has 1, as far as is known");
     harness.pop(named("a"), &first, 1);
-    assert_eq!(harness.dispatcher.position(), 1);
+    assert_eq!(harness.dispatcher.position().0, 1);
 }

@@ -33,8 +33,11 @@ fn pop_fails_without_readable_store() {
     let [Effect::Read(request)] = effects[..] else { panic!("{effects:?}") };
     dispatcher.step(1_000, Event::Time, &mut effects);
     assert_eq!(effects.pop(), Some(Effect::PopRejected { pop: 1, reason: PopRejection::Unreadable }));
-    let corrupt =
-        |read: StoreRead| Event::ReadFailed { number: read.number, retry_ms: 9, corrupt_id: Some(1) };
+    let corrupt = |read: StoreRead| Event::ReadFailed {
+        number: read.number,
+        retry_ms: 9,
+        corrupt_id: Some(MessageId(1)),
+    };
     dispatcher.step(1_001, corrupt(request), &mut effects);
     dispatcher.step(1_002, Event::Pop(Pop { deadline_ms: 5_000, ..pop(2, 4_000) }), &mut effects);
     assert_eq!(dispatcher.wake_at(), Some(1_010), "it is read again, because it may have been repaired");
@@ -44,7 +47,7 @@ fn pop_fails_without_readable_store() {
     dispatcher.step(1_011, corrupt(request), &mut effects);
     assert_eq!(
         effects.pop(),
-        Some(Effect::PopRejected { pop: 2, reason: PopRejection::Corrupt(1) }),
+        Some(Effect::PopRejected { pop: 2, reason: PopRejection::Corrupt(MessageId(1)) }),
         "DATA_LOSS names the ID"
     );
 }
@@ -83,14 +86,19 @@ fn refetches_only_on_demand() {
     let beyond = *beyond;
     harness.dispatcher.evict();
     effects.clear();
-    let messages = vec![Message(beyond.from, None)];
-    let read =
-        Event::Read { number: beyond.number, first_id: beyond.from, messages, has_more: true, earliest: 1 };
+    let messages = vec![Message(beyond.from.0, None)];
+    let read = Event::Read {
+        number: beyond.number,
+        first_id: beyond.from,
+        messages,
+        has_more: true,
+        earliest: MessageId(1),
+    };
     harness.dispatcher.step(1_000, read, &mut effects);
     assert_eq!((effects.len(), harness.dispatcher.cached_bytes()), (0, 0), "the read was superseded");
     harness.dispatcher.step(1_000, Event::Pop(pop(91, &[])), &mut effects);
     let [Effect::Read(request)] = effects[..] else { panic!("{effects:?}") };
-    assert_eq!((request.from, request.wait), (101, false), "it reads the unacknowledged messages again");
+    assert_eq!((request.from.0, request.wait), (101, false), "it reads the unacknowledged messages again");
 }
 
 #[test]
@@ -102,15 +110,15 @@ fn prefetches_in_large_batches() {
         let delivered = harness.pop(named("a"), &previous, 1);
         assert_eq!(delivered.len(), 1);
         previous = tokens(&delivered);
-        reads.insert(harness.dispatcher.reading.started());
+        reads.insert(harness.dispatcher.reads.started());
         harness.advance(210);
         harness.commit_all();
     }
     assert!(reads.len() <= 12, "{} reads for 5,000 pops", reads.len());
-    let started = harness.dispatcher.reading.started();
+    let started = harness.dispatcher.reads.started();
     harness.advance(60_000);
     assert_eq!(
-        (harness.dispatcher.reading.started(), harness.reads.len()),
+        (harness.dispatcher.reads.started(), harness.reads.len()),
         (started, 0),
         "nothing is read while no pop waits"
     );

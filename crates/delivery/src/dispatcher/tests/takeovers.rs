@@ -1,7 +1,5 @@
 //! Tests of handovers and takeovers between dispatchers.
 
-use trunkline_types::limits::UNCOMMITTED_DELIVERIES_MAX;
-
 use super::*;
 
 #[test]
@@ -40,7 +38,7 @@ fn old_token_must_be_within_window() {
             instance: 9,
             generation: Generation(0),
             fencing_token: FencingToken(4),
-            id,
+            id: MessageId(id),
             attempt: 1,
             signature: 0,
         })
@@ -60,7 +58,7 @@ fn newer_token_triggers_commit() {
         instance: 9,
         generation: Generation(0),
         fencing_token: FencingToken(2),
-        id: 1,
+        id: MessageId(1),
         attempt: 1,
         signature: 0,
     });
@@ -102,7 +100,7 @@ fn handover_commits_and_redirects() {
     let near = tokens(&harness.pop(named("near"), &[], 1));
     pop_with_handover(&mut harness, 77, &delivered);
     let last = tokens(&harness.outcome(77).unwrap().unwrap());
-    assert_eq!(last[0].id, 4, "no handover while a client holds a message");
+    assert_eq!(last[0].id.0, 4, "no handover while a client holds a message");
     let ack = harness.ack(&near);
     assert_eq!((harness.commit(), harness.acked(ack)), (vec![1..4], Some(Ok(()))));
     let local = harness.start_pop(named("near"), &[], 9, 5_000);
@@ -152,7 +150,7 @@ fn handover_commits_failed_attempts() {
     harness.step(Event::Release);
     assert_eq!(
         harness.counts,
-        [(1, AttemptCounts { deliveries: 3, nacks: 0 })].into(),
+        [(MessageId(1), AttemptCounts { deliveries: 3, nacks: 0 })].into(),
         "the fourth has not failed"
     );
     harness.commit();

@@ -2,7 +2,14 @@ use super::*;
 
 pub(super) fn seek(instance: u64, generation_seen: u64, number: u64, start_id: u64) -> Entry {
     let (consumer, generation_seen) = (consumer("c"), Generation(generation_seen));
-    Entry::Seek(Seek { topic_id: TOPIC, consumer, instance, generation_seen, seek_id: number, start_id })
+    Entry::Seek(Seek {
+        topic_id: TOPIC,
+        consumer,
+        instance,
+        generation_seen,
+        seek_id: number,
+        start_id: MessageId(start_id),
+    })
 }
 
 pub(super) fn with_deadline(ack_deadline_ms: u32) -> Options {
@@ -34,7 +41,7 @@ fn seek_fences_previous_generation() {
         panic!("the seek was not applied")
     };
     assert_eq!(previous_dispatcher, Some(node(1)), "this dispatcher must be notified");
-    assert_eq!((subscription.generation, subscription.position()), (Generation(1), 2));
+    assert_eq!((subscription.generation, subscription.position().0), (Generation(1), 2));
     assert!(subscription.acknowledged.is_empty(), "a seek clears acknowledgements");
     assert!(subscription.counts.is_empty(), "a seek clears attempt counts");
     assert_eq!((subscription.dispatcher, subscription.fencing_token), (None, FencingToken(2)));
@@ -51,7 +58,7 @@ fn seek_fences_previous_generation() {
     );
     assert!(matches!(positions.apply(15, acquire(2, 2)), ApplyResult::Acquired(_)));
     assert_eq!(positions.apply(16, commit(9, 1, 3, &[3..5])), ApplyResult::Committed);
-    assert_eq!(found(&positions).position(), 4);
+    assert_eq!(found(&positions).position().0, 4);
 }
 
 #[test]
@@ -65,7 +72,7 @@ fn repeated_and_delayed_seeks_are_ignored() {
         let ApplyResult::SeekApplied { subscription, previous_dispatcher: None } = again else {
             panic!("{again:?}")
         };
-        assert_eq!((subscription.generation, subscription.position()), (Generation(1), 4), "as it went on");
+        assert_eq!((subscription.generation, subscription.position().0), (Generation(1), 4), "as it went on");
     }
     let ApplyResult::Conflict(current) = positions.apply(16, seek(9, 0, 78, 1)) else {
         panic!("it came late")
@@ -74,7 +81,7 @@ fn repeated_and_delayed_seeks_are_ignored() {
     assert!(matches!(positions.apply(17, seek(9, 1, 78, 1)), ApplyResult::SeekApplied { .. }));
     let late = positions.apply(18, seek(9, 0, 77, 3));
     assert!(matches!(late, ApplyResult::Conflict(_)), "the first again, after the second: {late:?}");
-    assert_eq!((found(&positions).generation, found(&positions).position()), (Generation(2), 0));
+    assert_eq!((found(&positions).generation, found(&positions).position().0), (Generation(2), 0));
     let other = positions.apply(19, seek(8, 2, 79, 9));
     assert!(matches!(other, ApplyResult::Conflict(_)), "of an instance that is gone: {other:?}");
     let zero = positions.apply(20, seek(9, 1, 0, 9));
@@ -94,14 +101,14 @@ fn seeking_leaves_other_subscriptions_alone() {
 fn update_compares_options_and_keeps_dispatcher() {
     let mut positions = at_six();
     let (first, second) = (options(Start::Latest), with_deadline(1_000));
-    let requested = Options { start: Start::Id(99), ..second.clone() };
+    let requested = Options { start: Start::Id(MessageId(99)), ..second.clone() };
     let ApplyResult::Updated(updated) = positions.apply(12, update(9, first.clone(), requested.clone()))
     else {
         panic!("not updated")
     };
     assert_eq!((&updated.options, updated.revision), (&second, 1), "where it began stays");
     assert_eq!(
-        (updated.generation, updated.fencing_token, updated.position()),
+        (updated.generation, updated.fencing_token, updated.position().0),
         (Generation(0), FencingToken(1), 6)
     );
     let ApplyResult::Updated(again) = positions.apply(13, update(9, first.clone(), requested)) else {
@@ -132,7 +139,7 @@ fn recreated_subscription_is_new_instance() {
     assert_eq!(positions.apply(17, delete(9)), ApplyResult::NotFound, "one that came late ends nothing new");
     positions.apply(18, acquire(0, 2));
     assert!(matches!(positions.apply(19, commit(9, 0, 1, &[1..8])), ApplyResult::Fenced(_)));
-    assert_eq!((found(&positions).instance, found(&positions).position()), (16, 0));
+    assert_eq!((found(&positions).instance, found(&positions).position().0), (16, 0));
 }
 
 #[test]
@@ -141,7 +148,7 @@ fn snapshot_keeps_seeks_and_updates() {
     positions.apply(12, seek(9, 0, 77, 3));
     positions.apply(13, update(9, options(Start::Latest), with_deadline(1_000)));
     let mut restored = Positions::default();
-    snapshot::restore(&mut restored, &snapshot::encode(&positions)).unwrap();
+    restored.restore(&positions.snapshot()).unwrap();
     assert_eq!(restored.subscriptions, positions.subscriptions);
     let again = restored.apply(14, seek(9, 0, 77, 3));
     assert!(matches!(again, ApplyResult::SeekApplied { previous_dispatcher: None, .. }), "{again:?}");

@@ -5,7 +5,7 @@ use trunkline_types::{ProducerId, ProducerSeq};
 use super::*;
 
 fn keys() -> DeadLetterDedupKeys {
-    [(6, ProducerSeq { producer: ProducerId([7; 16]), sequence: 3 })].into()
+    [(MessageId(6), ProducerSeq { producer: ProducerId([7; 16]), sequence: 3 })].into()
 }
 
 fn out_of_attempts(dead_letter_keys: DeadLetterDedupKeys) -> Entry {
@@ -23,7 +23,7 @@ fn with_keys() -> Positions {
 fn keys_reach_next_dispatcher() {
     let (mut positions, mut restored) = (with_keys(), Positions::default());
     positions.apply(12, create("b", Start::Latest, 1));
-    snapshot::restore(&mut restored, &snapshot::encode(&positions)).unwrap();
+    restored.restore(&positions.snapshot()).unwrap();
     assert_eq!(restored.subscriptions, positions.subscriptions);
     // The second acquisition is a retry after a lost response.
     for index in [13, 14] {

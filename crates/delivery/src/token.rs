@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 use thiserror::Error;
 use trunkline_types::limits::PEER_NUMBER_MAX;
-use trunkline_types::{ConsumerName, FencingToken, Generation, TopicId, hash64};
+use trunkline_types::{ConsumerName, FencingToken, Generation, MessageId, TopicId, hash64};
 
 const DELIVERY_FORMAT: u8 = 1;
 const EXPIRED_RANGE_FORMAT: u8 = 2;
@@ -28,7 +28,7 @@ pub struct DeliveryToken {
     /// The fencing token of the dispatcher that made the delivery.
     pub fencing_token: FencingToken,
     /// The message ID.
-    pub id: u64,
+    pub id: MessageId,
     /// The attempt number within that dispatcher, from 1.
     pub attempt: u32,
     /// Set by [`TokenKey::sign_delivery`].
@@ -46,9 +46,9 @@ pub struct ExpiredRangeToken {
     /// The subscription's generation.
     pub generation: Generation,
     /// The first expired ID.
-    pub from: u64,
+    pub from: MessageId,
     /// The end of the range, exclusive.
-    pub to: u64,
+    pub to: MessageId,
     /// Set by [`TokenKey::sign_range`].
     pub signature: u64,
 }
@@ -73,15 +73,22 @@ impl TokenKey {
             attempt,
             signature: _,
         } = token;
-        let fields =
-            [DELIVERY_FORMAT.into(), check.into(), instance, generation.0, dispatcher.0, id, attempt.into()];
+        let fields = [
+            DELIVERY_FORMAT.into(),
+            check.into(),
+            instance,
+            generation.0,
+            dispatcher.0,
+            id.0,
+            attempt.into(),
+        ];
         DeliveryToken { signature: self.signature(&fields), ..token }
     }
 
     /// Returns `token` with the signature of its other fields.
     pub fn sign_range(self, token: ExpiredRangeToken) -> ExpiredRangeToken {
         let ExpiredRangeToken { check, instance, generation, from, to, signature: _ } = token;
-        let fields = [EXPIRED_RANGE_FORMAT.into(), check.into(), instance, generation.0, from, to];
+        let fields = [EXPIRED_RANGE_FORMAT.into(), check.into(), instance, generation.0, from.0, to.0];
         ExpiredRangeToken { signature: self.signature(&fields), ..token }
     }
 
@@ -96,6 +103,50 @@ impl TokenKey {
 impl fmt::Debug for TokenKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("TokenKey")
+    }
+}
+
+/// Issues and verifies the tokens of one dispatcher.
+#[derive(Debug)]
+pub(crate) struct TokenSigner {
+    pub(crate) key: TokenKey,
+    pub(crate) check: u32,
+    pub(crate) instance: u64,
+    pub(crate) generation: Generation,
+    pub(crate) fencing_token: FencingToken,
+}
+
+impl TokenSigner {
+    pub(crate) fn delivery(&self, id: MessageId, attempt: u32) -> DeliveryToken {
+        let Self { key, check, instance, generation, fencing_token } = *self;
+        key.sign_delivery(DeliveryToken {
+            check,
+            instance,
+            generation,
+            fencing_token,
+            id,
+            attempt,
+            signature: 0,
+        })
+    }
+
+    pub(crate) fn expired_range(
+        &self,
+        Range { start: from, end: to }: Range<MessageId>,
+    ) -> ExpiredRangeToken {
+        let Self { key, check, instance, generation, .. } = *self;
+        key.sign_range(ExpiredRangeToken { check, instance, generation, from, to, signature: 0 })
+    }
+
+    /// Returns whether a dispatcher of this subscription and generation issued the token.
+    pub(crate) fn verify_delivery(&self, token: &DeliveryToken) -> bool {
+        (token.check, token.instance, token.generation) == (self.check, self.instance, self.generation)
+            && self.key.sign_delivery(*token) == *token
+    }
+
+    /// Like [`Self::verify_delivery`], for an expired range.
+    pub(crate) fn verify_range(&self, token: &ExpiredRangeToken) -> bool {
+        *token == self.expired_range(token.range())
     }
 }
 
@@ -126,7 +177,8 @@ impl ExpiredRangeToken {
         encode(EXPIRED_RANGE_FORMAT, self)
     }
 
-    pub(super) fn range(&self) -> Range<u64> {
+    /// Returns the expired IDs.
+    pub fn range(&self) -> Range<MessageId> {
         self.from..self.to
     }
 }
@@ -152,7 +204,7 @@ impl Token {
         match bytes.split_first() {
             Some((&DELIVERY_FORMAT, body)) => decode_exact(body).map(Self::Delivery),
             Some((&EXPIRED_RANGE_FORMAT, body)) => match decode_exact::<ExpiredRangeToken>(body)? {
-                range_token if range_token.from < range_token.to && range_token.to <= PEER_NUMBER_MAX => {
+                range_token if range_token.from < range_token.to && range_token.to.0 <= PEER_NUMBER_MAX => {
                     Ok(Self::ExpiredRange(range_token))
                 }
                 _ => Err(InvalidToken),
@@ -208,12 +260,12 @@ mod tests {
         ) {
             let token = DeliveryToken {
                 check, instance: words[0], generation: Generation(words[1]), fencing_token: FencingToken(words[2]),
-                id: words[3], attempt, signature: words[0],
+                id: MessageId(words[3]), attempt, signature: words[0],
             };
             let bytes = token.encode();
             let range_token = ExpiredRangeToken {
-                check, instance: words[0], generation: Generation(words[1]), from: words[2] >> 32,
-                to: (words[2] >> 32) + 1 + (words[3] >> 32), signature: words[1],
+                check, instance: words[0], generation: Generation(words[1]), from: MessageId(words[2] >> 32),
+                to: MessageId(words[2] >> 32) + 1 + (words[3] >> 32), signature: words[1],
             };
             for (bytes, token) in [(bytes, Token::from(token)), (range_token.encode(), Token::from(range_token))] {
                 prop_assert_eq!(Token::decode(&bytes), Ok(token));
@@ -237,7 +289,7 @@ mod tests {
             instance: 300,
             generation: Generation(0),
             fencing_token: FencingToken(2),
-            id: 5,
+            id: MessageId(5),
             attempt: 1,
             signature: 9,
         };
@@ -246,8 +298,8 @@ mod tests {
             check: 7,
             instance: 300,
             generation: Generation(0),
-            from: 2,
-            to: 5,
+            from: MessageId(2),
+            to: MessageId(5),
             signature: 9,
         };
         assert_eq!(range_token.encode(), [2, 7, 0xac, 2, 0, 2, 5, 9]);

@@ -1,0 +1,218 @@
+//! Decides when a message is redelivered, and whether its delivery counts as a failed attempt.
+//!
+//! | cause | method | redelivered | counts as an attempt |
+//! |---|---|---|---|
+//! | nack | [`Redelivery::nack`] | after the nack's delay or the retry delay | yes |
+//! | release, or clean end of a stream | [`Redelivery::release`] | at once | no |
+//! | missed ack deadline | [`Redelivery::expire`] | after the retry delay | yes |
+//! | broken stream | [`Redelivery::disconnect`] | after the retry delay | yes |
+//! | next Pop without the token | [`Redelivery::fail_unacknowledged`] | by that Pop | yes |
+//!
+//! A delivery never counts while a lower ID of the same key is unacknowledged.
+//!
+//! # Failures without a nack
+//!
+//! A *batch* is everything that a stream or a named client with explicit acks holds. For other clients it is
+//! one Pop response. Any message of a batch may have crashed the client, so a failure uses up a message's
+//! last attempt only if the message was alone. A *suspect* is delivered alone, so that its next failure is
+//! its own. A message becomes a suspect before its last attempt, or after half of its attempts if others
+//! failed too.
+//!
+//! A hung stream keeps its credit, so it also receives messages alone. After its first timeout a stream is
+//! therefore *stalled* on the oldest message that timed out. Until it settles a delivery, it cannot use up
+//! the last attempt of any other message.
+
+use std::collections::BTreeMap;
+
+use trunkline_types::MessageId;
+use trunkline_types::limits::WAITING_POPS_MAX;
+
+use super::client::Client;
+use super::outstanding::Outstanding;
+use super::policy::Policy;
+use crate::position::AttemptCounts;
+
+/// New attempt counts to commit, by message ID.
+type NewCounts = Vec<(MessageId, AttemptCounts)>;
+
+const HELD: &str = "a client holds every message that fails";
+
+/// The redelivery rules of one subscription. See the [module documentation](self).
+#[derive(Debug, Default)]
+pub(super) struct Redelivery {
+    /// Streams that may be hung, with the message on which each has stalled.
+    stalled: BTreeMap<Client, MessageId>,
+}
+
+impl Redelivery {
+    /// Handles a nack. The message is redelivered after `delay_ms`, or after the delay of `policy`. Returns
+    /// the new counts, or `None` if no client held the message.
+    pub(super) fn nack(
+        outstanding: &mut Outstanding,
+        id: MessageId,
+        now_ms: u64,
+        delay_ms: Option<u64>,
+        policy: &Policy,
+    ) -> Option<AttemptCounts> {
+        let (history, is_first_of_key) = outstanding.held_mut(id)?;
+        history.nacks = history.nacks.saturating_add(1);
+        history.is_suspect = false;
+        history.clear_owner();
+        if !is_first_of_key {
+            history.excuse();
+        }
+        let counts = history.counts();
+        let delay_ms = delay_ms.filter(|_| !policy.is_out_of_attempts(counts));
+        outstanding.requeue(id, now_ms, delay_ms.unwrap_or_else(|| policy.retry_delay_ms(counts)));
+        Some(counts)
+    }
+
+    /// Makes a delivered message available at once, without counting the delivery.
+    pub(super) fn release(outstanding: &mut Outstanding, id: MessageId, now_ms: u64) {
+        if let Some((history, _)) = outstanding.held_mut(id) {
+            history.release();
+            outstanding.requeue(id, now_ms, 0);
+        }
+    }
+
+    /// Fails the deliveries that are past their ack deadline, and ends the retry delays that are over.
+    pub(super) fn expire(
+        &mut self,
+        outstanding: &mut Outstanding,
+        now_ms: u64,
+        policy: &Policy,
+    ) -> NewCounts {
+        let overdue = outstanding.overdue(now_ms);
+        let counts = self.fail(outstanding, &overdue, now_ms, policy);
+        outstanding.resume_due(now_ms);
+        counts
+    }
+
+    /// Fails the deliveries of a client that has disconnected, and schedules their redelivery.
+    pub(super) fn disconnect(
+        &mut self,
+        outstanding: &mut Outstanding,
+        client: &Client,
+        now_ms: u64,
+        policy: &Policy,
+    ) -> NewCounts {
+        let ids: Vec<MessageId> = outstanding.held_by(client).collect();
+        let counts = self.fail(outstanding, &ids, now_ms, policy);
+        self.stalled.remove(client);
+        counts
+    }
+
+    /// Fails the deliveries that a client's Pop did not acknowledge. The client keeps them, because it
+    /// receives them again first.
+    pub(super) fn fail_unacknowledged(
+        &mut self,
+        outstanding: &mut Outstanding,
+        client: &Client,
+        policy: &Policy,
+    ) -> NewCounts {
+        let ids: Vec<MessageId> = outstanding.held_by(client).collect();
+        self.count_failures(outstanding, &ids, policy)
+    }
+
+    /// Returns whether the message must be delivered to `client` alone. That is pointless if its failure would
+    /// not count.
+    pub(super) fn is_suspect(&self, outstanding: &Outstanding, id: MessageId, client: &Client) -> bool {
+        outstanding.history(id).is_some_and(|history| history.is_suspect)
+            && !self.is_stalled_on_another(client, id)
+    }
+
+    /// Records that the last receiver of `id` has acknowledged, nacked or released it, and is therefore not hung.
+    pub(super) fn record_progress(&mut self, outstanding: &Outstanding, id: MessageId) {
+        if !self.stalled.is_empty()
+            && let Some(client) = outstanding.history(id).and_then(|history| history.last.as_ref())
+        {
+            self.stalled.remove(client);
+        }
+    }
+
+    fn is_stalled_on_another(&self, client: &Client, id: MessageId) -> bool {
+        self.stalled.get(client).is_some_and(|&stalled_on| stalled_on != id)
+    }
+
+    /// Marks a stream as stalled on `id`, unless it is stalled already.
+    fn stall(&mut self, client: &Client, id: MessageId) {
+        if matches!(client, Client::Stream(_)) && !self.stalled.contains_key(client) {
+            // The dispatcher does not learn that a stream has ended if the stream's server has stopped.
+            if self.stalled.len() >= WAITING_POPS_MAX {
+                self.stalled.pop_first();
+            }
+            self.stalled.insert(client.clone(), id);
+        }
+    }
+
+    fn fail(
+        &mut self,
+        outstanding: &mut Outstanding,
+        ids: &[MessageId],
+        now_ms: u64,
+        policy: &Policy,
+    ) -> NewCounts {
+        let counts = self.count_failures(outstanding, ids, policy);
+        for &id in ids {
+            let (history, is_first_of_key) = outstanding.held_mut(id).expect(HELD);
+            // A message behind another one of its key waits for that one instead.
+            let delay_ms = if is_first_of_key { policy.retry_delay_ms(history.counts()) } else { 0 };
+            outstanding.requeue(id, now_ms, delay_ms);
+        }
+        counts
+    }
+
+    /// Records that the current deliveries of `ids` failed at the same time. Each delivery is counted at most once.
+    fn count_failures(
+        &mut self,
+        outstanding: &mut Outstanding,
+        ids: &[MessageId],
+        policy: &Policy,
+    ) -> NewCounts {
+        let mut batches: BTreeMap<_, Vec<MessageId>> = BTreeMap::new();
+        for &id in ids {
+            let (_, owner) = outstanding.holder(id).expect(HELD);
+            batches.entry(owner.clone()).or_default().push(id);
+        }
+        batches.values().flat_map(|batch| self.count_batch(outstanding, batch, policy)).collect()
+    }
+
+    /// Counts the failures of `ids`, which one stream holds or one Pop response contained. The oldest comes first.
+    fn count_batch(
+        &mut self,
+        outstanding: &mut Outstanding,
+        ids: &[MessageId],
+        policy: &Policy,
+    ) -> NewCounts {
+        let client = outstanding.holder(ids[0]).expect(HELD).0.clone();
+        let (holds_more, failed_before) = if policy.batches_by_client(&client) {
+            (outstanding.held_count(&client) > ids.len(), outstanding.mark_failed(&client))
+        } else {
+            (false, false)
+        };
+        let mut counts = Vec::new();
+        for &id in ids {
+            let others_failed = ids.len() > 1 || failed_before || self.is_stalled_on_another(&client, id);
+            let (history, is_first_of_key) = outstanding.held_mut(id).expect(HELD);
+            if !history.record_failure() {
+                continue;
+            }
+            if !is_first_of_key {
+                history.excuse();
+                continue;
+            }
+            if others_failed || holds_more {
+                let is_excused = history.is_suspect || policy.is_out_of_attempts(history.counts());
+                history.is_suspect = is_excused || (others_failed && policy.isolates(history.counts()));
+                if is_excused {
+                    history.excuse();
+                }
+            }
+            counts.push((id, history.counts()));
+        }
+        if let Some(&(oldest, _)) = counts.first() {
+            self.stall(&client, oldest);
+        }
+        counts
+    }
+}
