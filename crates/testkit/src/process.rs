@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 use trunkline_ports::{Process, ProcessPort};
+use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
 use crate::random::Random;
 
@@ -61,6 +62,7 @@ struct Inner {
 
 struct State {
     clock_offset_ms: i64,
+    failure_timeout: Duration,
     next_task: u64,
     tasks: BTreeMap<u64, TaskEntry>,
     waiting_for_resume: BTreeMap<u64, Waker>,
@@ -83,6 +85,7 @@ impl SimulatedProcess {
     pub fn new(name: impl Into<String>, random: Random, origin: Instant) -> Self {
         let state = State {
             clock_offset_ms: 0,
+            failure_timeout: DEFAULT_FAILURE_TIMEOUT,
             next_task: 0,
             tasks: BTreeMap::new(),
             waiting_for_resume: BTreeMap::new(),
@@ -118,6 +121,11 @@ impl SimulatedProcess {
     /// Returns whether both handles refer to the same process.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    /// Sets the failure timeout, like the setting `timeouts.failure`.
+    pub fn set_failure_timeout(&self, timeout: Duration) {
+        self.0.state().failure_timeout = timeout;
     }
 
     /// Suspends all tasks, like SIGSTOP. Incoming messages wait until the process resumes.
@@ -250,6 +258,10 @@ impl ProcessPort for SimulatedProcess {
         let elapsed = Instant::now().saturating_duration_since(self.0.origin);
         let offset = self.0.state().clock_offset_ms;
         (EPOCH_MS + millis(elapsed)).saturating_add_signed(offset)
+    }
+
+    fn failure_timeout(&self) -> Duration {
+        self.0.state().failure_timeout
     }
 
     fn random(&self) -> u64 {

@@ -10,17 +10,17 @@ use tokio::time::Instant;
 use trunkline_types::hash64;
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::internal::{Dispatcher, StoredSubscription};
-use trunkline_wire::{Status, v1};
+use trunkline_wire::v1;
 
 use crate::change::SubscriptionChange;
 use crate::dispatch::DispatchRouter;
-use crate::error;
+use crate::error::PopError;
+use crate::options_update::OptionsUpdate;
 use crate::ownership::dead_letter_topic;
 use crate::positions::{ChangeOutcome, PositionClient, SubscriptionKey};
 use crate::starts::StartResolver;
 use crate::subscriptions::to_public;
 use crate::topics::TopicResolver;
-use crate::validate::OptionsUpdate;
 
 /// Timeout for notifying the dispatcher. A dispatcher that misses the notification learns of the change from
 /// the change feed or its next commit.
@@ -46,7 +46,7 @@ impl SubscriptionAdmin {
         to: &v1::start_position::At,
         seek_id: u64,
         deadline: Instant,
-    ) -> Result<v1::Subscription, Status> {
+    ) -> Result<v1::Subscription, PopError> {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
         let start_id = self.starts.resolve(key.topic, to, "to", deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
@@ -63,10 +63,12 @@ impl SubscriptionAdmin {
                     return Ok(to_public(&after_seek));
                 }
                 ChangeOutcome::Conflict(current) => seen = *current,
-                ChangeOutcome::NotFound => return Err(error::no_subscription(name, consumer)),
+                ChangeOutcome::NotFound => {
+                    return Err(PopError::NoSubscription(name.clone(), consumer.clone()));
+                }
             }
         }
-        Err(error::contended())
+        Err(PopError::Contended)
     }
 
     /// Applies `changes` to the subscription's options. Creates the dead letter topic if it is missing and
@@ -77,7 +79,7 @@ impl SubscriptionAdmin {
         consumer: &ConsumerName,
         changes: &OptionsUpdate,
         deadline: Instant,
-    ) -> Result<v1::Subscription, Status> {
+    ) -> Result<v1::Subscription, PopError> {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             let options = changes.apply_to(&seen.options.clone().unwrap_or_default())?;
@@ -97,10 +99,12 @@ impl SubscriptionAdmin {
                     return Ok(to_public(&updated));
                 }
                 ChangeOutcome::Conflict(current) => seen = *current,
-                ChangeOutcome::NotFound => return Err(error::no_subscription(name, consumer)),
+                ChangeOutcome::NotFound => {
+                    return Err(PopError::NoSubscription(name.clone(), consumer.clone()));
+                }
             }
         }
-        Err(error::contended())
+        Err(PopError::Contended)
     }
 
     /// Deletes the subscription. Returns whether it existed.
@@ -109,7 +113,7 @@ impl SubscriptionAdmin {
         name: &TopicName,
         consumer: &ConsumerName,
         deadline: Instant,
-    ) -> Result<bool, Status> {
+    ) -> Result<bool, PopError> {
         // Deleting a topic also deletes its subscriptions.
         let Some(topic) = self.topics.find(name, deadline).await? else { return Ok(false) };
         let key = SubscriptionKey { topic, consumer: consumer.clone() };
@@ -131,7 +135,7 @@ impl SubscriptionAdmin {
             // That instance no longer exists, but the subscription may have been re-created.
             seen = self.positions.find_confirmed(&key, deadline).await?;
         }
-        Err(error::contended())
+        Err(PopError::Contended)
     }
 
     /// Returns the subscription's key and committed state, or `NOT_FOUND`.
@@ -140,15 +144,15 @@ impl SubscriptionAdmin {
         name: &TopicName,
         consumer: &ConsumerName,
         deadline: Instant,
-    ) -> Result<(SubscriptionKey, StoredSubscription), Status> {
+    ) -> Result<(SubscriptionKey, StoredSubscription), PopError> {
         let topic: Option<TopicId> = self.topics.find(name, deadline).await?;
         let key = SubscriptionKey {
-            topic: topic.ok_or_else(|| error::no_topic(name))?,
+            topic: topic.ok_or_else(|| PopError::NoTopic(name.clone()))?,
             consumer: consumer.clone(),
         };
         match self.positions.find(&key, deadline).await? {
             Some(stored) => Ok((key, stored)),
-            None => Err(error::no_subscription(name, consumer)),
+            None => Err(PopError::NoSubscription(name.clone(), consumer.clone())),
         }
     }
 

@@ -19,14 +19,15 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
-use trunkline_ports::{Receiver, Responder, ResponseMeter};
-use trunkline_runtime::Backoff;
+use trunkline_ports::{Process, Receiver, Responder, ResponseMeter};
+use trunkline_runtime::{Backoff, Shutdown};
 use trunkline_types::limits::DEADLINE_DEFAULT;
-use trunkline_wire::status::invalid;
-use trunkline_wire::{Code, Status, v1};
+use trunkline_wire::{Code, v1};
 
-use crate::error;
-use crate::grpc::{PopService, is_full};
+use crate::deliveries::DeliveryHandler;
+use crate::error::{PopError, invalid};
+use crate::metrics::Metrics;
+use crate::reading::ReadHandler;
 use acks::{AckFuture, AckResults};
 use credit::Credit;
 use source::{MessageSource, SourceBatch};
@@ -51,38 +52,49 @@ const HEADROOM_DIVISOR: usize = 64;
 const HEADROOM_POLL: Duration = Duration::from_millis(100);
 
 type Outbox = crate::outbox::Outbox<v1::ConsumeResponse>;
-type PopFuture = BoxFuture<'static, Result<SourceBatch, Status>>;
+type PopFuture = BoxFuture<'static, Result<SourceBatch, PopError>>;
 
-/// Serves one stream until one side ends it.
-pub(crate) async fn consume(
-    service: Arc<PopService>,
-    meter: Option<Arc<dyn ResponseMeter>>,
-    mut requests: Receiver<v1::ConsumeRequest>,
-    responses: Responder<v1::ConsumeResponse>,
-) -> Result<(), Status> {
-    if service.shutdown.is_draining() {
-        return Err(error::draining());
+/// Handler of the Consume call.
+pub(crate) struct ConsumeHandler {
+    pub(crate) process: Process,
+    pub(crate) shutdown: Shutdown,
+    pub(crate) deliveries: Arc<DeliveryHandler>,
+    pub(crate) reader: Arc<ReadHandler>,
+    pub(crate) metrics: Metrics,
+}
+
+impl ConsumeHandler {
+    /// Serves one stream until one side ends it.
+    pub(crate) async fn consume(
+        &self,
+        meter: Option<Arc<dyn ResponseMeter>>,
+        mut requests: Receiver<v1::ConsumeRequest>,
+        responses: Responder<v1::ConsumeResponse>,
+    ) -> Result<(), PopError> {
+        if self.shutdown.is_draining() {
+            return Err(PopError::Draining);
+        }
+        let first = timeout(DEADLINE_DEFAULT, requests.next()).await;
+        let missing_start =
+            || invalid("start", format!("must be sent within {DEADLINE_DEFAULT:?} of opening the stream"));
+        let mut first = first.map_err(|_| missing_start())??.ok_or_else(missing_start)?;
+        let start = first.start.take().ok_or_else(|| invalid("start", "must be in the first request"))?;
+        let _open = self.metrics.track_stream();
+        let mut stream = ConsumeStream::new(self, meter, start)?;
+        stream.handle_request(first)?;
+        let ended = stream.run(&mut requests, Outbox::new(responses)).await;
+        // If the server caused the failure, the client keeps its deliveries and can acknowledge them on a new
+        // stream.
+        if matches!(&ended, Err(error) if error.code() == Code::Unavailable) {
+            stream.source.keep_deliveries();
+        }
+        ended
     }
-    let first = timeout(DEADLINE_DEFAULT, requests.next()).await;
-    let missing_start =
-        || invalid("start", format!("must be sent within {DEADLINE_DEFAULT:?} of opening the stream"));
-    let mut first = first.map_err(|_| missing_start())??.ok_or_else(missing_start)?;
-    let start = first.start.take().ok_or_else(|| invalid("start", "must be in the first request"))?;
-    let _open = service.metrics.track_stream();
-    let mut stream = ConsumeStream::new(service, meter, start)?;
-    stream.handle_request(first)?;
-    let ended = stream.run(&mut requests, Outbox::new(responses)).await;
-    // If the server caused the failure, the client keeps its deliveries and can acknowledge them on a new
-    // stream.
-    if matches!(&ended, Err(error) if error.code() == Code::Unavailable) {
-        stream.source.keep_deliveries();
-    }
-    ended
 }
 
 /// The state of one Consume stream.
-struct ConsumeStream {
-    service: Arc<PopService>,
+struct ConsumeStream<'a> {
+    handler: &'a ConsumeHandler,
     meter: Option<Arc<dyn ResponseMeter>>,
     source: MessageSource,
     credit: Credit,
@@ -99,15 +111,15 @@ struct ConsumeStream {
     pending_acks: FuturesUnordered<AckFuture>,
 }
 
-impl ConsumeStream {
+impl<'a> ConsumeStream<'a> {
     fn new(
-        service: Arc<PopService>,
+        handler: &'a ConsumeHandler,
         meter: Option<Arc<dyn ResponseMeter>>,
         start: v1::ConsumeStart,
-    ) -> Result<Self, Status> {
+    ) -> Result<Self, PopError> {
         Ok(Self {
-            source: MessageSource::new(&service, start)?,
-            service,
+            source: MessageSource::new(&handler.deliveries, &handler.reader, start)?,
+            handler,
             meter,
             credit: Credit::default(),
             is_stopped: false,
@@ -123,9 +135,8 @@ impl ConsumeStream {
         &mut self,
         requests: &mut Receiver<v1::ConsumeRequest>,
         mut outbox: Outbox,
-    ) -> Result<(), Status> {
-        let service = self.service.clone();
-        let mut draining = std::pin::pin!(service.shutdown.draining());
+    ) -> Result<(), PopError> {
+        let mut draining = std::pin::pin!(self.handler.shutdown.draining());
         loop {
             let mut is_paused = false;
             if self.pending_pop.is_none() && outbox.is_empty() {
@@ -145,7 +156,7 @@ impl ConsumeStream {
                     self.pending_pop = None;
                     // Give pending acks and queued responses a chance to reach the client.
                     let _ = timeout(DRAIN_TIMEOUT, self.finish(&mut outbox)).await;
-                    return Err(error::draining());
+                    return Err(PopError::Draining);
                 }
                 Some(results) = self.pending_acks.next() => {
                     outbox.push(ack_response(results));
@@ -159,7 +170,7 @@ impl ConsumeStream {
                         }
                         return self.finish(&mut outbox).await;
                     }
-                    Err(error) => return Err(error),
+                    Err(error) => return Err(error.into()),
                 },
                 () = async { tokio::time::sleep(HEADROOM_POLL).await }, if is_paused => {}
                 result = finished(&mut self.pending_pop) => {
@@ -172,7 +183,7 @@ impl ConsumeStream {
     }
 
     /// Waits until all ack batches have completed and all responses are sent.
-    async fn finish(&mut self, outbox: &mut Outbox) -> Result<(), Status> {
+    async fn finish(&mut self, outbox: &mut Outbox) -> Result<(), PopError> {
         while !self.pending_acks.is_empty() || !outbox.is_empty() {
             tokio::select! {
                 biased;
@@ -186,7 +197,7 @@ impl ConsumeStream {
     }
 
     /// Applies the credit and `stop` flag of a request, and starts its ack operations.
-    fn handle_request(&mut self, request: v1::ConsumeRequest) -> Result<(), Status> {
+    fn handle_request(&mut self, request: v1::ConsumeRequest) -> Result<(), PopError> {
         if request.start.is_some() {
             return Err(invalid("start", "must be in the first request only"));
         }
@@ -197,7 +208,11 @@ impl ConsumeStream {
             self.credit = Credit::default();
             self.pending_pop = None;
         }
-        self.pending_acks.extend(acks::start_all(&self.service, self.source.subscription(), request)?);
+        self.pending_acks.extend(acks::start_all(
+            &self.handler.deliveries,
+            self.source.subscription(),
+            request,
+        )?);
         Ok(())
     }
 
@@ -205,23 +220,14 @@ impl ConsumeStream {
     /// there is no credit.
     fn pop(&self, pause: Duration) -> Option<PopFuture> {
         let (messages, bytes) = self.credit.remaining()?;
-        let fetch = self.source.pop(self.service.clone(), messages, bytes.min(self.pop_bytes as u64));
-        let (service, meter, names) =
-            (self.service.clone(), self.meter.clone(), self.source.subscription().cloned());
+        let fetch = self.source.pop(self.meter.clone(), messages, bytes.min(self.pop_bytes as u64));
         Some(Box::pin(async move {
             tokio::time::sleep(pause).await;
-            let batch = fetch.await?;
-            // If the connection has filled up during the wait, the stream pauses and asks for the messages again.
-            let is_withheld = is_full(meter.as_deref())
-                && match names {
-                    Some(names) => service.release_unsent(&names, &batch.response).await,
-                    None => true,
-                };
-            Ok(if is_withheld {
-                SourceBatch { response: v1::PopResponse::default(), next: None }
-            } else {
-                batch
-            })
+            match fetch.await {
+                // The stream pauses, and asks for the messages again when the connection has headroom.
+                Err(PopError::ConnectionFull) => Ok(SourceBatch::default()),
+                result => result,
+            }
         }))
     }
 
@@ -229,8 +235,8 @@ impl ConsumeStream {
     /// transient error.
     fn handle_pop_result(
         &mut self,
-        result: Result<SourceBatch, Status>,
-    ) -> Result<Option<v1::ConsumeResponse>, Status> {
+        result: Result<SourceBatch, PopError>,
+    ) -> Result<Option<v1::ConsumeResponse>, PopError> {
         match result {
             Ok(SourceBatch { response: v1::PopResponse { deliveries, expired, ack_deadline }, next }) => {
                 self.source.advance(next);
@@ -253,7 +259,7 @@ impl ConsumeStream {
                 if !is_transient || since.elapsed() >= RETRY_TIMEOUT {
                     return Err(error);
                 }
-                let pause = self.backoff.next(&self.service.ctx.process);
+                let pause = self.backoff.next(&self.handler.process);
                 self.pending_pop = self.pop(pause);
                 Ok(None)
             }
@@ -266,7 +272,7 @@ fn ack_response(results: AckResults) -> v1::ConsumeResponse {
 }
 
 /// Waits for the pop in flight and clears the slot. Stays pending while the slot is empty. Cancel safe.
-async fn finished(pending_pop: &mut Option<PopFuture>) -> Result<SourceBatch, Status> {
+async fn finished(pending_pop: &mut Option<PopFuture>) -> Result<SourceBatch, PopError> {
     let Some(future) = pending_pop else { return std::future::pending().await };
     let result = future.await;
     *pending_pop = None;

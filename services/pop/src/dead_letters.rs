@@ -19,17 +19,17 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_delivery::position::AttemptCounts;
 use trunkline_ports::CallOptions;
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
-use trunkline_types::{ProducerId, ProducerSeq, TopicId, TopicName, checksum};
+use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId, TopicName, checksum};
 use trunkline_wire::convert::from_producer_seq;
 use trunkline_wire::internal::store_service::APPEND;
 use trunkline_wire::internal::{
     AppendRecord, AppendRequest, ChunkedPayload, MessageAddress, Record, RecordBody, append_result,
 };
-use trunkline_wire::status::{from_message, reason, reason_of};
-use trunkline_wire::{Message, Status, v1};
+use trunkline_wire::status::{from_message, reason};
+use trunkline_wire::{Message, v1};
 
 use self::dedup_keys::DedupKeyAllocator;
-use crate::error;
+use crate::error::PopError;
 use crate::memory::CachedMessage;
 use crate::peer_selector::{Candidate, PeerSelector};
 use crate::positions::SubscriptionKey;
@@ -46,7 +46,7 @@ pub(crate) struct DeadLetterMessage {
     /// The original topic.
     pub(crate) topic: TopicName,
     /// The message ID in the original topic.
-    pub(crate) id: u64,
+    pub(crate) id: MessageId,
     pub(crate) counts: AttemptCounts,
     pub(crate) message: CachedMessage,
 }
@@ -76,15 +76,13 @@ impl DeadLetterPublisher {
         &self,
         dead_letter: &DeadLetterMessage,
         deadline: Instant,
-    ) -> Result<(), Status> {
+    ) -> Result<(), PopError> {
         let topic = match self.topics.resolve(&dead_letter.to, deadline).await? {
             Some(topic) => topic,
             None => self.topics.find_or_create(&dead_letter.to, deadline).await?.0,
         };
         let mut outcome = self.push_to(dead_letter, topic, true, deadline).await;
-        let is_limit =
-            |error: &Status| reason_of(error).is_some_and(|reason| reason == reason::PRODUCER_LIMIT);
-        if outcome.as_ref().is_err_and(is_limit) {
+        if outcome.as_ref().is_err_and(|error| error.is_rpc_with(reason::PRODUCER_LIMIT)) {
             outcome = self.push_to(dead_letter, topic, false, deadline).await;
         }
         if outcome.is_err() {
@@ -102,8 +100,8 @@ impl DeadLetterPublisher {
         topic: TopicId,
         deduplicate: bool,
         deadline: Instant,
-    ) -> Result<(), Status> {
-        let mut last_error = error::no_replica_reachable();
+    ) -> Result<(), PopError> {
+        let mut last_error = PopError::NoReplicaReachable;
         // Use the same order as a push: local replicas by rank, then remote ones.
         for store in self.peers.stores(topic.bucket()).iter() {
             match timeout_at(deadline, self.push_to_store(dead_letter, topic, deduplicate, store, deadline))
@@ -125,11 +123,11 @@ impl DeadLetterPublisher {
         deduplicate: bool,
         to: &Candidate,
         deadline: Instant,
-    ) -> Result<(), Status> {
+    ) -> Result<(), PopError> {
         if dead_letter.message.received().large.is_none() {
             return self.append(to, self.record(dead_letter, topic, deduplicate, None), 0, deadline).await;
         }
-        let from = MessageAddress { topic_id: dead_letter.key.topic.0, message_id: dead_letter.id };
+        let from = MessageAddress { topic_id: dead_letter.key.topic.0, message_id: dead_letter.id.0 };
         let uploaded = large::copy(&self.peers, from, to, topic).await?;
         let record = self.record(dead_letter, topic, deduplicate, Some(uploaded.payload.clone()));
         self.append(to, record, uploaded.upload, deadline).await
@@ -143,11 +141,11 @@ impl DeadLetterPublisher {
         record: Record,
         upload: u64,
         deadline: Instant,
-    ) -> Result<(), Status> {
+    ) -> Result<(), PopError> {
         let host = self.peers.ctx();
         let opening = host.network.open(&to.peer, APPEND, CallOptions::default());
         let reached = timeout_at(deadline.min(Instant::now() + DEFAULT_FAILURE_TIMEOUT), opening).await;
-        let (sender, mut responses) = reached.map_err(|_| error::no_replica_reachable())??;
+        let (sender, mut responses) = reached.map_err(|_| PopError::NoReplicaReachable)??;
         let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
         let append = AppendRecord {
             tag: 1,
@@ -158,25 +156,25 @@ impl DeadLetterPublisher {
             ..AppendRecord::default()
         };
         let request = AppendRequest { hello: Some(host.envelope()), records: vec![append] };
-        sender.send(&request).await.map_err(|_| error::no_replica_reachable())?;
+        sender.send(&request).await.map_err(|_| PopError::NoReplicaReachable)?;
         while let Some(response) = responses.next().await? {
             for result in response.results {
                 match result.kind {
                     Some(append_result::Kind::Ordered(ordered)) if ordered.message_id == 0 => {
-                        return Err(trunkline_wire::status::not_found("the dead letter topic is deleted"));
+                        return Err(PopError::TopicDeleted);
                     }
                     // This record, or an earlier one with the same deduplication key, has an ID.
                     Some(append_result::Kind::Ordered(_) | append_result::Kind::Duplicate(_)) => {
                         return Ok(());
                     }
                     Some(append_result::Kind::Rejected(status) | append_result::Kind::Failed(status)) => {
-                        return Err(from_message(&status));
+                        return Err(from_message(&status).into());
                     }
                     _ => {}
                 }
             }
         }
-        Err(error::no_replica_reachable())
+        Err(PopError::NoReplicaReachable)
     }
 
     fn record(

@@ -9,15 +9,15 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use trunkline_runtime::Backoff;
 use trunkline_types::TopicName;
+use trunkline_wire::Code;
 use trunkline_wire::internal::pop_peer_service::SUBSCRIPTION_CHANGED;
 use trunkline_wire::internal::{
     DispatchTarget, Dispatcher, NotDispatcher, StoredSubscription, SubscriptionChangedRequest,
 };
-use trunkline_wire::{Code, Status};
 
 use crate::change::SubscriptionChange;
 use crate::dispatcher_call::{DispatcherCall, describe_remote};
-use crate::error;
+use crate::error::{self, PopError};
 use crate::handle::{DispatchProgress, WorkerHandle};
 use crate::peers::{Liveness, LivenessWatch, PeerMonitor};
 use crate::positions::{AcquireResult, SubscriptionKey};
@@ -45,14 +45,14 @@ pub(crate) struct DispatchRouter {
 
 /// The outcome of one attempt to reach a remote dispatcher or to acquire the subscription.
 enum RouteOutcome<A> {
-    Done(Result<A, Status>),
+    Done(Result<A, PopError>),
     /// Try again, using this route if one is given.
     Retry(Option<Route>),
 }
 
 /// The outcome of forwarding a call.
 enum ForwardOutcome<A> {
-    Done(Result<A, Status>),
+    Done(Result<A, PopError>),
     /// The peer is not the dispatcher. Holds the newer route, if the peer knows one.
     NotDispatcher(Option<Route>),
     /// The peer is considered dead.
@@ -74,7 +74,7 @@ impl DispatchRouter {
         key: &SubscriptionKey,
         topic: &TopicName,
         call: &E,
-    ) -> Result<E::Response, Status> {
+    ) -> Result<E::Response, PopError> {
         let until = call.deadline();
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         let mut known_route = None;
@@ -83,7 +83,7 @@ impl DispatchRouter {
             match self.context.table.find(key) {
                 Lookup::Dispatched(handle) => match call.run_local(&handle).await {
                     Reply::Response(response) => return Ok(response),
-                    Reply::Rejected(status) => return Err(status),
+                    Reply::Rejected(error) => return Err(error),
                     Reply::NotDispatcher(newer) => {
                         self.routes.remove(key);
                         known_route = newer;
@@ -101,9 +101,7 @@ impl DispatchRouter {
                 }
             }
             if Instant::now() >= until {
-                return Err(error::timed_out(
-                    "the subscription's dispatcher could not be reached or replaced",
-                ));
+                return Err(PopError::DispatcherUnreachable);
             }
         }
     }
@@ -197,9 +195,9 @@ impl DispatchRouter {
         known_route: Option<Route>,
         call: &E,
         backoff: &mut Backoff,
-    ) -> Result<RouteOutcome<E::Response>, Status> {
+    ) -> Result<RouteOutcome<E::Response>, PopError> {
         if self.context.shutdown.is_draining() {
-            return Err(error::draining());
+            return Err(PopError::Draining);
         }
         let until = call.deadline();
         let route = match known_route.or_else(|| self.routes.get(key)) {
@@ -229,7 +227,7 @@ impl DispatchRouter {
         }
         self.routes.remove(key);
         if !call.may_acquire() {
-            return Ok(RouteOutcome::Done(Err(error::dispatcher_timed_out())));
+            return Ok(RouteOutcome::Done(Err(PopError::DispatcherTimedOut)));
         }
         self.acquire(key, topic, route.token, until).await.map(RouteOutcome::Retry)
     }
@@ -240,10 +238,10 @@ impl DispatchRouter {
         key: &SubscriptionKey,
         topic: &TopicName,
         until: Instant,
-    ) -> Result<Route, Status> {
+    ) -> Result<Route, PopError> {
         match self.context.positions.find(key, until).await? {
             Some(subscription) => Ok(Route::from(subscription)),
-            None => Err(error::not_subscribed(topic, &key.consumer)),
+            None => Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone())),
         }
     }
 
@@ -257,11 +255,11 @@ impl DispatchRouter {
         topic: &TopicName,
         token_seen: u64,
         until: Instant,
-    ) -> Result<Option<Route>, Status> {
+    ) -> Result<Option<Route>, PopError> {
         let claim = match self.context.table.claim(key) {
             Ok(claim) => claim,
             Err(ClaimError::Taken) => return Ok(None),
-            Err(ClaimError::Full) => return Err(error::dispatch_full()),
+            Err(ClaimError::Full) => return Err(PopError::TooManySubscriptions),
         };
         let last_change = self.context.positions.required_index(key);
         match self.context.positions.acquire(key, token_seen, until).await {
@@ -285,7 +283,9 @@ impl DispatchRouter {
                 self.context.metrics.record_acquire("overtaken");
                 Ok(Some(Route::from(subscription)))
             }
-            Err(error) if error.code() == Code::NotFound => Err(error::not_subscribed(topic, &key.consumer)),
+            Err(error) if error.code() == Code::NotFound => {
+                Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone()))
+            }
             Err(error) => {
                 self.context.metrics.record_acquire("failed");
                 Err(error)
@@ -319,15 +319,15 @@ impl DispatchRouter {
         };
         match response {
             Ok(Reply::Response(response)) => ForwardOutcome::Done(Ok(response)),
-            Ok(Reply::Rejected(status)) => ForwardOutcome::Done(Err(status)),
+            Ok(Reply::Rejected(error)) => ForwardOutcome::Done(Err(error)),
             Ok(Reply::NotDispatcher(newer)) => ForwardOutcome::NotDispatcher(newer),
-            Err(error) if !error::is_retryable_elsewhere(&error) => ForwardOutcome::Done(Err(error)),
+            Err(error) if !error::is_retryable_elsewhere(&error) => ForwardOutcome::Done(Err(error.into())),
             Err(error) if call.is_idempotent() || !error::is_unreachable(&error) => ForwardOutcome::Failed,
             // The call may have been executed and is not idempotent. Only a new dispatcher, which has no
             // state from it, may run it again.
             Err(_) => match timeout_at(call.deadline(), link.probe()).await {
                 Ok(Liveness::Dead) => ForwardOutcome::Dead,
-                Ok(_) | Err(_) => ForwardOutcome::Done(Err(error::dispatcher_timed_out())),
+                Ok(_) | Err(_) => ForwardOutcome::Done(Err(PopError::DispatcherTimedOut)),
             },
         }
     }

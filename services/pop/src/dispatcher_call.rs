@@ -4,8 +4,10 @@
 use std::future::Future;
 
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::Token;
+use trunkline_delivery::dispatcher::Client;
+use trunkline_delivery::token::Token;
 use trunkline_ports::{CallOptions, NodeContext, Peer};
+use trunkline_types::MessageId;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::pop_peer_service::{DESCRIBE_DISPATCH, FORWARD_ACK, FORWARD_POP};
 use trunkline_wire::internal::{
@@ -87,7 +89,7 @@ impl DispatcherCall for RoutedPop<'_> {
     }
 
     fn is_idempotent(&self) -> bool {
-        self.call.client != trunkline_delivery::dispatcher::Client::Anonymous
+        self.call.client != Client::Anonymous
     }
 }
 
@@ -194,7 +196,7 @@ pub(crate) async fn describe_remote(
     match response.outcome {
         Some(describe_dispatch_response::Outcome::Status(status)) => {
             let internal::DispatchStatus { position, outstanding, instance, generation } = status;
-            Some(DispatchProgress { position, outstanding, instance, generation })
+            Some(DispatchProgress { position: MessageId(position), outstanding, instance, generation })
         }
         _ => None,
     }

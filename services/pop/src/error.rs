@@ -1,10 +1,11 @@
-//! The errors that the pop service returns, and the classification of errors from other nodes.
+//! The errors of the pop service, and their gRPC statuses.
 
 use std::time::Duration;
 
 use thiserror::Error;
 use trunkline_delivery::dispatcher::{AckRejection, ExpiredTokens, PopRejection};
-use trunkline_types::{ConsumerName, TopicName};
+use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
+use trunkline_wire::convert::Malformed;
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::{Code, Status};
 
@@ -20,64 +21,222 @@ pub enum StartError {
 const EXPIRED: &str = "expired";
 const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
 
-pub(crate) fn not_subscribed(topic: &TopicName, consumer: &ConsumerName) -> Status {
-    let message = format!(
-        "consumer {consumer} is not subscribed to topic {topic}: call Subscribe(topic = \"{topic}\", consumer = \
-         \"{consumer}\") first, on the command line `trunkline subscribe {topic} {consumer}`"
-    );
-    status::failed_precondition(reason::NOT_SUBSCRIBED, message)
+/// The reason why a call failed. Its `Display` text is the message that the client receives.
+#[derive(Debug, Error)]
+pub(crate) enum PopError {
+    #[error("{field} {problem}")]
+    Invalid { field: String, problem: String },
+    /// A start position is more than one above the topic's last message.
+    #[error(
+        "{field}.message_id is {id}, the highest message that can be read is {highest}: at most {} is allowed",
+        *.highest + 1
+    )]
+    OutOfRange { field: &'static str, id: MessageId, highest: MessageId },
+
+    #[error("there is no topic {0}")]
+    NoTopic(TopicName),
+    #[error("the topic is deleted")]
+    TopicDeleted,
+    /// A reader passed the ID of a deleted topic. Its message IDs do not apply to the re-created topic.
+    #[error("topic {0} with ID {id} was deleted and the topic was re-created", id = .1.0)]
+    TopicRecreated(TopicName, TopicId),
+    #[error("there is no message {0}")]
+    NoMessage(MessageId),
+    /// A call that describes or changes a subscription did not find it.
+    #[error("consumer {1} is not subscribed to topic {0}")]
+    NoSubscription(TopicName, ConsumerName),
+    /// A call that receives or settles messages needs a subscription first.
+    #[error(
+        "consumer {1} is not subscribed to topic {0}: call Subscribe(topic = \"{0}\", consumer = \"{1}\") first, \
+         on the command line `trunkline subscribe {0} {1}`"
+    )]
+    NotSubscribed(TopicName, ConsumerName),
+    /// A change lost too many races with concurrent changes. The call had no effect.
+    #[error("the subscription is being changed concurrently; retry")]
+    Contended,
+
+    #[error("a newer Pop with the same client ID replaced this one; send one Pop at a time per client ID")]
+    Replaced,
+    #[error(
+        "{count} ack tokens have expired (first: tokens[{first}], message {id}): the message was redelivered or already \
+         acknowledged, or the subscription was moved by a seek or re-created. The other tokens were accepted",
+        count = .0.indexes.len(),
+        first = .0.indexes[0],
+        id = .0.id
+    )]
+    TokensExpired(ExpiredTokens),
+    /// Like [`Self::TokensExpired`], for one token of a Consume stream.
+    #[error(
+        "the token is no longer valid: its message was delivered again or acknowledged, or the subscription was moved \
+         by a seek or re-created; do not retry"
+    )]
+    TokenExpired,
+    /// Holds the name of the field with the token. The call had no effect.
+    #[error(
+        "{0} belongs to another subscription, or to a topic that was deleted and re-created: its message can no \
+         longer be acknowledged; pop without this token"
+    )]
+    ForeignToken(String),
+    #[error(
+        "a commit must succeed before more messages are delivered, and no quorum of the subscription's position \
+         group could be reached within the deadline"
+    )]
+    PopUncommitted,
+    #[error(
+        "the acknowledgement was not committed within the deadline; it may still be committed, and a retry is safe"
+    )]
+    AckUncommitted,
+
+    #[error("this pop server is shutting down: try another")]
+    Draining,
+    /// A bounded queue is full. Holds the message.
+    #[error("{0}")]
+    Overloaded(&'static str),
+    /// The client's connection has used up its share of the response budget.
+    #[error(
+        "too many responses on this connection are unread (server setting clients.response-bytes-max); retry later"
+    )]
+    ConnectionFull,
+    #[error("this pop server has reached pop.subscriptions-max; use another server, or raise the limit")]
+    TooManySubscriptions,
+
+    /// The message names no node, because the client did not choose one.
+    #[error("no replica is reachable; retry, or use another datacenter")]
+    NoReplicaReachable,
+    #[error("no store of the topic could be reached within the deadline")]
+    StoresUnreachable,
+    #[error("no store could be read within the deadline")]
+    StoresUnreadable,
+    #[error("the subscription's dispatcher could not be reached or replaced within the deadline")]
+    DispatcherUnreachable,
+    /// The call may have been executed.
+    #[error("the subscription's dispatcher did not respond within the deadline")]
+    DispatcherTimedOut,
+    #[error("message {0} has no intact copy on any replica")]
+    Corrupt(MessageId),
+
+    #[error("the client has disconnected")]
+    ClientDisconnected,
+    #[error("the client has stopped reading")]
+    ClientStalled,
+    /// Another pop server sent an invalid request.
+    #[error(transparent)]
+    MalformedRequest(#[from] Malformed),
+    /// Another node sent a response in which this field is missing or invalid.
+    #[error("malformed message: {0}")]
+    MalformedResponse(&'static str),
+    /// The status of a failed call to another node, or of a failed stream. It is passed on unchanged.
+    #[error(transparent)]
+    Rpc(#[from] Status),
 }
 
-pub(crate) fn no_topic(topic: &TopicName) -> Status {
-    status::not_found(format!("there is no topic {topic}"))
+/// Returns the error for an invalid request field. `problem` continues a sentence that starts with the field's
+/// name.
+pub(crate) fn invalid(field: impl Into<String>, problem: impl Into<String>) -> PopError {
+    PopError::Invalid { field: field.into(), problem: problem.into() }
 }
 
-/// Returns the error for a reader that passed the ID of a deleted topic. Its message IDs do not apply to the
-/// re-created topic.
-pub(crate) fn topic_recreated(topic: &TopicName, id: u64) -> Status {
-    status::not_found(format!("topic {topic} with ID {id} was deleted and the topic was re-created"))
+impl PopError {
+    /// Converts a dispatcher's rejection of a Pop. Returns `None` if another server is now the dispatcher.
+    pub(crate) fn from_pop_rejection(rejection: PopRejection) -> Option<Self> {
+        Some(match rejection {
+            PopRejection::Replaced => Self::Replaced,
+            PopRejection::Uncommitted => Self::PopUncommitted,
+            PopRejection::Unreadable => Self::StoresUnreadable,
+            PopRejection::Corrupt(id) => Self::Corrupt(id),
+            PopRejection::TooManyWaiting => {
+                Self::Overloaded("too many pops are waiting on this subscription")
+            }
+            PopRejection::NotDispatcher => return None,
+        })
+    }
+
+    /// Like [`Self::from_pop_rejection`], for an ack, nack, release or deadline extension.
+    pub(crate) fn from_ack_rejection(rejection: AckRejection) -> Option<Self> {
+        Some(match rejection {
+            AckRejection::Expired(expired) => Self::TokensExpired(expired),
+            AckRejection::Uncommitted => Self::AckUncommitted,
+            AckRejection::TooManyWaiting => {
+                Self::Overloaded("too many acks are waiting on this subscription")
+            }
+            AckRejection::NotDispatcher => return None,
+        })
+    }
+
+    /// Returns the indexes of the expired tokens, or `None` if the error applies to the whole call.
+    pub(crate) fn expired_tokens(&self) -> Option<Vec<usize>> {
+        match self {
+            Self::TokensExpired(expired) => Some(expired.indexes.clone()),
+            Self::Rpc(error) => {
+                status::metadata_of(error, EXPIRED)?.split(',').map(|index| index.parse().ok()).collect()
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns whether an outdated topic ID could have caused the error.
+    pub(crate) fn suggests_stale_topic_id(&self) -> bool {
+        match self {
+            Self::NotSubscribed(..) | Self::TokensExpired(_) | Self::ForeignToken(_) => true,
+            _ => self.is_rpc_with(reason::NOT_SUBSCRIBED) || self.is_rpc_with(reason::DELIVERY_EXPIRED),
+        }
+    }
+
+    /// Returns whether another node has rejected a call with `reason`.
+    pub(crate) fn is_rpc_with(&self, reason: &str) -> bool {
+        matches!(self, Self::Rpc(error) if status::reason_of(error).as_deref() == Some(reason))
+    }
+
+    /// Returns the gRPC code that the client receives.
+    pub(crate) fn code(&self) -> Code {
+        self.to_status().code()
+    }
+
+    /// Returns the status that the client receives.
+    pub(crate) fn to_status(&self) -> Status {
+        let message = self.to_string();
+        match self {
+            Self::Invalid { field, problem } => status::invalid(field, problem),
+            Self::OutOfRange { .. } => Status::out_of_range(message),
+            Self::NoTopic(_)
+            | Self::TopicDeleted
+            | Self::TopicRecreated(..)
+            | Self::NoMessage(_)
+            | Self::NoSubscription(..) => status::not_found(message),
+            Self::NotSubscribed(..) => status::failed_precondition(reason::NOT_SUBSCRIBED, message),
+            Self::Contended => status::unavailable(reason::STALE, message),
+            Self::Replaced => status::failed_precondition(reason::REPLACED, message),
+            Self::TokensExpired(expired) => {
+                let indexes: Vec<String> = expired.indexes.iter().map(ToString::to_string).collect();
+                let error = status::failed_precondition(reason::DELIVERY_EXPIRED, message);
+                status::with_metadata(&error, EXPIRED, indexes.join(","))
+            }
+            Self::TokenExpired | Self::ForeignToken(_) => {
+                status::failed_precondition(reason::DELIVERY_EXPIRED, message)
+            }
+            Self::PopUncommitted | Self::AckUncommitted => status::unavailable(reason::NO_QUORUM, message),
+            Self::Draining => status::not_stored(&status::unavailable(reason::DRAINING, message)),
+            Self::Overloaded(_) | Self::ConnectionFull => status::overloaded(message, OVERLOAD_DELAY),
+            // `UNAVAILABLE` makes clients retry at another server instead of waiting for this one.
+            Self::TooManySubscriptions => status::unavailable(reason::OVERLOADED, message),
+            Self::NoReplicaReachable
+            | Self::StoresUnreachable
+            | Self::StoresUnreadable
+            | Self::DispatcherUnreachable
+            | Self::DispatcherTimedOut => status::unavailable(reason::UNREACHABLE, message),
+            Self::Corrupt(_) => Status::data_loss(message),
+            Self::ClientDisconnected | Self::ClientStalled => Status::cancelled(message),
+            Self::MalformedRequest(malformed) => (*malformed).into(),
+            Self::MalformedResponse(_) => Status::internal(message),
+            Self::Rpc(error) => error.clone(),
+        }
+    }
 }
 
-pub(crate) fn no_subscription(topic: &TopicName, consumer: &ConsumerName) -> Status {
-    status::not_found(format!("consumer {consumer} is not subscribed to topic {topic}"))
-}
-
-/// Returns the error for a change that lost too many races with concurrent changes. The call had no effect.
-pub(crate) fn contended() -> Status {
-    status::unavailable(reason::STALE, "the subscription is being changed concurrently; retry")
-}
-
-pub(crate) fn draining() -> Status {
-    status::not_stored(&status::unavailable(
-        reason::DRAINING,
-        "this pop server is shutting down: try another",
-    ))
-}
-
-pub(crate) fn overloaded(message: &str) -> Status {
-    status::overloaded(message.to_owned(), OVERLOAD_DELAY)
-}
-
-/// The code is `UNAVAILABLE`, so that clients retry at another server instead of waiting for this one.
-pub(crate) fn dispatch_full() -> Status {
-    let problem = "this pop server has reached pop.subscriptions-max; use another server, or raise the limit";
-    status::unavailable(reason::OVERLOADED, problem)
-}
-
-/// Returns `UNAVAILABLE` with the text "`message` within the deadline".
-pub(crate) fn timed_out(message: &str) -> Status {
-    status::unavailable(reason::UNREACHABLE, format!("{message} within the deadline"))
-}
-
-/// Returns the error for a request that no replica responded to. It names no node, because the client did not
-/// choose one.
-pub(crate) fn no_replica_reachable() -> Status {
-    status::unavailable(reason::UNREACHABLE, "no replica is reachable; retry, or use another datacenter")
-}
-
-/// Returns the error for a dispatcher that did not respond. The call may have been executed.
-pub(crate) fn dispatcher_timed_out() -> Status {
-    timed_out("the subscription's dispatcher did not respond")
+impl From<PopError> for Status {
+    fn from(error: PopError) -> Self {
+        error.to_status()
+    }
 }
 
 /// Removes the "not stored" guarantee from one node's error, because another node may have executed the
@@ -87,79 +246,6 @@ pub(crate) fn with_unknown_outcome(error: &Status) -> Status {
         Some(reason) if status::is_not_stored(error) => status::unavailable(&reason, error.message()),
         _ => error.clone(),
     }
-}
-
-/// Converts a dispatcher's rejection of a Pop to a status. Returns `None` if another server is now the
-/// dispatcher.
-pub(crate) fn pop(rejection: PopRejection) -> Option<Status> {
-    Some(match rejection {
-        PopRejection::Replaced => {
-            let message =
-                "a newer Pop with the same client ID replaced this one; send one Pop at a time per client ID";
-            status::failed_precondition(reason::REPLACED, message)
-        }
-        PopRejection::Uncommitted => {
-            let message = "a commit must succeed before more messages are delivered, and no quorum of the subscription's position \
-                           group could be reached within the deadline";
-            status::unavailable(reason::NO_QUORUM, message)
-        }
-        PopRejection::Unreadable => timed_out("no store could be read"),
-        PopRejection::Corrupt(id) => corrupt(id),
-        PopRejection::TooManyWaiting => overloaded("too many pops are waiting on this subscription"),
-        PopRejection::NotDispatcher => return None,
-    })
-}
-
-/// Converts a dispatcher's rejection of an ack operation to a status. Returns `None` if another server is now
-/// the dispatcher.
-pub(crate) fn ack(rejection: AckRejection) -> Option<Status> {
-    Some(match rejection {
-        AckRejection::Expired(expired) => delivery_expired(&expired),
-        AckRejection::Uncommitted => {
-            let message = "the acknowledgement was not committed within the deadline; it may still be committed, and a retry is safe";
-            status::unavailable(reason::NO_QUORUM, message)
-        }
-        AckRejection::TooManyWaiting => overloaded("too many acks are waiting on this subscription"),
-        AckRejection::NotDispatcher => return None,
-    })
-}
-
-/// Returns `DELIVERY_EXPIRED`. The details list the indexes of the expired tokens, for example `expired` =
-/// "0,3,7".
-fn delivery_expired(ExpiredTokens { indexes, id }: &ExpiredTokens) -> Status {
-    let (count, first) = (indexes.len(), indexes.first().copied().unwrap_or_default());
-    let message = format!(
-        "{count} ack tokens have expired (first: tokens[{first}], message {id}): the message was redelivered or already \
-         acknowledged, or the subscription was moved by a seek or re-created. The other tokens were accepted"
-    );
-    let expired = status::failed_precondition(reason::DELIVERY_EXPIRED, message);
-    let indexes: Vec<String> = indexes.iter().map(ToString::to_string).collect();
-    status::with_metadata(&expired, EXPIRED, indexes.join(","))
-}
-
-/// `DELIVERY_EXPIRED` for one token of a Consume stream.
-pub(crate) fn token_expired() -> Status {
-    let message = "the token is no longer valid: its message was delivered again or acknowledged, or the subscription \
-                   was moved by a seek or re-created; do not retry";
-    status::failed_precondition(reason::DELIVERY_EXPIRED, message)
-}
-
-/// Returns the indexes of the expired tokens in `error`, or `None` if the error applies to the whole call.
-pub(crate) fn expired_tokens(error: &Status) -> Option<Vec<usize>> {
-    status::metadata_of(error, EXPIRED)?.split(',').map(|index| index.parse().ok()).collect()
-}
-
-/// Returns the error for a token of another subscription. `token` is the field name. The call had no effect.
-pub(crate) fn foreign_token(token: &str) -> Status {
-    let message = format!(
-        "{token} belongs to another subscription, or to a topic that was deleted and re-created: its message can no \
-         longer be acknowledged; pop without this token"
-    );
-    status::failed_precondition(reason::DELIVERY_EXPIRED, message)
-}
-
-pub(crate) fn corrupt(id: u64) -> Status {
-    Status::data_loss(format!("message {id} has no intact copy on any replica"))
 }
 
 /// Returns whether another node might succeed, because the error concerns the connection or the node's state

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, timeout};
 use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Responder, Sender, TrafficClass};
-use trunkline_types::TopicId;
 use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, FETCH_CHUNKS_AHEAD, PAYLOAD_IDLE_MAX};
+use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::store_service::READ_PAYLOAD;
 use trunkline_wire::internal::{
     ChunkedPayload, MessageAddress, ReadPayloadRequest, ReadPayloadResponse, read_payload_request,
 };
-use trunkline_wire::status::{not_found, reason, reason_of};
+use trunkline_wire::status::{reason, reason_of};
 use trunkline_wire::{Code, Status, v1};
 
-use crate::error;
+use crate::error::PopError;
 use crate::outbox::Outbox;
 use crate::peer_selector::PeerSelector;
 use crate::topics::TopicResolver;
@@ -29,7 +29,7 @@ pub(crate) struct FetchHandler {
 /// The reason that streaming from one store ended before the last chunk.
 enum FetchError {
     /// The client has disconnected or stopped reading.
-    Client(Status),
+    Client(PopError),
     /// The store failed. Another store may succeed.
     Store(Status),
 }
@@ -63,13 +63,13 @@ impl FetchHandler {
         deadline: Instant,
         mut requests: Receiver<v1::FetchRequest>,
         responses: Responder<v1::FetchResponse>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), PopError> {
         let request = requests.next().await?.unwrap_or_default();
         let name = validate::topic(&request.topic)?;
         validate::message_id("message_id", request.message_id)?;
         let lookup_deadline = trunkline_runtime::respond_by(deadline);
         let Some(topic) = self.topics.resolve(&name, lookup_deadline).await? else {
-            return Err(error::no_topic(&name));
+            return Err(PopError::NoTopic(name));
         };
         let location = MessageAddress { topic_id: topic.0, message_id: request.message_id };
         let mut progress = FetchProgress {
@@ -92,7 +92,7 @@ impl FetchHandler {
     }
 
     /// Tries each store once. If all fail, returns an error that summarizes their failures.
-    async fn try_stores(&self, topic: TopicId, progress: &mut FetchProgress) -> Result<(), Status> {
+    async fn try_stores(&self, topic: TopicId, progress: &mut FetchProgress) -> Result<(), PopError> {
         let (mut absent, mut corrupt, mut failed) = (None, None, None);
         for store in self.peers.stores(topic.bucket()).iter() {
             let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
@@ -102,11 +102,11 @@ impl FetchHandler {
             }
             match outcome {
                 Ok(()) => return Ok(()),
-                Err(FetchError::Client(status)) => return Err(status),
+                Err(FetchError::Client(error)) => return Err(error),
                 Err(FetchError::Store(status)) => {
                     tracing::debug!(%topic, address = %peer.address, %status, "failed to read a payload from a store");
                     match status.code() {
-                        Code::FailedPrecondition if is_not_large(&status) => return Err(status),
+                        Code::FailedPrecondition if is_not_large(&status) => return Err(status.into()),
                         Code::NotFound => absent = Some(status),
                         Code::DataLoss => corrupt = Some(status),
                         _ => failed = Some(status),
@@ -114,11 +114,11 @@ impl FetchHandler {
                 }
             }
         }
-        let id = progress.location.message_id;
+        let id = MessageId(progress.location.message_id);
         Err(match (failed, corrupt, absent) {
-            (None, Some(_), _) => error::corrupt(id),
-            (None, None, Some(_)) => not_found(format!("there is no message {id}")),
-            _ => error::timed_out("no store could be read"),
+            (None, Some(_), _) => PopError::Corrupt(id),
+            (None, None, Some(_)) => PopError::NoMessage(id),
+            _ => PopError::StoresUnreadable,
         })
     }
 
@@ -152,7 +152,7 @@ impl FetchHandler {
 
 impl FetchProgress {
     /// Sends the payload's description, which precedes the first chunk. Does nothing if it was already sent.
-    async fn send_header(&mut self, payload: &ChunkedPayload) -> Result<(), Status> {
+    async fn send_header(&mut self, payload: &ChunkedPayload) -> Result<(), PopError> {
         if std::mem::replace(&mut self.header_sent, true) {
             return Ok(());
         }
@@ -162,9 +162,9 @@ impl FetchProgress {
     }
 
     /// Waits until the transport has taken one response. Cancel safe.
-    async fn sent(&mut self) -> Result<(), Status> {
+    async fn sent(&mut self) -> Result<(), PopError> {
         let sent = timeout(DEADLINE_MAX, self.outbox.sent()).await;
-        sent.unwrap_or_else(|_| Err(Status::cancelled("the client has stopped reading")))
+        sent.unwrap_or(Err(PopError::ClientStalled))
     }
 }
 

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::{Client, KeyShard, Token};
+use trunkline_delivery::dispatcher::{Client, KeyShard};
+use trunkline_delivery::token::Token;
+use trunkline_types::MessageId;
 use trunkline_wire::v1;
 
 use crate::change::SubscriptionChange;
-use crate::error;
+use crate::error::PopError;
 use crate::reply::Reply;
 use crate::trace;
 
@@ -60,7 +62,7 @@ pub(crate) enum AckOp {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DispatchProgress {
     /// Every ID up to and including this one is acknowledged.
-    pub(crate) position: u64,
+    pub(crate) position: MessageId,
     /// The number of messages that are delivered but not acknowledged.
     pub(crate) outstanding: u64,
     /// The subscription instance that this progress belongs to, together with `generation`.
@@ -178,7 +180,7 @@ impl WorkerHandle {
                 response.unwrap_or(Reply::NotDispatcher(None))
             }
             Err(mpsc::error::TrySendError::Full(_)) => {
-                Reply::Rejected(error::overloaded("too many calls are waiting on this subscription"))
+                Reply::Rejected(PopError::Overloaded("too many calls are waiting on this subscription"))
             }
             Err(mpsc::error::TrySendError::Closed(_)) => Reply::NotDispatcher(None),
         }

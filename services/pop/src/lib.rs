@@ -6,7 +6,7 @@
 //!
 //! # The path of a Pop
 //!
-//! `grpc` decodes the request, `validate` checks it, and `topics` resolves the topic ID. `dispatch` then
+//! `service` receives the request, `validate` checks it, and `deliveries` resolves the topic ID. `dispatch` then
 //! passes it to the local `worker`, forwards it to another server, or acquires the subscription through
 //! `positions`. The worker drives the state machine [`trunkline_delivery::dispatcher`], which assigns
 //! messages to clients, and prefetches messages through `stores`. A Pop that finds prefetched messages
@@ -14,32 +14,31 @@
 //!
 //! # Modules
 //!
-//! - Handlers: `subscriptions` (Subscribe, GetSubscription, ListSubscriptions), `administration` (Seek,
-//!   UpdateSubscription, DeleteSubscription), `consume`, `reading` and `fetching`. `starts` resolves start
-//!   positions to message IDs.
+//! - Handlers: `deliveries` (Pop, Ack, Nack, Release, ExtendDeadline), `subscriptions` (Subscribe,
+//!   GetSubscription, ListSubscriptions), `administration` (Seek, UpdateSubscription, DeleteSubscription),
+//!   `consume`, `reading` and `fetching`. `starts` resolves start positions to message IDs.
 //! - Routing: `table` and `handle` (local dispatchers), `routes` and `peers` (remote dispatchers),
 //!   `dispatcher_call` and `reply` (the calls and their results).
-//! - Worker state: `ownership`, `callers`, `memory`, `in_flight` and `worker_context`.
+//! - Worker state: `ownership`, `memory` and `worker_context`.
 //! - Metadata changes: `invalidation` notifies the workers, and `change` determines the effect on them.
 //! - Clients of other services: `peer_selector` (replica choice and failover), `read_link` (the read stream
 //!   to a store) and `dead_letters`.
 
 mod administration;
-mod callers;
 mod change;
 mod consume;
 mod dead_letters;
+mod deliveries;
 mod dispatch;
 mod dispatcher_call;
 mod error;
 mod fetching;
-mod grpc;
 mod handle;
-mod in_flight;
 mod invalidation;
 mod memory;
 mod metrics;
 mod options;
+mod options_update;
 mod outbox;
 mod ownership;
 mod peer_selector;
@@ -49,6 +48,7 @@ mod read_link;
 mod reading;
 mod reply;
 mod routes;
+mod service;
 mod starts;
 mod stores;
 mod subscriptions;
@@ -66,6 +66,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_ports::NodeContext;
+use trunkline_ports::services::{PopPeerService as _, PopService as _};
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_wire::internal::GetStatusResponse;
 
@@ -73,15 +74,17 @@ pub use error::StartError;
 pub use options::Options;
 
 use administration::SubscriptionAdmin;
+use consume::ConsumeHandler;
 use dead_letters::DeadLetterPublisher;
+use deliveries::DeliveryHandler;
 use dispatch::DispatchRouter;
 use fetching::FetchHandler;
-use grpc::PopService;
 use memory::MemoryBudget;
 use metrics::Metrics;
 use peer_selector::PeerSelector;
 use positions::PositionClient;
 use reading::ReadHandler;
+use service::{PeerServer, PopServer};
 use starts::StartResolver;
 use stores::StoreClient;
 use subscriptions::SubscriptionHandler;
@@ -136,22 +139,28 @@ pub async fn start(
         starts: starts.clone(),
         dispatch: dispatch.clone(),
     };
-    let fetching = FetchHandler { topics: topics.clone(), peers };
-    let service = Arc::new(PopService {
-        ctx,
+    let deliveries = Arc::new(DeliveryHandler {
+        process: ctx.process.clone(),
         shutdown: shutdown.clone(),
         topics: topics.clone(),
         dispatch: dispatch.clone(),
-        subscriptions,
-        administration,
-        reader: ReadHandler { topics, stores, starts },
-        fetcher: fetching,
-        metrics,
     });
+    let reader = Arc::new(ReadHandler { topics: topics.clone(), stores, starts });
+    let consumer = ConsumeHandler {
+        process: ctx.process.clone(),
+        shutdown: shutdown.clone(),
+        deliveries: deliveries.clone(),
+        reader: reader.clone(),
+        metrics: metrics.clone(),
+    };
+    let fetcher = FetchHandler { topics, peers };
+    let internal = PeerServer { ctx: ctx.clone(), dispatch: dispatch.clone() };
+    let public =
+        PopServer { ctx, deliveries, consumer, subscriptions, administration, reader, fetcher, metrics };
     let ready = shutdown.clone();
     Ok(Service {
-        internal: grpc::internal(&service),
-        public: grpc::public(&service),
+        internal: Arc::new(internal).into_router(),
+        public: Arc::new(public).into_router(),
         status: Arc::new(move || status(&table)),
         ready: Arc::new(move || !ready.is_draining()),
         drained: Box::pin(async move {

@@ -5,7 +5,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use trunkline_ports::{Responder, StreamClosed};
-use trunkline_wire::{Message, Status};
+use trunkline_wire::Message;
+
+use crate::error::PopError;
 
 /// Queues responses without blocking. They count against the client's response budget while they wait.
 pub(crate) struct Outbox<A> {
@@ -44,12 +46,12 @@ impl<A: Message + 'static> Outbox<A> {
 
     /// Waits until the transport has taken the oldest response. Stays pending while the outbox is empty.
     /// Cancel safe.
-    pub(crate) async fn sent(&mut self) -> Result<(), Status> {
+    pub(crate) async fn sent(&mut self) -> Result<(), PopError> {
         let Some(sending) = &mut self.sending else { return std::future::pending().await };
         let sent = sending.await;
         self.sending = None;
         self.send();
-        sent.map_err(|_| Status::cancelled("the client has disconnected"))
+        sent.map_err(|_| PopError::ClientDisconnected)
     }
 
     /// Starts sending the next response, unless one is already being sent.

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use trunkline_delivery::dispatcher::{Ownership, Policy, TokenKey, subscription_check};
+use trunkline_delivery::dispatcher::{Ownership, Policy};
 use trunkline_delivery::position::{AckMode, AttemptCounts, Retry};
+use trunkline_delivery::token::{TokenKey, subscription_check};
 use trunkline_types::limits::ACK_DEADLINE_DEFAULT;
-use trunkline_types::{FencingToken, Generation, TopicName};
+use trunkline_types::{FencingToken, Generation, MessageId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::v1;
 
@@ -21,11 +22,14 @@ pub(crate) fn ownership(key: &SubscriptionKey, subscription: &StoredSubscription
         instance: subscription.instance,
         generation: Generation(subscription.generation),
         fencing_token: FencingToken(subscription.fencing_token),
-        start_id: subscription.start_id,
+        start_id: MessageId(subscription.start_id),
         acknowledged: subscription.acknowledged.iter().map(|range| range.from..range.to).collect(),
         counts: counts
             .map(|count| {
-                (count.message_id, AttemptCounts { deliveries: count.deliveries, nacks: count.nacks })
+                (
+                    MessageId(count.message_id),
+                    AttemptCounts { deliveries: count.deliveries, nacks: count.nacks },
+                )
             })
             .collect(),
         policy: policy(&options),

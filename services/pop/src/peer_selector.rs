@@ -153,8 +153,10 @@ impl PeerSelector {
                 break;
             }
         }
-        let failed = best_error
-            .map_or_else(error::no_replica_reachable, |best_error| error::with_unknown_outcome(&best_error));
+        let failed = best_error.map_or_else(
+            || error::PopError::NoReplicaReachable.into(),
+            |best_error| error::with_unknown_outcome(&best_error),
+        );
         Err(if is_not_stored { status::not_stored(&failed) } else { failed })
     }
 }

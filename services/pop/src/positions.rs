@@ -1,8 +1,8 @@
 //! The client of the subscription-position service.
 //!
-//! `commits` batches acknowledgement commits. `changes` has seek, update and delete.
+//! Seeks, updates and deletions are conditional on the state that the caller last saw. `commits` batches the
+//! commits of acknowledgements.
 
-mod changes;
 mod commits;
 
 use std::collections::BTreeMap;
@@ -13,20 +13,22 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys};
 use trunkline_runtime::metadata::Watcher;
-use trunkline_types::{ConsumerName, GroupId, IntervalSet, TopicId, TopicName};
+use trunkline_types::{ConsumerName, GroupId, IntervalSet, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::from_dead_letter_keys;
 use trunkline_wire::internal::position_service::{
-    ACQUIRE, CREATE_SUBSCRIPTION, FIND_SUBSCRIPTION, LIST_SUBSCRIPTIONS,
+    ACQUIRE, CREATE_SUBSCRIPTION, DELETE_SUBSCRIPTION, FIND_SUBSCRIPTION, LIST_SUBSCRIPTIONS,
+    SEEK_SUBSCRIPTION, UPDATE_SUBSCRIPTION,
 };
 use trunkline_wire::internal::{
-    self, AcquireRequest, CommitRequest, CreateSubscriptionRequest, Dispatcher, FindSubscriptionRequest,
-    PositionListRequest, StoredSubscription,
+    self, AcquireRequest, CommitRequest, CreateSubscriptionRequest, DeleteSubscriptionRequest, Dispatcher,
+    FindSubscriptionRequest, PositionListRequest, SeekSubscriptionRequest, StoredSubscription,
+    UpdateSubscriptionRequest,
 };
 use trunkline_wire::{Code, Status, v1};
 
+use crate::error::PopError;
 use crate::peer_selector::{Candidate, PeerSelector};
 
-pub(crate) use changes::ChangeOutcome;
 use commits::CommitBatcher;
 
 /// How long [`PositionClient::find_latest`] waits for a linearizable read before it falls back to the nearest
@@ -57,7 +59,7 @@ pub(crate) struct OwnerEpoch {
 pub(crate) struct CommitData {
     pub(crate) acknowledged: IntervalSet,
     /// The failed deliveries of unacknowledged messages, by message ID.
-    pub(crate) counts: BTreeMap<u64, AttemptCounts>,
+    pub(crate) counts: BTreeMap<MessageId, AttemptCounts>,
     /// IDs that were reserved in ack mode IMMEDIATE but not delivered.
     pub(crate) released: IntervalSet,
     /// The deduplication keys of the messages that are about to be dead-lettered.
@@ -81,6 +83,15 @@ pub(crate) enum AcquireResult {
     Acquired(StoredSubscription),
     /// The fencing token has changed, so this server is not the dispatcher.
     Conflict(StoredSubscription),
+}
+
+/// The outcome of a conditional change.
+#[derive(Debug)]
+pub(crate) enum ChangeOutcome<D> {
+    Done(D),
+    /// The subscription has changed since the caller saw it. Holds its current state.
+    Conflict(Box<StoredSubscription>),
+    NotFound,
 }
 
 /// The client of the position groups, shared by all handlers and workers.
@@ -111,8 +122,8 @@ impl PositionClient {
         key: &SubscriptionKey,
         index: u64,
         deadline: Instant,
-    ) -> Result<(), Status> {
-        self.changes.await_visible(self.group(key), index, deadline).await
+    ) -> Result<(), PopError> {
+        Ok(self.changes.await_visible(self.group(key), index, deadline).await?)
     }
 
     /// Returns the subscription from the nearest voter, whose state may lag. `None` is always confirmed by a
@@ -121,7 +132,7 @@ impl PositionClient {
         &self,
         key: &SubscriptionKey,
         deadline: Instant,
-    ) -> Result<Option<StoredSubscription>, Status> {
+    ) -> Result<Option<StoredSubscription>, PopError> {
         match self.request_find(key, false, deadline).await {
             Ok(Some(subscription)) => Ok(Some(subscription)),
             Ok(None) | Err(_) => self.find_confirmed(key, deadline).await,
@@ -133,7 +144,7 @@ impl PositionClient {
         &self,
         key: &SubscriptionKey,
         deadline: Instant,
-    ) -> Result<Option<StoredSubscription>, Status> {
+    ) -> Result<Option<StoredSubscription>, PopError> {
         self.request_find(key, true, deadline).await
     }
 
@@ -143,7 +154,7 @@ impl PositionClient {
         &self,
         key: &SubscriptionKey,
         deadline: Instant,
-    ) -> Result<Option<StoredSubscription>, Status> {
+    ) -> Result<Option<StoredSubscription>, PopError> {
         match self.find_confirmed(key, deadline.min(Instant::now() + CONFIRM_TIMEOUT)).await {
             Ok(current) => Ok(current),
             Err(_) => self.find(key, deadline).await,
@@ -155,7 +166,7 @@ impl PositionClient {
         key: &SubscriptionKey,
         confirmed: bool,
         deadline: Instant,
-    ) -> Result<Option<StoredSubscription>, Status> {
+    ) -> Result<Option<StoredSubscription>, PopError> {
         let request = FindSubscriptionRequest {
             envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
@@ -173,20 +184,108 @@ impl PositionClient {
         key: &SubscriptionKey,
         topic: &TopicName,
         options: v1::SubscriptionOptions,
-        start_id: u64,
+        start_id: MessageId,
         deadline: Instant,
-    ) -> Result<StoredSubscription, Status> {
+    ) -> Result<StoredSubscription, PopError> {
         let request = CreateSubscriptionRequest {
             envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
             topic: topic.as_str().to_owned(),
             consumer: key.consumer.as_str().to_owned(),
             options: Some(options),
-            start_id,
+            start_id: start_id.0,
         };
         let response = self.peers.call(&self.voters(key), CREATE_SUBSCRIPTION, &request, deadline).await?;
         self.await_visible(key, response.index, deadline).await?;
-        response.subscription.ok_or_else(malformed)
+        response.subscription.ok_or(PopError::MalformedResponse("subscription"))
+    }
+
+    /// Starts a new generation at `start_id`. On success, returns the new state and the previous dispatcher.
+    pub(crate) async fn seek(
+        &self,
+        key: &SubscriptionKey,
+        seen: &StoredSubscription,
+        seek_id: u64,
+        start_id: MessageId,
+        deadline: Instant,
+    ) -> Result<ChangeOutcome<(StoredSubscription, Option<Dispatcher>)>, PopError> {
+        let request = SeekSubscriptionRequest {
+            envelope: Some(self.peers.ctx().envelope()),
+            topic_id: key.topic.0,
+            consumer: key.consumer.as_str().to_owned(),
+            instance: seen.instance,
+            generation_seen: seen.generation,
+            seek_id,
+            start_id: start_id.0,
+        };
+        match self.peers.call(&self.voters(key), SEEK_SUBSCRIPTION, &request, deadline).await {
+            Ok(response) => {
+                let current = response.subscription.ok_or(PopError::MalformedResponse("subscription"))?;
+                self.await_visible(key, response.index, deadline).await?;
+                let done = response.applied;
+                Ok(if done {
+                    ChangeOutcome::Done((current, response.previous_dispatcher))
+                } else {
+                    ChangeOutcome::Conflict(Box::new(current))
+                })
+            }
+            Err(error) if error.code() == Code::NotFound => Ok(ChangeOutcome::NotFound),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Replaces the options, if they still equal those in `seen`.
+    pub(crate) async fn update(
+        &self,
+        key: &SubscriptionKey,
+        seen: &StoredSubscription,
+        options: v1::SubscriptionOptions,
+        deadline: Instant,
+    ) -> Result<ChangeOutcome<StoredSubscription>, PopError> {
+        let request = UpdateSubscriptionRequest {
+            envelope: Some(self.peers.ctx().envelope()),
+            topic_id: key.topic.0,
+            consumer: key.consumer.as_str().to_owned(),
+            instance: seen.instance,
+            seen: seen.options.clone(),
+            options: Some(options),
+        };
+        match self.peers.call(&self.voters(key), UPDATE_SUBSCRIPTION, &request, deadline).await {
+            Ok(response) => {
+                let current = response.subscription.ok_or(PopError::MalformedResponse("subscription"))?;
+                self.await_visible(key, response.index, deadline).await?;
+                Ok(if response.updated {
+                    ChangeOutcome::Done(current)
+                } else {
+                    ChangeOutcome::Conflict(Box::new(current))
+                })
+            }
+            Err(error) if error.code() == Code::NotFound => Ok(ChangeOutcome::NotFound),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Deletes a subscription instance. On success, returns its dispatcher.
+    pub(crate) async fn delete(
+        &self,
+        key: &SubscriptionKey,
+        instance: u64,
+        deadline: Instant,
+    ) -> Result<ChangeOutcome<Option<Dispatcher>>, PopError> {
+        let request = DeleteSubscriptionRequest {
+            envelope: Some(self.peers.ctx().envelope()),
+            topic_id: key.topic.0,
+            consumer: key.consumer.as_str().to_owned(),
+            instance,
+        };
+        match self.peers.call(&self.voters(key), DELETE_SUBSCRIPTION, &request, deadline).await {
+            Ok(response) => {
+                self.await_visible(key, response.index, deadline).await?;
+                Ok(ChangeOutcome::Done(response.previous_dispatcher))
+            }
+            Err(error) if error.code() == Code::NotFound => Ok(ChangeOutcome::NotFound),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Makes this server the dispatcher, if the token is still `token_seen`.
@@ -195,7 +294,7 @@ impl PositionClient {
         key: &SubscriptionKey,
         token_seen: u64,
         deadline: Instant,
-    ) -> Result<AcquireResult, Status> {
+    ) -> Result<AcquireResult, PopError> {
         let identity = &self.peers.ctx().identity;
         let request = AcquireRequest {
             envelope: Some(self.peers.ctx().envelope()),
@@ -209,7 +308,7 @@ impl PositionClient {
             }),
         };
         let response = self.peers.call(&self.voters(key), ACQUIRE, &request, deadline).await?;
-        let subscription = response.subscription.ok_or_else(malformed)?;
+        let subscription = response.subscription.ok_or(PopError::MalformedResponse("subscription"))?;
         Ok(if response.acquired {
             AcquireResult::Acquired(subscription)
         } else {
@@ -225,14 +324,11 @@ impl PositionClient {
         epoch: OwnerEpoch,
         progress: &CommitData,
     ) -> CommitResult {
-        let count = |(&message_id, counts): (&u64, &AttemptCounts)| internal::DeliveryCount {
-            message_id,
-            deliveries: counts.deliveries,
-            nacks: counts.nacks,
+        let count = |(&MessageId(message_id), counts): (&MessageId, &AttemptCounts)| {
+            internal::DeliveryCount { message_id, deliveries: counts.deliveries, nacks: counts.nacks }
         };
         let range = |range: Range<u64>| internal::Range { from: range.start, to: range.end };
         let commit = CommitRequest {
-            envelope: None,
             topic_id: key.topic.0,
             consumer: key.consumer.as_str().to_owned(),
             instance: epoch.instance,
@@ -261,7 +357,7 @@ impl PositionClient {
         after: (String, String),
         limit: usize,
         deadline: Instant,
-    ) -> Result<Vec<StoredSubscription>, Status> {
+    ) -> Result<Vec<StoredSubscription>, PopError> {
         let host = self.peers.ctx();
         let voters = self.peers.voters(group);
         let (mut after_topic, mut after_consumer) = after;
@@ -293,8 +389,4 @@ impl PositionClient {
     fn voters(&self, key: &SubscriptionKey) -> Arc<[Candidate]> {
         self.peers.voters(self.group(key))
     }
-}
-
-fn malformed() -> Status {
-    Status::internal("malformed message: subscription")
 }

@@ -100,8 +100,8 @@ impl ReadLinks {
             link.reads
                 .send(QueuedRead { params, caller })
                 .await
-                .map_err(|_| error::no_replica_reachable())?;
-            result.await.map_err(|_| error::no_replica_reachable())?
+                .map_err(|_| error::PopError::NoReplicaReachable)?;
+            result.await.map_err(|_| error::PopError::NoReplicaReachable)?
         };
         let timed_out = |_| Err(Status::deadline_exceeded("the store did not respond in time"));
         timeout_at(until, request).await.unwrap_or_else(timed_out)

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
-use trunkline_types::TopicId;
-use trunkline_wire::{Status, v1};
+use trunkline_types::{MessageId, TopicId};
+use trunkline_wire::v1;
 
-use crate::error;
+use crate::error::PopError;
 use crate::memory::content_bytes;
 use crate::starts::StartResolver;
 use crate::stores::{ReadBatch, ReadError, ReadRange, StoreClient};
@@ -30,7 +30,7 @@ impl ReadHandler {
         &self,
         request: &v1::ReadRequest,
         deadline: Instant,
-    ) -> Result<v1::ReadResponse, Status> {
+    ) -> Result<v1::ReadResponse, PopError> {
         let (name, mut begin, messages_max, bytes_max, wait) = validate::read(request)?;
         let until = (Instant::now() + wait).min(deadline);
         loop {
@@ -40,10 +40,10 @@ impl ReadHandler {
                 topic = self.topics.confirm(&name, deadline).await?;
             }
             let Some(topic) = topic else {
-                return Err(error::no_topic(&name));
+                return Err(PopError::NoTopic(name));
             };
             if request.topic_id > 0 && request.topic_id != topic.0 {
-                return Err(error::topic_recreated(&name, request.topic_id));
+                return Err(PopError::TopicRecreated(name, TopicId(request.topic_id)));
             }
             let from = match begin {
                 ReadStart::Id(id) => id,
@@ -57,12 +57,12 @@ impl ReadHandler {
             let mut batch = match timeout_at(deadline, read).await {
                 Ok(Err(ReadError::Deleted)) => {
                     self.topics.evict(&name);
-                    return Err(error::no_topic(&name));
+                    return Err(PopError::NoTopic(name));
                 }
                 Ok(Err(error)) => return Err(error.into()),
-                Ok(Ok(_)) if self.topics.is_known_deleted(topic) => return Err(error::no_topic(&name)),
+                Ok(Ok(_)) if self.topics.is_known_deleted(topic) => return Err(PopError::NoTopic(name)),
                 Ok(Ok(batch)) => batch,
-                Err(_) => return Err(error::timed_out("no store could be read")),
+                Err(_) => return Err(PopError::StoresUnreadable),
             };
             truncate(&mut batch.messages, bytes_max);
             // A store ends its wait early if a message is ordered but has not arrived there. Keep waiting in
@@ -88,18 +88,18 @@ fn truncate(messages: &mut Vec<v1::ReceivedMessage>, bytes_max: u64) {
 }
 
 /// Builds the response. IDs from `from` on that are expired or lost are reported as an expired range.
-fn response(topic: TopicId, batch: ReadBatch, from: u64) -> v1::ReadResponse {
+fn response(topic: TopicId, batch: ReadBatch, from: MessageId) -> v1::ReadResponse {
     let first = if batch.messages.is_empty() { batch.first_retained(from) } else { batch.first_id };
     let next = first + batch.messages.len() as u64;
     let expired = if from < first {
-        vec![v1::ExpiredRange { from, to: first, token: bytes::Bytes::new() }]
+        vec![v1::ExpiredRange { from: from.0, to: first.0, token: bytes::Bytes::new() }]
     } else {
         Vec::new()
     };
     v1::ReadResponse {
         messages: batch.messages,
-        next,
-        watermark: batch.watermark,
+        next: next.0,
+        watermark: batch.watermark.0,
         expired,
         topic_id: topic.0,
     }

@@ -2,15 +2,16 @@
 
 use trunkline_wire::internal::{forward_ack_response, forward_pop_response};
 use trunkline_wire::status::{from_message, to_message};
-use trunkline_wire::{Status, v1};
+use trunkline_wire::v1;
 
+use crate::error::PopError;
 use crate::routes::Route;
 
 /// A dispatcher's reply to a call.
 #[derive(Debug)]
 pub(crate) enum Reply<A> {
     Response(A),
-    Rejected(Status),
+    Rejected(PopError),
     /// This server is no longer the dispatcher. Holds the newer route, if it is known.
     NotDispatcher(Option<Route>),
 }
@@ -23,7 +24,7 @@ macro_rules! outcome {
                 type Outcome = $outcome;
                 match outcome {
                     Some(Outcome::Response(response)) => Self::Response(response),
-                    Some(Outcome::Rejected(status)) => Self::Rejected(from_message(&status)),
+                    Some(Outcome::Rejected(status)) => Self::Rejected(from_message(&status).into()),
                     Some(Outcome::NotDispatcher(newer)) => Self::NotDispatcher(Route::from_message(newer)),
                     None => Self::NotDispatcher(None),
                 }
@@ -34,7 +35,7 @@ macro_rules! outcome {
             fn from(reply: Reply<$response>) -> Self {
                 match reply {
                     Reply::Response(response) => Self::Response(response),
-                    Reply::Rejected(status) => Self::Rejected(to_message(&status)),
+                    Reply::Rejected(error) => Self::Rejected(to_message(&error.to_status())),
                     Reply::NotDispatcher(newer) => {
                         Self::NotDispatcher(newer.map(|to| to.to_message()).unwrap_or_default())
                     }

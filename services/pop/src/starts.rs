@@ -2,14 +2,23 @@
 //! Read.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::Instant;
-use trunkline_types::TopicId;
+use tokio::time::{Instant, timeout_at};
+use trunkline_types::limits::COMMIT_TIME_STEP;
+use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::v1::start_position::At;
-use trunkline_wire::{Status, status};
 
-use crate::stores::StoreClient;
+use crate::error::PopError;
+use crate::stores::{ReadError, ReadRange, StoreClient};
+use crate::validate::invalid_time;
+
+/// Push times do not ascend exactly, because messages take different times to be ordered. A search by push time allows
+/// for this much difference, which is the freshness objective.
+const PUSH_TIME_SKEW_MS: u64 = 1_000;
+/// Maximum wait for a message that is ordered but not readable yet.
+const PROBE_WAIT: Duration = Duration::from_millis(500);
 
 /// Resolves start positions by querying the stores.
 pub(crate) struct StartResolver {
@@ -29,20 +38,21 @@ impl StartResolver {
         &self,
         topic: TopicId,
         at: &At,
-        field: &str,
+        field: &'static str,
         deadline: Instant,
-    ) -> Result<u64, Status> {
+    ) -> Result<MessageId, PopError> {
         match at {
             At::Latest(_) => Ok(self.stores.bounds(topic, deadline).await?.watermark + 1),
-            At::Earliest(_) => Ok(self.stores.bounds(topic, deadline).await?.earliest.max(1)),
+            At::Earliest(_) => Ok(self.stores.bounds(topic, deadline).await?.earliest.max(MessageId::FIRST)),
             At::MessageId(id) => {
+                let id = MessageId(*id);
                 let nearest_watermark = self.stores.bounds(topic, deadline).await?.watermark;
-                if *id <= nearest_watermark + 1 {
-                    return Ok(*id);
+                if id <= nearest_watermark + 1 {
+                    return Ok(id);
                 }
                 match self.stores.watermark_highest(topic, deadline).await.max(nearest_watermark) {
-                    highest if *id <= highest + 1 => Ok(*id),
-                    highest => Err(out_of_range(field, *id, highest)),
+                    highest if id <= highest + 1 => Ok(id),
+                    highest => Err(PopError::OutOfRange { field, id, highest }),
                 }
             }
             At::Time(time) => {
@@ -52,28 +62,65 @@ impl StartResolver {
         }
     }
 
-    /// Returns the first ID that was ordered at or after `at_ms`, or the next ID if there is none. See
-    /// [`StoreClient::first_at`] for the precision.
-    pub(crate) async fn at_time(&self, topic: TopicId, at_ms: u64, deadline: Instant) -> Result<u64, Status> {
-        self.stores.first_at(topic, at_ms, deadline).await
+    /// Returns an ID from which a reader gets every message that was ordered at `at_ms` or later. The reader
+    /// may also get messages that were ordered up to one step of the commit clock (100 ms) earlier.
+    ///
+    /// If the push time of the preceding message shows that the commit clock was behind, push times are
+    /// searched instead.
+    pub(crate) async fn at_time(
+        &self,
+        topic: TopicId,
+        at_ms: u64,
+        deadline: Instant,
+    ) -> Result<MessageId, PopError> {
+        // All messages of one step have the commit time of its start.
+        let step_ms = u64::try_from(COMMIT_TIME_STEP.as_millis()).unwrap_or(u64::MAX);
+        // `at_ms` = 0 means "not set" in the request, and no message has that commit time.
+        let step_at_ms = at_ms.saturating_sub(step_ms - 1).max(1);
+        let first = self.stores.first_committed_at(topic, step_at_ms, deadline).await?;
+        if first == MessageId::FIRST || !self.is_pushed_since(topic, first - 1, at_ms, deadline).await? {
+            return Ok(first);
+        }
+        // Steps backward double in size until a message is older, and then halve. `older` is 0 until one is found.
+        let since_ms = at_ms.saturating_sub(PUSH_TIME_SKEW_MS);
+        let (mut older, mut newer, mut step) = (MessageId(0), first - 1, 1_u64);
+        while newer - older > 1 {
+            let id = newer - step.min((newer - older) / 2);
+            if self.is_pushed_since(topic, id, since_ms, deadline).await? {
+                (newer, step) = (id, step.saturating_mul(2));
+            } else {
+                older = id;
+            }
+        }
+        Ok(newer)
+    }
+
+    /// Whether the push time of message `id` is `at_ms` or later. `false` if the message is expired or unreadable.
+    async fn is_pushed_since(
+        &self,
+        topic: TopicId,
+        id: MessageId,
+        at_ms: u64,
+        deadline: Instant,
+    ) -> Result<bool, PopError> {
+        let read =
+            self.stores.read(ReadRange { topic, from: id, messages_max: 1, bytes_max: 1, wait: PROBE_WAIT });
+        let batch = match timeout_at(deadline, read).await {
+            Ok(Err(ReadError::Corrupt(_))) => return Ok(false),
+            Ok(batch) => batch?,
+            Err(_) => return Err(PopError::StoresUnreadable),
+        };
+        let message = batch.messages.first().filter(|message| message.message_id == id.0);
+        Ok(message.and_then(|message| timestamp::to_ms(message.push_time.as_ref()?)) >= Some(at_ms))
     }
 
     /// Returns the first ID to deliver in a topic that was just created, and so is empty.
-    pub(crate) fn resolve_in_new_topic(at: &At, field: &str) -> Result<u64, Status> {
+    pub(crate) fn resolve_in_new_topic(at: &At, field: &'static str) -> Result<MessageId, PopError> {
         match at {
-            At::MessageId(id) if *id > 1 => Err(out_of_range(field, *id, 0)),
-            _ => Ok(1),
+            At::MessageId(id) if *id > 1 => {
+                Err(PopError::OutOfRange { field, id: MessageId(*id), highest: MessageId(0) })
+            }
+            _ => Ok(MessageId::FIRST),
         }
     }
-}
-
-pub(crate) fn invalid_time(field: &str) -> Status {
-    status::invalid(field, "is before 1970, or is not a valid timestamp")
-}
-
-fn out_of_range(field: &str, id: u64, highest: u64) -> Status {
-    Status::out_of_range(format!(
-        "{field}.message_id is {id}, the highest message that can be read is {highest}: at most {} is allowed",
-        highest + 1
-    ))
 }

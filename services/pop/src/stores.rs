@@ -1,11 +1,9 @@
 //! The client of the message stores.
 //!
 //! A read goes to the local replicas first, in rank order. It goes to another datacenter if no local replica
-//! can serve it, or if an ordered message stays unreadable locally. `lag` tracks such lagging stores. `times`
-//! maps between message IDs and commit times.
+//! can serve it, or if an ordered message stays unreadable locally. `lag` tracks such lagging stores.
 
 mod lag;
-mod times;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +12,16 @@ use thiserror::Error;
 use tokio::time::Instant;
 use tracing::warn;
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
-use trunkline_types::{TopicId, checksum};
+use trunkline_types::{MessageId, TopicId, checksum};
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::internal::store_service::READ;
-use trunkline_wire::internal::{ChunkedPayload, ReadRequest, ReadResponse, Record, RecordBody};
+use trunkline_wire::internal::store_service::{FIND_TIME, READ};
+use trunkline_wire::internal::{
+    ChunkedPayload, ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest,
+    StoreFindTimeResponse,
+};
 use trunkline_wire::{Code, Message, Status, v1};
 
-use crate::error;
+use crate::error::{self, PopError};
 use crate::metrics::Metrics;
 use crate::peer_selector::{Candidate, PeerSelector};
 use crate::read_link::{ReadLinks, ReadParams, SharedReadResult};
@@ -38,7 +39,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct ReadRange {
     pub(crate) topic: TopicId,
     /// The first message ID to read.
-    pub(crate) from: u64,
+    pub(crate) from: MessageId,
     pub(crate) messages_max: u64,
     pub(crate) bytes_max: u64,
     /// How long to wait for a first message.
@@ -49,24 +50,24 @@ pub(crate) struct ReadRange {
 #[derive(Debug, Default)]
 pub(crate) struct ReadBatch {
     /// The ID of the first message in `messages`.
-    pub(crate) first_id: u64,
+    pub(crate) first_id: MessageId,
     pub(crate) messages: Vec<v1::ReceivedMessage>,
     /// The highest ID up to which the store can serve every message.
-    pub(crate) watermark: u64,
+    pub(crate) watermark: MessageId,
     /// The lowest ID that has not expired.
-    pub(crate) earliest: u64,
+    pub(crate) earliest: MessageId,
     /// Whether message `first_id` was declared lost. `messages` is then empty.
     pub(crate) lost: bool,
 }
 
 impl ReadBatch {
     /// Returns the first ID at or after `from` that this batch does not report as expired or lost.
-    pub(crate) fn first_retained(&self, from: u64) -> u64 {
+    pub(crate) fn first_retained(&self, from: MessageId) -> MessageId {
         if self.lost { self.first_id + 1 } else { from.max(self.earliest) }
     }
 
     /// Returns whether the batch has neither messages nor expired or lost IDs for a reader at `from`.
-    pub(crate) fn is_empty(&self, from: u64) -> bool {
+    pub(crate) fn is_empty(&self, from: MessageId) -> bool {
         self.messages.is_empty() && self.first_retained(from) == from
     }
 }
@@ -77,7 +78,7 @@ pub(crate) enum ReadError {
     #[error("the topic is deleted")]
     Deleted,
     #[error("message {0} is corrupt on every replica")]
-    Corrupt(u64),
+    Corrupt(MessageId),
     /// No store served the read. Holds the last error, if there was one.
     #[error("no store could be read")]
     Unreachable(#[source] Option<Status>),
@@ -161,7 +162,7 @@ impl StoreClient {
     ///
     /// The values come from the nearest store that knows the topic and has all its ordered messages, or else
     /// from the least lagging local store. Both are 0 if no store knows the topic.
-    pub(crate) async fn bounds(&self, topic: TopicId, deadline: Instant) -> Result<ReadBatch, Status> {
+    pub(crate) async fn bounds(&self, topic: TopicId, deadline: Instant) -> Result<ReadBatch, PopError> {
         let (mut last_error, mut responded) = (None, false);
         let mut behind: Option<ReadBatch> = None;
         for candidate in self.peers.stores(topic.bucket()).iter() {
@@ -172,9 +173,9 @@ impl StoreClient {
             match self.read_bounds(candidate, topic, until).await {
                 Ok(response) if response.unknown_topic => responded = true,
                 Ok(response) => {
-                    let (watermark, earliest) = (response.watermark, response.earliest);
+                    let (watermark, earliest) = (MessageId(response.watermark), MessageId(response.earliest));
                     let bounds = ReadBatch { watermark, earliest, ..ReadBatch::default() };
-                    if watermark >= response.indexed {
+                    if watermark >= MessageId(response.indexed) {
                         return Ok(bounds);
                     }
                     // This store lacks records, for example after downtime or because it is new. Its sibling
@@ -191,20 +192,73 @@ impl StoreClient {
         }
         match last_error {
             Some(error) if !responded && error::is_retryable_elsewhere(&error) => {
-                Err(error::timed_out("no store of the topic could be reached"))
+                Err(PopError::StoresUnreachable)
             }
-            Some(error) if !responded => Err(error),
+            Some(error) if !responded => Err(error.into()),
             _ => Ok(ReadBatch::default()),
         }
     }
 
     /// Returns the highest watermark among all reachable stores of the topic, or 0 if there is none.
-    pub(crate) async fn watermark_highest(&self, topic: TopicId, deadline: Instant) -> u64 {
+    pub(crate) async fn watermark_highest(&self, topic: TopicId, deadline: Instant) -> MessageId {
         let until = deadline.min(Instant::now() + DEFAULT_FAILURE_TIMEOUT);
         let candidates = self.peers.stores(topic.bucket());
         let requests = candidates.iter().map(|candidate| self.read_bounds(candidate, topic, until));
         let responses = futures::future::join_all(requests).await;
-        responses.into_iter().flatten().map(|response| response.watermark).max().unwrap_or(0)
+        responses
+            .into_iter()
+            .flatten()
+            .map(|response| MessageId(response.watermark))
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Returns the first ID whose commit time is `at_ms` or later, or the next ID if there is none. `at_ms` must
+    /// not be 0.
+    pub(crate) async fn first_committed_at(
+        &self,
+        topic: TopicId,
+        at_ms: u64,
+        deadline: Instant,
+    ) -> Result<MessageId, PopError> {
+        Ok(MessageId(self.find_time(topic, at_ms, 0, deadline).await?.first_id.max(1)))
+    }
+
+    /// Returns the commit time of message `id` in Unix milliseconds, or `None` if no reachable store knows
+    /// it.
+    pub(crate) async fn commit_time(&self, topic: TopicId, id: MessageId, deadline: Instant) -> Option<u64> {
+        let found = self.find_time(topic, 0, id.0, deadline).await.ok()?;
+        (found.commit_time_ms > 0).then_some(found.commit_time_ms)
+    }
+
+    /// Looks up the first ID at time `at_ms`, or the commit time of `id`; the unused argument is 0. Tries the
+    /// next store if one does not know the topic or the ID yet.
+    async fn find_time(
+        &self,
+        topic: TopicId,
+        at_ms: u64,
+        id: u64,
+        deadline: Instant,
+    ) -> Result<StoreFindTimeResponse, PopError> {
+        let candidates = self.peers.stores(topic.bucket());
+        let envelope = Some(self.peers.ctx().envelope());
+        let request = StoreFindTimeRequest { envelope, topic_id: topic.0, at_ms, id };
+        let mut fallback = None;
+        for (index, candidate) in candidates.iter().enumerate() {
+            let only_candidate = std::slice::from_ref(candidate);
+            let is_last = index + 1 == candidates.len();
+            let until =
+                if is_last { deadline } else { deadline.min(Instant::now() + DEFAULT_FAILURE_TIMEOUT) };
+            match self.peers.call(only_candidate, FIND_TIME, &request, until).await {
+                Ok(found) if found.topic_deleted => return Err(PopError::TopicDeleted),
+                Ok(found) if found.unknown_topic => fallback = Some(found),
+                Ok(found) if id > 0 && found.commit_time_ms == 0 => fallback = Some(found),
+                Ok(found) => return Ok(found),
+                Err(error) if error::is_retryable_elsewhere(&error) && !is_last => {}
+                Err(error) => return fallback.ok_or(error.into()),
+            }
+        }
+        fallback.ok_or(PopError::StoresUnreachable)
     }
 
     /// Returns the stores in the order to try them. Local stores that lag on this topic come after the other
@@ -241,12 +295,12 @@ impl StoreClient {
                 Err(error) if error.code() == Code::DataLoss => return Ok(ReadOutcome::Corrupt),
                 result => result?,
             };
-            self.lag.record_watermark(store, topic, response.watermark);
+            self.lag.record_watermark(store, topic, MessageId(response.watermark));
             match self.decode(range, &response, candidate) {
                 ReadOutcome::Empty(batch) => {
                     // A store ends a long poll for an ordered but missing message only after the message is
                     // overdue.
-                    let is_missing = response.indexed >= range.from;
+                    let is_missing = MessageId(response.indexed) >= range.from;
                     if is_missing && self.lag.record_missing(store, topic, range.from, ended_wait) {
                         return Ok(ReadOutcome::Lagging(batch));
                     }
@@ -266,7 +320,7 @@ impl StoreClient {
         let send = |long_poll, until| {
             let params = ReadParams {
                 topic: range.topic,
-                from: range.from,
+                from: range.from.0,
                 messages_max: u32::try_from(range.messages_max).unwrap_or(u32::MAX),
                 bytes_max: range.bytes_max,
                 long_poll,
@@ -319,19 +373,19 @@ impl StoreClient {
         if response.unknown_topic {
             return ReadOutcome::UnknownTopic;
         }
-        let (watermark, earliest) = (response.watermark, response.earliest);
-        let first_id = response.first_id;
+        let (watermark, earliest) = (MessageId(response.watermark), MessageId(response.earliest));
+        let first_id = MessageId(response.first_id);
         // A shared response may exceed this caller's limits.
         let messages_max = usize::try_from(range.messages_max).unwrap_or(usize::MAX);
         let (mut messages, mut bytes) = (Vec::with_capacity(response.records.len().min(messages_max)), 0);
-        for (id, record) in (first_id..).zip(&response.records).take(messages_max) {
+        for (id, record) in first_id.up_to(MessageId::MAX).zip(&response.records).take(messages_max) {
             bytes += record.body.len() as u64;
             if bytes > range.bytes_max && !messages.is_empty() {
                 break;
             }
             let Some(message) = decode_record(id, record) else {
                 self.metrics.corrupt_records.inc();
-                warn!(topic = %range.topic, id, store = %from.node, "corrupt record, trying another replica");
+                warn!(topic = %range.topic, %id, store = %from.node, "corrupt record, trying another replica");
                 if messages.is_empty() {
                     return ReadOutcome::Corrupt;
                 }
@@ -356,7 +410,7 @@ impl StoreClient {
 }
 
 /// Decodes a record. Returns `None` if it is corrupt.
-fn decode_record(id: u64, record: &Record) -> Option<v1::ReceivedMessage> {
+fn decode_record(id: MessageId, record: &Record) -> Option<v1::ReceivedMessage> {
     if checksum(&record.body) != record.checksum {
         return None;
     }
@@ -369,16 +423,18 @@ fn decode_record(id: u64, record: &Record) -> Option<v1::ReceivedMessage> {
     };
     let push_time = timestamp::from_ms(body.push_time_ms);
     let large = body.large.as_ref().map(ChunkedPayload::to_public);
-    Some(v1::ReceivedMessage { message_id: id, message: Some(message), push_time: Some(push_time), large })
+    Some(v1::ReceivedMessage { message_id: id.0, message: Some(message), push_time: Some(push_time), large })
 }
 
-impl From<ReadError> for Status {
+impl From<ReadError> for PopError {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Deleted => trunkline_wire::status::not_found("the topic is deleted"),
-            ReadError::Corrupt(id) => error::corrupt(id),
-            ReadError::Unreachable(Some(status)) if status.code() == Code::ResourceExhausted => status,
-            ReadError::Unreachable(_) => error::timed_out("no store could be read"),
+            ReadError::Deleted => Self::TopicDeleted,
+            ReadError::Corrupt(id) => Self::Corrupt(id),
+            ReadError::Unreachable(Some(status)) if status.code() == Code::ResourceExhausted => {
+                Self::Rpc(status)
+            }
+            ReadError::Unreachable(_) => Self::StoresUnreadable,
         }
     }
 }

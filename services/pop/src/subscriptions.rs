@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
-use trunkline_types::{ConsumerName, GroupId, TopicId, TopicName};
+use trunkline_types::{ConsumerName, GroupId, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
-use trunkline_wire::{Status, status, v1};
+use trunkline_wire::{status, v1};
 
 use crate::dispatch::DispatchRouter;
-use crate::error;
+use crate::error::PopError;
 use crate::ownership::dead_letter_topic;
 use crate::positions::{PositionClient, SubscriptionKey};
 use crate::starts::StartResolver;
@@ -59,7 +59,7 @@ impl SubscriptionHandler {
         consumer: &ConsumerName,
         options: v1::SubscriptionOptions,
         deadline: Instant,
-    ) -> Result<v1::Subscription, Status> {
+    ) -> Result<v1::Subscription, PopError> {
         let (topic, is_new) = self.topics.find_or_create(name, deadline).await?;
         let key = SubscriptionKey { topic, consumer: consumer.clone() };
         if !is_new {
@@ -91,11 +91,13 @@ impl SubscriptionHandler {
         name: &TopicName,
         consumer: &ConsumerName,
         deadline: Instant,
-    ) -> Result<v1::GetSubscriptionResponse, Status> {
-        let Some(topic) = self.topics.find(name, deadline).await? else { return Err(error::no_topic(name)) };
+    ) -> Result<v1::GetSubscriptionResponse, PopError> {
+        let Some(topic) = self.topics.find(name, deadline).await? else {
+            return Err(PopError::NoTopic(name.clone()));
+        };
         let key = SubscriptionKey { topic, consumer: consumer.clone() };
         let Some(stored) = self.positions.find_latest(&key, deadline).await? else {
-            return Err(error::no_subscription(name, consumer));
+            return Err(PopError::NoSubscription(name.clone(), consumer.clone()));
         };
         let (subscription, status) = self.status(&key, &stored, deadline).await?;
         Ok(v1::GetSubscriptionResponse { subscription: Some(subscription), status: Some(status) })
@@ -108,7 +110,7 @@ impl SubscriptionHandler {
         key: &SubscriptionKey,
         stored: &StoredSubscription,
         deadline: Instant,
-    ) -> Result<(v1::Subscription, v1::SubscriptionStatus), Status> {
+    ) -> Result<(v1::Subscription, v1::SubscriptionStatus), PopError> {
         let describe_deadline = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
         let (progress, bounds) = futures::join!(
             self.dispatch.describe(key, stored, describe_deadline),
@@ -123,13 +125,13 @@ impl SubscriptionHandler {
         if let Some(reported) = progress {
             let same = (reported.instance, reported.generation) == committed_version;
             let committed = if same { subscription.position } else { 0 };
-            subscription.position = reported.position.max(committed);
+            subscription.position = reported.position.0.max(committed);
             subscription.generation = reported.generation;
         }
         // Expired messages are not lag, although the position passes them only when a client acknowledges the
         // expired range.
-        let position = subscription.position.max(bounds.earliest.saturating_sub(1));
-        let lag_messages = bounds.watermark.saturating_sub(position);
+        let position = MessageId(subscription.position).max(bounds.earliest.saturating_sub(1));
+        let lag_messages = bounds.watermark.saturating_since(position);
         let lag_time = if lag_messages == 0 {
             Some(Duration::ZERO)
         } else {
@@ -140,7 +142,7 @@ impl SubscriptionHandler {
             outstanding: progress.map_or(0, |progress| progress.outstanding),
             lag_messages,
             lag_time: lag_time.and_then(|age| prost_types::Duration::try_from(age).ok()),
-            oldest_unacknowledged: if lag_messages == 0 { 0 } else { position + 1 },
+            oldest_unacknowledged: if lag_messages == 0 { 0 } else { position.0 + 1 },
             dispatching_datacenter: dispatcher.map(|to| to.datacenter.clone()).unwrap_or_default(),
             error: None,
         };
@@ -153,7 +155,7 @@ impl SubscriptionHandler {
         groups: u16,
         list: ListQuery<'_>,
         deadline: Instant,
-    ) -> Result<v1::ListSubscriptionsResponse, Status> {
+    ) -> Result<v1::ListSubscriptionsResponse, PopError> {
         let ListQuery { topic, consumer, size, after, with_status } = list;
         let pages = (0..groups).map(|group| {
             // Request one more, to find out whether there is another page.
@@ -186,7 +188,8 @@ impl SubscriptionHandler {
         if with_status {
             let until = deadline.min(Instant::now() + STATUS_TIMEOUT);
             let requests = all.into_iter().map(|stored| async move {
-                let consumer = ConsumerName::new(stored.consumer.clone()).map_err(|_| malformed())?;
+                let consumer = ConsumerName::new(stored.consumer.clone())
+                    .map_err(|_| PopError::MalformedResponse("subscription"))?;
                 let key = SubscriptionKey { topic: TopicId(stored.topic_id), consumer };
                 self.status(&key, &stored, until).await
             });
@@ -203,7 +206,7 @@ impl SubscriptionHandler {
     }
 
     /// Returns how long ago message `id` was ordered, by commit time, or `None` if that cannot be determined.
-    async fn age(&self, topic: TopicId, id: u64, deadline: Instant) -> Option<Duration> {
+    async fn age(&self, topic: TopicId, id: MessageId, deadline: Instant) -> Option<Duration> {
         let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
         let (ordered_at, now) =
             futures::join!(self.stores.commit_time(topic, id, until), self.topics.commit_time(topic, until));
@@ -244,11 +247,7 @@ pub(crate) fn to_public(stored: &StoredSubscription) -> v1::Subscription {
     }
 }
 
-fn error_status(error: Status) -> v1::SubscriptionStatus {
-    let error = Some(status::to_message(&error));
+fn error_status(error: PopError) -> v1::SubscriptionStatus {
+    let error = Some(status::to_message(&error.to_status()));
     v1::SubscriptionStatus { error, ..v1::SubscriptionStatus::default() }
-}
-
-fn malformed() -> Status {
-    Status::internal("malformed message: subscription")
 }

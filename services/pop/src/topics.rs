@@ -116,7 +116,7 @@ impl TopicResolver {
         match self.find(name, deadline).await? {
             Some(id) => Ok((id, false)),
             None if self.auto_create => self.create(name, deadline).await,
-            None => Err(error::no_topic(name)),
+            None => Err(error::PopError::NoTopic(name.clone()).into()),
         }
     }
 

@@ -1,42 +1,35 @@
 //! Validation of client requests. Errors name the field and the limit.
-//!
-//! `administration` validates Seek and UpdateSubscription.
-
-mod administration;
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::{Client, KeyShard, Token, subscription_check};
+use trunkline_delivery::dispatcher::{Client, KeyShard};
+use trunkline_delivery::token::{Token, subscription_check};
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEAD_LETTER_ATTEMPTS_MAX,
     DEADLINE_MAX, KEY_SHARDS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX,
     POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
-    RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, TOKENS_MAX,
+    RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, TOKENS_MAX,
 };
-use trunkline_types::{ConsumerName, TopicId, TopicName};
+use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::status::invalid;
-use trunkline_wire::{Status, v1};
+use trunkline_wire::v1;
 
-use crate::error;
+use crate::error::{PopError, invalid};
 use crate::handle::PopCall;
 use crate::positions::SubscriptionKey;
-use crate::starts::invalid_time;
-
-pub(crate) use administration::{OptionsUpdate, seek};
 
 const DEAD_LETTER_ATTEMPTS_DEFAULT: u32 = 5;
 
-pub(crate) fn topic(name: &str) -> Result<TopicName, Status> {
+pub(crate) fn topic(name: &str) -> Result<TopicName, PopError> {
     TopicName::new(name).map_err(|problem| invalid("topic", problem.to_string()))
 }
 
-pub(crate) fn consumer(name: &str) -> Result<ConsumerName, Status> {
+pub(crate) fn consumer(name: &str) -> Result<ConsumerName, PopError> {
     ConsumerName::new(name).map_err(|problem| invalid("consumer", problem.to_string()))
 }
 
@@ -47,7 +40,7 @@ pub(crate) fn deadline(context: &CallContext) -> Instant {
 
 /// Validates the fields of a Pop that do not depend on the topic ID, so that errors are found before any
 /// lookup.
-pub(crate) fn pop(request: &v1::PopRequest) -> Result<(TopicName, ConsumerName), Status> {
+pub(crate) fn pop(request: &v1::PopRequest) -> Result<(TopicName, ConsumerName), PopError> {
     let names = (topic(&request.topic)?, consumer(&request.consumer)?);
     at_most("client_id", request.client_id.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
     at_most("ack_tokens", request.ack_tokens.len(), POP_ACK_TOKENS_MAX, "tokens")?;
@@ -63,7 +56,7 @@ pub(crate) fn names_and_tokens(
     topic_name: &str,
     consumer_name: &str,
     tokens: &[Bytes],
-) -> Result<(TopicName, ConsumerName), Status> {
+) -> Result<(TopicName, ConsumerName), PopError> {
     let names = (topic(topic_name)?, consumer(consumer_name)?);
     if tokens.is_empty() {
         return Err(invalid("tokens", "must not be empty"));
@@ -73,7 +66,7 @@ pub(crate) fn names_and_tokens(
 }
 
 /// Validates a key shard selection.
-pub(crate) fn key_shard(field: &str, value: Option<v1::KeyShard>) -> Result<Option<KeyShard>, Status> {
+pub(crate) fn key_shard(field: &str, value: Option<v1::KeyShard>) -> Result<Option<KeyShard>, PopError> {
     let Some(v1::KeyShard { index: member, count: members }) = value else { return Ok(None) };
     if !(1..=KEY_SHARDS_MAX).contains(&members) {
         return Err(invalid(format!("{field}.count"), format!("must be 1 to {KEY_SHARDS_MAX}")));
@@ -88,18 +81,21 @@ pub(crate) fn key_shard(field: &str, value: Option<v1::KeyShard>) -> Result<Opti
 }
 
 /// Validates a nack's delay and returns it in milliseconds.
-pub(crate) fn delay_ms(field: &str, value: Option<prost_types::Duration>) -> Result<Option<u32>, Status> {
+pub(crate) fn delay_ms(field: &str, value: Option<prost_types::Duration>) -> Result<Option<u32>, PopError> {
     let Some(value) = value else { return Ok(None) };
     within_ms(field, duration(field, value)?, Duration::ZERO..=RETRY_DELAY_MAX).map(Some)
 }
 
 /// Validates a new ack deadline and returns it in milliseconds.
-pub(crate) fn extension_ms(field: &str, value: Option<prost_types::Duration>) -> Result<Option<u32>, Status> {
+pub(crate) fn extension_ms(
+    field: &str,
+    value: Option<prost_types::Duration>,
+) -> Result<Option<u32>, PopError> {
     let Some(value) = value else { return Ok(None) };
     within_ms(field, duration(field, value)?, ACK_DEADLINE_MIN..=ACK_DEADLINE_MAX).map(Some)
 }
 
-fn within_ms(field: &str, value: Duration, allowed: RangeInclusive<Duration>) -> Result<u32, Status> {
+fn within_ms(field: &str, value: Duration, allowed: RangeInclusive<Duration>) -> Result<u32, PopError> {
     let (min, max) = (allowed.start().as_secs(), allowed.end().as_secs());
     let ms = u32::try_from(value.as_millis()).ok().filter(|_| allowed.contains(&value));
     ms.ok_or_else(|| invalid(field, format!("must be {min} s to {max} s")))
@@ -112,7 +108,7 @@ pub(crate) fn pop_call(
     round: u64,
     key: &SubscriptionKey,
     deadline: Instant,
-) -> Result<PopCall, Status> {
+) -> Result<PopCall, PopError> {
     let client = match (request.client_id.as_str(), request.ack_tokens.is_empty()) {
         (name, _) if round > 0 => Client::Stream(name.into()),
         ("", true) => Client::Anonymous,
@@ -139,7 +135,7 @@ fn content_bytes_max(max_bytes: u64) -> u64 {
 }
 
 /// Decodes `tokens` and checks that they belong to subscription `key`.
-pub(crate) fn tokens(field: &str, tokens: &[Bytes], key: &SubscriptionKey) -> Result<Vec<Token>, Status> {
+pub(crate) fn tokens(field: &str, tokens: &[Bytes], key: &SubscriptionKey) -> Result<Vec<Token>, PopError> {
     if tokens.is_empty() {
         return Ok(Vec::new());
     }
@@ -149,13 +145,13 @@ pub(crate) fn tokens(field: &str, tokens: &[Bytes], key: &SubscriptionKey) -> Re
 }
 
 /// Decodes a token and compares its subscription checksum with `check`.
-pub(crate) fn token(field: impl Fn() -> String, bytes: &[u8], check: u32) -> Result<Token, Status> {
+pub(crate) fn token(field: impl Fn() -> String, bytes: &[u8], check: u32) -> Result<Token, PopError> {
     let token = Token::decode(bytes).map_err(|problem| invalid(field(), problem.to_string()))?;
-    if token.check() == check { Ok(token) } else { Err(error::foreign_token(&field())) }
+    if token.check() == check { Ok(token) } else { Err(PopError::ForeignToken(field())) }
 }
 
 /// Validates a start position. A time is truncated to milliseconds, the resolution of commit times.
-fn start(field: &str, start: Option<v1::StartPosition>) -> Result<Option<v1::start_position::At>, Status> {
+fn start(field: &str, start: Option<v1::StartPosition>) -> Result<Option<v1::start_position::At>, PopError> {
     match start.and_then(|start| start.at) {
         Some(v1::start_position::At::MessageId(0)) => {
             Err(invalid(format!("{field}.message_id"), "must be at least 1"))
@@ -168,8 +164,24 @@ fn start(field: &str, start: Option<v1::StartPosition>) -> Result<Option<v1::sta
     }
 }
 
+/// Validates a Seek. Returns the subscription's names and the target position.
+pub(crate) fn seek(
+    request: &v1::SeekRequest,
+) -> Result<(TopicName, ConsumerName, v1::start_position::At), PopError> {
+    let (topic, consumer) = (topic(&request.topic)?, consumer(&request.consumer)?);
+    at_most("seek_id", request.seek_id.len(), SEEK_ID_BYTES_MAX, "bytes")?;
+    match start("to", request.to)? {
+        Some(at) => Ok((topic, consumer, at)),
+        None => Err(invalid("to", "must be set to latest, earliest, a message ID or a time")),
+    }
+}
+
+pub(crate) fn invalid_time(field: &str) -> PopError {
+    invalid(field, "is before 1970, or is not a valid timestamp")
+}
+
 /// Validates subscription options and fills in the defaults, so that equivalent options compare equal.
-pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::SubscriptionOptions, Status> {
+pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::SubscriptionOptions, PopError> {
     let options = options.unwrap_or_default();
     let at = start("options.start", options.start)?.unwrap_or(v1::start_position::At::Latest(v1::Latest {}));
     let ack_deadline = match options.ack_deadline {
@@ -203,7 +215,7 @@ fn whole_ms(duration: Duration) -> Option<prost_types::Duration> {
 }
 
 /// Validates a retry policy. Returns `None` if it has no delay.
-fn retry(value: v1::RetryPolicy) -> Result<Option<v1::RetryPolicy>, Status> {
+fn retry(value: v1::RetryPolicy) -> Result<Option<v1::RetryPolicy>, PopError> {
     let min = duration("options.retry.min", value.min.unwrap_or_default())?;
     let max = value.max.map_or(Ok(min), |max| duration("options.retry.max", max))?;
     if max > RETRY_DELAY_MAX {
@@ -217,7 +229,7 @@ fn retry(value: v1::RetryPolicy) -> Result<Option<v1::RetryPolicy>, Status> {
     Ok((!is_none).then(|| v1::RetryPolicy { min: whole_ms(min), max: whole_ms(max) }))
 }
 
-fn dead_letter(value: v1::DeadLetterPolicy) -> Result<v1::DeadLetterPolicy, Status> {
+fn dead_letter(value: v1::DeadLetterPolicy) -> Result<v1::DeadLetterPolicy, PopError> {
     let name = TopicName::new(value.topic);
     let name = name.map_err(|problem| invalid("options.dead_letter.topic", problem.to_string()))?;
     let attempts = if value.attempts == 0 { DEAD_LETTER_ATTEMPTS_DEFAULT } else { value.attempts };
@@ -232,7 +244,7 @@ fn dead_letter(value: v1::DeadLetterPolicy) -> Result<v1::DeadLetterPolicy, Stat
 pub(crate) fn distinct_dead_letter_topic(
     topic: &TopicName,
     options: &v1::SubscriptionOptions,
-) -> Result<(), Status> {
+) -> Result<(), PopError> {
     match &options.dead_letter {
         Some(to) if to.topic == topic.as_str() => {
             Err(invalid("options.dead_letter.topic", "is the topic itself"))
@@ -242,23 +254,25 @@ pub(crate) fn distinct_dead_letter_topic(
 }
 
 /// Rejects an ID that no topic can reach, so that arithmetic on it cannot overflow.
-pub(crate) fn message_id(field: &str, id: u64) -> Result<u64, Status> {
+pub(crate) fn message_id(field: &str, id: u64) -> Result<MessageId, PopError> {
     if id > PEER_NUMBER_MAX {
         return Err(invalid(field, format!("is {id}, at most {PEER_NUMBER_MAX} is allowed")));
     }
-    Ok(id)
+    Ok(MessageId(id))
 }
 
 /// The start of a Read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadStart {
-    Id(u64),
+    Id(MessageId),
     /// A commit time in Unix milliseconds.
     Time(u64),
 }
 
 /// Validates a Read. Returns `(topic, start, messages_max, bytes_max, wait)`.
-pub(crate) fn read(request: &v1::ReadRequest) -> Result<(TopicName, ReadStart, u64, u64, Duration), Status> {
+pub(crate) fn read(
+    request: &v1::ReadRequest,
+) -> Result<(TopicName, ReadStart, u64, u64, Duration), PopError> {
     let topic = topic(&request.topic)?;
     at_most("max_messages", request.max_messages as usize, READ_MESSAGES_MAX, "messages")?;
     at_most("max_bytes", usize::try_from(request.max_bytes).unwrap_or(usize::MAX), READ_BYTES_MAX, "bytes")?;
@@ -266,7 +280,7 @@ pub(crate) fn read(request: &v1::ReadRequest) -> Result<(TopicName, ReadStart, u
         if request.max_messages == 0 { READ_MESSAGES_MAX as u64 } else { request.max_messages.into() };
     let bytes_max = content_bytes_max(request.max_bytes);
     let begin = match &request.from_time {
-        None => ReadStart::Id(message_id("from", request.from)?.max(1)),
+        None => ReadStart::Id(message_id("from", request.from)?.max(MessageId::FIRST)),
         Some(_) if request.from > 0 => {
             return Err(invalid("from_time", "cannot be set together with from"));
         }
@@ -277,7 +291,7 @@ pub(crate) fn read(request: &v1::ReadRequest) -> Result<(TopicName, ReadStart, u
 
 /// Validates a ListSubscriptions request. Returns the page size and the (topic, consumer) after which the
 /// page starts.
-pub(crate) fn page(request: &v1::ListSubscriptionsRequest) -> Result<(usize, (String, String)), Status> {
+pub(crate) fn page(request: &v1::ListSubscriptionsRequest) -> Result<(usize, (String, String)), PopError> {
     if !request.topic.is_empty() {
         topic(&request.topic)?;
     }
@@ -301,7 +315,7 @@ pub(crate) fn key(topic: TopicId, consumer: &ConsumerName) -> SubscriptionKey {
     SubscriptionKey { topic, consumer: consumer.clone() }
 }
 
-pub(crate) fn at_most(field: &str, value: usize, max: usize, unit: &str) -> Result<(), Status> {
+pub(crate) fn at_most(field: &str, value: usize, max: usize, unit: &str) -> Result<(), PopError> {
     if value > max {
         Err(invalid(field, format!("is {value}, at most {max} {unit} are allowed")))
     } else {
@@ -309,11 +323,11 @@ pub(crate) fn at_most(field: &str, value: usize, max: usize, unit: &str) -> Resu
     }
 }
 
-fn wait(wait: Option<prost_types::Duration>) -> Result<Duration, Status> {
+fn wait(wait: Option<prost_types::Duration>) -> Result<Duration, PopError> {
     wait.map_or(Ok(Duration::ZERO), |value| duration("wait", value))
 }
 
-fn duration(field: &str, value: prost_types::Duration) -> Result<Duration, Status> {
+fn duration(field: &str, value: prost_types::Duration) -> Result<Duration, PopError> {
     to_std(value).ok_or_else(|| invalid(field, "must not be negative"))
 }
 
@@ -321,8 +335,8 @@ fn duration(field: &str, value: prost_types::Duration) -> Result<Duration, Statu
 mod tests {
     use super::*;
 
-    fn problem(error: &Status) -> String {
-        error.message().to_owned()
+    fn problem(error: &PopError) -> String {
+        error.to_string()
     }
 
     fn valid_pop() -> v1::PopRequest {
@@ -359,12 +373,12 @@ mod tests {
     async fn pop_call_classifies_clients() {
         let key = key(TopicId(7), &consumer("c").unwrap());
         let check = subscription_check(key.topic, &key.consumer);
-        let token = trunkline_delivery::dispatcher::DeliveryToken {
+        let token = trunkline_delivery::token::DeliveryToken {
             check,
             instance: 1,
             generation: trunkline_types::Generation(0),
             fencing_token: trunkline_types::FencingToken(1),
-            id: 1,
+            id: MessageId(1),
             attempt: 1,
             signature: 0,
         };
@@ -381,7 +395,7 @@ mod tests {
             problem(&client("a", vec![vec![9]]).unwrap_err()),
             "ack_tokens[0] is not a delivery token"
         );
-        let foreign = trunkline_delivery::dispatcher::DeliveryToken { check: check ^ 1, ..token }.encode();
+        let foreign = trunkline_delivery::token::DeliveryToken { check: check ^ 1, ..token }.encode();
         assert!(
             problem(&client("a", vec![foreign]).unwrap_err())
                 .starts_with("ack_tokens[0] belongs to another subscription")
@@ -420,5 +434,34 @@ mod tests {
         assert!(problem(&error).starts_with("options.dead_letter has no meaning in IMMEDIATE"));
         let unknown = options(Some(v1::SubscriptionOptions { ack_mode: 9, ..Default::default() }));
         assert_eq!(problem(&unknown.unwrap_err()), "options.ack_mode is not a known ack mode");
+    }
+
+    fn latest() -> v1::StartPosition {
+        v1::StartPosition { at: Some(v1::start_position::At::Latest(v1::Latest {})) }
+    }
+
+    #[test]
+    fn seek_requires_valid_target() {
+        let request = |to, seek_id: &str| v1::SeekRequest {
+            topic: "t".to_owned(),
+            consumer: "c".to_owned(),
+            to,
+            seek_id: seek_id.to_owned(),
+        };
+        let to = |at| Some(v1::StartPosition { at: Some(at) });
+        let time =
+            |seconds| v1::start_position::At::Time(prost_types::Timestamp { seconds, nanos: 1_999_999 });
+        assert_eq!(
+            seek(&request(to(time(5)), "x")).unwrap().2,
+            v1::start_position::At::Time(prost_types::Timestamp { seconds: 5, nanos: 1_000_000 })
+        );
+        for (request, expected) in [
+            (request(None, ""), "to must be set to latest, earliest, a message ID or a time"),
+            (request(to(v1::start_position::At::MessageId(0)), ""), "to.message_id must be at least 1"),
+            (request(to(time(-5)), ""), "to.time is before 1970, or is not a valid timestamp"),
+            (request(Some(latest()), &"x".repeat(65)), "seek_id is 65, at most 64 bytes are allowed"),
+        ] {
+            assert_eq!(seek(&request).unwrap_err().to_string(), expected);
+        }
     }
 }

@@ -4,66 +4,60 @@
 //! stores and the position group. It decides only when to evict cached messages and when to release the
 //! subscription.
 //!
-//! - `changes`: detects seeks, updates and deletions.
-//! - `expiry`: detects expired messages.
-//! - `dead_lettering`: pushes dead letters.
+//! Each kind of background work has its own state:
+//!
+//! - `callers`: the calls that wait for a reply.
+//! - `reads`: reads from the stores.
+//! - `dead_lettering`: pushes to the dead letter topic.
+//! - `expiry`, `ownership_check` and `deletion_check`: periodic checks for expired messages, for a change of the
+//!   subscription, and for the deletion of its topic.
 
-mod changes;
+mod callers;
 mod dead_lettering;
+mod deletion_check;
 mod expiry;
+mod in_flight;
+mod ownership_check;
+mod reads;
 
 use std::pin::pin;
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::debug;
-use trunkline_delivery::dispatcher::{
-    Client, DeliveredMessage, Dispatcher, Effect, Event, ExpiredRangeToken, Locality, Pop, PopRejection,
-    StoreRead,
-};
-use trunkline_delivery::position::DeadLetterDedupKeys;
-use trunkline_ports::NodeContext;
-use trunkline_runtime::Backoff;
+use trunkline_delivery::dispatcher::{Client, DeliveredMessage, Dispatcher, Effect, Event, Locality, Pop};
+use trunkline_delivery::token::ExpiredRangeToken;
 use trunkline_types::TopicName;
-use trunkline_wire::convert::dead_letter_keys;
 use trunkline_wire::internal::StoredSubscription;
-use trunkline_wire::{Status, v1};
+use trunkline_wire::v1;
 
-use crate::callers::PendingCalls;
-use crate::change::SubscriptionChange;
-use crate::error;
+use crate::change::{ChangeEffect, SubscriptionChange};
+use crate::error::PopError;
 use crate::handle::{AckCall, AckOp, Command, DispatchProgress, Inbox, PopCall};
-use crate::in_flight::{InFlight, finished};
 use crate::memory::{CachedMessage, MemoryReservation, delivery};
-use crate::ownership::{dead_letter_topic, ownership};
+use crate::ownership::ownership;
 use crate::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
 use crate::reply::Reply;
 use crate::routes::Route;
-use crate::stores::{ReadBatch, ReadError, ReadRange};
+use crate::stores::{ReadBatch, ReadError};
 use crate::table::Registration;
 use crate::trace;
 use crate::worker_context::WorkerContext;
+use callers::PendingCalls;
+use dead_lettering::DeadLetters;
+use deletion_check::DeletionCheck;
 use expiry::ExpiryCheck;
+use in_flight::{InFlight, RetryDelay, finished};
+use ownership_check::OwnershipCheck;
+use reads::{ReadResult, Reads};
 
-/// How long one long poll waits at a store.
-const LONG_POLL_WAIT: Duration = Duration::from_secs(10);
-const RETRY_FIRST: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(1);
 /// Cached messages are evicted after this long without a call.
 const EVICT_AFTER: Duration = Duration::from_secs(15);
 /// Minimum interval between timer-driven checks for eviction and idleness.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
-/// The size limit of a read while the server's memory budget is exceeded. A read still returns at least one
-/// message.
-const READ_BYTES_WHEN_FULL: u64 = 64 << 10;
-
-type InFlightRead = InFlight<Result<ReadBatch, ReadError>>;
-/// A dead letter push in flight. Resolves to the original message ID and the result.
-type DeadLetterFuture = BoxFuture<'static, (u64, Result<(), Status>)>;
+/// Maximum time for which calls wait while the worker reads a changed subscription.
+const REVALIDATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of the task that drives one subscription's [`Dispatcher`].
 pub(crate) struct Worker {
@@ -73,36 +67,19 @@ pub(crate) struct Worker {
     epoch: OwnerEpoch,
     /// The revision of the options in use.
     revision: u64,
-    dead_letter_topic: Option<TopicName>,
-    /// The deduplication keys of dead letters, allocated by this or an earlier dispatcher. Each is kept until
-    /// the position passes its message.
-    dead_letter_keys: DeadLetterDedupKeys,
     ack_deadline: Duration,
     inbox: Inbox,
     dispatcher: Dispatcher<CachedMessage>,
     /// Tracks where pops come from, to move the dispatcher to their datacenter.
     locality: Locality,
     callers: PendingCalls,
-    /// The long poll for new messages.
-    long_poll: Option<InFlightRead>,
-    /// The read of existing messages.
-    read: Option<InFlightRead>,
-    expiry: ExpiryCheck,
+    reads: Reads,
     commit: Option<InFlight<CommitResult>>,
-    /// The linearizable read that checks whether this worker still owns the subscription.
-    ownership_check: Option<InFlight<Option<SubscriptionChange>>>,
-    /// When ownership was last confirmed or checked.
-    confirmed_at: Instant,
-    /// The time of the first call after `confirmed_at`.
-    first_call_at: Option<Instant>,
-    /// The request that checks whether the topic is deleted.
-    deletion_check: Option<InFlight<bool>>,
-    /// When a read last succeeded or a deletion check last completed.
-    topic_checked_at: Instant,
-    dead_letter_pushes: FuturesUnordered<DeadLetterFuture>,
-    read_backoff: Backoff,
-    commit_backoff: Backoff,
-    dead_letter_backoff: Backoff,
+    commit_retry: RetryDelay,
+    dead_letters: DeadLetters,
+    expiry: ExpiryCheck,
+    ownership_check: OwnershipCheck,
+    deletion_check: DeletionCheck,
     /// A reusable buffer for the effects of one step.
     effects: Vec<Effect<CachedMessage>>,
     last_call: Instant,
@@ -133,7 +110,6 @@ impl Worker {
             generation: ownership.generation.0,
             token: ownership.fencing_token.0,
         };
-        let now = Instant::now();
         Self {
             reservation: context.memory.reservation(),
             context,
@@ -141,29 +117,20 @@ impl Worker {
             topic,
             epoch,
             revision: acquired.revision,
-            dead_letter_topic: acquired.options.as_ref().and_then(dead_letter_topic),
-            // The voter validated the keys before they were committed.
-            dead_letter_keys: dead_letter_keys(&acquired.dead_letter_keys).unwrap_or_default(),
             ack_deadline: Duration::from_millis(ownership.policy.ack_deadline_ms),
             inbox,
             dispatcher: Dispatcher::new(ownership),
             locality: Locality::default(),
             callers: PendingCalls::default(),
-            long_poll: None,
-            read: None,
-            expiry: ExpiryCheck::new(),
+            reads: Reads::new(),
             commit: None,
-            ownership_check: None,
-            confirmed_at: now,
-            first_call_at: None,
-            deletion_check: None,
-            topic_checked_at: now,
-            dead_letter_pushes: FuturesUnordered::new(),
-            read_backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
-            commit_backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
-            dead_letter_backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
+            commit_retry: RetryDelay::new(),
+            dead_letters: DeadLetters::new(acquired),
+            expiry: ExpiryCheck::new(),
+            ownership_check: OwnershipCheck::new(),
+            deletion_check: DeletionCheck::new(),
             effects: Vec::new(),
-            last_call: now,
+            last_call: Instant::now(),
             is_rarely_called: false,
             newer_route: None,
             topic_deleted: false,
@@ -181,13 +148,23 @@ impl Worker {
                 biased;
                 () = &mut stopped => break,
                 () = self.inbox.stale.notified() => self.revalidate().await,
-                (read, result) = finished(&mut self.read) => self.on_read(read.number, result),
-                (read, result) = finished(&mut self.long_poll) => self.on_read(read.number, result),
+                (number, result) = self.reads.next() => self.on_read(number, result),
                 earliest = self.expiry.earliest() => self.step(Event::Trimmed { earliest }),
                 (commit, result) = finished(&mut self.commit) => self.on_commit(&commit, result),
-                (_, found) = finished(&mut self.ownership_check) => self.on_ownership_check(found),
-                (_, deleted) = finished(&mut self.deletion_check) => self.on_deletion_check(deleted),
-                Some((id, outcome)) = self.dead_letter_pushes.next() => self.on_dead_letter_pushed(id, outcome),
+                current = self.ownership_check.result() => {
+                    if let Some(change) = current {
+                        self.apply_change(change);
+                    }
+                }
+                is_deleted = self.deletion_check.is_deleted() => {
+                    if is_deleted {
+                        self.on_topic_deleted();
+                    }
+                }
+                Some(result) = self.dead_letters.next() => {
+                    let event = self.dead_letters.on_pushed(&self.context, self.key.topic, result);
+                    self.step(event);
+                }
                 command = self.inbox.commands.recv() => match command {
                     Some(command) => {
                         if matches!(*command, Command::Pop { .. }) {
@@ -220,7 +197,7 @@ impl Worker {
     fn handle_command(&mut self, command: Command) {
         self.is_rarely_called = self.last_call.elapsed() >= EVICT_AFTER;
         self.last_call = Instant::now();
-        self.first_call_at.get_or_insert(self.last_call);
+        self.ownership_check.record_call(self.last_call);
         match command {
             Command::Pop { call, is_local, trace, reply } => {
                 trace::sync_scope(trace, || self.handle_pop(call, is_local, reply));
@@ -294,18 +271,17 @@ impl Worker {
         self.step(Event::Pop(pop));
     }
 
-    fn on_read(&mut self, number: u64, result: Result<ReadBatch, ReadError>) {
+    fn on_read(&mut self, number: u64, result: ReadResult) {
         if result.is_ok() {
             self.expiry.postpone();
-            self.read_backoff.reset();
-            self.topic_checked_at = Instant::now();
+            self.deletion_check.postpone();
         }
         let event = match result {
             Ok(ReadBatch { lost: true, first_id, .. }) => Event::Lost { number, id: first_id },
             Ok(ReadBatch { lost: false, first_id, messages, watermark, earliest }) => {
-                let more = first_id + (messages.len() as u64) <= watermark;
+                let has_more = first_id + (messages.len() as u64) <= watermark;
                 let messages = messages.into_iter().map(CachedMessage::from).collect();
-                Event::Read { number, first_id, messages, has_more: more, earliest }
+                Event::Read { number, first_id, messages, has_more, earliest }
             }
             Err(ReadError::Deleted) => return self.on_topic_deleted(),
             Err(error) => {
@@ -313,7 +289,7 @@ impl Worker {
                 let corrupt_id = if let ReadError::Corrupt(id) = error { Some(id) } else { None };
                 Event::ReadFailed {
                     number,
-                    retry_ms: delay_ms(&mut self.read_backoff, &self.context.ctx),
+                    retry_ms: self.reads.retry_ms(&self.context.ctx.process),
                     corrupt_id,
                 }
             }
@@ -326,8 +302,8 @@ impl Worker {
         let mut missed_update = false;
         let (outcome, event) = match result {
             CommitResult::Committed { revision } => {
-                self.commit_backoff.reset();
-                self.reset_ownership_timer();
+                self.commit_retry.reset();
+                self.ownership_check.postpone();
                 missed_update = revision > self.revision;
                 ("committed", Event::Committed { number })
             }
@@ -337,7 +313,7 @@ impl Worker {
             }
             CommitResult::Failed(error) => {
                 debug!(topic = %self.key.topic, %error, "commit failed, retrying");
-                let retry_ms = delay_ms(&mut self.commit_backoff, &self.context.ctx);
+                let retry_ms = self.commit_retry.next_ms(&self.context.ctx.process);
                 ("failed", Event::CommitFailed { number, retry_ms })
             }
         };
@@ -369,30 +345,31 @@ impl Worker {
         match effect {
             Effect::Deliver { pop, deliveries, expired } => return self.deliver(pop, &deliveries, expired),
             Effect::PopRejected { pop, reason } => {
-                let reply = self.pop_rejection(reason);
+                let reply = self.rejection(PopError::from_pop_rejection(reason));
                 self.callers.reply_to_pop(pop, || reply);
             }
             Effect::Acked { ack } => self.callers.reply_to_ack(ack, Reply::Response(v1::AckResponse {})),
             Effect::AckRejected { ack, reason } => {
-                let redirect = Reply::NotDispatcher(self.newer_route.clone());
-                self.callers.reply_to_ack(ack, error::ack(reason).map_or(redirect, Reply::Rejected));
+                let reply = self.rejection(PopError::from_ack_rejection(reason));
+                self.callers.reply_to_ack(ack, reply);
             }
-            Effect::Read(request) => self.start_read(request),
-            Effect::Commit { number, acknowledged, counts, released: given_back } => {
-                let dead_letter_keys = self.assign_dead_letter_keys();
-                self.start_commit(
-                    number,
-                    CommitData { acknowledged, counts, released: given_back, dead_letter_keys },
-                );
+            Effect::Read(request) => self.reads.start(&self.context, self.key.topic, request),
+            Effect::Commit { number, acknowledged, counts, released } => {
+                let dead_letter_keys = self.dead_letters.assign_keys(&self.context, &self.dispatcher);
+                self.start_commit(number, CommitData { acknowledged, counts, released, dead_letter_keys });
             }
-            Effect::DeadLetter(dead) => return self.start_dead_letter_push(dead),
+            Effect::DeadLetter(dead) => {
+                return self.dead_letters.start_push(&self.context, &self.key, &self.topic, dead);
+            }
             Effect::Ended => self.ended = true,
         }
         None
     }
 
-    fn pop_rejection(&self, reason: PopRejection) -> Reply<v1::PopResponse> {
-        error::pop(reason).map_or_else(|| Reply::NotDispatcher(self.newer_route.clone()), Reply::Rejected)
+    /// Returns the reply to a call that has failed with `error`. Without an error, the call is redirected to the
+    /// next dispatcher.
+    fn rejection<A>(&self, error: Option<PopError>) -> Reply<A> {
+        error.map_or_else(|| Reply::NotDispatcher(self.newer_route.clone()), Reply::Rejected)
     }
 
     /// Sends the response to a Pop. If the caller has cancelled, returns the event that takes the deliveries
@@ -404,7 +381,7 @@ impl Worker {
         expired: Vec<ExpiredRangeToken>,
     ) -> Option<Event<CachedMessage>> {
         let range = |expired_token: &ExpiredRangeToken| {
-            let (from, to, token) = (expired_token.from, expired_token.to, expired_token.encode().into());
+            let (from, to, token) = (expired_token.from.0, expired_token.to.0, expired_token.encode().into());
             v1::ExpiredRange { from, to, token }
         };
         let response = || v1::PopResponse {
@@ -425,25 +402,63 @@ impl Worker {
         None
     }
 
-    fn start_read(&mut self, request: StoreRead) {
-        let stores = self.context.stores.clone();
-        let bytes_max = if self.context.memory.is_full() { READ_BYTES_WHEN_FULL } else { u64::MAX };
-        let range = ReadRange {
-            topic: self.key.topic,
-            from: request.from,
-            messages_max: request.messages_max,
-            bytes_max: request.bytes_max.min(bytes_max),
-            wait: if request.wait { LONG_POLL_WAIT } else { Duration::ZERO },
-        };
-        let reading = trace::scope(trace::current(), async move { stores.read(range).await });
-        let read = InFlight::new(request.number, reading);
-        *(if request.wait { &mut self.long_poll } else { &mut self.read }) = Some(read);
-    }
-
     fn start_commit(&mut self, number: u64, progress: CommitData) {
         let (positions, key, epoch) = (self.context.positions.clone(), self.key.clone(), self.epoch);
         let commit = async move { positions.commit(&key, epoch, &progress).await };
         self.commit = Some(InFlight::new(number, commit));
+    }
+
+    /// Applies a change that the feed has reported. The worker delivers nothing in the meantime.
+    async fn revalidate(&mut self) {
+        if self.context.topics.is_known_deleted(self.key.topic) {
+            return self.on_topic_deleted();
+        }
+        match self.context.positions.find(&self.key, Instant::now() + REVALIDATE_TIMEOUT).await {
+            Ok(Some(current)) => self.apply_change(SubscriptionChange::Updated(Box::new(current))),
+            Ok(None) => self.apply_change(SubscriptionChange::Deleted(self.epoch.instance)),
+            Err(_) => self.check_ownership(),
+        }
+    }
+
+    /// Applies a change. After a seek, deletion or takeover the worker ends, and its pending calls are routed
+    /// again. New options take effect immediately if possible, and otherwise with the next dispatcher.
+    fn apply_change(&mut self, change: SubscriptionChange) {
+        match (change.effect_on(self.epoch), change) {
+            (ChangeEffect::Outdated, _) => {}
+            (ChangeEffect::StillOwner, SubscriptionChange::Updated(current))
+                if current.revision > self.revision =>
+            {
+                self.configure(&current);
+            }
+            (ChangeEffect::StillOwner, _) => {}
+            (ChangeEffect::OwnershipLost, SubscriptionChange::Updated(current)) => {
+                self.newer_route = Some(Route::from(*current));
+                self.ended = true;
+            }
+            (ChangeEffect::OwnershipLost, SubscriptionChange::Deleted(_)) => self.ended = true,
+        }
+    }
+
+    /// Applies new options. Releases the subscription if the state machine cannot adopt them while running.
+    fn configure(&mut self, current: &StoredSubscription) {
+        let policy = ownership(&self.key, current).policy;
+        if !self.dispatcher.configure(policy) {
+            return self.step(Event::Release);
+        }
+        self.revision = current.revision;
+        self.ack_deadline = Duration::from_millis(policy.ack_deadline_ms);
+        self.dead_letters.configure(current);
+    }
+
+    /// Ends the worker because its topic is deleted.
+    fn on_topic_deleted(&mut self) {
+        self.context.topics.evict(&self.topic);
+        self.topic_deleted = true;
+        self.ended = true;
+    }
+
+    fn check_ownership(&mut self) {
+        self.ownership_check.start(&self.context.positions, &self.key, self.epoch.instance);
     }
 
     /// Returns the time at which the worker's next timer is due.
@@ -453,7 +468,7 @@ impl Worker {
         let dispatcher_at =
             self.dispatcher.wake_at().map(|at_ms| self.context.clock_origin + Duration::from_millis(at_ms));
         let expiry_at = self.expiry.due().filter(|_| self.may_wait_for_expired());
-        [dispatcher_at, expiry_at, self.ownership_check_at()]
+        [dispatcher_at, expiry_at, self.ownership_check.due()]
             .into_iter()
             .flatten()
             .fold(idle_at, Instant::min)
@@ -467,8 +482,12 @@ impl Worker {
     /// Starts the periodic checks that are due, evicts cached messages that are not needed, and releases an
     /// idle subscription.
     fn housekeeping(&mut self) {
-        self.check_ownership_if_due();
-        self.check_deletion_if_due();
+        if self.ownership_check.due().is_some_and(|at| at <= Instant::now()) {
+            self.check_ownership();
+        }
+        if self.dispatcher.cached_bytes() > 0 && self.reads.is_idle() {
+            self.deletion_check.start_if_due(&self.context.topics, self.key.topic, self.last_call);
+        }
         if self.may_wait_for_expired() {
             self.expiry.start_if_due(&self.context.stores, self.key.topic);
         }
@@ -500,19 +519,14 @@ impl Worker {
 
     /// Returns the reply for calls that are pending when the worker ends.
     fn final_reply<A>(&self) -> Reply<A> {
-        if self.topic_deleted {
-            Reply::Rejected(error::not_subscribed(&self.topic, &self.key.consumer))
-        } else {
-            Reply::NotDispatcher(self.newer_route.clone())
-        }
+        self.rejection(
+            self.topic_deleted
+                .then(|| PopError::NotSubscribed(self.topic.clone(), self.key.consumer.clone())),
+        )
     }
 
     /// Converts `at` to the state machine's millisecond clock.
     fn at_ms(&self, at: Instant) -> u64 {
         u64::try_from(at.saturating_duration_since(self.context.clock_origin).as_millis()).unwrap_or(u64::MAX)
     }
-}
-
-fn delay_ms(backoff: &mut Backoff, ctx: &NodeContext) -> u64 {
-    u64::try_from(backoff.next(&ctx.process).as_millis()).unwrap_or(u64::MAX).max(1)
 }

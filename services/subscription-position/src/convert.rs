@@ -11,7 +11,7 @@ use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, ACKNOWLEDGED_RANGES_MAX,
     DEAD_LETTER_ATTEMPTS_MAX, DELIVERY_COUNTS_MAX, NAME_BYTES_MAX, RETRY_DELAY_MAX,
 };
-use trunkline_types::{ConsumerName, IntervalSet, NodeId, TopicName};
+use trunkline_types::{ConsumerName, IntervalSet, MessageId, NodeId, TopicName};
 use trunkline_wire::convert::{Malformed, duration, from_dead_letter_keys, timestamp};
 use trunkline_wire::{internal, v1};
 
@@ -32,7 +32,7 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<Option
     let start = match options.start.and_then(|start| start.at) {
         None | Some(v1::start_position::At::Latest(_)) => Start::Latest,
         Some(v1::start_position::At::Earliest(_)) => Start::Earliest,
-        Some(v1::start_position::At::MessageId(id)) => Start::Id(id),
+        Some(v1::start_position::At::MessageId(id)) => Start::Id(MessageId(id)),
         Some(v1::start_position::At::Time(at)) => {
             Start::Time(timestamp::to_ms(&at).ok_or(Malformed("options.start.time"))?)
         }
@@ -115,18 +115,20 @@ pub(crate) fn ranges(ranges: &[internal::Range]) -> Result<IntervalSet, Malforme
     Ok(ranges.iter().map(|range| range.from..range.to).collect())
 }
 
-pub(crate) fn counts(counts: &[internal::DeliveryCount]) -> Result<BTreeMap<u64, AttemptCounts>, Malformed> {
+pub(crate) fn counts(
+    counts: &[internal::DeliveryCount],
+) -> Result<BTreeMap<MessageId, AttemptCounts>, Malformed> {
     if counts.len() > DELIVERY_COUNTS_MAX {
         return Err(Malformed("delivery_counts"));
     }
     let count = |one: &internal::DeliveryCount| {
-        (one.message_id, AttemptCounts { deliveries: one.deliveries, nacks: one.nacks })
+        (MessageId(one.message_id), AttemptCounts { deliveries: one.deliveries, nacks: one.nacks })
     };
     Ok(counts.iter().map(count).collect())
 }
 
-fn encode_counts(counts: &BTreeMap<u64, AttemptCounts>) -> Vec<internal::DeliveryCount> {
-    let encode = |(&message_id, counts): (&u64, &AttemptCounts)| internal::DeliveryCount {
+fn encode_counts(counts: &BTreeMap<MessageId, AttemptCounts>) -> Vec<internal::DeliveryCount> {
+    let encode = |(&MessageId(message_id), counts): (&MessageId, &AttemptCounts)| internal::DeliveryCount {
         message_id,
         deliveries: counts.deliveries,
         nacks: counts.nacks,
@@ -150,7 +152,7 @@ pub(crate) fn encode_full(subscription: &Subscription) -> internal::StoredSubscr
 /// Encodes a subscription for a listing: acknowledged IDs only up to the position, and no delivery counts or
 /// deduplication keys.
 pub(crate) fn encode_summary(subscription: &Subscription) -> internal::StoredSubscription {
-    let (from, to) = (subscription.start_id, subscription.position() + 1);
+    let (from, to) = (subscription.start_id.0, subscription.position().0 + 1);
     let acknowledged = if from < to { vec![internal::Range { from, to }] } else { Vec::new() };
     with_acknowledged(subscription, acknowledged)
 }
@@ -167,7 +169,7 @@ fn with_acknowledged(
         instance: subscription.instance,
         options: Some(encode_options(&subscription.options)),
         generation: subscription.generation.0,
-        start_id: subscription.start_id,
+        start_id: subscription.start_id.0,
         acknowledged,
         dispatcher,
         fencing_token: subscription.fencing_token.0,
@@ -192,7 +194,7 @@ fn encode_options(options: &Options) -> v1::SubscriptionOptions {
     let at = match options.start {
         Start::Latest => v1::start_position::At::Latest(v1::Latest {}),
         Start::Earliest => v1::start_position::At::Earliest(v1::Earliest {}),
-        Start::Id(id) => v1::start_position::At::MessageId(id),
+        Start::Id(id) => v1::start_position::At::MessageId(id.0),
         Start::Time(ms) => v1::start_position::At::Time(timestamp::from_ms(ms)),
     };
     let duration = |ms: u32| prost_types::Duration::try_from(Duration::from_millis(ms.into())).ok();
@@ -227,7 +229,7 @@ mod tests {
         let retry = Retry { min_ms: 100, max_ms: 60_000 };
         let topic = TopicName::new("dead").unwrap();
         for ack_mode in [AckMode::OnNextPop, AckMode::Explicit, AckMode::Immediate] {
-            for start in [Start::Id(7), Start::Time(1_800_000_000_250)] {
+            for start in [Start::Id(MessageId(7)), Start::Time(1_800_000_000_250)] {
                 let dead_letter = Some(DeadLetter { topic: topic.clone(), attempts_max: 5 });
                 let all = Options { start, ack_mode, ack_deadline_ms: 1_000, retry, dead_letter };
                 assert_eq!(options(Some(encode_options(&all))), Ok(all));

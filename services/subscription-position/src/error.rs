@@ -3,10 +3,14 @@
 use std::time::Duration;
 
 use thiserror::Error;
+use trunkline_delivery::position::{ApplyResult, DecodeError, Subscription};
 use trunkline_ports::{ConsensusError, ProposeError};
 use trunkline_types::GroupId;
 use trunkline_wire::Status;
+use trunkline_wire::convert::Malformed;
 use trunkline_wire::status::{self, reason};
+
+use crate::convert::describe_options;
 
 /// An error that prevents the service from starting.
 #[derive(Debug, Error)]
@@ -25,9 +29,93 @@ pub enum StartError {
 /// The retry delay that is suggested to a caller during overload.
 const OVERLOAD_DELAY: Duration = Duration::from_millis(200);
 
+/// The retry delay that is suggested if a group has reached its limit of subscriptions.
+const FULL_DELAY: Duration = Duration::from_secs(60);
+
+/// The reason why a call failed.
+#[derive(Debug, Error)]
+pub(crate) enum PositionError {
+    /// The caller belongs to another cluster, was replaced, or has an outdated cluster map.
+    #[error(transparent)]
+    Envelope(Status),
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    /// A repeated field is too long.
+    #[error("{field} are {count}, at most {max}")]
+    TooMany { field: &'static str, count: usize, max: usize },
+    /// The usual cause is that the caller has a different cluster map.
+    #[error("this node is not a voter of {0}")]
+    NotAVoter(GroupId),
+    #[error("{0} has diverged on this node")]
+    Diverged(GroupId),
+    /// This voter has not applied the index that a read requires.
+    #[error("the voter of {0} has not caught up; retry")]
+    Lagging(GroupId),
+    /// A proposal or a linearizable read has failed.
+    #[error(transparent)]
+    Consensus(#[from] ProposeError),
+    #[error("there is no such subscription")]
+    NotFound,
+    /// Holds the existing subscription.
+    #[error(
+        "consumer {} is subscribed to topic {} already, with other options: {}",
+        .0.consumer,
+        .0.topic,
+        describe_options(&.0.options)
+    )]
+    OptionsDiffer(Box<Subscription>),
+    #[error("{0} has reached its limit of subscriptions; delete unused ones")]
+    Full(GroupId),
+    #[error("the subscription has too many ranges of acknowledged messages")]
+    TooManyRanges,
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    #[error("the state machine returned an unexpected result: {0:?}")]
+    Unexpected(Box<ApplyResult>),
+}
+
+impl PositionError {
+    /// Returns whether the error concerns only this voter, so that another one might succeed.
+    pub(crate) fn is_retryable_elsewhere(&self) -> bool {
+        matches!(
+            self,
+            Self::NotAVoter(_)
+                | Self::Diverged(_)
+                | Self::Lagging(_)
+                | Self::Consensus(
+                    ProposeError::NoQuorum(_) | ProposeError::Unknown(_) | ProposeError::ShuttingDown
+                )
+        )
+    }
+}
+
+impl From<PositionError> for Status {
+    fn from(error: PositionError) -> Self {
+        let message = error.to_string();
+        match error {
+            PositionError::Envelope(status) => status,
+            PositionError::Malformed(malformed) => malformed.into(),
+            PositionError::TooMany { field, count, max } => {
+                status::invalid(field, format!("are {count}, at most {max}"))
+            }
+            PositionError::NotAVoter(_) => {
+                status::not_stored(&status::failed_precondition(reason::STALE, message))
+            }
+            PositionError::Diverged(group) => status::diverged(group),
+            PositionError::Lagging(_) => status::not_stored(&status::unavailable(reason::NO_QUORUM, message)),
+            PositionError::Consensus(error) => proposal_status(&error),
+            PositionError::NotFound => status::not_found(message),
+            PositionError::OptionsDiffer(_) => status::failed_precondition(reason::OPTIONS_DIFFER, message),
+            PositionError::Full(_) => status::overloaded(message, FULL_DELAY),
+            PositionError::TooManyRanges => Self::out_of_range(message),
+            PositionError::Decode(_) | PositionError::Unexpected(_) => Self::internal(message),
+        }
+    }
+}
+
 /// Converts a failed proposal to a status. It is marked "not stored" only if the entry certainly was not
 /// committed (I9).
-pub(crate) fn propose(error: &ProposeError) -> Status {
+fn proposal_status(error: &ProposeError) -> Status {
     match error {
         ProposeError::NoQuorum(_) => {
             status::not_stored(&status::unavailable(reason::NO_QUORUM, error.to_string()))
@@ -39,11 +127,4 @@ pub(crate) fn propose(error: &ProposeError) -> Status {
             status::not_stored(&status::unavailable(reason::DRAINING, error.to_string()))
         }
     }
-}
-
-/// Returns the error for a request to a group that this node is not a voter of, usually because the caller
-/// has a different cluster map.
-pub(crate) fn not_a_voter(group: GroupId) -> Status {
-    let message = format!("this node is not a voter of {group}");
-    status::not_stored(&status::failed_precondition(reason::STALE, message))
 }

@@ -10,11 +10,9 @@ use trunkline_placement::voters;
 use trunkline_ports::{Consensus, Group, NodeContext};
 use trunkline_runtime::metadata::Feed;
 use trunkline_types::{ConsumerName, GroupId, TopicId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
-use trunkline_wire::status::{self, reason};
 
-use crate::error::{self, StartError};
+use crate::error::{PositionError, StartError};
 use crate::machine::{PositionStateMachine, SharedState};
 use crate::metrics::Metrics;
 
@@ -31,14 +29,13 @@ pub(crate) struct GroupMember {
 }
 
 impl GroupMember {
-    /// Returns when this voter has applied `index`, or `UNAVAILABLE` so that the caller tries the next voter.
-    pub(crate) async fn catch_up(&self, index: u64) -> Result<(), Status> {
+    /// Returns when this voter has applied `index`, or fails so that the caller tries the next voter.
+    pub(crate) async fn catch_up(&self, index: u64) -> Result<(), PositionError> {
         let mut applied = self.group.applied();
         if let Ok(Ok(_)) = timeout(CATCH_UP_WAIT, applied.wait_for(|applied| *applied >= index)).await {
             return Ok(());
         }
-        let message = format!("the voter of {} has not caught up; retry", self.group.id());
-        Err(status::not_stored(&status::unavailable(reason::NO_QUORUM, message)))
+        Err(PositionError::Lagging(self.group.id()))
     }
 }
 
@@ -85,9 +82,9 @@ impl PositionGroups {
     }
 
     /// Returns the member of group `id`. Fails if this node is not a voter of it or its state has diverged.
-    pub(crate) fn get(&self, id: GroupId) -> Result<&GroupMember, Status> {
-        let member = self.members.get(&id).ok_or_else(|| error::not_a_voter(id))?;
-        if member.group.has_diverged() { Err(status::diverged(id)) } else { Ok(member) }
+    pub(crate) fn get(&self, id: GroupId) -> Result<&GroupMember, PositionError> {
+        let member = self.members.get(&id).ok_or(PositionError::NotAVoter(id))?;
+        if member.group.has_diverged() { Err(PositionError::Diverged(id)) } else { Ok(member) }
     }
 
     /// Like [`Self::get`], for the group that stores the given subscription.
@@ -96,7 +93,7 @@ impl PositionGroups {
         ctx: &NodeContext,
         topic: TopicId,
         consumer: &ConsumerName,
-    ) -> Result<&GroupMember, Status> {
+    ) -> Result<&GroupMember, PositionError> {
         self.get(ctx.map().position_group(topic, consumer.as_str()))
     }
 
@@ -107,7 +104,7 @@ impl PositionGroups {
         call: &'static str,
         entry: &Entry,
         deadline: Instant,
-    ) -> Result<ApplyResult, Status> {
+    ) -> Result<ApplyResult, PositionError> {
         Ok(self.propose_indexed(member, call, entry, deadline).await?.1)
     }
 
@@ -118,13 +115,10 @@ impl PositionGroups {
         call: &'static str,
         entry: &Entry,
         deadline: Instant,
-    ) -> Result<(u64, ApplyResult), Status> {
-        let committed = member.group.propose(entry.encode().into(), deadline).await.map_err(|error| {
-            self.metrics.record_proposal(call, "failed");
-            error::propose(&error)
-        })?;
-        let result = ApplyResult::decode(&committed.result);
-        Ok((committed.index, result.map_err(|error| Status::internal(error.to_string()))?))
+    ) -> Result<(u64, ApplyResult), PositionError> {
+        let proposed = member.group.propose(entry.encode().into(), deadline).await;
+        let committed = proposed.inspect_err(|_| self.metrics.record_proposal(call, "failed"))?;
+        Ok((committed.index, ApplyResult::decode(&committed.result)?))
     }
 
     /// Returns whether this node knows a leader of every group.

@@ -2,8 +2,8 @@
 //! current dispatcher.
 //!
 //! The logic is in the state machine [`trunkline_delivery::position`], which every voter runs. This service
-//! never sees messages. The path of a commit: `grpc` decodes it, `groups` proposes it, `machine` applies it
-//! on every voter, and `grpc` returns the result.
+//! never sees messages. The path of a commit: `service` decodes it, `groups` proposes it, `machine` applies it
+//! on every voter, and `service` returns the result.
 //!
 //! - `groups`: this node's members of the position groups.
 //! - `sweep`: removes the subscriptions of deleted topics.
@@ -11,9 +11,9 @@
 mod convert;
 mod error;
 mod groups;
-mod grpc;
 mod machine;
 mod metrics;
+mod service;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -21,6 +21,7 @@ mod tests;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
+use trunkline_ports::services::PositionService as _;
 use trunkline_ports::{Consensus, NodeContext, Router};
 use trunkline_runtime::{Service, replaced};
 
@@ -28,6 +29,7 @@ pub use error::StartError;
 
 use groups::PositionGroups;
 use metrics::Metrics;
+use service::PositionServer;
 
 /// Starts this node's member of every position group that it is a voter of.
 ///
@@ -44,7 +46,7 @@ pub async fn start(
     let (status, ready) = (groups.clone(), groups.clone());
     ctx.process.spawn("sweep", sweep::run(ctx.clone(), groups.clone()));
     Ok(Service {
-        internal: groups.feed.router(&ctx).merge(grpc::router(ctx, groups)),
+        internal: groups.feed.router(&ctx).merge(Arc::new(PositionServer::new(ctx, groups)).into_router()),
         public: Router::new(),
         status: Arc::new(move || status.status()),
         ready: Arc::new(move || ready.all_have_leaders()),

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use prometheus_client::metrics::gauge::Gauge;
-use trunkline_delivery::position::{Entry, Positions, snapshot};
+use trunkline_delivery::position::{Entry, Positions};
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Process, StateMachine};
 use trunkline_runtime::metadata::Feed;
@@ -77,13 +77,13 @@ impl StateMachine for PositionStateMachine {
     }
 
     fn snapshot(&self) -> Bytes {
-        snapshot::encode(&self.state.read()).into()
+        self.state.read().snapshot().into()
     }
 
     fn restore(&mut self, index: u64, bytes: &[u8]) -> Result<(), String> {
         let mut outcome = Ok(());
         self.change(|positions| {
-            outcome = snapshot::restore(positions, bytes).map_err(|error| error.to_string());
+            outcome = positions.restore(bytes).map_err(|error| error.to_string());
             Bytes::new()
         });
         self.feed.restored(self.group, index);

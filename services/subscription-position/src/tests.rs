@@ -10,13 +10,13 @@ use trunkline_types::limits::COMMITS_PER_CALL_MAX;
 use trunkline_types::{ClusterMap, GroupId, Node, Role, TopicId};
 use trunkline_wire::internal::commit_outcome::Outcome;
 use trunkline_wire::internal::position_service::{
-    ACQUIRE, COMMIT, COMMIT_ALL, CREATE_SUBSCRIPTION, DELETE_SUBSCRIPTION, FIND_SUBSCRIPTION,
-    LIST_SUBSCRIPTIONS, SEEK_SUBSCRIPTION, UPDATE_SUBSCRIPTION,
+    ACQUIRE, COMMIT_ALL, CREATE_SUBSCRIPTION, DELETE_SUBSCRIPTION, FIND_SUBSCRIPTION, LIST_SUBSCRIPTIONS,
+    SEEK_SUBSCRIPTION, UPDATE_SUBSCRIPTION,
 };
 use trunkline_wire::internal::{
-    AcquireRequest, CommitAllRequest, CommitRequest, CreateSubscriptionRequest, DeleteSubscriptionRequest,
-    DeliveryCount, Dispatcher, Envelope, FindSubscriptionRequest, PositionListRequest, Range,
-    SeekSubscriptionRequest, UpdateSubscriptionRequest,
+    AcquireRequest, CommitAllRequest, CommitRequest, CommitResponse, CreateSubscriptionRequest,
+    DeleteSubscriptionRequest, DeliveryCount, Dispatcher, Envelope, FindSubscriptionRequest,
+    PositionListRequest, Range, SeekSubscriptionRequest, UpdateSubscriptionRequest,
 };
 use trunkline_wire::method::Unary;
 use trunkline_wire::status::{self, reason};
@@ -94,6 +94,15 @@ impl Cluster {
             .await
     }
 
+    /// Sends one commit to the first voter, and returns its outcome.
+    async fn commit_one(&self, commit: CommitRequest) -> Result<CommitResponse, Status> {
+        let request = CommitAllRequest { envelope: self.envelope(), commits: vec![commit] };
+        match self.call(0, COMMIT_ALL, &request).await?.outcomes.remove(0).outcome.unwrap() {
+            Outcome::Response(response) => Ok(response),
+            Outcome::Rejected(error) => Err(status::from_message(&error)),
+        }
+    }
+
     fn envelope(&self) -> Option<Envelope> {
         let voter = &self.voters[0].node.ctx;
         Some(voter.envelope())
@@ -124,7 +133,6 @@ impl Cluster {
 
     fn commit(&self, instance: u64, token: u64, from: u64, to: u64) -> CommitRequest {
         CommitRequest {
-            envelope: self.envelope(),
             topic_id: TOPIC,
             consumer: "c".to_owned(),
             instance,
@@ -213,8 +221,8 @@ async fn any_voter_creates_acquires_and_commits() {
     assert_eq!((late.acquired, late.subscription.unwrap().dispatcher.unwrap().node), (false, 11));
 
     let instance = subscription.instance;
-    assert!(cluster.call(0, COMMIT, &cluster.commit(instance, 1, 5, 9)).await.unwrap().committed);
-    let rejected = cluster.call(0, COMMIT, &cluster.commit(instance, 0, 9, 10)).await.unwrap();
+    assert!(cluster.commit_one(cluster.commit(instance, 1, 5, 9)).await.unwrap().committed);
+    let rejected = cluster.commit_one(cluster.commit(instance, 0, 9, 10)).await.unwrap();
     assert_eq!((rejected.committed, rejected.subscription.unwrap().fencing_token), (false, 1));
     for confirmed in [false, true] {
         let found = cluster.call(2, FIND_SUBSCRIPTION, &cluster.find(confirmed)).await.unwrap();
@@ -228,7 +236,7 @@ async fn any_voter_seeks_updates_and_deletes() {
     cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 5)).await.unwrap();
     let acquired = cluster.call(1, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap().subscription.unwrap();
     let instance = acquired.instance;
-    cluster.call(0, COMMIT, &cluster.commit(instance, 1, 5, 9)).await.unwrap();
+    cluster.commit_one(cluster.commit(instance, 1, 5, 9)).await.unwrap();
 
     let seek = cluster.call(2, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 7, 2)).await.unwrap();
     let current = seek.subscription.unwrap();
@@ -239,7 +247,7 @@ async fn any_voter_seeks_updates_and_deletes() {
     assert_eq!((again.applied, again.previous_dispatcher), (true, None));
     let late = cluster.call(0, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 8, 9)).await.unwrap();
     assert_eq!((late.applied, late.subscription.unwrap().generation), (false, 1));
-    let rejected = cluster.call(0, COMMIT, &cluster.commit(instance, 1, 9, 10)).await.unwrap();
+    let rejected = cluster.commit_one(cluster.commit(instance, 1, 9, 10)).await.unwrap();
     assert_eq!((rejected.committed, rejected.subscription.unwrap().generation), (false, 1));
 
     let updated = cluster.call(1, UPDATE_SUBSCRIPTION, &cluster.update(instance, 30, 5)).await.unwrap();
@@ -290,7 +298,7 @@ async fn malformed_and_foreign_requests_are_rejected() {
     let rejected = cluster.call(0, FIND_SUBSCRIPTION, &foreign).await.unwrap_err();
     assert_eq!(status::reason_of(&rejected).as_deref(), Some(reason::STALE));
     let backwards = cluster.commit(1, 1, 9, 5);
-    assert_eq!(cluster.call(0, COMMIT, &backwards).await.unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(cluster.commit_one(backwards).await.unwrap_err().code(), Code::InvalidArgument);
     let no_dispatcher = AcquireRequest { dispatcher: None, ..cluster.acquire(0, 1) };
     assert_eq!(cluster.call(0, ACQUIRE, &no_dispatcher).await.unwrap_err().code(), Code::InvalidArgument);
 }
@@ -345,8 +353,8 @@ async fn list_paginates_and_returns_only_positions() {
     cluster.call(0, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap();
     let instance =
         cluster.call(0, FIND_SUBSCRIPTION, &cluster.find(true)).await.unwrap().subscription.unwrap().instance;
-    cluster.call(0, COMMIT, &cluster.commit(instance, 1, 5, 7)).await.unwrap();
-    cluster.call(0, COMMIT, &cluster.commit(instance, 1, 9, 11)).await.unwrap();
+    cluster.commit_one(cluster.commit(instance, 1, 5, 7)).await.unwrap();
+    cluster.commit_one(cluster.commit(instance, 1, 9, 11)).await.unwrap();
     let mut names = Vec::new();
     for group in (0..cluster.map.position_groups).map(GroupId::position) {
         let mut request = PositionListRequest {

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use trunkline_delivery::dispatcher::Token;
 use trunkline_delivery::position::{self, Positions};
+use trunkline_delivery::token::Token;
 use trunkline_node::map_file::MapFile;
 use trunkline_ordering::group::{self, GroupLayout, GroupState};
 use trunkline_storage::{Directory, RocksStorage, SharedMemory};
@@ -92,16 +92,16 @@ pub(crate) fn position_log(input: &mut Input<'_>) {
             let _ = position::ApplyResult::decode(&bytes);
             apply(&mut state, index, &bytes);
         } else {
-            let snapshot = input.mutated(&position::snapshot::encode(&state));
-            let _ = position::snapshot::restore(&mut state, &snapshot);
+            let snapshot = input.mutated(&state.snapshot());
+            let _ = state.restore(&snapshot);
         }
     }
     for topic in state.topics(TopicId(0)).take(64) {
         state.lowest_position(topic);
     }
     state.page(None, None, None, 10);
-    let snapshot = position::snapshot::encode(&state);
-    position::snapshot::restore(&mut state, &snapshot).expect("a voter can read its own snapshot");
+    let snapshot = state.snapshot();
+    state.restore(&snapshot).expect("a voter can read its own snapshot");
 }
 
 /// Decodes a cluster map, as it is stored and committed, and applies every transition to it.

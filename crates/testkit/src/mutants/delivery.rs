@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use trunkline_delivery::dispatcher::{Token, TokenKey};
+use trunkline_delivery::token::{Token, TokenKey};
 use trunkline_types::Generation;
 use trunkline_wire::internal::{
     AcquireRequest, AcquireResponse, CommitAllRequest, CommitRequest, ForwardPopRequest, ForwardPopResponse,

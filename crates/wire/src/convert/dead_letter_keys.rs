@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use trunkline_types::ProducerSeq;
 use trunkline_types::limits::DELIVERY_COUNTS_MAX;
+use trunkline_types::{MessageId, ProducerSeq};
 
 use super::malformed::Malformed;
 use super::producer_seq::{from_producer_seq, producer_seq};
@@ -15,20 +15,23 @@ use crate::internal::DeadLetterDedupKey;
 /// # Errors
 /// [`Malformed`] if there are more than [`DELIVERY_COUNTS_MAX`] keys, or one has no valid producer ID and
 /// sequence number.
-pub fn dead_letter_keys(keys: &[DeadLetterDedupKey]) -> Result<BTreeMap<u64, ProducerSeq>, Malformed> {
-    const MALFORMED: Malformed = Malformed("letter_names");
+pub fn dead_letter_keys(keys: &[DeadLetterDedupKey]) -> Result<BTreeMap<MessageId, ProducerSeq>, Malformed> {
+    const MALFORMED: Malformed = Malformed("dead_letter_keys");
     if keys.len() > DELIVERY_COUNTS_MAX {
         return Err(MALFORMED);
     }
     let decode = |entry: &DeadLetterDedupKey| {
-        Ok((entry.message_id, producer_seq(&entry.producer_id, entry.producer_sequence)?.ok_or(MALFORMED)?))
+        Ok((
+            MessageId(entry.message_id),
+            producer_seq(&entry.producer_id, entry.producer_sequence)?.ok_or(MALFORMED)?,
+        ))
     };
     keys.iter().map(decode).collect()
 }
 
 /// Converts deduplication keys to their wire form, in message ID order.
-pub fn from_dead_letter_keys(keys: &BTreeMap<u64, ProducerSeq>) -> Vec<DeadLetterDedupKey> {
-    let encode = |(&message_id, &key)| {
+pub fn from_dead_letter_keys(keys: &BTreeMap<MessageId, ProducerSeq>) -> Vec<DeadLetterDedupKey> {
+    let encode = |(&MessageId(message_id), &key)| {
         let (producer_id, producer_sequence) = from_producer_seq(Some(key));
         DeadLetterDedupKey { message_id, producer_id, producer_sequence }
     };

@@ -7,14 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::{Token, token};
+use trunkline_delivery::token::{self, Token};
 use trunkline_types::limits::TOKENS_MAX;
-use trunkline_wire::status::{invalid, to_message};
+use trunkline_wire::status::to_message;
 use trunkline_wire::{Status, v1};
 
-use super::source::SubscriptionNames;
-use crate::error;
-use crate::grpc::PopService;
+use crate::deliveries::{DeliveryHandler, SubscriptionNames};
+use crate::error::{PopError, invalid};
 use crate::handle::AckOp;
 use crate::validate;
 
@@ -35,10 +34,10 @@ pub(super) struct AckResults {
 /// Returns one future for each kind of operation in `request`. `names` is `None` if the stream has no
 /// subscription.
 pub(super) fn start_all(
-    service: &Arc<PopService>,
-    names: Option<&SubscriptionNames>,
+    deliveries: &Arc<DeliveryHandler>,
+    names: Option<&Arc<SubscriptionNames>>,
     request: v1::ConsumeRequest,
-) -> Result<Vec<AckFuture>, Status> {
+) -> Result<Vec<AckFuture>, PopError> {
     let Some(names) = names else {
         let is_empty = request.acks.is_empty()
             && request.nacks.is_empty()
@@ -50,7 +49,7 @@ pub(super) fn start_all(
     let mut batches = Vec::new();
     let mut begin = |batch: TokenBatch, make_op: fn(Vec<(Token, Option<u32>)>) -> AckOp, is_ack: bool| {
         if !batch.is_empty() {
-            batches.push(apply_batch(service.clone(), names.clone(), batch, make_op, is_ack));
+            batches.push(apply_batch(deliveries.clone(), names.clone(), batch, make_op, is_ack));
         }
     };
     let acks = request.acks.into_iter().map(|token| (token, Ok(None)));
@@ -89,8 +88,8 @@ struct TokenBatch {
 impl TokenBatch {
     fn new(
         field: &str,
-        entries: impl ExactSizeIterator<Item = (Bytes, Result<Option<u32>, Status>)>,
-    ) -> Result<Self, Status> {
+        entries: impl ExactSizeIterator<Item = (Bytes, Result<Option<u32>, PopError>)>,
+    ) -> Result<Self, PopError> {
         validate::at_most(field, entries.len(), TOKENS_MAX, "tokens")?;
         let mut batch = Self { bytes: Vec::new(), tokens: Vec::new(), errors: Vec::new() };
         for (index, (bytes, ms)) in entries.enumerate() {
@@ -101,7 +100,7 @@ impl TokenBatch {
                     batch.bytes.push(bytes);
                     batch.tokens.push(token);
                 }
-                Err(error) => batch.errors.push(token_error(bytes, &error)),
+                Err(error) => batch.errors.push(token_error(bytes, &error.to_status())),
             }
         }
         Ok(batch)
@@ -114,8 +113,8 @@ impl TokenBatch {
 
 /// Sends the valid tokens to the dispatcher, and maps its response to per-token results.
 fn apply_batch(
-    service: Arc<PopService>,
-    names: SubscriptionNames,
+    deliveries: Arc<DeliveryHandler>,
+    names: Arc<SubscriptionNames>,
     batch: TokenBatch,
     make_op: fn(Vec<(Token, Option<u32>)>) -> AckOp,
     is_ack: bool,
@@ -125,16 +124,17 @@ fn apply_batch(
         let outcome = if tokens.is_empty() {
             Ok(v1::AckResponse {})
         } else {
-            service.run_ack_op(&names, Instant::now() + ACK_TIMEOUT, |_| Ok(make_op(tokens.clone()))).await
+            deliveries.run_ack_op(&names, Instant::now() + ACK_TIMEOUT, |_| Ok(make_op(tokens.clone()))).await
         };
-        let expired = outcome.as_ref().err().and_then(error::expired_tokens);
+        let expired = outcome.as_ref().err().and_then(PopError::expired_tokens);
         // The original error lists every expired token. Repeating it for each of them would exceed 4 MiB.
-        let outcome = if expired.is_some() { Err(error::token_expired()) } else { outcome };
+        let error = if expired.is_some() { Some(PopError::TokenExpired) } else { outcome.err() };
+        let error = error.map(|error| error.to_status());
         let is_rejected = |index| expired.as_ref().is_none_or(|expired| expired.contains(&index));
         let mut acked = Vec::new();
         for (index, token) in bytes.into_iter().enumerate() {
-            match &outcome {
-                Err(error) if is_rejected(index) => errors.push(token_error(token, error)),
+            match &error {
+                Some(error) if is_rejected(index) => errors.push(token_error(token, error)),
                 _ if is_ack => acked.push(token),
                 _ => {}
             }

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
+use trunkline_ports::ResponseMeter;
 use trunkline_types::limits::{CLIENT_ID_BYTES_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX};
-use trunkline_types::{ConsumerName, TopicName};
-use trunkline_wire::status::invalid;
-use trunkline_wire::{Status, v1};
+use trunkline_types::{MessageId, TopicName};
+use trunkline_wire::v1;
 
-use crate::dispatcher_call::{RoutedAck, RoutedPop};
-use crate::grpc::PopService;
-use crate::handle::{AckCall, AckOp};
+use crate::deliveries::{DeliveryHandler, SubscriptionNames, is_full};
+use crate::error::{PopError, invalid};
+use crate::handle::AckOp;
+use crate::reading::ReadHandler;
 use crate::validate;
 
 /// How long one pop or read waits for a message.
@@ -23,14 +24,11 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// redelivery later.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The topic and consumer that name a subscription.
-pub(super) type SubscriptionNames = Arc<(TopicName, ConsumerName)>;
-
 /// The source of a Consume stream's messages.
 pub(super) enum MessageSource {
     /// Pops from a subscription.
     Subscription {
-        names: SubscriptionNames,
+        names: Arc<SubscriptionNames>,
         key_shard: Option<v1::KeyShard>,
         /// The number of the next pop, from 1. It advances only when a response arrives, so the dispatcher
         /// can detect a lost response.
@@ -39,39 +37,44 @@ pub(super) enum MessageSource {
     },
     /// Reads a topic without a subscription. `id` is the topic ID, or 0 until it is known. `from` is the next
     /// message ID, or 0 for the earliest retained message.
-    Topic { name: TopicName, id: u64, from: u64 },
+    Topic { reader: Arc<ReadHandler>, name: TopicName, id: u64, from: MessageId },
 }
 
 /// The result of one pop or read.
+#[derive(Default)]
 pub(super) struct SourceBatch {
     pub(super) response: v1::PopResponse,
     /// For a read, the topic ID and the next message ID. `None` for a pop.
-    pub(super) next: Option<(u64, u64)>,
+    pub(super) next: Option<(u64, MessageId)>,
 }
 
 impl MessageSource {
     /// Validates the stream's `start` message and creates the source that it describes.
-    pub(super) fn new(service: &Arc<PopService>, start: v1::ConsumeStart) -> Result<Self, Status> {
-        let topic = validate::topic(&start.topic).map_err(|error| prefix_with_start(&error))?;
+    pub(super) fn new(
+        deliveries: &Arc<DeliveryHandler>,
+        reader: &Arc<ReadHandler>,
+        start: v1::ConsumeStart,
+    ) -> Result<Self, PopError> {
+        let topic = validate::topic(&start.topic).map_err(prefix_with_start)?;
         validate::at_most("start.client_id", start.client_id.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
         if start.consumer.is_empty() {
             if start.key_shard.is_some() {
                 return Err(invalid("start.key_shard", "has no meaning without a consumer"));
             }
             let from = validate::message_id("start.from", start.from)?;
-            return Ok(Self::Topic { name: topic, id: start.topic_id, from });
+            return Ok(Self::Topic { reader: reader.clone(), name: topic, id: start.topic_id, from });
         }
         if start.from > 0 || start.topic_id > 0 {
             let field = if start.from > 0 { "start.from" } else { "start.topic_id" };
             return Err(invalid(field, "has no meaning with a consumer, which has a position"));
         }
-        let consumer = validate::consumer(&start.consumer).map_err(|error| prefix_with_start(&error))?;
+        let consumer = validate::consumer(&start.consumer).map_err(prefix_with_start)?;
         validate::key_shard("start.key_shard", start.key_shard)?;
-        let random = || service.ctx.process.random();
+        let random = || deliveries.process.random();
         let name = format!("{}/{:016x}{:016x}", start.client_id, random(), random()).into();
         let names = Arc::new((topic, consumer));
         let close_guard = CloseGuard {
-            service: service.clone(),
+            deliveries: deliveries.clone(),
             names: names.clone(),
             name,
             keep_deliveries: false,
@@ -81,7 +84,7 @@ impl MessageSource {
     }
 
     /// Returns the subscription's names, or `None` if the stream reads without a subscription.
-    pub(super) fn subscription(&self) -> Option<&SubscriptionNames> {
+    pub(super) fn subscription(&self) -> Option<&Arc<SubscriptionNames>> {
         match self {
             Self::Subscription { names, .. } => Some(names),
             Self::Topic { .. } => None,
@@ -103,7 +106,7 @@ impl MessageSource {
     }
 
     /// Advances to the next round or read position after a response has arrived.
-    pub(super) fn advance(&mut self, next: Option<(u64, u64)>) {
+    pub(super) fn advance(&mut self, next: Option<(u64, MessageId)>) {
         match self {
             Self::Subscription { round, .. } => *round += 1,
             Self::Topic { id, from, .. } => (*id, *from) = next.unwrap_or((*id, *from)),
@@ -111,13 +114,13 @@ impl MessageSource {
     }
 
     /// Returns a future that fetches up to `messages` messages and `bytes` bytes. It waits up to [`WAIT`] for
-    /// the first message.
+    /// the first message, and fails with [`PopError::ConnectionFull`] if `meter` has no headroom by then.
     pub(super) fn pop(
         &self,
-        service: Arc<PopService>,
+        meter: Option<Arc<dyn ResponseMeter>>,
         messages: u64,
         bytes: u64,
-    ) -> BoxFuture<'static, Result<SourceBatch, Status>> {
+    ) -> BoxFuture<'static, Result<SourceBatch, PopError>> {
         let max_messages = u32::try_from(messages.min(POP_MESSAGES_MAX as u64)).unwrap_or(u32::MAX);
         let (max_bytes, wait) = (bytes.min(POP_BYTES_MAX as u64), prost_types::Duration::try_from(WAIT).ok());
         match self {
@@ -130,57 +133,59 @@ impl MessageSource {
                     key_shard: *key_shard,
                     ..v1::PopRequest::default()
                 };
-                let (names, round) = (names.clone(), *round);
-                Box::pin(async move { pop(&service, &names, &request, round).await })
+                let (deliveries, names, round) = (close_guard.deliveries.clone(), names.clone(), *round);
+                Box::pin(async move {
+                    let deadline = Instant::now() + CALL_TIMEOUT;
+                    let response =
+                        deliveries.pop(&names, &request, round, deadline, meter.as_deref()).await?;
+                    Ok(SourceBatch { response, next: None })
+                })
             }
-            Self::Topic { name, id, from } => {
+            Self::Topic { reader, name, id, from } => {
                 let request = v1::ReadRequest {
                     topic: name.as_str().to_owned(),
                     topic_id: *id,
-                    from: *from,
+                    from: from.0,
                     max_messages,
                     max_bytes,
                     wait,
                     from_time: None,
                 };
-                Box::pin(async move { read(&service, &request).await })
+                let reader = reader.clone();
+                Box::pin(async move { read(&reader, &request, meter.as_deref()).await })
             }
         }
     }
 }
 
-async fn pop(
-    service: &PopService,
-    names: &SubscriptionNames,
-    request: &v1::PopRequest,
-    round: u64,
-) -> Result<SourceBatch, Status> {
-    let deadline = Instant::now() + CALL_TIMEOUT;
-    let make_call =
-        |key: &_| Ok(RoutedPop { call: validate::pop_call(request, round, key, deadline)?, request });
-    let response = service.call_dispatcher(&names.0, &names.1, deadline, make_call).await?;
-    Ok(SourceBatch { response, next: None })
-}
-
-async fn read(service: &PopService, request: &v1::ReadRequest) -> Result<SourceBatch, Status> {
-    let read = service.reader.read(request, Instant::now() + CALL_TIMEOUT).await?;
+async fn read(
+    reader: &ReadHandler,
+    request: &v1::ReadRequest,
+    meter: Option<&dyn ResponseMeter>,
+) -> Result<SourceBatch, PopError> {
+    let read = reader.read(request, Instant::now() + CALL_TIMEOUT).await?;
+    if is_full(meter) {
+        return Err(PopError::ConnectionFull);
+    }
     let delivery = |message| v1::Delivery { message: Some(message), ..v1::Delivery::default() };
     let deliveries = read.messages.into_iter().map(delivery).collect();
     let response = v1::PopResponse { deliveries, expired: read.expired, ack_deadline: None };
-    Ok(SourceBatch { response, next: Some((read.topic_id, read.next)) })
+    Ok(SourceBatch { response, next: Some((read.topic_id, MessageId(read.next))) })
 }
 
 /// Prefixes the field name in a validation error with `start.`.
-fn prefix_with_start(error: &Status) -> Status {
-    let (field, problem) = error.message().split_once(' ').unwrap_or(("", error.message()));
-    invalid(format!("start.{field}"), problem)
+fn prefix_with_start(error: PopError) -> PopError {
+    match error {
+        PopError::Invalid { field, problem } => invalid(format!("start.{field}"), problem),
+        other => other,
+    }
 }
 
 /// Notifies the dispatcher on drop that the stream has ended. This also covers a handler that is cancelled
 /// because its client disconnected.
 pub(super) struct CloseGuard {
-    service: Arc<PopService>,
-    names: SubscriptionNames,
+    deliveries: Arc<DeliveryHandler>,
+    names: Arc<SubscriptionNames>,
     /// The stream's unique name, which is its client ID at the dispatcher.
     name: Arc<str>,
     /// If set, the dispatcher is not notified, because the client is expected to reconnect.
@@ -191,15 +196,14 @@ pub(super) struct CloseGuard {
 
 impl Drop for CloseGuard {
     fn drop(&mut self) {
-        if self.keep_deliveries || self.service.shutdown.is_draining() {
+        if self.keep_deliveries || self.deliveries.shutdown.is_draining() {
             return;
         }
-        let (service, names, name) = (self.service.clone(), self.names.clone(), self.name.clone());
+        let (deliveries, names, name) = (self.deliveries.clone(), self.names.clone(), self.name.clone());
         let op = if self.release_deliveries { AckOp::StreamStopped(name) } else { AckOp::StreamClosed(name) };
-        self.service.ctx.process.spawn("consume-left", async move {
+        self.deliveries.process.spawn("consume-left", async move {
             let deadline = Instant::now() + CLOSE_TIMEOUT;
-            let make_call = |_: &_| Ok(RoutedAck { call: AckCall { op: op.clone(), deadline } });
-            if let Err(error) = service.call_dispatcher(&names.0, &names.1, deadline, make_call).await {
+            if let Err(error) = deliveries.run_ack_op(&names, deadline, |_| Ok(op.clone())).await {
                 tracing::debug!(%error, "failed to report the end of a stream; its messages are redelivered at their ack deadline");
             }
         });

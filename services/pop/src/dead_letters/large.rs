@@ -4,11 +4,10 @@ use tokio::time::timeout;
 use trunkline_ports::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_IDLE_MAX, UPLOAD_CHUNKS_AHEAD};
-use trunkline_wire::Status;
 use trunkline_wire::internal::store_service::UPLOAD;
 use trunkline_wire::internal::{ChunkedPayload, MessageAddress, UploadRequest, UploadResponse};
 
-use crate::error;
+use crate::error::PopError;
 use crate::fetching::PayloadReader;
 use crate::peer_selector::{Candidate, PeerSelector};
 
@@ -29,8 +28,8 @@ pub(super) async fn copy(
     from: MessageAddress,
     to: &Candidate,
     topic: TopicId,
-) -> Result<PayloadUpload, Status> {
-    let mut last_error = error::no_replica_reachable();
+) -> Result<PayloadUpload, PopError> {
+    let mut last_error = PopError::NoReplicaReachable;
     for store in peers.stores(TopicId(from.topic_id).bucket()).iter() {
         let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
         let copying = async {
@@ -53,7 +52,7 @@ impl PayloadUpload {
         to: &Candidate,
         topic: TopicId,
         payload: ChunkedPayload,
-    ) -> Result<Self, Status> {
+    ) -> Result<Self, PopError> {
         let (host, peer) = (peers.ctx(), Peer::new(to.peer.address.clone(), TrafficClass::Payloads));
         let opening = async {
             let (sender, mut receiver) = host.network.open(&peer, UPLOAD, CallOptions::default()).await?;
@@ -62,14 +61,14 @@ impl PayloadUpload {
             let first = UploadRequest { hello, topic_id, bytes, chunk_bytes, ..UploadRequest::default() };
             // Ignore a send error, because the store's response has the more specific status.
             let _ = sender.send(&first).await;
-            let upload = receiver.next().await?.ok_or_else(error::no_replica_reachable)?.upload;
+            let upload = receiver.next().await?.ok_or(PopError::NoReplicaReachable)?.upload;
             Ok(Self { payload, upload, sender, receiver, written: 0 })
         };
-        timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err(error::no_replica_reachable()))
+        timeout(CONNECT_TIMEOUT, opening).await.unwrap_or(Err(PopError::NoReplicaReachable))
     }
 
     /// Copies all chunks from `source` and waits until the store has confirmed them.
-    async fn copy_from(&mut self, mut source: PayloadReader) -> Result<(), Status> {
+    async fn copy_from(&mut self, mut source: PayloadReader) -> Result<(), PopError> {
         let chunk_count = self.payload.count();
         for (next, checksum) in (0..chunk_count).zip(self.payload.chunks.clone()) {
             let chunk = source.chunk().await?;
@@ -80,7 +79,7 @@ impl PayloadUpload {
             let request = UploadRequest { chunk, checksum, ..UploadRequest::default() };
             let sent = timeout(PAYLOAD_IDLE_MAX, self.sender.send(&request)).await;
             if !matches!(sent, Ok(Ok(()))) {
-                return Err(error::no_replica_reachable());
+                return Err(PopError::NoReplicaReachable);
             }
             source.request_chunks(1).await;
         }
@@ -91,11 +90,11 @@ impl PayloadUpload {
     }
 
     /// Waits for the store's next progress response.
-    async fn receive_progress(&mut self) -> Result<(), Status> {
+    async fn receive_progress(&mut self) -> Result<(), PopError> {
         let response = timeout(PAYLOAD_IDLE_MAX, self.receiver.next())
             .await
-            .map_err(|_| error::no_replica_reachable())??;
-        self.written = response.ok_or_else(error::no_replica_reachable)?.written;
+            .map_err(|_| PopError::NoReplicaReachable)??;
+        self.written = response.ok_or(PopError::NoReplicaReachable)?.written;
         Ok(())
     }
 }

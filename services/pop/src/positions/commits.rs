@@ -7,7 +7,6 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
@@ -17,11 +16,11 @@ use trunkline_runtime::{Backoff, Ticks};
 use trunkline_types::GroupId;
 use trunkline_types::limits::COMMITS_PER_CALL_MAX;
 use trunkline_wire::internal::commit_outcome::Outcome;
-use trunkline_wire::internal::position_service::{COMMIT, COMMIT_ALL};
+use trunkline_wire::internal::position_service::COMMIT_ALL;
 use trunkline_wire::internal::{CommitAllRequest, CommitOutcome, CommitRequest, CommitResponse};
 use trunkline_wire::{Code, Message as _, Status, status};
 
-use crate::error;
+use crate::error::PopError;
 use crate::peer_selector::PeerSelector;
 
 /// The batch interval.
@@ -65,8 +64,8 @@ impl CommitBatcher {
     pub(super) async fn commit(&self, group: GroupId, commit: CommitRequest) -> CommitReply {
         let (caller, result) = oneshot::channel();
         let queue = self.queue_for(group);
-        queue.send(PendingCommit { commit, caller }).await.map_err(|_| error::no_replica_reachable())?;
-        result.await.map_err(|_| error::no_replica_reachable())?
+        queue.send(PendingCommit { commit, caller }).await.map_err(|_| PopError::NoReplicaReachable)?;
+        result.await.map_err(|_| PopError::NoReplicaReachable)?
     }
 
     /// Returns the queue of `group`. Starts its task on first use.
@@ -161,16 +160,7 @@ async fn call_group(peers: &PeerSelector, group: GroupId, commits: Vec<CommitReq
     let request = CommitAllRequest { envelope, commits };
     match peers.call(&voters, COMMIT_ALL, &request, until).await {
         Ok(result) if result.outcomes.len() == count => result.outcomes.into_iter().map(outcome).collect(),
-        Ok(_) => vec![Err(Status::internal("malformed message: outcomes")); count],
-        // Voters of version 0.1 accept only one commit per call.
-        Err(error) if error.code() == Code::Unimplemented => {
-            let until = Instant::now() + CALL_TIMEOUT;
-            let single_calls = request.commits.into_iter().map(async |commit| {
-                let commit = CommitRequest { envelope, ..commit };
-                peers.call(&voters, COMMIT, &commit, until).await
-            });
-            join_all(single_calls).await
-        }
+        Ok(_) => vec![Err(PopError::MalformedResponse("outcomes").into()); count],
         Err(error) => vec![Err(error); count],
     }
 }
@@ -179,6 +169,6 @@ fn outcome(CommitOutcome { outcome }: CommitOutcome) -> CommitReply {
     match outcome {
         Some(Outcome::Response(result)) => Ok(result),
         Some(Outcome::Rejected(rejection)) => Err(status::from_message(&rejection)),
-        None => Err(Status::internal("malformed message: outcome")),
+        None => Err(PopError::MalformedResponse("outcome").into()),
     }
 }

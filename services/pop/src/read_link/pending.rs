@@ -94,7 +94,8 @@ impl PendingReads {
         }
         let slots = if params.long_poll { &self.slots.waiting } else { &self.slots.immediate };
         let Some(_slot) = slots.try_reserve(params.topic.0, 1) else {
-            let _ = caller.send(Err(error::overloaded("too many reads of this topic are in flight")));
+            let _ = caller
+                .send(Err(error::PopError::Overloaded("too many reads of this topic are in flight").into()));
             return;
         };
         self.last_tag += 1;

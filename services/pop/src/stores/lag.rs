@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use trunkline_types::limits::READ_THROUGH_AFTER;
-use trunkline_types::{NodeId, TopicId};
+use trunkline_types::{MessageId, NodeId, TopicId};
 
 /// How long a store counts as lagging. After that it may have caught up, so reads wait for it again.
 const LAGGING_FOR: Duration = Duration::from_secs(5);
@@ -25,7 +25,7 @@ pub(super) struct LagTracker {
 
 /// An ordered message that a store does not have.
 struct MissingMessage {
-    id: u64,
+    id: MessageId,
     /// The time from which the store counts as lagging.
     lagging_from: Instant,
 }
@@ -53,7 +53,7 @@ impl LagTracker {
 
     /// Records a store's watermark. Clears its entry if the missing message has arrived or the entry has
     /// expired.
-    pub(super) fn record_watermark(&self, store: NodeId, topic: TopicId, watermark: u64) {
+    pub(super) fn record_watermark(&self, store: NodeId, topic: TopicId, watermark: MessageId) {
         let mut missing = self.lock();
         if missing.get(&(store, topic)).is_some_and(|missing| missing.id <= watermark || missing.is_expired())
         {
@@ -63,7 +63,7 @@ impl LagTracker {
 
     /// Records that `store` lacks message `id`, and returns whether it is lagging. `waited` means that the
     /// store has already waited out the grace period.
-    pub(super) fn record_missing(&self, store: NodeId, topic: TopicId, id: u64, waited: bool) -> bool {
+    pub(super) fn record_missing(&self, store: NodeId, topic: TopicId, id: MessageId, waited: bool) -> bool {
         let now = Instant::now();
         let mut missing = self.lock();
         if missing.len() >= TRACKED_MAX && !missing.contains_key(&(store, topic)) {

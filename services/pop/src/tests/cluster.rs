@@ -14,7 +14,7 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Handler, Network, Peer, Receiver, Sender, TrafficClass};
+use trunkline_ports::{CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
 use trunkline_runtime::metadata::Feed;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_testkit::fixture::node;
@@ -214,16 +214,6 @@ impl TestCluster {
             .filter(|((method, is_request), _)| *method == path && *is_request)
             .map(|(_, count)| count)
             .sum()
-    }
-
-    /// Makes the position voters return `UNIMPLEMENTED` for the method `path`, like an older version.
-    pub(super) fn disable_method(&self, path: &'static str) {
-        let unknown = || Handler::Unary(Arc::new(|_, _| Box::pin(async { Err(Status::unimplemented("")) })));
-        for (voter, service) in self.map.nodes_of(Role::SubscriptionPosition).zip(&self._positions) {
-            let router = service.internal.clone();
-            self.nodes[&voter.name]
-                .listen(router.map(|method, handler| if method == path { unknown() } else { handler }));
-        }
     }
 
     /// Returns the total number of committed entries in all position groups.

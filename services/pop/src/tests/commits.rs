@@ -1,6 +1,6 @@
 //! Batching and backoff of acknowledgement commits.
 
-use trunkline_wire::internal::position_service::{COMMIT, COMMIT_ALL};
+use trunkline_wire::internal::position_service::COMMIT_ALL;
 
 use super::*;
 
@@ -43,18 +43,6 @@ async fn commits_of_many_subscriptions_are_batched() {
     let calls = cluster.request_count(COMMIT_ALL.path()) - before;
     let max = 2 * u64::from(cluster.map.position_groups);
     assert!((1..=max).contains(&calls), "{calls} calls for {CONSUMERS} subscriptions, expected up to {max}");
-    assert_eq!(cluster.request_count(COMMIT.path()), 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn old_voters_get_single_commits() {
-    let cluster = TestCluster::new().await;
-    cluster.disable_method(COMMIT_ALL.path());
-    let popped = subscribe_and_pop(&cluster).await;
-    let (before, entries) = (cluster.request_count(COMMIT.path()), cluster.committed());
-    acknowledge(&cluster, popped).await;
-    wait_for_commits(&cluster, entries).await;
-    assert!(cluster.request_count(COMMIT.path()) - before >= CONSUMERS as u64);
 }
 
 #[tokio::test(start_paused = true)]

@@ -38,7 +38,7 @@ async fn read_rejects_the_highest_id() {
 
 #[tokio::test(start_paused = true)]
 async fn token_key_is_not_the_default() {
-    use trunkline_delivery::dispatcher::{Token, TokenKey};
+    use trunkline_delivery::token::{Token, TokenKey};
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     cluster.push("t", 1);

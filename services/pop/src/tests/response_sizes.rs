@@ -1,7 +1,7 @@
 //! No response exceeds the default receive limit of gRPC clients.
 
 use bytes::Bytes;
-use trunkline_delivery::dispatcher::token;
+use trunkline_delivery::token;
 use trunkline_types::limits::{
     ATTRIBUTES_MAX, EXPIRED_RANGES_MAX, POP_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, TOKENS_MAX,
 };

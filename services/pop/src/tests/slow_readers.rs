@@ -1,4 +1,4 @@
-//! Consume and Fetch with a client that does not read.
+//! Pop, Consume and Fetch with a client that does not read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,8 +8,9 @@ use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use trunkline_ports::{CallContext, Handler, ResponseMeter};
+use trunkline_wire::internal::pop_peer_service::FORWARD_ACK;
 use trunkline_wire::v1::pop_service;
-use trunkline_wire::{Message as _, v1};
+use trunkline_wire::{Code, Message as _, v1};
 
 use super::cluster::{CHUNK, TestCluster};
 
@@ -78,4 +79,48 @@ async fn fetch_counts_its_read_ahead() {
     assert_eq!(meter.responses().await.len(), 5, "the description and four chunks");
     responses.recv().await.unwrap();
     assert_eq!(meter.responses().await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_connection_releases_within_configured_timeout() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", super::EARLIEST).await.unwrap();
+    cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
+    cluster.push("t", 1);
+    // The dispatcher needs longer for a release than the default failure timeout, but less than the configured one.
+    let (nyc, sea) = (&cluster.pops["nyc"], &cluster.pops["sea"]);
+    sea.node.process.set_failure_timeout(Duration::from_secs(5));
+    let slow = nyc.service.internal.clone().map(|path, handler| match handler {
+        Handler::Unary(handler) if path == FORWARD_ACK.path() => {
+            Handler::Unary(Arc::new(move |context, request| {
+                let response = handler(context, request);
+                Box::pin(async {
+                    sleep(Duration::from_secs(3)).await;
+                    response.await
+                })
+            }))
+        }
+        other => other,
+    });
+    nyc.node.listen(slow.merge(nyc.service.public.clone()));
+    let Some(Handler::Unary(pop)) = sea.service.public.handler(pop_service::POP.path()) else {
+        panic!("no Pop")
+    };
+    let deadline = Instant::now() + Duration::from_secs(10);
+    let context = CallContext { deadline, trace: None, meter: Some(Arc::new(Meter::default())) };
+    let request = v1::PopRequest {
+        topic: "t".to_owned(),
+        consumer: "c".to_owned(),
+        client_id: "b".to_owned(),
+        ..Default::default()
+    };
+    let error =
+        pop(context, request.encode_to_vec().into()).await.expect_err("the connection has no headroom");
+    assert_eq!(error.code(), Code::ResourceExhausted);
+    let again = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
+    assert_eq!(
+        (super::ids(&again), again[0].attempt),
+        (vec![1], 1),
+        "the release does not count as an attempt"
+    );
 }

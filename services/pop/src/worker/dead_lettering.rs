@@ -6,84 +6,125 @@
 
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use tokio::time::Instant;
 use tracing::debug;
-use trunkline_delivery::dispatcher::{Event, ExhaustedMessage};
+use trunkline_delivery::dispatcher::{Dispatcher, Event, ExhaustedMessage};
 use trunkline_delivery::position::DeadLetterDedupKeys;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_wire::Status;
+use trunkline_types::{MessageId, TopicId, TopicName};
+use trunkline_wire::convert::dead_letter_keys;
+use trunkline_wire::internal::StoredSubscription;
 
-use super::{Worker, delay_ms};
+use super::in_flight::RetryDelay;
 use crate::dead_letters::DeadLetterMessage;
+use crate::error::PopError;
 use crate::memory::CachedMessage;
+use crate::ownership::dead_letter_topic;
+use crate::positions::SubscriptionKey;
+use crate::worker_context::WorkerContext;
 
 /// Timeout of one push of a dead letter without a large payload. After it, the push is retried.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Worker {
-    /// Returns the deduplication keys for the next commit, one per dead letter that waits for it. Allocates
-    /// missing keys.
-    pub(super) fn assign_dead_letter_keys(&mut self) -> DeadLetterDedupKeys {
-        let (position, waiting) =
-            (self.dispatcher.position(), Vec::from_iter(self.dispatcher.pending_dead_letters()));
-        // The position can pass a waiting message if that message expires.
-        self.dead_letter_keys.retain(|id, _| *id > position || waiting.contains(id));
-        if let Some(to) = &self.dead_letter_topic {
-            for &id in &waiting {
-                self.dead_letter_keys
-                    .entry(id)
-                    .or_insert_with(|| self.context.dead_letters.next_dedup_key(to));
-            }
+/// The original ID of a dead letter, and the result of its push.
+type PushResult = (MessageId, Result<(), PopError>);
+
+/// The dead letters of one subscription.
+pub(super) struct DeadLetters {
+    /// The dead letter topic, if the subscription has one.
+    to: Option<TopicName>,
+    /// The deduplication keys, allocated by this or an earlier dispatcher. Each is kept until the position passes
+    /// its message.
+    keys: DeadLetterDedupKeys,
+    pushes: FuturesUnordered<BoxFuture<'static, PushResult>>,
+    retry: RetryDelay,
+}
+
+impl DeadLetters {
+    pub(super) fn new(acquired: &StoredSubscription) -> Self {
+        Self {
+            to: acquired.options.as_ref().and_then(dead_letter_topic),
+            // The voter validated the keys before they were committed.
+            keys: dead_letter_keys(&acquired.dead_letter_keys).unwrap_or_default(),
+            pushes: FuturesUnordered::new(),
+            retry: RetryDelay::new(),
         }
-        waiting.into_iter().filter_map(|id| Some((id, *self.dead_letter_keys.get(&id)?))).collect()
     }
 
-    /// Starts pushing a dead letter. Returns a failure event if the push cannot start.
-    pub(super) fn start_dead_letter_push(
+    /// Adopts the dead letter topic of updated options.
+    pub(super) fn configure(&mut self, current: &StoredSubscription) {
+        self.to = current.options.as_ref().and_then(dead_letter_topic);
+    }
+
+    /// Returns the deduplication keys for the next commit, one per dead letter that waits for it. Allocates
+    /// missing keys.
+    pub(super) fn assign_keys(
         &mut self,
+        context: &WorkerContext,
+        dispatcher: &Dispatcher<CachedMessage>,
+    ) -> DeadLetterDedupKeys {
+        let (position, waiting) = (dispatcher.position(), Vec::from_iter(dispatcher.pending_dead_letters()));
+        // The position can pass a waiting message if that message expires.
+        self.keys.retain(|id, _| *id > position || waiting.contains(id));
+        if let Some(to) = &self.to {
+            for &id in &waiting {
+                self.keys.entry(id).or_insert_with(|| context.dead_letters.next_dedup_key(to));
+            }
+        }
+        waiting.into_iter().filter_map(|id| Some((id, *self.keys.get(&id)?))).collect()
+    }
+
+    /// Starts pushing a dead letter of subscription `key`, whose topic is named `topic`. Returns
+    /// a failure event if the push cannot start.
+    pub(super) fn start_push(
+        &mut self,
+        context: &WorkerContext,
+        key: &SubscriptionKey,
+        topic: &TopicName,
         dead: ExhaustedMessage<CachedMessage>,
     ) -> Option<Event<CachedMessage>> {
         let ExhaustedMessage { id, counts, message } = dead;
-        let (Some(to), Some(&dedup_key)) = (self.dead_letter_topic.clone(), self.dead_letter_keys.get(&id))
-        else {
+        let (Some(to), Some(&dedup_key)) = (self.to.clone(), self.keys.get(&id)) else {
             // The options have changed since the message ran out of attempts. The state machine decides again
             // with the current ones.
             return Some(Event::DeadLetterFailed { id, retry_ms: 0 });
         };
-        let dead_letter = DeadLetterMessage {
-            to,
-            dedup_key,
-            key: self.key.clone(),
-            topic: self.topic.clone(),
-            id,
-            counts,
-            message,
-        };
+        let dead_letter =
+            DeadLetterMessage { to, dedup_key, key: key.clone(), topic: topic.clone(), id, counts, message };
         // A large payload must be copied first, which takes longer.
         let timeout =
             if dead_letter.message.received().large.is_some() { DEADLINE_MAX } else { PUSH_TIMEOUT };
-        let (dead_letters, until) = (self.context.dead_letters.clone(), Instant::now() + timeout);
-        self.dead_letter_pushes
-            .push(Box::pin(async move { (id, dead_letters.push(&dead_letter, until).await) }));
+        let (dead_letters, until) = (context.dead_letters.clone(), Instant::now() + timeout);
+        self.pushes.push(Box::pin(async move { (id, dead_letters.push(&dead_letter, until).await) }));
         None
     }
 
-    pub(super) fn on_dead_letter_pushed(&mut self, id: u64, outcome: Result<(), Status>) {
-        let event = match outcome {
+    /// Resolves when a push completes, or with `None` if none is in flight. Cancel safe.
+    pub(super) async fn next(&mut self) -> Option<PushResult> {
+        self.pushes.next().await
+    }
+
+    /// Records the result of a push from `topic`, and returns the event that reports it.
+    pub(super) fn on_pushed(
+        &mut self,
+        context: &WorkerContext,
+        topic: TopicId,
+        (id, outcome): PushResult,
+    ) -> Event<CachedMessage> {
+        match outcome {
             Ok(()) => {
-                self.dead_letter_backoff.reset();
-                self.context.metrics.record_dead_letter("moved");
+                self.retry.reset();
+                context.metrics.record_dead_letter("moved");
                 Event::DeadLettered { id }
             }
             Err(error) => {
-                debug!(topic = %self.key.topic, id, %error, "dead letter push failed, retrying");
-                self.context.metrics.record_dead_letter("failed");
-                Event::DeadLetterFailed {
-                    id,
-                    retry_ms: delay_ms(&mut self.dead_letter_backoff, &self.context.ctx),
-                }
+                debug!(%topic, %id, %error, "dead letter push failed, retrying");
+                context.metrics.record_dead_letter("failed");
+                Event::DeadLetterFailed { id, retry_ms: self.retry.next_ms(&context.ctx.process) }
             }
-        };
-        self.step(event);
+        }
     }
 }

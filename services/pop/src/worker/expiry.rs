@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_types::TopicId;
 use trunkline_types::limits::EXPIRY_CHECK_INTERVAL;
+use trunkline_types::{MessageId, TopicId};
 
-use crate::in_flight::{InFlight, finished};
+use super::in_flight::{InFlight, finished};
 use crate::stores::StoreClient;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +20,7 @@ const POP_WAIT_MAX: Duration = Duration::from_millis(100);
 /// A rate-limited request for a topic's earliest ID.
 pub(super) struct ExpiryCheck {
     due: Instant,
-    request: Option<InFlight<Option<u64>>>,
+    request: Option<InFlight<Option<MessageId>>>,
 }
 
 impl ExpiryCheck {
@@ -48,7 +48,7 @@ impl ExpiryCheck {
     }
 
     /// Requests the earliest ID if that is due, and waits briefly for it. A slower request continues in the background.
-    pub(super) async fn refresh(&mut self, stores: &Arc<StoreClient>, topic: TopicId) -> Option<u64> {
+    pub(super) async fn refresh(&mut self, stores: &Arc<StoreClient>, topic: TopicId) -> Option<MessageId> {
         if self.request.is_some() {
             return None;
         }
@@ -58,9 +58,9 @@ impl ExpiryCheck {
     }
 
     /// Resolves with the earliest ID, or 0 if no store responded. Pending while no request is in flight. Cancel safe.
-    pub(super) async fn earliest(&mut self) -> u64 {
+    pub(super) async fn earliest(&mut self) -> MessageId {
         let (_, earliest) = finished(&mut self.request).await;
         self.postpone();
-        earliest.unwrap_or(0)
+        earliest.unwrap_or_default()
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_delivery::dispatcher::Token;
+use trunkline_delivery::token::Token;
 use trunkline_testkit::Random;
 use trunkline_wire::method::Unary;
 use trunkline_wire::v1::{

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_delivery::dispatcher::Token;
+use trunkline_delivery::token::Token;
 use trunkline_testkit::Client;
 use trunkline_wire::Code;
 use trunkline_wire::v1::{
@@ -234,7 +234,7 @@ impl Subscriber {
         Some(KeyHold {
             dispatcher: token.fencing_token.0,
             key,
-            id: token.id,
+            id: token.id.0,
             client: self.plan.client_id.clone(),
             requested_at,
             from: now,

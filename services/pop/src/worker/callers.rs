@@ -8,7 +8,7 @@ use crate::reply::Reply;
 
 /// Reply channels of a worker's pending calls, by call number. A caller may cancel at any time.
 #[derive(Debug, Default)]
-pub(crate) struct PendingCalls {
+pub(super) struct PendingCalls {
     /// The number of the most recent call.
     last_number: u64,
     pops: FxHashMap<u64, oneshot::Sender<Reply<v1::PopResponse>>>,
@@ -17,37 +17,37 @@ pub(crate) struct PendingCalls {
 
 impl PendingCalls {
     /// Registers a Pop and returns its call number.
-    pub(crate) fn register_pop(&mut self, reply: oneshot::Sender<Reply<v1::PopResponse>>) -> u64 {
+    pub(super) fn register_pop(&mut self, reply: oneshot::Sender<Reply<v1::PopResponse>>) -> u64 {
         self.last_number += 1;
         self.pops.insert(self.last_number, reply);
         self.last_number
     }
 
     /// Registers an ack operation and returns its call number.
-    pub(crate) fn register_ack(&mut self, reply: oneshot::Sender<Reply<v1::AckResponse>>) -> u64 {
+    pub(super) fn register_ack(&mut self, reply: oneshot::Sender<Reply<v1::AckResponse>>) -> u64 {
         self.last_number += 1;
         self.acks.insert(self.last_number, reply);
         self.last_number
     }
 
     /// Removes the Pops whose callers have cancelled, and returns their call numbers.
-    pub(crate) fn take_cancelled(&mut self) -> Vec<u64> {
+    pub(super) fn take_cancelled(&mut self) -> Vec<u64> {
         self.pops.extract_if(|_, reply| reply.is_closed()).map(|(pop, _)| pop).collect()
     }
 
     /// Sends the reply to a Pop. Returns `false` if the caller has cancelled; `reply` is then usually not
     /// evaluated.
-    pub(crate) fn reply_to_pop(&mut self, pop: u64, reply: impl FnOnce() -> Reply<v1::PopResponse>) -> bool {
+    pub(super) fn reply_to_pop(&mut self, pop: u64, reply: impl FnOnce() -> Reply<v1::PopResponse>) -> bool {
         let caller = self.pops.remove(&pop).filter(|caller| !caller.is_closed());
         caller.is_some_and(|caller| caller.send(reply()).is_ok())
     }
 
-    pub(crate) fn reply_to_ack(&mut self, ack: u64, reply: Reply<v1::AckResponse>) {
+    pub(super) fn reply_to_ack(&mut self, ack: u64, reply: Reply<v1::AckResponse>) {
         drop(self.acks.remove(&ack).map(|caller| caller.send(reply)));
     }
 
     /// Sends a final reply to every pending call.
-    pub(crate) fn reply_to_all(
+    pub(super) fn reply_to_all(
         self,
         pop: impl Fn() -> Reply<v1::PopResponse>,
         ack: impl Fn() -> Reply<v1::AckResponse>,

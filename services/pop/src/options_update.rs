@@ -1,23 +1,9 @@
-//! Validation of Seek and UpdateSubscription requests.
+//! The changes that an UpdateSubscription request makes to a subscription's options.
 
-use trunkline_types::limits::SEEK_ID_BYTES_MAX;
-use trunkline_types::{ConsumerName, TopicName};
-use trunkline_wire::status::invalid;
-use trunkline_wire::{Status, v1};
+use trunkline_wire::v1;
 
-use super::{at_most, consumer, options, start, topic};
-
-/// Validates a Seek. Returns the subscription's names and the target position.
-pub(crate) fn seek(
-    request: &v1::SeekRequest,
-) -> Result<(TopicName, ConsumerName, v1::start_position::At), Status> {
-    let (topic, consumer) = (topic(&request.topic)?, consumer(&request.consumer)?);
-    at_most("seek_id", request.seek_id.len(), SEEK_ID_BYTES_MAX, "bytes")?;
-    match start("to", request.to)? {
-        Some(at) => Ok((topic, consumer, at)),
-        None => Err(invalid("to", "must be set to latest, earliest, a message ID or a time")),
-    }
-}
+use crate::error::{PopError, invalid};
+use crate::validate;
 
 /// The validated changes of an UpdateSubscription request.
 #[derive(Clone, Debug)]
@@ -70,7 +56,7 @@ impl OptionField {
 impl OptionsUpdate {
     /// Validates the request. It changes the options in `update_mask`, or, without a mask, the options that
     /// are set.
-    pub(crate) fn from_request(request: &v1::UpdateSubscriptionRequest) -> Result<Self, Status> {
+    pub(crate) fn from_request(request: &v1::UpdateSubscriptionRequest) -> Result<Self, PopError> {
         let options = request.options.clone().unwrap_or_default();
         let paths = request.update_mask.as_ref().map_or(&[][..], |mask| &mask.paths);
         let fields = if paths.is_empty() {
@@ -90,15 +76,15 @@ impl OptionsUpdate {
     pub(crate) fn apply_to(
         &self,
         current: &v1::SubscriptionOptions,
-    ) -> Result<v1::SubscriptionOptions, Status> {
+    ) -> Result<v1::SubscriptionOptions, PopError> {
         let mut updated = current.clone();
         self.fields.iter().for_each(|field| field.copy(&self.options, &mut updated));
-        options(Some(updated))
+        validate::options(Some(updated))
     }
 }
 
 /// Parses a path of the update mask.
-fn parse_field(path: &str) -> Result<OptionField, Status> {
+fn parse_field(path: &str) -> Result<OptionField, PopError> {
     if path == "start" {
         return Err(invalid("update_mask", "names start, which cannot be updated; use Seek instead"));
     }
@@ -159,7 +145,7 @@ mod tests {
         let options = Some(v1::SubscriptionOptions { ack_mode, ..Default::default() });
         let immediate = v1::UpdateSubscriptionRequest { options, ..Default::default() };
         let error = OptionsUpdate::from_request(&immediate).unwrap().apply_to(&current).unwrap_err();
-        assert!(error.message().starts_with("options.dead_letter has no meaning in IMMEDIATE"));
+        assert!(error.to_string().starts_with("options.dead_letter has no meaning in IMMEDIATE"));
     }
 
     #[test]
@@ -172,32 +158,7 @@ mod tests {
             (update(&["hue"], None), "update_mask names \"hue\", which is not a subscription option"),
             (update(&[], seconds(601)), "options.ack_deadline must be 1 s to 600 s"),
         ] {
-            assert_eq!(OptionsUpdate::from_request(&request).unwrap_err().message(), expected);
-        }
-    }
-
-    #[test]
-    fn seek_requires_valid_target() {
-        let request = |to, seek_id: &str| v1::SeekRequest {
-            topic: "t".to_owned(),
-            consumer: "c".to_owned(),
-            to,
-            seek_id: seek_id.to_owned(),
-        };
-        let to = |at| Some(v1::StartPosition { at: Some(at) });
-        let time =
-            |seconds| v1::start_position::At::Time(prost_types::Timestamp { seconds, nanos: 1_999_999 });
-        assert_eq!(
-            seek(&request(to(time(5)), "x")).unwrap().2,
-            v1::start_position::At::Time(prost_types::Timestamp { seconds: 5, nanos: 1_000_000 })
-        );
-        for (request, expected) in [
-            (request(None, ""), "to must be set to latest, earliest, a message ID or a time"),
-            (request(to(v1::start_position::At::MessageId(0)), ""), "to.message_id must be at least 1"),
-            (request(to(time(-5)), ""), "to.time is before 1970, or is not a valid timestamp"),
-            (request(Some(latest()), &"x".repeat(65)), "seek_id is 65, at most 64 bytes are allowed"),
-        ] {
-            assert_eq!(seek(&request).unwrap_err().message(), expected);
+            assert_eq!(OptionsUpdate::from_request(&request).unwrap_err().to_string(), expected);
         }
     }
 }

@@ -1,0 +1,136 @@
+//! Runs Pops and operations on deliveries at a subscription's dispatcher, for unary calls and for Consume
+//! streams.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use trunkline_ports::{Process, ResponseMeter};
+use trunkline_runtime::Shutdown;
+use trunkline_types::{ConsumerName, TopicName};
+use trunkline_wire::v1;
+
+use crate::dispatch::DispatchRouter;
+use crate::dispatcher_call::{DispatcherCall, RoutedAck, RoutedPop};
+use crate::error::PopError;
+use crate::handle::{AckCall, AckOp};
+use crate::positions::SubscriptionKey;
+use crate::topics::TopicResolver;
+use crate::validate;
+
+/// The topic and consumer that name a subscription.
+pub(crate) type SubscriptionNames = (TopicName, ConsumerName);
+
+/// Handler of the calls that receive and settle deliveries.
+pub(crate) struct DeliveryHandler {
+    pub(crate) process: Process,
+    pub(crate) shutdown: Shutdown,
+    pub(crate) topics: Arc<TopicResolver>,
+    pub(crate) dispatch: Arc<DispatchRouter>,
+}
+
+impl DeliveryHandler {
+    /// Runs a Pop. `round` is 0 for a unary Pop, and counts from 1 for a Consume stream. `meter` belongs to the
+    /// client's connection.
+    ///
+    /// One message can wake many waiting calls at once. Sending all their responses would exceed the response
+    /// budget and close the connection, although the client reads as fast as it can. If the connection has filled
+    /// up during the wait, the deliveries are therefore released, and the result is [`PopError::ConnectionFull`].
+    pub(crate) async fn pop(
+        &self,
+        names: &SubscriptionNames,
+        request: &v1::PopRequest,
+        round: u64,
+        deadline: Instant,
+        meter: Option<&dyn ResponseMeter>,
+    ) -> Result<v1::PopResponse, PopError> {
+        let make_call = |key: &SubscriptionKey| {
+            Ok(RoutedPop { call: validate::pop_call(request, round, key, deadline)?, request })
+        };
+        let response = self.call_dispatcher(names, deadline, make_call).await?;
+        if is_full(meter) && self.release_unsent(names, &response).await {
+            return Err(PopError::ConnectionFull);
+        }
+        Ok(response)
+    }
+
+    /// Runs the ack operation that `make_op` builds at the subscription's dispatcher.
+    pub(crate) async fn run_ack_op(
+        &self,
+        names: &SubscriptionNames,
+        deadline: Instant,
+        make_op: impl Fn(&SubscriptionKey) -> Result<AckOp, PopError>,
+    ) -> Result<v1::AckResponse, PopError> {
+        let make_call =
+            |key: &SubscriptionKey| Ok(RoutedAck { call: AckCall { op: make_op(key)?, deadline } });
+        self.call_dispatcher(names, deadline, make_call).await
+    }
+
+    /// Releases the deliveries of a response that will not be sent.
+    ///
+    /// Returns `false` if the response must be sent: it has no deliveries, or they cannot be released, as in
+    /// IMMEDIATE.
+    async fn release_unsent(&self, names: &SubscriptionNames, response: &v1::PopResponse) -> bool {
+        let deliveries = response.deliveries.iter().map(|delivery| &delivery.token);
+        let tokens: Vec<_> =
+            deliveries.chain(response.expired.iter().map(|range| &range.token)).cloned().collect();
+        let release = |key: &SubscriptionKey| Ok(AckOp::Release(validate::tokens("tokens", &tokens, key)?));
+        !response.deliveries.is_empty()
+            && self.run_ack_op(names, Instant::now() + self.process.failure_timeout(), release).await.is_ok()
+    }
+
+    /// Resolves the topic name, and runs the call that `make_call` builds at the subscription's dispatcher.
+    ///
+    /// A cached topic ID may belong to a deleted topic. After an error that this could explain, the name is
+    /// looked up again, and the call is repeated if the ID has changed.
+    async fn call_dispatcher<E: DispatcherCall>(
+        &self,
+        (topic, consumer): &SubscriptionNames,
+        deadline: Instant,
+        make_call: impl Fn(&SubscriptionKey) -> Result<E, PopError>,
+    ) -> Result<E::Response, PopError> {
+        if self.shutdown.is_draining() {
+            return Err(PopError::Draining);
+        }
+        let cached_id = self.topics.cached(topic).await;
+        let mut cached_error = None;
+        if let Some(id) = cached_id {
+            let key = validate::key(id, consumer);
+            let result = match make_call(&key) {
+                Ok(call) => self.run(&key, topic, &call).await,
+                Err(error) => Err(error),
+            };
+            match result {
+                Err(error) if error.suggests_stale_topic_id() => cached_error = Some(error),
+                result => return result,
+            }
+        }
+        let Some(id) = self.topics.find(topic, deadline).await? else {
+            return Err(PopError::NotSubscribed(topic.clone(), consumer.clone()));
+        };
+        if let Some(error) = cached_error.filter(|_| cached_id == Some(id)) {
+            return Err(error);
+        }
+        let key = validate::key(id, consumer);
+        self.run(&key, topic, &make_call(&key)?).await
+    }
+
+    /// Runs the call at the dispatcher. Discards the result if the topic was deleted in the meantime, because a
+    /// dispatcher in another datacenter may learn of the deletion later than this server.
+    async fn run<E: DispatcherCall>(
+        &self,
+        key: &SubscriptionKey,
+        topic: &TopicName,
+        call: &E,
+    ) -> Result<E::Response, PopError> {
+        let result = self.dispatch.run(key, topic, call).await;
+        if self.topics.is_known_deleted(key.topic) {
+            return Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone()));
+        }
+        result
+    }
+}
+
+/// Returns whether the client's connection has used up its share of the response budget.
+pub(crate) fn is_full(meter: Option<&dyn ResponseMeter>) -> bool {
+    meter.is_some_and(|meter| meter.headroom() == 0)
+}

@@ -1,0 +1,313 @@
+//! The gRPC services of a pop server: `PopService` for clients, and `PopPeerService` for other pop servers.
+//!
+//! Each method validates its request and passes it to a handler. A [`PopError`] becomes a gRPC status when the
+//! method returns.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use trunkline_ports::services::{PopPeerService, PopService};
+use trunkline_ports::{CallContext, NodeContext, Receiver, Responder};
+use trunkline_types::limits::DEADLINE_MAX;
+use trunkline_types::{ConsumerName, TopicId};
+use trunkline_wire::convert::Malformed;
+use trunkline_wire::internal::{
+    DescribeDispatchRequest, DescribeDispatchResponse, DispatchStatus, DispatchTarget, ForwardAckRequest,
+    ForwardAckResponse, ForwardPopRequest, ForwardPopResponse, PingRequest, PingResponse,
+    SubscriptionChangedRequest, SubscriptionChangedResponse, describe_dispatch_response,
+    forward_ack_response, forward_pop_response,
+};
+use trunkline_wire::v1;
+
+use crate::administration::{SubscriptionAdmin, numeric_seek_id};
+use crate::change::SubscriptionChange;
+use crate::consume::ConsumeHandler;
+use crate::deliveries::DeliveryHandler;
+use crate::dispatch::DispatchRouter;
+use crate::dispatcher_call;
+use crate::error::PopError;
+use crate::fetching::FetchHandler;
+use crate::handle::{AckCall, AckOp, DispatchProgress};
+use crate::metrics::Metrics;
+use crate::options_update::OptionsUpdate;
+use crate::positions::SubscriptionKey;
+use crate::reading::ReadHandler;
+use crate::subscriptions::{ListQuery, SubscriptionHandler};
+use crate::validate;
+
+/// Serves the calls of clients.
+pub(crate) struct PopServer {
+    pub(crate) ctx: NodeContext,
+    pub(crate) deliveries: Arc<DeliveryHandler>,
+    pub(crate) consumer: ConsumeHandler,
+    pub(crate) subscriptions: SubscriptionHandler,
+    pub(crate) administration: SubscriptionAdmin,
+    pub(crate) reader: Arc<ReadHandler>,
+    pub(crate) fetcher: FetchHandler,
+    pub(crate) metrics: Metrics,
+}
+
+impl PopService for PopServer {
+    type Error = PopError;
+
+    async fn subscribe(
+        &self,
+        context: CallContext,
+        request: v1::SubscribeRequest,
+    ) -> Result<v1::SubscribeResponse, PopError> {
+        let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
+        let options = validate::options(request.options)?;
+        validate::distinct_dead_letter_topic(&topic, &options)?;
+        let deadline = validate::deadline(&context);
+        let subscription = self.subscriptions.subscribe(&topic, &consumer, options, deadline).await?;
+        Ok(v1::SubscribeResponse { subscription: Some(subscription) })
+    }
+
+    async fn pop(&self, context: CallContext, request: v1::PopRequest) -> Result<v1::PopResponse, PopError> {
+        let names = validate::pop(&request)?;
+        let deadline = validate::deadline(&context);
+        if request.client_id.is_empty() && request.ack_tokens.is_empty() {
+            self.metrics.anonymous_pops.inc();
+        }
+        self.deliveries.pop(&names, &request, 0, deadline, context.meter.as_deref()).await
+    }
+
+    async fn ack(&self, context: CallContext, request: v1::AckRequest) -> Result<v1::AckResponse, PopError> {
+        let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
+        let deadline = validate::deadline(&context);
+        self.deliveries
+            .run_ack_op(&names, deadline, |key| {
+                Ok(AckOp::Ack(validate::tokens("tokens", &request.tokens, key)?))
+            })
+            .await
+    }
+
+    async fn nack(
+        &self,
+        context: CallContext,
+        request: v1::NackRequest,
+    ) -> Result<v1::NackResponse, PopError> {
+        let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
+        let (deadline, delay) = (validate::deadline(&context), validate::delay_ms("delay", request.delay)?);
+        let nack = |key: &SubscriptionKey| {
+            let tokens = validate::tokens("tokens", &request.tokens, key)?;
+            Ok(AckOp::Nack(tokens.into_iter().map(|token| (token, delay)).collect()))
+        };
+        self.deliveries.run_ack_op(&names, deadline, nack).await.map(|_| v1::NackResponse {})
+    }
+
+    async fn release(
+        &self,
+        context: CallContext,
+        request: v1::ReleaseRequest,
+    ) -> Result<v1::ReleaseResponse, PopError> {
+        let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
+        let release =
+            |key: &SubscriptionKey| Ok(AckOp::Release(validate::tokens("tokens", &request.tokens, key)?));
+        self.deliveries
+            .run_ack_op(&names, validate::deadline(&context), release)
+            .await
+            .map(|_| v1::ReleaseResponse {})
+    }
+
+    async fn extend_deadline(
+        &self,
+        context: CallContext,
+        request: v1::ExtendDeadlineRequest,
+    ) -> Result<v1::ExtendDeadlineResponse, PopError> {
+        let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
+        let deadline = validate::deadline(&context);
+        let extension_ms = validate::extension_ms("deadline", request.deadline)?;
+        let extend = |key: &SubscriptionKey| {
+            let tokens = validate::tokens("tokens", &request.tokens, key)?;
+            Ok(AckOp::Extend(tokens.into_iter().map(|token| (token, extension_ms)).collect()))
+        };
+        self.deliveries.run_ack_op(&names, deadline, extend).await.map(|_| v1::ExtendDeadlineResponse {})
+    }
+
+    async fn consume(
+        &self,
+        context: CallContext,
+        requests: Receiver<v1::ConsumeRequest>,
+        responses: Responder<v1::ConsumeResponse>,
+    ) -> Result<(), PopError> {
+        self.consumer.consume(context.meter, requests, responses).await
+    }
+
+    async fn get_subscription(
+        &self,
+        context: CallContext,
+        request: v1::GetSubscriptionRequest,
+    ) -> Result<v1::GetSubscriptionResponse, PopError> {
+        let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
+        self.subscriptions.get(&topic, &consumer, validate::deadline(&context)).await
+    }
+
+    async fn list_subscriptions(
+        &self,
+        context: CallContext,
+        request: v1::ListSubscriptionsRequest,
+    ) -> Result<v1::ListSubscriptionsResponse, PopError> {
+        let (size, after) = validate::page(&request)?;
+        let (groups, deadline) = (self.ctx.map().position_groups, validate::deadline(&context));
+        let list = ListQuery {
+            topic: &request.topic,
+            consumer: &request.consumer,
+            size,
+            after,
+            with_status: request.with_status,
+        };
+        self.subscriptions.list(groups, list, deadline).await
+    }
+
+    async fn seek(
+        &self,
+        context: CallContext,
+        request: v1::SeekRequest,
+    ) -> Result<v1::SeekResponse, PopError> {
+        let (topic, consumer, to) = validate::seek(&request)?;
+        let seek_id = numeric_seek_id(&request.seek_id, || self.ctx.process.random());
+        let deadline = validate::deadline(&context);
+        let subscription = self.administration.seek(&topic, &consumer, &to, seek_id, deadline).await?;
+        Ok(v1::SeekResponse { subscription: Some(subscription) })
+    }
+
+    async fn update_subscription(
+        &self,
+        context: CallContext,
+        request: v1::UpdateSubscriptionRequest,
+    ) -> Result<v1::UpdateSubscriptionResponse, PopError> {
+        let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
+        validate::distinct_dead_letter_topic(
+            &topic,
+            request.options.as_ref().unwrap_or(&Default::default()),
+        )?;
+        let (changes, deadline) = (OptionsUpdate::from_request(&request)?, validate::deadline(&context));
+        let subscription = self.administration.update(&topic, &consumer, &changes, deadline).await?;
+        Ok(v1::UpdateSubscriptionResponse { subscription: Some(subscription) })
+    }
+
+    async fn delete_subscription(
+        &self,
+        context: CallContext,
+        request: v1::DeleteSubscriptionRequest,
+    ) -> Result<v1::DeleteSubscriptionResponse, PopError> {
+        let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
+        let deleted = self.administration.delete(&topic, &consumer, validate::deadline(&context)).await?;
+        Ok(v1::DeleteSubscriptionResponse { deleted })
+    }
+
+    async fn read(
+        &self,
+        context: CallContext,
+        request: v1::ReadRequest,
+    ) -> Result<v1::ReadResponse, PopError> {
+        self.reader.read(&request, validate::deadline(&context)).await
+    }
+
+    async fn fetch(
+        &self,
+        context: CallContext,
+        requests: Receiver<v1::FetchRequest>,
+        responses: Responder<v1::FetchResponse>,
+    ) -> Result<(), PopError> {
+        self.fetcher.fetch(context.deadline, requests, responses).await
+    }
+}
+
+/// Serves the calls that other pop servers make to the dispatchers of this one.
+pub(crate) struct PeerServer {
+    pub(crate) ctx: NodeContext,
+    pub(crate) dispatch: Arc<DispatchRouter>,
+}
+
+impl PopPeerService for PeerServer {
+    type Error = PopError;
+
+    async fn forward_pop(
+        &self,
+        context: CallContext,
+        request: ForwardPopRequest,
+    ) -> Result<ForwardPopResponse, PopError> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        let deadline = forwarded_deadline(&context, request.timeout_ms);
+        let target = request.target.ok_or(Malformed("target"))?;
+        let (key, pop) = (key(&target)?, request.pop.ok_or(Malformed("pop"))?);
+        let is_local = request.datacenter == self.ctx.identity.datacenter.0;
+        let outcome = match self.dispatch.local_dispatcher(&target, &key, deadline).await {
+            Err(newer) => forward_pop_response::Outcome::NotDispatcher(newer),
+            Ok(handle) => {
+                let call = validate::pop_call(&pop, request.round, &key, deadline)?;
+                handle.pop(call, is_local).await.into()
+            }
+        };
+        Ok(ForwardPopResponse { outcome: Some(outcome) })
+    }
+
+    async fn forward_ack(
+        &self,
+        context: CallContext,
+        request: ForwardAckRequest,
+    ) -> Result<ForwardAckResponse, PopError> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        let deadline = forwarded_deadline(&context, request.timeout_ms);
+        let target = request.target.ok_or(Malformed("target"))?;
+        let (key, op) = (key(&target)?, dispatcher_call::decode_ack_op(request.kind)?);
+        let outcome = match self.dispatch.local_dispatcher(&target, &key, deadline).await {
+            Err(newer) => forward_ack_response::Outcome::NotDispatcher(newer),
+            Ok(handle) => handle.ack(AckCall { op, deadline }).await.into(),
+        };
+        Ok(ForwardAckResponse { outcome: Some(outcome) })
+    }
+
+    async fn describe_dispatch(
+        &self,
+        context: CallContext,
+        request: DescribeDispatchRequest,
+    ) -> Result<DescribeDispatchResponse, PopError> {
+        use describe_dispatch_response::Outcome;
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        let target = request.target.ok_or(Malformed("target"))?;
+        let handle = self.dispatch.local_dispatcher(&target, &key(&target)?, context.deadline).await;
+        let progress = match &handle {
+            Ok(handle) => handle.describe().await,
+            Err(_) => None,
+        };
+        let outcome = match (progress, handle) {
+            (Some(DispatchProgress { position, outstanding, instance, generation }), _) => {
+                Outcome::Status(DispatchStatus { position: position.0, outstanding, instance, generation })
+            }
+            (None, handle) => Outcome::NotDispatcher(handle.err().unwrap_or_default()),
+        };
+        Ok(DescribeDispatchResponse { outcome: Some(outcome) })
+    }
+
+    async fn subscription_changed(
+        &self,
+        context: CallContext,
+        mut request: SubscriptionChangedRequest,
+    ) -> Result<SubscriptionChangedResponse, PopError> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        let target = request.target.take().ok_or(Malformed("target"))?;
+        if let Ok(handle) = self.dispatch.local_dispatcher(&target, &key(&target)?, context.deadline).await {
+            handle.notify_change(SubscriptionChange::from_message(request)).await;
+        }
+        Ok(SubscriptionChangedResponse {})
+    }
+
+    async fn ping(&self, _context: CallContext, request: PingRequest) -> Result<PingResponse, PopError> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(PingResponse { node: self.ctx.identity.node.0 })
+    }
+}
+
+/// Returns the deadline of a forwarded call: `timeout_ms` from now, but no later than the RPC's deadline.
+fn forwarded_deadline(context: &CallContext, timeout_ms: u32) -> Instant {
+    context.deadline.min(Instant::now() + Duration::from_millis(timeout_ms.into()).min(DEADLINE_MAX))
+}
+
+fn key(target: &DispatchTarget) -> Result<SubscriptionKey, PopError> {
+    let consumer = ConsumerName::new(target.consumer.clone()).map_err(|_| Malformed("target.consumer"))?;
+    Ok(SubscriptionKey { topic: TopicId(target.topic_id), consumer })
+}

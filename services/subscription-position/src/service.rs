@@ -1,0 +1,333 @@
+//! The gRPC service `PositionService`. A [`PositionError`] becomes a gRPC status when a method returns.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::Instant;
+use trunkline_delivery::position::{Acquire, ApplyResult, Commit, Create, Delete, Entry, Seek, Update};
+use trunkline_delivery::token::TokenKey;
+use trunkline_ports::services::PositionService;
+use trunkline_ports::{CallContext, NodeContext};
+use trunkline_types::limits::{COMMITS_PER_CALL_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX};
+use trunkline_types::{FencingToken, Generation, GroupId, MessageId, TopicId};
+use trunkline_wire::convert::{Malformed, dead_letter_keys};
+use trunkline_wire::internal::commit_outcome::Outcome;
+use trunkline_wire::internal::{
+    AcquireRequest, AcquireResponse, CommitAllRequest, CommitAllResponse, CommitOutcome, CommitRequest,
+    CommitResponse, CreateSubscriptionRequest, CreateSubscriptionResponse, DeleteSubscriptionRequest,
+    DeleteSubscriptionResponse, Envelope, FindSubscriptionRequest, FindSubscriptionResponse, LowestPosition,
+    LowestPositionsRequest, LowestPositionsResponse, PositionListRequest, PositionListResponse,
+    SeekSubscriptionRequest, SeekSubscriptionResponse, UpdateSubscriptionRequest, UpdateSubscriptionResponse,
+};
+use trunkline_wire::status;
+
+use crate::convert;
+use crate::error::PositionError;
+use crate::groups::PositionGroups;
+
+/// How long before the caller's deadline a handler gives up, so that its specific error arrives in time.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
+
+/// Serves the calls of pop servers and message-id nodes to this node's position groups.
+pub(crate) struct PositionServer {
+    ctx: NodeContext,
+    groups: Arc<PositionGroups>,
+}
+
+impl PositionService for PositionServer {
+    type Error = PositionError;
+
+    async fn create_subscription(
+        &self,
+        context: CallContext,
+        request: CreateSubscriptionRequest,
+    ) -> Result<CreateSubscriptionResponse, PositionError> {
+        let until = self.admit(&context, request.envelope.as_ref())?;
+        let consumer = convert::consumer(request.consumer)?;
+        let topic_id = TopicId(request.topic_id);
+        let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
+        let entry = Entry::Create(Create {
+            topic_id,
+            topic: convert::topic(request.topic)?,
+            consumer,
+            options: convert::options(request.options)?,
+            start_id: MessageId(request.start_id),
+            token_key: TokenKey(self.ctx.process.random(), self.ctx.process.random()),
+        });
+        let (index, result) = self.groups.propose_indexed(member, "create", &entry, until).await?;
+        let (subscription, created) = match result {
+            ApplyResult::Created(subscription) => (subscription, true),
+            ApplyResult::Existing(subscription) => (subscription, false),
+            ApplyResult::OptionsDiffer(existing) => {
+                return Err(self.reject("create", PositionError::OptionsDiffer(existing)));
+            }
+            ApplyResult::Full => return Err(self.reject("create", PositionError::Full(member.group.id()))),
+            other => return Err(PositionError::Unexpected(Box::new(other))),
+        };
+        self.groups.metrics.record_proposal("create", if created { "created" } else { "existing" });
+        Ok(CreateSubscriptionResponse {
+            subscription: Some(convert::encode_full(&subscription)),
+            created,
+            index,
+        })
+    }
+
+    async fn find_subscription(
+        &self,
+        context: CallContext,
+        request: FindSubscriptionRequest,
+    ) -> Result<FindSubscriptionResponse, PositionError> {
+        let until = self.admit(&context, request.envelope.as_ref())?;
+        let (topic, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
+        let member = self.groups.for_subscription(&self.ctx, topic, &consumer)?;
+        member.catch_up(request.min_index).await?;
+        if request.confirmed {
+            member.group.confirm(until).await?;
+        }
+        let subscription = member.state.read().find(topic, &consumer).map(convert::encode_full);
+        Ok(FindSubscriptionResponse { found: subscription.is_some(), subscription })
+    }
+
+    async fn acquire(
+        &self,
+        context: CallContext,
+        request: AcquireRequest,
+    ) -> Result<AcquireResponse, PositionError> {
+        let until = self.admit(&context, request.envelope.as_ref())?;
+        let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
+        let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
+        let token_seen = FencingToken(request.fencing_token_seen);
+        let dispatcher = convert::dispatcher(request.dispatcher)?;
+        let entry = Entry::Acquire(Acquire { topic_id, consumer, token_seen, dispatcher });
+        let (subscription, acquired) = match self.groups.propose(member, "acquire", &entry, until).await? {
+            ApplyResult::Acquired(subscription) => (subscription, true),
+            ApplyResult::AcquireConflict(subscription) => (subscription, false),
+            ApplyResult::NotFound => return Err(self.reject("acquire", PositionError::NotFound)),
+            other => return Err(PositionError::Unexpected(Box::new(other))),
+        };
+        self.groups.metrics.record_proposal("acquire", if acquired { "acquired" } else { "overtaken" });
+        Ok(AcquireResponse { acquired, subscription: Some(convert::encode_full(&subscription)) })
+    }
+
+    /// Proposes all commits concurrently, so that they share frames and fsyncs, and responds when all have
+    /// completed.
+    ///
+    /// Errors are reported per commit. If this voter could process none of them, the whole call fails, so
+    /// that the caller tries another voter.
+    async fn commit_all(
+        &self,
+        context: CallContext,
+        request: CommitAllRequest,
+    ) -> Result<CommitAllResponse, PositionError> {
+        let until = self.admit(&context, request.envelope.as_ref())?;
+        at_most("commits", request.commits.len(), COMMITS_PER_CALL_MAX)?;
+        let mut results =
+            join_all(request.commits.into_iter().map(|commit| self.commit(commit, until))).await;
+        if results.iter().all(|result| result.as_ref().is_err_and(PositionError::is_retryable_elsewhere))
+            && let Some(Err(first)) = results.drain(..).next()
+        {
+            return Err(first);
+        }
+        Ok(CommitAllResponse { outcomes: results.into_iter().map(outcome).collect() })
+    }
+
+    async fn seek_subscription(
+        &self,
+        context: CallContext,
+        request: SeekSubscriptionRequest,
+    ) -> Result<SeekSubscriptionResponse, PositionError> {
+        let until = self.admit(&context, request.envelope.as_ref())?;
+        let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
+        if request.seek_id == 0 {
+            return Err(Malformed("seek_id").into());
+        }
+        let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
+        let entry = Entry::Seek(Seek {
+            topic_id,
+            consumer,
+            instance: request.instance,
+            generation_seen: Generation(request.generation_seen),
+            seek_id: request.seek_id,
+            start_id: MessageId(request.start_id),
+        });
+        let (index, result) = self.groups.propose_indexed(member, "seek", &entry, until).await?;
+        let (applied, subscription, previous_dispatcher) = match result {
+            ApplyResult::SeekApplied { subscription, previous_dispatcher } => {
+                (true, subscription, previous_dispatcher)
+            }
+            ApplyResult::Conflict(current) => (false, current, None),
+            ApplyResult::NotFound => return Err(self.reject("seek", PositionError::NotFound)),
+            other => return Err(PositionError::Unexpected(Box::new(other))),
+        };
+        self.groups.metrics.record_proposal("seek", if applied { "sought" } else { "overtaken" });
+        Ok(SeekSubscriptionResponse {
+            applied,
+            index,
+            subscription: Some(convert::encode_full(&subscription)),
+            previous_dispatcher: previous_dispatcher.as_ref().map(convert::to_dispatcher),
+        })
+    }
+
+    async fn update_subscription(
+        &self,
+        context: CallContext,
+        request: UpdateSubscriptionRequest,
+    ) -> Result<UpdateSubscriptionResponse, PositionError> {
+        let until = self.admit(&context, request.envelope.as_ref())?;
+        let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
+        let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
+        let entry = Entry::Update(Update {
+            topic_id,
+            consumer,
+            instance: request.instance,
+            options_seen: convert::options(request.seen)?,
+            options: convert::options(request.options)?,
+        });
+        let (index, result) = self.groups.propose_indexed(member, "update", &entry, until).await?;
+        let (updated, subscription) = match result {
+            ApplyResult::Updated(subscription) => (true, subscription),
+            ApplyResult::Conflict(current) => (false, current),
+            ApplyResult::NotFound => return Err(self.reject("update", PositionError::NotFound)),
+            other => return Err(PositionError::Unexpected(Box::new(other))),
+        };
+        self.groups.metrics.record_proposal("update", if updated { "updated" } else { "overtaken" });
+        Ok(UpdateSubscriptionResponse {
+            updated,
+            index,
+            subscription: Some(convert::encode_full(&subscription)),
+        })
+    }
+
+    async fn delete_subscription(
+        &self,
+        context: CallContext,
+        request: DeleteSubscriptionRequest,
+    ) -> Result<DeleteSubscriptionResponse, PositionError> {
+        let until = self.admit(&context, request.envelope.as_ref())?;
+        let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
+        let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
+        let entry = Entry::Delete(Delete { topic_id, consumer, instance: request.instance });
+        let (index, result) = self.groups.propose_indexed(member, "delete", &entry, until).await?;
+        let previous_dispatcher = match result {
+            ApplyResult::Deleted { previous_dispatcher } => previous_dispatcher,
+            ApplyResult::NotFound => return Err(self.reject("delete", PositionError::NotFound)),
+            other => return Err(PositionError::Unexpected(Box::new(other))),
+        };
+        self.groups.metrics.record_proposal("delete", "deleted");
+        Ok(DeleteSubscriptionResponse {
+            index,
+            previous_dispatcher: previous_dispatcher.as_ref().map(convert::to_dispatcher),
+        })
+    }
+
+    /// Returns the lowest position of each topic. The read is linearizable, so it includes every subscription
+    /// that existed when the call began.
+    async fn lowest_positions(
+        &self,
+        context: CallContext,
+        request: LowestPositionsRequest,
+    ) -> Result<LowestPositionsResponse, PositionError> {
+        let until = self.admit(&context, request.envelope.as_ref())?;
+        at_most("topic_ids", request.topic_ids.len(), POSITION_QUERIES_MAX)?;
+        let member = self.groups.get(GroupId::from_u32(request.group).ok_or(Malformed("group"))?)?;
+        member.group.confirm(until).await?;
+        let positions = member.state.read();
+        let lowest = |topic_id: u64| {
+            let lowest = positions.lowest_position(TopicId(topic_id));
+            LowestPosition {
+                topic_id,
+                no_subscriptions: lowest.is_none(),
+                position: lowest.unwrap_or_default().0,
+            }
+        };
+        Ok(LowestPositionsResponse { topics: request.topic_ids.into_iter().map(lowest).collect() })
+    }
+
+    async fn list_subscriptions(
+        &self,
+        context: CallContext,
+        request: PositionListRequest,
+    ) -> Result<PositionListResponse, PositionError> {
+        self.admit(&context, request.envelope.as_ref())?;
+        let id = GroupId::from_u32(request.group).ok_or(Malformed("group"))?;
+        let member = self.groups.get(id)?;
+        member.catch_up(request.min_index).await?;
+        let topic = if request.topic.is_empty() { None } else { Some(convert::topic(request.topic)?) };
+        let consumer =
+            if request.consumer.is_empty() { None } else { Some(convert::consumer(request.consumer)?) };
+        let after = if request.after_topic.is_empty() {
+            None
+        } else {
+            Some((convert::topic(request.after_topic)?, convert::consumer(request.after_consumer)?))
+        };
+        let limit = usize::try_from(request.limit).unwrap_or(PAGE_SIZE_MAX).clamp(1, PAGE_SIZE_MAX);
+        let positions = member.state.read();
+        let page = positions.page(topic.as_ref(), consumer.as_ref(), after, limit);
+        let subscriptions = page.subscriptions.into_iter().map(convert::encode_summary).collect();
+        let more = page.next_after.is_some();
+        let (scanned_topic, scanned_consumer) =
+            page.next_after.map(|(topic, consumer)| (topic.into(), consumer.into())).unwrap_or_default();
+        Ok(PositionListResponse { subscriptions, more, scanned_topic, scanned_consumer })
+    }
+}
+
+impl PositionServer {
+    pub(crate) fn new(ctx: NodeContext, groups: Arc<PositionGroups>) -> Self {
+        Self { ctx, groups }
+    }
+
+    /// Checks the caller's envelope, and returns the time by which the handler must respond.
+    fn admit(&self, context: &CallContext, envelope: Option<&Envelope>) -> Result<Instant, PositionError> {
+        self.ctx.check_envelope(envelope).map_err(PositionError::Envelope)?;
+        Ok(context.deadline - RESPONSE_MARGIN)
+    }
+
+    async fn commit(&self, request: CommitRequest, until: Instant) -> Result<CommitResponse, PositionError> {
+        let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
+        let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
+        let entry = Entry::Commit(Commit {
+            topic_id,
+            consumer: consumer.clone(),
+            instance: request.instance,
+            generation: Generation(request.generation),
+            fencing_token: FencingToken(request.fencing_token),
+            acknowledged: convert::ranges(&request.acknowledged)?,
+            counts: convert::counts(&request.delivery_counts)?,
+            released: convert::ranges(&request.released)?,
+            dead_letter_keys: dead_letter_keys(&request.dead_letter_keys)?,
+        });
+        let subscription = match self.groups.propose(member, "commit", &entry, until).await? {
+            ApplyResult::Committed => None,
+            ApplyResult::Fenced(subscription) => Some(convert::encode_summary(&subscription)),
+            ApplyResult::NotFound => return Err(self.reject("commit", PositionError::NotFound)),
+            ApplyResult::TooManyRanges => return Err(self.reject("commit", PositionError::TooManyRanges)),
+            other => return Err(PositionError::Unexpected(Box::new(other))),
+        };
+        self.groups
+            .metrics
+            .record_proposal("commit", if subscription.is_none() { "committed" } else { "rejected" });
+        // The revision is read from the current state and not from this entry, so it is as recent as this
+        // voter.
+        let revision = member.state.read().find(topic_id, &consumer).map_or(0, |current| current.revision);
+        Ok(CommitResponse { committed: subscription.is_none(), subscription, revision })
+    }
+
+    /// Counts a rejected proposal and returns `error`.
+    fn reject(&self, call: &'static str, error: PositionError) -> PositionError {
+        self.groups.metrics.record_proposal(call, "rejected");
+        error
+    }
+}
+
+fn at_most(field: &'static str, count: usize, max: usize) -> Result<(), PositionError> {
+    if count > max { Err(PositionError::TooMany { field, count, max }) } else { Ok(()) }
+}
+
+fn outcome(result: Result<CommitResponse, PositionError>) -> CommitOutcome {
+    let outcome = match result {
+        Ok(response) => Outcome::Response(response),
+        Err(error) => Outcome::Rejected(status::to_message(&error.into())),
+    };
+    CommitOutcome { outcome: Some(outcome) }
+}
