@@ -3,22 +3,21 @@
 mod calls;
 mod connecting;
 mod consuming;
-mod fakes;
 mod large;
 mod producers;
 mod streams;
 
 use std::time::Duration;
 
+use trunkline_testkit::fakes::FakeEndpoint;
 use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork};
 
 use crate::{Client, Endpoint, Endpoints, Options};
-use fakes::FakeServer;
 
 /// A client in nyc, and fake servers in nyc, mci and sea, which are 0, 33 and 70 ms away.
 struct Fixture {
     network: SimulatedNetwork,
-    servers: Vec<FakeServer>,
+    servers: Vec<FakeEndpoint>,
     client: Client,
 }
 
@@ -35,8 +34,10 @@ impl Fixture {
     fn with_options(options: Options) -> Self {
         let network = SimulatedNetwork::new(&Random::new(3));
         network.apply_map(&MapBuilder::three_datacenters().build());
-        let servers: Vec<_> = ["sea", "mci", "nyc"].map(|name| FakeServer::start(&network, name)).into();
-        let endpoint = |server: &FakeServer| Endpoint {
+        let servers: Vec<_> = ["sea", "mci", "nyc"]
+            .map(|name| FakeEndpoint::start(&network, name, &format!("{name}-server:7001")))
+            .into();
+        let endpoint = |server: &FakeEndpoint| Endpoint {
             datacenter: server.datacenter.clone(),
             address: server.address.clone(),
         };
@@ -46,7 +47,7 @@ impl Fixture {
         Self { network, servers, client }
     }
 
-    fn server(&self, datacenter: &str) -> &FakeServer {
+    fn server(&self, datacenter: &str) -> &FakeEndpoint {
         self.servers.iter().find(|server| server.datacenter == datacenter).expect("one of the three")
     }
 

@@ -147,7 +147,7 @@ pub fn node(role: Role, datacenter: &DatacenterName, number: u16) -> Node {
 }
 
 /// One incarnation of a node on a simulated network.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct SimulatedNode {
     /// The context to pass to the node's service.
     pub ctx: NodeContext,

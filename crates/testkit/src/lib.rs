@@ -11,6 +11,7 @@
 //! - [`storage`]: an in-memory storage port. A crash loses a random suffix of the unsynced writes.
 //! - [`faulty_storage`]: a storage wrapper that fails writes, is full, or reports corruption.
 //! - [`consensus`]: an in-memory consensus port that applies entries to all members immediately.
+//! - [`fakes`]: fake stores, voters and public endpoints.
 //! - [`hooks`]: hooks that wrap a node's ports.
 //! - [`mutants`]: deliberately injected bugs, built on those hooks.
 //! - [`traces`]: records the spans that nodes start.
@@ -21,6 +22,7 @@
 
 pub mod client;
 pub mod consensus;
+pub mod fakes;
 pub mod faulty_storage;
 pub mod fixture;
 pub mod hooks;

@@ -1,7 +1,6 @@
 //! Test fixture: a real push server with fake stores and voters on a simulated network.
 
 mod backlogs;
-mod fakes;
 mod large;
 mod producers;
 mod pushing;
@@ -9,7 +8,6 @@ mod streaming;
 mod topic_calls;
 mod traces;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::registry::Registry;
@@ -17,6 +15,7 @@ use tokio::time::Instant;
 use trunkline_placement::{replicas, replicas_in};
 use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::Shutdown;
+use trunkline_testkit::fakes::{FakeStore, FakeTopics};
 use trunkline_testkit::fixture::node;
 use trunkline_testkit::{MapBuilder, Random, RecordedTraces, SimulatedNetwork, SimulatedNode};
 use trunkline_types::{ClusterMap, Role, TopicName};
@@ -24,14 +23,13 @@ use trunkline_wire::v1::{AckLevel, Message, PushRequest, PushResponse, push_serv
 use trunkline_wire::{Code, Status};
 
 use crate::{Options, start};
-use fakes::{FakeStore, TopicTable, listen_voter};
 
 /// A cluster of three datacenters. The push server and its client are in nyc.
 struct Cluster {
     map: ClusterMap,
     network: SimulatedNetwork,
     stores: Vec<FakeStore>,
-    table: Arc<TopicTable>,
+    topics: FakeTopics,
     voters: Vec<SimulatedNode>,
     server: SimulatedNode,
     client: Network,
@@ -49,11 +47,13 @@ impl Cluster {
         let map = MapBuilder::three_datacenters().build();
         let network = SimulatedNetwork::new(&Random::new(7));
         network.apply_map(&map);
-        let table = Arc::new(TopicTable::default());
-        let stores: Vec<_> =
-            map.nodes_of(Role::MessageStore).map(|node| FakeStore::start(&network, &map, node, 1)).collect();
+        let topics = FakeTopics::new(&map);
+        let nodes = |role| map.nodes_of(role).map(|node| SimulatedNode::start(&network, &map, node, 1));
+        let stores: Vec<_> = nodes(Role::MessageStore).map(|node| FakeStore::start(node, &topics)).collect();
+        // Lookups reach the voters, unless a test adds the topic to a store.
+        stores.iter().for_each(FakeStore::forget_topics);
         let voters: Vec<_> =
-            map.nodes_of(Role::MessageId).map(|node| listen_voter(&network, &map, node, &table)).collect();
+            nodes(Role::MessageId).inspect(|node| node.listen(topics.voter(&node.ctx))).collect();
         let mut server = SimulatedNode::start(&network, &map, &node(Role::Push, &"nyc".into(), 1), 1);
         let traces = RecordedTraces::default();
         server.ctx.traces = traces.for_node("push");
@@ -65,7 +65,8 @@ impl Cluster {
         let process = network.process("client", &"nyc".into());
         let client = network.network(&process);
         let drained = service.drained;
-        let cluster = Self { map, network, stores, table, voters, server, client, traces, shutdown, drained };
+        let cluster =
+            Self { map, network, stores, topics, voters, server, client, traces, shutdown, drained };
         // Wait until the links are up.
         while !(service.ready)() {
             tokio::time::sleep(Duration::from_millis(1)).await;

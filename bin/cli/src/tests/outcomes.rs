@@ -5,6 +5,8 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn exit_codes_distinguish_usage_errors() {
     let fixture = Fixture::new();
+    let error = Some(to_message(&unavailable(reason::LEVEL_NOT_REACHED, "ORDERED was not reached")));
+    fixture.server.script_results([PushResult { error, message_id: 0, ..result(0) }]);
     let (exit, out, err) = fixture.run("push late hello --json").await;
     assert_eq!(exit, Exit::Failed);
     assert_eq!(
@@ -16,6 +18,7 @@ async fn exit_codes_distinguish_usage_errors() {
     let (exit, _, err) = fixture.run("push orders hello --dc lax").await;
     assert_eq!(exit, Exit::Usage);
     assert_eq!(err, "trunkline: there is no endpoint of datacenter \"lax\"; there are nyc, mci, sea\n");
+    fixture.server.fail_calls([failed_precondition(reason::NOT_SUBSCRIBED, "call Subscribe first")]);
     let (exit, _, err) = fixture.run("pop orders nobody").await;
     assert_eq!(
         (exit, err.as_str()),

@@ -11,11 +11,11 @@ async fn pop_acks_before_exit() {
                  \"push_time\":\"1970-01-01T00:00:00Z\",\"attempt\":1}";
     assert_eq!(out.lines().next(), Some(first));
     assert_eq!(out.lines().count(), 3);
-    let acked = fixture.state.lock().expect("not poisoned").acked.clone();
+    let acked = fixture.acked();
     assert_eq!(acked, [[1], [2], [3]].map(|token| Bytes::from(token.to_vec())));
     let (_, out, err) = fixture.run("pop orders billing --no-ack").await;
     assert_eq!((out.lines().count(), err.as_str()), (1, ""));
-    assert_eq!(fixture.state.lock().expect("not poisoned").acked.len(), 3);
+    assert_eq!(fixture.acked().len(), 3);
 }
 
 /// Simulates Ctrl-C after one second.
@@ -26,11 +26,12 @@ fn interrupt_soon(context: &mut Context) {
 #[tokio::test(start_paused = true)]
 async fn consume_acks_only_printed_messages() {
     let fixture = Fixture::new();
+    fixture.subscription.push(1..=10);
     let (exit, out, err) = fixture.run("consume orders billing --max 3 --json").await;
     assert_eq!((exit, out.lines().count(), err.as_str()), (Exit::Done, 3, ""));
-    let acked = fixture.state.lock().expect("not poisoned").acked.clone();
+    let acked = fixture.subscription.with(|state| Vec::from_iter(state.acked.clone()));
     assert_eq!(acked, [[1], [2], [3]].map(|token| Bytes::from(token.to_vec())));
-    let delivered = fixture.state.lock().expect("not poisoned").pops;
+    let delivered = 10 - fixture.subscription.with(|state| state.waiting.len());
     assert_eq!(delivered, 3, "in IMMEDIATE any more would be lost");
     let (exit, _, err) = fixture.run("consume orders nobody").await;
     assert_eq!((exit, err.contains("call Subscribe first")), (Exit::Failed, true), "{err}");
@@ -39,20 +40,22 @@ async fn consume_acks_only_printed_messages() {
 #[tokio::test(start_paused = true)]
 async fn interrupt_waits_for_ack() {
     let fixture = Fixture::new();
-    let (exit, _, err) = fixture.run_with("pop orders slow --json", interrupt_soon).await;
+    fixture.server.set_delay(Duration::from_secs(2));
+    let (exit, _, err) = fixture.run_with("pop orders billing --json", interrupt_soon).await;
     assert_eq!((exit, err.as_str()), (Exit::Interrupted, ""));
-    assert_eq!(fixture.state.lock().expect("not poisoned").acked, [vec![1]]);
+    assert_eq!(fixture.acked(), [vec![1]]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn interrupt_acks_printed_messages() {
     let fixture = Fixture::new();
-    let (exit, out, err) = fixture.run_with("pop orders stuck --max 5 --json", interrupt_soon).await;
+    fixture.server.stall_acking_pops();
+    let (exit, out, err) = fixture.run_with("pop orders billing --max 5 --json", interrupt_soon).await;
     assert_eq!((exit, exit.code(), out.lines().count(), err.as_str()), (Exit::Interrupted, 130, 2, ""));
-    assert_eq!(fixture.state.lock().expect("not poisoned").acked, [vec![1], vec![2]]);
-    let (exit, out, _) = fixture.run_with("pop orders stuck --max 5 --no-ack", interrupt_soon).await;
+    assert_eq!(fixture.acked(), [vec![1], vec![2]]);
+    let (exit, out, _) = fixture.run_with("pop orders billing --max 5 --no-ack", interrupt_soon).await;
     assert_eq!((exit, out.lines().count()), (Exit::Done, 2), "--no-ack finishes before the interrupt");
-    assert_eq!(fixture.state.lock().expect("not poisoned").acked.len(), 2);
+    assert_eq!(fixture.acked().len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -62,13 +65,16 @@ async fn closed_output_releases_unprinted_messages() {
         .run_with("pop orders billing --max 2", |context| context.stdout = Box::new(ClosingOutput(1)))
         .await;
     assert_eq!((exit, err.as_str()), (Exit::Done, ""));
-    assert_eq!(fixture.state.lock().expect("not poisoned").acked, [vec![1]], "only what was printed");
-    assert_eq!(fixture.state.lock().expect("not poisoned").released, [vec![2]]);
+    assert_eq!(fixture.acked(), [vec![1]], "only what was printed");
+    assert_eq!(fixture.server.released(), [vec![2]]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn consume_fails_if_an_ack_fails() {
-    let (exit, out, err) = Fixture::new().run("consume orders deleted --max 1").await;
+    let fixture = Fixture::new();
+    fixture.subscription.push([1]);
+    fixture.subscription.with(|state| state.rejects_acks = true);
+    let (exit, out, err) = fixture.run("consume orders billing --max 1").await;
     assert_eq!((exit, out.lines().count()), (Exit::Failed, 1));
     assert!(err.contains("printed messages may be redelivered"), "{err}");
 }

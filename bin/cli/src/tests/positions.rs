@@ -1,6 +1,7 @@
 //! Commands that show or change a consumer's position.
 
 use prost_types::Duration as Seconds;
+use trunkline_testkit::fakes::delivery;
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::v1::start_position::At;
 use trunkline_wire::v1::{
@@ -38,8 +39,6 @@ type RequestLog = Arc<Mutex<Vec<String>>>;
 
 /// Returns a fake server with subscriptions, and its request log.
 fn start_server() -> (Fixture, RequestLog) {
-    let network = SimulatedNetwork::new(&Random::new(5));
-    let process = network.process("server", &"nyc".into());
     let requests = RequestLog::default();
     let record = |requests: &RequestLog, entry: String| requests.lock().expect("not poisoned").push(entry);
     let [seek, update, delete, read] = std::array::from_fn(|_| requests.clone());
@@ -87,12 +86,13 @@ fn start_server() -> (Fixture, RequestLog) {
             let next = request.from.max(1) + messages.len() as u64;
             async move { Ok(ReadResponse { messages, next, watermark: 99, ..Default::default() }) }
         });
-    network.listen(&process, "127.0.0.1:7101", router);
-    (Fixture { network, state: Arc::default() }, requests)
+    let fixture = Fixture::new();
+    fixture.server.add_routes(&fixture.network, router);
+    (fixture, requests)
 }
 
 fn received(id: u64) -> ReceivedMessage {
-    delivery(id).message.expect("it has one")
+    delivery(u8::try_from(id).expect("a small ID")).message.expect("it has one")
 }
 
 fn take(requests: &RequestLog) -> Vec<String> {

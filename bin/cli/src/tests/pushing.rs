@@ -4,13 +4,18 @@ use std::io::Cursor;
 
 use super::*;
 
+fn rejected() -> PushResult {
+    PushResult { error: Some(to_message(&invalid("messages[0].payload", "is bad"))), ..PushResult::default() }
+}
+
 #[tokio::test(start_paused = true)]
 async fn push_prints_id_and_receipt() {
     let fixture = Fixture::new();
+    fixture.server.script_results([result(6), result(6)]);
     let (exit, out, err) = fixture.run("push orders hello --json --attribute kind=order --key k").await;
     assert_eq!((exit, err.as_str()), (Exit::Done, ""));
     assert_eq!(out, "{\"topic\":\"orders\",\"receipt\":\"r6\",\"message_id\":7}\n");
-    let pushed = fixture.state.lock().expect("not poisoned").pushed[0].clone();
+    let pushed = fixture.server.messages()[0].clone();
     assert_eq!((&pushed.payload[..], pushed.key.as_str()), (&b"hello"[..], "k"));
     assert_eq!(pushed.attributes["kind"], "order");
     assert_eq!((pushed.producer_id.len(), pushed.producer_sequence), (16, 1), "generated");
@@ -21,9 +26,10 @@ async fn push_prints_id_and_receipt() {
 #[tokio::test(start_paused = true)]
 async fn push_reports_duplicates() {
     let fixture = Fixture::new();
+    fixture.server.script_results(vec![PushResult { duplicate: true, ..result(6) }; 2]);
     let (_, out, _) = fixture.run("push again hello --producer billing-1 --sequence 7").await;
     assert_eq!(out, "pushed to again as message 7 (a duplicate of an earlier push)\nreceipt r6\n");
-    let pushed = fixture.state.lock().expect("not poisoned").pushed[0].clone();
+    let pushed = fixture.server.messages()[0].clone();
     assert_eq!((&pushed.producer_id[..9], pushed.producer_sequence), (&b"billing-1"[..], 7));
     let (_, out, _) = fixture.run("push again hello --producer billing-1 --sequence 7 --json").await;
     assert_eq!(out, "{\"topic\":\"again\",\"receipt\":\"r6\",\"message_id\":7,\"duplicate\":true}\n");
@@ -32,6 +38,7 @@ async fn push_reports_duplicates() {
 #[tokio::test]
 async fn lines_report_results_in_order() {
     let fixture = Fixture::new();
+    fixture.server.script_results([result(0), rejected(), result(2)]);
     let input =
         |context: &mut Context| context.stdin = Some(Box::new(Cursor::new(b"one\nbad\ntwo\n".to_vec())));
     let (exit, out, err) = fixture.run_with("push orders --lines --json", input).await;
@@ -66,12 +73,13 @@ async fn oversized_line_fails_alone() {
         "trunkline: line 2: large.payload_bytes is 100000001, at most 100000000 are allowed \
          (INVALID_ARGUMENT); not stored\ntrunkline: 1 of 3 messages failed\n"
     );
-    assert_eq!(fixture.state.lock().expect("not poisoned").pushed.len(), 2);
+    assert_eq!(fixture.server.messages().len(), 2);
 }
 
 #[tokio::test]
 async fn closed_output_neither_stops_nor_hides_pushes() {
     let fixture = Fixture::new();
+    fixture.server.script_results([result(0), result(1), rejected()]);
     let prepare = |context: &mut Context| {
         context.stdin = Some(Box::new(Cursor::new(b"one\ntwo\nbad\n".to_vec())));
         context.stdout = Box::new(ClosingOutput(0));

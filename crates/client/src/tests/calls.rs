@@ -182,13 +182,13 @@ async fn subscriber_resends_unconfirmed_tokens() {
     subscriber.pop(1, Duration::ZERO).await.expect("popped");
     fixture.server("nyc").fail_calls([unavailable(reason::NO_QUORUM, "lost")]);
     subscriber.pop(1, Duration::ZERO).await.expect("popped elsewhere");
-    assert_eq!(fixture.server("nyc").previous(), [vec![], vec![bytes::Bytes::from(vec![1])]]);
-    assert_eq!(fixture.server("mci").previous(), [[bytes::Bytes::from(vec![1])]], "the token is resent");
+    assert_eq!(fixture.server("nyc").pop_tokens(), [vec![], vec![bytes::Bytes::from(vec![1])]]);
+    assert_eq!(fixture.server("mci").pop_tokens(), [[bytes::Bytes::from(vec![1])]], "the token is resent");
     subscriber.ack().await.expect("acknowledged");
     subscriber.pop(1, Duration::ZERO).await.expect("popped");
     let acked: Vec<_> = ["nyc", "mci"].iter().flat_map(|name| fixture.server(name).acked()).collect();
     assert_eq!(acked.len(), 1);
-    let last = fixture.server("nyc").previous().pop().expect("one");
+    let last = fixture.server("nyc").pop_tokens().pop().expect("one");
     assert!(last.is_empty(), "acknowledged tokens are not resent");
 }
 
@@ -201,7 +201,7 @@ async fn subscriber_drops_tokens_of_deleted_topic() {
     let expired = failed_precondition(reason::DELIVERY_EXPIRED, "of a topic that was deleted");
     fixture.server("nyc").fail_calls([expired]);
     subscriber.pop(1, Duration::ZERO).await.expect("popped");
-    let token_counts: Vec<usize> = fixture.server("nyc").previous().iter().map(Vec::len).collect();
+    let token_counts: Vec<usize> = fixture.server("nyc").pop_tokens().iter().map(Vec::len).collect();
     assert_eq!(token_counts, [0, 1, 0], "the stale token is sent only once");
     let gone = failed_precondition(reason::NOT_SUBSCRIBED, "the subscription went with the topic");
     fixture.server("nyc").fail_calls([gone]);
@@ -237,7 +237,7 @@ async fn expired_ack_is_not_retried() {
     let rejected = subscriber.ack().await.expect_err("too late");
     assert_eq!(reason_of(&rejected).as_deref(), Some(reason::DELIVERY_EXPIRED));
     subscriber.pop(1, Duration::ZERO).await.expect("popped");
-    assert!(fixture.server("nyc").previous().concat().is_empty(), "its tokens are forgotten");
+    assert!(fixture.server("nyc").pop_tokens().concat().is_empty(), "its tokens are forgotten");
 }
 
 #[tokio::test(start_paused = true)]

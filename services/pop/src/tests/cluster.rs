@@ -1,89 +1,24 @@
 //! A simulated cluster of three datacenters, with real pop servers and position groups, and fake stores and
 //! message-id nodes.
 
-mod appends;
 mod calls;
-mod stores;
-mod topics;
-mod voters;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::registry::Registry;
-use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::{CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
-use trunkline_runtime::metadata::Feed;
 use trunkline_runtime::{Service, Shutdown};
+use trunkline_testkit::fakes::{AppendBehavior, FakeStore, FakeTopics};
 use trunkline_testkit::fixture::node;
 use trunkline_testkit::{MapBuilder, MemoryCluster, Random, SimulatedNetwork, SimulatedNode};
-use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Role, TopicId, TopicName, checksum, hash64};
-use trunkline_wire::internal::{ChunkedPayload, Record};
+use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Role, TopicName, hash64};
 use trunkline_wire::method::Unary;
 use trunkline_wire::{Message, Status, v1};
 
 use crate::Options;
-
-/// The chunk size of large payloads, in bytes.
-pub(super) const CHUNK: usize = 10;
-
-fn chunked(payload: &[u8]) -> ChunkedPayload {
-    let chunks = payload.chunks(CHUNK).map(checksum).collect();
-    let (bytes, chunk_bytes) = (payload.len() as u64, u32::try_from(CHUNK).unwrap());
-    ChunkedPayload { bytes, chunk_bytes, checksum: checksum(payload), chunks }
-}
-
-/// The topics, injected faults and request counters of the fake nodes.
-#[derive(Default)]
-struct BackendState {
-    ids: BTreeMap<String, TopicId>,
-    records: BTreeMap<TopicId, Vec<Record>>,
-    deleted: BTreeSet<TopicId>,
-    /// The commit time of each message, by topic.
-    times: BTreeMap<TopicId, Vec<u64>>,
-    /// The current commit time.
-    commit_time_ms: u64,
-    /// Lagging stores, each with the highest ID that it can serve. They still know of the higher IDs.
-    lagging: BTreeMap<String, u64>,
-    /// The (store, message ID) pairs whose record is corrupt.
-    corrupt: BTreeSet<(String, u64)>,
-    /// The message ID that all stores report as lost.
-    declared_lost: Option<u64>,
-    /// The number of reads, by store.
-    reads: BTreeMap<String, u64>,
-    /// The number of topic lookups by name at voters.
-    finds: u64,
-    /// The payloads of large messages.
-    payloads: BTreeMap<(TopicId, u64), Vec<u8>>,
-    /// The uploaded payloads. Upload IDs start at 1.
-    uploads: Vec<Vec<u8>>,
-    /// Stores that fail, each with the number of chunks that it sends first.
-    chunks_before_failure: BTreeMap<String, u32>,
-    /// The traceparents of reads that had one.
-    traced_reads: Vec<String>,
-    /// Whether appends with a producer ID are rejected with `PRODUCER_LIMIT`.
-    at_producer_limit: bool,
-    rejects_appends: bool,
-    /// The lowest unexpired ID of each trimmed topic.
-    earliest: BTreeMap<TopicId, u64>,
-}
-
-/// The shared state behind all fake stores and message-id nodes.
-#[derive(Clone)]
-pub(super) struct FakeBackend {
-    data: Arc<Mutex<BackendState>>,
-    changed: watch::Sender<u64>,
-    /// Shared by all message-id nodes. `changed` serves as the Raft index of every ordering group.
-    feed: Feed,
-}
-
-impl FakeBackend {
-    fn with<T>(&self, action: impl FnOnce(&mut BackendState) -> T) -> T {
-        action(&mut self.data.lock().unwrap())
-    }
-}
 
 /// The client's end of a Consume stream.
 pub(super) struct ConsumeClient {
@@ -103,7 +38,8 @@ pub(super) struct TestCluster {
     pub(super) map: ClusterMap,
     pub(super) network: SimulatedNetwork,
     pub(super) memory: MemoryCluster,
-    pub(super) backend: FakeBackend,
+    pub(super) topics: FakeTopics,
+    stores: BTreeMap<String, FakeStore>,
     pub(super) nodes: BTreeMap<String, SimulatedNode>,
     pub(super) pops: BTreeMap<String, PopServer>,
     pub(super) caller: Network,
@@ -125,11 +61,8 @@ impl TestCluster {
         // Latency from the client to the pop server is irrelevant in these tests.
         let caller = network.network(&caller_process);
         let mut cluster = Self {
-            backend: FakeBackend {
-                data: Arc::default(),
-                changed: watch::Sender::new(0),
-                feed: Feed::default(),
-            },
+            topics: FakeTopics::new(&map),
+            stores: BTreeMap::new(),
             memory: MemoryCluster::new(&map),
             nodes: BTreeMap::new(),
             pops: BTreeMap::new(),
@@ -158,8 +91,10 @@ impl TestCluster {
     async fn start_node(&mut self, node: &Node) {
         let started = SimulatedNode::start(&self.network, &self.map, node, 1);
         match node.role {
-            Role::MessageStore => started.listen(self.backend.store(&started.ctx)),
-            Role::MessageId => started.listen(self.backend.voter(&started.ctx)),
+            Role::MessageStore => {
+                self.stores.insert(node.name.clone(), FakeStore::start(started.clone(), &self.topics));
+            }
+            Role::MessageId => started.listen(self.topics.voter(&started.ctx)),
             _ => {
                 let consensus = Arc::new(self.memory.consensus(node.id));
                 let mut metrics = Registry::default();
@@ -204,6 +139,25 @@ impl TestCluster {
         let bucket = TopicName::new(topic).unwrap().bucket(self.map.buckets);
         let ranked = trunkline_placement::replicas_in(&self.map, bucket, &datacenter.into());
         ranked.into_iter().map(|node| node.name.clone()).collect()
+    }
+
+    pub(super) fn store(&self, name: &str) -> &FakeStore {
+        &self.stores[name]
+    }
+
+    /// Sets how all stores respond to appends.
+    pub(super) fn set_append_behavior(&self, behavior: &AppendBehavior) {
+        self.stores.values().for_each(|store| store.set_behavior(behavior.clone()));
+    }
+
+    /// Returns the number of reads at all stores.
+    pub(super) fn reads(&self) -> usize {
+        self.stores.values().map(|store| store.reads().len()).sum()
+    }
+
+    /// Returns the traceparents of the reads that had one.
+    pub(super) fn traced_reads(&self) -> Vec<String> {
+        self.stores.values().flat_map(FakeStore::reads).filter(|trace| !trace.is_empty()).collect()
     }
 
     /// Returns the number of requests that were sent to the method `path`.

@@ -9,7 +9,7 @@ const CONSUMERS: usize = 40;
 /// Creates [`CONSUMERS`] subscriptions and pops two messages from each. Returns each consumer's name and
 /// tokens.
 async fn subscribe_and_pop(cluster: &TestCluster) -> Vec<(String, Vec<bytes::Bytes>)> {
-    cluster.push("t", 3);
+    cluster.topics.push("t", 3);
     let mut popped = Vec::new();
     for number in 0..CONSUMERS {
         let consumer = format!("c{number}");

@@ -56,7 +56,7 @@ async fn consume_honors_credit_and_confirms_acks() {
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     let mut consumer = cluster.consume("nyc", start(), 3).await;
     assert!(consumer.is_idle().await);
-    cluster.push("t", 10);
+    cluster.topics.push("t", 10);
     let first = consumer.deliveries().await;
     assert_eq!(ids(&first), [1, 2, 3]);
     assert!(consumer.is_idle().await, "no credit is left");
@@ -64,7 +64,7 @@ async fn consume_honors_credit_and_confirms_acks() {
     assert_eq!(consumer.response().await.acked, tokens(&first));
     consumer.credit(100).await;
     assert_eq!(ids(&consumer.deliveries().await), (4..=10).collect::<Vec<_>>());
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     assert_eq!(ids(&consumer.deliveries().await), [11]);
     assert_eq!(cluster.describe("sea").await.unwrap().0.position, 3);
 }
@@ -73,7 +73,7 @@ async fn consume_honors_credit_and_confirms_acks() {
 async fn consume_honors_byte_credit() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.push_keys("t", &["key"; 9]);
+    cluster.topics.push_keys("t", &["key"; 9]);
     let mut consumer = cluster.consume("nyc", start(), 1).await;
     let first = consumer.deliveries().await.remove(0);
     let message_bytes = crate::memory::content_bytes(&first.message.unwrap().message.unwrap());
@@ -101,7 +101,7 @@ async fn consume_honors_byte_credit() {
 async fn keys_move_when_client_disconnects() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.push_keys("t", &["a", "b", "a", "b", "a", ""]);
+    cluster.topics.push_keys("t", &["a", "b", "a", "b", "a", ""]);
     let mut first_client = cluster.consume("nyc", start(), 1).await;
     assert_eq!(ids(&first_client.deliveries().await), [1]);
     let mut other = cluster.consume("sea", start(), 100).await;
@@ -127,7 +127,7 @@ async fn keys_move_when_client_disconnects() {
 async fn consume_rejects_invalid_acks_individually() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 4);
+    cluster.topics.push("t", 4);
     let mut consumer = cluster.consume("nyc", start(), 4).await;
     let got = tokens(&consumer.deliveries().await);
     let delay = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
@@ -169,7 +169,7 @@ async fn consume_rejects_invalid_acks_individually() {
 async fn stream_survives_dispatcher_changes() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     let with_n = tokens(&cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap());
     let mut consumer = cluster.consume("sea", start(), 1_000).await;
     let mut got = Vec::new();
@@ -179,7 +179,7 @@ async fn stream_survives_dispatcher_changes() {
             assert_eq!(datacenter, "nyc", "client n has an outstanding delivery");
             ack(&cluster, "sea", &with_n).await.unwrap();
         }
-        cluster.push("t", 1);
+        cluster.topics.push("t", 1);
         let deliveries = consumer.deliveries().await;
         got.extend(ids(&deliveries));
         consumer.ack(tokens(&deliveries)).await;
@@ -196,7 +196,7 @@ async fn stream_survives_dispatcher_changes() {
     // A server that cannot reach the dispatcher takes over, and the stream follows.
     cluster.pop("mci", "m", Vec::new(), 1, 0).await.unwrap();
     cluster.network.heal_all();
-    cluster.push("t", 3);
+    cluster.topics.push("t", 3);
     while !got.contains(&28) {
         let deliveries = consumer.deliveries().await;
         got.extend(ids(&deliveries));
@@ -210,12 +210,12 @@ async fn stream_survives_dispatcher_changes() {
 async fn stop_clears_credit_and_keeps_deliveries() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     let mut consumer = cluster.consume("nyc", start(), 100).await;
     let outstanding = tokens(&consumer.deliveries().await);
     consumer.send(v1::ConsumeRequest { stop: true, ..Default::default() }).await;
     assert!(consumer.is_idle().await);
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     assert!(consumer.is_idle().await);
     assert_eq!(
         ids(&cluster.pop("nyc", "n", Vec::new(), 9, 0).await.unwrap()),
@@ -224,7 +224,7 @@ async fn stop_clears_credit_and_keeps_deliveries() {
     );
     consumer.ack(outstanding.clone()).await;
     assert_eq!(consumer.response().await.acked, outstanding);
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     consumer
         .send(v1::ConsumeRequest { credit_messages: 1, credit_bytes: 1 << 10, ..Default::default() })
         .await;
@@ -235,7 +235,7 @@ async fn stop_clears_credit_and_keeps_deliveries() {
 async fn deliveries_survive_server_drain() {
     let mut cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 6);
+    cluster.topics.push("t", 6);
     cluster.pop("sea", "s", Vec::new(), 1, 0).await.unwrap();
     let mut consumer = cluster.consume("nyc", start(), 3).await;
     let outstanding = consumer.deliveries().await;
@@ -275,7 +275,7 @@ async fn sharded_stream_gets_only_its_keys() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     let keys: Vec<String> = (0..40).map(|key| key.to_string()).collect();
-    cluster.push_keys("t", &keys.iter().map(String::as_str).collect::<Vec<_>>());
+    cluster.topics.push_keys("t", &keys.iter().map(String::as_str).collect::<Vec<_>>());
     let mut got = Vec::new();
     for member in 0..2 {
         let key_shard = Some(v1::KeyShard { index: member, count: 2 });
@@ -297,18 +297,18 @@ async fn sharded_stream_gets_only_its_keys() {
 #[tokio::test(start_paused = true)]
 async fn consume_reads_without_subscription() {
     let cluster = TestCluster::new().await;
-    cluster.push("t", 10);
+    cluster.topics.push("t", 10);
     let from = |from| v1::ConsumeStart { consumer: String::new(), from, ..start() };
     let mut reader = cluster.consume("sea", from(4), 3).await;
     let first = reader.deliveries().await;
     assert_eq!((ids(&first), first[0].token.len()), (vec![4, 5, 6], 0));
     reader.credit(100).await;
     assert_eq!(ids(&reader.deliveries().await), [7, 8, 9, 10]);
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     assert_eq!(ids(&reader.deliveries().await), [11]);
     reader.ack(vec![bytes::Bytes::from_static(b"x")]).await;
     assert_eq!(reader.end().await.message(), "acks have no meaning without a consumer");
-    cluster.trim("t", 8);
+    cluster.topics.trim("t", 8);
     let mut late = cluster.consume("sea", from(2), 1).await;
     let response = late.response().await;
     assert_eq!((response.expired[0].from, response.expired[0].to), (2, 8));
@@ -319,7 +319,7 @@ async fn consume_reads_without_subscription() {
 async fn open_stream_follows_seek() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.push_keys("t", &["a", "a", "b"]);
+    cluster.topics.push_keys("t", &["a", "a", "b"]);
     for at in ["nyc", "mci"] {
         let mut consumer = cluster.consume(at, start(), 100).await;
         let outstanding = consumer.deliveries().await;
@@ -345,13 +345,13 @@ async fn open_stream_follows_seek() {
 #[tokio::test(start_paused = true)]
 async fn reader_detects_recreated_topic() {
     let cluster = TestCluster::new().await;
-    cluster.push("t", 10);
+    cluster.topics.push("t", 10);
     let from = |from, topic_id| v1::ConsumeStart { consumer: String::new(), from, topic_id, ..start() };
     let mut reader = cluster.consume("sea", from(4, 0), 100).await;
     let topic_id = reader.response().await.topic_id;
     assert_ne!(topic_id, 0);
-    cluster.delete("t");
-    cluster.push("t", 3);
+    cluster.topics.delete("t");
+    cluster.topics.push("t", 3);
     assert_eq!(
         reader.end().await.code(),
         Code::NotFound,
@@ -368,7 +368,7 @@ async fn only_a_clean_stop_releases_deliveries() {
         let cluster = TestCluster::new().await;
         cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
         cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
-        cluster.push("t", 3);
+        cluster.topics.push("t", 3);
         let mut consumer = cluster.consume("sea", start(), 3).await;
         let outstanding = tokens(&consumer.deliveries().await);
         let (topic, name) = ("t".to_owned(), "c".to_owned());

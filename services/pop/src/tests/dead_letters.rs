@@ -1,6 +1,7 @@
 //! Dead-lettering of messages that are out of delivery attempts.
 
-use super::cluster::CHUNK;
+use trunkline_testkit::fakes::{AppendBehavior, CHUNK_BYTES};
+
 use super::modes::options;
 use super::*;
 
@@ -26,11 +27,11 @@ async fn fail_twice(cluster: &TestCluster, at: &str) {
 async fn exhausted_message_is_dead_lettered() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    assert_eq!(cluster.bodies("dead"), [], "the topic was created with the subscription");
-    cluster.push_keys("t", &["k", "k"]);
+    assert_eq!(cluster.topics.bodies("dead"), [], "the topic was created with the subscription");
+    cluster.topics.push_keys("t", &["k", "k"]);
     fail_twice(&cluster, "nyc").await;
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [2]);
-    let [dead_letter] = &cluster.bodies("dead")[..] else { panic!("one message") };
+    let [dead_letter] = &cluster.topics.bodies("dead")[..] else { panic!("one message") };
     assert_eq!((&dead_letter.payload[..], dead_letter.key.as_str()), (b"1".as_slice(), "k"));
     let attributes: Vec<_> =
         dead_letter.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
@@ -48,27 +49,27 @@ async fn exhausted_message_is_dead_lettered() {
 async fn dead_letter_keeps_large_payload() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    let large: Vec<u8> = (0..12 * CHUNK + 3).map(|at| u8::try_from(at % 251).expect("small")).collect();
-    cluster.push_large("t", &large);
-    cluster.fail_after_chunks(&cluster.stores("nyc", "t")[0], 2);
+    let large: Vec<u8> = (0..12 * CHUNK_BYTES + 3).map(|at| u8::try_from(at % 251).expect("small")).collect();
+    cluster.topics.push_large("t", &large);
+    cluster.store(&cluster.stores("nyc", "t")[0]).fail_after_chunks(2);
     for _ in 1..=2 {
         assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap().len(), 1);
         tokio::time::sleep(Duration::from_millis(2_100)).await;
     }
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), []);
-    let [dead_letter] = &cluster.bodies("dead")[..] else { panic!("one message") };
+    let [dead_letter] = &cluster.topics.bodies("dead")[..] else { panic!("one message") };
     assert_eq!(dead_letter.large.as_ref().map(|payload| payload.bytes), Some(large.len() as u64));
-    assert!(cluster.payload("dead", 1) == large);
+    assert!(cluster.topics.payload("dead", 1) == large);
 }
 
 #[tokio::test(start_paused = true)]
 async fn takeover_does_not_duplicate_dead_letter() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     fail_twice(&cluster, "nyc").await;
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap()), []);
-    while cluster.bodies("dead").is_empty() {
+    while cluster.topics.bodies("dead").is_empty() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     cluster.set_quorum(false);
@@ -79,14 +80,18 @@ async fn takeover_does_not_duplicate_dead_letter() {
     assert_eq!(ids(&cluster.pop("sea", "s", Vec::new(), 9, 1_000).await.unwrap()), []);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let position = cluster.describe("sea").await.unwrap().0.position;
-    assert_eq!((cluster.bodies("dead").len(), position), (1, 1), "the new dispatcher's push is deduplicated");
+    assert_eq!(
+        (cluster.topics.bodies("dead").len(), position),
+        (1, 1),
+        "the new dispatcher's push is deduplicated"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn dead_letter_push_waits_for_commit() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     let mut last = Vec::new();
     for _ in 0..2 {
         last = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap());
@@ -95,26 +100,29 @@ async fn dead_letter_push_waits_for_commit() {
     }
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 1_000).await.unwrap()), []);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(cluster.bodies("dead"), [], "no push before the commit");
+    assert_eq!(cluster.topics.bodies("dead"), [], "no push before the commit");
     cluster.pops["nyc"].node.process.crash();
     cluster.set_quorum(true);
     modes::ack(&cluster, "sea", &last).await.unwrap();
     assert_eq!(ids(&cluster.pop("sea", "s", Vec::new(), 9, 1_000).await.unwrap()), []);
-    assert_eq!((cluster.bodies("dead").len(), cluster.describe("sea").await.unwrap().0.position), (0, 1));
+    assert_eq!(
+        (cluster.topics.bodies("dead").len(), cluster.describe("sea").await.unwrap().0.position),
+        (0, 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn dead_letters_have_consecutive_sequences() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    cluster.push("t", 5);
+    cluster.topics.push("t", 5);
     let ack_tokens = tokens(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap());
     modes::ack(&cluster, "nyc", &ack_tokens[1..4]).await.unwrap();
     for id in [1, 5] {
         assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [id]);
     }
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 4_000).await.unwrap()), []);
-    let mut records = cluster.records("dead");
+    let mut records = cluster.topics.records("dead");
     records.sort_by_key(|dead_letter| dead_letter.producer_sequence);
     let [first, second] = &records[..] else { panic!("two dead letters") };
     assert_eq!(first.producer_id, second.producer_id);
@@ -125,42 +133,51 @@ async fn dead_letters_have_consecutive_sequences() {
 async fn dead_letters_bypass_producer_limit() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    cluster.reject_producers();
-    cluster.push("t", 1);
+    cluster.set_append_behavior(&AppendBehavior::RejectProducers);
+    cluster.topics.push("t", 1);
     fail_twice(&cluster, "nyc").await;
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 1_000).await.unwrap()), []);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!((cluster.bodies("dead").len(), cluster.describe("nyc").await.unwrap().0.position), (1, 1));
+    assert_eq!(
+        (cluster.topics.bodies("dead").len(), cluster.describe("nyc").await.unwrap().0.position),
+        (1, 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_push_blocks_no_other_messages() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    cluster.push("t", 2);
-    cluster.reject_appends(true);
+    cluster.topics.push("t", 2);
+    cluster.set_append_behavior(&AppendBehavior::Reject(status::disk_full("the disk is full")));
     fail_twice(&cluster, "nyc").await;
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [2]);
     assert_eq!(cluster.describe("nyc").await.unwrap().0.position, 0);
-    cluster.reject_appends(false);
+    cluster.set_append_behavior(&AppendBehavior::Normal);
     let waiting = cluster.pop("nyc", "b", Vec::new(), 9, 1_500);
     waiting.await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!((cluster.bodies("dead").len(), cluster.describe("nyc").await.unwrap().0.position), (1, 1));
+    assert_eq!(
+        (cluster.topics.bodies("dead").len(), cluster.describe("nyc").await.unwrap().0.position),
+        (1, 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn seek_allows_second_dead_letter() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     for expected in 1..=2 {
         tokio::time::sleep(Duration::from_secs(3)).await;
         cluster.seek("nyc", EARLIEST, "").await.unwrap();
         fail_twice(&cluster, "nyc").await;
         assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), []);
-        assert_eq!((cluster.bodies("dead").len(), expected), (expected, cluster.bodies("dead").len()));
+        assert_eq!(
+            (cluster.topics.bodies("dead").len(), expected),
+            (expected, cluster.topics.bodies("dead").len())
+        );
     }
 }
 
@@ -169,7 +186,7 @@ async fn update_adds_dead_letter_topic() {
     let cluster = TestCluster::new().await;
     let without = v1::SubscriptionOptions { dead_letter: None, ..with_dead_letters() };
     cluster.subscribe_with("nyc", "t", "c", without).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     fail_twice(&cluster, "nyc").await;
     let dead_letter = with_dead_letters().dead_letter;
     let with = v1::SubscriptionOptions { dead_letter, ..Default::default() };
@@ -179,7 +196,7 @@ async fn update_adds_dead_letter_topic() {
         [],
         "the message is out of attempts"
     );
-    assert_eq!(cluster.bodies("dead").len(), 1);
+    assert_eq!(cluster.topics.bodies("dead").len(), 1);
     let itself = Some(v1::DeadLetterPolicy { topic: "t".to_owned(), attempts: 2 });
     let itself = v1::SubscriptionOptions { dead_letter: itself, ..Default::default() };
     let error = cluster.update_to("sea", itself).await.unwrap_err();
@@ -190,7 +207,7 @@ async fn update_adds_dead_letter_topic() {
 async fn removing_dead_letter_topic_resumes_delivery() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     fail_twice(&cluster, "nyc").await;
     cluster.set_quorum(false);
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), []);
@@ -203,7 +220,7 @@ async fn removing_dead_letter_topic_resumes_delivery() {
     };
     cluster.call("nyc", pop_service::UPDATE_SUBSCRIPTION, &without, Duration::from_secs(10)).await.unwrap();
     let deliveries = cluster.pop("nyc", "a", Vec::new(), 9, 5_000).await.unwrap();
-    assert_eq!((ids(&deliveries), cluster.bodies("dead").len()), (vec![1], 0));
+    assert_eq!((ids(&deliveries), cluster.topics.bodies("dead").len()), (vec![1], 0));
     modes::ack(&cluster, "nyc", &tokens(&deliveries)).await.unwrap();
 }
 
@@ -222,16 +239,16 @@ async fn invalid_dead_letter_options_are_rejected() {
 #[tokio::test(start_paused = true)]
 async fn dead_letter_waits_for_missing_topic() {
     let cluster = TestCluster::with(crate::Options { auto_create_topics: false, ..Default::default() }).await;
-    cluster.push("t", 1);
-    cluster.push("dead", 0);
+    cluster.topics.push("t", 1);
+    cluster.topics.push("dead", 0);
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
-    cluster.delete("dead");
+    cluster.topics.delete("dead");
     fail_twice(&cluster, "nyc").await;
     let position_after_a_pop = async || {
         assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 8_000).await.unwrap()), []);
         cluster.describe("nyc").await.unwrap().0.position
     };
     assert_eq!(position_after_a_pop().await, 0);
-    cluster.push("dead", 0);
-    assert_eq!((position_after_a_pop().await, cluster.bodies("dead").len()), (1, 1));
+    cluster.topics.push("dead", 0);
+    assert_eq!((position_after_a_pop().await, cluster.topics.bodies("dead").len()), (1, 1));
 }

@@ -25,7 +25,7 @@ fn expired(response: &v1::PopResponse) -> Vec<(u64, u64)> {
 async fn expiry_opens_a_full_window() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.push("t", DELIVERY_WINDOW_MAX + 1);
+    cluster.topics.push("t", DELIVERY_WINDOW_MAX + 1);
     nack(&cluster, "nyc", &tokens(&pop(&cluster, 1, 0).await.deliveries), 3_600).await.unwrap();
     let mut highest = 0;
     while highest < DELIVERY_WINDOW_MAX {
@@ -34,7 +34,7 @@ async fn expiry_opens_a_full_window() {
         ack(&cluster, "nyc", &tokens(&deliveries)).await.unwrap();
     }
     assert_eq!(pop(&cluster, 1, 2).await.deliveries, []);
-    cluster.trim("t", 2);
+    cluster.topics.trim("t", 2);
     let trimmed = Instant::now();
     assert_eq!(expired(&pop(&cluster, 1, 9).await), [(1, 2)]);
     assert!(trimmed.elapsed() < Duration::from_secs(2), "{:?}", trimmed.elapsed());
@@ -44,9 +44,9 @@ async fn expiry_opens_a_full_window() {
 async fn prefetched_messages_expire() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.push("t", 10);
+    cluster.topics.push("t", 10);
     assert_eq!(ids(&pop(&cluster, 1, 0).await.deliveries), [1]);
-    cluster.trim("t", 10);
+    cluster.topics.trim("t", 10);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let response = pop(&cluster, 1, 0).await;
     assert_eq!((expired(&response), ids(&response.deliveries)), (vec![(2, 10)], vec![10]));

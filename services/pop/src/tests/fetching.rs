@@ -1,6 +1,7 @@
 //! Fetch, including failover between stores.
 
 use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_testkit::fakes::CHUNK_BYTES;
 use trunkline_testkit::fixture::node;
 use trunkline_types::{Role, checksum};
 use trunkline_wire::v1::pop_service::FETCH;
@@ -8,7 +9,7 @@ use trunkline_wire::v1::{FetchRequest, LargePayload};
 use trunkline_wire::{Code, Status};
 
 use super::EARLIEST;
-use super::cluster::{CHUNK, TestCluster};
+use super::cluster::TestCluster;
 
 /// Fetches message `id` from `first_chunk` on, and verifies each chunk's checksum. Returns the payload's
 /// description and the bytes.
@@ -19,7 +20,7 @@ async fn fetch(cluster: &TestCluster, id: u64, first_chunk: u32) -> Result<(Larg
     let request = FetchRequest { topic: "t".to_owned(), message_id: id, first_chunk };
     sender.send(&request).await.expect("the stream is open");
     let head = receiver.next().await?.expect("the first response arrives");
-    assert_eq!(head.chunk_bytes as usize, CHUNK);
+    assert_eq!(head.chunk_bytes as usize, CHUNK_BYTES);
     let mut bytes = Vec::new();
     while let Some(chunk) = receiver.next().await? {
         assert_eq!(checksum(&chunk.data), chunk.checksum);
@@ -36,28 +37,28 @@ fn payload(bytes: usize) -> Vec<u8> {
 async fn fetch_returns_large_payload() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.expect("subscribed");
-    let large = payload(12 * CHUNK + 3);
-    cluster.push_large("t", &large);
+    let large = payload(12 * CHUNK_BYTES + 3);
+    cluster.topics.push_large("t", &large);
     let deliveries = cluster.pop("nyc", "a", Vec::new(), 10, 1_000).await.expect("popped");
     let received = deliveries[0].message.as_ref().expect("a message");
     let expected = LargePayload { bytes: large.len() as u64, checksum: checksum(&large) };
     assert_eq!((received.large.as_ref(), received.message_id), (Some(&expected), 1));
     assert_eq!(fetch(&cluster, 1, 0).await.expect("fetched"), (expected, large.clone()));
-    assert_eq!(fetch(&cluster, 1, 12).await.expect("fetched").1, large[12 * CHUNK..]);
+    assert_eq!(fetch(&cluster, 1, 12).await.expect("fetched").1, large[12 * CHUNK_BYTES..]);
     assert_eq!(fetch(&cluster, 1, 13).await.expect("fetched").1, Vec::<u8>::new());
 }
 
 #[tokio::test(start_paused = true)]
 async fn fetch_fails_over_to_next_store() {
-    let large = payload(12 * CHUNK);
+    let large = payload(12 * CHUNK_BYTES);
     for fault in ["fails", "lacks", "corrupts"] {
         let cluster = TestCluster::new().await;
-        cluster.push_large("t", &large);
+        cluster.topics.push_large("t", &large);
         for store in cluster.stores("nyc", "t") {
             match fault {
-                "fails" => cluster.fail_after_chunks(&store, 2),
-                "lacks" => cluster.limit_watermark(&store, 0),
-                _ => cluster.corrupt(&store, 1),
+                "fails" => cluster.store(&store).fail_after_chunks(2),
+                "lacks" => cluster.store(&store).limit_watermark(0),
+                _ => cluster.store(&store).corrupt(1),
             }
         }
         assert_eq!(fetch(&cluster, 1, 0).await.expect(fault).1, large, "{fault}");
@@ -67,18 +68,18 @@ async fn fetch_fails_over_to_next_store() {
 #[tokio::test(start_paused = true)]
 async fn fetch_error_summarizes_all_stores() {
     let cluster = TestCluster::new().await;
-    cluster.push_large("t", &payload(5 * CHUNK));
-    cluster.push("t", 1);
+    cluster.topics.push_large("t", &payload(5 * CHUNK_BYTES));
+    cluster.topics.push("t", 1);
     assert_eq!(
         fetch(&cluster, 2, 0).await.expect_err("the message is not large").code(),
         Code::FailedPrecondition
     );
     assert_eq!(fetch(&cluster, 3, 0).await.expect_err("the message does not exist").code(), Code::NotFound);
     let all: Vec<String> = ["nyc", "mci", "sea"].iter().flat_map(|name| cluster.stores(name, "t")).collect();
-    all.iter().for_each(|store| cluster.corrupt(store, 1));
+    all.iter().for_each(|store| cluster.store(store).corrupt(1));
     let lost = fetch(&cluster, 1, 0).await.expect_err("all replicas are corrupt");
     assert_eq!(lost.code(), Code::DataLoss);
-    cluster.fail_after_chunks(&all[0], 0);
+    cluster.store(&all[0]).fail_after_chunks(0);
     assert_eq!(
         fetch(&cluster, 1, 0).await.expect_err("the failing store may have an intact copy").code(),
         Code::Unavailable

@@ -6,7 +6,7 @@ use super::*;
 async fn eight_remote_pops_move_dispatcher() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 100);
+    cluster.topics.push("t", 100);
     let first = cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
     let mut previous = Vec::new();
     let mut got = ids(&first);
@@ -40,7 +40,7 @@ async fn forwarded_long_poll_causes_no_takeover() {
     let push = async {
         tokio::time::sleep(Duration::from_secs(8)).await;
         assert_eq!(cluster.committed(), committed, "there was no takeover");
-        cluster.push("t", 1);
+        cluster.topics.push("t", 1);
     };
     let (deliveries, ()) = futures::join!(waiting, push);
     assert_eq!(ids(&deliveries.unwrap()), [1]);
@@ -62,7 +62,7 @@ async fn forwarded_empty_pop_meets_deadline() {
 async fn anonymous_pop_survives_lost_forwarded_reply() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 3);
+    cluster.topics.push("t", 3);
     cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
     let pop = |datacenter: &str| Side::node(format!("{datacenter}-pop-1"));
     cluster.network.cut_one_way(&pop("nyc"), &pop("sea"));
@@ -75,7 +75,7 @@ async fn anonymous_pop_survives_lost_forwarded_reply() {
 async fn ack_is_forwarded_and_idempotent() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 3);
+    cluster.topics.push("t", 3);
     let deliveries = cluster.pop("nyc", "n", Vec::new(), 2, 0).await.unwrap();
     let ack = v1::AckRequest { topic: "t".to_owned(), consumer: "c".to_owned(), tokens: tokens(&deliveries) };
     for datacenter in ["mci", "nyc", "mci"] {

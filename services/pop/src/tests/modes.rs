@@ -48,7 +48,7 @@ pub(super) fn attempts(deliveries: &[v1::Delivery]) -> Vec<(u32, u32)> {
 async fn nack_extend_and_ack_work_remotely() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.push("t", 4);
+    cluster.topics.push("t", 4);
     let delivered = cluster.pop("nyc", "a", Vec::new(), 3, 0).await.unwrap();
     let delivered = tokens(&delivered);
     nack(&cluster, "sea", &delivered[..1], 10).await.unwrap();
@@ -68,7 +68,7 @@ async fn nack_extend_and_ack_work_remotely() {
 async fn attempt_counts_survive_takeover() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.push("t", 2);
+    cluster.topics.push("t", 2);
     let delivered = tokens(&cluster.pop("nyc", "a", Vec::new(), 2, 0).await.unwrap());
     nack(&cluster, "nyc", &delivered[..1], 0).await.unwrap();
     let again = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
@@ -90,7 +90,7 @@ async fn attempt_counts_survive_takeover() {
 async fn immediate_delivers_at_most_once() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Immediate)).await.unwrap();
-    cluster.push("t", 1_000);
+    cluster.topics.push("t", 1_000);
     let mut got = ids(&cluster.pop("nyc", "a", Vec::new(), 10, 0).await.unwrap());
     assert_eq!(got, (1..=10).collect::<Vec<_>>());
     for _ in 0..8 {
@@ -144,8 +144,8 @@ async fn cancelled_pops_free_slots_and_reads() {
 async fn expired_range_repeats_until_acknowledged() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 9);
-    cluster.trim("t", 6);
+    cluster.topics.push("t", 9);
+    cluster.topics.trim("t", 6);
     let pop = async |at: &str, ack_tokens: Vec<bytes::Bytes>| {
         let request = v1::PopRequest {
             topic: "t".to_owned(),

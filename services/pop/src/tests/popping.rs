@@ -6,7 +6,7 @@ use super::*;
 async fn pop_delivers_in_order_once() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 25);
+    cluster.topics.push("t", 25);
     let first = cluster.pop("nyc", "a", Vec::new(), 10, 1_000).await.unwrap();
     let (mut got, mut previous) = (ids(&first), tokens(&first));
     let reads = cluster.reads();
@@ -33,7 +33,7 @@ async fn new_message_wakes_waiting_pop() {
     let pop = cluster.pop("nyc", "a", Vec::new(), 1, 8_000);
     let push = async {
         tokio::time::sleep(Duration::from_secs(5)).await;
-        cluster.push("t", 1);
+        cluster.topics.push("t", 1);
         Instant::now()
     };
     let (deliveries, pushed) = futures::join!(pop.map(|popped| (popped, Instant::now())), push);
@@ -45,7 +45,7 @@ async fn new_message_wakes_waiting_pop() {
 async fn idle_subscription_is_released_and_reacquired() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 2);
+    cluster.topics.push("t", 2);
     let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     cluster.pop("nyc", "a", tokens(&first), 1, 0).await.unwrap();
     assert_eq!(cluster.metric("nyc", "pop_subscriptions"), 1);
@@ -69,7 +69,7 @@ async fn cancelled_pops_receive_no_messages() {
     let waiting = cluster.pop("nyc", "a", Vec::new(), 9, 5_000);
     let push = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        cluster.push("t", 2);
+        cluster.topics.push("t", 2);
     };
     let (deliveries, ()) = futures::join!(waiting, push);
     assert_eq!(ids(&deliveries.unwrap()), [1, 2]);

@@ -19,7 +19,7 @@ fn assert_error(error: &Status, expected: (Code, &str)) {
 /// of the latter.
 async fn set_up_position_eight(cluster: &TestCluster) -> Vec<bytes::Bytes> {
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 20);
+    cluster.topics.push("t", 20);
     let first = cluster.pop("nyc", "a", Vec::new(), 8, 0).await.unwrap();
     ack(cluster, "nyc", &tokens(&first)).await.unwrap();
     let outstanding = cluster.pop("nyc", "a", Vec::new(), 4, 0).await.unwrap();
@@ -67,7 +67,7 @@ async fn seek_is_idempotent_across_servers() {
 async fn seek_wakes_waiting_pop() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 2);
+    cluster.topics.push("t", 2);
     let two = cluster.pop("nyc", "a", Vec::new(), 2, 0).await.unwrap();
     for waits_at in ["nyc", "mci"] {
         let waiting = cluster.pop(waits_at, "a", tokens(&two), 1, 9_000);
@@ -105,7 +105,7 @@ async fn seek_fences_unreachable_dispatcher() {
 async fn commits_replace_ownership_checks() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 20);
+    cluster.topics.push("t", 20);
     let lookups = || cluster.request_count(FIND_SUBSCRIPTION.path());
     let mut popped = Vec::new();
     let mut before: u64 = 0;
@@ -126,7 +126,7 @@ async fn commits_replace_ownership_checks() {
 async fn dispatcher_detects_seek_without_commits() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 2);
+    cluster.topics.push("t", 2);
     let got = cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap();
     ack(&cluster, "nyc", &tokens(&got)).await.unwrap();
     let pop = |datacenter: &str| Side::node(format!("{datacenter}-pop-1"));
@@ -146,10 +146,10 @@ async fn dispatcher_detects_seek_without_commits() {
 #[tokio::test(start_paused = true)]
 async fn start_times_use_commit_time() {
     let cluster = TestCluster::new().await;
-    cluster.advance_commit_time(1_000);
-    cluster.push("t", 5);
-    cluster.advance_commit_time(1_000);
-    cluster.push("t", 5);
+    cluster.topics.advance_commit_time(1_000);
+    cluster.topics.push("t", 5);
+    cluster.topics.advance_commit_time(1_000);
+    cluster.topics.push("t", 5);
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     // Every message has a push time of 1,000 ms. A message with commit time 1,000 may have been ordered as
     // late as 1,099.
@@ -184,15 +184,15 @@ async fn seek_falls_back_to_push_times() {
     let cluster = TestCluster::new().await;
     // Message 6 has overtaken message 7. All commit times are below one second.
     for push_time_ms in [10_000, 20_000, 30_000, 40_000, 50_000, 60_050, 59_950, 70_000, 80_000] {
-        cluster.advance_commit_time(100);
-        cluster.push_dated("t", &[""], push_time_ms);
+        cluster.topics.advance_commit_time(100);
+        cluster.topics.push_dated("t", &[""], push_time_ms);
     }
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     let first = async |ms| cluster.seek("nyc", at_ms(ms), "").await.unwrap().position + 1;
     for (ms, expected) in [(5_000, 1), (20_000, 2), (45_000, 5), (60_000, 6), (80_000, 9), (80_001, 10)] {
         assert_eq!(first(ms).await, expected, "{ms}");
     }
-    cluster.trim("t", 4);
+    cluster.topics.trim("t", 4);
     assert_eq!(first(5_000).await, 4, "the search stops at expired messages");
 }
 
@@ -200,9 +200,9 @@ async fn seek_falls_back_to_push_times() {
 async fn expired_messages_are_not_lag() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 10);
+    cluster.topics.push("t", 10);
     for (earliest, lag, oldest) in [(1, 10, 1), (8, 3, 8), (11, 0, 0)] {
-        cluster.trim("t", earliest);
+        cluster.topics.trim("t", earliest);
         let (subscription, status) = cluster.describe("nyc").await.unwrap();
         assert_eq!(
             (subscription.position, status.lag_messages, status.oldest_unacknowledged),
@@ -221,17 +221,17 @@ async fn lag_time_tracks_oldest_unacknowledged_message() {
         (status.oldest_unacknowledged, status.lag_messages, status.lag_time.map(ms))
     };
     assert_eq!(lag().await, (0, 0, Some(0)));
-    cluster.advance_commit_time(60_000);
-    cluster.push("t", 2);
-    cluster.advance_commit_time(5_000);
-    cluster.push("t", 1);
-    cluster.advance_commit_time(1_500);
+    cluster.topics.advance_commit_time(60_000);
+    cluster.topics.push("t", 2);
+    cluster.topics.advance_commit_time(5_000);
+    cluster.topics.push("t", 1);
+    cluster.topics.advance_commit_time(1_500);
     assert_eq!(lag().await, (1, 3, Some(6_500)));
     let two = cluster.pop("nyc", "a", Vec::new(), 2, 0).await.unwrap();
     assert_eq!(lag().await, (1, 3, Some(6_500)), "outstanding messages count as lag");
     ack(&cluster, "nyc", &tokens(&two)).await.unwrap();
     assert_eq!(lag().await, (3, 1, Some(1_500)));
-    cluster.advance_commit_time(86_400_000);
+    cluster.topics.advance_commit_time(86_400_000);
     assert_eq!(lag().await, (3, 1, Some(86_401_500)), "the lag grows while the topic is idle");
 }
 
@@ -239,7 +239,7 @@ async fn lag_time_tracks_oldest_unacknowledged_message() {
 async fn invalid_seeks_return_specific_errors() {
     let cluster = TestCluster::new().await;
     assert_eq!(cluster.seek("nyc", LATEST, "").await.unwrap_err().code(), Code::NotFound);
-    cluster.push("t", 4);
+    cluster.topics.push("t", 4);
     assert_eq!(cluster.seek("nyc", LATEST, "").await.unwrap_err().code(), Code::NotFound);
     assert_eq!(cluster.update("nyc", 5).await.unwrap_err().code(), Code::NotFound);
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();

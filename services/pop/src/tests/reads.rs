@@ -10,7 +10,7 @@ use super::{EARLIEST, ids, tokens};
 #[tokio::test(start_paused = true)]
 async fn readers_share_one_long_poll() {
     let cluster = TestCluster::new().await;
-    cluster.push("t", 3);
+    cluster.topics.push("t", 3);
     let read = |max_messages| {
         let request = v1::ReadRequest {
             topic: "t".to_owned(),
@@ -27,7 +27,7 @@ async fn readers_share_one_long_poll() {
     let push = async {
         tokio::time::sleep(Duration::from_secs(4)).await;
         assert_eq!(cluster.reads(), 1);
-        cluster.push("t", 2);
+        cluster.topics.push("t", 2);
     };
     let (responses, ()) = futures::join!(readers, push);
     let ids = |response: &v1::ReadResponse| {
@@ -43,9 +43,9 @@ async fn infrequent_pops_are_not_cached() {
     for (pause_s, is_read_again) in [(1, false), (20, true)] {
         let cluster = TestCluster::new().await;
         cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-        cluster.push("t", 1);
+        cluster.topics.push("t", 1);
         let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
-        cluster.push("t", 1);
+        cluster.topics.push("t", 1);
         tokio::time::sleep(Duration::from_secs(pause_s)).await;
         let second = async || ids(&cluster.pop("nyc", "a", tokens(&first), 1, 0).await.unwrap());
         assert_eq!(second().await, [2]);
@@ -58,7 +58,7 @@ async fn infrequent_pops_are_not_cached() {
 #[tokio::test(start_paused = true)]
 async fn long_poll_fails_over() {
     let cluster = TestCluster::new().await;
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     let request = v1::ReadRequest {
         topic: "t".to_owned(),
         from: 2,
@@ -73,7 +73,7 @@ async fn long_poll_fails_over() {
         let first = &cluster.stores("nyc", "t")[0];
         cluster.nodes[first].process.crash();
         tokio::time::sleep(Duration::from_secs(3)).await;
-        cluster.push("t", 1);
+        cluster.topics.push("t", 1);
     };
     let (response, ()) = futures::join!(reading, meanwhile);
     assert_eq!(response.unwrap().messages[0].message_id, 2);
@@ -88,7 +88,7 @@ async fn unresponsive_store_costs_one_timeout() {
     let cut_and_push = async {
         tokio::time::sleep(Duration::from_millis(3_150)).await;
         cluster.network.cut(&Side::node("nyc-pop-1"), &Side::node(&cluster.stores("nyc", "t")[0]));
-        cluster.push("t", 1);
+        cluster.topics.push("t", 1);
         tokio::time::Instant::now()
     };
     let (popped, began) = tokio::join!(cluster.pop("nyc", "a", Vec::new(), 1, 9_000), cut_and_push);

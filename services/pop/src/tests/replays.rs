@@ -7,7 +7,7 @@ use super::*;
 async fn seek_resets_keys_delays_and_attempts() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.push_keys("t", &["a", "a", "b", ""]);
+    cluster.topics.push_keys("t", &["a", "a", "b", ""]);
     let outstanding = tokens(&cluster.pop("nyc", "one", Vec::new(), 1, 0).await.unwrap());
     let others = cluster.pop("nyc", "two", Vec::new(), 9, 0).await.unwrap();
     assert_eq!(ids(&others), [3, 4], "the first client owns key a");
@@ -39,7 +39,7 @@ async fn seek_resets_keys_delays_and_attempts() {
 async fn seek_discards_immediate_reservations() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Immediate)).await.unwrap();
-    cluster.push("t", 1_000);
+    cluster.topics.push("t", 1_000);
     for _ in 0..9 {
         cluster.pop("nyc", "a", Vec::new(), 20, 0).await.unwrap();
     }
@@ -51,7 +51,7 @@ async fn seek_discards_immediate_reservations() {
     assert_eq!(got, (100..400).collect::<Vec<_>>(), "each message is delivered once after the seek");
     assert_eq!(cluster.seek("mci", LATEST, "").await.unwrap().position, 1_000);
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 20, 0).await.unwrap()), []);
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     assert_eq!(ids(&cluster.pop("sea", "a", Vec::new(), 20, 0).await.unwrap()), [1_001]);
 }
 
@@ -59,7 +59,7 @@ async fn seek_discards_immediate_reservations() {
 async fn ack_mode_change_keeps_progress() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Immediate)).await.unwrap();
-    cluster.push("t", 100);
+    cluster.topics.push("t", 100);
     let mut got = ids(&cluster.pop("nyc", "a", Vec::new(), 10, 0).await.unwrap());
     got.extend(ids(&cluster.pop("nyc", "a", Vec::new(), 10, 0).await.unwrap()));
     let change = async |ack_mode: v1::AckMode| {

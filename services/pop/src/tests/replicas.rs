@@ -6,17 +6,17 @@ use super::*;
 async fn data_loss_requires_all_replicas_corrupt() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 3);
-    cluster.corrupt(&cluster.stores("nyc", "t")[0], 2);
+    cluster.topics.push("t", 3);
+    cluster.store(&cluster.stores("nyc", "t")[0]).corrupt(2);
     let deliveries = cluster.pop("nyc", "a", Vec::new(), 3, 1_000).await.unwrap();
     assert_eq!(ids(&deliveries), [1], "the intact prefix is delivered");
     let more = cluster.pop("nyc", "a", tokens(&deliveries), 3, 1_000).await.unwrap();
     assert_eq!(ids(&more), [2, 3]);
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     for datacenter in ["nyc", "mci", "sea"] {
-        cluster.stores(datacenter, "t").iter().for_each(|store| cluster.corrupt(store, 5));
+        cluster.stores(datacenter, "t").iter().for_each(|store| cluster.store(store).corrupt(5));
     }
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     let fourth = cluster.pop("nyc", "a", tokens(&more), 9, 1_000).await.unwrap();
     assert_eq!(ids(&fourth), [4]);
     let lost = cluster.pop("nyc", "a", tokens(&fourth), 9, 5_000).await.unwrap_err();
@@ -28,8 +28,8 @@ async fn data_loss_requires_all_replicas_corrupt() {
 async fn lost_message_is_reported_and_skipped() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 3);
-    cluster.declare_lost(2);
+    cluster.topics.push("t", 3);
+    cluster.topics.declare_lost(2);
     let timeout = Duration::from_secs(10);
     let expired_ids =
         |expired: &[v1::ExpiredRange]| expired.iter().flat_map(|range| range.from..range.to).collect();
@@ -53,8 +53,8 @@ async fn lost_message_is_reported_and_skipped() {
 async fn previous_fits_tokens_of_full_response() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 1_003);
-    cluster.trim("t", 3);
+    cluster.topics.push("t", 1_003);
+    cluster.topics.trim("t", 3);
     let (topic, consumer, client_id) = ("t".to_owned(), "c".to_owned(), "a".to_owned());
     let mut pop = v1::PopRequest { topic, consumer, client_id, max_messages: 1_000, ..Default::default() };
     let full = cluster.call("nyc", pop_service::POP, &pop, Duration::from_secs(10)).await.unwrap();
@@ -72,7 +72,7 @@ async fn reads_fail_over_to_remote_stores() {
     for store in cluster.stores("nyc", "t") {
         cluster.nodes[&store].process.crash();
     }
-    cluster.push("t", 2);
+    cluster.topics.push("t", 2);
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 5_000).await.unwrap()), [1, 2]);
 }
 
@@ -81,9 +81,9 @@ async fn locally_missing_messages_are_read_remotely() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     for store in cluster.stores("nyc", "t") {
-        cluster.limit_watermark(&store, 1);
+        cluster.store(&store).limit_watermark(1);
     }
-    cluster.push("t", 3);
+    cluster.topics.push("t", 3);
     let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     assert_eq!(ids(&first), [1]);
     let began = Instant::now();
@@ -96,15 +96,15 @@ async fn brief_lag_causes_no_remote_read() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     let local_stores = cluster.stores("nyc", "t");
-    local_stores.iter().for_each(|store| cluster.limit_watermark(store, 1));
-    cluster.push("t", 3);
+    local_stores.iter().for_each(|store| cluster.store(store).limit_watermark(1));
+    cluster.topics.push("t", 3);
     let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     assert_eq!(ids(&first), [1]);
     // Pops that do not wait return nothing yet, and cause no remote read.
     for _ in 0..5 {
         assert_eq!(ids(&cluster.pop("nyc", "a", tokens(&first), 9, 0).await.unwrap()), [0; 0]);
     }
-    local_stores.iter().for_each(|store| cluster.limit_watermark(store, 3));
+    local_stores.iter().for_each(|store| cluster.store(store).limit_watermark(3));
     assert_eq!(ids(&cluster.pop("nyc", "a", tokens(&first), 9, 9_000).await.unwrap()), [2, 3]);
     assert_eq!(cluster.metric("nyc", "pop_remote_reads_total"), 0);
 }
@@ -113,12 +113,12 @@ async fn brief_lag_causes_no_remote_read() {
 async fn lagging_store_delays_only_one_message() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.limit_watermark(&cluster.stores("nyc", "t")[0], 0);
+    cluster.store(&cluster.stores("nyc", "t")[0]).limit_watermark(0);
     let (mut took, mut last) = (Vec::new(), Vec::new());
     for _ in 0..5 {
         let push = async {
             tokio::time::sleep(Duration::from_millis(300)).await;
-            cluster.push("t", 1);
+            cluster.topics.push("t", 1);
             Instant::now()
         };
         let (popped, pushed) = tokio::join!(cluster.pop("nyc", "a", last, 1, 9_000), push);
@@ -134,8 +134,8 @@ async fn lagging_store_delays_only_one_message() {
 async fn nonblocking_pops_bypass_lagging_stores() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.stores("nyc", "t").iter().for_each(|store| cluster.limit_watermark(store, 0));
-    cluster.push("t", 2);
+    cluster.stores("nyc", "t").iter().for_each(|store| cluster.store(store).limit_watermark(0));
+    cluster.topics.push("t", 2);
     let (began, mut got) = (Instant::now(), Vec::new());
     while got.is_empty() {
         got = ids(&cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap());
@@ -163,14 +163,14 @@ async fn read_needs_no_subscription() {
         async move { cluster.call("mci", pop_service::READ, &request, Duration::from_secs(10)).await }
     };
     assert_eq!(call(read(0, 0)).await.unwrap_err().code(), Code::NotFound);
-    cluster.push("t", 3);
+    cluster.topics.push("t", 3);
     let first = call(read(0, 0)).await.unwrap();
     assert_eq!((first.messages.len(), first.next, first.watermark), (2, 3, 3));
     let second = call(read(first.next, 0)).await.unwrap();
     assert_eq!((second.messages[0].message_id, second.next), (3, 4));
     let push = async {
         tokio::time::sleep(Duration::from_secs(4)).await;
-        cluster.push("t", 1);
+        cluster.topics.push("t", 1);
     };
     let (third, ()) = futures::join!(call(read(second.next, 9_000)), push);
     assert_eq!(third.unwrap().messages[0].message_id, 4);
@@ -181,7 +181,7 @@ async fn read_needs_no_subscription() {
 #[tokio::test(start_paused = true)]
 async fn topic_lookup_survives_hung_voter() {
     let cluster = TestCluster::new().await;
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     cluster.nodes["nyc-message-id-1"].process.pause();
     cluster.network.cut(&Side::datacenter("nyc"), &Side::Others);
     let request = v1::ReadRequest { topic: "t".to_owned(), ..v1::ReadRequest::default() };
@@ -194,7 +194,7 @@ async fn topic_lookup_survives_hung_voter() {
 #[tokio::test(start_paused = true)]
 async fn topic_lookup_survives_hung_replica() {
     let cluster = TestCluster::new().await;
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     let first = cluster.stores("nyc", "t").remove(0);
     for name in ["nyc-message-id-1", &first] {
         cluster.nodes[name].process.pause();

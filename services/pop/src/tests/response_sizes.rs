@@ -44,7 +44,11 @@ fn framing_fits_beside_the_content() {
 async fn pop_and_read_limit_their_content() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push_bodies("t", &RecordBody { payload: vec![0; 5_000].into(), ..Default::default() }, 1_000);
+    cluster.topics.push_bodies(
+        "t",
+        &RecordBody { payload: vec![0; 5_000].into(), ..Default::default() },
+        1_000,
+    );
     let expected = usize::try_from(RESPONSE_CONTENT_BYTES_MAX / 5_000).unwrap();
     assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1_000, 0).await.unwrap().len(), expected);
     let read = v1::ReadRequest { topic: "t".to_owned(), max_bytes: 4 << 20, ..Default::default() };
@@ -56,7 +60,7 @@ async fn pop_and_read_limit_their_content() {
 async fn consume_errors_stay_small() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     let stale = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()).remove(0);
     cluster.seek("nyc", EARLIEST, "").await.unwrap();
     let start = v1::ConsumeStart { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() };

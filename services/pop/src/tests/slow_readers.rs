@@ -8,11 +8,12 @@ use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use trunkline_ports::{CallContext, Handler, ResponseMeter};
+use trunkline_testkit::fakes::CHUNK_BYTES;
 use trunkline_wire::internal::pop_peer_service::FORWARD_ACK;
 use trunkline_wire::v1::pop_service;
 use trunkline_wire::{Code, Message as _, v1};
 
-use super::cluster::{CHUNK, TestCluster};
+use super::cluster::TestCluster;
 
 /// Records the size of each response, and reports a headroom that the test sets.
 #[derive(Debug, Default)]
@@ -54,7 +55,7 @@ fn open(cluster: &TestCluster, path: &str, request: Vec<u8>) -> (Arc<Meter>, mps
 async fn consume_waits_for_its_reader() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", super::EARLIEST).await.unwrap();
-    cluster.push_keys("t", &vec!["k".repeat(1_000).as_str(); 2_000]);
+    cluster.topics.push_keys("t", &vec!["k".repeat(1_000).as_str(); 2_000]);
     let start =
         Some(v1::ConsumeStart { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() });
     let request =
@@ -72,7 +73,7 @@ async fn consume_waits_for_its_reader() {
 #[tokio::test(start_paused = true)]
 async fn fetch_counts_its_read_ahead() {
     let cluster = TestCluster::new().await;
-    cluster.push_large("t", &[7; 20 * CHUNK]);
+    cluster.topics.push_large("t", &[7; 20 * CHUNK_BYTES]);
     let request = v1::FetchRequest { topic: "t".to_owned(), message_id: 1, first_chunk: 0 };
     let (meter, mut responses) = open(&cluster, pop_service::FETCH.path(), request.encode_to_vec());
     responses.recv().await.unwrap();
@@ -86,7 +87,7 @@ async fn full_connection_releases_within_configured_timeout() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", super::EARLIEST).await.unwrap();
     cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     // The dispatcher needs longer for a release than the default failure timeout, but less than the configured one.
     let (nyc, sea) = (&cluster.pops["nyc"], &cluster.pops["sea"]);
     sea.node.process.set_failure_timeout(Duration::from_secs(5));

@@ -10,7 +10,7 @@ async fn not_subscribed_error_requires_quorum() {
     let missing = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap_err();
     assert_eq!(reason_of(&missing), (Code::FailedPrecondition, reason::NOT_SUBSCRIBED.to_owned()));
     assert!(missing.message().contains("call Subscribe"), "{missing}");
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     let missing = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap_err();
     assert_eq!(reason_of(&missing).1, reason::NOT_SUBSCRIBED);
     cluster.set_quorum(false);
@@ -22,7 +22,7 @@ async fn not_subscribed_error_requires_quorum() {
 async fn partitioned_calls_fail_before_deadline() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 10);
+    cluster.topics.push("t", 10);
     cluster.pop("sea", "s", Vec::new(), 1, 0).await.unwrap();
     cluster.network.cut(&Side::datacenter("nyc"), &Side::Others);
     cluster.set_quorum(false);
@@ -54,10 +54,10 @@ async fn partitioned_calls_fail_before_deadline() {
 #[tokio::test(start_paused = true)]
 async fn subscribe_is_idempotent_for_equal_options() {
     let cluster = TestCluster::new().await;
-    cluster.push("t", 7);
+    cluster.topics.push("t", 7);
     let latest = cluster.subscribe("nyc", "t", "c", LATEST).await.unwrap();
     assert_eq!(latest.position, 7, "the position is the local watermark");
-    cluster.push("t", 5);
+    cluster.topics.push("t", 5);
     assert_eq!(cluster.subscribe("sea", "t", "c", LATEST).await.unwrap().position, 7);
     let differs = cluster.subscribe("sea", "t", "c", At::MessageId(8)).await.unwrap_err();
     assert_eq!(reason_of(&differs), (Code::FailedPrecondition, reason::OPTIONS_DIFFER.to_owned()));
@@ -77,12 +77,12 @@ async fn subscribe_is_idempotent_for_equal_options() {
 async fn topic_deletion_ends_subscriptions() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     let waiting = cluster.pop("nyc", "b", Vec::new(), 1, 9_000);
     let delete = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        cluster.delete("t");
+        cluster.topics.delete("t");
     };
     let (ended, ()) = futures::join!(waiting, delete);
     assert_eq!(reason_of(&ended.unwrap_err()).1, reason::NOT_SUBSCRIBED);
@@ -91,7 +91,7 @@ async fn topic_deletion_ends_subscriptions() {
         reason::NOT_SUBSCRIBED
     );
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 2);
+    cluster.topics.push("t", 2);
     assert_eq!(
         ids(&cluster.pop("nyc", "b", Vec::new(), 9, 1_000).await.unwrap()),
         [1, 2],
@@ -103,10 +103,10 @@ async fn topic_deletion_ends_subscriptions() {
 async fn recreated_topic_rejects_old_tokens() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     let old = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap());
-    cluster.delete("t");
-    cluster.push("t", 2);
+    cluster.topics.delete("t");
+    cluster.topics.push("t", 2);
     let missing = cluster.pop("nyc", "b", Vec::new(), 1, 0).await.unwrap_err();
     assert_eq!(reason_of(&missing).1, reason::NOT_SUBSCRIBED);
     cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
@@ -129,10 +129,10 @@ async fn recreated_topic_rejects_old_tokens() {
 async fn new_tokens_refresh_stale_topic_cache() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
-    cluster.delete("t");
-    cluster.push("t", 2);
+    cluster.topics.delete("t");
+    cluster.topics.push("t", 2);
     cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
     let new = cluster.pop("sea", "a", Vec::new(), 1, 0).await.unwrap();
     let next = cluster.pop("nyc", "a", tokens(&new), 1, 0).await.unwrap();
@@ -143,19 +143,19 @@ async fn new_tokens_refresh_stale_topic_cache() {
 async fn topic_cache_does_not_expire() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 3);
+    cluster.topics.push("t", 3);
     let mut previous = Vec::new();
-    let before = cluster.finds();
+    let before = cluster.topics.lookups();
     for id in 1..=3 {
         let deliveries = cluster.pop("nyc", "a", previous, 1, 0).await.unwrap();
         assert_eq!(ids(&deliveries), [id]);
         previous = tokens(&deliveries);
         tokio::time::sleep(Duration::from_secs(20)).await;
     }
-    assert_eq!(cluster.finds(), before);
+    assert_eq!(cluster.topics.lookups(), before);
     // The cache does not hide a re-creation of the topic.
-    cluster.delete("t");
-    cluster.push("t", 1);
+    cluster.topics.delete("t");
+    cluster.topics.push("t", 1);
     cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
     assert_eq!(
         ids(&cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()),
@@ -168,11 +168,11 @@ async fn topic_cache_does_not_expire() {
 async fn deleted_topic_is_not_delivered_from_memory() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 100);
+    cluster.topics.push("t", 100);
     for at in ["nyc", "sea"] {
         assert_eq!(cluster.pop(at, at, Vec::new(), 1, 0).await.unwrap().len(), 1);
     }
-    cluster.delete("t");
+    cluster.topics.delete("t");
     tokio::time::sleep(Duration::from_millis(10)).await;
     assert_eq!(cluster.metric("nyc", "pop_subscriptions"), 0);
     for at in ["nyc", "sea"] {
@@ -210,7 +210,7 @@ async fn list_is_sorted_and_paginated() {
     assert_eq!(list("", 0).await, "a/x a/y b/x b/y c/x");
     assert_eq!(list("", 2).await, "a/x a/y b/x b/y c/x");
     assert_eq!(list("b", 1).await, "b/x b/y");
-    cluster.delete("b");
+    cluster.topics.delete("b");
     assert_eq!(list("", 0).await, "a/x a/y c/x", "subscriptions are deleted with their topic");
     cluster.subscribe("nyc", "b", "x", LATEST).await.unwrap();
     assert_eq!(list("", 0).await, "a/x a/y b/x c/x", "b/x belongs to the re-created topic");
@@ -230,7 +230,7 @@ async fn subscribe_needs_topic_without_auto_creation() {
         let missing = cluster.subscribe(at, "t", "c", EARLIEST).await.unwrap_err();
         assert_eq!(missing.code(), Code::NotFound, "{missing}");
     }
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 1, 1_000).await.unwrap()), [1]);
 }

@@ -6,7 +6,7 @@ use super::*;
 async fn takeover_redelivers_unacknowledged_messages() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 9);
+    cluster.topics.push("t", 9);
     let lost = cluster.pop("nyc", "n", Vec::new(), 3, 0).await.unwrap();
     let ack = v1::AckRequest {
         topic: "t".to_owned(),
@@ -27,7 +27,7 @@ async fn takeover_redelivers_unacknowledged_messages() {
 async fn restarted_server_reacquires_immediately() {
     let mut cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 3);
+    cluster.topics.push("t", 3);
     cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
     cluster.pops["nyc"].node.process.crash();
     cluster.start_pop("nyc").await;
@@ -44,7 +44,7 @@ async fn restarted_server_reacquires_immediately() {
 async fn delivery_without_quorum_is_bounded() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 3_000);
+    cluster.topics.push("t", 3_000);
     cluster.pop("sea", "s", Vec::new(), 1, 0).await.unwrap();
     cluster.set_quorum(false);
     let mut got = 0;
@@ -69,7 +69,7 @@ async fn delivery_without_quorum_is_bounded() {
 async fn replaced_dispatcher_redirects_callers() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 10);
+    cluster.topics.push("t", 10);
     let first = cluster.pop("sea", "s", Vec::new(), 2, 0).await.unwrap();
     let pop = |datacenter: &str| Side::node(format!("{datacenter}-pop-1"));
     cluster.network.cut(&pop("nyc"), &pop("sea"));
@@ -97,7 +97,7 @@ async fn replaced_dispatcher_redirects_callers() {
 async fn draining_server_commits_and_releases() {
     let mut cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 4);
+    cluster.topics.push("t", 4);
     let first = cluster.pop("nyc", "n", Vec::new(), 2, 0).await.unwrap();
     let rest = cluster.pop("nyc", "n", tokens(&first), 1, 0).await.unwrap();
     let pop = cluster.pops.remove("nyc").unwrap();
@@ -119,7 +119,7 @@ async fn full_server_leaves_the_subscription_to_another() {
     for consumer in ["c", "second"] {
         cluster.subscribe("nyc", "t", consumer, EARLIEST).await.unwrap();
     }
-    cluster.push("t", 2);
+    cluster.topics.push("t", 2);
     cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
     let full = cluster.pop_as("second", "nyc", "n", Vec::new(), 1, 0).await.unwrap_err();
     assert_eq!(full.code(), Code::Unavailable);

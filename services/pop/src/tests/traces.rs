@@ -15,7 +15,7 @@ const RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 async fn store_read_joins_pop_trace() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    cluster.push("t", 1);
+    cluster.topics.push("t", 1);
     assert_eq!(cluster.traced_reads(), Vec::<String>::new());
     let request = v1::PopRequest {
         topic: "t".to_owned(),

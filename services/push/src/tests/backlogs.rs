@@ -1,9 +1,9 @@
 //! Tests that a backlog of one ack level or topic leaves capacity for the others.
 
 use futures::future::join_all;
+use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_wire::status::{is_not_stored, retry_after};
 
-use super::fakes::Behavior;
 use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -14,7 +14,7 @@ async fn stalled_pushes_do_not_starve_others() {
     for topic in ["audit", "orders"] {
         cluster.push(topic, AckLevel::Local, TIMEOUT).await.expect("pushed");
     }
-    cluster.stores.iter().for_each(|store| store.set_behavior(Behavior::Reach(AckLevel::Ordered)));
+    cluster.stores.iter().for_each(|store| store.set_behavior(AppendBehavior::Reach(AckLevel::Ordered)));
     let backlog = join_all((0..1_100).map(|_| cluster.push("audit", AckLevel::Everywhere, TIMEOUT)));
     let others = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -27,7 +27,10 @@ async fn stalled_pushes_do_not_starve_others() {
                 "{level:?}"
             );
         }
-        cluster.stores.iter().for_each(|store| store.set_behavior(Behavior::Reach(AckLevel::Everywhere)));
+        cluster
+            .stores
+            .iter()
+            .for_each(|store| store.set_behavior(AppendBehavior::Reach(AckLevel::Everywhere)));
         assert_eq!(
             code(&cluster.push("orders", AckLevel::Everywhere, TIMEOUT).await.expect("admitted")),
             None
@@ -43,7 +46,7 @@ async fn stalled_pushes_do_not_starve_others() {
 #[tokio::test(start_paused = true)]
 async fn stalled_pushes_count_their_attributes() {
     let cluster = Cluster::with(Options::default()).await;
-    cluster.stores.iter().for_each(|store| store.set_behavior(Behavior::Reach(AckLevel::Ordered)));
+    cluster.stores.iter().for_each(|store| store.set_behavior(AppendBehavior::Reach(AckLevel::Ordered)));
     let attributes = (10..74).map(|name: u32| (name.to_string(), String::new())).collect();
     let messages = vec![Message { attributes, ..Message::default() }; 1_000];
     let pushes = (0..7).map(|_| cluster.push_all("audit", messages.clone(), AckLevel::Everywhere, TIMEOUT));

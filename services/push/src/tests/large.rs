@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use trunkline_ports::{CallOptions, Receiver, Sender};
+use trunkline_testkit::fakes::{AppendBehavior, FakeStore};
 use trunkline_types::{ByteSize, ClusterMap, checksum};
 use trunkline_wire::internal::{AppendRecord, RecordBody};
 use trunkline_wire::status::{disk_full, from_message, is_not_stored};
@@ -14,7 +15,6 @@ use trunkline_wire::v1::{
 use trunkline_wire::{Code, Message as _, Status};
 
 use super::Cluster;
-use super::fakes::{Behavior, FakeStore};
 use crate::Options;
 
 const CHUNK: usize = 64;
@@ -230,11 +230,11 @@ async fn barrier_timeout_is_not_stored() {
     stream.small("a").await;
     stream.results(1).await;
     let store = cluster.ranked("orders")[0];
-    store.set_behavior(Behavior::Reach(AckLevel::Local));
+    store.set_behavior(AppendBehavior::Reach(AckLevel::Local));
     stream.large(&payload(2 * CHUNK)).await;
     stream.expect_rejection(1).await;
     assert_eq!(append_labels(store), ["small", "after small"]);
-    store.set_behavior(Behavior::Reach(AckLevel::Everywhere));
+    store.set_behavior(AppendBehavior::Reach(AckLevel::Everywhere));
     stream.large(&payload(2 * CHUNK)).await;
     assert_eq!(stream.results(1).await[0].index, 2);
     assert_eq!(append_labels(store), ["small", "after small", "after small", "large"]);
@@ -281,7 +281,7 @@ async fn store_with_newer_map_stays_coordinator() {
 async fn topic_limit_applies_to_announced_size() {
     let cluster = cluster().await;
     let options = Some(TopicOptions { message_bytes_max: 150, ..TopicOptions::default() });
-    cluster.table.set_options(options);
+    cluster.topics.set_options(options.expect("options"));
     let mut stream = Stream::open(&cluster).await;
     stream.begin(151).await;
     let rejection = stream.expect_rejection(0).await;

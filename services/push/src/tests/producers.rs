@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_types::Receipt;
 use trunkline_wire::internal::ResolveResponse;
 use trunkline_wire::status::{from_message, is_not_stored, producer_limit, reason, reason_of};
 use trunkline_wire::v1::{AckLevel, GetReceiptRequest, Message, ReceiptState, push_service};
 use trunkline_wire::{Code, Status};
 
-use super::fakes::Behavior;
 use super::{Cluster, single_result};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ async fn crash_after_first_record(cluster: &Cluster, rank: usize) {
 async fn deduplicated_records_retry_on_sibling() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.set_behavior(Behavior::Silent);
+    first.set_behavior(AppendBehavior::Silent);
     let pushing = cluster.push_all("orders", with_sequences(&[3, 1, 4]), AckLevel::Local, TIMEOUT);
     let (response, ()) = futures::join!(pushing, crash_after_first_record(&cluster, 0));
     let results = response.expect("pushed").results;
@@ -50,7 +50,7 @@ async fn deduplicated_records_retry_on_sibling() {
 async fn message_without_producer_prevents_retry() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.set_behavior(Behavior::Silent);
+    first.set_behavior(AppendBehavior::Silent);
     let messages = [with_sequences(&[1]), vec![Message::default()]].concat();
     let pushing = cluster.push_all("orders", messages, AckLevel::Local, TIMEOUT);
     let (response, ()) = futures::join!(pushing, crash_after_first_record(&cluster, 0));
@@ -64,8 +64,8 @@ async fn message_without_producer_prevents_retry() {
 async fn sibling_rejection_keeps_outcome_uncertain() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.set_behavior(Behavior::Silent);
-    second.set_behavior(Behavior::Reject(Status::resource_exhausted("full")));
+    first.set_behavior(AppendBehavior::Silent);
+    second.set_behavior(AppendBehavior::Reject(Status::resource_exhausted("full")));
     let pushing = cluster.push_all("orders", with_sequences(&[1]), AckLevel::Local, TIMEOUT);
     let (response, ()) = futures::join!(pushing, crash_after_first_record(&cluster, 0));
     let response = response.expect("it may have been stored");
@@ -76,8 +76,8 @@ async fn sibling_rejection_keeps_outcome_uncertain() {
 #[tokio::test(start_paused = true)]
 async fn duplicate_reports_original_id_and_level() {
     let cluster = Cluster::start().await;
-    cluster.ranked("orders")[0].set_behavior(Behavior::Duplicates);
-    cluster.table.create("orders", cluster.map.buckets);
+    cluster.ranked("orders")[0].set_behavior(AppendBehavior::Duplicates);
+    cluster.topics.create("orders");
     let all = cluster.replicas_of("orders");
     let duplicate = ResolveResponse { sequenced: true, duplicate: true, ..ResolveResponse::default() };
     let first = ResolveResponse { message_id: 5, on_disk: true, ..duplicate };
@@ -122,7 +122,7 @@ async fn duplicate_reports_original_id_and_level() {
 async fn excess_or_invalid_producer_is_rejected() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.set_behavior(Behavior::Reject(producer_limit("too many")));
+    first.set_behavior(AppendBehavior::Reject(producer_limit("too many")));
     let error = cluster
         .push_all("orders", with_sequences(&[1]), AckLevel::Local, TIMEOUT)
         .await

@@ -1,11 +1,11 @@
 //! Tests of Push and GetReceipt.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_ports::CallOptions;
+use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_testkit::network::Side;
 use trunkline_types::limits::TOPIC_CREATIONS_MAX;
 use trunkline_types::{Receipt, TopicId};
@@ -14,7 +14,6 @@ use trunkline_wire::internal::ResolveResponse;
 use trunkline_wire::status::{disk_full, is_not_stored, not_found, reason, reason_of, retry_after};
 use trunkline_wire::v1::{AckLevel, GetReceiptRequest, ReceiptState, TopicOptions, push_service};
 
-use super::fakes::Behavior;
 use super::{Cluster, code, single_result};
 use crate::Options;
 
@@ -31,7 +30,7 @@ async fn concurrent_pushes_create_topic_once() {
         assert!(error.is_none() && Receipt::from_text(&result.receipt).is_ok());
         assert_eq!(result.reached(), AckLevel::Local);
     }
-    assert_eq!(cluster.table.created.load(Ordering::Relaxed), 1);
+    assert_eq!(cluster.topics.created(), 1);
     let [first, second] = cluster.ranked("orders");
     assert_eq!(
         (first.received_count(), second.received_count()),
@@ -45,8 +44,8 @@ async fn missing_topic_fails_without_auto_create() {
     let cluster = Cluster::with(Options { auto_create_topics: false, ..Options::default() }).await;
     let error = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect_err("no topic");
     assert!(error.code() == Code::NotFound && is_not_stored(&error), "{error:?}");
-    assert_eq!(cluster.table.created.load(Ordering::Relaxed), 0);
-    cluster.table.create("orders", cluster.map.buckets);
+    assert_eq!(cluster.topics.created(), 0);
+    cluster.topics.create("orders");
     let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
     assert_eq!((code(&response), cluster.ranked("orders")[0].received_count()), (None, 1));
 }
@@ -71,7 +70,7 @@ async fn result_matches_ack_level() {
 async fn unspecified_level_uses_topic_default() {
     let cluster = Cluster::start().await;
     let options = TopicOptions { default_ack_level: AckLevel::Ordered.into(), ..TopicOptions::default() };
-    cluster.table.set_options(Some(options));
+    cluster.topics.set_options(options);
     for (requested, reached) in
         [(AckLevel::Unspecified, AckLevel::Ordered), (AckLevel::Local, AckLevel::Local)]
     {
@@ -83,7 +82,7 @@ async fn unspecified_level_uses_topic_default() {
 #[tokio::test(start_paused = true)]
 async fn no_store_means_not_stored() {
     let cluster = Cluster::start().await;
-    cluster.table.create("orders", cluster.map.buckets);
+    cluster.topics.create("orders");
     for store in cluster.ranked("orders") {
         store.node.process.crash();
     }
@@ -96,7 +95,7 @@ async fn no_store_means_not_stored() {
 async fn sent_record_is_not_retried() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.set_behavior(Behavior::Silent);
+    first.set_behavior(AppendBehavior::Silent);
     let pushing = cluster.push("orders", AckLevel::Local, TIMEOUT);
     let crashing = async {
         while first.received_count() == 0 {
@@ -118,7 +117,7 @@ async fn sent_record_is_not_retried() {
 async fn failover_requires_missed_heartbeats() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.set_behavior(Behavior::Silent);
+    first.set_behavior(AppendBehavior::Silent);
     let slow = cluster.push("orders", AckLevel::Local, Duration::from_secs(5)).await.expect("answered");
     let error = single_result(&slow).1.expect("late");
     assert_eq!(reason_of(&error).as_deref(), Some(reason::LEVEL_NOT_REACHED), "a live store is waited for");
@@ -134,7 +133,7 @@ async fn failover_requires_missed_heartbeats() {
 #[tokio::test(start_paused = true)]
 async fn unreached_level_returns_receipt_in_time() {
     let cluster = Cluster::start().await;
-    cluster.ranked("orders")[0].set_behavior(Behavior::Reach(AckLevel::Local));
+    cluster.ranked("orders")[0].set_behavior(AppendBehavior::Reach(AckLevel::Local));
     let started = Instant::now();
     let response = cluster.push("orders", AckLevel::Ordered, TIMEOUT).await.expect("answered in time");
     assert_eq!(started.elapsed().as_millis(), 9_900);
@@ -153,7 +152,7 @@ async fn unreached_level_returns_receipt_in_time() {
 async fn replicas_complete_push_after_coordinator_crash() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.set_behavior(Behavior::Reach(AckLevel::Local));
+    first.set_behavior(AppendBehavior::Reach(AckLevel::Local));
     let pushing = cluster.push("orders", AckLevel::Ordered, TIMEOUT);
     let crashing = async {
         tokio::time::sleep(SECOND).await;
@@ -176,7 +175,7 @@ async fn replicas_complete_push_after_coordinator_crash() {
 #[tokio::test(start_paused = true)]
 async fn partitioned_datacenter_accepts_local_pushes() {
     let cluster = Cluster::start().await;
-    let id = cluster.table.create("orders", cluster.map.buckets);
+    let id = cluster.topics.create("orders");
     for store in cluster.ranked("orders") {
         store.add_topic("orders", id);
     }
@@ -198,7 +197,7 @@ async fn lookup_falls_back_to_replicas() {
     let mut cluster = Cluster::start().await;
     let names = ["hanging", "cut"];
     for name in names {
-        let id = cluster.table.create(name, cluster.map.buckets);
+        let id = cluster.topics.create(name);
         cluster.ranked(name).into_iter().for_each(|store| store.add_topic(name, id));
     }
     let push = async |cluster: &Cluster, name: &str| {
@@ -220,7 +219,7 @@ async fn lookup_falls_back_to_replicas() {
 #[tokio::test(start_paused = true)]
 async fn stalled_creations_do_not_block_lookups() {
     let cluster = Cluster::start().await;
-    let id = cluster.table.create("orders", cluster.map.buckets);
+    let id = cluster.topics.create("orders");
     cluster.ranked("orders").into_iter().for_each(|store| store.add_topic("orders", id));
     cluster.voters.iter().for_each(|voter| voter.process.pause());
     let names: Vec<_> = (0..TOPIC_CREATIONS_MAX + 2_000).map(|n| format!("missing-{n}")).collect();
@@ -238,9 +237,9 @@ async fn stalled_creations_do_not_block_lookups() {
 async fn deleted_topic_is_resolved_again() {
     let cluster = Cluster::start().await;
     cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
-    let old = cluster.table.create("orders", cluster.map.buckets);
-    cluster.table.delete("orders");
-    let deleted = Behavior::RejectTopic(TopicId(old), not_found("the topic was deleted"));
+    let old = cluster.topics.create("orders");
+    cluster.topics.delete_unreported("orders");
+    let deleted = AppendBehavior::RejectTopic(old, not_found("the topic was deleted"));
     cluster.ranked("orders").into_iter().for_each(|store| store.set_behavior(deleted.clone()));
     let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed to the new topic");
     let receipt = Receipt::from_text(&single_result(&response).0.receipt).expect("a receipt");
@@ -251,10 +250,10 @@ async fn deleted_topic_is_resolved_again() {
 async fn full_disk_fails_over_to_sibling() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.set_behavior(Behavior::Reject(disk_full("the disk is full")));
+    first.set_behavior(AppendBehavior::Reject(disk_full("the disk is full")));
     let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
     assert_eq!((code(&response), second.received_count()), (None, 1));
-    second.set_behavior(Behavior::Reject(disk_full("the disk is full")));
+    second.set_behavior(AppendBehavior::Reject(disk_full("the disk is full")));
     let error = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect_err("both are full");
     assert!(is_not_stored(&error));
 }
@@ -266,7 +265,7 @@ async fn full_disk_without_sibling_fails_fast() {
     let [first, second] = cluster.ranked("orders");
     second.node.process.crash();
     tokio::time::sleep(SECOND).await;
-    first.set_behavior(Behavior::Reject(disk_full("the disk is full")));
+    first.set_behavior(AppendBehavior::Reject(disk_full("the disk is full")));
     let started = Instant::now();
     let error = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect_err("full");
     assert_eq!(
@@ -288,7 +287,7 @@ async fn full_disks_reject_every_level() {
         cluster
             .stores
             .iter()
-            .for_each(|store| store.set_behavior(Behavior::Reject(disk_full("the disk is full"))));
+            .for_each(|store| store.set_behavior(AppendBehavior::Reject(disk_full("the disk is full"))));
         for level in [AckLevel::Local, AckLevel::Ordered, AckLevel::Everywhere] {
             let started = Instant::now();
             let topic = format!("new-{}", level.as_str_name());
@@ -312,7 +311,10 @@ async fn coordinator_choice_is_sticky() {
     first.node.process.crash();
     cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
     let node = cluster.map.node(first.node.ctx.identity.node).expect("of the map").clone();
-    let restarted = super::FakeStore::start(&cluster.network, &cluster.map, &node, 2);
+    let restarted = super::FakeStore::start(
+        super::SimulatedNode::start(&cluster.network, &cluster.map, &node, 2),
+        &cluster.topics,
+    );
     tokio::time::sleep(Duration::from_secs(5)).await;
     cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
     assert_eq!((second.received_count(), restarted.received_count()), (2, 0));
@@ -321,7 +323,7 @@ async fn coordinator_choice_is_sticky() {
 #[tokio::test(start_paused = true)]
 async fn draining_finishes_only_admitted_pushes() {
     let mut cluster = Cluster::start().await;
-    cluster.ranked("orders")[0].set_behavior(Behavior::Reach(AckLevel::Local));
+    cluster.ranked("orders")[0].set_behavior(AppendBehavior::Reach(AckLevel::Local));
     let drained = std::mem::replace(&mut cluster.drained, Box::pin(async {}));
     let in_flight = cluster.push("orders", AckLevel::Ordered, Duration::from_secs(3));
     let draining = async {

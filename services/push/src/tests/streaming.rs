@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use trunkline_ports::{CallOptions, Receiver, Sender};
+use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_wire::status::{disk_full, from_message, is_not_stored, metadata_of, reason, reason_of};
 use trunkline_wire::v1::{
     AckLevel, Message, PushStreamRequest, PushStreamResponse, PushStreamResult, push_service,
@@ -10,7 +11,6 @@ use trunkline_wire::v1::{
 use trunkline_wire::{Code, Status};
 
 use super::Cluster;
-use super::fakes::Behavior;
 
 type Stream = (Sender<PushStreamRequest>, Receiver<PushStreamResponse>);
 
@@ -99,7 +99,7 @@ async fn coordinator_crash_ends_stream() {
     let mut stream = open(&cluster).await;
     stream.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
     results(&mut stream, 1).await;
-    first.set_behavior(Behavior::Silent);
+    first.set_behavior(AppendBehavior::Silent);
     stream.0.send(&request("", AckLevel::Unspecified, &[1, 1])).await.expect("sent");
     while first.received_count() < 3 {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -143,7 +143,7 @@ async fn rejection_moves_next_stream_to_sibling() {
     let mut stream = open(&cluster).await;
     stream.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
     results(&mut stream, 1).await;
-    first.set_behavior(Behavior::Reject(disk_full("the disk is full")));
+    first.set_behavior(AppendBehavior::Reject(disk_full("the disk is full")));
     stream.0.send(&request("", AckLevel::Unspecified, &[1, 1])).await.expect("sent");
     let (remaining, ended) = end(&mut stream).await;
     let reasons: Vec<_> = remaining.iter().map(|entry| error(entry).as_ref().and_then(reason_of)).collect();
@@ -165,11 +165,11 @@ async fn stream_survives_rejection_without_sibling() {
     second.node.process.crash();
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut stream = open(&cluster).await;
-    first.set_behavior(Behavior::Reject(disk_full("the disk is full")));
+    first.set_behavior(AppendBehavior::Reject(disk_full("the disk is full")));
     stream.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
     let rejection = error(&results(&mut stream, 1).await[0]).expect("refused");
     assert_eq!(reason_of(&rejection).as_deref(), Some(reason::DISK_FULL));
-    first.set_behavior(Behavior::Reach(AckLevel::Local));
+    first.set_behavior(AppendBehavior::Reach(AckLevel::Local));
     stream.0.send(&request("", AckLevel::Unspecified, &[1])).await.expect("sent");
     assert!(error(&results(&mut stream, 1).await[0]).is_none(), "there is room again");
 }
@@ -192,7 +192,7 @@ async fn full_window_applies_backpressure() {
 async fn stalled_streams_are_rejected_early() {
     let options = crate::Options { inflight_messages_max: 1_000, ..crate::Options::default() };
     let cluster = Cluster::with(options).await;
-    cluster.stores.iter().for_each(|store| store.set_behavior(Behavior::Reach(AckLevel::Ordered)));
+    cluster.stores.iter().for_each(|store| store.set_behavior(AppendBehavior::Reach(AckLevel::Ordered)));
     let mut streams = Vec::new();
     for _ in 0..40 {
         let stream = open(&cluster).await;
@@ -231,7 +231,7 @@ async fn simultaneous_timeouts_are_split_into_small_responses() {
     let mut stream = open(&cluster).await;
     stream.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
     results(&mut stream, 1).await;
-    cluster.ranked("orders")[0].set_behavior(Behavior::Reach(AckLevel::Local));
+    cluster.ranked("orders")[0].set_behavior(AppendBehavior::Reach(AckLevel::Local));
     for _ in 0..8 {
         stream.0.send(&request("", AckLevel::Ordered, &[1; 1_000])).await.expect("sent");
     }

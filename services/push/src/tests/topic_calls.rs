@@ -1,12 +1,11 @@
 //! Tests of `TopicService` and the topic cache.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_ports::CallOptions;
 use trunkline_testkit::network::Side;
-use trunkline_types::{GroupId, Receipt, TopicId};
+use trunkline_types::{Receipt, TopicId};
 use trunkline_wire::Code;
 use trunkline_wire::internal::MetadataChange;
 use trunkline_wire::status::{is_not_stored, reason, reason_of};
@@ -48,7 +47,7 @@ async fn listing_pages_through_all_groups() {
 #[tokio::test(start_paused = true)]
 async fn get_returns_watermark_until_deletion() {
     let cluster = Cluster::start().await;
-    cluster.table.create("orders", cluster.map.buckets);
+    cluster.topics.push("orders", 41);
     let get = GetTopicRequest { topic: "orders".to_owned() };
     let response = cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, call_options()).await;
     assert_eq!(response.expect("found").watermark, 41);
@@ -65,7 +64,7 @@ async fn get_returns_watermark_until_deletion() {
 #[tokio::test(start_paused = true)]
 async fn partitioned_creation_fails_before_deadline() {
     let cluster = Cluster::start().await;
-    cluster.table.is_cut_off.store(true, Ordering::Relaxed);
+    cluster.topics.lose_quorum();
     cluster.network.cut(&Side::datacenter("nyc"), &Side::Others);
     let create = async |within: Duration| {
         let request = CreateTopicRequest { topic: "new".to_owned(), options: None };
@@ -96,15 +95,14 @@ async fn cache_is_refreshed_only_after_missed_changes() {
     let cluster = Cluster::start().await;
     let lookups = async || {
         tokio::time::sleep(Duration::from_secs(60)).await;
-        let before = cluster.table.find_requests.load(Ordering::Relaxed);
+        let before = cluster.topics.lookups();
         for n in 0..50 {
             cluster.push(&format!("t{n}"), AckLevel::Local, Duration::from_secs(1)).await.expect("pushed");
         }
-        cluster.table.find_requests.load(Ordering::Relaxed) - before
+        cluster.topics.lookups() - before
     };
     assert_eq!([lookups().await, lookups().await], [50, 0]);
-    cluster.table.index.send_replace(200);
-    (0..cluster.map.ordering_groups).for_each(|n| cluster.table.feed.restored(GroupId::ordering(n), 200));
+    cluster.topics.install_snapshot(200);
     assert_eq!([lookups().await, lookups().await], [50, 0]);
 }
 
@@ -118,10 +116,7 @@ async fn push_follows_reported_changes() {
         (Receipt::from_text(&result.receipt).expect("a receipt").topic, result.reached())
     };
     let report = async |topic: TopicId, change: MetadataChange| {
-        let index = change.index;
-        let change = MetadataChange { topic_id: topic.0, ..change };
-        cluster.table.feed.record(cluster.map.ordering_group(topic.bucket()), change);
-        cluster.table.index.send_replace(index);
+        cluster.topics.report(topic, change);
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
     let (old, level) = push().await;
@@ -130,25 +125,24 @@ async fn push_follows_reported_changes() {
     report(old, MetadataChange { index: 1, default_ack_level, ..Default::default() }).await;
     assert_eq!(push().await, (old, AckLevel::Ordered));
     // The stores have not applied the deletion: they still resolve the name and accept records.
-    cluster.ranked("orders").into_iter().for_each(|store| store.add_topic("orders", old.0));
-    cluster.table.delete("orders");
+    cluster.ranked("orders").into_iter().for_each(|store| store.add_topic("orders", old));
+    cluster.topics.delete_unreported("orders");
     report(old, MetadataChange { index: 2, topic_deleted: true, ..Default::default() }).await;
     let pushed = push().await;
     assert_ne!(pushed.0, old);
-    assert_eq!(pushed, (TopicId(cluster.table.create("orders", cluster.map.buckets)), AckLevel::Local));
+    assert_eq!(pushed, (cluster.topics.create("orders"), AckLevel::Local));
 }
 
 #[tokio::test(start_paused = true)]
 async fn missed_deletion_is_not_served_from_the_cache() {
     let cluster = Cluster::with(crate::Options { auto_create_topics: false, ..Default::default() }).await;
     let push = async || cluster.push("orders", AckLevel::Local, Duration::from_secs(5)).await;
-    let topic = TopicId(cluster.table.create("orders", cluster.map.buckets));
+    let topic = cluster.topics.create("orders");
     push().await.expect("pushed");
     // The deletion reaches the voter in a snapshot, so the change feed does not name it. The stores are behind.
-    cluster.ranked("orders").into_iter().for_each(|store| store.add_topic("orders", topic.0));
-    cluster.table.delete("orders");
-    cluster.table.index.send_replace(200);
-    cluster.table.feed.restored(cluster.map.ordering_group(topic.bucket()), 200);
+    cluster.ranked("orders").into_iter().for_each(|store| store.add_topic("orders", topic));
+    cluster.topics.delete_unreported("orders");
+    cluster.topics.install_snapshot(200);
     tokio::time::sleep(Duration::from_millis(5)).await;
     assert_eq!(push().await.expect_err("the topic is deleted").code(), Code::NotFound);
 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_ports::CallOptions;
+use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_wire::v1::{AckLevel, Message, PushRequest, PushStreamRequest, push_service};
 
 use super::Cluster;
-use super::fakes::Behavior;
 
 const RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 const NOT_RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
@@ -66,7 +66,7 @@ async fn batch_span_ends_with_last_result() {
         results += receiver.next().await.expect("no error").expect("not the end").results.len();
     }
     let store = cluster.ranked("orders")[0];
-    store.set_behavior(Behavior::Reach(AckLevel::Local));
+    store.set_behavior(AppendBehavior::Reach(AckLevel::Local));
     sender.send(&request(1)).await.expect("sent");
     while store.received_count() < 3 {
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -1,0 +1,433 @@
+//! A fake message store with scripted behavior.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use trunkline_ports::{Receiver, Responder, Router};
+use trunkline_types::limits::{HEARTBEAT_INTERVAL, READ_THROUGH_AFTER};
+use trunkline_types::{Lane, LogId, Ordinal, TopicId, checksum};
+use trunkline_wire::internal::append_result::Kind;
+use trunkline_wire::internal::{
+    Accepted, AppendRecord, AppendRequest, AppendResponse, AppendResult, Duplicate, Everywhere, Ordered,
+    ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse, ReadResult, ReadsRequest,
+    ReadsResponse, ResolveResponse, StoreFindTopicResponse, Stored, TaggedRead, UploadRequest,
+    UploadResponse, read_payload_request, read_result, store_service,
+};
+use trunkline_wire::v1::AckLevel;
+use trunkline_wire::{Status, status};
+
+use super::topics::{CHUNK_BYTES, FakeTopics, chunked};
+use crate::fixture::SimulatedNode;
+
+/// How a [`FakeStore`] responds to appends.
+#[derive(Clone, Debug, Default)]
+pub enum AppendBehavior {
+    /// Reports progress up to the requested ack level.
+    #[default]
+    Normal,
+    /// Reports progress up to this ack level, but no further than requested.
+    Reach(AckLevel),
+    /// Accepts records and never responds to them.
+    Silent,
+    /// Stores every record and reports it as a duplicate.
+    Duplicates,
+    /// Rejects every record.
+    Reject(Status),
+    /// Rejects the records of this topic and stores the others.
+    RejectTopic(TopicId, Status),
+    /// Rejects the records that have a producer ID with `PRODUCER_LIMIT`, and stores the others.
+    RejectProducers,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    behavior: AppendBehavior,
+    received: Vec<AppendRecord>,
+    resolved: ResolveResponse,
+    /// If set, the store resolves only these names.
+    known_topics: Option<BTreeMap<String, TopicId>>,
+    /// The uploaded bytes, by upload ID.
+    uploads: BTreeMap<u64, Vec<u8>>,
+    uploads_open: usize,
+    upload_error: Option<Status>,
+    watermark_max: Option<u64>,
+    /// The message IDs whose record and payload are corrupt.
+    corrupt: BTreeSet<u64>,
+    chunks_before_failure: Option<u32>,
+    /// The traceparent of each read, or an empty string if it had none.
+    read_traces: Vec<String>,
+}
+
+/// One store that serves `StoreService`. It orders each record at once, in the [`FakeTopics`] that all stores share.
+/// Clones refer to the same store.
+#[derive(Clone, Debug)]
+pub struct FakeStore {
+    /// The node that the store runs on. Use it to pause or crash the store.
+    pub node: SimulatedNode,
+    topics: FakeTopics,
+    state: Arc<Mutex<State>>,
+}
+
+impl FakeStore {
+    /// Starts a store that listens at the address of `node`.
+    pub fn start(node: SimulatedNode, topics: &FakeTopics) -> Self {
+        let store = Self { node, topics: topics.clone(), state: Arc::default() };
+        store.node.listen(store.router());
+        store
+    }
+
+    /// Sets how the store responds to appends from now on.
+    pub fn set_behavior(&self, behavior: AppendBehavior) {
+        self.state().behavior = behavior;
+    }
+
+    /// Sets the response to every `Resolve` call.
+    pub fn set_resolve_response(&self, resolved: ResolveResponse) {
+        self.state().resolved = resolved;
+    }
+
+    /// Makes the store resolve only the names given to [`Self::add_topic`], as if it lagged behind the voters.
+    pub fn forget_topics(&self) {
+        self.state().known_topics = Some(BTreeMap::new());
+    }
+
+    /// Makes the store resolve `name` to `id`, whatever the voters know. Implies [`Self::forget_topics`].
+    pub fn add_topic(&self, name: &str, id: TopicId) {
+        self.state().known_topics.get_or_insert_default().insert(name.to_owned(), id);
+    }
+
+    /// Sets the error with which uploads fail from now on.
+    pub fn reject_uploads(&self, error: Option<Status>) {
+        self.state().upload_error = error;
+    }
+
+    /// Makes the store lag: it knows all ordered IDs, but serves none above `watermark`.
+    pub fn limit_watermark(&self, watermark: u64) {
+        self.state().watermark_max = Some(watermark);
+    }
+
+    /// Corrupts this store's copy of message `id` in every topic.
+    pub fn corrupt(&self, id: u64) {
+        self.state().corrupt.insert(id);
+    }
+
+    /// Makes every payload stream fail after `chunks` chunks.
+    pub fn fail_after_chunks(&self, chunks: u32) {
+        self.state().chunks_before_failure = Some(chunks);
+    }
+
+    /// Returns the received records in order, except those that [`AppendBehavior::Reject`] has rejected.
+    pub fn appends(&self) -> Vec<AppendRecord> {
+        self.state().received.clone()
+    }
+
+    /// Returns the number of [`Self::appends`].
+    pub fn received_count(&self) -> usize {
+        self.state().received.len()
+    }
+
+    /// Returns the producer sequence numbers of [`Self::appends`].
+    pub fn producer_sequences(&self) -> Vec<u64> {
+        self.appends().into_iter().map(|append| append.record.unwrap_or_default().producer_sequence).collect()
+    }
+
+    /// Returns the traceparents of [`Self::appends`].
+    pub fn traceparents(&self) -> Vec<String> {
+        self.appends().into_iter().map(|append| append.traceparent).collect()
+    }
+
+    /// Returns the bytes of an upload. Upload IDs start at 1.
+    pub fn uploaded(&self, upload: u64) -> Vec<u8> {
+        self.state().uploads[&upload].clone()
+    }
+
+    /// Returns the number of open upload streams.
+    pub fn uploads_open(&self) -> usize {
+        self.state().uploads_open
+    }
+
+    /// Returns one entry per read so far: its traceparent, or an empty string if it had none.
+    pub fn reads(&self) -> Vec<String> {
+        self.state().read_traces.clone()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("not poisoned")
+    }
+
+    fn router(&self) -> Router {
+        let [append, upload, reads, payload, read, resolve, time, find] =
+            std::array::from_fn(|_| self.clone());
+        Router::new()
+            .streaming(store_service::APPEND, move |_, requests, responses| {
+                append.clone().serve_append(requests, responses)
+            })
+            .streaming(store_service::UPLOAD, move |_, requests, responses| {
+                upload.clone().serve_upload(requests, responses)
+            })
+            .streaming(store_service::READS, move |_, requests, responses| {
+                reads.clone().serve_reads(requests, responses)
+            })
+            .streaming(store_service::READ_PAYLOAD, move |_, requests, responses| {
+                payload.clone().serve_payload(requests, responses)
+            })
+            .unary(store_service::READ, move |_, request| {
+                read.state().read_traces.push(String::new());
+                ready(Ok(read.read(&request)))
+            })
+            .unary(store_service::RESOLVE, move |_, _| ready(Ok(resolve.state().resolved)))
+            .unary(store_service::FIND_TIME, move |_, request| ready(Ok(time.topics.find_time(&request))))
+            .unary(store_service::FIND_TOPIC, move |_, request| ready(Ok(find.find_topic(&request.name))))
+    }
+
+    fn find_topic(&self, name: &str) -> StoreFindTopicResponse {
+        let id = match &self.state().known_topics {
+            Some(known) => known.get(name).copied(),
+            None => self.topics.find(name),
+        };
+        StoreFindTopicResponse {
+            found: id.is_some(),
+            topic_id: id.unwrap_or_default().0,
+            ..Default::default()
+        }
+    }
+
+    async fn serve_append(
+        self,
+        mut requests: Receiver<AppendRequest>,
+        responses: Responder<AppendResponse>,
+    ) -> Result<(), Status> {
+        let mut request = requests.next().await?.expect("a hello");
+        self.node.ctx.check_envelope(request.hello.as_ref())?;
+        let _ = responses
+            .send(&AppendResponse { hello: Some(self.node.ctx.envelope()), results: Vec::new() })
+            .await;
+        loop {
+            let mut results = Vec::new();
+            for append in request.records {
+                let tag = append.tag;
+                results.extend(
+                    self.append(append).into_iter().map(|kind| AppendResult { tag, kind: Some(kind) }),
+                );
+            }
+            sleep(Duration::from_millis(1)).await;
+            // A response without results is a heartbeat.
+            if responses.send(&AppendResponse { hello: None, results }).await.is_err() {
+                return Ok(());
+            }
+            let next = timeout(HEARTBEAT_INTERVAL, requests.next()).await;
+            let Some(next) = next.unwrap_or_else(|_| Ok(Some(AppendRequest::default())))? else {
+                return Ok(());
+            };
+            request = next;
+        }
+    }
+
+    /// Appends one record, and returns the progress to report.
+    fn append(&self, append: AppendRecord) -> Vec<Kind> {
+        let reject = |error: &Status| vec![Kind::Rejected(status::to_message(&status::not_stored(error)))];
+        let mut state = self.state();
+        if let AppendBehavior::Reject(error) = &state.behavior {
+            return reject(error);
+        }
+        state.received.push(append.clone());
+        let (level, sequence) = (append.level(), state.received.len() as u64);
+        // A barrier has no record.
+        let topic = TopicId(append.record.as_ref().map_or(1, |record| record.topic_id));
+        let has_producer = append.record.as_ref().is_some_and(|record| !record.producer_id.is_empty());
+        let identity = &self.node.ctx.identity;
+        let log = LogId {
+            bucket: topic.bucket(),
+            node: identity.node,
+            incarnation: identity.incarnation,
+            lane: Lane(0),
+            ordinal: Ordinal(1),
+        };
+        let stored = Kind::Stored(Stored { log: Some(log.into()), sequence, duplicate: false });
+        let reach = match &state.behavior {
+            _ if self.topics.is_deleted(topic) => return reject(&status::not_found("the topic was deleted")),
+            AppendBehavior::RejectTopic(rejected, error) if *rejected == topic => return reject(error),
+            AppendBehavior::RejectProducers if has_producer => {
+                return reject(&status::producer_limit("too many producers"));
+            }
+            AppendBehavior::Silent => return Vec::new(),
+            AppendBehavior::Duplicates => return vec![stored, Kind::Duplicate(Duplicate {})],
+            AppendBehavior::Reach(reach) => *reach,
+            _ => AckLevel::Everywhere,
+        };
+        let message_id = match append.record.filter(|_| reach >= AckLevel::Ordered) {
+            Some(record) => self.topics.order(record, state.uploads.get(&append.upload).cloned()),
+            None => Some(sequence),
+        };
+        if level == AckLevel::None {
+            return vec![Kind::Accepted(Accepted {})];
+        }
+        let mut steps = vec![(AckLevel::Local, stored)];
+        match message_id {
+            Some(message_id) => {
+                let datacenters = ["mci", "nyc", "sea"].map(str::to_owned).to_vec();
+                steps.push((AckLevel::Ordered, Kind::Ordered(Ordered { message_id })));
+                steps.push((AckLevel::Everywhere, Kind::Everywhere(Everywhere { datacenters })));
+            }
+            None => steps.push((AckLevel::Ordered, Kind::Duplicate(Duplicate {}))),
+        }
+        steps.into_iter().filter(|(step, _)| *step <= level.min(reach)).map(|(_, kind)| kind).collect()
+    }
+
+    async fn serve_upload(
+        self,
+        mut requests: Receiver<UploadRequest>,
+        responses: Responder<UploadResponse>,
+    ) -> Result<(), Status> {
+        let first = requests.next().await?.expect("a hello");
+        self.node.ctx.check_envelope(first.hello.as_ref())?;
+        let upload = {
+            let mut state = self.state();
+            if let Some(error) = &state.upload_error {
+                return Err(status::not_stored(error));
+            }
+            state.uploads_open += 1;
+            let upload = state.uploads.len() as u64 + 1;
+            state.uploads.insert(upload, Vec::new());
+            upload
+        };
+        let _open = OpenUpload(&self);
+        let _ = responses.send(&UploadResponse { upload, written: 0 }).await;
+        let mut written = 0;
+        while let Some(request) = requests.next().await? {
+            assert_eq!(checksum(&request.chunk), request.checksum);
+            written += 1;
+            {
+                let mut state = self.state();
+                let bytes = state.uploads.entry(upload).or_default();
+                bytes.extend_from_slice(&request.chunk);
+                let chunks_max = first.bytes.div_ceil(first.chunk_bytes.into());
+                assert!(
+                    bytes.len() as u64 <= first.bytes && u64::from(written) <= chunks_max,
+                    "more than was announced"
+                );
+            }
+            let _ = responses.send(&UploadResponse { upload: 0, written }).await;
+        }
+        Ok(())
+    }
+
+    fn read(&self, request: &ReadRequest) -> ReadResponse {
+        let state = self.state();
+        let mut response = self.topics.read(request, state.watermark_max.unwrap_or(u64::MAX));
+        for (record, id) in response.records.iter_mut().zip(response.first_id..) {
+            record.checksum ^= u64::from(state.corrupt.contains(&id));
+        }
+        response
+    }
+
+    /// Serves a Reads stream like a real store.
+    async fn serve_reads(
+        self,
+        mut requests: Receiver<ReadsRequest>,
+        responses: Responder<ReadsResponse>,
+    ) -> Result<(), Status> {
+        let ctx = &self.node.ctx;
+        let mut request = requests.next().await?.expect("a hello");
+        ctx.check_envelope(request.hello.as_ref())?;
+        let hello = ReadsResponse { hello: Some(ctx.envelope()), results: Vec::new() };
+        let _ = responses.send(&hello).await;
+        let mut changed = self.topics.watch();
+        // Each pending read, with the time at which its message was first seen to be ordered.
+        let mut waiting: Vec<(Option<Instant>, TaggedRead)> = Vec::new();
+        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL / 5);
+        loop {
+            for pending in std::mem::take(&mut request.reads) {
+                self.state().read_traces.push(pending.traceparent.clone());
+                waiting.push((None, pending));
+            }
+            waiting.retain(|(_, pending)| !request.cancelled.contains(&pending.tag));
+            let mut results = Vec::new();
+            waiting.retain_mut(|(ordered_at, pending)| {
+                let read = pending.read.as_ref().expect("a read");
+                let found = self.read(read);
+                if found.indexed >= read.from {
+                    ordered_at.get_or_insert(Instant::now());
+                }
+                let late = ordered_at.is_some_and(|at| at.elapsed() >= READ_THROUGH_AFTER);
+                let ends_wait = found.unknown_topic || found.topic_deleted || found.lost || late;
+                let is_complete = !pending.wait || !found.records.is_empty() || ends_wait;
+                if is_complete {
+                    let counted_bytes = found.records.iter().map(|record| record.body.len() as u64).sum();
+                    let result = Some(read_result::Kind::Read(found));
+                    results.push(ReadResult { tag: pending.tag, counted_bytes, kind: result });
+                }
+                !is_complete
+            });
+            // An empty response is a heartbeat.
+            if responses.send(&ReadsResponse { hello: None, results }).await.is_err() {
+                return Ok(());
+            }
+            tokio::select! {
+                next = requests.next() => match next? {
+                    Some(next) => request = next,
+                    None => return Ok(()),
+                },
+                _ = changed.changed() => {}
+                _ = heartbeat.tick() => {}
+            }
+        }
+    }
+
+    /// Serves a large payload by message ID, one chunk per unit of credit.
+    async fn serve_payload(
+        self,
+        mut requests: Receiver<ReadPayloadRequest>,
+        responses: Responder<ReadPayloadResponse>,
+    ) -> Result<(), Status> {
+        let first = requests.next().await?.expect("a hello");
+        let Some(read_payload_request::Target::Message(location)) = first.target else {
+            panic!("not by message")
+        };
+        let (topic, id) = (TopicId(location.topic_id), location.message_id);
+        let (watermark_max, is_corrupt, chunks_max) = {
+            let state = self.state();
+            (
+                state.watermark_max,
+                state.corrupt.contains(&id),
+                state.chunks_before_failure.unwrap_or(u32::MAX),
+            )
+        };
+        if watermark_max.is_some_and(|watermark| id > watermark) || id >= self.topics.next_id(topic) {
+            return Err(status::not_found("not here"));
+        }
+        let payload = self.topics.large_payload(topic, id).ok_or_else(|| {
+            status::failed_precondition(status::reason::NOT_LARGE, "the message is not large")
+        })?;
+        let description = chunked(&payload);
+        let _ = responses
+            .send(&ReadPayloadResponse { payload: Some(description), chunk: Default::default() })
+            .await;
+        let mut credit = first.credit;
+        for (chunk, sent) in payload.chunks(CHUNK_BYTES).skip(first.first_chunk as usize).zip(0..) {
+            if sent >= chunks_max {
+                return Err(Status::unavailable("injected failure"));
+            }
+            while credit == 0 {
+                credit += requests.next().await?.expect("the reader sends more credit").credit;
+            }
+            credit -= 1;
+            let mut chunk = chunk.to_vec();
+            chunk[0] ^= u8::from(is_corrupt);
+            let _ = responses.send(&ReadPayloadResponse { payload: None, chunk: chunk.into() }).await;
+        }
+        Ok(())
+    }
+}
+
+/// Counts an upload stream as open until it is dropped.
+struct OpenUpload<'a>(&'a FakeStore);
+
+impl Drop for OpenUpload<'_> {
+    fn drop(&mut self) {
+        self.0.state().uploads_open -= 1;
+    }
+}

@@ -1,0 +1,384 @@
+//! The topics and ordered messages of a fake cluster, and the voters that serve them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_ports::{NodeContext, Router};
+use trunkline_runtime::metadata::Feed;
+use trunkline_types::limits::DEADLINE_MARGIN;
+use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName, checksum};
+use trunkline_wire::internal::{
+    ChunkedPayload, MetadataChange, OrderCreateTopicResponse, OrderDeleteTopicResponse,
+    OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse,
+    ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest, StoreFindTimeResponse,
+    order_service,
+};
+use trunkline_wire::status::{self, reason};
+use trunkline_wire::v1::{Topic, TopicOptions};
+use trunkline_wire::{Message as _, Status};
+
+/// The chunk size of the large payloads that a [`FakeStore`](super::FakeStore) serves.
+pub const CHUNK_BYTES: usize = 10;
+/// How long a voter takes to create a topic.
+const CREATE_DELAY: Duration = Duration::from_millis(40);
+
+/// The ordered messages of one topic. Message `id` has index `id - 1`.
+#[derive(Debug, Default)]
+struct Messages {
+    records: Vec<Record>,
+    commit_times_ms: Vec<u64>,
+    /// The large payloads, by message ID.
+    payloads: BTreeMap<u64, Vec<u8>>,
+    /// The producer IDs and sequence numbers in `records`.
+    dedup_keys: BTreeSet<(Bytes, u64)>,
+    /// Messages below this ID have expired.
+    earliest: u64,
+    /// Whether the stores have applied the topic's deletion.
+    is_deleted: bool,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The topics that exist.
+    ids: BTreeMap<String, TopicId>,
+    /// All topics that were ever created.
+    messages: BTreeMap<TopicId, Messages>,
+    options: TopicOptions,
+    commit_time_ms: u64,
+    declared_lost: Option<u64>,
+    lookups: u64,
+    lacks_quorum: bool,
+}
+
+/// The state that all fake voters and stores of a cluster share. Clones share it too.
+///
+/// Methods that take the name of an existing topic panic if there is none.
+#[derive(Clone, Debug)]
+pub struct FakeTopics {
+    map: Arc<ClusterMap>,
+    state: Arc<Mutex<State>>,
+    /// Wakes the reads that wait at the stores.
+    changed: watch::Sender<()>,
+    /// The applied Raft index of every ordering group.
+    index: watch::Sender<u64>,
+    feed: Feed,
+}
+
+impl FakeTopics {
+    /// Creates a cluster without topics.
+    pub fn new(map: &ClusterMap) -> Self {
+        Self {
+            map: Arc::new(map.clone()),
+            state: Arc::default(),
+            changed: watch::Sender::new(()),
+            index: watch::Sender::new(0),
+            feed: Feed::default(),
+        }
+    }
+
+    /// Creates the topic unless it exists, and returns its ID.
+    pub fn create(&self, name: &str) -> TopicId {
+        let bucket = TopicName::new(name).expect("a valid name").bucket(self.map.buckets);
+        let mut state = self.state();
+        let new_id = TopicId::new(state.messages.len() as u64 + 1, bucket);
+        let id = *state.ids.entry(name.to_owned()).or_insert(new_id);
+        state.messages.entry(id).or_default();
+        id
+    }
+
+    /// Deletes a topic at the voters and at the stores, and reports that in the change feed.
+    pub fn delete(&self, name: &str) {
+        let topic = self.state().ids.remove(name).expect("the topic exists");
+        self.change(topic, |messages| messages.is_deleted = true);
+        let index = *self.index.borrow() + 1;
+        self.report(topic, MetadataChange { index, topic_deleted: true, ..MetadataChange::default() });
+    }
+
+    /// Deletes a topic only at the voters, and reports nothing. Returns whether it existed.
+    pub fn delete_unreported(&self, name: &str) -> bool {
+        self.state().ids.remove(name).is_some()
+    }
+
+    /// Reports a change of `topic` in the change feed, and advances the Raft index to that of the change.
+    pub fn report(&self, topic: TopicId, change: MetadataChange) {
+        let index = change.index;
+        self.feed
+            .record(self.map.ordering_group(topic.bucket()), MetadataChange { topic_id: topic.0, ..change });
+        self.index.send_replace(index);
+    }
+
+    /// Makes all voters install a snapshot at Raft index `index`, so that the change feed has a gap.
+    pub fn install_snapshot(&self, index: u64) {
+        self.index.send_replace(index);
+        self.groups().for_each(|group| self.feed.restored(group, index));
+    }
+
+    /// Sets the options of every topic.
+    pub fn set_options(&self, options: TopicOptions) {
+        self.state().options = options;
+    }
+
+    /// Makes every creation at a voter fail with `NO_QUORUM`, just before the caller's deadline.
+    pub fn lose_quorum(&self) {
+        self.state().lacks_quorum = true;
+    }
+
+    /// Returns the number of topics that were ever created.
+    pub fn created(&self) -> usize {
+        self.state().messages.len()
+    }
+
+    /// Returns the number of lookups by name that the voters have served.
+    pub fn lookups(&self) -> u64 {
+        self.state().lookups
+    }
+
+    /// Appends `count` messages, and creates the topic if necessary. Each payload is the message's ID in decimal.
+    pub fn push(&self, name: &str, count: usize) {
+        self.push_keys(name, &vec![""; count]);
+    }
+
+    /// Like [`Self::push`], with one message per key.
+    pub fn push_keys(&self, name: &str, keys: &[&str]) {
+        self.push_dated(name, keys, 1_000);
+    }
+
+    /// Like [`Self::push_keys`], with the given push time.
+    pub fn push_dated(&self, name: &str, keys: &[&str], push_time_ms: u64) {
+        let topic = self.create(name);
+        for &key in keys {
+            let payload = self.next_id(topic).to_string().into();
+            let body = RecordBody { payload, key: key.to_owned(), push_time_ms, ..RecordBody::default() };
+            self.order(record(topic, &body), None);
+        }
+    }
+
+    /// Appends `count` copies of a record body.
+    pub fn push_bodies(&self, name: &str, body: &RecordBody, count: usize) {
+        for record in std::iter::repeat_n(record(self.create(name), body), count) {
+            self.order(record, None);
+        }
+    }
+
+    /// Appends one message with a large payload.
+    pub fn push_large(&self, name: &str, payload: &[u8]) {
+        let body = RecordBody { large: Some(chunked(payload)), ..RecordBody::default() };
+        self.order(record(self.create(name), &body), Some(payload.to_vec()));
+    }
+
+    /// Advances the commit time by `ms`.
+    pub fn advance_commit_time(&self, ms: u64) {
+        self.state().commit_time_ms += ms;
+    }
+
+    /// Expires all messages below ID `earliest`.
+    pub fn trim(&self, name: &str, earliest: u64) {
+        let topic = self.state().ids[name];
+        self.change(topic, |messages| messages.earliest = earliest);
+    }
+
+    /// Makes all stores report message `id` of every topic as lost.
+    pub fn declare_lost(&self, id: u64) {
+        self.state().declared_lost = Some(id);
+    }
+
+    /// Returns the records of a topic in ID order, or none if the topic does not exist.
+    pub fn records(&self, name: &str) -> Vec<Record> {
+        let state = self.state();
+        state.ids.get(name).map(|topic| state.messages[topic].records.clone()).unwrap_or_default()
+    }
+
+    /// Like [`Self::records`], and decodes their bodies.
+    pub fn bodies(&self, name: &str) -> Vec<RecordBody> {
+        self.records(name)
+            .into_iter()
+            .map(|record| RecordBody::decode(record.body).expect("a valid body"))
+            .collect()
+    }
+
+    /// Returns the payload of large message `id`.
+    pub fn payload(&self, name: &str, id: u64) -> Vec<u8> {
+        let topic = self.state().ids[name];
+        self.large_payload(topic, id).expect("the message is large")
+    }
+
+    /// Returns the router of one voter, with the change feed and the topic calls of `OrderService`.
+    pub fn voter(&self, ctx: &NodeContext) -> Router {
+        self.groups().for_each(|group| self.feed.attach_fake(group, self.index.subscribe()));
+        let [find, create, delete, list] = std::array::from_fn(|_| self.clone());
+        self.feed
+            .router(ctx)
+            .unary(order_service::FIND_TOPIC, move |_, request| {
+                std::future::ready(Ok(find.serve_find(&request)))
+            })
+            .unary(order_service::CREATE_TOPIC, move |context, request| {
+                create.clone().serve_create(request.name, context.deadline)
+            })
+            .unary(order_service::DELETE_TOPIC, move |_, request| {
+                let deleted = delete.delete_unreported(&request.name);
+                std::future::ready(Ok(OrderDeleteTopicResponse { deleted, ..Default::default() }))
+            })
+            .unary(order_service::LIST_TOPICS, move |_, request| {
+                std::future::ready(Ok(list.serve_list(&request)))
+            })
+    }
+
+    fn serve_find(&self, request: &OrderFindTopicRequest) -> OrderFindTopicResponse {
+        let id = self.find(&request.name);
+        let (topic, next_id) =
+            (id.map(|id| self.describe(&request.name, id)), id.map_or(0, |id| self.next_id(id)));
+        let mut state = self.state();
+        state.lookups += u64::from(!request.name.is_empty());
+        OrderFindTopicResponse {
+            found: topic.is_some(),
+            topic,
+            next_id,
+            deleted: request.topic_id > 0 && state.ids.values().all(|id| id.0 != request.topic_id),
+            index: *self.index.borrow(),
+            commit_time_ms: state.commit_time_ms,
+            ..Default::default()
+        }
+    }
+
+    async fn serve_create(self, name: String, deadline: Instant) -> Result<OrderCreateTopicResponse, Status> {
+        if self.state().lacks_quorum {
+            sleep_until(deadline - DEADLINE_MARGIN / 4).await;
+            return Err(status::not_stored(&status::unavailable(reason::NO_QUORUM, "there is no quorum")));
+        }
+        let created = self.find(&name).is_none();
+        let topic = Some(self.describe(&name, self.create(&name)));
+        sleep(CREATE_DELAY).await;
+        Ok(OrderCreateTopicResponse { topic, created, index: *self.index.borrow(), ..Default::default() })
+    }
+
+    fn serve_list(&self, request: &OrderListTopicsRequest) -> OrderListTopicsResponse {
+        let ids = self.state().ids.clone();
+        let mut matching = ids.iter().filter(|&(name, id)| {
+            self.map.ordering_group(id.bucket()).to_u32() == request.group
+                && name.starts_with(&request.prefix)
+                && *name > request.after
+        });
+        let topics = matching
+            .by_ref()
+            .take(request.limit as usize)
+            .map(|(name, &id)| self.describe(name, id))
+            .collect();
+        OrderListTopicsResponse { topics, more: matching.next().is_some(), ..Default::default() }
+    }
+
+    pub(super) fn find(&self, name: &str) -> Option<TopicId> {
+        self.state().ids.get(name).copied()
+    }
+
+    pub(super) fn is_deleted(&self, topic: TopicId) -> bool {
+        self.state().messages.get(&topic).is_some_and(|messages| messages.is_deleted)
+    }
+
+    pub(super) fn next_id(&self, topic: TopicId) -> u64 {
+        self.state().messages.get(&topic).map_or(0, |messages| messages.records.len() as u64) + 1
+    }
+
+    pub(super) fn large_payload(&self, topic: TopicId, id: u64) -> Option<Vec<u8>> {
+        self.state().messages.get(&topic)?.payloads.get(&id).cloned()
+    }
+
+    pub(super) fn watch(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Gives a record the next ID of its topic. Returns `None` if it is a duplicate.
+    pub(super) fn order(&self, record: Record, payload: Option<Vec<u8>>) -> Option<u64> {
+        let now_ms = {
+            let mut state = self.state();
+            // 0 means "unknown" on the wire.
+            state.commit_time_ms = state.commit_time_ms.max(1);
+            state.commit_time_ms
+        };
+        self.change(TopicId(record.topic_id), |messages| {
+            let key = (record.producer_id.clone(), record.producer_sequence);
+            if !key.0.is_empty() && !messages.dedup_keys.insert(key) {
+                return None;
+            }
+            messages.records.push(record);
+            messages.commit_times_ms.push(now_ms);
+            let id = messages.records.len() as u64;
+            messages.payloads.extend(payload.map(|payload| (id, payload)));
+            Some(id)
+        })
+    }
+
+    /// Serves a read at a store that has the messages up to ID `watermark_max`.
+    pub(super) fn read(&self, request: &ReadRequest, watermark_max: u64) -> ReadResponse {
+        let state = self.state();
+        let Some(messages) = state.messages.get(&TopicId(request.topic_id)) else {
+            return ReadResponse { unknown_topic: true, ..ReadResponse::default() };
+        };
+        let indexed = messages.records.len() as u64;
+        let (watermark, earliest) = (watermark_max.min(indexed), messages.earliest.max(1));
+        let from = request.from.max(earliest);
+        let until = (watermark + 1).min(from.saturating_add(request.max_messages.into()));
+        let lost = state.declared_lost.filter(|id| (from..until).contains(id));
+        ReadResponse {
+            records: (from..lost.unwrap_or(until)).map(|id| messages.records[index_of(id)].clone()).collect(),
+            first_id: from,
+            watermark,
+            indexed,
+            earliest,
+            lost: lost == Some(from),
+            unknown_topic: false,
+            topic_deleted: messages.is_deleted,
+        }
+    }
+
+    pub(super) fn find_time(&self, request: &StoreFindTimeRequest) -> StoreFindTimeResponse {
+        let state = self.state();
+        let messages = state.messages.get(&TopicId(request.topic_id));
+        let times = messages.map_or(&[][..], |messages| &messages.commit_times_ms);
+        let commit_time_ms = (request.id > 0).then(|| times.get(index_of(request.id))).flatten();
+        StoreFindTimeResponse {
+            unknown_topic: messages.is_none(),
+            topic_deleted: messages.is_some_and(|messages| messages.is_deleted),
+            first_id: 1 + times.partition_point(|&at_ms| at_ms < request.at_ms) as u64,
+            commit_time_ms: commit_time_ms.copied().unwrap_or(0),
+        }
+    }
+
+    /// Changes the messages of a topic, and wakes the waiting reads.
+    fn change<T>(&self, topic: TopicId, change: impl FnOnce(&mut Messages) -> T) -> T {
+        let result = change(self.state().messages.entry(topic).or_default());
+        self.changed.send_replace(());
+        result
+    }
+
+    fn describe(&self, name: &str, id: TopicId) -> Topic {
+        Topic { name: name.to_owned(), topic_id: id.0, options: Some(self.state().options.clone()) }
+    }
+
+    fn groups(&self) -> impl Iterator<Item = GroupId> {
+        (0..self.map.ordering_groups).map(GroupId::ordering)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("not poisoned")
+    }
+}
+
+fn index_of(id: u64) -> usize {
+    usize::try_from(id - 1).expect("the ID fits in usize")
+}
+
+fn record(topic: TopicId, body: &RecordBody) -> Record {
+    let body = Bytes::from(body.encode_to_vec());
+    Record { topic_id: topic.0, checksum: checksum(&body), body, ..Record::default() }
+}
+
+/// Returns the description of a large payload.
+pub(super) fn chunked(payload: &[u8]) -> ChunkedPayload {
+    let chunks = payload.chunks(CHUNK_BYTES).map(checksum).collect();
+    let (bytes, chunk_bytes) = (payload.len() as u64, u32::try_from(CHUNK_BYTES).expect("a small number"));
+    ChunkedPayload { bytes, chunk_bytes, checksum: checksum(payload), chunks }
+}
