@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
+use trunkline_ports::trace;
 use trunkline_runtime::Backoff;
 use trunkline_types::TopicName;
 use trunkline_wire::Code;
@@ -24,7 +25,6 @@ use crate::positions::{AcquireResult, SubscriptionKey};
 use crate::reply::Reply;
 use crate::routes::{Route, RouteCache};
 use crate::table::{ClaimError, Lookup};
-use crate::trace;
 use crate::worker::Worker;
 use crate::worker_context::WorkerContext;
 

@@ -6,7 +6,7 @@ use std::future::Future;
 use tokio::time::Instant;
 use trunkline_delivery::dispatcher::Client;
 use trunkline_delivery::token::Token;
-use trunkline_ports::{CallOptions, NodeContext, Peer};
+use trunkline_ports::{CallOptions, NodeContext, Peer, trace};
 use trunkline_types::MessageId;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::pop_peer_service::{DESCRIBE_DISPATCH, FORWARD_ACK, FORWARD_POP};
@@ -18,7 +18,6 @@ use trunkline_wire::{Status, v1};
 
 use crate::handle::{AckCall, AckOp, DispatchProgress, PopCall, WorkerHandle};
 use crate::reply::Reply;
-use crate::trace;
 
 /// A call to a subscription's dispatcher.
 pub(crate) trait DispatcherCall: Send + Sync {

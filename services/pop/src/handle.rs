@@ -6,13 +6,13 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use trunkline_delivery::dispatcher::{Client, KeyShard};
 use trunkline_delivery::token::Token;
+use trunkline_ports::trace;
 use trunkline_types::MessageId;
 use trunkline_wire::v1;
 
 use crate::change::SubscriptionChange;
 use crate::error::PopError;
 use crate::reply::Reply;
-use crate::trace;
 
 /// Capacity of a worker's command queue.
 const COMMANDS_MAX: usize = 2_048;

@@ -56,7 +56,6 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod topics;
-mod trace;
 mod validate;
 mod worker;
 mod worker_context;

@@ -6,14 +6,13 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use trunkline_placement::{replicas, voters_by_distance};
-use trunkline_ports::{NodeContext, Peer, TrafficClass};
+use trunkline_ports::{NodeContext, Peer, TrafficClass, trace};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId};
 use trunkline_wire::method::Unary;
 use trunkline_wire::{Code, Message, Status, status};
 
 use crate::error;
-use crate::trace;
 
 /// How long an unreachable node is ranked last.
 const AVOIDED_FOR: Duration = Duration::from_secs(2);

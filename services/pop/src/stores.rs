@@ -11,6 +11,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::time::Instant;
 use tracing::warn;
+use trunkline_ports::trace;
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_types::{MessageId, TopicId, checksum};
 use trunkline_wire::convert::timestamp;
@@ -25,7 +26,6 @@ use crate::error::{self, PopError};
 use crate::metrics::Metrics;
 use crate::peer_selector::{Candidate, PeerSelector};
 use crate::read_link::{ReadLinks, ReadParams, SharedReadResult};
-use crate::trace;
 use lag::LagTracker;
 
 /// A message ID above all real ones, and far from overflowing. A read from it returns only the topic's

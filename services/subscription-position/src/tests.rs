@@ -309,8 +309,7 @@ async fn commit_all_reports_outcomes_individually() {
     cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 5)).await.unwrap();
     let acquired = cluster.call(1, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap().subscription.unwrap();
     let instance = acquired.instance;
-    let commit =
-        |token, from, to| CommitRequest { envelope: None, ..cluster.commit(instance, token, from, to) };
+    let commit = |token, from, to| cluster.commit(instance, token, from, to);
     let gone = CommitRequest { consumer: "gone".to_owned(), ..commit(1, 5, 9) };
     let commits = vec![commit(1, 5, 9), commit(0, 9, 10), commit(1, 9, 5), gone];
     let all = |commits| CommitAllRequest { envelope: cluster.envelope(), commits };

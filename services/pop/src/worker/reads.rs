@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use trunkline_delivery::dispatcher::StoreRead;
-use trunkline_ports::Process;
+use trunkline_ports::{Process, trace};
 use trunkline_types::TopicId;
 
 use super::in_flight::{InFlight, RetryDelay, finished};
 use crate::stores::{ReadBatch, ReadError, ReadRange};
-use crate::trace;
 use crate::worker_context::WorkerContext;
 
 /// How long one long poll waits at a store.
