@@ -51,7 +51,7 @@ async fn client_fails_over_and_back() {
     fixture.server("nyc").process.crash();
     fixture.client.push_one("t", message(), AckLevel::Local).await.expect("pushed elsewhere");
     assert_eq!(fixture.accepted(), [1, 1, 0]);
-    let back = super::FakeServer::start(&fixture.network, "nyc");
+    let back = super::FakeEndpoint::start(&fixture.network, "nyc", "nyc-server:7001");
     assert_eq!(back.address, address);
     sleep_ms(10_000).await;
     fixture.client.push_one("t", message(), AckLevel::Local).await.expect("pushed");

@@ -138,8 +138,8 @@ impl FakeTopics {
     }
 
     /// Appends `count` messages, and creates the topic if necessary. Each payload is the message's ID in decimal.
-    pub fn push(&self, name: &str, count: usize) {
-        self.push_keys(name, &vec![""; count]);
+    pub fn push(&self, name: &str, count: u64) {
+        self.push_keys(name, &vec![""; usize::try_from(count).expect("the count fits in usize")]);
     }
 
     /// Like [`Self::push`], with one message per key.
@@ -240,7 +240,6 @@ impl FakeTopics {
             deleted: request.topic_id > 0 && state.ids.values().all(|id| id.0 != request.topic_id),
             index: *self.index.borrow(),
             commit_time_ms: state.commit_time_ms,
-            ..Default::default()
         }
     }
 

@@ -280,8 +280,8 @@ async fn store_with_newer_map_stays_coordinator() {
 #[tokio::test(start_paused = true)]
 async fn topic_limit_applies_to_announced_size() {
     let cluster = cluster().await;
-    let options = Some(TopicOptions { message_bytes_max: 150, ..TopicOptions::default() });
-    cluster.topics.set_options(options.expect("options"));
+    let options = TopicOptions { message_bytes_max: 150, ..TopicOptions::default() };
+    cluster.topics.set_options(options);
     let mut stream = Stream::open(&cluster).await;
     stream.begin(151).await;
     let rejection = stream.expect_rejection(0).await;

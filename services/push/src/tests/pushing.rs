@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use trunkline_ports::CallOptions;
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_testkit::network::Side;
+use trunkline_types::Receipt;
 use trunkline_types::limits::TOPIC_CREATIONS_MAX;
-use trunkline_types::{Receipt, TopicId};
 use trunkline_wire::Code;
 use trunkline_wire::internal::ResolveResponse;
 use trunkline_wire::status::{disk_full, is_not_stored, not_found, reason, reason_of, retry_after};
@@ -243,7 +243,7 @@ async fn deleted_topic_is_resolved_again() {
     cluster.ranked("orders").into_iter().for_each(|store| store.set_behavior(deleted.clone()));
     let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed to the new topic");
     let receipt = Receipt::from_text(&single_result(&response).0.receipt).expect("a receipt");
-    assert_ne!(receipt.topic, TopicId(old));
+    assert_ne!(receipt.topic, old);
 }
 
 #[tokio::test(start_paused = true)]
