@@ -4,6 +4,7 @@
 //! - [`v1`]: the messages and methods, generated from `proto/trunkline/v1`.
 //! - [`method`]: the type of method constants such as [`v1::push_service::PUSH`].
 //! - [`status`]: gRPC errors with `google.rpc` details.
+//! - [`retry`]: the classes of errors that decide about retries.
 //! - [`check`]: validation of pushed messages and topic options.
 //! - [`entries`]: the limit on list and map entries that applies before a request is decoded.
 //! - [`convert`]: conversions of durations and timestamps.
@@ -13,6 +14,7 @@ pub mod convert;
 mod descriptors;
 pub mod entries;
 pub mod method;
+pub mod retry;
 pub mod status;
 pub mod v1;
 

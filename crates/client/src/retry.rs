@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_api::status::{is_not_stored, reason, reason_of, retry_after, unavailable};
+use trunkline_api::retry::{ErrorClass, classify};
+use trunkline_api::status::{is_not_stored, reason_of, unavailable};
 use trunkline_api::v1::Message;
 use trunkline_api::{Code, Status};
 
@@ -54,25 +55,13 @@ pub(crate) fn retry_decision(safety: RetrySafety, error: &Status) -> RetryDecisi
     if safety == RetrySafety::Push && !is_not_stored(error) {
         return RetryDecision::Final;
     }
-    let error_reason = reason_of(error);
-    let error_reason = error_reason.as_deref();
-    match error.code() {
-        // Another datacenter may have free disk space.
-        Code::ResourceExhausted if error_reason == Some(reason::DISK_FULL) => {
-            RetryDecision::FailOver { suspect: false }
-        }
-        Code::ResourceExhausted => retry_after(error).map_or(RetryDecision::Final, RetryDecision::After),
-        Code::Unavailable => {
-            let suspect = matches!(error_reason, None | Some(reason::UNREACHABLE | reason::DRAINING));
-            RetryDecision::FailOver { suspect }
-        }
-        Code::FailedPrecondition if error_reason == Some(reason::STALE) => {
-            RetryDecision::FailOver { suspect: false }
-        }
-        Code::DeadlineExceeded | Code::Cancelled if safety != RetrySafety::Push => {
+    match classify(error) {
+        ErrorClass::Unreachable | ErrorClass::NoResponse | ErrorClass::Draining => {
             RetryDecision::FailOver { suspect: true }
         }
-        _ => RetryDecision::Final,
+        ErrorClass::Unavailable | ErrorClass::DiskFull => RetryDecision::FailOver { suspect: false },
+        ErrorClass::Overloaded(delay) => RetryDecision::After(delay),
+        ErrorClass::Unsupported | ErrorClass::Permanent => RetryDecision::Final,
     }
 }
 
@@ -122,7 +111,7 @@ impl RetryBudget {
 #[cfg(test)]
 mod tests {
     use trunkline_api::status::{
-        disk_full, failed_precondition, invalid, not_found, not_stored, overloaded, unavailable,
+        disk_full, failed_precondition, invalid, not_found, not_stored, overloaded, reason, unavailable,
     };
 
     use super::*;
@@ -151,6 +140,8 @@ mod tests {
             (not_stored(&disk_full("full")), failover, failover),
             (Status::resource_exhausted("too many topics"), RetryDecision::Final, RetryDecision::Final),
             (Status::deadline_exceeded("late"), RetryDecision::Final, suspect_failover),
+            (Status::unknown("a proxy failed"), RetryDecision::Final, suspect_failover),
+            (Status::unimplemented("wrong port"), RetryDecision::Final, RetryDecision::Final),
             (Status::internal("bug"), RetryDecision::Final, RetryDecision::Final),
             (not_stored(&Status::internal("bug")), RetryDecision::Final, RetryDecision::Final),
             (invalid("topic", "is wrong"), RetryDecision::Final, RetryDecision::Final),

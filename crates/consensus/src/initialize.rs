@@ -11,12 +11,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_ports::{Backoff, CallOptions, Peer, TrafficClass};
 use trunkline_types::{Node, NodeId};
 use trunkline_wire::internal::RaftGetMembershipRequest;
 use trunkline_wire::internal::raft_service::GET_MEMBERSHIP;
 
-use crate::backoff::backoff;
 use crate::member::Member;
 use crate::raft::{InitializeError, RaftError};
 
@@ -52,7 +51,7 @@ impl GroupExistence {
 /// Retries with backoff until the group is initialized or stopped. Only the first-ranked voter acts, and
 /// the others wait.
 pub(crate) async fn keep_initializing(member: Arc<Member>) {
-    let mut attempts = 0_u32;
+    let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     while !member.is_initialized() {
         let map = member.ctx().map();
         let voters = trunkline_placement::voters(&map, member.id());
@@ -63,12 +62,10 @@ pub(crate) async fn keep_initializing(member: Arc<Member>) {
                 GroupExistence::Undecided => {}
             }
         }
-        let pause = backoff(&member.ctx().process, BACKOFF_FIRST, BACKOFF_MAX, attempts);
-        attempts = attempts.saturating_add(1);
         tokio::select! {
             biased;
             () = member.stopped().cancelled() => return,
-            () = tokio::time::sleep(pause) => {}
+            () = backoff.wait(&member.ctx().process) => {}
         }
     }
 }

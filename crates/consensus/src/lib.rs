@@ -22,7 +22,6 @@
 //! - `rollback` keeps a voter that has lost state from voting.
 //! - `timing` derives the timeouts from the longest round trip in the cluster map.
 
-mod backoff;
 mod balance;
 mod confirm;
 mod convert;

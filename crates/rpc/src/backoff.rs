@@ -37,11 +37,17 @@ impl Backoff {
         is_stable
     }
 
-    /// Returns the next delay, which is a random duration between half of the current step and the whole
-    /// step.
+    /// Returns the next delay, and doubles the step.
     pub fn next(&mut self, process: &Process) -> Duration {
-        let step = self.first.saturating_mul(1 << self.attempts.min(16)).min(self.max);
+        let delay = self.delay(self.attempts, process);
         self.attempts = self.attempts.saturating_add(1);
+        delay
+    }
+
+    /// Returns the delay that follows `earlier_delays` others, for callers that count their attempts themselves. It is a
+    /// random duration between half of the step and the whole step.
+    pub fn delay(&self, earlier_delays: u32, process: &Process) -> Duration {
+        let step = self.first.saturating_mul(1 << earlier_delays.min(16)).min(self.max);
         let half = step / 2;
         let nanos = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX).max(1);
         half + Duration::from_nanos(process.random() % nanos)

@@ -199,6 +199,14 @@ impl<Q> Sender<Q> {
         self.raw.is_closed()
     }
 
+    /// Waits until the buffer has capacity for a message. Cancel safe.
+    ///
+    /// # Errors
+    /// [`StreamClosed`] if the stream has ended.
+    pub async fn ready(&self) -> Result<(), StreamClosed> {
+        self.raw.reserve().await.map(drop).map_err(|_| StreamClosed)
+    }
+
     /// Waits until the transport has taken all buffered messages. Call it between large messages, so that
     /// they do not pile up in the buffer.
     ///

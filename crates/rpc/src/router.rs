@@ -16,7 +16,7 @@ use trunkline_api::Status;
 use trunkline_api::method::{Streaming, Unary};
 
 use crate::budget::ResponseMeter;
-use crate::network::{CallOptions, Receiver, StreamClosed};
+use crate::network::{CallOptions, Receiver, Sender, StreamClosed};
 use crate::trace;
 
 /// The metadata of an incoming call.
@@ -125,6 +125,12 @@ impl<A: Message> Responder<A> {
     /// [`StreamClosed`] if the caller has closed the stream.
     pub async fn flushed(&self) -> Result<(), StreamClosed> {
         self.raw.reserve_many(self.raw.max_capacity()).await.map(drop).map_err(|_| StreamClosed)
+    }
+
+    /// Converts the responder to a plain sender, which ignores the response budget. Only clients have such a budget, so
+    /// use this for streams between nodes.
+    pub fn into_sender(self) -> Sender<A> {
+        Sender::new(self.raw)
     }
 
     /// Waits until the caller has closed the stream.

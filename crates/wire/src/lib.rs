@@ -9,7 +9,7 @@ pub mod alias;
 pub mod convert;
 pub mod internal;
 
-pub use trunkline_api::{Code, DESCRIPTORS, Message, Status, check, entries, method, status, v1};
+pub use trunkline_api::{Code, DESCRIPTORS, Message, Status, check, entries, method, retry, status, v1};
 
 /// The encoded `FileDescriptorSet` of every file in proto/, for tests and tools.
 pub const ALL_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -167,7 +167,7 @@ impl DeadLetterPublisher {
                     Some(append_result::Kind::Ordered(_) | append_result::Kind::Duplicate(_)) => {
                         return Ok(());
                     }
-                    Some(append_result::Kind::Rejected(status) | append_result::Kind::Failed(status)) => {
+                    Some(append_result::Kind::Rejected(status)) => {
                         return Err(from_message(&status).into());
                     }
                     _ => {}

@@ -19,33 +19,16 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_ports::process::TaskGuard;
 use trunkline_ports::{NodeContext, Peer};
-use trunkline_types::{NodeId, TopicId};
+use trunkline_types::NodeId;
 use trunkline_wire::Status;
-use trunkline_wire::internal::ReadResponse;
 
 use crate::error;
 use pending::QueuedRead;
+pub(crate) use pending::{ReadParams, SharedReadResult};
 use session::ReadSession;
 
 /// Capacity of the queue to a link's task.
 const READS_QUEUED_MAX: usize = 1_024;
-
-/// The result of a read. Long polls for the same message share the response.
-pub(crate) type SharedReadResult = Result<Arc<ReadResponse>, Status>;
-
-/// The parameters of one read from a store.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ReadParams {
-    pub(crate) topic: TopicId,
-    /// The first message ID to read.
-    pub(crate) from: u64,
-    /// A shared response may have more messages than this.
-    pub(crate) messages_max: u32,
-    pub(crate) bytes_max: u64,
-    /// Whether this is a long poll, which waits for a first message until the caller cancels it.
-    pub(crate) long_poll: bool,
-    pub(crate) traceparent: Option<String>,
-}
 
 /// A handle to the task that owns the stream to one store. Dropping the last clone aborts the task.
 #[derive(Clone, Debug)]

@@ -14,6 +14,7 @@ use trunkline_runtime::respond_by;
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{GroupId, TopicId, TopicName};
 use trunkline_wire::internal::{OrderListTopicsResponse, ReadRequest, store_service};
+use trunkline_wire::retry::is_retryable_elsewhere;
 use trunkline_wire::status::{invalid, not_found, reason, unavailable};
 use trunkline_wire::v1::{
     CreateTopicRequest, CreateTopicResponse, DeleteTopicResponse, GetTopicResponse, ListTopicsRequest,
@@ -21,7 +22,6 @@ use trunkline_wire::v1::{
 };
 use trunkline_wire::{Code, Message as _, Status};
 
-use crate::error;
 use crate::handle::Server;
 use crate::trace;
 use crate::validate;
@@ -141,7 +141,7 @@ async fn readable_range(
         let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
         match host.network.call(&peer, store_service::READ, &request, options).await {
             Ok(response) => return Ok((response.watermark, response.earliest)),
-            Err(status) if error::is_retryable_elsewhere(&status) => {}
+            Err(status) if is_retryable_elsewhere(&status) => {}
             // The replica does not have the topic yet, so there is nothing to read.
             Err(status) if status.code() == Code::NotFound => return Ok((0, 1)),
             Err(status) => return Err(status),

@@ -109,18 +109,6 @@ pub(crate) fn before_storing(error: &Status) -> Status {
     }
 }
 
-/// Returns whether a request that failed with `error` may succeed on another node.
-pub(crate) fn is_retryable_elsewhere(error: &Status) -> bool {
-    let code = error.code();
-    let stale =
-        code == Code::FailedPrecondition && status::reason_of(error).as_deref() == Some(reason::STALE);
-    stale
-        || matches!(
-            code,
-            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown | Code::Internal
-        )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

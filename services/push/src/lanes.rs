@@ -174,7 +174,7 @@ impl Server {
             loop {
                 match updates.recv().await.map(|update| update.outcome) {
                     Some(AppendOutcome::Ordered(_) | AppendOutcome::Duplicate(_)) => return Ok(()),
-                    Some(AppendOutcome::Rejected(status) | AppendOutcome::Failed(status)) => {
+                    Some(AppendOutcome::Rejected(status)) => {
                         return Err(error::before_storing(&status));
                     }
                     Some(AppendOutcome::Lost) | None => return Err(error::rejected_to_keep_order()),

@@ -71,7 +71,7 @@ pub(crate) struct AppendBatch {
 
 impl AppendBatch {
     /// Rejects every record of the batch as not sent.
-    fn reject(&self) {
+    fn reject(self) {
         for index in self.records.iter().map(|record| record.index).chain(self.barrier.iter().map(|_| 0)) {
             let outcome = AppendOutcome::Rejected(error::not_sent());
             let _ = self.reply.try_send(AppendUpdate { index, outcome });

@@ -23,8 +23,6 @@ pub(crate) enum AppendOutcome {
     Everywhere(Vec<String>),
     /// The record was certainly not stored.
     Rejected(Status),
-    /// The append failed, but the record may have been stored. No further outcome follows.
-    Failed(Status),
     /// The stream to the coordinator broke, so it reports no further outcome.
     Lost,
 }
@@ -101,7 +99,6 @@ impl MessageProgress {
                 self.reach(AckLevel::Everywhere)
             }
             AppendOutcome::Rejected(status) => Step::Done(self.failed(&status)),
-            AppendOutcome::Failed(status) => Step::Done(self.failed(&without_not_stored_mark(&status))),
             AppendOutcome::Lost => match self.receipt {
                 Some(receipt) => Step::PollReplicas(receipt),
                 None => Step::Done(self.failed(&error::coordinator_lost())),
@@ -148,12 +145,6 @@ impl MessageProgress {
 /// Returns the result for a message that failed before any store confirmed it.
 pub(crate) fn rejected(cause: &Status) -> PushResult {
     PushResult { error: Some(status::to_message(cause)), ..PushResult::default() }
-}
-
-/// Removes the "not stored" mark from a store's error, because a failed append may have stored the record
-/// (I9).
-fn without_not_stored_mark(error: &Status) -> Status {
-    if status::is_not_stored(error) { Status::new(error.code(), error.message()) } else { error.clone() }
 }
 
 /// Returns the name of an ack level in the API.
@@ -238,15 +229,10 @@ mod tests {
     #[test]
     fn only_rejection_is_not_stored() {
         let rejection = status::not_stored(&unavailable(reason::DRAINING, "ending"));
-        assert!(is_not_stored(&error_of(&done(
-            AckLevel::Local,
-            &[AppendOutcome::Rejected(rejection.clone())]
-        ))));
-        for unknown in [AppendOutcome::Failed(rejection), AppendOutcome::Lost] {
-            let result = done(AckLevel::Local, &[unknown]);
-            assert!(!is_not_stored(&error_of(&result)));
-            assert_eq!(result.receipt, "");
-        }
+        assert!(is_not_stored(&error_of(&done(AckLevel::Local, &[AppendOutcome::Rejected(rejection)]))));
+        let result = done(AckLevel::Local, &[AppendOutcome::Lost]);
+        assert!(!is_not_stored(&error_of(&result)));
+        assert_eq!(result.receipt, "");
     }
 
     #[test]

@@ -6,14 +6,15 @@ use trunkline_placement::voters;
 use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, GroupId, NodeId, NodeStatus};
+use trunkline_wire::Status;
 use trunkline_wire::internal::map_service::REPLACE_NODE;
 use trunkline_wire::internal::node_service::IDENTIFY;
 use trunkline_wire::internal::{
     IdentifyRequest, IdentifyResponse, ReplaceNodeRequest, ReplaceNodeResponse, ReplaceRequest,
     ReplaceResponse,
 };
+use trunkline_wire::retry::is_retryable_elsewhere;
 use trunkline_wire::status::{self, reason};
-use trunkline_wire::{Code, Status};
 
 use super::{AdminState, rejected};
 use crate::map_voters;
@@ -118,16 +119,4 @@ async fn submit(
     let options = || CallOptions::until(Instant::now() + per_voter_timeout);
     let is_final = |error: &Status| !is_retryable_elsewhere(error);
     map_voters::call_any(&state.network, map, REPLACE_NODE, request, options, is_final).await
-}
-
-fn is_retryable_elsewhere(error: &Status) -> bool {
-    match error.code() {
-        Code::Unavailable
-        | Code::DeadlineExceeded
-        | Code::Cancelled
-        | Code::Unknown
-        | Code::Unimplemented => true,
-        Code::FailedPrecondition => status::reason_of(error).as_deref() == Some(reason::STALE),
-        _ => false,
-    }
 }

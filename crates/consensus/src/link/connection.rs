@@ -2,26 +2,26 @@
 //! backs off and repeats.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
+use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, expect_node, reject_during};
 use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, TrafficClass};
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
+use trunkline_ports::{Backoff, NodeContext, Peer, TrafficClass};
+use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{Incarnation, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrames, raft_service};
 
 use super::pending::PendingRequests;
-use super::{IDLE_INTERVAL, LINGER, LinkError, Request, can_linger, idle_timeout};
-use crate::backoff::backoff;
+use super::request::{IDLE_INTERVAL, LINGER, LinkError, Request, can_linger, idle_timeout};
 use crate::rollback::RollbackGuard;
 
-const BACKOFF_FIRST: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 /// Maximum number of frames per message. Further frames go into the next message.
 const FRAMES_MAX: usize = 256;
 /// A message takes no more frames once it has reached this size.
@@ -35,137 +35,85 @@ pub(super) async fn run(
     mut queue: mpsc::Receiver<Request>,
     is_up: watch::Sender<bool>,
 ) {
-    let mut attempts = 0_u32;
+    let mut dialer = Dialer::new(&ctx, RECONNECT);
     while !queue.is_closed() {
-        let pending = PendingRequests::default();
-        match tokio::time::timeout(CONNECT_TIMEOUT, dial(&ctx, peer, &guard)).await {
-            Ok(Ok((sender, receiver, incarnation))) => {
+        match connect(&ctx, &mut dialer, peer, &guard).await {
+            Ok((outbound, inbound, incarnation)) => {
+                let pending = PendingRequests::default();
                 is_up.send_replace(true);
-                let connected_at = Instant::now();
-                let record = |writes| guard.record(peer, incarnation, writes);
-                let ended = exchange(&sender, receiver, &mut queue, &pending, record).await;
+                // A blocked write never delays reading.
+                let Err(error) = tokio::select! {
+                    biased;
+                    ended = read(inbound, &pending, |writes| guard.record(peer, incarnation, writes)) => ended,
+                    ended = write(outbound, &mut queue, &pending) => ended,
+                };
                 is_up.send_replace(false);
-                // A peer that fails right after each handshake does not reset the backoff.
-                if connected_at.elapsed() >= BACKOFF_MAX {
-                    attempts = 0;
-                }
-                tracing::debug!(%peer, ended, "Raft connection closed");
+                pending.fail_all();
+                tracing::debug!(%peer, %error, "Raft connection closed");
             }
-            Ok(Err(status)) => tracing::debug!(%peer, %status, "failed to connect to a Raft peer"),
-            Err(_) => tracing::debug!(%peer, "timed out connecting to a Raft peer"),
+            Err(error) => tracing::debug!(%peer, %error, "failed to connect to a Raft peer"),
         }
-        pending.fail_all();
-        reject_until(
-            Instant::now() + backoff(&ctx.process, BACKOFF_FIRST, BACKOFF_MAX, attempts),
-            &mut queue,
-        )
-        .await;
-        attempts = attempts.saturating_add(1);
+        let reject = |request: Request| drop(request.reply.send(Err(LinkError::NotSent)));
+        reject_during(&mut queue, dialer.back_off(), reject).await;
     }
 }
 
 /// Opens a stream to `peer` and performs the handshake. Returns the stream and the peer's incarnation.
-///
-/// **Invariant** (I2): the responding node must be `peer`. A replacement node may have the same address and
-/// an empty disk, and its responses must not be attributed to the node that it replaced.
-async fn dial(
+async fn connect(
     ctx: &NodeContext,
+    dialer: &mut Dialer,
     peer: NodeId,
     guard: &RollbackGuard,
-) -> Result<(Sender<RaftFrames>, Receiver<RaftFrames>, Incarnation), Status> {
+) -> Result<(Outbound<RaftFrames>, Inbound<RaftFrames>, Incarnation), StreamError> {
     let address = ctx.map().member(peer).map(|node| node.address.clone());
     let address = address.ok_or_else(|| Status::unavailable("the peer is not in the cluster map"))?;
     let to = Peer::new(address, TrafficClass::Consensus);
-    let (sender, mut receiver) =
-        ctx.network.open(&to, raft_service::EXCHANGE, CallOptions::default()).await?;
-    let hello = guard.hello(peer);
-    sender.send(&hello).await.map_err(|_| Status::unavailable("the stream is closed"))?;
-    let response = receiver.next().await?.unwrap_or_default();
-    let Some(envelope) = response.hello.filter(|hello| hello.node == peer.0) else {
-        return Err(Status::unavailable("a different node responded at the peer's address"));
-    };
-    guard.check_response(peer, envelope.incarnation(), &response).await?;
-    Ok((sender, receiver, envelope.incarnation()))
+    let (outbound, inbound, response) =
+        dialer.connect(&to, raft_service::EXCHANGE, &guard.hello(peer)).await?;
+    let incarnation = expect_node(response.hello.as_ref(), peer)?;
+    guard.check_response(peer, incarnation, &response).await?;
+    Ok((outbound, inbound, incarnation))
 }
 
-/// Waits until `end`, and fails every request that arrives meanwhile with `NotSent`.
-async fn reject_until(end: Instant, queue: &mut mpsc::Receiver<Request>) {
-    while let Ok(Some(request)) = tokio::time::timeout_at(end, queue.recv()).await {
-        drop(request.reply.send(Err(LinkError::NotSent)));
-    }
-}
-
-/// Reads and writes concurrently until either direction ends, and returns the reason. A blocked write never
-/// delays reading.
-async fn exchange(
-    sender: &Sender<RaftFrames>,
-    receiver: Receiver<RaftFrames>,
-    queue: &mut mpsc::Receiver<Request>,
-    pending: &PendingRequests,
-    record_writes: impl Fn(u64),
-) -> &'static str {
-    tokio::select! {
-        biased;
-        ended = read(receiver, pending, record_writes) => ended,
-        ended = write(sender, queue, pending) => ended,
-    }
-}
-
-/// Dispatches responses to their requests until the stream ends or times out, and returns the reason.
+/// Dispatches responses to their requests until the stream ends or times out.
 async fn read(
-    mut receiver: Receiver<RaftFrames>,
+    mut inbound: Inbound<RaftFrames>,
     pending: &PendingRequests,
     record_writes: impl Fn(u64),
-) -> &'static str {
-    let (mut received_at, mut check_after) = (Instant::now(), failure_timeout());
+) -> Result<Infallible, StreamError> {
+    let deadline = |silent_since: Instant| match pending.busy_since() {
+        Some(busy_since) => silent_since.max(busy_since) + failure_timeout(),
+        None => silent_since + idle_timeout(),
+    };
     loop {
-        match tokio::time::timeout(check_after, receiver.next()).await {
-            Ok(Ok(Some(message))) => {
-                (received_at, check_after) = (Instant::now(), failure_timeout());
-                record_writes(message.writes);
-                message.frames.into_iter().for_each(|frame| pending.complete(frame));
-            }
-            Ok(Ok(None)) => return "closed by the peer",
-            Ok(Err(_)) => return "transport error",
-            Err(_) => {
-                let timeout_at = match pending.busy_since() {
-                    Some(since) => received_at.max(since) + failure_timeout(),
-                    None => received_at + idle_timeout(),
-                };
-                if timeout_at <= Instant::now() {
-                    return "the peer timed out";
-                }
-                check_after = timeout_at.duration_since(Instant::now()).min(HEARTBEAT_INTERVAL);
-            }
-        }
+        let message = inbound.next_until(deadline).await?;
+        record_writes(message.writes);
+        message.frames.into_iter().for_each(|frame| pending.complete(frame));
     }
 }
 
-/// Sends batches of requests, or keepalives if there are none, until the link or the stream closes. Returns
-/// the reason.
+/// Sends batches of requests, or keepalives if there are none, until the link or the stream closes.
 async fn write(
-    sender: &Sender<RaftFrames>,
+    mut outbound: Outbound<RaftFrames>,
     queue: &mut mpsc::Receiver<Request>,
     pending: &PendingRequests,
-) -> &'static str {
+) -> Result<Infallible, StreamError> {
     let mut next_at = Instant::now();
     loop {
         let interval = if pending.busy_since().is_none() { IDLE_INTERVAL } else { HEARTBEAT_INTERVAL };
         let message = match tokio::time::timeout(interval, queue.recv()).await {
-            Ok(Some(first)) => {
-                let first = linger(first, next_at, queue).await;
+            Ok(first) => {
+                let first = linger(first.ok_or(StreamError::Closed)?, next_at, queue).await;
                 // Yield, so that requests of other groups that the same tick or fsync triggers join this
                 // message.
                 tokio::task::yield_now().await;
                 build_message(first, queue, pending)
             }
-            Ok(None) => return "the link was dropped",
             Err(_) => RaftFrames::default(),
         };
         next_at = Instant::now() + LINGER;
-        if sender.send(&message).await.is_err() {
-            return "the stream is closed";
-        }
+        outbound.ready().await?;
+        outbound.send(&message).await?;
     }
 }
 

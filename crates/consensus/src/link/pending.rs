@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use trunkline_wire::internal::RaftFrame;
 
-use super::{LinkError, LinkResult};
+use super::request::{LinkError, LinkResult};
 
 /// In-flight requests, keyed by the frame ID that the response echoes. Cancelled requests are removed
 /// periodically as new ones are registered.

@@ -8,20 +8,45 @@ use trunkline_ports::{Budget, Reservation};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{ReadRequest, ReadResult, ReadsRequest, TaggedRead, read_result};
+use trunkline_wire::internal::{
+    ReadRequest, ReadResponse, ReadResult, ReadsRequest, TaggedRead, read_result,
+};
 use trunkline_wire::status;
 
-use super::{ReadParams, SharedReadResult};
 use crate::error;
 
 /// Maximum number of reads, and of cancellations, in one stream message.
 const READS_PER_MESSAGE_MAX: usize = 1_000;
+
+/// The result of a read. Long polls for the same message share the response.
+pub(crate) type SharedReadResult = Result<Arc<ReadResponse>, Status>;
+
+/// The parameters of one read from a store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReadParams {
+    pub(crate) topic: TopicId,
+    /// The first message ID to read.
+    pub(crate) from: u64,
+    /// A shared response may have more messages than this.
+    pub(crate) messages_max: u32,
+    pub(crate) bytes_max: u64,
+    /// Whether this is a long poll, which waits for a first message until the caller cancels it.
+    pub(crate) long_poll: bool,
+    pub(crate) traceparent: Option<String>,
+}
 
 /// One caller's read. The caller cancels it by dropping the receiver.
 #[derive(Debug)]
 pub(super) struct QueuedRead {
     pub(super) params: ReadParams,
     pub(super) caller: oneshot::Sender<SharedReadResult>,
+}
+
+impl QueuedRead {
+    pub(super) fn fail(self, error: &Status) {
+        // The caller may have cancelled.
+        let _ = self.caller.send(Err(error.clone()));
+    }
 }
 
 /// A read without a response yet, and the callers that share it.
@@ -209,7 +234,6 @@ fn encode_read(tag: u64, params: &ReadParams) -> TaggedRead {
 #[cfg(test)]
 mod tests {
     use trunkline_types::Bucket;
-    use trunkline_wire::internal::ReadResponse;
 
     use super::*;
 

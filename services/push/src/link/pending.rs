@@ -103,7 +103,6 @@ fn is_final(level: AckLevel, outcome: &AppendOutcome) -> bool {
         AppendOutcome::Everywhere(_)
         | AppendOutcome::Duplicate(_)
         | AppendOutcome::Rejected(_)
-        | AppendOutcome::Failed(_)
         | AppendOutcome::Lost => true,
     }
 }
@@ -121,6 +120,5 @@ fn decode_outcome(kind: Option<append_result::Kind>) -> Option<AppendOutcome> {
         append_result::Kind::Rejected(status) => {
             AppendOutcome::Rejected(status::not_stored(&status::from_message(&status)))
         }
-        append_result::Kind::Failed(status) => AppendOutcome::Failed(status::from_message(&status)),
     })
 }

@@ -1,16 +1,14 @@
 //! The task behind a link. It connects to the store, sends batches, detects failures and reconnects.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt as _};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, StreamClosed};
-use trunkline_runtime::Backoff;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
-use trunkline_types::{Incarnation, NodeId};
-use trunkline_wire::Status;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use trunkline_cluster::stream::{Dialer, StreamError, expect_node, reject_during};
+use trunkline_ports::{Backoff, NodeContext, Peer};
+use trunkline_types::NodeId;
+use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::internal::{AppendRecord, AppendRequest, AppendResponse, store_service};
 
 use super::pending::PendingAppends;
@@ -19,10 +17,7 @@ use super::{AppendBatch, LinkState};
 /// Queued batches are added to a frame until it reaches this size. The last batch may exceed it.
 const FRAME_BYTES_TARGET: usize = 1 << 20;
 const FRAME_RECORDS_TARGET: usize = 4_096;
-const RECONNECT_FIRST: Duration = Duration::from_millis(20);
-const RECONNECT_MAX: Duration = Duration::from_secs(1);
-
-type SendFuture = BoxFuture<'static, Result<(), StreamClosed>>;
+const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The state of a link's task.
 #[derive(Debug)]
@@ -35,13 +30,6 @@ pub(super) struct LinkTask {
     pending: PendingAppends,
     /// The number of streams opened so far, which identifies the current one.
     streams: u64,
-}
-
-/// An open Append stream.
-struct AppendStream {
-    sender: Sender<AppendRequest>,
-    receiver: Receiver<AppendResponse>,
-    incarnation: Incarnation,
 }
 
 impl LinkTask {
@@ -57,73 +45,42 @@ impl LinkTask {
 
     /// Runs until the link is dropped.
     pub(super) async fn run(mut self) {
-        let mut backoff = Backoff::new(RECONNECT_FIRST, RECONNECT_MAX);
+        let mut dialer = Dialer::new(&self.host, RECONNECT);
         loop {
-            match self.reject_batches_during(connect(self.host.clone(), self.peer.clone(), self.node)).await {
-                Ok(stream) => {
-                    let opened = Instant::now();
-                    self.streams += 1;
-                    self.state.send_replace(LinkState::Open(stream.incarnation, self.streams));
-                    let status = self.append(stream).await;
-                    tracing::debug!(store = %self.node, %status, "the append stream has ended");
-                    self.pending.mark_all_lost();
-                    backoff.reset_if_stable(opened.elapsed());
-                }
-                Err(status) => {
-                    tracing::debug!(store = %self.node, %status, "failed to open the append stream")
-                }
-            }
+            let Err(error) = self.run_stream(&mut dialer).await;
+            tracing::debug!(store = %self.node, %error, "the append stream has failed");
+            self.pending.mark_all_lost();
             self.state.send_replace(LinkState::Down);
-            let pause = backoff.next(&self.host.process);
-            self.reject_batches_during(tokio::time::sleep(pause)).await;
+            reject_during(&mut self.queue, dialer.back_off(), AppendBatch::reject).await;
         }
     }
 
-    /// Runs `work` and rejects every batch that arrives in the meantime.
-    async fn reject_batches_during<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let mut work = std::pin::pin!(work);
+    /// Connects and sends batches until the stream fails. No client data is sent before the handshake.
+    async fn run_stream(&mut self, dialer: &mut Dialer) -> Result<Infallible, StreamError> {
+        let hello = AppendRequest { hello: Some(self.host.envelope()), records: Vec::new() };
+        let connecting = dialer.connect(&self.peer, store_service::APPEND, &hello);
+        let (mut outbound, mut inbound, response) =
+            reject_during(&mut self.queue, connecting, AppendBatch::reject).await?;
+        let incarnation = expect_node(response.hello.as_ref(), self.node)?;
+        self.streams += 1;
+        self.state.send_replace(LinkState::Open(incarnation, self.streams));
+        let mut sweep = interval(HEARTBEAT_INTERVAL);
+        sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            // A store applies backpressure by not reading, so batches stay in the queue until they can be sent.
+            let next_batch = async {
+                outbound.ready().await?;
+                self.queue.recv().await.ok_or(StreamError::Closed)
+            };
             tokio::select! {
                 biased;
-                Some(batch) = self.queue.recv() => batch.reject(),
-                done = &mut work => return done,
-            }
-        }
-    }
-
-    /// Serves the stream until it breaks, and returns the cause. The store sends heartbeats, so an idle
-    /// stream means that it has failed.
-    async fn append(&mut self, mut stream: AppendStream) -> Status {
-        let mut last_response_at = Instant::now();
-        let mut sending: Option<SendFuture> = None;
-        let mut ticks = interval(HEARTBEAT_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                biased;
-                response = stream.receiver.next() => match response {
-                    Ok(Some(response)) => {
-                        last_response_at = Instant::now();
-                        self.on_response(response);
+                response = inbound.next() => self.on_response(response?),
+                _ = sweep.tick() => self.pending.remove_expired(Instant::now()),
+                first = next_batch => {
+                    let records = self.build_frame(first?);
+                    if !records.is_empty() {
+                        outbound.send(&AppendRequest { hello: None, records }).await?;
                     }
-                    Ok(None) => return Status::unavailable("the store has ended the stream"),
-                    Err(status) => return status,
-                },
-                sent = await_if_some(&mut sending) => {
-                    sending = None;
-                    if sent.is_err() {
-                        return Status::unavailable("the stream is closed");
-                    }
-                }
-                _ = ticks.tick() => {
-                    let now = Instant::now();
-                    self.pending.remove_expired(now);
-                    if now.saturating_duration_since(last_response_at) >= failure_timeout() {
-                        return Status::unavailable("the store has stopped sending heartbeats");
-                    }
-                }
-                Some(batch) = self.queue.recv(), if sending.is_none() => {
-                    sending = self.send(batch, &stream);
                 }
             }
         }
@@ -137,9 +94,8 @@ impl LinkTask {
         }
     }
 
-    /// Puts `first` and further queued batches into one frame. Returns the send operation, or `None` if the
-    /// frame is empty.
-    fn send(&mut self, first: AppendBatch, stream: &AppendStream) -> Option<SendFuture> {
+    /// Puts `first` and further queued batches into one frame. Rejects those that were meant for an earlier stream.
+    fn build_frame(&mut self, first: AppendBatch) -> Vec<AppendRecord> {
         let now = Instant::now();
         let mut frame: Vec<AppendRecord> = Vec::new();
         let mut bytes = 0;
@@ -154,44 +110,8 @@ impl LinkTask {
             let has_capacity = bytes < FRAME_BYTES_TARGET && frame.len() < FRAME_RECORDS_TARGET;
             next = if has_capacity { self.queue.try_recv().ok() } else { None };
         }
-        if frame.is_empty() {
-            return None;
-        }
-        let sender = stream.sender.clone();
-        let request = AppendRequest { hello: None, records: frame };
-        Some(async move { sender.send(&request).await }.boxed())
+        frame
     }
-}
-
-/// Awaits `work`, or never resolves if it is `None`.
-async fn await_if_some<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
-    match work {
-        Some(work) => work.await,
-        None => futures::future::pending().await,
-    }
-}
-
-/// Opens the stream and waits for the store's handshake. No client data is sent before the handshake.
-async fn connect(host: NodeContext, peer: Peer, node: NodeId) -> Result<AppendStream, Status> {
-    let connecting = async {
-        let (sender, mut receiver) =
-            host.network.open(&peer, store_service::APPEND, CallOptions::default()).await?;
-        let hello = AppendRequest { hello: Some(host.envelope()), records: Vec::new() };
-        // Ignore a send error, because the store's response has the more precise status.
-        let _ = sender.send(&hello).await;
-        let response =
-            receiver.next().await?.ok_or_else(|| Status::unavailable("the store has ended the stream"))?;
-        let hello = response
-            .hello
-            .ok_or_else(|| Status::unavailable("the store's first response has no handshake"))?;
-        if hello.node != node.0 {
-            return Err(Status::unavailable("another node responds at the store's address"));
-        }
-        Ok(AppendStream { sender, receiver, incarnation: hello.incarnation() })
-    };
-    timeout(CONNECT_TIMEOUT, connecting)
-        .await
-        .unwrap_or_else(|_| Err(Status::unavailable("the store does not respond")))
 }
 
 #[cfg(test)]

@@ -15,11 +15,11 @@ use trunkline_wire::internal::{
     OrderListTopicsRequest, OrderListTopicsResponse, OrderUpdateTopicRequest, order_service,
 };
 use trunkline_wire::method::Unary;
+use trunkline_wire::retry::is_retryable_elsewhere;
 use trunkline_wire::status::{is_not_stored, not_stored, reason, reason_of, unavailable};
 use trunkline_wire::v1::{Topic, TopicOptions};
 use trunkline_wire::{Code, Message, Status};
 
-use crate::error::is_retryable_elsewhere;
 use crate::trace;
 
 /// Time allowed for a voter's response in addition to the network round trips.
