@@ -139,7 +139,7 @@ pub async fn start(
     process.spawn("store-worker", worker.run());
     let (status, ready) = (stats.clone(), stats.clone());
     Ok(Service {
-        internal: service::router(&rpc),
+        internal: service::router(rpc),
         public: Router::new(),
         status: Arc::new(move || status.status()),
         ready: Arc::new(move || ready.is_ready()),

@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
-use trunkline_ports::{NodeContext, Storage, StorageError};
+use tokio::time::timeout;
+use trunkline_ports::{NodeContext, Receiver, Storage, StorageError};
 use trunkline_types::LogId;
-use trunkline_wire::Status;
+use trunkline_types::limits::CONNECT_TIMEOUT;
 use trunkline_wire::internal::{ReadRequest, ReadResponse};
+use trunkline_wire::{Message, Status};
 
 use crate::blobs::chunks::ChunkDisk;
 use crate::diverged::DivergedGroups;
+use crate::error::peer_timeout;
 use crate::handle::WorkerHandle;
 use crate::metrics::Metrics;
 use crate::read::cold;
@@ -17,7 +20,6 @@ use crate::read::input::{LogLocation, ReadInput, ReadLookup};
 use crate::repair::Repairer;
 
 /// Gives an RPC handler access to the worker and, for reads and payloads, directly to the disk.
-#[derive(Clone)]
 pub(crate) struct RpcContext {
     pub(crate) ctx: NodeContext,
     pub(crate) handle: WorkerHandle,
@@ -66,4 +68,9 @@ impl RpcContext {
             None => cold::locate_closed(&*self.storage, &log).await,
         }
     }
+}
+
+/// Waits for the request that opens a streaming call.
+pub(crate) async fn first_request<Q: Message + Default>(requests: &mut Receiver<Q>) -> Result<Q, Status> {
+    timeout(CONNECT_TIMEOUT, requests.next()).await.map_err(|_| peer_timeout())??.ok_or_else(peer_timeout)
 }

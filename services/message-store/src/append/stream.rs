@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::checksum;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
+use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::internal::{
     AppendRecord, AppendRequest, AppendResponse, AppendResult, Record, append_result,
 };
@@ -15,7 +15,7 @@ use trunkline_wire::{Status, status};
 
 use crate::append::input::AppendInput;
 use crate::error::{disk_full, peer_timeout};
-use crate::rpc_context::RpcContext;
+use crate::rpc_context::{RpcContext, first_request};
 use crate::stream_queue::StreamRx;
 
 /// The retry delay suggested to a push that was rejected because the append queue is full.
@@ -27,10 +27,7 @@ pub(crate) async fn serve(
     mut requests: Receiver<AppendRequest>,
     responses: Responder<AppendResponse>,
 ) -> Result<(), Status> {
-    let first = timeout(CONNECT_TIMEOUT, requests.next())
-        .await
-        .map_err(|_| peer_timeout())??
-        .ok_or_else(peer_timeout)?;
+    let first = first_request(&mut requests).await?;
     rpc.ctx.check_envelope(first.hello.as_ref())?;
     let hello_response = AppendResponse { hello: Some(rpc.ctx.envelope()), results: Vec::new() };
     send_response(&responses, &hello_response).await?;

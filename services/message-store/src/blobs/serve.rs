@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout};
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
-use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, HEARTBEAT_INTERVAL};
+use trunkline_types::limits::{DEADLINE_MAX, HEARTBEAT_INTERVAL};
 use trunkline_types::{LogId, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::convert::{Malformed, number};
@@ -24,7 +24,7 @@ use crate::error::peer_timeout;
 use crate::read::cold;
 use crate::read::input::ReadInput;
 use crate::repair::RepairError;
-use crate::rpc_context::RpcContext;
+use crate::rpc_context::{RpcContext, first_request};
 
 /// A payload that is being served.
 struct PayloadReader {
@@ -39,18 +39,15 @@ struct PayloadReader {
 
 /// Handles a `READ_PAYLOAD` call.
 pub(crate) async fn serve(
-    rpc: RpcContext,
+    rpc: &RpcContext,
     mut requests: Receiver<ReadPayloadRequest>,
     responses: Responder<ReadPayloadResponse>,
 ) -> Result<(), Status> {
-    let first = timeout(CONNECT_TIMEOUT, requests.next())
-        .await
-        .map_err(|_| peer_timeout())??
-        .ok_or_else(peer_timeout)?;
+    let first = first_request(&mut requests).await?;
     rpc.ctx.check_envelope(first.hello.as_ref())?;
     let mut reader = match first.target.ok_or(Malformed("of"))? {
-        read_payload_request::Target::Record(address) => open_by_record(&rpc, address).await?,
-        read_payload_request::Target::Message(address) => open_by_message(&rpc, address).await?,
+        read_payload_request::Target::Record(address) => open_by_record(rpc, address).await?,
+        read_payload_request::Target::Message(address) => open_by_message(rpc, address).await?,
     };
     let payload = Some((*reader.payload_ref.descriptor).clone());
     send_response(&responses, &ReadPayloadResponse { payload, chunk: Bytes::new() }).await?;
@@ -63,7 +60,7 @@ pub(crate) async fn serve(
         }
         credit -= 1;
         reader.wait_for(next, &responses).await?;
-        let chunk = reader.read(&rpc, next).await?;
+        let chunk = reader.read(rpc, next).await?;
         rpc.metrics.payload_bytes.inc_by(chunk.len() as u64);
         send_response(&responses, &ReadPayloadResponse { payload: None, chunk }).await?;
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Process, Receiver, Responder};
-use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, PAYLOAD_IDLE_MAX};
+use trunkline_types::limits::{DEADLINE_MAX, PAYLOAD_IDLE_MAX};
 use trunkline_types::{TopicId, checksum};
 use trunkline_wire::Status;
 use trunkline_wire::convert::chunked_payload::{check_sizes, count, length};
@@ -18,7 +18,7 @@ use crate::blobs::input::{BlobInput, UploadHeader};
 use crate::disk::keys::PayloadNo;
 use crate::error::{disk_full, peer_timeout};
 use crate::handle::WorkerHandle;
-use crate::rpc_context::RpcContext;
+use crate::rpc_context::{RpcContext, first_request};
 
 /// How long a complete upload waits for its record.
 const RECORD_TIMEOUT: Duration = DEADLINE_MAX;
@@ -44,14 +44,11 @@ impl Drop for UploadGuard {
 
 /// Handles an `UPLOAD` call until the caller closes the stream. All errors occur before a record is appended.
 pub(crate) async fn serve(
-    rpc: RpcContext,
+    rpc: &RpcContext,
     mut requests: Receiver<UploadRequest>,
     responses: Responder<UploadResponse>,
 ) -> Result<(), Status> {
-    let first = timeout(CONNECT_TIMEOUT, requests.next())
-        .await
-        .map_err(|_| peer_timeout())??
-        .ok_or_else(peer_timeout)?;
+    let first = first_request(&mut requests).await?;
     rpc.ctx.check_envelope(first.hello.as_ref())?;
     check_sizes(first.bytes, first.chunk_bytes).map_err(|malformed| not_stored(&malformed.into()))?;
     if !rpc.storage.has_free_space() {
@@ -63,7 +60,7 @@ pub(crate) async fn serve(
     let upload = upload.map_err(|error| not_stored(&error))?;
     let _guard = UploadGuard { handle: rpc.handle.clone(), process: rpc.ctx.process.clone(), upload };
     send_response(&responses, UploadResponse { upload: upload.0, written: 0 }).await?;
-    let chunks = receive_chunks(&rpc, header, upload, &mut requests, &responses).await?;
+    let chunks = receive_chunks(rpc, header, upload, &mut requests, &responses).await?;
     let written = u32::try_from(chunks.len()).unwrap_or(u32::MAX);
     rpc.handle.send(BlobInput::UploadDone { upload, chunks }).await?;
     send_response(&responses, UploadResponse { upload: 0, written }).await?;

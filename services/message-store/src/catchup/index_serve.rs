@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use trunkline_ordering::store::{LogNo, TRIMMED_TOPIC};
-use trunkline_ports::{Responder, ScanLimit, Storage, StorageError};
+use trunkline_ports::{Receiver, Responder, ScanLimit, Storage, StorageError};
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{Bucket, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq};
@@ -21,7 +21,7 @@ use crate::convert;
 use crate::disk::keys::{self, LogRow};
 use crate::disk::rows::RowScanner;
 use crate::read::cold;
-use crate::rpc_context::RpcContext;
+use crate::rpc_context::{RpcContext, first_request};
 use crate::state::StoreState;
 
 /// The maximum number of index rows per message. A row takes about 40 bytes.
@@ -78,9 +78,10 @@ pub(super) fn snapshot(
 /// Handles a `COPY_INDEX` call.
 pub(crate) async fn serve(
     rpc: &RpcContext,
-    request: CopyIndexRequest,
+    mut requests: Receiver<CopyIndexRequest>,
     responses: Responder<CopyIndexResponse>,
 ) -> Result<(), Status> {
+    let request = first_request(&mut requests).await?;
     rpc.ctx.check_envelope(request.envelope.as_ref())?;
     let group = convert::ordering_group(request.group)?;
     let bucket = |&bucket: &u32| u16::try_from(bucket).map(Bucket).map_err(|_| Malformed("buckets"));

@@ -13,7 +13,9 @@ use futures::StreamExt as _;
 use tokio::time::{Instant, timeout};
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, NodeContext, Peer, Responder, ScanLimit, Storage, TrafficClass};
+use trunkline_ports::{
+    CallOptions, NodeContext, Peer, Receiver, Responder, ScanLimit, Storage, TrafficClass,
+};
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::{CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE};
 use trunkline_types::{LogId, TopicId, checksum};
@@ -29,7 +31,7 @@ use crate::error::peer_timeout;
 use crate::handle::WorkerHandle;
 use crate::read::cold;
 use crate::replication::input::ReplicationInput;
-use crate::rpc_context::RpcContext;
+use crate::rpc_context::{RpcContext, first_request};
 use crate::state::StoreState;
 
 /// The size limit of one message. A single larger record is sent alone.
@@ -169,9 +171,10 @@ fn validate(log: &IncompleteLog, frame: CopyLogResponse) -> Result<CopiedRecords
 /// Handles a `COPY_LOG` call: streams the durable records of a log, whether it is closed or not.
 pub(crate) async fn serve(
     rpc: &RpcContext,
-    request: CopyLogRequest,
+    mut requests: Receiver<CopyLogRequest>,
     responses: Responder<CopyLogResponse>,
 ) -> Result<(), Status> {
+    let request = first_request(&mut requests).await?;
     rpc.ctx.check_envelope(request.envelope.as_ref())?;
     let (log, mut from) = (convert::log_id(request.log)?, number(request.from, "from")?);
     let Some(location) = rpc.locate(log).await? else { return Ok(()) };

@@ -18,6 +18,7 @@ use trunkline_wire::{Code, Message as _, Status};
 use crate::error::peer_timeout;
 use crate::handle::WorkerHandle;
 use crate::replication::input::ReplicationInput;
+use crate::rpc_context::{RpcContext, first_request};
 use crate::stream_queue::StreamRx;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
@@ -125,15 +126,12 @@ async fn send_request(sender: &Sender<ReplicateRequest>, frame: &ReplicateReques
 
 /// Serves the source's side of a replication stream.
 pub(crate) async fn serve(
-    ctx: NodeContext,
-    handle: WorkerHandle,
+    rpc: &RpcContext,
     mut requests: Receiver<ReplicateRequest>,
     responses: Responder<ReplicateResponse>,
 ) -> Result<(), Status> {
-    let first = timeout(CONNECT_TIMEOUT, requests.next())
-        .await
-        .map_err(|_| peer_timeout())??
-        .ok_or_else(peer_timeout)?;
+    let RpcContext { ctx, handle, .. } = rpc;
+    let first = first_request(&mut requests).await?;
     ctx.check_envelope(first.hello.as_ref())?;
     let hello: &Envelope = first.hello.as_ref().ok_or_else(peer_timeout)?;
     let (node, incarnation) = (NodeId(hello.node), hello.incarnation());
@@ -144,7 +142,7 @@ pub(crate) async fn serve(
     handle.send(ReplicationInput::FollowerConnected { node, incarnation, stream, tx }).await?;
     tokio::select! {
         biased;
-        ended = receive_requests(&handle, node, stream, &mut requests) => ended,
+        ended = receive_requests(handle, node, stream, &mut requests) => ended,
         ended = send_responses(&mut rx, &responses) => ended,
     }
 }
