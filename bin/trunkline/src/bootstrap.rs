@@ -3,13 +3,13 @@
 
 use futures::future::try_join_all;
 use trunkline_ports::{CallContext, NodeContext, Peer, TrafficClass};
+use trunkline_runtime::map_sync::{decode, encode};
 use trunkline_types::{ClusterMap, Node, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{BootstrapRequest, BootstrapResponse, GetMapRequest, node_service};
 use trunkline_wire::status::{self, reason};
 
 use crate::map_cache::MapCache;
-use crate::map_poller::{decode, encode};
 
 /// Installs the map from the request, unless this node or a peer already has a map, which then takes
 /// precedence. Idempotent.

@@ -13,6 +13,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep_until};
 use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_runtime::Backoff;
+use trunkline_runtime::map_sync::{decode, encode};
 use trunkline_types::{ClusterId, ClusterMap, Node, NodeId, Role};
 use trunkline_wire::internal::{
     BootstrapRequest, GetMapRequest, GetStatusRequest, IdentifyRequest, IdentifyResponse, node_service,
@@ -20,7 +21,6 @@ use trunkline_wire::internal::{
 use trunkline_wire::{Code, Status};
 
 use crate::map_file::{MapFile, NodeEntry};
-use crate::map_poller::{decode, encode};
 use crate::startup_error::StartupError;
 
 /// Timeout of one call to one node. Calls are retried until the overall deadline.

@@ -15,6 +15,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use trunkline_ports::Network;
 use trunkline_runtime::OsProcess;
+use trunkline_runtime::map_sync::MapPoller;
 use trunkline_storage::SharedMemory;
 use trunkline_transport::{GrpcTransport, InProcessTransport};
 use trunkline_types::{ByteSize, DatacenterName};
@@ -25,7 +26,6 @@ use crate::admin::{AdminListener, AdminState, NodeControls, NodeInfo};
 use crate::client_listener::ClientListener;
 use crate::cluster_init::Bootstrapper;
 use crate::map_cache::MapCache;
-use crate::map_poller::MapPoller;
 use crate::metrics::Metrics;
 use crate::node::Environment;
 use crate::options::Options;
@@ -226,14 +226,14 @@ async fn open_admin(
     let cache = Arc::new(MapCache::open("admin", None, CLUSTER, env.round_trips.clone())?);
     let map = cache.watch();
     let poller = MapPoller {
-        cache,
+        map: cache.watch(),
         network: network.clone(),
         process: process.clone(),
         datacenter: datacenter.clone(),
         own_address: None,
         seeds: env.seeds.clone(),
     };
-    process.spawn("follow map", poller.run());
+    process.spawn("follow map", poller.run(cache.sink()));
     let nodes = layout.plans().iter().filter(|plan| !plan.role.is_stateful()).map(NodeInfo::from).collect();
     let healthy = embedded.readiness();
     let controls = Some(Arc::new(EmbeddedControls(embedded.clone())) as Arc<dyn NodeControls>);

@@ -7,7 +7,7 @@
 //! - [`serve`]: selected roles of one datacenter in one process, and their configuration file.
 //! - [`cluster_init`] and [`map_file`]: forming a cluster from running nodes.
 //! - `node`: one running node of any role, with its identity, data directory, listener and service.
-//! - `map_cache`, `map_poller`, `bootstrap`, `node_service`: how a node obtains the cluster map.
+//! - `map_cache`, `bootstrap`, `node_service`: how a node obtains the cluster map.
 //! - `map_voters`: calls to the voters that change the map.
 //! - `client_listener` and `admin`: the listeners for clients and operators. The latter serves `metrics` and
 //!   `status_pages`.
@@ -25,7 +25,6 @@ pub mod health;
 mod manual;
 mod map_cache;
 pub mod map_file;
-mod map_poller;
 mod map_voters;
 mod metrics;
 mod node;

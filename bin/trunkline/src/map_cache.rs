@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use tokio::sync::{Mutex, watch};
 use trunkline_storage::{Directory, DirectoryError};
 use trunkline_types::{ClusterId, ClusterMap, DatacenterName};
@@ -80,6 +81,17 @@ impl MapCache {
         tracing::info!(node = self.owner, version = map.version, cluster = %map.cluster, "cluster map");
         self.current.send_replace(Arc::new(map));
         Ok(())
+    }
+
+    /// Returns a function that passes maps to [`Self::offer`].
+    pub(crate) fn sink(
+        self: &Arc<Self>,
+    ) -> impl Fn(ClusterMap) -> BoxFuture<'static, Result<(), StartupError>> + use<> {
+        let cache = self.clone();
+        move |map| {
+            let cache = cache.clone();
+            Box::pin(async move { cache.offer(map).await })
+        }
     }
 
     fn check(&self, map: &ClusterMap) -> Result<(), StartupError> {

@@ -1,12 +1,10 @@
 //! NodeService, which every node serves from the moment it listens, regardless of its role.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::timeout_at;
 use trunkline_ports::services::NodeService;
 use trunkline_ports::{CallContext, NodeContext, Router};
-use trunkline_types::limits::DEADLINE_MARGIN;
+use trunkline_runtime::map_sync::serve_poll;
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
     BootstrapRequest, BootstrapResponse, GetMapRequest, GetMapResponse, GetStatusRequest, GetStatusResponse,
@@ -15,7 +13,6 @@ use trunkline_wire::internal::{
 
 use crate::bootstrap::bootstrap;
 use crate::map_cache::MapCache;
-use crate::map_poller::encode;
 
 /// Returns the node's current status.
 pub(crate) type StatusGetter = Arc<dyn Fn() -> GetStatusResponse + Send + Sync>;
@@ -25,9 +22,11 @@ pub(crate) fn router(
     cache: &Arc<MapCache>,
     cluster_name: &str,
     status: StatusGetter,
+    is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
 ) -> Router {
     let cluster_name = cluster_name.to_owned();
-    Arc::new(NodeServer { ctx: ctx.clone(), cache: cache.clone(), cluster_name, status }).into_router()
+    Arc::new(NodeServer { ctx: ctx.clone(), cache: cache.clone(), cluster_name, status, is_ready })
+        .into_router()
 }
 
 struct NodeServer {
@@ -35,6 +34,7 @@ struct NodeServer {
     cache: Arc<MapCache>,
     cluster_name: String,
     status: StatusGetter,
+    is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl NodeService for NodeServer {
@@ -52,15 +52,8 @@ impl NodeService for NodeServer {
         })
     }
 
-    /// Returns the cached map, after waiting up to `wait_ms` for one that is newer than the caller's.
     async fn get_map(&self, context: CallContext, request: GetMapRequest) -> Result<GetMapResponse, Status> {
-        let mut watch = self.cache.watch();
-        let wait = Duration::from_millis(request.wait_ms.into());
-        let latest = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
-        let until = latest.min(tokio::time::Instant::now() + wait);
-        let newer = watch.wait_for(|map| map.version > request.known_version);
-        let _ = timeout_at(until, newer).await;
-        Ok(GetMapResponse { map: encode(&self.cache.get()).into() })
+        Ok(serve_poll(self.cache.watch(), &*self.is_ready, request, context.deadline).await)
     }
 
     async fn bootstrap(

@@ -10,6 +10,7 @@ use futures::future::{join_all, select_all};
 use tokio::time::Instant;
 use trunkline_ports::Network;
 use trunkline_runtime::OsProcess;
+use trunkline_runtime::map_sync::MapPoller;
 use trunkline_storage::SharedMemory;
 use trunkline_transport::{GrpcTransport, InProcessTransport, raise_open_files_limit};
 use trunkline_types::{DatacenterName, Role};
@@ -19,7 +20,6 @@ use self::config::serves_clients;
 use crate::admin::{AdminListener, AdminState, NodeInfo};
 use crate::client_listener::ClientListener;
 use crate::map_cache::MapCache;
-use crate::map_poller::MapPoller;
 use crate::metrics::Metrics;
 use crate::node::{Environment, Node, stop_all};
 use crate::signals::Signals;
@@ -185,14 +185,14 @@ async fn open_admin(
     let seeds =
         local_nodes.iter().map(|node| node.address.clone()).chain(shared.seeds.iter().cloned()).collect();
     let poller = MapPoller {
-        cache,
+        map: cache.watch(),
         network: network.clone(),
         process: process.clone(),
         datacenter: datacenter.clone(),
         own_address: None,
         seeds,
     };
-    process.spawn("follow map", poller.run());
+    process.spawn("follow map", poller.run(cache.sink()));
     let readiness: Vec<_> = nodes.iter().map(Node::readiness).collect();
     let state = AdminState {
         network,

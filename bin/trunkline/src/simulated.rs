@@ -37,6 +37,7 @@ pub async fn router(ctx: &NodeContext, cluster_name: &str) -> Result<Router, Sta
         healthy: Arc::new(|| true),
         controls: None,
     };
-    let node_routes = node_service::router(ctx, &cache, cluster_name, Arc::new(Default::default));
+    let node_routes =
+        node_service::router(ctx, &cache, cluster_name, Arc::new(Default::default), Arc::new(|| true));
     Ok(node_routes.merge(Arc::new(state).into_router()))
 }

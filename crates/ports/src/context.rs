@@ -66,18 +66,25 @@ impl NodeContext {
     ///   map.
     /// - `FAILED_PRECONDITION` with reason `NODE_REPLACED` if the sender has been replaced.
     pub fn check_envelope(&self, envelope: Option<&Envelope>) -> Result<(), Status> {
+        let (sender_version, version) = (self.check_sender(envelope)?.map_version, self.map.borrow().version);
+        if sender_version < version {
+            return Err(stale(format!("the cluster map has version {version}")));
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::check_envelope`], but accepts an older map. For requests that do not depend on the map.
+    ///
+    /// # Errors
+    /// The other errors of [`Self::check_envelope`].
+    pub fn check_sender<'a>(&self, envelope: Option<&'a Envelope>) -> Result<&'a Envelope, Status> {
         let map = self.map.borrow();
-        let Some(envelope) = envelope else {
-            return Err(Status::invalid_argument("malformed message: envelope"));
-        };
+        let envelope = envelope.ok_or_else(|| Status::invalid_argument("malformed message: envelope"))?;
         if envelope.cluster != map.cluster.0 {
             return Err(stale(format!("this node belongs to cluster {}", map.cluster)));
         }
         reject_if_replaced(&map, NodeId(envelope.node))?;
-        if envelope.map_version < map.version {
-            return Err(stale(format!("the cluster map has version {}", map.version)));
-        }
-        Ok(())
+        Ok(envelope)
     }
 
     /// Checks that `node` has not been replaced.

@@ -13,6 +13,7 @@
 
 pub mod cache;
 pub mod deadline;
+pub mod map_sync;
 pub mod metadata;
 pub mod metrics;
 pub mod os_process;

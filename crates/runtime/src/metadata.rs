@@ -9,6 +9,8 @@
 //! 3. While the nearest voter is down or behind its leader, a watcher also polls the next voter. If no voter responds, the
 //!    server continues with its last known metadata (I7).
 //!
+//! The feed also serves a server that has an older cluster map, because that server still uses its caches.
+//!
 //! Leases use the monotonic clock and affect only freshness. No invariant depends on them.
 
 mod feed;

@@ -233,6 +233,7 @@ impl Cluster {
         self.world.log(format_args!("{name} starts, {}", disk.starts));
         let storage = disk.storage.reopen();
         let started = SimulatedNode::start(&self.world.network, &disk.map.get(), node, disk.starts);
+        let address = node.address.clone();
         let learner = disk.map.updater(started.map_sender());
         storage.crash_with(&started.process, disk.random.clone());
         let (service, is_copy) = (Arc::new(Mutex::new(None)), disk.is_copy.clone());
@@ -240,18 +241,18 @@ impl Cluster {
         let (ctx, hooks, options) = (started.ctx.clone(), self.hooks.clone(), self.options.clone());
         let (node, running) = (started.listener(), service.clone());
         let voters = self.map.nodes_of(Role::MessageId).map(|node| node.address.clone()).collect();
-        started.ctx.process.spawn("follow map", learner.clone().poll_voters(ctx.clone(), voters));
+        started.ctx.process.spawn("follow map", learner.clone().poll(ctx.clone(), address, voters));
         started.ctx.process.spawn("start", async move {
             let (name, id, role) = (ctx.identity.name.clone(), ctx.identity.node, ctx.identity.role);
             if ctx.map.clone().wait_for(|map| map.should_run(id, role)).await.is_err() {
                 return;
             }
-            let map_router = maps::router(&ctx);
+            let map = ctx.map.clone();
             let process = ctx.process.clone();
             let started = services::start(hooks.as_ref(), options, ctx, Arc::new(storage), is_copy).await;
             let services::Started { service, router, map_committed } =
                 started.unwrap_or_else(|error| panic!("{name}: {error}"));
-            node.listen(router.merge(map_router).merge(maps::status(&service)));
+            node.listen(router.merge(maps::router(map, &service)).merge(maps::status(&service)));
             if let Some(committed) = map_committed {
                 process.spawn("committed map", learner.apply_committed(committed));
             }

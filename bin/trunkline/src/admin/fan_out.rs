@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_runtime::map_sync::encode;
 use trunkline_transport::WanBytes;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{DatacenterName, Node, NodeId, Role};
@@ -13,7 +14,6 @@ use trunkline_wire::internal::{
 };
 
 use super::{AdminState, pages};
-use crate::map_poller::encode;
 use crate::node::NodeSpec;
 
 /// Timeout of the status request to one node.

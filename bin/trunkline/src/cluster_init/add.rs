@@ -3,6 +3,7 @@
 //!
 //! The cluster completes the expansion on its own, so the command is safe to repeat and to interrupt.
 
+use trunkline_runtime::map_sync::encode;
 use trunkline_wire::internal::AddDatacentersRequest;
 use trunkline_wire::internal::map_service::ADD_DATACENTERS;
 use trunkline_wire::status::{self, reason};
@@ -10,7 +11,6 @@ use trunkline_wire::{Code, Status};
 
 use super::{Bootstrapper, differences};
 use crate::map_file::MapFile;
-use crate::map_poller::encode;
 use crate::map_voters;
 use crate::startup_error::StartupError;
 

@@ -6,11 +6,10 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use trunkline_placement::{replicas_in, voters};
 use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_runtime::map_sync::decode;
 use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, IdentifyRequest, node_service};
-
-use crate::map_poller::decode;
 
 /// Stats that are nonzero while a store is still catching up.
 const CATCH_UP_STATS: [&str; 2] = ["logs_incomplete", "indexes_copying"];

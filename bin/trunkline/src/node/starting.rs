@@ -6,6 +6,7 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_ports::{Identity, Network, NodeContext, Router, Traces};
+use trunkline_runtime::map_sync::MapPoller;
 use trunkline_runtime::{OsProcess, Shutdown};
 use trunkline_storage::RocksStorage;
 use trunkline_telemetry::MissingParent;
@@ -17,7 +18,6 @@ use super::services::{MapCommitted, ServiceDeps, StartedService};
 use super::{Environment, Getter, Node, NodeSpec, ServiceHooks, StartupStage, open};
 use crate::client_listener::{ClientRoutes, ReadyCheck};
 use crate::map_cache::MapCache;
-use crate::map_poller::MapPoller;
 use crate::node_service;
 use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
 use crate::traced::traced;
@@ -46,26 +46,31 @@ pub(super) async fn start(
     let ctx = node_context(&spec, env, &process, directory.as_ref(), &cache);
     let (shutdown, hooks) = (Shutdown::new(), Arc::new(ServiceHooks::default()));
 
-    let node_routes =
-        node_service::router(&ctx, &cache, &env.cluster_name, status_getter(&ctx, &hooks, &shutdown));
-    let routes = Routes::starting(node_routes.clone());
     let healthy = {
         let (hooks, shutdown) = (hooks.clone(), shutdown.clone());
         Arc::new(move || hooks.is_ready(&shutdown))
     };
+    let node_routes = node_service::router(
+        &ctx,
+        &cache,
+        &env.cluster_name,
+        status_getter(&ctx, &hooks, &shutdown),
+        healthy.clone(),
+    );
+    let routes = Routes::starting(node_routes.clone());
     let listener =
         Listener::serve(bound, ListenerKind::Internal, routes.clone(), healthy, &process.process());
     let (datacenter, in_process) = (spec.datacenter.clone(), &env.in_process);
     let joined = in_process.join(datacenter, &spec.advertise, routes.clone(), process.process());
     let poller = MapPoller {
-        cache: cache.clone(),
+        map: cache.watch(),
         network: ctx.network.clone(),
         process: process.process(),
         datacenter: spec.datacenter.clone(),
         own_address: Some(spec.advertise.clone()),
         seeds: env.seeds.clone(),
     };
-    process.process().spawn("follow map", poller.run());
+    process.process().spawn("follow map", poller.run(cache.sink()));
 
     let (stage_tx, stage) = watch::channel(StartupStage::Starting);
     let start = ServiceStarter {

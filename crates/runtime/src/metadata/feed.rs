@@ -157,7 +157,7 @@ impl MetadataService for FeedServer {
         _: CallContext,
         request: WatchChangesRequest,
     ) -> Result<WatchChangesResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.feed.watch(request).await)
     }
 
@@ -166,7 +166,7 @@ impl MetadataService for FeedServer {
         context: CallContext,
         request: AwaitVisibleRequest,
     ) -> Result<AwaitVisibleResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         let visible = timeout_at(context.deadline, self.feed.await_visible(&request)).await;
         visible.ok().flatten().ok_or_else(|| not_visible(&request))
     }

@@ -1,20 +1,15 @@
 //! Distribution of cluster maps. As in production, nodes get new maps from the commits of group 0 and by
 //! polling the message-id nodes.
 
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
-use trunkline_ports::{CallOptions, NodeContext, Peer, Router, TrafficClass};
+use trunkline_ports::{CallContext, NodeContext, Router};
 use trunkline_runtime::Service;
+use trunkline_runtime::map_sync::{MapPoller, serve_poll};
 use trunkline_types::ClusterMap;
-use trunkline_wire::internal::{
-    GetMapRequest, GetMapResponse, GetStatusRequest, GetStatusResponse, node_service,
-};
-
-const LONG_POLL: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, GetStatusResponse, node_service};
 
 /// The newest cluster map on a node's disk. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -64,37 +59,25 @@ impl MapUpdater {
         }
     }
 
-    /// Long-polls a message-id node for new maps, and moves to the next node after an error.
-    pub(super) async fn poll_voters(self, ctx: NodeContext, addresses: Vec<String>) {
-        let mut turn = usize::try_from(ctx.identity.node.0 % 1_024).unwrap_or(0);
-        loop {
-            let address = addresses[turn % addresses.len()].as_str();
-            let known_version = ctx.map().version;
-            let request =
-                GetMapRequest { known_version, wait_ms: u32::try_from(LONG_POLL.as_millis()).unwrap_or(0) };
-            let options = CallOptions::until(Instant::now() + 2 * LONG_POLL);
-            let peer = Peer::new(address, TrafficClass::Calls);
-            match ctx.network.call(&peer, node_service::GET_MAP, &request, options).await {
-                Ok(response) => serde_json::from_slice(&response.map).iter().for_each(|map| self.update(map)),
-                Err(_) => turn += 1,
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+    /// Runs the production poller.
+    pub(super) async fn poll(self, ctx: NodeContext, own_address: String, seeds: Vec<String>) {
+        let NodeContext { map, network, process, .. } = ctx.clone();
+        let datacenter = ctx.identity.datacenter.clone();
+        let poller = MapPoller { map, network, process, datacenter, own_address: Some(own_address), seeds };
+        let offer = |map| {
+            self.update(&map);
+            std::future::ready(Ok::<_, Infallible>(()))
+        };
+        poller.run(offer).await;
     }
 }
 
-/// Returns a router that serves `GetMap`.
-pub(super) fn router(ctx: &NodeContext) -> Router {
-    let ctx = ctx.clone();
-    Router::new().unary(node_service::GET_MAP, move |_, request: GetMapRequest| {
-        let mut maps = ctx.map.clone();
-        async move {
-            let wait = Duration::from_millis(request.wait_ms.into());
-            let _ = timeout(wait, maps.wait_for(|map| map.version > request.known_version)).await;
-            let map = maps.borrow().clone();
-            let map = serde_json::to_vec(map.as_ref()).expect("a map is plain data");
-            Ok(GetMapResponse { map: map.into() })
-        }
+/// Returns a router that serves `GetMap` for `service`.
+pub(super) fn router(map: watch::Receiver<Arc<ClusterMap>>, service: &Service) -> Router {
+    let ready = service.ready.clone();
+    Router::new().unary(node_service::GET_MAP, move |context: CallContext, request: GetMapRequest| {
+        let (map, ready) = (map.clone(), ready.clone());
+        async move { Ok(serve_poll(map, &*ready, request, context.deadline).await) }
     })
 }
 

@@ -8,5 +8,6 @@ mod over_http2;
 mod recovery;
 mod runner;
 mod seeds;
+mod stale_map;
 mod three_raft_nodes;
 mod whole_cluster;

@@ -20,6 +20,7 @@ fn guarantees_hold_under_random_faults() {
 fn regression_seeds_pass() {
     for (seed, found) in [
         (1, "stores took order events only from the local voter"),
+        (54, "a pop server with an old cluster map served a deleted topic"),
         (81, "an index copied from a store that had itself just copied had a gap"),
         (113, "an isolated voter still believed in a former leader"),
     ] {

@@ -1,0 +1,144 @@
+//! Distributes the cluster map. Every node long-polls one source, normally its nearest voter of group 0.
+//!
+//! Peers reject the requests of a node that has an older map, so a node must not stay with a source that responds but
+//! receives no commits. A source that is not ready therefore ends the poll early, and the node tries the next one.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use trunkline_placement::voters_by_distance;
+use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
+use trunkline_types::limits::DEADLINE_MARGIN;
+use trunkline_types::{ClusterMap, DatacenterName, GroupId};
+use trunkline_wire::Status;
+use trunkline_wire::internal::{GetMapRequest, GetMapResponse, node_service};
+
+use crate::Backoff;
+
+/// How long a poll waits for a newer map. A node without a map uses a shorter wait, so that it soon tries
+/// another source.
+const WAIT: Duration = Duration::from_secs(20);
+const WAIT_WITHOUT_MAP: Duration = Duration::from_secs(2);
+const MARGIN: Duration = Duration::from_secs(2);
+/// How often a source checks its readiness during a poll. It also limits the rate of polls while no source is ready.
+const READINESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The background task that polls for newer cluster maps.
+#[derive(Clone, Debug)]
+pub struct MapPoller {
+    /// This node's current map. Version 0 means that it has none yet.
+    pub map: watch::Receiver<Arc<ClusterMap>>,
+    /// The network on which to poll.
+    pub network: Network,
+    /// The process that runs the poller.
+    pub process: Process,
+    /// This node's datacenter, which determines the nearest voter.
+    pub datacenter: DatacenterName,
+    /// This node's own address, which is never polled.
+    pub own_address: Option<String>,
+    /// Addresses to poll after the voters in the map.
+    pub seeds: Vec<String>,
+}
+
+impl MapPoller {
+    /// Polls until the process ends. `offer` receives each newer map, and must publish it to [`Self::map`] or fail.
+    pub async fn run<F, E>(self, offer: impl Fn(ClusterMap) -> F)
+    where
+        F: Future<Output = Result<(), E>>,
+        E: fmt::Display,
+    {
+        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+        let mut source_index = 0;
+        loop {
+            let map = self.map.borrow().clone();
+            let sources = self.sources(&map);
+            let Some(source) = sources.get(source_index % sources.len().max(1)) else {
+                backoff.wait(&self.process).await;
+                continue;
+            };
+            let sent = Instant::now();
+            let succeeded = match self.poll(&map, source).await {
+                Ok(Some(newer)) => offer(newer)
+                    .await
+                    .inspect_err(|error| tracing::warn!(%source, %error, "rejected a cluster map"))
+                    .is_ok(),
+                // After a full wait, return to the nearest voter. After a shorter one, the source is not ready.
+                Ok(None) => {
+                    source_index = if sent.elapsed() >= WAIT { 0 } else { source_index + 1 };
+                    true
+                }
+                Err(error) => {
+                    tracing::debug!(%source, %error, "cannot fetch the cluster map");
+                    false
+                }
+            };
+            if succeeded {
+                backoff.reset();
+            } else {
+                source_index += 1;
+                backoff.wait(&self.process).await;
+            }
+        }
+    }
+
+    /// Returns the addresses to poll: the voters of group 0, nearest first, then the seeds.
+    fn sources(&self, map: &ClusterMap) -> Vec<String> {
+        let voters = voters_by_distance(map, GroupId::MAP, &self.datacenter);
+        let addresses = voters.into_iter().map(|node| node.address.clone()).chain(self.seeds.iter().cloned());
+        addresses.filter(|address| self.own_address.as_ref() != Some(address)).collect()
+    }
+
+    async fn poll(&self, map: &ClusterMap, source: &str) -> Result<Option<ClusterMap>, Status> {
+        let wait = if map.version == 0 { WAIT_WITHOUT_MAP } else { WAIT };
+        let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
+        let request = GetMapRequest { known_version: map.version, wait_ms };
+        let options = CallOptions::until(Instant::now() + wait + MARGIN);
+        let peer = Peer::new(source, TrafficClass::Calls);
+        let response = self.network.call(&peer, node_service::GET_MAP, &request, options).await?;
+        let newer = decode(&response.map)?;
+        Ok(newer.filter(|newer| newer.version > map.version))
+    }
+}
+
+/// Serves one poll. Responds with the current map when it is newer than the caller's, when the requested wait or
+/// `deadline` ends, or when this node turns out not to be ready.
+pub async fn serve_poll(
+    mut map: watch::Receiver<Arc<ClusterMap>>,
+    is_ready: impl Fn() -> bool,
+    request: GetMapRequest,
+    deadline: Instant,
+) -> GetMapResponse {
+    let wait = Duration::from_millis(request.wait_ms.into());
+    let until = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline).min(Instant::now() + wait);
+    loop {
+        let check_at = until.min(Instant::now() + READINESS_CHECK_INTERVAL);
+        let has_newer =
+            timeout_at(check_at, map.wait_for(|map| map.version > request.known_version)).await.is_ok();
+        if has_newer || check_at == until || !is_ready() {
+            return GetMapResponse { map: encode(&map.borrow()).into() };
+        }
+    }
+}
+
+/// Decodes the JSON map field of an RPC message. Returns `None` if it is empty.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` if the bytes are not a map.
+pub fn decode(json: &[u8]) -> Result<Option<ClusterMap>, Status> {
+    if json.is_empty() {
+        return Ok(None);
+    }
+    let malformed = |error| Status::invalid_argument(format!("malformed message: map: {error}"));
+    serde_json::from_slice(json).map(Some).map_err(malformed)
+}
+
+/// Encodes a map as JSON for an RPC message. Version 0 (no map yet) is encoded as empty.
+pub fn encode(map: &ClusterMap) -> Vec<u8> {
+    if map.version == 0 {
+        return Vec::new();
+    }
+    serde_json::to_vec(map).expect("a map has string keys only")
+}
