@@ -18,23 +18,23 @@
 //!
 //! **Invariant** (I2): a record is reported only after the driver has confirmed that it is durable.
 
-pub mod appends;
-pub mod catalog;
-pub mod copy;
-pub mod effects;
-pub mod events;
-pub mod log;
-pub mod pending_payloads;
-pub mod producers;
-pub mod progress;
-pub mod purge;
-pub mod reports;
-pub mod rollover;
-pub mod runs;
-pub mod sizes;
-pub mod topic;
-pub mod topic_progress;
-pub mod unknown;
+mod appends;
+mod catalog;
+mod copy;
+mod effects;
+mod events;
+mod log;
+mod pending_payloads;
+mod producers;
+mod progress;
+mod purge;
+mod reports;
+mod rollover;
+mod runs;
+mod sizes;
+mod topic;
+mod topic_progress;
+mod unknown;
 
 #[cfg(test)]
 mod tests;
@@ -49,12 +49,11 @@ pub use pending_payloads::{PendingPayloads, QuotaKey};
 pub use producers::{ProducerLimitError, ProducerTracker};
 pub use progress::{LogProgress, StoreProgress};
 pub use purge::{DurableEnds, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
-pub use reports::{LogReport, Report, Reporter};
+pub use reports::Reporter;
 pub use rollover::LogRollover;
-pub use runs::RunWindow;
 pub use sizes::{SizeChunk, SizeTracker};
 pub use topic::{IndexRun, TopicIndex};
 pub use topic_progress::TopicProgressReporter;
 pub use unknown::UnknownTopics;
 
-pub use crate::group::Run;
+pub use crate::group::{LogReport, Report, Run};

@@ -10,7 +10,7 @@ use trunkline_ordering::group::{
     Topic, TopicProgress,
 };
 use trunkline_types::limits::RETENTION_AGE_DEFAULT;
-use trunkline_types::{Bucket, LogId, Sequence, TopicId};
+use trunkline_types::{Bucket, LogId, MessageId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq, number, producer_seq_run};
 use trunkline_wire::internal::{self, order_event};
 use trunkline_wire::v1;
@@ -51,7 +51,7 @@ fn log_report(report: internal::LogReport) -> Result<LogReport, Malformed> {
 
 fn predecessor(predecessor: internal::Predecessor) -> Result<Predecessor, Malformed> {
     let internal::Predecessor { ordinal, end, overtaking } = predecessor;
-    Ok(Predecessor { ordinal, end: number(end, "predecessor.end")?, overtaking })
+    Ok(Predecessor { ordinal, end: sequence(end, "predecessor.end")?, overtaking })
 }
 
 /// Decodes and validates a store's progress report.
@@ -73,8 +73,8 @@ pub(crate) fn store_progress(progress: internal::StoreProgress) -> Result<StoreP
 }
 
 fn topic_progress(progress: internal::TopicProgress) -> Result<(TopicId, TopicProgress), Malformed> {
-    let readable_end = number(progress.readable_end, "topics.readable_end")?;
-    let excess_below = number(progress.excess_below, "topics.excess_below")?;
+    let readable_end = MessageId(number(progress.readable_end, "topics.readable_end")?);
+    let excess_below = MessageId(number(progress.excess_below, "topics.excess_below")?);
     Ok((
         TopicId(progress.topic_id),
         TopicProgress { readable_end, excess_below, bytes_limit: progress.bytes_limit },
@@ -109,7 +109,7 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
                 number: *number,
                 log: Some((*log).into()),
                 predecessor: predecessor.map(|Predecessor { ordinal, end, overtaking }| {
-                    internal::Predecessor { ordinal, end, overtaking }
+                    internal::Predecessor { ordinal, end: end.0, overtaking }
                 }),
             })
         }
@@ -156,7 +156,7 @@ fn ordered_run(run: &OrderedRun) -> internal::OrderedRun {
     let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
     internal::OrderedRun {
         topic_id: topic.0,
-        first_id,
+        first_id: first_id.0,
         count,
         producer_id,
         producer_sequence,

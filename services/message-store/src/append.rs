@@ -14,7 +14,7 @@ use trunkline_ordering::store::{AppendStage, AppendUpdate, LogNo, LogRollover, P
 use trunkline_ports::{NodeContext, Span};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, ProducerSeq, TopicId};
+use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::convert::{Malformed, producer};
 use trunkline_wire::internal::{
@@ -130,7 +130,7 @@ impl Coordinator {
     }
 
     /// Returns whether a push is waiting for a record of this log below `end`.
-    pub(crate) fn waits_below(&self, log: LogNo, end: u64) -> bool {
+    pub(crate) fn waits_below(&self, log: LogNo, end: Sequence) -> bool {
         self.appends.get(&log).is_some_and(|appends| appends.has_pending_below(end))
     }
 
@@ -204,11 +204,11 @@ impl Coordinator {
         Ok(())
     }
 
-    fn append_small(&mut self, store: &mut StoreState, record: &Record, run: Run) -> (LogNo, u64) {
+    fn append_small(&mut self, store: &mut StoreState, record: &Record, run: Run) -> (LogNo, Sequence) {
         let (now, bucket) = (store.now(), run.topic.bucket());
         let log = self.current_log(store, bucket, now);
         let seq = store.catalog.log(log).accepted_end();
-        store.catalog.accept(log, seq, &[run]);
+        store.catalog.logs_mut().accept(log, seq, &[run]);
         store.add_record(log, seq, record, run);
         if store.layout.datacenters > 1 {
             self.rollovers[usize::from(bucket.0)].appended(now);
@@ -223,11 +223,11 @@ impl Coordinator {
         record: &Record,
         run: Run,
         upload: u64,
-    ) -> Result<(LogNo, u64), Status> {
+    ) -> Result<(LogNo, Sequence), Status> {
         let payload_ref = blobs.claim_upload(upload, record)?;
         let log = self.current_large_log(store, run.topic.bucket());
         let seq = store.catalog.log(log).accepted_end();
-        store.catalog.accept(log, seq, &[run]);
+        store.catalog.logs_mut().accept(log, seq, &[run]);
         blobs.add_record(store, log, seq, record, run, payload_ref);
         self.metrics.payloads_uploaded.inc();
         Ok((log, seq))
@@ -253,7 +253,7 @@ impl Coordinator {
         let waits =
             |producer_id| store.catalog.producers().has_unsequenced(TopicId(barrier.topic_id), &producer_id);
         let log = log.filter(|_| producer_id.is_none_or(waits));
-        let open = log.and_then(|log| Some((log, store.catalog.get(log)?)));
+        let open = log.and_then(|log| Some((log, store.catalog.logs().get(log)?)));
         match open {
             Some(_) if self.is_full() => {
                 return Err(status::overloaded("too many pushes are waiting for results", RETRY_AFTER));
@@ -278,7 +278,7 @@ impl Coordinator {
     fn wait_for(
         &mut self,
         log: LogNo,
-        seq: u64,
+        seq: Sequence,
         push: PushId,
         level: AppendStage,
         deadline: Duration,
@@ -306,7 +306,7 @@ impl Coordinator {
             ));
         }
         self.diverged.check(topic.bucket())?;
-        if store.catalog.is_deleted(topic) {
+        if store.catalog.topics().is_deleted(topic) {
             return Err(status::not_found("the topic was deleted"));
         }
         if self.is_full() {
@@ -361,8 +361,8 @@ impl Coordinator {
         &mut self,
         store: &StoreState,
         log: LogNo,
-        stored_end: u64,
-        everywhere_end: u64,
+        stored_end: Sequence,
+        everywhere_end: Sequence,
     ) {
         let results = self.step(log, |appends, results| {
             appends.stored(stored_end, results);
@@ -384,7 +384,7 @@ impl Coordinator {
         &mut self,
         store: &StoreState,
         log: LogNo,
-        from: u64,
+        from: Sequence,
         runs: &[OrderedRun],
     ) {
         let results = self.step(log, |appends, results| appends.ordered(from, runs, results));
@@ -394,7 +394,7 @@ impl Coordinator {
     /// Completes the pushes of a closed log. A log closes only after every replica in every datacenter has it
     /// on disk up to its end.
     pub(crate) fn on_log_closed(&mut self, store: &StoreState, log: LogNo) {
-        let results = self.step(log, |appends, results| appends.everywhere(u64::MAX, results));
+        let results = self.step(log, |appends, results| appends.everywhere(Sequence::MAX, results));
         self.queue_results(store, log, results);
         let waiting = self.appends.remove(&log).map_or(0, |appends| appends.len());
         self.waiting -= waiting;
@@ -406,11 +406,11 @@ impl Coordinator {
             self.spans.on_result(&result);
             match result {
                 AppendUpdate::Stored { push, seq, duplicate } => {
-                    let stored = Stored { log: Some(name.into()), sequence: seq, duplicate };
+                    let stored = Stored { log: Some(name.into()), sequence: seq.0, duplicate };
                     self.queue_result(push, append_result::Kind::Stored(stored));
                 }
                 AppendUpdate::Ordered { push, id } => {
-                    self.queue_result(push, append_result::Kind::Ordered(Ordered { message_id: id }));
+                    self.queue_result(push, append_result::Kind::Ordered(Ordered { message_id: id.0 }));
                 }
                 AppendUpdate::Duplicate { push } => {
                     self.queue_result(push, append_result::Kind::Duplicate(Duplicate {}));

@@ -28,7 +28,7 @@ use trunkline_ordering::store::{LogNo, PendingPayloads, QuotaKey, Run};
 use trunkline_ports::process::Task;
 use trunkline_ports::{Batch, Budget, NodeContext, Reservation};
 use trunkline_types::limits::{PAYLOADS_REPLICATING_MAX, RECORDS_AWAITING_MAX, UPLOADS_MAX};
-use trunkline_types::{Lane, LogId, NodeId, TopicId};
+use trunkline_types::{Lane, LogId, NodeId, Sequence, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{ChunkedPayload, Record};
@@ -89,7 +89,7 @@ pub(crate) struct Blobs {
     /// The last payload counter that this incarnation has used.
     last_counter: u32,
     awaiting: PendingPayloads<PendingRecord>,
-    in_flight: BTreeMap<(LogNo, u64), InFlightPayload>,
+    in_flight: BTreeMap<(LogNo, Sequence), InFlightPayload>,
     /// The payloads of durable records that could still turn out to lie beyond their log's end.
     unsequenced: UnsequencedPayloads,
     /// Logs with records that did not fit into `awaiting`, and the source to request them from again.
@@ -143,7 +143,7 @@ impl Blobs {
 
     /// Returns a record that is waiting for its payload. It can already be sent to followers, which then wait
     /// for the payload too.
-    pub(crate) fn pending_record(&self, log: LogNo, seq: u64) -> Option<&Record> {
+    pub(crate) fn pending_record(&self, log: LogNo, seq: Sequence) -> Option<&Record> {
         self.awaiting.get(log, seq).map(|pending| &pending.record)
     }
 
@@ -187,7 +187,7 @@ impl Blobs {
         &mut self,
         store: &mut StoreState,
         log: LogNo,
-        seq: u64,
+        seq: Sequence,
         record: &Record,
         run: Run,
         payload_ref: PayloadRef,
@@ -206,7 +206,7 @@ impl Blobs {
         store: &StoreState,
         node: NodeId,
         log: LogNo,
-        from: u64,
+        from: Sequence,
         records: &[Record],
     ) -> Result<usize, Malformed> {
         if store.catalog.log(log).log_id.lane != Lane::LARGE {
@@ -215,8 +215,8 @@ impl Blobs {
         for record in records {
             ChunkedPayload::from_body(record.body.clone())?;
         }
-        let repeated =
-            usize::try_from(store.catalog.log(log).accepted_end().saturating_sub(from)).unwrap_or(usize::MAX);
+        let repeated = usize::try_from(store.catalog.log(log).accepted_end().saturating_since(from))
+            .unwrap_or(usize::MAX);
         let admitted = self.awaiting.capacity(quota(store, node, log)).saturating_add(repeated);
         if admitted < records.len() {
             self.deferred.insert(log, node);
@@ -230,7 +230,7 @@ impl Blobs {
         store: &mut StoreState,
         source: NodeId,
         log: LogNo,
-        seq: u64,
+        seq: Sequence,
         record: Record,
         run: Run,
     ) {
@@ -266,7 +266,7 @@ impl Blobs {
         }
     }
 
-    fn payload_completed(&mut self, store: &mut StoreState, log: LogNo, seq: u64) {
+    fn payload_completed(&mut self, store: &mut StoreState, log: LogNo, seq: Sequence) {
         for (seq, pending) in self.awaiting.completed(log, seq) {
             if let Some(in_flight) = self.in_flight.get(&(log, seq)) {
                 let payload_ref = in_flight.payload_ref.clone();
@@ -284,7 +284,7 @@ impl Blobs {
         &mut self,
         store: &mut StoreState,
         log: LogNo,
-        seq: u64,
+        seq: Sequence,
         orders: &OrderedRuns,
     ) {
         if store.catalog.trimmed_until(seq, &orders.runs, &orders.discarded_runs) > seq {
@@ -302,7 +302,7 @@ impl Blobs {
     /// Requests deferred records again if there is capacity for them.
     fn request_deferred(&mut self, store: &mut StoreState) {
         for (log, node) in std::mem::take(&mut self.deferred) {
-            if store.catalog.get(log).is_none() {
+            if store.catalog.logs().get(log).is_none() {
                 continue;
             }
             if self.awaiting.capacity(quota(store, node, log)) < RETRY_CAPACITY_MIN {
@@ -315,8 +315,8 @@ impl Blobs {
 
     /// Stops tracking the payloads of records that have become durable. They are looked up on disk from now
     /// on.
-    pub(crate) fn on_durable(&mut self, log: LogNo, end: u64) {
-        while let Some((&at, _)) = self.in_flight.range((log, 0)..(log, end)).next() {
+    pub(crate) fn on_durable(&mut self, log: LogNo, end: Sequence) {
+        while let Some((&at, _)) = self.in_flight.range((log, Sequence(0))..(log, end)).next() {
             if let Some(in_flight) = self.in_flight.remove(&at) {
                 self.unsequenced.insert(at, in_flight.payload_ref.number);
             }
@@ -328,14 +328,14 @@ impl Blobs {
     pub(crate) fn each_second(&mut self, store: &mut StoreState) {
         self.request_deferred(store);
         let catalog = &store.catalog;
-        let unsequenced = |log, seq| catalog.get(log).is_some_and(|log| seq >= log.ordered_end());
+        let unsequenced = |log, seq| catalog.logs().get(log).is_some_and(|log| seq >= log.ordered_end());
         self.unsequenced.retain(|&(log, seq), _| unsequenced(log, seq));
     }
 
     /// Cancels the fetches and deletes the chunks of records beyond the `end` of a closed log.
-    pub(crate) fn on_truncated(&mut self, store: &mut StoreState, log: LogNo, end: u64) {
+    pub(crate) fn on_truncated(&mut self, store: &mut StoreState, log: LogNo, end: Sequence) {
         self.awaiting.drop_from(log, end);
-        let beyond = (log, end)..(log, u64::MAX);
+        let beyond = (log, end)..(log, Sequence::MAX);
         while let Some((&at, _)) = self.in_flight.range(beyond.clone()).next() {
             match self.in_flight.remove(&at) {
                 // Delete the chunks in the batch that drops the record, because the record may be durable by
@@ -376,8 +376,8 @@ impl Blobs {
         });
     }
 
-    fn locate_payload(&self, store: &StoreState, name: &LogId, seq: u64) -> Option<PayloadLocation> {
-        let log = store.catalog.find_log(name)?;
+    fn locate_payload(&self, store: &StoreState, name: &LogId, seq: Sequence) -> Option<PayloadLocation> {
+        let log = store.catalog.logs().find(name)?;
         if let Some(InFlightPayload { payload_ref, durable_chunks, .. }) = self.in_flight.get(&(log, seq)) {
             return Some(PayloadLocation::InFlight {
                 log,

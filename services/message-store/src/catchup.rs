@@ -25,7 +25,7 @@ use trunkline_ports::process::TaskGuard;
 use trunkline_ports::{NodeContext, Storage};
 use trunkline_replication::PeerStore;
 use trunkline_types::limits::LOGS_COPIED_LISTED;
-use trunkline_types::{Bucket, Lane};
+use trunkline_types::{Bucket, Lane, Sequence};
 use trunkline_wire::Status;
 use trunkline_wire::status::{self, reason};
 
@@ -86,7 +86,7 @@ impl CatchUp {
         &mut self,
         store: &mut StoreState,
         blobs: &mut Blobs,
-        is_awaited: impl Fn(LogNo, u64) -> bool,
+        is_awaited: impl Fn(LogNo, Sequence) -> bool,
         input: CatchUpInput,
     ) {
         match input {
@@ -160,7 +160,7 @@ impl CatchUp {
             .filter(|(_, assigned)| **assigned)
             .map(|(bucket, _)| Bucket(bucket));
         let buckets: BTreeSet<Bucket> =
-            assigned.filter(|bucket| store.catalog.group_of(*bucket) == group).collect();
+            assigned.filter(|bucket| store.catalog.groups().group_of(*bucket) == group).collect();
         if buckets.is_empty() {
             self.index_copies.remove(&group); // The new map assigns none of the group's buckets here.
             self.index_tasks.remove(&group);
@@ -186,7 +186,7 @@ impl CatchUp {
     fn on_copy_part(
         &mut self,
         store: &mut StoreState,
-        is_awaited: impl Fn(LogNo, u64) -> bool,
+        is_awaited: impl Fn(LogNo, Sequence) -> bool,
         group: u16,
         stream: u64,
         part: IndexPart,
@@ -250,7 +250,7 @@ impl CatchUp {
         reply: oneshot::Sender<Result<IndexSnapshot, Status>>,
     ) {
         let is_served = |bucket: &Bucket| {
-            store.catalog.is_replica_of(*bucket) && store.catalog.group_of(*bucket) == group
+            store.catalog.is_replica_of(*bucket) && store.catalog.groups().group_of(*bucket) == group
         };
         if self.index_copies.contains_key(&group) {
             let error = status::unavailable(
@@ -280,7 +280,8 @@ impl CatchUp {
         }
         let incomplete: Vec<IncompleteLog> = store
             .catalog
-            .logs_missing_records()
+            .logs()
+            .missing_records()
             .take(LOGS_COPIED_LISTED)
             .map(|log| IncompleteLog::new(store, log))
             .collect();
@@ -303,7 +304,7 @@ impl CatchUp {
         permit: OwnedSemaphorePermit,
     ) {
         let CopiedRecords { log, from, records } = copied;
-        let Some(log_no) = store.catalog.find_log(&log) else { return };
+        let Some(log_no) = store.catalog.logs().find(&log) else { return };
         // Ignore a malformed batch as if it had not arrived.
         let Ok(runs) = records.iter().map(convert::record_run).collect::<Result<Vec<Run>, _>>() else {
             return;
@@ -311,9 +312,10 @@ impl CatchUp {
         // These records have no replication source, so their payloads are requested from all replicas.
         let me = store.me();
         let Ok(admitted) = blobs.admissible_records(store, me, log_no, from, &records) else { return };
-        if let AcceptResult::New(new) = store.catalog.accept(log_no, from, &runs[..admitted]) {
+        if let AcceptResult::New(new) = store.catalog.logs_mut().accept(log_no, from, &runs[..admitted]) {
             let skip = usize::try_from(new.start - from).unwrap_or(usize::MAX);
-            for (seq, (record, run)) in new.zip(records.into_iter().zip(runs).skip(skip)) {
+            for (seq, (record, run)) in new.start.up_to(new.end).zip(records.into_iter().zip(runs).skip(skip))
+            {
                 self.metrics.replicated_in.inc();
                 if log.lane == Lane::LARGE {
                     blobs.await_payload(store, me, log_no, seq, record, run);
@@ -339,7 +341,7 @@ struct IndexCopy {
     numbers: BTreeMap<u32, LogNo>,
     copied: CopiedIndex,
     /// Ordered runs that pushes are waiting for. They are processed once the stream is complete.
-    awaited: Vec<(LogNo, u64, Vec<OrderedRun>)>,
+    awaited: Vec<(LogNo, Sequence, Vec<OrderedRun>)>,
     group: u16,
 }
 
@@ -348,7 +350,7 @@ impl IndexCopy {
     fn apply(
         &mut self,
         store: &mut StoreState,
-        is_awaited: impl Fn(LogNo, u64) -> bool,
+        is_awaited: impl Fn(LogNo, Sequence) -> bool,
         part: IndexPart,
         rows: &mut Vec<RowWrite>,
     ) {
@@ -366,8 +368,8 @@ impl IndexCopy {
         rows.extend(part.times.into_iter().map(|(topic, id, ms)| RowWrite::CommitTime { topic, id, ms }));
         for copied_log in part.logs {
             // A log that is already closed here is also ordered to its end here.
-            if !store.catalog.is_closed(&copied_log.name) {
-                let log = store.catalog.open_log(copied_log.name, copied_log.predecessor, rows);
+            if !store.catalog.logs().is_closed(&copied_log.name) {
+                let log = store.catalog.logs_mut().open(copied_log.name, copied_log.predecessor, rows);
                 self.numbers.insert(copied_log.stream_number, log);
                 let (number, ordered) = (copied_log.number, copied_log.ordered);
                 self.copied.logs.push(CopiedLog { log, number, ordered });
@@ -387,12 +389,12 @@ impl IndexCopy {
                 // If the source gives no event index for a discarded run, it has already purged the run.
                 // Index 0 lets this store purge it too, whether it has the records now or receives them
                 // later.
-                let already_purged = (run.first_id == 0).then_some(&0);
+                let already_purged = run.is_discarded().then_some(&0);
                 if let Some(&index) = ordered.discarded_runs.get(&seq).or(already_purged) {
                     let discarded = Discarded { count: run.count, group: self.group, index };
                     rows.push(RowWrite::Discarded { log, seq, discarded });
                 }
-                if run.first_id != 0 {
+                if !run.is_discarded() {
                     let indexed = IndexRun { first: run.first_id, log, seq, count: run.count };
                     rows.push(RowWrite::Index { topic: run.topic, run: indexed });
                 }

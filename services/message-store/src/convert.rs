@@ -2,7 +2,7 @@
 
 use trunkline_ordering::group::{OrderedRun, Predecessor, TopicProgress};
 use trunkline_ordering::store::{EntryEvents, LogProgress, OrderEvent, Report, Run, StoreProgress};
-use trunkline_types::{GroupId, LogId, NodeId, TopicId};
+use trunkline_types::{GroupId, LogId, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::Message as _;
 use trunkline_wire::convert::{
     Malformed, from_producer_seq, number, producer, producer_seq, producer_seq_run,
@@ -15,11 +15,11 @@ pub(crate) fn log_id(log: Option<internal::LogId>) -> Result<LogId, Malformed> {
 }
 
 pub(crate) fn predecessor(from: Option<internal::Predecessor>) -> Option<Predecessor> {
-    from.map(|p| Predecessor { ordinal: p.ordinal, end: p.end, overtaking: p.overtaking })
+    from.map(|p| Predecessor { ordinal: p.ordinal, end: Sequence(p.end), overtaking: p.overtaking })
 }
 
 pub(crate) fn to_predecessor(from: Option<Predecessor>) -> Option<internal::Predecessor> {
-    from.map(|p| internal::Predecessor { ordinal: p.ordinal, end: p.end, overtaking: p.overtaking })
+    from.map(|p| internal::Predecessor { ordinal: p.ordinal, end: p.end.0, overtaking: p.overtaking })
 }
 
 /// Returns the number of an ordering group, given its packed `GroupId`.
@@ -44,9 +44,14 @@ pub(crate) fn positive(value: u64, field: &'static str) -> Result<u64, Malformed
     if value > 0 { number(value, field) } else { Err(Malformed(field)) }
 }
 
+/// Validates a sequence, or the exclusive end of a range of them.
+pub(crate) fn sequence(value: u64, field: &'static str) -> Result<Sequence, Malformed> {
+    positive(value, field).map(Sequence)
+}
+
 /// Returns the first sequence and the consecutive runs that start there. Rejects values and sums that are out
 /// of range.
-pub(crate) fn ordered(from: &internal::RecordsOrdered) -> Result<(u64, Vec<OrderedRun>), Malformed> {
+pub(crate) fn ordered(from: &internal::RecordsOrdered) -> Result<(Sequence, Vec<OrderedRun>), Malformed> {
     let first = positive(from.from, "ordered.from")?;
     let mut end = first;
     let mut runs = Vec::with_capacity(from.runs.len());
@@ -55,9 +60,14 @@ pub(crate) fn ordered(from: &internal::RecordsOrdered) -> Result<(u64, Vec<Order
         end = number(end + count, "ordered.runs.count")?;
         let first_id = number(run.first_id, "ordered.runs.first_id")?;
         let producer_seq = producer_seq_run(&run.producer_id, run.producer_sequence, count)?;
-        runs.push(OrderedRun { topic: TopicId(run.topic_id), first_id, count, producer_seq });
+        runs.push(OrderedRun {
+            topic: TopicId(run.topic_id),
+            first_id: MessageId(first_id),
+            count,
+            producer_seq,
+        });
     }
-    Ok((first, runs))
+    Ok((Sequence(first), runs))
 }
 
 pub(crate) fn entry_events(at: internal::EntryEvents) -> Result<EntryEvents, Malformed> {
@@ -91,7 +101,7 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
         },
         order_event::Kind::Trimmed(trimmed) => {
             let below = positive(trimmed.below, "trimmed.below")?;
-            OrderEvent::Trimmed { topic: TopicId(trimmed.topic_id), below }
+            OrderEvent::Trimmed { topic: TopicId(trimmed.topic_id), below: MessageId(below) }
         }
         order_event::Kind::DurableEverywhere(event) => {
             OrderEvent::DurableEverywhere { index: number(event.index, "everywhere.index")? }
@@ -100,7 +110,7 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
             OrderEvent::IncarnationsEnded { node: NodeId(ended.node), counter: ended.counter }
         }
         order_event::Kind::LogClosed(closed) => {
-            OrderEvent::LogClosed { number: closed.number, end: positive(closed.end, "log_closed.end")? }
+            OrderEvent::LogClosed { number: closed.number, end: sequence(closed.end, "log_closed.end")? }
         }
         order_event::Kind::ProducersForgotten(forgotten) => OrderEvent::ProducersForgotten {
             topic: TopicId(forgotten.topic_id),
@@ -119,7 +129,7 @@ pub(crate) fn ordered_run(run: &OrderedRun) -> internal::OrderedRun {
     let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
     internal::OrderedRun {
         topic_id: topic.0,
-        first_id,
+        first_id: first_id.0,
         count,
         producer_id,
         producer_sequence,
@@ -140,8 +150,8 @@ pub(crate) fn report(group: u16, report: Report) -> session_request::Kind {
         .into_iter()
         .map(|log| internal::LogReport {
             log: Some(log.log.into()),
-            from: log.from,
-            durable_end: log.durable_end,
+            from: log.from.0,
+            durable_end: log.durable_end.0,
             runs: log.runs.iter().map(run).collect(),
             predecessor: to_predecessor(log.predecessor),
         })
@@ -158,7 +168,7 @@ pub(crate) fn progress(
 ) -> session_request::Kind {
     let logs = |logs: Vec<LogProgress>| {
         logs.into_iter()
-            .map(|log| internal::LogProgress { log: Some(log.log.into()), durable_end: log.durable_end })
+            .map(|log| internal::LogProgress { log: Some(log.log.into()), durable_end: log.durable_end.0 })
             .collect()
     };
     session_request::Kind::Progress(internal::StoreProgress {
@@ -171,8 +181,13 @@ pub(crate) fn progress(
 }
 
 fn topic_progress((topic, progress): (TopicId, TopicProgress)) -> internal::TopicProgress {
-    let TopicProgress { readable_end: readable, excess_below: beyond, bytes_limit } = progress;
-    internal::TopicProgress { topic_id: topic.0, readable_end: readable, excess_below: beyond, bytes_limit }
+    let TopicProgress { readable_end, excess_below, bytes_limit } = progress;
+    internal::TopicProgress {
+        topic_id: topic.0,
+        readable_end: readable_end.0,
+        excess_below: excess_below.0,
+        bytes_limit,
+    }
 }
 
 #[cfg(test)]

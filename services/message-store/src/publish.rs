@@ -17,8 +17,8 @@ pub(crate) fn publish(
     stats: &StoreStats,
     metrics: &Metrics,
 ) {
-    let topics = store.catalog.topics().count();
-    let open = store.catalog.all_open_logs().count();
+    let topics = store.catalog.topics().iter().count();
+    let open = store.catalog.logs().all_open().count();
     metrics.logs_open.set(i64::try_from(open).unwrap_or(i64::MAX));
     metrics.recent_bytes.set(i64::try_from(store.recent.bytes()).unwrap_or(i64::MAX));
     let recent =
@@ -26,14 +26,15 @@ pub(crate) fn publish(
     metrics.recent_seconds.set(i64::try_from(recent.as_secs()).unwrap_or(i64::MAX));
 
     let groups = || store.layout.plans.iter().flat_map(|plan| plan.groups.iter().copied());
-    let lacks_index = |group: &u16| is_copying(*group) || store.catalog.event_index(*group) == 0;
-    let records_missing: u64 = groups().map(|group| store.catalog.missing_record_count(group)).sum();
-    let expansion_version = groups().map(|group| store.catalog.expansion_version(group)).min().unwrap_or(0);
+    let lacks_index = |group: &u16| is_copying(*group) || store.catalog.groups().event_index(*group) == 0;
+    let records_missing: u64 = groups().map(|group| store.catalog.logs().missing_record_count(group)).sum();
+    let expansion_version =
+        groups().map(|group| store.catalog.logs().expansion_version(group)).min().unwrap_or(0);
     // All but the first two counts describe what a new store still has to copy.
     let counts = [
         ("logs_open", open),
         ("topics", topics),
-        ("logs_incomplete", store.catalog.incomplete_log_count()),
+        ("logs_incomplete", store.catalog.logs().incomplete_count()),
         ("indexes_copying", groups().filter(|group| is_copying(*group)).count()),
         ("indexes_missing", groups().filter(lacks_index).count()),
         ("records_missing", usize::try_from(records_missing).unwrap_or(usize::MAX)),

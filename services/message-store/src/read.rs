@@ -23,8 +23,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use trunkline_ordering::store::TopicIndex;
 use trunkline_ports::NodeContext;
-use trunkline_types::TopicId;
 use trunkline_types::limits::{READ_RESPONSE_BYTES_MAX, READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX};
+use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadRequest, TaggedRead};
 use trunkline_wire::status::{self, reason};
@@ -55,7 +55,7 @@ struct ReadStream {
     disk_queue: ReadQueue,
     disk_permits: DiskReadPermits,
     /// The topic and the message ID of each waiting read, by tag.
-    waits: BTreeMap<u64, (TopicId, u64)>,
+    waits: BTreeMap<u64, (TopicId, MessageId)>,
     /// The total counted bytes of the results sent.
     sent_bytes: u64,
     /// The total counted bytes that the pop server has confirmed.
@@ -181,13 +181,11 @@ impl Readers {
         let mut request = read.unwrap_or_default();
         let (_, bytes) = read_limits(&request);
         request.max_bytes = (bytes as u64).min(READ_RESPONSE_BYTES_MAX);
-        let topic = TopicId(request.topic_id);
-        let waits_for = |topic: &&TopicIndex| {
-            !topic.deleted && request.from > topic.watermark() && request.from >= topic.earliest()
-        };
+        let (topic, from) = (TopicId(request.topic_id), MessageId(request.from));
+        let waits_for =
+            |topic: &&TopicIndex| !topic.deleted && from > topic.watermark() && from >= topic.earliest();
         let state = store.catalog.topic(topic).filter(waits_for);
-        let (waits, indexed) =
-            (wait && state.is_some(), state.is_some_and(|topic| request.from < topic.next_id()));
+        let (waits, indexed) = (wait && state.is_some(), state.is_some_and(|topic| from < topic.next_id()));
         let slot = waits.then(|| self.waiting.reserve(topic)).flatten();
         let is_full = if waits { slot.is_none() } else { self.queued() >= READ_WAITERS_MAX };
         let rejection = if request.from == 0 {
@@ -205,7 +203,7 @@ impl Readers {
         let slot = slot.filter(|_| rejection.is_none());
         let pending = PendingRead { tag, request, rejection, span };
         if let Some(slot) = slot {
-            stream.waits.insert(tag, (topic, pending.request.from));
+            stream.waits.insert(tag, (topic, from));
             waiting.add(topic, stream_id, pending, indexed, slot);
         } else {
             stream.mark_ready(pending);
@@ -222,8 +220,8 @@ impl Readers {
     ) -> Result<(), Status> {
         let topic = TopicId(request.topic_id);
         self.diverged.check(topic.bucket())?;
-        if is_copying(store.catalog.group_of(topic.bucket()))
-            && store.catalog.topic(topic).is_none_or(|topic| request.from > topic.watermark())
+        if is_copying(store.catalog.groups().group_of(topic.bucket()))
+            && store.catalog.topic(topic).is_none_or(|topic| MessageId(request.from) > topic.watermark())
         {
             return Err(status::unavailable(
                 reason::UNREACHABLE,
@@ -241,7 +239,8 @@ impl Readers {
         is_copying: &impl Fn(u16) -> bool,
         group: u16,
     ) {
-        let mut released = self.waiting.take_topics(|topic| store.catalog.group_of(topic.bucket()) == group);
+        let mut released =
+            self.waiting.take_topics(|topic| store.catalog.groups().group_of(topic.bucket()) == group);
         for (_, pending) in &mut released {
             pending.rejection = self.check_readable(store, is_copying, &pending.request).err();
         }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::{Batch, CallOptions, NodeContext, Peer, Storage, TrafficClass};
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, REPAIRS_WAITING_MAX};
-use trunkline_types::{LogId, TopicId, checksum};
+use trunkline_types::{LogId, MessageId, Sequence, TopicId, checksum};
 use trunkline_wire::Code;
 use trunkline_wire::internal::replication_service::FETCH_RECORD;
 use trunkline_wire::internal::{FetchRecordRequest, Record, RecordAddress};
@@ -57,7 +57,7 @@ struct Inner {
     metrics: Metrics,
     waiting: Semaphore,
     /// The records that are known to be lost. The lock also serializes repairs.
-    lost: Mutex<BTreeSet<(LogNo, u64)>>,
+    lost: Mutex<BTreeSet<(LogNo, Sequence)>>,
 }
 
 impl std::fmt::Debug for Repairer {
@@ -78,7 +78,7 @@ impl Repairer {
     }
 
     /// Repairs a record, and returns it once it is durable again.
-    pub(crate) async fn repair(&self, log: LogNo, seq: u64) -> Result<Record, RepairError> {
+    pub(crate) async fn repair(&self, log: LogNo, seq: Sequence) -> Result<Record, RepairError> {
         let inner = &*self.0;
         let _permit = inner.waiting.try_acquire().map_err(|_| RepairError::Busy)?;
         let mut lost = inner.lost.lock().await;
@@ -94,14 +94,14 @@ impl Repairer {
                 let at = (log, seq);
                 let rewritten = |reply| RepairInput::Rewrite { log: name, at, record: record.clone(), reply };
                 inner.handle.request(rewritten).await.map_err(|_| RepairError::Deleted)?;
-                tracing::warn!(log = %name, seq, %from, "repaired an unreadable record from another replica");
+                tracing::warn!(log = %name, %seq, %from, "repaired an unreadable record from another replica");
                 inner.metrics.repaired.inc();
                 lost.remove(&(log, seq));
                 Ok(record)
             }
             Err(RepairError::Lost) => {
                 if !lost.contains(&(log, seq)) {
-                    tracing::error!(log = %name, seq, "a record is corrupt on every replica");
+                    tracing::error!(log = %name, %seq, "a record is corrupt on every replica");
                     inner.metrics.lost.inc();
                 }
                 if lost.len() >= LOST_MAX {
@@ -115,22 +115,22 @@ impl Repairer {
     }
 
     /// Returns a topic's lowest retained ID, or `None` if the topic is unknown or deleted.
-    pub(crate) async fn earliest(&self, topic: TopicId) -> Option<u64> {
+    pub(crate) async fn earliest(&self, topic: TopicId) -> Option<MessageId> {
         self.0.handle.request(|reply| ReadInput::Earliest { topic, reply }).await.ok().flatten()
     }
 
     /// Returns whether an operator has allowed readers to skip this message if no replica has an intact copy.
-    pub(crate) async fn is_declared_lost(&self, topic: TopicId, id: u64) -> bool {
+    pub(crate) async fn is_declared_lost(&self, topic: TopicId, id: MessageId) -> bool {
         let below = self.0.handle.request(|reply| ReadInput::DeclaredLostBelow { topic, reply }).await;
         below.is_ok_and(|below| id < below)
     }
 
     /// Starts repairing a record in a background task.
-    pub(crate) fn in_background(&self, log: LogNo, seq: u64) {
+    pub(crate) fn in_background(&self, log: LogNo, seq: Sequence) {
         let repairer = self.clone();
         let repair = async move {
             if let Err(error) = repairer.repair(log, seq).await {
-                tracing::debug!(log = log.0, seq, %error, "failed to repair a record");
+                tracing::debug!(log = log.0, %seq, %error, "failed to repair a record");
             }
         };
         self.0.ctx.process.spawn("store-repair", repair);
@@ -139,7 +139,7 @@ impl Repairer {
     /// Repairs a chunk, and returns it once it is durable again.
     pub(crate) async fn repair_chunk(
         &self,
-        at: (LogNo, u64),
+        at: (LogNo, Sequence),
         payload_ref: &PayloadRef,
         chunk: u32,
     ) -> Result<Bytes, RepairError> {
@@ -160,7 +160,7 @@ impl Repairer {
         let (bytes, from) =
             inner.fetch_chunk(log, at.1, payload_ref, chunk, &replicas).await.inspect_err(|error| {
                 if *error == RepairError::Lost {
-                    tracing::error!(%log, seq = at.1, chunk, "a chunk is corrupt on every replica");
+                    tracing::error!(%log, seq = %at.1, chunk, "a chunk is corrupt on every replica");
                     inner.metrics.lost.inc();
                 }
             })?;
@@ -180,17 +180,17 @@ impl Repairer {
             let _ = inner.storage.write(batch).await;
             return Err(RepairError::Deleted);
         }
-        tracing::warn!(%log, seq = at.1, chunk, %from, "repaired an unreadable chunk from another replica");
+        tracing::warn!(%log, seq = %at.1, chunk, %from, "repaired an unreadable chunk from another replica");
         inner.metrics.repaired.inc();
         Ok(bytes)
     }
 
     /// Starts repairing a chunk in a background task.
-    pub(crate) fn chunk_in_background(&self, at: (LogNo, u64), payload_ref: PayloadRef, chunk: u32) {
+    pub(crate) fn chunk_in_background(&self, at: (LogNo, Sequence), payload_ref: PayloadRef, chunk: u32) {
         let repairer = self.clone();
         let repair = async move {
             if let Err(error) = repairer.repair_chunk(at, &payload_ref, chunk).await {
-                tracing::debug!(log = at.0.0, seq = at.1, chunk, %error, "failed to repair a chunk");
+                tracing::debug!(log = at.0.0, seq = %at.1, chunk, %error, "failed to repair a chunk");
             }
         };
         self.0.ctx.process.spawn("store-repair", repair);
@@ -207,13 +207,13 @@ impl Inner {
     async fn fetch(
         &self,
         log: LogId,
-        sequence: u64,
+        sequence: Sequence,
         replicas: &[Arc<str>],
     ) -> Result<(Record, Arc<str>), RepairError> {
         let mut unreachable = false;
         for address in replicas {
             let envelope = Some(self.ctx.envelope());
-            let request = FetchRecordRequest { envelope, log: Some(log.into()), sequence };
+            let request = FetchRecordRequest { envelope, log: Some(log.into()), sequence: sequence.0 };
             let peer = Peer::new(address.clone(), TrafficClass::Calls);
             let until = CallOptions::until(Instant::now() + DEFAULT_FAILURE_TIMEOUT);
             match self.ctx.network.call(&peer, FETCH_RECORD, &request, until).await {
@@ -232,7 +232,7 @@ impl Inner {
     }
 
     /// Returns whether this record still exists on disk and refers to this payload.
-    async fn has_payload(&self, (log, seq): (LogNo, u64), payload_ref: &PayloadRef) -> bool {
+    async fn has_payload(&self, (log, seq): (LogNo, Sequence), payload_ref: &PayloadRef) -> bool {
         let found = payloads::find_for_record(&*self.storage, log, seq).await;
         found.is_ok_and(|found| found.is_some_and(|found| found.number == payload_ref.number))
     }
@@ -242,14 +242,14 @@ impl Inner {
     async fn fetch_chunk(
         &self,
         log: LogId,
-        sequence: u64,
+        sequence: Sequence,
         payload_ref: &PayloadRef,
         chunk: u32,
         replicas: &[Arc<str>],
     ) -> Result<(Bytes, Arc<str>), RepairError> {
         let mut unreachable = false;
         for address in replicas {
-            let record = RecordAddress { log: Some(log.into()), sequence };
+            let record = RecordAddress { log: Some(log.into()), sequence: sequence.0 };
             match fetch::fetch_chunk(&self.ctx, address, record, payload_ref, chunk).await {
                 Ok(Some(bytes)) => return Ok((bytes, address.clone())),
                 Ok(None) => {}
@@ -283,6 +283,6 @@ pub(crate) fn on_input(store: &mut StoreState, input: RepairInput) {
 }
 
 /// Returns `false` if a formerly durable record was dropped because it lay beyond its log's end.
-fn is_kept(store: &StoreState, log: &LogId, seq: u64) -> bool {
-    store.catalog.find_log(log).is_none_or(|log| seq < store.catalog.log(log).durable_end())
+fn is_kept(store: &StoreState, log: &LogId, seq: Sequence) -> bool {
+    store.catalog.logs().find(log).is_none_or(|log| seq < store.catalog.log(log).durable_end())
 }

@@ -76,7 +76,7 @@ impl RecordCache<LogNo> for MemoryRecords<'_> {
     type Record = Record;
 
     fn get(&self, log: LogNo, seq: Sequence) -> Option<&Record> {
-        self.recent.get(log, seq.0).or_else(|| self.blobs.pending_record(log, seq.0))
+        self.recent.get(log, seq).or_else(|| self.blobs.pending_record(log, seq))
     }
 
     fn body_bytes(record: &Record) -> usize {
@@ -147,7 +147,7 @@ impl Replication {
             ReplicationInput::SourceDisconnected { node } => self.on_source_disconnected(store, node),
             ReplicationInput::SkipTrimmed { log, until, orders, reply } => {
                 self.skip(store, blobs, log, until, &orders);
-                let accepted = store.catalog.get(log).map_or(until, LogState::accepted_end);
+                let accepted = store.catalog.logs().get(log).map_or(until, LogState::accepted_end);
                 let _ = reply.send(SkipResult { accepted, awaits_payloads: blobs.awaits_payloads(log) });
             }
         }
@@ -176,7 +176,7 @@ impl Replication {
             self.on_source_disconnected(store, removed.node);
             let peers = store.layout.topology.peers().iter();
             let remaining = peers.filter(|peer| peer.datacenter == removed.datacenter).map(|peer| peer.node);
-            for log in store.catalog.all_open_logs().collect::<Vec<_>>() {
+            for log in store.catalog.logs().all_open().collect::<Vec<_>>() {
                 store.catalog.log_mut(log).forget_store(removed.node, removed.datacenter, remaining.clone());
             }
         }
@@ -260,12 +260,19 @@ impl Replication {
         if before != Some(incarnation) {
             store.batcher.save_incarnation(node, incarnation);
         }
-        let ended = store.catalog.incarnations_ended_below(node);
+        let ended = store.catalog.logs().incarnations_ended_below(node);
         if incarnation.counter < ended { Err(Incarnation { counter: ended, random: 0 }) } else { Ok(()) }
     }
 
     /// Records a peer's durable end of a log. `counter` is the peer's incarnation counter.
-    fn on_peer_progress(&mut self, store: &mut StoreState, node: NodeId, counter: u32, log: LogNo, end: u64) {
+    fn on_peer_progress(
+        &mut self,
+        store: &mut StoreState,
+        node: NodeId,
+        counter: u32,
+        log: LogNo,
+        end: Sequence,
+    ) {
         let Some(datacenter) = store.topology().peer(node).map(|peer| peer.datacenter) else { return };
         if end > store.catalog.log(log).acknowledged_by(node) {
             store.batcher.peer_progress(node, PeerProgress { counter, log, end });
@@ -273,7 +280,7 @@ impl Replication {
         if store.catalog.log_mut(log).record_store_ack(node, counter, datacenter, end) {
             self.on_datacenter_progress(store, log, datacenter);
         }
-        self.source.advance_cursor(node, counter, log, Sequence(end));
+        self.source.advance_cursor(node, counter, log, end);
         store.emit_replica_progress(log);
     }
 
@@ -326,7 +333,7 @@ impl Replication {
             store.loader.orders(read.log, from, LoadPurpose::Serve(FollowerRead { from, ..read }));
         }
         if self.follower_connection(read.node, read.stream).is_some() {
-            self.source.on_loaded(read.node, read.log, Sequence(read.from), records);
+            self.source.on_loaded(read.node, read.log, read.from, records);
         }
     }
 
@@ -336,10 +343,10 @@ impl Replication {
         let to = store.catalog.trimmed_until(from, &orders.runs, &orders.discarded_runs);
         if to == from {
             self.repairer.in_background(log, from);
-        } else if let Some(state) = store.catalog.get(log)
+        } else if let Some(state) = store.catalog.logs().get(log)
             && let Some(follower) = self.followers.get_mut(&node)
             && follower.connection.stream == stream
-            && self.source.on_trimmed(node, log, Sequence(from), Sequence(to))
+            && self.source.on_trimmed(node, log, from, to)
         {
             follower.skips.push(messages::skip(state, from, to));
         }
@@ -424,9 +431,10 @@ impl Replication {
     ) -> Result<(), FollowerError> {
         for cursor in frame.cursors {
             let name = convert::log_id(cursor.log)?;
-            let (next, on_disk) = (number(cursor.next, "next")?, number(cursor.on_disk, "on_disk")?);
-            if let Some(log) = store.catalog.find_log(&name) {
-                self.source.on_cursor(node, log, Sequence(next));
+            let (next, on_disk) =
+                (Sequence(number(cursor.next, "next")?), Sequence(number(cursor.on_disk, "on_disk")?));
+            if let Some(log) = store.catalog.logs().find(&name) {
+                self.source.on_cursor(node, log, next);
                 self.on_follower_durable_end(store, node, counter, log, on_disk)?;
             }
         }
@@ -435,7 +443,7 @@ impl Replication {
         }
         for request in frame.requests {
             let request = messages::log_request(request)?;
-            if let Some(log) = store.catalog.find_log(&request.log) {
+            if let Some(log) = store.catalog.logs().find(&request.log) {
                 self.source.on_request(store, node, log, request, store.now());
             }
         }
@@ -456,11 +464,11 @@ impl Replication {
         counter: u32,
         ack: DurableAck,
     ) -> Result<(), FollowerError> {
-        let (name, end) = (convert::log_id(ack.log)?, number(ack.end, "end")?);
-        let Some(log) = store.catalog.find_log(&name) else { return Ok(()) };
-        self.source.on_ack(node, log, Sequence(end), store.now());
+        let (name, end) = (convert::log_id(ack.log)?, Sequence(number(ack.end, "end")?));
+        let Some(log) = store.catalog.logs().find(&name) else { return Ok(()) };
+        self.source.on_ack(node, log, end, store.now());
         for other in ack.other_datacenters {
-            let end = number(other.end, "other_datacenters.end")?;
+            let end = Sequence(number(other.end, "other_datacenters.end")?);
             if let Some(datacenter) = store.layout.datacenter_index(&other.datacenter)
                 && store.catalog.log_mut(log).record_datacenter_ack(datacenter, end)
             {
@@ -470,7 +478,7 @@ impl Replication {
         if ack.closed {
             // The follower dropped the records beyond the closed log's end. That is not data loss, and `end`
             // may exceed what it has.
-            self.source.advance_cursor(node, counter, log, Sequence(end));
+            self.source.advance_cursor(node, counter, log, end);
             return Ok(());
         }
         self.on_follower_durable_end(store, node, counter, log, end)
@@ -483,9 +491,9 @@ impl Replication {
         node: NodeId,
         counter: u32,
         log: LogNo,
-        end: u64,
+        end: Sequence,
     ) -> Result<(), FollowerError> {
-        self.source.check_durable_end(store, node, log, Sequence(end)).map_err(FollowerError::RolledBack)?;
+        self.source.check_durable_end(store, node, log, end).map_err(FollowerError::RolledBack)?;
         self.on_peer_progress(store, node, counter, log, end);
         Ok(())
     }
@@ -512,8 +520,8 @@ impl Replication {
                             frame_bytes += bytes as u64;
                         }
                         SourceOutput::Load { log, from, until, bytes } => {
-                            let read = FollowerRead { node, stream: connection.stream, log, from: from.0 };
-                            store.loader.records(read, until.0, bytes);
+                            let read = FollowerRead { node, stream: connection.stream, log, from };
+                            store.loader.records(read, until, bytes);
                         }
                     }
                 }
@@ -548,10 +556,10 @@ impl Replication {
         store: &mut StoreState,
         blobs: &Blobs,
         log: LogNo,
-        until: u64,
+        until: Sequence,
         orders: &OrderedRuns,
     ) {
-        let Some(state) = store.catalog.get(log) else { return };
+        let Some(state) = store.catalog.logs().get(log) else { return };
         // Records that wait for payloads must be written first, because the durable part of a log has no
         // gaps. The skip is retried later.
         if blobs.awaits_payloads(log) {
@@ -559,7 +567,7 @@ impl Replication {
         }
         let trimmed_end =
             store.catalog.trimmed_until(state.accepted_end(), &orders.runs, &orders.discarded_runs);
-        if let Some(skipped) = store.catalog.skip(log, trimmed_end.min(until)) {
+        if let Some(skipped) = store.catalog.logs_mut().skip(log, trimmed_end.min(until)) {
             tracing::debug!(log = %store.catalog.log(log).log_id, ?skipped, "records are gone: they are passed over");
             self.metrics.skipped.inc_by(skipped.end - skipped.start);
             store.batcher.add_skipped(log, skipped.start, skipped.end);
@@ -629,10 +637,11 @@ impl Replication {
             return Ok(());
         }
         for announcement in frame.ends {
-            let (name, end) = (convert::log_id(announcement.log)?, number(announcement.end, "end")?);
+            let (name, end) =
+                (convert::log_id(announcement.log)?, Sequence(number(announcement.end, "end")?));
             if let Some(log) = self.open_log(store, name, convert::predecessor(announcement.predecessor)) {
                 self.on_peer_progress(store, node, counter, log, end);
-                self.follower.on_announced(store, log, Sequence(end), store.now());
+                self.follower.on_announced(store, log, end, store.now());
             }
         }
         if frame.announced {
@@ -665,7 +674,7 @@ impl Replication {
                 identity::stop_rolled_back(&self.ctx, &evidence);
             }
         }
-        if store.catalog.is_closed_and_complete(&name) || !store.catalog.is_replica_of(name.bucket) {
+        if store.catalog.logs().is_closed_and_complete(&name) || !store.catalog.is_replica_of(name.bucket) {
             return None;
         }
         self.incarnations.observe(name.node, name.incarnation);
@@ -680,8 +689,8 @@ impl Replication {
         counter: u32,
         sent: LogRecords,
     ) -> Result<(), Malformed> {
-        let (name, from) = (convert::log_id(sent.log)?, convert::positive(sent.from, "from")?);
-        let end = Sequence(from) + sent.records.len() as u64;
+        let (name, from) = (convert::log_id(sent.log)?, convert::sequence(sent.from, "from")?);
+        let end = from + sent.records.len() as u64;
         let Some(log) = self.open_log(store, name, convert::predecessor(sent.predecessor)) else {
             self.acknowledge_if_closed(store, node, name, end);
             return Ok(());
@@ -695,12 +704,14 @@ impl Replication {
         if admitted == 0 && !sent.records.is_empty() {
             return Ok(()); // Too many records are waiting for payloads.
         }
-        let AcceptResult::New(new) = store.catalog.accept(log, from, &runs[..admitted]) else {
+        let AcceptResult::New(new) = store.catalog.logs_mut().accept(log, from, &runs[..admitted]) else {
             self.follower.on_gap(store, node, log);
             return Ok(());
         };
         let repeated = usize::try_from(new.start - from).unwrap_or(usize::MAX);
-        for (seq, (record, run)) in new.clone().zip(sent.records.into_iter().zip(runs).skip(repeated)) {
+        for (seq, (record, run)) in
+            new.start.up_to(new.end).zip(sent.records.into_iter().zip(runs).skip(repeated))
+        {
             self.metrics.replicated_in.inc();
             if name.lane == Lane::LARGE {
                 blobs.await_payload(store, node, log, seq, record, run);
@@ -721,7 +732,7 @@ impl Replication {
 
     fn on_skip(&mut self, store: &mut StoreState, node: NodeId, skip: LogSkip) -> Result<(), Malformed> {
         let name = convert::log_id(skip.log)?;
-        let from = Sequence(convert::positive(skip.from, "skips.from")?);
+        let from = convert::sequence(skip.from, "skips.from")?;
         let to = Sequence(number(skip.to, "skips.to")?);
         let Some(log) = self.open_log(store, name, convert::predecessor(skip.predecessor)) else {
             self.acknowledge_if_closed(store, node, name, to);
@@ -734,7 +745,7 @@ impl Replication {
     }
 
     fn acknowledge_if_closed(&mut self, store: &StoreState, node: NodeId, log: LogId, end: Sequence) {
-        if store.catalog.is_closed_and_complete(&log) {
+        if store.catalog.logs().is_closed_and_complete(&log) {
             self.follower.on_closed_log(node, log, end);
         }
     }
@@ -742,7 +753,7 @@ impl Replication {
 
 /// Reads the index rows that can confirm a claim. [`Replication::skip`] gets the result.
 fn verify_skip(store: &mut StoreState, claim: SkipClaim<LogNo>) {
-    store.loader.orders(claim.log, claim.from.0, LoadPurpose::Skip { until: claim.until.0 });
+    store.loader.orders(claim.log, claim.from, LoadPurpose::Skip { until: claim.until });
 }
 
 fn is_open(followers: &BTreeMap<NodeId, FollowerConnection>, node: NodeId) -> bool {

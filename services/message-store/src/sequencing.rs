@@ -12,8 +12,8 @@ use trunkline_ordering::store::{
 };
 use trunkline_ports::NodeContext;
 use trunkline_ports::process::TaskGuard;
-use trunkline_types::TopicId;
 use trunkline_types::limits::SESSION_BATCH_BYTES_MAX;
+use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::Message as _;
 use trunkline_wire::alias::AliasEncoder;
 use trunkline_wire::convert::{Malformed, number};
@@ -163,7 +163,7 @@ impl Sequencer {
 
     /// Includes the topic in the next progress report.
     pub(crate) fn topic_changed(&mut self, store: &StoreState, topic: TopicId) {
-        if let Some(state) = self.groups.get_mut(&store.catalog.group_of(topic.bucket())) {
+        if let Some(state) = self.groups.get_mut(&store.catalog.groups().group_of(topic.bucket())) {
             state.topics.touch(topic);
         }
     }
@@ -178,7 +178,7 @@ impl Sequencer {
     /// Stops reporting a log that is closed and complete.
     pub(crate) fn on_log_closed(&mut self, store: &StoreState, log: LogNo) {
         let log = store.catalog.log(log).log_id;
-        if let Some(state) = self.groups.get_mut(&store.catalog.group_of(log.bucket)) {
+        if let Some(state) = self.groups.get_mut(&store.catalog.groups().group_of(log.bucket)) {
             state.reports.closed(log);
             state.dirty = true;
         }
@@ -309,8 +309,11 @@ impl Sequencer {
         }
         store.apply_staged(rows, settled);
         let (me, incarnation) = (store.me(), self.ctx.identity.incarnation.counter);
-        if let Some((_, ended)) =
-            store.catalog.incarnations_ended(group).find(|(node, end)| *node == me && *end > incarnation)
+        if let Some((_, ended)) = store
+            .catalog
+            .logs()
+            .incarnations_ended(group)
+            .find(|(node, end)| *node == me && *end > incarnation)
         {
             identity::stop_superseded(&self.ctx, ended, "a later incarnation of this node was seen");
         }
@@ -332,7 +335,7 @@ impl Sequencer {
         settled: &mut Vec<StagedChange>,
     ) {
         let applied = self.groups.get(&group).map_or(0, |state| state.applied);
-        store.catalog.stage_index(group, applied, rows, settled);
+        store.catalog.groups_mut().stage_index(group, applied, rows, settled);
         if let Some(checkpoint) = self.checkpoints.get(&group).filter(|_| !rows.is_empty()) {
             store.batcher.save_checkpoint(group, *checkpoint);
         }
@@ -371,7 +374,9 @@ impl Sequencer {
 
     /// Includes the log in the next report.
     pub(crate) fn mark_reportable(&mut self, store: &StoreState, log: LogNo) {
-        let Some(group) = store.catalog.get(log).map(|log| store.catalog.group_of(log.log_id.bucket)) else {
+        let Some(group) =
+            store.catalog.logs().get(log).map(|log| store.catalog.groups().group_of(log.log_id.bucket))
+        else {
             return;
         };
         if let Some(state) = self.groups.get_mut(&group) {
@@ -385,7 +390,7 @@ impl Sequencer {
     pub(crate) fn flush(
         &mut self,
         store: &StoreState,
-        excess_below: &impl Fn(TopicId) -> (u64, u64),
+        excess_below: &impl Fn(TopicId) -> (MessageId, u64),
         is_tick: bool,
     ) {
         self.sessions.retain(|_, session| !session.tx.is_closed());
@@ -402,7 +407,7 @@ impl Sequencer {
     fn send_to_voter(
         &mut self,
         store: &StoreState,
-        excess_below: &impl Fn(TopicId) -> (u64, u64),
+        excess_below: &impl Fn(TopicId) -> (MessageId, u64),
         plan: usize,
     ) -> bool {
         let (mut requests, mut bytes) = (Vec::new(), 0);
@@ -426,7 +431,7 @@ impl Sequencer {
     fn next_request(
         &mut self,
         store: &StoreState,
-        excess_below: &impl Fn(TopicId) -> (u64, u64),
+        excess_below: &impl Fn(TopicId) -> (MessageId, u64),
         plan: usize,
     ) -> Option<session_request::Kind> {
         let session = self.sessions.get_mut(&plan)?;
@@ -469,7 +474,7 @@ impl Sequencer {
     fn next_periodic(
         &mut self,
         store: &StoreState,
-        excess_below: &impl Fn(TopicId) -> (u64, u64),
+        excess_below: &impl Fn(TopicId) -> (MessageId, u64),
         plan: usize,
     ) -> Option<session_request::Kind> {
         let Self { sessions, groups, .. } = self;
@@ -501,7 +506,7 @@ impl Sequencer {
         let groups = store.layout.plans.get(plan).map_or(&[][..], |plan| &plan.groups);
         let cursor = |&group: &u16| GroupCursor {
             group: convert::pack_group(group),
-            events_from: store.catalog.events_from(group),
+            events_from: store.catalog.groups().events_from(group),
             checkpoint: self.checkpoints.get(&group).copied(),
         };
         let groups = groups.iter().map(cursor).collect();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use trunkline_ports::services::{ReplicationService, StoreService};
 use trunkline_ports::{CallContext, Receiver, Responder, Router};
-use trunkline_types::TopicId;
+use trunkline_types::{Sequence, TopicId};
 use trunkline_wire::convert::number;
 use trunkline_wire::internal::{
     AppendRequest, AppendResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
@@ -161,7 +161,7 @@ impl ReplicationService for Server {
         request: FetchRecordRequest,
     ) -> Result<FetchRecordResponse, Status> {
         self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
-        let (log, seq) = (convert::log_id(request.log)?, number(request.sequence, "sequence")?);
+        let (log, seq) = (convert::log_id(request.log)?, Sequence(number(request.sequence, "sequence")?));
         let location = self.rpc.locate(log).await?.filter(|location| seq < location.durable);
         let record = match location {
             Some(location) => rows::read_intact(&*self.rpc.storage, location.log, seq)

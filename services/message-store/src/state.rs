@@ -25,7 +25,7 @@ pub(crate) enum Effect {
     OriginLogOpened { log: LogNo, replaced: Option<LogNo> },
     /// The records of `log` below `stored_end` are durable on two stores, and those below `everywhere_end` in
     /// every datacenter.
-    ReplicaProgress { log: LogNo, stored_end: u64, everywhere_end: u64 },
+    ReplicaProgress { log: LogNo, stored_end: Sequence, everywhere_end: Sequence },
     /// More of one of this store's own logs is durable in another datacenter. `is_caught_up` means all of it.
     RemoteProgress { log: LogNo, is_caught_up: bool },
     /// A follower in another datacenter has connected.
@@ -35,13 +35,13 @@ pub(crate) enum Effect {
     /// These catalog changes have become visible.
     Published(Vec<StagedChange>),
     /// The log was closed at `end`, and its records from there on were dropped.
-    Truncated { log: LogNo, end: u64 },
+    Truncated { log: LogNo, end: Sequence },
     /// A group has diverged from its voter, or has been confirmed again.
     DivergenceChanged(u16),
     /// The voter has only the group's events from `events_from` on, so the index must be copied.
     IndexBehind { group: u16, events_from: u64 },
     /// An index copy contains the order of records that pushes are waiting for.
-    OrderCopied { log: LogNo, from: u64, runs: Vec<OrderedRun> },
+    OrderCopied { log: LogNo, from: Sequence, runs: Vec<OrderedRun> },
     /// The copy of a group's index is complete.
     IndexCopied(u16),
     /// A topic's retention size, or the range of its messages that exceeds it, has changed.
@@ -125,13 +125,13 @@ impl StoreState {
     /// Returns the local number of a log. Adds the log to the catalog and to the next write if it is new.
     pub(crate) fn open_log(&mut self, name: LogId, predecessor: Option<Predecessor>) -> LogNo {
         let mut rows = Vec::new();
-        let log = self.catalog.open_log(name, predecessor, &mut rows);
+        let log = self.catalog.logs_mut().open(name, predecessor, &mut rows);
         self.batcher.add_rows(&self.catalog, rows);
         log
     }
 
     /// Adds an accepted record to the cache and to the next write.
-    pub(crate) fn add_record(&mut self, log: LogNo, seq: u64, record: &Record, run: Run) {
+    pub(crate) fn add_record(&mut self, log: LogNo, seq: Sequence, record: &Record, run: Run) {
         let is_local = self.topology().is_local(self.catalog.log(log).log_id.node);
         let value = self.recent.push(log, seq, record, self.now());
         self.batcher.add_record(log, seq, value, run, is_local);
@@ -148,7 +148,7 @@ impl StoreState {
     }
 
     /// Records that `log` is durable here below `end`.
-    pub(crate) fn on_durable(&mut self, log: LogNo, end: u64) {
+    pub(crate) fn on_durable(&mut self, log: LogNo, end: Sequence) {
         self.catalog.written(log, end, &mut self.catalog_effects);
         self.emit_replica_progress(log);
     }
@@ -189,13 +189,13 @@ impl StoreState {
     }
 
     /// Passes the runs of a log that the catalog has requested to it.
-    pub(crate) fn on_runs_loaded(&mut self, log: LogNo, runs: &[(u64, Run)]) {
-        self.catalog.runs_loaded(log, runs, &mut self.catalog_effects);
+    pub(crate) fn on_runs_loaded(&mut self, log: LogNo, runs: &[(Sequence, Run)]) {
+        self.catalog.logs_mut().runs_loaded(log, runs, &mut self.catalog_effects);
     }
 
     /// Evicts durable records until the cache is within its limit.
     pub(crate) fn evict(&mut self) {
-        for topic in self.recent.evict(|log| self.catalog.durable_end(log)) {
+        for topic in self.recent.evict(|log| self.catalog.logs().durable_end(log)) {
             self.forget_cold_runs(topic);
         }
     }
@@ -203,13 +203,13 @@ impl StoreState {
     /// Drops the topic's index runs whose records have left the cache. Called after an eviction, and when
     /// messages become readable, because those may have been evicted earlier.
     pub(crate) fn forget_cold_runs(&mut self, topic: TopicId) {
-        self.catalog.evict_cold_runs(topic, |log, seq| self.recent.get(log, seq).is_some());
+        self.catalog.topics_mut().evict_cold_runs(topic, |log, seq| self.recent.get(log, seq).is_some());
     }
 
     /// Removes a closed and complete log. No component may refer to it any more.
     pub(crate) fn forget(&mut self, log: LogNo) {
         self.grown.remove(&log);
-        self.catalog.forget(log);
+        self.catalog.logs_mut().forget(log);
     }
 }
 
@@ -219,25 +219,25 @@ impl StoreView<LogNo> for StoreState {
     }
 
     fn open_logs(&self) -> impl Iterator<Item = LogNo> {
-        self.catalog.all_open_logs()
+        self.catalog.logs().all_open()
     }
 
     fn log(&self, log: LogNo) -> LogInfo {
         let state = self.catalog.log(log);
         LogInfo {
             id: state.log_id,
-            accepted_end: Sequence(state.accepted_end()),
-            durable_end: Sequence(state.durable_end()),
-            closed: state.closed.map(Sequence),
+            accepted_end: state.accepted_end(),
+            durable_end: state.durable_end(),
+            closed: state.closed,
             ended: state.ended,
         }
     }
 
     fn acknowledged_by(&self, log: LogNo, peer: NodeId) -> Sequence {
-        Sequence(self.catalog.log(log).acknowledged_by(peer))
+        self.catalog.log(log).acknowledged_by(peer)
     }
 
     fn acknowledged_before(&self, log: LogNo, peer: NodeId, counter: u32) -> Sequence {
-        Sequence(self.catalog.log(log).acknowledged_before(peer, counter))
+        self.catalog.log(log).acknowledged_before(peer, counter)
     }
 }

@@ -227,7 +227,7 @@ impl Worker {
         self.metrics.written_bytes.inc_by(completion.bytes as u64);
         for (&log, &end) in &completion.ends {
             // The log may have been closed before these records, and forgotten.
-            if self.store.catalog.get(log).is_some() {
+            if self.store.catalog.logs().get(log).is_some() {
                 self.store.on_durable(log, end);
                 self.blobs.on_durable(log, end);
                 self.replication.on_durable(&self.store, log);
@@ -237,7 +237,7 @@ impl Worker {
         self.route_effects();
         self.purger.schedule_merges(completion.merged);
         for (log, reply) in completion.rewritten {
-            if let Some(log) = self.store.catalog.find_log(&log) {
+            if let Some(log) = self.store.catalog.logs().find(&log) {
                 self.store.mark_grown(log); // Followers may wait for the repaired record.
             }
             let _ = reply.send(());
@@ -363,7 +363,7 @@ impl Worker {
         let now = Instant::now();
         store.batcher.flush(&store.catalog, now, self.flush_timer.write_at(now));
         self.replication.flush(store, &self.blobs, is_tick);
-        for log in store.catalog.take_complete() {
+        for log in store.catalog.logs_mut().take_complete() {
             self.coordinator.on_log_closed(store, log);
             self.replication.forget(store, log);
             self.blobs.forget(log);

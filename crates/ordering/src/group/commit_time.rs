@@ -19,7 +19,10 @@ use trunkline_types::limits::{
     TIME_CHECKPOINT_INTERVAL,
 };
 
-/// The times that an entry carries. The state keeps the most recent ones.
+/// The two times that an entry carries: *commit time*, the wall-clock time that dates messages, and *retention
+/// time*, a count of elapsed time that no wall clock affects and that decides when messages expire.
+///
+/// The state keeps the most recent ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryTime {
     /// Commit time, in milliseconds since the Unix epoch. It goes back when clocks that were ahead are
@@ -69,7 +72,8 @@ impl Reading {
     }
 }
 
-/// The latest wall-clock readings received from the other voters.
+/// The latest wall-clock readings received from the other voters. Every `at` parameter is the caller's monotonic
+/// time, measured from any fixed instant.
 #[derive(Clone, Debug, Default)]
 pub struct VoterClocks {
     readings: BTreeMap<NodeId, Reading>,
@@ -91,7 +95,8 @@ impl VoterClocks {
 }
 
 /// One voter's estimate of its group's commit time and retention time. Followers keep it too, so that a new
-/// leader continues from the old one.
+/// leader continues from the old one. Every `at` parameter is the caller's monotonic time, measured from any
+/// fixed instant.
 #[derive(Clone, Debug, Default)]
 pub struct CommitClock {
     applied: EntryTime,

@@ -1,12 +1,12 @@
 //! A checksum of a report session, with which the leader detects that its view differs from the store's.
 
-use trunkline_types::{LogId, hash64};
+use trunkline_types::{LogId, Sequence, hash64};
 
 /// Returns the XXH3-64 checksum of (log ID, exclusive durable end) pairs, which must be sorted by log ID.
 ///
 /// Each pair is encoded in big-endian order as bucket (2 bytes), node (8), incarnation counter (4),
 /// incarnation random (8), lane (1), ordinal (4) and durable end (8).
-pub fn digest(logs: impl IntoIterator<Item = (LogId, u64)>) -> u64 {
+pub fn digest(logs: impl IntoIterator<Item = (LogId, Sequence)>) -> u64 {
     let mut bytes = Vec::new();
     for (log, durable_end) in logs {
         bytes.extend(log.bucket.0.to_be_bytes());
@@ -15,7 +15,7 @@ pub fn digest(logs: impl IntoIterator<Item = (LogId, u64)>) -> u64 {
         bytes.extend(log.incarnation.random.to_be_bytes());
         bytes.extend(log.lane.0.to_be_bytes());
         bytes.extend(log.ordinal.0.to_be_bytes());
-        bytes.extend(durable_end.to_be_bytes());
+        bytes.extend(durable_end.0.to_be_bytes());
     }
     hash64(&bytes)
 }
@@ -33,12 +33,12 @@ mod tests {
             LogId { bucket: Bucket(1), node: NodeId(2), incarnation, lane: Lane(0), ordinal: Ordinal(5) };
         assert_eq!(digest([]), hash64(b""));
         assert_eq!(
-            digest([(log, 7)]),
+            digest([(log, Sequence(7))]),
             hash64(&[
                 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 5, 0, 0, 0, 0,
                 0, 0, 0, 7
             ])
         );
-        assert_ne!(digest([(log, 7)]), digest([(log, 8)]));
+        assert_ne!(digest([(log, Sequence(7))]), digest([(log, Sequence(8))]));
     }
 }

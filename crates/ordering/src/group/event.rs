@@ -109,9 +109,9 @@ pub enum OrderEvent {
 pub struct OrderedRun {
     /// The topic of the records.
     pub topic: TopicId,
-    /// The first record's message ID, or 0 if the records were discarded. Discarded records with a producer
+    /// The first record's message ID, or [`Self::DISCARDED`]. Discarded records with a producer
     /// are duplicates. Those without one belong to a deleted topic.
-    pub first_id: u64,
+    pub first_id: MessageId,
     /// The number of records.
     pub count: u64,
     /// The first record's deduplication key, if the records have a producer.
@@ -119,9 +119,12 @@ pub struct OrderedRun {
 }
 
 impl OrderedRun {
+    /// The `first_id` of records that got no message IDs.
+    pub const DISCARDED: MessageId = MessageId(0);
+
     /// Returns `true` if the records got no message IDs.
     pub fn is_discarded(&self) -> bool {
-        self.first_id == 0
+        self.first_id == Self::DISCARDED
     }
 
     /// Returns `true` if the records were discarded because earlier messages have the same deduplication

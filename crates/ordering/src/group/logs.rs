@@ -128,11 +128,15 @@ impl LogTable {
         match dependency {
             LogDependency::Unknown => false,
             LogDependency::First => true,
-            LogDependency::After(predecessor) if predecessor.overtaking || predecessor.end <= 1 => true,
+            LogDependency::After(predecessor)
+                if predecessor.overtaking || predecessor.end <= Sequence::FIRST =>
+            {
+                true
+            }
             LogDependency::After(predecessor) => {
                 let log_id = LogId { ordinal: Ordinal(predecessor.ordinal), ..*log };
                 match self.find(&log_id) {
-                    Some(open) => open.ordered >= Sequence(predecessor.end),
+                    Some(open) => open.ordered >= predecessor.end,
                     None => self.is_closed(&log_id),
                 }
             }
@@ -179,7 +183,7 @@ impl LogTable {
         let later = LogId { ordinal: Ordinal(log_id.ordinal.0.saturating_add(1)), ..log_id };
         let declared_end = self.find(&later).and_then(|later| match later.dependency {
             LogDependency::After(predecessor) if predecessor.ordinal == log_id.ordinal.0 => {
-                Some((Sequence(predecessor.end), index))
+                Some((predecessor.end, index))
             }
             _ => None,
         });
@@ -213,7 +217,7 @@ impl LogTable {
             }
         };
         let open = self.open.get_mut(&number).expect("every indexed number belongs to an open log");
-        open.declared_end.get_or_insert((Sequence(predecessor.end), index));
+        open.declared_end.get_or_insert((predecessor.end, index));
     }
 
     fn open(&mut self, log_id: LogId, dependency: LogDependency) -> Result<u32, PartRejection> {
@@ -284,7 +288,9 @@ impl LogTable {
 pub(super) fn dependency_of(log: &LogId, predecessor: Option<Predecessor>) -> Option<LogDependency> {
     match predecessor {
         None if log.ordinal.0 == 1 => Some(LogDependency::First),
-        Some(predecessor) if (1..log.ordinal.0).contains(&predecessor.ordinal) && predecessor.end >= 1 => {
+        Some(predecessor)
+            if (1..log.ordinal.0).contains(&predecessor.ordinal) && predecessor.end >= Sequence::FIRST =>
+        {
             Some(LogDependency::After(predecessor))
         }
         _ => None,

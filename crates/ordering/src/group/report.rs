@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trunkline_types::{Incarnation, LogId, NodeId, Sequence, TopicId};
+use trunkline_types::{Incarnation, LogId, MessageId, NodeId, Sequence, TopicId};
 
 use super::predecessor::Predecessor;
 use super::run::Run;
@@ -66,9 +66,9 @@ pub struct StoreProgress {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopicProgress {
     /// The store can read all IDs below this one, except trimmed ones.
-    pub readable_end: u64,
+    pub readable_end: MessageId,
     /// The IDs below this one exceed the topic's retention size.
-    pub excess_below: u64,
+    pub excess_below: MessageId,
     /// The retention size from which the store computed `excess_below`. 0 means no limit.
     pub bytes_limit: u64,
 }

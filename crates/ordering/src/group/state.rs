@@ -20,9 +20,6 @@ use super::run::Run;
 use super::snapshot::{InvalidSnapshot, Snapshot};
 use super::topics::{Topic, TopicStatus, TopicTable};
 
-/// Stands in for the first message ID of a run whose records get no IDs.
-const DISCARDED: MessageId = MessageId(0);
-
 /// The replicated state of an ordering group.
 ///
 /// **Invariant** (I3): only this type assigns message IDs. Within a topic they have no gaps and are assigned
@@ -146,7 +143,7 @@ impl GroupState {
 
     /// Returns the highest map version of any fence, or 0 if there is none. Assignments proposed under an
     /// older map are rejected.
-    pub fn fence_version(&self) -> u64 {
+    pub(super) fn fence_version(&self) -> u64 {
         self.fences.values().copied().max().unwrap_or(0)
     }
 
@@ -348,7 +345,9 @@ impl GroupState {
             }
             let count = match (self.topics.status(run.topic), run.producer_seq) {
                 (TopicStatus::Unknown, _) => break,
-                (TopicStatus::Deleted, _) => sequenced.push(run.topic, DISCARDED, run.count, None),
+                (TopicStatus::Deleted, _) => {
+                    sequenced.push(run.topic, OrderedRun::DISCARDED, run.count, None)
+                }
                 (TopicStatus::Live, None) => {
                     let first_id = self
                         .topics
@@ -407,7 +406,7 @@ impl GroupState {
             let first_id = if is_new {
                 self.topics.assign_ids(run.topic, count, now.retention_ms).expect("the topic is live")
             } else {
-                DISCARDED
+                OrderedRun::DISCARDED
             };
             sequenced.push(run.topic, first_id, count, Some(first.plus(done)));
             done += count;
@@ -487,12 +486,12 @@ impl SequencedRuns {
         match self.runs.last_mut() {
             Some(last)
                 if last.topic == topic
-                    && last.is_discarded() == (first_id == DISCARDED)
+                    && last.is_discarded() == (first_id == OrderedRun::DISCARDED)
                     && last.producer_seq.map(|first| first.plus(last.count)) == producer_seq =>
             {
                 last.count += count;
             }
-            _ => self.runs.push(OrderedRun { topic, first_id: first_id.0, count, producer_seq }),
+            _ => self.runs.push(OrderedRun { topic, first_id, count, producer_seq }),
         }
         count
     }

@@ -145,7 +145,8 @@ impl TopicTable {
         }
     }
 
-    /// Returns `true` if `id` appears to belong to a deleted topic. Unlike [`TopicTable::status`], this
+    /// Returns `true` if a topic with this ID has existed and was deleted, as far as that can be determined
+    /// without tombstones. Unlike [`TopicTable::status`], this
     /// excludes IDs that cannot have existed: those with counter 0, or with the counter of a live topic in
     /// another bucket.
     pub fn was_deleted(&self, id: TopicId) -> bool {

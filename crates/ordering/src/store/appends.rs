@@ -3,9 +3,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use trunkline_types::{MessageId, Sequence};
+
 use crate::group::OrderedRun;
 
-/// The last stage for which a push wants a response.
+/// The acknowledgement level of a push: the last stage for which it wants a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AppendStage {
     /// The record is durable on two stores.
@@ -25,7 +27,7 @@ pub enum AppendUpdate<T> {
         /// The push to respond to.
         push: T,
         /// The record's sequence in the origin log.
-        seq: u64,
+        seq: Sequence,
         /// Whether the record is already known to be a duplicate. If `false`, it may still turn out to be
         /// one.
         duplicate: bool,
@@ -34,8 +36,8 @@ pub enum AppendUpdate<T> {
     Ordered {
         /// The push to respond to.
         push: T,
-        /// The message ID, or 0 if the record was discarded because its topic is deleted.
-        id: u64,
+        /// The message ID, or [`OrderedRun::DISCARDED`] if the record was discarded because its topic is deleted.
+        id: MessageId,
     },
     /// The record is durable in every datacenter.
     Everywhere {
@@ -52,7 +54,7 @@ pub enum AppendUpdate<T> {
 
 #[derive(Clone, Copy, Debug)]
 struct PendingAppend<T> {
-    seq: u64,
+    seq: Sequence,
     push: T,
     level: AppendStage,
     deadline: Duration,
@@ -67,13 +69,13 @@ struct PendingAppend<T> {
 pub struct PendingAppends<T> {
     waiting: VecDeque<PendingAppend<T>>,
     /// The exclusive ends up to which the log is known to be durable on two stores, and in every datacenter.
-    stored: u64,
-    everywhere: u64,
+    stored: Sequence,
+    everywhere: Sequence,
 }
 
 impl<T> Default for PendingAppends<T> {
     fn default() -> Self {
-        Self { waiting: VecDeque::new(), stored: 1, everywhere: 1 }
+        Self { waiting: VecDeque::new(), stored: Sequence::FIRST, everywhere: Sequence::FIRST }
     }
 }
 
@@ -89,13 +91,13 @@ impl<T: Copy> PendingAppends<T> {
     }
 
     /// Returns `true` if a push with a sequence below `end` is waiting.
-    pub fn has_pending_below(&self, end: u64) -> bool {
+    pub fn has_pending_below(&self, end: Sequence) -> bool {
         self.waiting.front().is_some_and(|first| first.seq < end)
     }
 
     /// Tracks the push of record `seq` until `deadline`. `seq` must be higher than all earlier ones.
     /// `duplicate` is set if the record is already known to be a duplicate.
-    pub fn push(&mut self, seq: u64, push: T, level: AppendStage, deadline: Duration, duplicate: bool) {
+    pub fn push(&mut self, seq: Sequence, push: T, level: AppendStage, deadline: Duration, duplicate: bool) {
         self.waiting.push_back(PendingAppend {
             seq,
             push,
@@ -109,7 +111,7 @@ impl<T: Copy> PendingAppends<T> {
     }
 
     /// Records that the log is durable on two stores below `end`, and appends the responses that are now due.
-    pub fn stored(&mut self, end: u64, responses: &mut Vec<AppendUpdate<T>>) {
+    pub fn stored(&mut self, end: Sequence, responses: &mut Vec<AppendUpdate<T>>) {
         if end <= self.stored {
             return;
         }
@@ -123,7 +125,7 @@ impl<T: Copy> PendingAppends<T> {
 
     /// Records that `runs`, starting at sequence `from`, have been sequenced, and appends the responses that
     /// are now due.
-    pub fn ordered(&mut self, from: u64, runs: &[OrderedRun], responses: &mut Vec<AppendUpdate<T>>) {
+    pub fn ordered(&mut self, from: Sequence, runs: &[OrderedRun], responses: &mut Vec<AppendUpdate<T>>) {
         let mut seq = from;
         for run in runs {
             let range = self.range(seq, seq + run.count);
@@ -133,7 +135,11 @@ impl<T: Copy> PendingAppends<T> {
                     waiting.respond_duplicate(responses);
                     continue;
                 }
-                let id = if run.first_id == 0 { 0 } else { run.first_id + (waiting.seq - seq) };
+                let id = if run.is_discarded() {
+                    OrderedRun::DISCARDED
+                } else {
+                    run.first_id + (waiting.seq - seq)
+                };
                 waiting.respond_ordered(id, everywhere, responses);
             }
             seq += run.count;
@@ -143,7 +149,7 @@ impl<T: Copy> PendingAppends<T> {
 
     /// Records that the log is durable in every datacenter below `end`, and appends the responses that are
     /// now due.
-    pub fn everywhere(&mut self, end: u64, responses: &mut Vec<AppendUpdate<T>>) {
+    pub fn everywhere(&mut self, end: Sequence, responses: &mut Vec<AppendUpdate<T>>) {
         if end <= self.everywhere {
             return;
         }
@@ -165,7 +171,7 @@ impl<T: Copy> PendingAppends<T> {
             .retain(|waiting| !waiting.done && waiting.deadline > now && !is_cancelled(&waiting.push));
     }
 
-    fn range(&self, from: u64, to: u64) -> std::ops::Range<usize> {
+    fn range(&self, from: Sequence, to: Sequence) -> std::ops::Range<usize> {
         let at = |seq| self.waiting.partition_point(|waiting| waiting.seq < seq);
         at(from)..at(to)
     }
@@ -198,7 +204,7 @@ impl<T: Copy> PendingAppend<T> {
 
     /// Also sends `Stored` if that is still pending. A sequenced record is durable on two stores, even if the
     /// follower's acknowledgement has not arrived.
-    fn respond_ordered(&mut self, id: u64, everywhere: u64, responses: &mut Vec<AppendUpdate<T>>) {
+    fn respond_ordered(&mut self, id: MessageId, everywhere: Sequence, responses: &mut Vec<AppendUpdate<T>>) {
         self.respond_stored(responses);
         if self.done || self.ordered {
             return;
@@ -222,37 +228,37 @@ mod tests {
     const LATE: Duration = Duration::from_secs(60);
 
     fn run(first_id: u64, count: u64) -> OrderedRun {
-        OrderedRun { topic: TopicId(1), first_id, count, producer_seq: None }
+        OrderedRun { topic: TopicId(1), first_id: MessageId(first_id), count, producer_seq: None }
     }
 
     fn stored(push: char, seq: u64) -> AppendUpdate<char> {
-        AppendUpdate::Stored { push, seq, duplicate: false }
+        AppendUpdate::Stored { push, seq: Sequence(seq), duplicate: false }
     }
 
     fn three_pushes() -> PendingAppends<char> {
         let mut appends = PendingAppends::default();
-        appends.push(1, 'a', AppendStage::Stored, LATE, false);
-        appends.push(3, 'b', AppendStage::Ordered, LATE, false);
-        appends.push(4, 'c', AppendStage::Everywhere, LATE, false);
+        appends.push(Sequence(1), 'a', AppendStage::Stored, LATE, false);
+        appends.push(Sequence(3), 'b', AppendStage::Ordered, LATE, false);
+        appends.push(Sequence(4), 'c', AppendStage::Everywhere, LATE, false);
         appends
     }
 
     #[test]
     fn responds_once_per_requested_stage() {
         let (mut appends, mut out) = (three_pushes(), Vec::new());
-        appends.stored(4, &mut out);
-        appends.stored(4, &mut out);
+        appends.stored(Sequence(4), &mut out);
+        appends.stored(Sequence(4), &mut out);
         assert_eq!(out, [stored('a', 1), stored('b', 3)]);
         out.clear();
-        appends.everywhere(9, &mut out);
+        appends.everywhere(Sequence(9), &mut out);
         assert_eq!(out, [], "Everywhere is not sent before Ordered");
-        appends.ordered(1, &[run(7, 2), run(0, 1), run(20, 2)], &mut out);
+        appends.ordered(Sequence(1), &[run(7, 2), run(0, 1), run(20, 2)], &mut out);
         assert_eq!(
             out,
             [
-                AppendUpdate::Ordered { push: 'b', id: 0 },
+                AppendUpdate::Ordered { push: 'b', id: MessageId(0) },
                 stored('c', 4),
-                AppendUpdate::Ordered { push: 'c', id: 20 },
+                AppendUpdate::Ordered { push: 'c', id: MessageId(20) },
                 AppendUpdate::Everywhere { push: 'c' },
             ]
         );
@@ -262,32 +268,32 @@ mod tests {
     #[test]
     fn everywhere_waits_for_last_datacenter() {
         let (mut appends, mut out) = (three_pushes(), Vec::new());
-        appends.ordered(3, &[run(1, 2)], &mut out);
+        appends.ordered(Sequence(3), &[run(1, 2)], &mut out);
         out.clear();
-        appends.everywhere(4, &mut out);
+        appends.everywhere(Sequence(4), &mut out);
         assert_eq!(out, []);
-        appends.everywhere(5, &mut out);
+        appends.everywhere(Sequence(5), &mut out);
         assert_eq!(out, [AppendUpdate::Everywhere { push: 'c' }]);
     }
 
     #[test]
     fn duplicate_response_is_final() {
         let (mut appends, mut out) = (three_pushes(), Vec::new());
-        appends.push(5, 'd', AppendStage::Stored, LATE, true);
-        appends.stored(2, &mut out);
+        appends.push(Sequence(5), 'd', AppendStage::Stored, LATE, true);
+        appends.stored(Sequence(2), &mut out);
         let producer_seq = Some(ProducerSeq { producer: ProducerId([1; 16]), sequence: 4 });
-        appends.ordered(1, &[OrderedRun { producer_seq, ..run(0, 3) }, run(8, 1)], &mut out);
-        appends.stored(9, &mut out);
-        appends.everywhere(9, &mut out);
+        appends.ordered(Sequence(1), &[OrderedRun { producer_seq, ..run(0, 3) }, run(8, 1)], &mut out);
+        appends.stored(Sequence(9), &mut out);
+        appends.everywhere(Sequence(9), &mut out);
         assert_eq!(
             out,
             [
                 stored('a', 1),
-                AppendUpdate::Stored { push: 'b', seq: 3, duplicate: true },
+                AppendUpdate::Stored { push: 'b', seq: Sequence(3), duplicate: true },
                 AppendUpdate::Duplicate { push: 'b' },
                 stored('c', 4),
-                AppendUpdate::Ordered { push: 'c', id: 8 },
-                AppendUpdate::Stored { push: 'd', seq: 5, duplicate: true },
+                AppendUpdate::Ordered { push: 'c', id: MessageId(8) },
+                AppendUpdate::Stored { push: 'd', seq: Sequence(5), duplicate: true },
                 AppendUpdate::Everywhere { push: 'c' },
             ]
         );
@@ -300,7 +306,7 @@ mod tests {
         appends.expire(Duration::from_secs(1), |&push| push == 'b');
         assert_eq!(appends.len(), 2);
         appends.expire(LATE, |_| false);
-        appends.stored(9, &mut out);
+        appends.stored(Sequence(9), &mut out);
         assert_eq!(out, []);
     }
 }

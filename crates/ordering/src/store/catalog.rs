@@ -8,9 +8,8 @@ mod logs;
 mod topics;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
-use trunkline_types::{Bucket, IntervalSet, LogId, NodeId, ProducerId, TopicId};
+use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 
 pub use self::groups::GroupCatalog;
 use self::groups::GroupCount;
@@ -19,12 +18,12 @@ pub use self::topics::TopicCatalog;
 use super::copy::CopiedIndex;
 use super::effects::{CatalogEffect, Discarded, RowWrite, StagedChange};
 use super::events::{EntryEvents, InconsistentEvent, OrderEvent};
-use super::log::{AcceptResult, LogNo, LogState};
+use super::log::{LogNo, LogState};
 use super::producers::ProducerTracker;
 use super::progress::StoreProgress;
-use super::purge::{DurableEnds, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
+use super::purge::{PurgeBatch, PurgePlan, TRIMMED_TOPIC};
 use super::topic::{IndexRun, TopicIndex};
-use crate::group::{OrderedRun, Predecessor, Run};
+use crate::group::OrderedRun;
 
 /// The index and commit time of the entry that produced an event.
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +77,51 @@ impl Catalog {
         self.logs.recovered(effects);
     }
 
+    /// Returns the store's origin logs.
+    pub fn logs(&self) -> &LogCatalog {
+        &self.logs
+    }
+
+    /// Returns the store's origin logs, for modification.
+    pub fn logs_mut(&mut self) -> &mut LogCatalog {
+        &mut self.logs
+    }
+
+    /// Shorthand for [`LogCatalog::log`].
+    pub fn log(&self, no: LogNo) -> &LogState {
+        self.logs.log(no)
+    }
+
+    /// Shorthand for [`LogCatalog::log_mut`].
+    pub fn log_mut(&mut self, no: LogNo) -> &mut LogState {
+        self.logs.log_mut(no)
+    }
+
+    /// Returns the store's topics.
+    pub fn topics(&self) -> &TopicCatalog {
+        &self.topics
+    }
+
+    /// Returns the store's topics, for modification.
+    pub fn topics_mut(&mut self) -> &mut TopicCatalog {
+        &mut self.topics
+    }
+
+    /// Shorthand for [`TopicCatalog::get`].
+    pub fn topic(&self, id: TopicId) -> Option<&TopicIndex> {
+        self.topics.get(id)
+    }
+
+    /// Returns the store's progress in the events of each ordering group.
+    pub fn groups(&self) -> &GroupCatalog {
+        &self.groups
+    }
+
+    /// Returns the store's progress in the events of each ordering group, for modification.
+    pub fn groups_mut(&mut self) -> &mut GroupCatalog {
+        &mut self.groups
+    }
+
     /// Returns the producers that this store tracks.
     pub fn producers(&self) -> &ProducerTracker {
         &self.producers
@@ -104,7 +148,7 @@ impl Catalog {
     }
 
     /// Records that the log is durable below `end`, and advances the watermarks that were waiting for it.
-    pub fn written(&mut self, no: LogNo, end: u64, effects: &mut Vec<CatalogEffect>) {
+    pub fn written(&mut self, no: LogNo, end: Sequence, effects: &mut Vec<CatalogEffect>) {
         let Some(waiting) = self.logs.written(no, end) else { return };
         for topic in waiting {
             self.topics.advance(topic, &mut self.logs, effects);
@@ -203,7 +247,7 @@ impl Catalog {
     fn stage_ordered(
         &mut self,
         at: EntryInfo,
-        (log, from): (LogNo, u64),
+        (log, from): (LogNo, Sequence),
         runs: Vec<OrderedRun>,
         rows: &mut Vec<RowWrite>,
         changes: &mut Vec<StagedChange>,
@@ -284,7 +328,7 @@ impl Catalog {
     fn publish_ordered(
         &mut self,
         log: LogNo,
-        from: u64,
+        from: Sequence,
         runs: &[OrderedRun],
         effects: &mut Vec<CatalogEffect>,
     ) {
@@ -358,8 +402,8 @@ impl Catalog {
 
     fn publish_copy(
         &mut self,
-        logs: &[(LogNo, u64)],
-        topics: &[(TopicId, u64)],
+        logs: &[(LogNo, Sequence)],
+        topics: &[(TopicId, MessageId)],
         effects: &mut Vec<CatalogEffect>,
     ) {
         // Records that the source has deleted may still exist or arrive here. They are purged like discarded
@@ -378,7 +422,7 @@ impl Catalog {
 /// Purges, which delete trimmed and discarded records from disk.
 impl Catalog {
     /// Returns `true` if the topic has trimmed records on disk, or is deleted and may be removed entirely.
-    pub fn may_purge(&self, id: TopicId) -> bool {
+    pub(super) fn may_purge(&self, id: TopicId) -> bool {
         self.topics.get(id).is_some_and(|topic| topic.may_purge(self.groups.durable_everywhere_of(id)))
     }
 
@@ -409,18 +453,18 @@ impl Catalog {
     /// are its discard markers. Both are keyed by first sequence.
     pub fn trimmed_until(
         &self,
-        from: u64,
-        orders: &[(u64, OrderedRun)],
-        markers: &BTreeMap<u64, Discarded>,
-    ) -> u64 {
+        from: Sequence,
+        orders: &[(Sequence, OrderedRun)],
+        markers: &BTreeMap<Sequence, Discarded>,
+    ) -> Sequence {
         let mut at = from;
-        for (seq, run) in orders.iter().filter(|(seq, run)| seq + run.count > from) {
-            let trimmed_end = seq + self.trimmed_count(run, markers.get(seq));
+        for (seq, run) in orders.iter().filter(|(seq, run)| *seq + run.count > from) {
+            let trimmed_end = *seq + self.trimmed_count(run, markers.get(seq));
             if *seq > at || trimmed_end <= at {
                 break;
             }
             at = trimmed_end;
-            if trimmed_end < seq + run.count {
+            if trimmed_end < *seq + run.count {
                 break;
             }
         }
@@ -443,293 +487,7 @@ impl Catalog {
         if topic.is_some_and(|topic| topic.may_purge_whole(self.groups.durable_everywhere_of(run.topic))) {
             return run.count;
         }
-        let earliest = topic.map_or(1, TopicIndex::earliest);
-        earliest.saturating_sub(run.first_id).min(run.count)
-    }
-}
-
-/// Operations on a single part.
-impl Catalog {
-    /// Returns the number of the ordering group that orders `bucket`.
-    pub fn group_of(&self, bucket: Bucket) -> u16 {
-        self.groups.group_of(bucket)
-    }
-
-    /// Returns the first Raft index whose events have not been staged yet.
-    pub fn events_from(&self, group: u16) -> u64 {
-        self.groups.events_from(group)
-    }
-
-    /// Returns the Raft index up to which the group's events are durable in this store, or 0 if none are.
-    pub fn event_index(&self, group: u16) -> u64 {
-        self.groups.event_index(group)
-    }
-
-    /// Returns the Raft index up to which the group's events are durable in every datacenter.
-    pub fn durable_everywhere(&self, group: u16) -> u64 {
-        self.groups.durable_everywhere(group)
-    }
-
-    /// Advances the group's staged event index to `index`. All events up to there must have been staged.
-    pub fn stage_index(
-        &mut self,
-        group: u16,
-        index: u64,
-        rows: &mut Vec<RowWrite>,
-        changes: &mut Vec<StagedChange>,
-    ) {
-        self.groups.stage_index(group, index, rows, changes)
-    }
-
-    /// Restores the Raft index up to which a group's events are durable.
-    pub fn recover_group(&mut self, group: u16, event_index: u64) {
-        self.groups.recover_event_index(group, event_index)
-    }
-
-    /// Restores the Raft index up to which a group's events are durable in every datacenter.
-    pub fn recover_durable_everywhere(&mut self, group: u16, index: u64) {
-        self.groups.recover_durable_everywhere(group, index)
-    }
-
-    /// Returns the state of a log.
-    ///
-    /// # Panics
-    /// Panics if this catalog did not assign `no`, or has forgotten the log.
-    pub fn log(&self, no: LogNo) -> &LogState {
-        self.logs.log(no)
-    }
-
-    /// Returns the state of a log, or `None` if it has been forgotten. Use this after an asynchronous
-    /// operation, during which the log may have been closed.
-    pub fn get(&self, no: LogNo) -> Option<&LogState> {
-        self.logs.get(no)
-    }
-
-    /// Returns the local number of a log, unless the log is unknown or has been forgotten.
-    pub fn find_log(&self, log_id: &LogId) -> Option<LogNo> {
-        self.logs.find(log_id)
-    }
-
-    /// Returns `true` if an order event has closed the log. This store may still be missing some of its
-    /// records.
-    pub fn is_closed(&self, log_id: &LogId) -> bool {
-        self.logs.is_closed(log_id)
-    }
-
-    /// Returns `true` if the log is closed, is complete in this store and has been forgotten.
-    pub fn is_closed_and_complete(&self, log_id: &LogId) -> bool {
-        self.logs.is_closed_and_complete(log_id)
-    }
-
-    /// Returns the exclusive end of the log's durable records, or `u64::MAX` for a forgotten log, which is
-    /// complete.
-    pub fn durable_end(&self, no: LogNo) -> u64 {
-        self.logs.durable_end(no)
-    }
-
-    /// Returns the next local log number. All assigned numbers are below it.
-    pub fn next_log(&self) -> LogNo {
-        self.logs.next_log()
-    }
-
-    /// Returns the group's logs that are open, or closed but incomplete in this store.
-    pub fn open_logs(&self, group: u16) -> impl Iterator<Item = LogNo> + '_ {
-        self.logs.open_in(group)
-    }
-
-    /// Returns the logs of all groups that are open, or closed but incomplete in this store.
-    pub fn all_open_logs(&self) -> impl Iterator<Item = LogNo> + '_ {
-        self.logs.all_open()
-    }
-
-    /// Returns (node, counter) pairs from the group's events. A node's incarnations below its counter have
-    /// ended.
-    pub fn incarnations_ended(&self, group: u16) -> impl Iterator<Item = (NodeId, u32)> + '_ {
-        self.logs.incarnations_ended(group)
-    }
-
-    /// Returns the counter below which the incarnations of `node` have ended, according to any group. Returns
-    /// 0 if none have.
-    pub fn incarnations_ended_below(&self, node: NodeId) -> u32 {
-        self.logs.incarnations_ended_below(node)
-    }
-
-    /// Returns the map version of the group's latest expansion fence, since which the newest datacenters
-    /// count toward durability. Returns 0 if the store has seen no such fence.
-    pub fn expansion_version(&self, group: u16) -> u32 {
-        self.logs.expansion_version(group)
-    }
-
-    /// Returns the number of closed logs that are not yet fully durable in this store, even if the remaining
-    /// records have been received.
-    pub fn incomplete_log_count(&self) -> usize {
-        self.logs.incomplete_count()
-    }
-
-    /// Returns the closed logs of which this store has not received all records.
-    pub fn logs_missing_records(&self) -> impl Iterator<Item = LogNo> + '_ {
-        self.logs.missing_records()
-    }
-
-    /// Returns the number of the group's ordered records that are not durable in this store.
-    pub fn missing_record_count(&self, group: u16) -> u64 {
-        self.logs.missing_record_count(group)
-    }
-
-    /// Returns a snapshot of the current durable ends of the large-payload logs.
-    pub fn snapshot_durable_ends(&self) -> DurableEnds {
-        self.logs.snapshot_durable_ends()
-    }
-
-    /// Returns `true` if `log` is durable below `end`. For a large-payload log, that must already have been
-    /// true when `snapshot` was taken.
-    pub fn was_durable(&self, snapshot: &DurableEnds, log: LogNo, end: u64) -> bool {
-        self.logs.was_durable(snapshot, log, end)
-    }
-
-    /// Returns the mutable state of a log.
-    ///
-    /// # Panics
-    /// Panics in the same cases as [`Catalog::log`].
-    pub fn log_mut(&mut self, no: LogNo) -> &mut LogState {
-        self.logs.log_mut(no)
-    }
-
-    /// Returns the local number of a log, adding the log if it is new. Appends any resulting write to `rows`.
-    pub fn open_log(
-        &mut self,
-        log_id: LogId,
-        predecessor: Option<Predecessor>,
-        rows: &mut Vec<RowWrite>,
-    ) -> LogNo {
-        self.logs.open(log_id, predecessor, rows)
-    }
-
-    /// Accepts the records that continue the log. `records` has one run of length 1 for each record, starting
-    /// at sequence `from`.
-    pub fn accept(&mut self, no: LogNo, from: u64, records: &[Run]) -> AcceptResult {
-        self.logs.accept(no, from, records)
-    }
-
-    /// Skips the log's records below `end`, which the source has deleted, but never beyond the ordered end.
-    /// Returns the skipped sequences for the driver to write, or `None` if there are none.
-    ///
-    /// The caller must have confirmed the deletion with [`Catalog::trimmed_until`].
-    pub fn skip(&mut self, no: LogNo, end: u64) -> Option<Range<u64>> {
-        self.logs.skip(no, end)
-    }
-
-    /// Completes [`CatalogEffect::LoadRuns`]. `runs` are consecutive, and each comes with its first sequence.
-    pub fn runs_loaded(&mut self, no: LogNo, runs: &[(u64, Run)], effects: &mut Vec<CatalogEffect>) {
-        self.logs.runs_loaded(no, runs, effects)
-    }
-
-    /// Returns the logs that have become closed and complete since the last call. The driver must call
-    /// [`Catalog::forget`] for each, after it has submitted the log's row and dropped all references to the
-    /// log.
-    pub fn take_complete(&mut self) -> Vec<LogNo> {
-        self.logs.take_complete()
-    }
-
-    /// Drops the state of a closed and complete log. The catalog remembers only that it is closed.
-    pub fn forget(&mut self, no: LogNo) {
-        self.logs.forget(no)
-    }
-
-    /// Restores a log and returns its local number. `closed` is its final end if it is closed. All ends are
-    /// exclusive.
-    ///
-    /// Every log must be restored, by this method or [`Catalog::recover_closed`], in the order of the local
-    /// numbers, because each call assigns the next one.
-    pub fn recover_log(
-        &mut self,
-        log_id: LogId,
-        predecessor: Option<Predecessor>,
-        closed: Option<u64>,
-        durable: u64,
-        ordered: u64,
-    ) -> LogNo {
-        self.logs.recover_log(log_id, predecessor, closed, durable, ordered)
-    }
-
-    /// Restores a log that is closed and complete in this store.
-    pub fn recover_closed(&mut self, log_id: &LogId) {
-        self.logs.recover_closed(log_id)
-    }
-
-    /// Restores the group's number for an open log. `log` is `None` if this store does not track the log.
-    pub fn recover_number(&mut self, group: u16, number: u32, log: Option<LogNo>) {
-        self.logs.recover_number(group, number, log)
-    }
-
-    /// Restores the counter below which the incarnations of `node` have ended.
-    pub fn recover_ended_incarnations(&mut self, group: u16, node: NodeId, counter: u32) {
-        self.logs.recover_ended_incarnations(group, node, counter)
-    }
-
-    /// Returns the state of a topic. A deleted topic is returned until it has been purged.
-    pub fn topic(&self, id: TopicId) -> Option<&TopicIndex> {
-        self.topics.get(id)
-    }
-
-    /// Returns the ID of the existing topic with this name.
-    pub fn find_topic(&self, name: &str) -> Option<TopicId> {
-        self.topics.find(name)
-    }
-
-    /// Returns all topics in ID order, including deleted ones that have not been purged.
-    pub fn topics(&self) -> impl Iterator<Item = (TopicId, &TopicIndex)> + '_ {
-        self.topics.iter()
-    }
-
-    /// Returns the topics whose IDs are at least `id`, in ID order.
-    pub fn topics_from(&self, id: TopicId) -> impl Iterator<Item = (TopicId, &TopicIndex)> + '_ {
-        self.topics.iter_from(id)
-    }
-
-    /// Returns `true` if an order event has deleted the topic.
-    pub fn is_deleted(&self, id: TopicId) -> bool {
-        self.topics.is_deleted(id)
-    }
-
-    /// Returns the deleted topics that have been purged completely.
-    pub fn purged_topics(&self) -> impl Iterator<Item = TopicId> + '_ {
-        self.topics.purged()
-    }
-
-    /// Evicts the topic's index runs whose records are no longer cached. `is_in_memory` returns whether the
-    /// record at a log and sequence is cached.
-    pub fn evict_cold_runs(&mut self, id: TopicId, is_in_memory: impl Fn(LogNo, u64) -> bool) {
-        self.topics.evict_cold_runs(id, is_in_memory)
-    }
-
-    /// Restores a topic. `deleted_at` is the event index of its deletion, if it is deleted.
-    pub fn recover_topic(&mut self, id: TopicId, name: String, options: Vec<u8>, deleted_at: Option<u64>) {
-        self.topics.recover_topic(id, name, options, deleted_at)
-    }
-
-    /// Restores a deleted topic that has been purged completely.
-    pub fn recover_purged_topic(&mut self, id: TopicId) {
-        self.topics.recover_purged_topic(id)
-    }
-
-    /// Restores a topic's next message ID and its first unreadable ID.
-    pub fn recover_watermark(&mut self, id: TopicId, next: u64, readable: u64) {
-        self.topics.recover_watermark(id, next, readable)
-    }
-
-    /// Restores a topic's first untrimmed ID, and the ID below which its records have been deleted from disk.
-    pub fn recover_trim(&mut self, id: TopicId, trimmed: u64, purged: u64) {
-        self.topics.recover_trim(id, trimmed, purged)
-    }
-
-    /// Restores the sequence numbers of a producer that have message IDs.
-    pub fn recover_producer(&mut self, topic: TopicId, producer: ProducerId, sequences: IntervalSet) {
-        self.producers.recover(topic, producer, sequences)
-    }
-
-    #[cfg(test)]
-    pub(super) fn has_no_open_logs(&self) -> bool {
-        self.logs.has_no_open_logs()
+        let earliest = topic.map_or(MessageId::FIRST, TopicIndex::earliest);
+        earliest.saturating_since(run.first_id).min(run.count)
     }
 }

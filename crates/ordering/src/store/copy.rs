@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use trunkline_types::{IntervalSet, NodeId, ProducerId, TopicId};
+use trunkline_types::{IntervalSet, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::log::LogNo;
 
-/// The source store's state of a log that was not yet closed in this store.
+/// The part of a [`CopiedIndex`] that says how far one origin log is ordered. Only logs that are not yet closed
+/// in this store are listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopiedLog {
     /// The log's local number in this store.
@@ -15,10 +16,10 @@ pub struct CopiedLog {
     /// The group's number for the log, or `None` if the log is closed.
     pub number: Option<u32>,
     /// The log's first unordered sequence.
-    pub ordered: u64,
+    pub ordered: Sequence,
 }
 
-/// The source store's state of a topic.
+/// The part of a [`CopiedIndex`] that describes one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopiedTopic {
     /// The topic's ID.
@@ -30,9 +31,9 @@ pub struct CopiedTopic {
     /// The event index at which the topic was deleted, or 0 if it exists.
     pub deleted_at: u64,
     /// The topic's next message ID.
-    pub next: u64,
+    pub next: MessageId,
     /// The first message ID that has not been trimmed.
-    pub trimmed: u64,
+    pub trimmed: MessageId,
 }
 
 /// The state of some buckets, copied from another store. It excludes the index rows, which the driver has

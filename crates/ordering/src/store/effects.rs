@@ -1,6 +1,6 @@
 //! The outputs of the catalog: rows to write, changes to publish, and actions for the driver to take.
 
-use trunkline_types::{NodeId, ProducerId, ProducerSeq, TopicId};
+use trunkline_types::{MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
 use super::log::LogNo;
 use super::topic::IndexRun;
@@ -16,14 +16,14 @@ pub enum CatalogEffect {
         /// The topic whose index is needed.
         topic: TopicId,
         /// The first message ID that is needed.
-        from: u64,
+        from: MessageId,
     },
     /// Read the topics and producers of the log's records from disk and pass them to [`Catalog::runs_loaded`](super::Catalog::runs_loaded).
     LoadRuns {
         /// The log to read.
         log: LogNo,
         /// The first sequence that is needed.
-        from: u64,
+        from: Sequence,
     },
     /// The log may have changed in a way that must be reported to its ordering group.
     Reportable(LogNo),
@@ -45,7 +45,7 @@ pub enum RowWrite {
         /// The closed log.
         log: LogNo,
         /// The first sequence to delete.
-        end: u64,
+        end: Sequence,
     },
     /// Write the mapping from a group's log number to the local one.
     LogNumber {
@@ -79,7 +79,7 @@ pub enum RowWrite {
         /// The log of the records.
         log: LogNo,
         /// The sequence of the first record.
-        seq: u64,
+        seq: Sequence,
         /// The records' topic and IDs.
         run: OrderedRun,
     },
@@ -90,7 +90,7 @@ pub enum RowWrite {
         /// The first message's deduplication key.
         first: ProducerSeq,
         /// The first message's ID.
-        first_id: u64,
+        first_id: MessageId,
         /// The number of messages.
         count: u64,
     },
@@ -139,7 +139,7 @@ pub enum RowWrite {
         /// The topic of the messages.
         topic: TopicId,
         /// The first message ID with this time.
-        id: u64,
+        id: MessageId,
         /// The commit time, in milliseconds since the Unix epoch.
         ms: u64,
     },
@@ -150,7 +150,7 @@ pub enum RowWrite {
         /// The log of the records.
         log: LogNo,
         /// The sequence of the first record.
-        seq: u64,
+        seq: Sequence,
         /// The number of records and the event that discarded them.
         discarded: Discarded,
     },
@@ -174,7 +174,7 @@ pub enum StagedChange {
         /// The log of the records.
         log: LogNo,
         /// The sequence of the first record.
-        from: u64,
+        from: Sequence,
         /// The records and their IDs, in log order.
         runs: Vec<OrderedRun>,
     },
@@ -193,9 +193,9 @@ pub enum StagedChange {
     /// An index was copied from another store.
     Copied {
         /// The first unordered sequence of each copied log.
-        logs: Vec<(LogNo, u64)>,
+        logs: Vec<(LogNo, Sequence)>,
         /// The next message ID of each copied topic.
-        topics: Vec<(TopicId, u64)>,
+        topics: Vec<(TopicId, MessageId)>,
     },
 }
 

@@ -1,7 +1,7 @@
 //! Order events in the form in which a store receives them.
 
 use thiserror::Error;
-use trunkline_types::{LogId, NodeId, ProducerId, TopicId};
+use trunkline_types::{LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use crate::group::{OrderedRun, Predecessor};
 
@@ -36,7 +36,7 @@ pub enum OrderEvent {
         /// The group's number for the log.
         number: u32,
         /// The sequence of the first record.
-        from: u64,
+        from: Sequence,
         /// The records and their IDs, in log order.
         runs: Vec<OrderedRun>,
     },
@@ -52,7 +52,7 @@ pub enum OrderEvent {
         /// The group's number for the log.
         number: u32,
         /// The log's final, exclusive end.
-        end: u64,
+        end: Sequence,
     },
     /// The group has dropped the deduplication state of some producers.
     ProducersForgotten {
@@ -73,7 +73,7 @@ pub enum OrderEvent {
         /// The trimmed topic.
         topic: TopicId,
         /// The first message ID that remains.
-        below: u64,
+        below: MessageId,
     },
     /// Earlier events are durable in every datacenter, so the records that they discarded may be deleted.
     DurableEverywhere {
@@ -107,9 +107,9 @@ pub enum InconsistentEvent {
         /// The log's ID.
         log: LogId,
         /// The event's first sequence.
-        from: u64,
+        from: Sequence,
         /// The first unordered sequence in this store.
-        ordered: u64,
+        ordered: Sequence,
     },
     /// The event's IDs do not start at the topic's next ID.
     #[error("an order event assigns ID {first} in topic {topic}, but this store expects {next}")]
@@ -117,8 +117,8 @@ pub enum InconsistentEvent {
         /// The topic's ID.
         topic: TopicId,
         /// The event's first message ID.
-        first: u64,
+        first: MessageId,
         /// The topic's next message ID in this store.
-        next: u64,
+        next: MessageId,
     },
 }

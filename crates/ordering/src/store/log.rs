@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use trunkline_types::limits::REPORT_RUNS_PER_LOG_MAX;
-use trunkline_types::{LogId, NodeId, TopicId};
+use trunkline_types::{LogId, NodeId, Sequence, TopicId};
 
 use super::runs::RunWindow;
 use crate::group::{Predecessor, Run};
@@ -22,11 +22,11 @@ pub enum AcceptResult {
     /// The records start beyond the log's end and were rejected.
     Gap {
         /// The sequence that the log accepts next.
-        next: u64,
+        next: Sequence,
     },
     /// The sequences that were appended. The range is empty if all records were already present or are beyond
     /// a closed log's end.
-    New(Range<u64>),
+    New(Range<Sequence>),
 }
 
 /// The durable ends that a peer has acknowledged for a log.
@@ -35,18 +35,22 @@ struct PeerAcks {
     /// The counter of the peer's newest incarnation.
     counter: u32,
     /// The highest end acknowledged by that incarnation.
-    end: u64,
+    end: Sequence,
     /// The highest end acknowledged by any earlier incarnation.
-    before: u64,
+    before: Sequence,
 }
 
 impl PeerAcks {
-    fn highest(&self) -> u64 {
+    fn highest(&self) -> Sequence {
         self.end.max(self.before)
     }
 }
 
 /// A store's state for one origin log.
+///
+/// A record is *accepted* when the store receives it, and *durable* after the fsync. Independently of that, it
+/// is *staged* when the order event that sequences it arrives, and *ordered* when that event is published. The
+/// state has the exclusive end of the records in each of these stages.
 #[derive(Clone, Debug)]
 pub struct LogState {
     /// The log's ID.
@@ -59,32 +63,32 @@ pub struct LogState {
     /// The group's number for the log, from the event that opens it until the one that closes it.
     number: Option<u32>,
     /// The log's final, exclusive end, once an order event has closed it.
-    pub closed: Option<u64>,
-    accepted_end: u64,
-    durable_end: u64,
-    staged_end: u64,
-    ordered_end: u64,
+    pub closed: Option<Sequence>,
+    accepted_end: Sequence,
+    durable_end: Sequence,
+    staged_end: Sequence,
+    ordered_end: Sequence,
     runs: RunWindow,
     /// The topics whose watermark is waiting for a record of this log, keyed by that record's sequence.
-    waiting: BTreeMap<u64, TopicId>,
+    waiting: BTreeMap<Sequence, TopicId>,
     stores: BTreeMap<NodeId, PeerAcks>,
-    datacenters: BTreeMap<u16, u64>,
+    datacenters: BTreeMap<u16, Sequence>,
 }
 
 impl LogState {
     /// Creates the state of an empty log.
-    pub fn new(log_id: LogId, predecessor: Option<Predecessor>) -> Self {
+    pub(super) fn new(log_id: LogId, predecessor: Option<Predecessor>) -> Self {
         Self {
             log_id,
             predecessor,
             ended: false,
             number: None,
             closed: None,
-            accepted_end: 1,
-            durable_end: 1,
-            staged_end: 1,
-            ordered_end: 1,
-            runs: RunWindow::new(1, REPORT_RUNS_PER_LOG_MAX * 2),
+            accepted_end: Sequence::FIRST,
+            durable_end: Sequence::FIRST,
+            staged_end: Sequence::FIRST,
+            ordered_end: Sequence::FIRST,
+            runs: RunWindow::new(Sequence::FIRST, REPORT_RUNS_PER_LOG_MAX * 2),
             waiting: BTreeMap::new(),
             stores: BTreeMap::new(),
             datacenters: BTreeMap::new(),
@@ -92,13 +96,13 @@ impl LogState {
     }
 
     /// Restores the log's durable end and ordered end from disk.
-    pub fn recover(&mut self, durable_end: u64, ordered_end: u64) {
+    pub(super) fn recover(&mut self, durable_end: Sequence, ordered_end: Sequence) {
         (self.accepted_end, self.durable_end) = (durable_end, durable_end);
         (self.staged_end, self.ordered_end) = (ordered_end, ordered_end);
         self.runs.drop_below(ordered_end);
     }
 
-    /// Returns `true` if an order event has opened or closed the log.
+    /// Returns `true` if the ordering group knows the log, because an order event has opened or closed it.
     pub fn is_registered(&self) -> bool {
         self.number.is_some() || self.closed.is_some()
     }
@@ -110,37 +114,37 @@ impl LogState {
 
     /// Returns the exclusive end of the records that this store has received, whether or not they are
     /// durable.
-    pub fn accepted_end(&self) -> u64 {
+    pub fn accepted_end(&self) -> Sequence {
         self.accepted_end
     }
 
     /// Returns the exclusive end of the records that are durable in this store.
-    pub fn durable_end(&self) -> u64 {
+    pub fn durable_end(&self) -> Sequence {
         self.durable_end
     }
 
     /// Returns the first sequence that no staged event has ordered. Those events may not be durable yet.
-    pub fn staged_end(&self) -> u64 {
+    pub fn staged_end(&self) -> Sequence {
         self.staged_end
     }
 
     /// Returns the exclusive end of the records that published events have sequenced.
-    pub fn ordered_end(&self) -> u64 {
+    pub fn ordered_end(&self) -> Sequence {
         self.ordered_end
     }
 
     /// Returns the topics and producers of the next unordered records.
-    pub fn runs(&self) -> &RunWindow {
+    pub(super) fn runs(&self) -> &RunWindow {
         &self.runs
     }
 
     /// Accepts `count` records starting at sequence `from`, if they continue the log. Records that are
     /// already present are skipped.
-    pub fn accept(&mut self, from: u64, count: u64) -> AcceptResult {
+    pub(super) fn accept(&mut self, from: Sequence, count: u64) -> AcceptResult {
         if from > self.accepted_end {
             return AcceptResult::Gap { next: self.accepted_end };
         }
-        let end = (from + count).min(self.closed.unwrap_or(u64::MAX)).max(self.accepted_end);
+        let end = (from + count).min(self.closed.unwrap_or(Sequence::MAX)).max(self.accepted_end);
         let new = self.accepted_end..end;
         self.accepted_end = end;
         AcceptResult::New(new)
@@ -152,30 +156,30 @@ impl LogState {
     }
 
     /// Records that staged events have sequenced the records below `end`.
-    pub(super) fn stage_ordered(&mut self, end: u64) {
+    pub(super) fn stage_ordered(&mut self, end: Sequence) {
         self.staged_end = self.staged_end.max(end);
     }
 
     /// Records that published events have sequenced the records below `end`.
-    pub(super) fn publish_ordered(&mut self, end: u64) {
+    pub(super) fn publish_ordered(&mut self, end: Sequence) {
         self.ordered_end = self.ordered_end.max(end);
         self.runs.drop_below(self.ordered_end);
     }
 
     /// Registers `topic`, whose watermark waits for the record at `seq`. [`LogState::written`] returns it.
-    pub(super) fn wait_for(&mut self, seq: u64, topic: TopicId) {
+    pub(super) fn wait_for(&mut self, seq: Sequence, topic: TopicId) {
         self.waiting.insert(seq, topic);
     }
 
     /// Records the topic and producer of accepted records that start at sequence `from`.
-    pub fn describe(&mut self, from: u64, run: Run) {
+    pub(super) fn describe(&mut self, from: Sequence, run: Run) {
         self.runs.push(from, run);
     }
 
     /// Records that the log is durable below `end`. Returns the topics whose watermark was waiting for one of
     /// those records.
-    pub fn written(&mut self, end: u64) -> Vec<TopicId> {
-        let end = end.min(self.closed.unwrap_or(u64::MAX));
+    pub(super) fn written(&mut self, end: Sequence) -> Vec<TopicId> {
+        let end = end.min(self.closed.unwrap_or(Sequence::MAX));
         self.durable_end = self.durable_end.max(end);
         let still_waiting = self.waiting.split_off(&self.durable_end);
         std::mem::replace(&mut self.waiting, still_waiting).into_values().collect()
@@ -183,7 +187,7 @@ impl LogState {
 
     /// Closes the log at the exclusive `end`. Returns `true` if this store has records beyond it, which must
     /// be deleted.
-    pub fn close(&mut self, end: u64) -> bool {
+    pub(super) fn close(&mut self, end: Sequence) -> bool {
         self.closed = Some(end);
         self.ended = true;
         let beyond = self.accepted_end > end;
@@ -200,10 +204,14 @@ impl LogState {
 
     /// Records a peer's acknowledgement that the log is durable there below `end`. `counter` identifies the
     /// peer's incarnation. Returns `true` if the durable end of the peer's datacenter has advanced.
-    pub fn record_store_ack(&mut self, store: NodeId, counter: u32, datacenter: u16, end: u64) -> bool {
-        let acks = self.stores.entry(store).or_insert(PeerAcks { counter, end: 1, before: 1 });
+    pub fn record_store_ack(&mut self, store: NodeId, counter: u32, datacenter: u16, end: Sequence) -> bool {
+        let acks = self.stores.entry(store).or_insert(PeerAcks {
+            counter,
+            end: Sequence::FIRST,
+            before: Sequence::FIRST,
+        });
         if counter > acks.counter {
-            *acks = PeerAcks { counter, end: 1, before: acks.end.max(acks.before) };
+            *acks = PeerAcks { counter, end: Sequence::FIRST, before: acks.end.max(acks.before) };
         }
         let current = if counter < acks.counter { &mut acks.before } else { &mut acks.end };
         *current = (*current).max(end);
@@ -212,65 +220,68 @@ impl LogState {
 
     /// Returns the highest end that `store` acknowledged in incarnations before `counter`, capped at the
     /// log's end if it is closed. If the store now has less, it has lost acknowledged records.
-    pub fn acknowledged_before(&self, store: NodeId, counter: u32) -> u64 {
-        let acks = self.stores.get(&store).map_or(1, |acks| match counter.cmp(&acks.counter) {
+    pub fn acknowledged_before(&self, store: NodeId, counter: u32) -> Sequence {
+        let acks = self.stores.get(&store).map_or(Sequence::FIRST, |acks| match counter.cmp(&acks.counter) {
             Ordering::Greater => acks.highest(),
             Ordering::Equal => acks.before,
-            Ordering::Less => 1,
+            Ordering::Less => Sequence::FIRST,
         });
-        acks.min(self.closed.unwrap_or(u64::MAX))
+        acks.min(self.closed.unwrap_or(Sequence::MAX))
     }
 
     /// Drops the acknowledgements of a replaced store, and recomputes its datacenter's durable end from the
     /// `remaining` stores there.
     pub fn forget_store(&mut self, store: NodeId, datacenter: u16, remaining: impl Iterator<Item = NodeId>) {
         self.stores.remove(&store);
-        let end = remaining.map(|other| self.acknowledged_by(other)).max().unwrap_or(1);
+        let end = remaining.map(|other| self.acknowledged_by(other)).max().unwrap_or(Sequence::FIRST);
         self.datacenters.insert(datacenter, end);
     }
 
     /// Records that the log is durable in `datacenter` below `end`. Returns `true` if that datacenter's end
     /// has advanced.
-    pub fn record_datacenter_ack(&mut self, datacenter: u16, end: u64) -> bool {
-        let current = self.datacenters.entry(datacenter).or_insert(1);
+    pub fn record_datacenter_ack(&mut self, datacenter: u16, end: Sequence) -> bool {
+        let current = self.datacenters.entry(datacenter).or_insert(Sequence::FIRST);
         let moved = end > *current;
         *current = (*current).max(end);
         moved
     }
 
     /// Returns the highest durable end that `store` has acknowledged.
-    pub fn acknowledged_by(&self, store: NodeId) -> u64 {
-        self.stores.get(&store).map_or(1, PeerAcks::highest)
+    pub fn acknowledged_by(&self, store: NodeId) -> Sequence {
+        self.stores.get(&store).map_or(Sequence::FIRST, PeerAcks::highest)
     }
 
     /// Returns the known durable end in each datacenter, whether it was acknowledged directly or passed on by
     /// another store.
-    pub fn datacenter_ends(&self) -> impl Iterator<Item = (u16, u64)> + '_ {
+    pub fn datacenter_ends(&self) -> impl Iterator<Item = (u16, Sequence)> + '_ {
         self.datacenters.iter().map(|(&datacenter, &end)| (datacenter, end))
     }
 
     /// Returns the end below which records are durable in this store and one other. If `alone` is set, the
     /// deployment has no other store, and this one is enough.
-    pub fn stored_end(&self, alone: bool) -> u64 {
-        let other =
-            if alone { u64::MAX } else { self.stores.values().map(PeerAcks::highest).max().unwrap_or(1) };
+    pub fn stored_end(&self, alone: bool) -> Sequence {
+        let other = if alone {
+            Sequence::MAX
+        } else {
+            self.stores.values().map(PeerAcks::highest).max().unwrap_or(Sequence::FIRST)
+        };
         self.durable_end.min(other)
     }
 
     /// Returns the end below which records are durable in every datacenter. `here` is the index of this
     /// store's datacenter, and `datacenters` is their number.
-    pub fn everywhere_end(&self, here: u16, datacenters: u16) -> u64 {
+    pub fn everywhere_end(&self, here: u16, datacenters: u16) -> Sequence {
         let end = |datacenter| {
-            let acks = self.datacenters.get(&datacenter).copied().unwrap_or(1);
+            let acks = self.datacenters.get(&datacenter).copied().unwrap_or(Sequence::FIRST);
             if datacenter == here { acks.max(self.durable_end) } else { acks }
         };
-        (0..datacenters).map(end).min().unwrap_or(1)
+        (0..datacenters).map(end).min().unwrap_or(Sequence::FIRST)
     }
 
     /// Returns the end below which records are durable in at least one datacenter other than `here`.
-    pub fn remote_end(&self, here: u16) -> u64 {
+    pub fn remote_end(&self, here: u16) -> Sequence {
         let ends = self.datacenters.iter().filter(|&(&datacenter, _)| datacenter != here);
-        ends.map(|(_, &end)| end).max().unwrap_or(1)
+        ends.map(|(_, &end)| end).max().unwrap_or(Sequence::FIRST)
     }
 }
 
@@ -292,30 +303,36 @@ mod tests {
     fn accepts_only_contiguous_records() {
         let mut log = log();
         for (from, count, expected) in [
-            (2, 1, AcceptResult::Gap { next: 1 }),
-            (1, 3, AcceptResult::New(1..4)),
-            (1, 2, AcceptResult::New(4..4)),
-            (2, 4, AcceptResult::New(4..6)),
-            (7, 1, AcceptResult::Gap { next: 6 }),
-            (6, 0, AcceptResult::New(6..6)),
+            (2, 1, AcceptResult::Gap { next: Sequence(1) }),
+            (1, 3, AcceptResult::New(Sequence(1)..Sequence(4))),
+            (1, 2, AcceptResult::New(Sequence(4)..Sequence(4))),
+            (2, 4, AcceptResult::New(Sequence(4)..Sequence(6))),
+            (7, 1, AcceptResult::Gap { next: Sequence(6) }),
+            (6, 0, AcceptResult::New(Sequence(6)..Sequence(6))),
         ] {
-            assert_eq!(log.accept(from, count), expected, "{from}+{count}");
+            assert_eq!(log.accept(Sequence(from), count), expected, "{from}+{count}");
         }
     }
 
     #[test]
     fn ack_levels_require_enough_copies() {
         let mut log = log();
-        log.accept(1, 9);
-        log.written(8);
-        assert_eq!((log.stored_end(false), log.stored_end(true), log.everywhere_end(0, 1)), (1, 8, 8));
-        log.record_store_ack(NodeId(2), 1, 0, 5);
-        assert_eq!((log.stored_end(false), log.remote_end(0)), (5, 1));
-        assert!(log.record_store_ack(NodeId(3), 1, 1, 9), "datacenter 1 has advanced");
-        assert_eq!((log.stored_end(false), log.everywhere_end(0, 3), log.remote_end(0)), (8, 1, 9));
-        assert!(log.record_datacenter_ack(2, 4));
-        assert!(!log.record_datacenter_ack(2, 3), "an end never goes back");
-        assert_eq!(log.everywhere_end(0, 3), 4);
+        log.accept(Sequence(1), 9);
+        log.written(Sequence(8));
+        assert_eq!(
+            (log.stored_end(false), log.stored_end(true), log.everywhere_end(0, 1)),
+            (Sequence(1), Sequence(8), Sequence(8))
+        );
+        log.record_store_ack(NodeId(2), 1, 0, Sequence(5));
+        assert_eq!((log.stored_end(false), log.remote_end(0)), (Sequence(5), Sequence(1)));
+        assert!(log.record_store_ack(NodeId(3), 1, 1, Sequence(9)), "datacenter 1 has advanced");
+        assert_eq!(
+            (log.stored_end(false), log.everywhere_end(0, 3), log.remote_end(0)),
+            (Sequence(8), Sequence(1), Sequence(9))
+        );
+        assert!(log.record_datacenter_ack(2, Sequence(4)));
+        assert!(!log.record_datacenter_ack(2, Sequence(3)), "an end never goes back");
+        assert_eq!(log.everywhere_end(0, 3), Sequence(4));
     }
 
     #[test]
@@ -325,43 +342,58 @@ mod tests {
         for (counter, end, before) in
             [(3, 5, 1), (3, 4, 1), (3, 9, 1), (2, 7, 1), (4, 9, 9), (3, 12, 1), (4, 12, 12)]
         {
-            log.record_store_ack(store, counter, 0, end);
+            log.record_store_ack(store, counter, 0, Sequence(end));
             assert_eq!(
                 log.acknowledged_before(store, counter),
-                before,
+                Sequence(before),
                 "incarnation {counter} acknowledged {end}"
             );
         }
-        assert_eq!((log.acknowledged_before(store, 5), log.acknowledged_before(NodeId(3), 5)), (12, 1));
-        assert_eq!(log.acknowledged_by(store), 12);
-        log.close(6);
-        assert_eq!(log.acknowledged_before(store, 5), 6, "records beyond the end were dropped");
+        assert_eq!(
+            (log.acknowledged_before(store, 5), log.acknowledged_before(NodeId(3), 5)),
+            (Sequence(12), Sequence(1))
+        );
+        assert_eq!(log.acknowledged_by(store), Sequence(12));
+        log.close(Sequence(6));
+        assert_eq!(log.acknowledged_before(store, 5), Sequence(6), "records beyond the end were dropped");
     }
 
     #[test]
     fn forget_store_keeps_sibling_acks() {
         let mut log = log();
-        log.accept(1, 9);
-        log.written(9);
-        log.record_store_ack(NodeId(2), 1, 1, 8);
-        log.record_store_ack(NodeId(3), 1, 1, 5);
-        assert_eq!((log.stored_end(false), log.remote_end(0), log.everywhere_end(0, 2)), (8, 8, 8));
+        log.accept(Sequence(1), 9);
+        log.written(Sequence(9));
+        log.record_store_ack(NodeId(2), 1, 1, Sequence(8));
+        log.record_store_ack(NodeId(3), 1, 1, Sequence(5));
+        assert_eq!(
+            (log.stored_end(false), log.remote_end(0), log.everywhere_end(0, 2)),
+            (Sequence(8), Sequence(8), Sequence(8))
+        );
         log.forget_store(NodeId(2), 1, [NodeId(3)].into_iter());
-        assert_eq!((log.stored_end(false), log.remote_end(0), log.everywhere_end(0, 2)), (5, 5, 5));
-        assert_eq!((log.acknowledged_by(NodeId(2)), log.acknowledged_before(NodeId(2), 9)), (1, 1));
+        assert_eq!(
+            (log.stored_end(false), log.remote_end(0), log.everywhere_end(0, 2)),
+            (Sequence(5), Sequence(5), Sequence(5))
+        );
+        assert_eq!(
+            (log.acknowledged_by(NodeId(2)), log.acknowledged_before(NodeId(2), 9)),
+            (Sequence(1), Sequence(1))
+        );
         log.forget_store(NodeId(3), 1, std::iter::empty());
-        assert_eq!((log.stored_end(false), log.everywhere_end(0, 2)), (1, 1));
+        assert_eq!((log.stored_end(false), log.everywhere_end(0, 2)), (Sequence(1), Sequence(1)));
     }
 
     #[test]
     fn close_drops_records_beyond_end() {
         let mut log = log();
-        log.accept(1, 9);
-        log.written(9);
-        assert!(log.close(5));
-        assert_eq!((log.accepted_end(), log.durable_end(), log.is_complete()), (5, 5, true));
-        assert_eq!(log.accept(5, 4), AcceptResult::New(5..5));
-        assert!(log.written(9).is_empty());
-        assert_eq!(log.durable_end(), 5, "a write in flight does not extend a closed log");
+        log.accept(Sequence(1), 9);
+        log.written(Sequence(9));
+        assert!(log.close(Sequence(5)));
+        assert_eq!(
+            (log.accepted_end(), log.durable_end(), log.is_complete()),
+            (Sequence(5), Sequence(5), true)
+        );
+        assert_eq!(log.accept(Sequence(5), 4), AcceptResult::New(Sequence(5)..Sequence(5)));
+        assert!(log.written(Sequence(9)).is_empty());
+        assert_eq!(log.durable_end(), Sequence(5), "a write in flight does not extend a closed log");
     }
 }

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use trunkline_types::NodeId;
+use trunkline_types::{NodeId, Sequence};
 
 use super::log::LogNo;
 
@@ -27,7 +27,7 @@ const COPIED: usize = 2;
 
 #[derive(Clone, Debug)]
 struct PendingRecord<T> {
-    seq: u64,
+    seq: Sequence,
     record: T,
     quota: QuotaKey,
     complete: bool,
@@ -39,9 +39,9 @@ pub struct PendingPayloads<T> {
     /// The waiting records of each log, in sequence order. No queue is empty.
     logs: BTreeMap<LogNo, VecDeque<PendingRecord<T>>>,
     /// The payloads to fetch, by priority. The queues may include records that have been dropped.
-    queues: [VecDeque<(LogNo, u64)>; 3],
+    queues: [VecDeque<(LogNo, Sequence)>; 3],
     /// The fetches in flight, each with the queue that it came from.
-    fetching: BTreeMap<(LogNo, u64), usize>,
+    fetching: BTreeMap<(LogNo, Sequence), usize>,
     quota_usage: BTreeMap<QuotaKey, usize>,
     fetching_max: usize,
     count_max: usize,
@@ -68,7 +68,7 @@ impl<T> PendingPayloads<T> {
     }
 
     /// Adds the next record of `log` and queues its payload for fetching.
-    pub fn push(&mut self, log: LogNo, seq: u64, record: T, quota: QuotaKey) {
+    pub fn push(&mut self, log: LogNo, seq: Sequence, record: T, quota: QuotaKey) {
         self.logs.entry(log).or_default().push_back(PendingRecord { seq, record, quota, complete: false });
         self.queues[if quota.is_none() { COPIED } else { NEW }].push_back((log, seq));
         *self.quota_usage.entry(quota).or_default() += 1;
@@ -86,14 +86,14 @@ impl<T> PendingPayloads<T> {
     }
 
     /// Returns the waiting record at `seq` in `log`.
-    pub fn get(&self, log: LogNo, seq: u64) -> Option<&T> {
+    pub fn get(&self, log: LogNo, seq: Sequence) -> Option<&T> {
         let waiting = self.logs.get(&log)?;
         waiting.get(position(waiting, seq)?).map(|waiting| &waiting.record)
     }
 
     /// Starts the next fetch and returns its log and sequence. Returns `None` if none is queued or the
     /// concurrency limit is reached.
-    pub fn next_fetch(&mut self) -> Option<(LogNo, u64)> {
+    pub fn next_fetch(&mut self) -> Option<(LogNo, Sequence)> {
         if self.fetching.len() >= self.fetching_max {
             return None;
         }
@@ -113,7 +113,7 @@ impl<T> PendingPayloads<T> {
 
     /// Marks a payload as durable. Returns the records that may now be written, with their sequences, in
     /// order.
-    pub fn completed(&mut self, log: LogNo, seq: u64) -> Vec<(u64, T)> {
+    pub fn completed(&mut self, log: LogNo, seq: Sequence) -> Vec<(Sequence, T)> {
         self.fetching.remove(&(log, seq));
         let Some(waiting) = self.logs.get_mut(&log) else { return Vec::new() };
         if let Some(at) = position(waiting, seq) {
@@ -131,14 +131,14 @@ impl<T> PendingPayloads<T> {
     }
 
     /// Records that a fetch has failed, and queues it for a retry after all others.
-    pub fn failed(&mut self, log: LogNo, seq: u64) {
+    pub fn failed(&mut self, log: LogNo, seq: Sequence) {
         if self.fetching.remove(&(log, seq)).is_some() && self.get(log, seq).is_some() {
             self.queues[RETRY].push_back((log, seq));
         }
     }
 
     /// Drops the log's waiting records at or above `end`, and stops tracking their fetches.
-    pub fn drop_from(&mut self, log: LogNo, end: u64) {
+    pub fn drop_from(&mut self, log: LogNo, end: Sequence) {
         let Some(waiting) = self.logs.get_mut(&log) else { return };
         let keep = waiting.partition_point(|waiting| waiting.seq < end);
         let dropped = waiting.split_off(keep);
@@ -150,7 +150,7 @@ impl<T> PendingPayloads<T> {
     }
 }
 
-fn position<T>(waiting: &VecDeque<PendingRecord<T>>, seq: u64) -> Option<usize> {
+fn position<T>(waiting: &VecDeque<PendingRecord<T>>, seq: Sequence) -> Option<usize> {
     waiting.binary_search_by_key(&seq, |waiting| waiting.seq).ok()
 }
 
@@ -165,30 +165,34 @@ mod tests {
     fn five_records() -> PendingPayloads<char> {
         let mut awaiting = PendingPayloads::new(2, 24);
         for (log, seq, record) in [(A, 1, 'a'), (A, 2, 'b'), (B, 7, 'c'), (A, 3, 'd'), (B, 8, 'e')] {
-            awaiting.push(log, seq, record, ORIGIN);
+            awaiting.push(log, Sequence(seq), record, ORIGIN);
         }
         awaiting
     }
 
     fn fetches(awaiting: &mut PendingPayloads<char>) -> Vec<(LogNo, u64)> {
-        std::iter::from_fn(|| awaiting.next_fetch()).collect()
+        std::iter::from_fn(|| awaiting.next_fetch()).map(|(log, seq)| (log, seq.0)).collect()
+    }
+
+    fn complete(awaiting: &mut PendingPayloads<char>, log: LogNo, seq: u64) -> Vec<(u64, char)> {
+        awaiting.completed(log, Sequence(seq)).into_iter().map(|(seq, record)| (seq.0, record)).collect()
     }
 
     #[test]
     fn records_are_released_in_log_order() {
         let mut awaiting = five_records();
         assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
-        assert_eq!(awaiting.completed(A, 2), [], "a comes first");
+        assert_eq!(complete(&mut awaiting, A, 2), [], "a comes first");
         assert_eq!(fetches(&mut awaiting), [(B, 7)]);
-        assert_eq!(awaiting.completed(B, 7), [(7, 'c')], "another log does not wait");
-        assert_eq!(awaiting.completed(A, 1), [(1, 'a'), (2, 'b')]);
+        assert_eq!(complete(&mut awaiting, B, 7), [(7, 'c')], "another log does not wait");
+        assert_eq!(complete(&mut awaiting, A, 1), [(1, 'a'), (2, 'b')]);
         assert_eq!(
-            (awaiting.capacity(ORIGIN), awaiting.get(A, 3), awaiting.get(A, 2)),
+            (awaiting.capacity(ORIGIN), awaiting.get(A, Sequence(3)), awaiting.get(A, Sequence(2))),
             (4, Some(&'d'), None)
         );
         assert_eq!(fetches(&mut awaiting), [(A, 3), (B, 8)]);
-        assert_eq!(awaiting.completed(A, 3), [(3, 'd')]);
-        assert_eq!(awaiting.completed(B, 8), [(8, 'e')]);
+        assert_eq!(complete(&mut awaiting, A, 3), [(3, 'd')]);
+        assert_eq!(complete(&mut awaiting, B, 8), [(8, 'e')]);
         assert_eq!((awaiting.capacity(ORIGIN), awaiting.next_fetch()), (6, None));
     }
 
@@ -196,17 +200,17 @@ mod tests {
     fn failed_fetch_is_retried_last() {
         let mut awaiting = five_records();
         assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
-        awaiting.failed(A, 1);
+        awaiting.failed(A, Sequence(1));
         assert_eq!(fetches(&mut awaiting), [(B, 7)]);
-        awaiting.failed(A, 2);
-        awaiting.failed(A, 2);
+        awaiting.failed(A, Sequence(2));
+        awaiting.failed(A, Sequence(2));
         assert_eq!(fetches(&mut awaiting), [(A, 3)]);
-        assert_eq!(awaiting.completed(A, 3), [], "its log waits");
-        assert_eq!(awaiting.completed(B, 7), [(7, 'c')]);
+        assert_eq!(complete(&mut awaiting, A, 3), [], "its log waits");
+        assert_eq!(complete(&mut awaiting, B, 7), [(7, 'c')]);
         assert_eq!(fetches(&mut awaiting), [(B, 8), (A, 1)]);
-        assert_eq!(awaiting.completed(B, 8), [(8, 'e')]);
+        assert_eq!(complete(&mut awaiting, B, 8), [(8, 'e')]);
         assert_eq!(fetches(&mut awaiting), [], "only one retry at a time");
-        awaiting.push(B, 9, 'f', ORIGIN);
+        awaiting.push(B, Sequence(9), 'f', ORIGIN);
         assert_eq!(fetches(&mut awaiting), [(B, 9)]);
     }
 
@@ -217,12 +221,12 @@ mod tests {
             (awaiting.capacity(ORIGIN), awaiting.capacity(Some(NodeId(2))), awaiting.capacity(None)),
             (1, 6, 6)
         );
-        awaiting.push(LogNo(3), 1, 'x', None);
-        awaiting.push(LogNo(3), 2, 'y', None);
+        awaiting.push(LogNo(3), Sequence(1), 'x', None);
+        awaiting.push(LogNo(3), Sequence(2), 'y', None);
         assert_eq!((awaiting.capacity(ORIGIN), awaiting.capacity(None)), (1, 4));
         assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)], "new ones first");
         for (log, seq) in [(A, 1), (A, 2), (A, 3), (B, 7), (B, 8)] {
-            awaiting.completed(log, seq);
+            awaiting.completed(log, Sequence(seq));
         }
         assert_eq!(fetches(&mut awaiting), [(LogNo(3), 1)], "one at a time");
     }
@@ -231,16 +235,16 @@ mod tests {
     fn drop_from_releases_later_records() {
         let mut awaiting = five_records();
         assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
-        awaiting.drop_from(A, 2);
+        awaiting.drop_from(A, Sequence(2));
         assert_eq!(
-            (awaiting.capacity(ORIGIN), awaiting.get(A, 2), awaiting.get(A, 1)),
+            (awaiting.capacity(ORIGIN), awaiting.get(A, Sequence(2)), awaiting.get(A, Sequence(1))),
             (3, None, Some(&'a'))
         );
         assert_eq!(fetches(&mut awaiting), [(B, 7)], "the dropped fetch frees its slot");
-        awaiting.failed(A, 2);
-        assert_eq!(awaiting.completed(A, 2), []);
-        assert_eq!(awaiting.completed(A, 1), [(1, 'a')]);
-        awaiting.drop_from(B, 1);
+        awaiting.failed(A, Sequence(2));
+        assert_eq!(complete(&mut awaiting, A, 2), []);
+        assert_eq!(complete(&mut awaiting, A, 1), [(1, 'a')]);
+        awaiting.drop_from(B, Sequence(1));
         assert_eq!((awaiting.capacity(ORIGIN), awaiting.next_fetch()), (6, None));
     }
 }

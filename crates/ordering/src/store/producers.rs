@@ -104,7 +104,7 @@ impl ProducerTracker {
 
     /// Records that `count` sequence numbers starting at `first` have been sequenced, as new messages or as
     /// duplicates.
-    pub fn record_sequenced(&mut self, topic: TopicId, first: ProducerSeq, count: u64) {
+    pub(super) fn record_sequenced(&mut self, topic: TopicId, first: ProducerSeq, count: u64) {
         let state = self.get_or_insert(topic, first.producer);
         let range = first.sequence..first.sequence + count;
         state.appended.remove(range.clone());
@@ -118,7 +118,7 @@ impl ProducerTracker {
 
     /// Drops the sequenced numbers of a producer that the group has forgotten. Numbers that are only appended
     /// are kept.
-    pub fn forget(&mut self, topic: TopicId, producer: &ProducerId) {
+    pub(super) fn forget(&mut self, topic: TopicId, producer: &ProducerId) {
         let Some(producers) = self.topics.get_mut(&topic) else { return };
         let Some(state) = producers.get_mut(producer) else { return };
         state.sequenced = IntervalSet::new();
@@ -132,7 +132,7 @@ impl ProducerTracker {
     }
 
     /// Calls [`ProducerTracker::forget`] for all producers of a topic, and returns their IDs.
-    pub fn forget_all(&mut self, topic: TopicId) -> Vec<ProducerId> {
+    pub(super) fn forget_all(&mut self, topic: TopicId) -> Vec<ProducerId> {
         let producers = self.topics.get(&topic);
         let all: Vec<ProducerId> = producers.into_iter().flat_map(BTreeMap::keys).copied().collect();
         all.iter().for_each(|producer| self.forget(topic, producer));
@@ -140,7 +140,7 @@ impl ProducerTracker {
     }
 
     /// Removes all producers of a deleted topic.
-    pub fn delete(&mut self, topic: TopicId) {
+    pub(super) fn delete(&mut self, topic: TopicId) {
         self.count -= self.topics.remove(&topic).map_or(0, |producers| producers.len());
     }
 

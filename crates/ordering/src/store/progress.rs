@@ -1,6 +1,6 @@
 //! The progress report that a store sends to each ordering group once per second.
 
-use trunkline_types::LogId;
+use trunkline_types::{LogId, Sequence};
 
 /// The extent of one log's durable records in this store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -8,7 +8,7 @@ pub struct LogProgress {
     /// The log's ID.
     pub log: LogId,
     /// The exclusive end of the durable records, or 1 if there are none.
-    pub durable_end: u64,
+    pub durable_end: Sequence,
 }
 
 /// A store's progress report for one ordering group.

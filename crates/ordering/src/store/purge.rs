@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use trunkline_types::TopicId;
+use trunkline_types::{MessageId, Sequence, TopicId};
 
 use super::log::LogNo;
 use super::topic::{IndexRun, TopicIndex};
@@ -18,14 +18,14 @@ pub const TRIMMED_TOPIC: TopicId = TopicId(0);
 /// A snapshot of the durable ends of the large-payload logs, taken before a purge reads from disk. Records
 /// written later must not be purged yet, because that read did not see their payloads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DurableEnds(BTreeMap<LogNo, u64>);
+pub struct DurableEnds(BTreeMap<LogNo, Sequence>);
 
 impl DurableEnds {
-    pub(super) fn new(ends: BTreeMap<LogNo, u64>) -> Self {
+    pub(super) fn new(ends: BTreeMap<LogNo, Sequence>) -> Self {
         Self(ends)
     }
 
-    pub(super) fn get(&self, log: LogNo) -> Option<u64> {
+    pub(super) fn get(&self, log: LogNo) -> Option<Sequence> {
         self.0.get(&log).copied()
     }
 }
@@ -36,8 +36,8 @@ pub struct PurgePlan {
     /// The topic to purge.
     pub topic: TopicId,
     /// The message ID from which the driver must read the topic's index.
-    pub from: u64,
-    until: u64,
+    pub from: MessageId,
+    until: MessageId,
     whole_topic: bool,
     snapshot: DurableEnds,
 }
@@ -46,9 +46,9 @@ pub struct PurgePlan {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PurgeBatch {
     /// The records to delete, as non-overlapping sequence ranges of each log.
-    pub records: Vec<(LogNo, Range<u64>)>,
+    pub records: Vec<(LogNo, Range<Sequence>)>,
     /// The topic's index rows that start below this ID must be deleted.
-    pub index_below: u64,
+    pub index_below: MessageId,
     /// Whether another page follows.
     pub more: bool,
     /// Whether the purge stopped at records that have not arrived yet. It must be retried later, or they
@@ -68,7 +68,7 @@ impl PurgePlan {
         snapshot: impl FnOnce() -> DurableEnds,
     ) -> Option<Self> {
         let whole_topic = topic.may_purge_whole(durable_everywhere);
-        let until = if whole_topic { u64::MAX } else { topic.earliest() };
+        let until = if whole_topic { MessageId::MAX } else { topic.earliest() };
         topic.may_purge(durable_everywhere).then(|| Self {
             topic: id,
             from: topic.purged_below,
@@ -86,8 +86,8 @@ impl PurgePlan {
         &self,
         runs: &[IndexRun],
         all: bool,
-        was_durable: impl Fn(&DurableEnds, LogNo, u64) -> bool,
-    ) -> (PurgeBatch, u64) {
+        was_durable: impl Fn(&DurableEnds, LogNo, Sequence) -> bool,
+    ) -> (PurgeBatch, MessageId) {
         let Self { from, until, whole_topic, .. } = *self;
         let mut page = PurgeBatch::default();
         let mut upto = from;
@@ -112,9 +112,9 @@ impl PurgePlan {
 }
 
 /// Sorts the ranges and merges adjacent ones.
-fn merge_ranges(mut ranges: Vec<(LogNo, Range<u64>)>) -> Vec<(LogNo, Range<u64>)> {
+fn merge_ranges(mut ranges: Vec<(LogNo, Range<Sequence>)>) -> Vec<(LogNo, Range<Sequence>)> {
     ranges.sort_unstable_by_key(|(log, range)| (*log, range.start));
-    let mut merged: Vec<(LogNo, Range<u64>)> = Vec::new();
+    let mut merged: Vec<(LogNo, Range<Sequence>)> = Vec::new();
     for (log, range) in ranges {
         match merged.last_mut() {
             Some((last, before)) if *last == log && before.end == range.start => before.end = range.end,

@@ -3,49 +3,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trunkline_types::LogId;
 use trunkline_types::limits::REPORT_RUNS_PER_LOG_MAX;
+use trunkline_types::{LogId, Sequence};
 
 use super::catalog::Catalog;
 use super::log::LogNo;
-use crate::group::{self, Predecessor, Run};
+use crate::group::{self, LogReport, Report};
 
 /// Maximum number of logs in one report.
 const LOGS_PER_REPORT_MAX: usize = 512;
 /// A report takes no further logs once it has this many runs.
 const RUNS_PER_REPORT_MAX: usize = 16_384;
 
-/// The part of a [`Report`] that covers one origin log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogReport {
-    /// The log's ID.
-    pub log: LogId,
-    /// The sequence at which `runs` starts.
-    pub from: u64,
-    /// The exclusive end of the durable records. 0 removes a closed log from the session.
-    pub durable_end: u64,
-    /// The topics and producers of consecutive records. They may end before `durable_end`.
-    pub runs: Vec<Run>,
-    /// The preceding log, unless this is the incarnation's first for the bucket and lane.
-    pub predecessor: Option<Predecessor>,
-}
-
-/// A report of the records that are durable in this store and not yet ordered.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
-    /// The report session, which increases with each restart.
-    pub session: u64,
-    /// Whether this report starts the session and thus replaces everything that the store reported before.
-    pub first: bool,
-    /// The logs that have changed since the session's previous report.
-    pub logs: Vec<LogReport>,
-}
-
 /// The durable end and the end of the runs that the session has reported for a log.
 #[derive(Clone, Copy, Debug)]
 struct ReportedEnds {
-    durable_end: u64,
-    runs_end: u64,
+    durable_end: Sequence,
+    runs_end: Sequence,
 }
 
 /// Produces the reports of one store incarnation for one ordering group.
@@ -73,7 +47,7 @@ impl Reporter {
         self.first_due = true;
         self.reported.clear();
         self.closed.clear();
-        self.touched = catalog.open_logs(self.group).collect();
+        self.touched = catalog.logs().open_in(self.group).collect();
     }
 
     /// Marks a log as changed, so that the next report considers it.
@@ -99,7 +73,13 @@ impl Reporter {
             && let Some(log) = self.closed.pop_first()
         {
             self.reported.remove(&log);
-            report.logs.push(LogReport { log, from: 0, durable_end: 0, runs: Vec::new(), predecessor: None });
+            report.logs.push(LogReport {
+                log,
+                from: Sequence(0),
+                durable_end: Sequence(0),
+                runs: Vec::new(),
+                predecessor: None,
+            });
         }
         while report.logs.len() < LOGS_PER_REPORT_MAX && runs < RUNS_PER_REPORT_MAX {
             let Some(no) = self.touched.pop_first() else { break };
@@ -116,7 +96,7 @@ impl Reporter {
     }
 
     fn log_report(&mut self, catalog: &Catalog, no: LogNo) -> Option<LogReport> {
-        let log = catalog.get(no)?;
+        let log = catalog.logs().get(no)?;
         if log.closed.is_some() {
             return None; // Its last report stays in the session and the digest until it is complete.
         }

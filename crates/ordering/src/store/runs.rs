@@ -3,47 +3,39 @@
 
 use std::collections::VecDeque;
 
+use trunkline_types::Sequence;
+
 use crate::group::Run;
 
 /// The topics and producers of a contiguous range of a log's records, run-length encoded and limited in size.
 #[derive(Clone, Debug)]
-pub struct RunWindow {
-    start: u64,
-    end: u64,
+pub(super) struct RunWindow {
+    start: Sequence,
+    end: Sequence,
     /// Consecutive runs, each with its first sequence.
-    runs: VecDeque<(u64, Run)>,
+    runs: VecDeque<(Sequence, Run)>,
     max: usize,
 }
 
 impl RunWindow {
     /// Creates an empty window that starts at sequence `at` and holds at most `max` runs.
-    pub fn new(at: u64, max: usize) -> Self {
+    pub(super) fn new(at: Sequence, max: usize) -> Self {
         Self { start: at, end: at, runs: VecDeque::new(), max }
     }
 
     /// Returns the window's exclusive end.
-    pub fn end(&self) -> u64 {
+    pub(super) fn end(&self) -> Sequence {
         self.end
     }
 
-    /// Returns the number of runs in the window.
-    pub fn len(&self) -> usize {
-        self.runs.len()
-    }
-
-    /// Returns `true` if the window has no runs.
-    pub fn is_empty(&self) -> bool {
-        self.runs.is_empty()
-    }
-
     /// Returns `true` if at least half of the window is free, so that a refill from disk is worthwhile.
-    pub fn needs_refill(&self) -> bool {
+    pub(super) fn needs_refill(&self) -> bool {
         self.runs.len() <= self.max / 2
     }
 
     /// Appends a run that starts at sequence `from`, skipping any overlap. A run that would leave a gap or
     /// does not fit is ignored, and is loaded by a later refill.
-    pub fn push(&mut self, from: u64, run: Run) {
+    pub(super) fn push(&mut self, from: Sequence, run: Run) {
         let last = from + run.count;
         if from > self.end || last <= self.end {
             return;
@@ -59,7 +51,7 @@ impl RunWindow {
     }
 
     /// Drops the records below `bound`, and moves the window's start up to it.
-    pub fn drop_below(&mut self, bound: u64) {
+    pub(super) fn drop_below(&mut self, bound: Sequence) {
         while let Some((first, run)) = self.runs.front_mut() {
             let end = *first + run.count;
             if end > bound {
@@ -76,7 +68,7 @@ impl RunWindow {
     }
 
     /// Drops the records at or above `bound`.
-    pub fn drop_from(&mut self, bound: u64) {
+    pub(super) fn drop_from(&mut self, bound: Sequence) {
         while let Some((first, run)) = self.runs.back_mut() {
             if *first < bound {
                 run.count = run.count.min(bound - *first);
@@ -88,13 +80,13 @@ impl RunWindow {
     }
 
     /// Returns the number of runs that start below `end`.
-    pub fn count_below(&self, end: u64) -> usize {
+    pub(super) fn count_below(&self, end: Sequence) -> usize {
         self.runs.partition_point(|&(first, _)| first < end)
     }
 
     /// Returns at most `max` runs that cover the part of `from..until` within the window, and the exclusive
     /// end of the last one. The window is not modified.
-    pub fn slice(&self, from: u64, until: u64, max: usize) -> (Vec<Run>, u64) {
+    pub(super) fn slice(&self, from: Sequence, until: Sequence, max: usize) -> (Vec<Run>, Sequence) {
         let from = from.max(self.start);
         let mut taken = Vec::new();
         let mut at = from;
@@ -128,18 +120,18 @@ mod tests {
 
     #[test]
     fn full_window_stops_at_run_boundary() {
-        let mut window = RunWindow::new(1, 2);
+        let mut window = RunWindow::new(Sequence(1), 2);
         for (from, topic) in [(1, 7), (2, 7), (3, 8), (4, 9), (5, 9)] {
-            window.push(from, single(topic));
+            window.push(Sequence(from), single(topic));
         }
-        assert_eq!(window.slice(1, 100, 10), (vec![run(7, 2), run(8, 1)], 4));
-        assert_eq!(window.end(), 4, "4 and 5 are left for a later fill");
-        window.drop_below(3);
+        assert_eq!(window.slice(Sequence(1), Sequence(100), 10), (vec![run(7, 2), run(8, 1)], Sequence(4)));
+        assert_eq!(window.end(), Sequence(4), "4 and 5 are left for a later fill");
+        window.drop_below(Sequence(3));
         assert!(window.needs_refill());
-        window.push(3, single(8));
-        window.push(4, run(9, 2));
-        assert_eq!(window.slice(1, 5, 10), (vec![run(8, 1), run(9, 1)], 5));
-        assert_eq!(window.count_below(4), 1);
+        window.push(Sequence(3), single(8));
+        window.push(Sequence(4), run(9, 2));
+        assert_eq!(window.slice(Sequence(1), Sequence(5), 10), (vec![run(8, 1), run(9, 1)], Sequence(5)));
+        assert_eq!(window.count_below(Sequence(4)), 1);
     }
 
     #[allow(clippy::cast_possible_truncation, reason = "small numbers")]
@@ -159,20 +151,20 @@ mod tests {
                 Run::single(TopicId(topic), (producer > 0).then_some(produced))
             };
             let records: Vec<Run> = kinds.iter().enumerate().map(record).collect();
-            let mut window = RunWindow::new(1, 1_000);
+            let mut window = RunWindow::new(Sequence(1), 1_000);
             for (at, record) in records.iter().enumerate() {
-                window.push(at as u64 + 1, *record);
+                window.push(Sequence(at as u64 + 1), *record);
             }
-            window.drop_below(below);
+            window.drop_below(Sequence(below));
             let end = records.len() as u64 + 1;
-            prop_assert_eq!(window.end(), end.max(below));
-            let (runs, last) = window.slice(from, until, 1_000);
+            prop_assert_eq!(window.end().0, end.max(below));
+            let (runs, last) = window.slice(Sequence(from), Sequence(until), 1_000);
             let each = |run: &Run| (0..run.count).map(|nth| Run { count: 1, ..run.skip(nth) }).collect::<Vec<_>>();
-            let told: Vec<Run> = runs.iter().flat_map(each).collect();
+            let sliced: Vec<Run> = runs.iter().flat_map(each).collect();
             let first = from.max(below);
             let expected: Vec<Run> = (first..until.min(end)).map(|seq| records[index(seq) - 1]).collect();
-            prop_assert_eq!(last, first + expected.len() as u64);
-            prop_assert_eq!(told, expected);
+            prop_assert_eq!(last.0, first + expected.len() as u64);
+            prop_assert_eq!(sliced, expected);
         }
     }
 }

@@ -3,6 +3,8 @@
 
 use std::collections::VecDeque;
 
+use trunkline_types::MessageId;
+
 /// A chunk is full at the retention size divided by this number, clamped to the bounds below.
 const CHUNKS_PER_LIMIT: u64 = 64;
 /// The minimum bounds the number of chunks. The maximum bounds how much a restart must count again.
@@ -13,9 +15,9 @@ const CHUNK_BYTES_MAX: u64 = 64 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SizeChunk {
     /// The first message ID.
-    pub first: u64,
+    pub first: MessageId,
     /// The exclusive end of the message IDs.
-    pub end: u64,
+    pub end: MessageId,
     /// The total size of the messages, in bytes.
     pub bytes: u64,
 }
@@ -28,18 +30,18 @@ pub struct SizeTracker {
     chunks: VecDeque<SizeChunk>,
     bytes: u64,
     /// The first ID that has not been counted.
-    next: u64,
+    next: MessageId,
 }
 
 impl SizeTracker {
     /// Starts counting at message ID `first`, for a topic with a retention size of `limit` bytes.
-    pub fn new(limit: u64, first: u64) -> Self {
+    pub fn new(limit: u64, first: MessageId) -> Self {
         Self { limit, chunks: VecDeque::new(), bytes: 0, next: first }
     }
 
     /// Restores the count from stored `full` chunks, in ID order. If they have a gap, only the chunks after
     /// the last gap are kept.
-    pub fn recover(limit: u64, first: u64, full: impl IntoIterator<Item = SizeChunk>) -> Self {
+    pub fn recover(limit: u64, first: MessageId, full: impl IntoIterator<Item = SizeChunk>) -> Self {
         let mut sizes = Self::new(limit, first);
         for chunk in full {
             if chunk.first != sizes.next {
@@ -63,12 +65,12 @@ impl SizeTracker {
     }
 
     /// Returns the first ID of the oldest chunk.
-    pub fn first(&self) -> Option<u64> {
+    pub fn first(&self) -> Option<MessageId> {
         self.chunks.front().map(|chunk| chunk.first)
     }
 
     /// Returns the first ID that has not been counted.
-    pub fn next(&self) -> u64 {
+    pub fn next(&self) -> MessageId {
         self.next
     }
 
@@ -90,7 +92,7 @@ impl SizeTracker {
     }
 
     /// Drops the chunks that lie entirely below the ID `below`, and skips any uncounted IDs below it.
-    pub fn trim(&mut self, below: u64) {
+    pub fn trim(&mut self, below: MessageId) {
         while self.chunks.front().is_some_and(|first| first.end <= below) {
             self.bytes -= self.chunks.pop_front().map_or(0, |dropped| dropped.bytes);
         }
@@ -99,9 +101,9 @@ impl SizeTracker {
 
     /// Returns the ID below which messages exceed the retention size. Trimming there never leaves less than
     /// the limit.
-    pub fn excess_below(&self) -> u64 {
+    pub fn excess_below(&self) -> MessageId {
         let mut left = self.bytes;
-        let mut below = self.chunks.front().map_or(1, |first| first.first);
+        let mut below = self.chunks.front().map_or(MessageId::FIRST, |first| first.first);
         for chunk in &self.chunks {
             if left - chunk.bytes < self.limit {
                 break;
@@ -121,11 +123,11 @@ mod tests {
 
     #[test]
     fn excess_is_accurate_to_one_chunk() {
-        let mut sizes = SizeTracker::new(1 << 20, 5);
+        let mut sizes = SizeTracker::new(1 << 20, MessageId(5));
         let full: Vec<SizeChunk> = (0..2_000).filter_map(|_| sizes.add(KIB)).collect();
-        assert_eq!(full[0], SizeChunk { first: 5, end: 21, bytes: 16 * KIB });
+        assert_eq!(full[0], SizeChunk { first: MessageId(5), end: MessageId(21), bytes: 16 * KIB });
         let excess_below = sizes.excess_below();
-        let kept = (2_005 - excess_below) * KIB;
+        let kept = (MessageId(2_005) - excess_below) * KIB;
         assert!((1 << 20..(1 << 20) + 17 * KIB).contains(&kept), "{kept} bytes are kept");
         sizes.trim(excess_below);
         assert_eq!(sizes.excess_below(), excess_below, "nothing more is in excess after the trim");
@@ -137,24 +139,27 @@ mod tests {
 
     #[test]
     fn recovery_keeps_contiguous_chunks() {
-        let mut sizes = SizeTracker::new(1 << 20, 1);
+        let mut sizes = SizeTracker::new(1 << 20, MessageId(1));
         let full: Vec<SizeChunk> = (0..1_999).filter_map(|_| sizes.add(KIB)).collect();
-        let mut recovered = SizeTracker::recover(1 << 20, 1, full.iter().copied());
+        let mut recovered = SizeTracker::recover(1 << 20, MessageId(1), full.iter().copied());
         assert_eq!(recovered.next(), full.last().unwrap().end);
         while recovered.next() < sizes.next() {
             recovered.add(KIB);
         }
         assert_eq!(recovered.excess_below(), sizes.excess_below());
-        let with_gap = full.iter().copied().filter(|chunk| chunk.first != 33);
-        assert_eq!(SizeTracker::recover(1 << 20, 1, with_gap).chunks.front().unwrap().first, 49);
+        let with_gap = full.iter().copied().filter(|chunk| chunk.first != MessageId(33));
+        assert_eq!(
+            SizeTracker::recover(1 << 20, MessageId(1), with_gap).chunks.front().unwrap().first,
+            MessageId(49)
+        );
     }
 
     #[test]
     fn trimmed_messages_are_not_counted() {
-        let mut sizes = SizeTracker::new(1 << 20, 1);
-        sizes.trim(100);
-        assert_eq!((sizes.next(), sizes.excess_below()), (100, 1));
+        let mut sizes = SizeTracker::new(1 << 20, MessageId(1));
+        sizes.trim(MessageId(100));
+        assert_eq!((sizes.next(), sizes.excess_below()), (MessageId(100), MessageId(1)));
         sizes.add(KIB);
-        assert_eq!(sizes.chunks.front().unwrap().first, 100);
+        assert_eq!(sizes.chunks.front().unwrap().first, MessageId(100));
     }
 }

@@ -10,7 +10,7 @@ mod trims;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, TopicId};
+use trunkline_types::{Bucket, Incarnation, Lane, LogId, MessageId, NodeId, Ordinal, Sequence, TopicId};
 
 use super::*;
 use crate::group::{OrderedRun, digest};
@@ -27,13 +27,13 @@ fn topic(counter: u64) -> TopicId {
 }
 
 fn run(counter: u64, first_id: u64, count: u64) -> OrderedRun {
-    OrderedRun { topic: topic(counter), first_id, count, producer_seq: None }
+    OrderedRun { topic: topic(counter), first_id: MessageId(first_id), count, producer_seq: None }
 }
 
 /// A catalog with an in-memory disk.
 struct Store {
     catalog: Catalog,
-    index: BTreeMap<(TopicId, u64), IndexRun>,
+    index: BTreeMap<(TopicId, MessageId), IndexRun>,
     records: BTreeMap<LogNo, Vec<TopicId>>,
     /// Staged changes that have not been published.
     unpublished: Vec<StagedChange>,
@@ -73,11 +73,11 @@ impl Store {
     }
 
     fn accept(&mut self, log: LogId, topics: &[TopicId]) -> LogNo {
-        let no = self.catalog.open_log(log, None, &mut Vec::new());
+        let no = self.catalog.logs_mut().open(log, None, &mut Vec::new());
         let from = self.catalog.log(no).accepted_end();
         let records: Vec<Run> = topics.iter().map(|&topic| Run::single(topic, None)).collect();
         assert_eq!(
-            self.catalog.accept(no, from, &records),
+            self.catalog.logs_mut().accept(no, from, &records),
             AcceptResult::New(from..from + topics.len() as u64)
         );
         self.records.entry(no).or_default().extend(topics);
@@ -86,7 +86,7 @@ impl Store {
 
     fn written(&mut self, no: LogNo, end: u64) {
         let mut effects = Vec::new();
-        self.catalog.written(no, end, &mut effects);
+        self.catalog.written(no, Sequence(end), &mut effects);
         self.run_effects(effects);
     }
 
@@ -98,15 +98,16 @@ impl Store {
                     CatalogEffect::LoadIndex { topic, from } => {
                         let before =
                             self.index.range(..=(topic, from)).next_back().filter(|(key, _)| key.0 == topic);
-                        let after = self.index.range((topic, from + 1)..(topic, u64::MAX));
+                        let after = self.index.range((topic, from + 1)..(topic, MessageId::MAX));
                         let runs = before.into_iter().chain(after).take(4).map(|(_, &run)| run).collect();
                         self.catalog.index_loaded(topic, runs, &mut effects);
                     }
                     CatalogEffect::LoadRuns { log, from } => {
                         let durable = self.catalog.log(log).durable_end();
-                        let at = |seq: u64| (seq, Run::single(self.records[&log][index(seq - 1)], None));
-                        let runs: Vec<_> = (from..durable).map(at).collect();
-                        self.catalog.runs_loaded(log, &runs, &mut effects);
+                        let at =
+                            |seq: Sequence| (seq, Run::single(self.records[&log][index(seq.0 - 1)], None));
+                        let runs: Vec<_> = from.up_to(durable).map(at).collect();
+                        self.catalog.logs_mut().runs_loaded(log, &runs, &mut effects);
                     }
                     CatalogEffect::Readable(_)
                     | CatalogEffect::Reportable(_)
@@ -119,7 +120,7 @@ impl Store {
     }
 
     fn watermark(&self, counter: u64) -> u64 {
-        self.catalog.topic(topic(counter)).map_or(0, TopicIndex::watermark)
+        self.catalog.topic(topic(counter)).map_or(0, |topic| topic.watermark().0)
     }
 }
 

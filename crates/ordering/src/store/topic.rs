@@ -3,6 +3,8 @@
 
 use std::collections::VecDeque;
 
+use trunkline_types::{MessageId, Sequence};
+
 use super::log::LogNo;
 
 /// Maximum number of index runs that one topic keeps in memory. It covers more than ten minutes of the
@@ -15,29 +17,29 @@ const RECENT_RUNS_MIN: usize = 8;
 ///
 /// A topic with more readable runs in memory may keep as many unreadable ones, so that a brief stall does not
 /// evict a busy topic's index. A watermark that is further behind uses the index on disk.
-pub const UNREADABLE_RUNS_MAX: usize = 256;
+pub(super) const UNREADABLE_RUNS_MAX: usize = 256;
 
 /// Maps consecutive message IDs to consecutive records of one origin log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexRun {
     /// The first message ID.
-    pub first: u64,
+    pub first: MessageId,
     /// The log that holds the records.
     pub log: LogNo,
     /// The sequence of the first record.
-    pub seq: u64,
+    pub seq: Sequence,
     /// The number of messages.
     pub count: u64,
 }
 
 impl IndexRun {
     /// Returns the exclusive end of the run's message IDs.
-    pub fn end(&self) -> u64 {
+    pub fn end(&self) -> MessageId {
         self.first + self.count
     }
 
     /// Returns the log sequence of the message `id`, which must be in the run.
-    pub fn seq_of(&self, id: u64) -> u64 {
+    pub fn seq_of(&self, id: MessageId) -> Sequence {
         self.seq + (id - self.first)
     }
 
@@ -48,16 +50,17 @@ impl IndexRun {
 
 /// The reason why a topic's watermark cannot advance further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WatermarkStop {
+pub(super) enum WatermarkStop {
     /// All indexed messages are readable.
     AtEnd,
     /// The record at this log and sequence is not durable yet.
-    Record(LogNo, u64),
+    Record(LogNo, Sequence),
     /// The index run for this message ID is not in memory.
-    Index(u64),
+    Index(MessageId),
 }
 
-/// A store's state for one topic: its metadata, its recent index runs and its watermark.
+/// A store's state for one topic: its metadata, its watermark, and the recent part of its index, which maps
+/// message IDs to the records that hold the messages. The whole index is on disk.
 #[derive(Clone, Debug)]
 pub struct TopicIndex {
     /// The topic's name. It is empty if the store has not seen the topic's creation.
@@ -69,17 +72,17 @@ pub struct TopicIndex {
     /// The event index of the deletion, or 0 if the topic exists.
     pub deleted_at: u64,
     /// The first ID that staged events have not trimmed.
-    earliest_id: u64,
+    earliest_id: MessageId,
     /// The records of all IDs below this one have been deleted from disk.
-    pub purged_below: u64,
+    pub purged_below: MessageId,
     /// The next message ID according to staged events, which may not be published yet.
-    pub staged_next: u64,
+    pub staged_next: MessageId,
     /// The latest commit time staged since startup, as (first ID with that time, time).
-    last_commit_time: Option<(u64, u64)>,
+    last_commit_time: Option<(MessageId, u64)>,
     /// The next message ID according to published events.
-    next_id: u64,
+    next_id: MessageId,
     /// The first ID that is not readable.
-    readable_end: u64,
+    readable_end: MessageId,
     /// The most recent index runs, which are consecutive and end at `next_id`.
     recent: VecDeque<IndexRun>,
     /// Index runs loaded from disk for a watermark that is far behind.
@@ -88,31 +91,31 @@ pub struct TopicIndex {
 
 impl TopicIndex {
     /// Creates the state of a topic without messages.
-    pub fn new(name: String, options: Vec<u8>) -> Self {
+    pub(super) fn new(name: String, options: Vec<u8>) -> Self {
         let (recent, ahead) = (VecDeque::new(), VecDeque::new());
         Self {
             name,
             options,
             deleted: false,
             deleted_at: 0,
-            earliest_id: 1,
-            purged_below: 1,
-            staged_next: 1,
+            earliest_id: MessageId::FIRST,
+            purged_below: MessageId::FIRST,
+            staged_next: MessageId::FIRST,
             last_commit_time: None,
-            next_id: 1,
-            readable_end: 1,
+            next_id: MessageId::FIRST,
+            readable_end: MessageId::FIRST,
             recent,
             ahead,
         }
     }
 
     /// Records a committed trim of the IDs below `below`.
-    pub fn trim(&mut self, below: u64) {
+    pub(super) fn trim(&mut self, below: MessageId) {
         self.earliest_id = self.earliest_id.max(below);
     }
 
     /// Returns the first ID that has not been trimmed.
-    pub fn earliest(&self) -> u64 {
+    pub fn earliest(&self) -> MessageId {
         self.earliest_id
     }
 
@@ -128,13 +131,13 @@ impl TopicIndex {
     }
 
     /// Restores the next message ID and the first unreadable ID from disk.
-    pub fn recover(&mut self, next_id: u64, readable_end: u64) {
+    pub(super) fn recover(&mut self, next_id: MessageId, readable_end: MessageId) {
         (self.staged_next, self.next_id, self.readable_end) = (next_id, next_id, readable_end);
     }
 
     /// Records the commit time of the IDs from `first` on. Returns `true` if the time is known and differs
     /// from the previous one, so that a row must be written.
-    pub(super) fn record_commit_time(&mut self, first: u64, commit_time_ms: u64) -> bool {
+    pub(super) fn record_commit_time(&mut self, first: MessageId, commit_time_ms: u64) -> bool {
         let changed =
             commit_time_ms > 0 && self.last_commit_time.is_none_or(|(_, last)| commit_time_ms != last);
         if changed {
@@ -145,7 +148,7 @@ impl TopicIndex {
 
     /// Returns the commit time of `id` if it is among the IDs with the latest time. Otherwise returns `None`,
     /// and the time must be read from disk.
-    pub fn recent_commit_time(&self, id: u64) -> Option<u64> {
+    pub fn recent_commit_time(&self, id: MessageId) -> Option<u64> {
         self.last_commit_time.filter(|&(first, _)| (first..self.staged_next).contains(&id)).map(|(_, ms)| ms)
     }
 
@@ -155,18 +158,18 @@ impl TopicIndex {
     }
 
     /// Returns the next message ID according to published events.
-    pub fn next_id(&self) -> u64 {
+    pub fn next_id(&self) -> MessageId {
         self.next_id
     }
 
     /// Returns the highest ID up to which all untrimmed messages are readable in this store, or 0 if there is
     /// none.
-    pub fn watermark(&self) -> u64 {
+    pub fn watermark(&self) -> MessageId {
         self.readable_end - 1
     }
 
     /// Appends a published run to the index. The run must continue the topic's IDs.
-    pub fn append_run(&mut self, run: IndexRun) {
+    pub(super) fn append_run(&mut self, run: IndexRun) {
         self.next_id = run.end();
         match self.recent.back_mut() {
             Some(last) if last.continues(&run) => last.count += run.count,
@@ -194,7 +197,7 @@ impl TopicIndex {
 
     /// Evicts the oldest readable runs whose records are no longer cached, because reading those needs the
     /// disk anyway.
-    pub(super) fn evict_cold_runs(&mut self, is_in_memory: impl Fn(LogNo, u64) -> bool) {
+    pub(super) fn evict_cold_runs(&mut self, is_in_memory: impl Fn(LogNo, Sequence) -> bool) {
         let is_cold = |run: &IndexRun| {
             run.end() <= self.readable_end && !is_in_memory(run.log, run.seq_of(run.end() - 1))
         };
@@ -207,7 +210,7 @@ impl TopicIndex {
     }
 
     /// Advances the next message ID to `next_id`, after an index copy has written runs directly to disk.
-    pub fn skip_to(&mut self, next_id: u64) {
+    pub(super) fn skip_to(&mut self, next_id: MessageId) {
         if next_id > self.next_id {
             self.next_id = next_id;
             self.recent.clear();
@@ -215,12 +218,12 @@ impl TopicIndex {
     }
 
     /// Supplies runs from disk after the watermark has stopped at [`WatermarkStop::Index`].
-    pub fn loaded(&mut self, runs: impl IntoIterator<Item = IndexRun>) {
+    pub(super) fn loaded(&mut self, runs: impl IntoIterator<Item = IndexRun>) {
         self.ahead = runs.into_iter().collect();
     }
 
     /// Returns the run that contains `id`, if it is in memory.
-    pub fn find(&self, id: u64) -> Option<IndexRun> {
+    pub fn find(&self, id: MessageId) -> Option<IndexRun> {
         let in_runs = |runs: &VecDeque<IndexRun>| {
             let at = runs.partition_point(|run| run.end() <= id);
             runs.get(at).filter(|run| run.first <= id).copied()
@@ -230,7 +233,7 @@ impl TopicIndex {
 
     /// Returns at most `max` consecutive runs, starting with the one that contains `id`. The result is empty
     /// if that is not among the recent runs.
-    pub fn runs_from(&self, id: u64, max: usize) -> Vec<IndexRun> {
+    pub fn runs_from(&self, id: MessageId, max: usize) -> Vec<IndexRun> {
         let at = self.recent.partition_point(|run| run.end() <= id);
         let is_cached = self.recent.get(at).is_some_and(|run| run.first <= id);
         if is_cached { self.recent.range(at..).take(max).copied().collect() } else { Vec::new() }
@@ -238,7 +241,7 @@ impl TopicIndex {
 
     /// Advances the watermark past all messages whose records are durable. `durable` returns a log's durable
     /// end. Returns whether the watermark moved, and why it stopped.
-    pub fn advance(&mut self, durable: impl Fn(LogNo) -> u64) -> (bool, WatermarkStop) {
+    pub(super) fn advance(&mut self, durable: impl Fn(LogNo) -> Sequence) -> (bool, WatermarkStop) {
         let before = self.readable_end;
         // The watermark does not wait for trimmed messages.
         self.readable_end = self.readable_end.max(self.earliest_id.min(self.next_id));
@@ -253,7 +256,7 @@ impl TopicIndex {
             if seq >= on_disk {
                 break WatermarkStop::Record(run.log, seq);
             }
-            // The addition saturates because `on_disk` is `u64::MAX` for a closed and complete log.
+            // The addition saturates because `on_disk` is `Sequence::MAX` for a closed and complete log.
             self.readable_end = run.end().min(self.next_id).min(id.saturating_add(on_disk - seq));
         };
         if self.recent.front().is_some_and(|first| first.first <= self.readable_end)
@@ -270,7 +273,7 @@ mod tests {
     use super::*;
 
     fn run(first: u64, log: u32, seq: u64, count: u64) -> IndexRun {
-        IndexRun { first, log: LogNo(log), seq, count }
+        IndexRun { first: MessageId(first), log: LogNo(log), seq: Sequence(seq), count }
     }
 
     #[test]
@@ -278,26 +281,26 @@ mod tests {
         let mut topic = TopicIndex::new("t".to_owned(), Vec::new());
         topic.append_run(run(1, 1, 1, 3));
         topic.append_run(run(4, 2, 10, 2));
-        let durable = |one, two| move |log: LogNo| if log.0 == 1 { one } else { two };
+        let durable = |one, two| move |log: LogNo| Sequence(if log.0 == 1 { one } else { two });
         for (one, two, moved, watermark, stop) in [
-            (1, 12, false, 0, WatermarkStop::Record(LogNo(1), 1)),
-            (3, 12, true, 2, WatermarkStop::Record(LogNo(1), 3)),
-            (4, 10, true, 3, WatermarkStop::Record(LogNo(2), 10)),
+            (1, 12, false, 0, WatermarkStop::Record(LogNo(1), Sequence(1))),
+            (3, 12, true, 2, WatermarkStop::Record(LogNo(1), Sequence(3))),
+            (4, 10, true, 3, WatermarkStop::Record(LogNo(2), Sequence(10))),
             (4, 12, true, 5, WatermarkStop::AtEnd),
             (9, 19, false, 5, WatermarkStop::AtEnd),
         ] {
             assert_eq!(topic.advance(durable(one, two)), (moved, stop));
-            assert_eq!(topic.watermark(), watermark);
+            assert_eq!(topic.watermark(), MessageId(watermark));
         }
     }
 
     #[test]
     fn watermark_passes_forgotten_log() {
         let mut topic = TopicIndex::new("t".to_owned(), Vec::new());
-        topic.recover(9, 9);
+        topic.recover(MessageId(9), MessageId(9));
         topic.append_run(run(9, 1, 1, 3));
-        assert_eq!(topic.advance(|_| u64::MAX), (true, WatermarkStop::AtEnd));
-        assert_eq!(topic.watermark(), 11);
+        assert_eq!(topic.advance(|_| Sequence::MAX), (true, WatermarkStop::AtEnd));
+        assert_eq!(topic.watermark(), MessageId(11));
     }
 
     #[test]
@@ -306,16 +309,19 @@ mod tests {
         for (first, next, at_ms, changed) in
             [(1, 3, 0, false), (3, 4, 500, true), (4, 9, 500, false), (9, 12, 700, true), (12, 13, 0, false)]
         {
-            topic.staged_next = next;
-            assert_eq!(topic.record_commit_time(first, at_ms), changed, "{first}");
+            topic.staged_next = MessageId(next);
+            assert_eq!(topic.record_commit_time(MessageId(first), at_ms), changed, "{first}");
         }
-        assert_eq!(topic.recent_commit_time(8), None, "older times are only on disk");
-        assert_eq!((topic.recent_commit_time(9), topic.recent_commit_time(12)), (Some(700), Some(700)));
-        assert_eq!(topic.recent_commit_time(13), None, "the ID has not been assigned yet");
+        assert_eq!(topic.recent_commit_time(MessageId(8)), None, "older times are only on disk");
+        assert_eq!(
+            (topic.recent_commit_time(MessageId(9)), topic.recent_commit_time(MessageId(12))),
+            (Some(700), Some(700))
+        );
+        assert_eq!(topic.recent_commit_time(MessageId(13)), None, "the ID has not been assigned yet");
         topic.forget_commit_time();
-        assert_eq!(topic.recent_commit_time(12), None);
+        assert_eq!(topic.recent_commit_time(MessageId(12)), None);
         assert!(
-            topic.record_commit_time(13, 9_000) && topic.record_commit_time(14, 800),
+            topic.record_commit_time(MessageId(13), 9_000) && topic.record_commit_time(MessageId(14), 800),
             "corrected clocks get a row"
         );
     }
@@ -326,7 +332,7 @@ mod tests {
         let mut topic = TopicIndex::new("t".to_owned(), Vec::new());
         for n in 1..=count {
             topic.append_run(run(2 * n - 1, 1, 3 * n - 1, 2));
-            topic.advance(|_| durable);
+            topic.advance(|_| Sequence(durable));
         }
         topic
     }
@@ -341,8 +347,12 @@ mod tests {
             (2_700, u64::MAX, 1_799, "the watermark needs it"),
         ] {
             let mut topic = with_runs(1_000, durable);
-            topic.evict_cold_runs(|_, seq| seq >= in_memory_from);
-            assert_eq!((1..=2_000).find(|&id| topic.find(id).is_some()), Some(first_kept), "{why}");
+            topic.evict_cold_runs(|_, seq| seq >= Sequence(in_memory_from));
+            assert_eq!(
+                (1..=2_000).find(|&id| topic.find(MessageId(id)).is_some()),
+                Some(first_kept),
+                "{why}"
+            );
             assert!(topic.recent.capacity() <= 4 * topic.recent.len(), "{why}");
         }
     }
@@ -358,14 +368,14 @@ mod tests {
         let mut topic = TopicIndex::new("t".to_owned(), Vec::new());
         topic.append_run(run(1, 1, 1, 1));
         topic.append_run(run(2, 1, 2, 1));
-        assert_eq!(topic.find(2), Some(run(1, 1, 1, 2)));
+        assert_eq!(topic.find(MessageId(2)), Some(run(1, 1, 1, 2)));
         for id in 3..1_000 {
             topic.append_run(run(id, 1, id * 2, 1));
         }
-        assert_eq!(topic.find(2), None);
-        assert_eq!(topic.find(999), Some(run(999, 1, 1_998, 1)));
-        assert_eq!(topic.advance(|_| u64::MAX), (false, WatermarkStop::Index(1)));
+        assert_eq!(topic.find(MessageId(2)), None);
+        assert_eq!(topic.find(MessageId(999)), Some(run(999, 1, 1_998, 1)));
+        assert_eq!(topic.advance(|_| Sequence::MAX), (false, WatermarkStop::Index(MessageId(1))));
         topic.loaded([run(1, 1, 1, 2), run(3, 1, 6, 1)]);
-        assert_eq!(topic.advance(|_| u64::MAX), (true, WatermarkStop::Index(4)));
+        assert_eq!(topic.advance(|_| Sequence::MAX), (true, WatermarkStop::Index(MessageId(4))));
     }
 }

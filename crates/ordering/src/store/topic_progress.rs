@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use trunkline_types::TopicId;
 use trunkline_types::limits::{PROGRESS_TOPICS_MAX, PROGRESS_TOPICS_REPEATED};
+use trunkline_types::{MessageId, TopicId};
 
 use super::catalog::Catalog;
 use super::topic::TopicIndex;
@@ -27,7 +27,11 @@ impl TopicProgressReporter {
     /// Marks all of the group's topics as changed. Call it when the leader has lost the store's state.
     pub fn restart(&mut self, catalog: &Catalog) {
         let group = self.group;
-        let own = catalog.topics().map(|(id, _)| id).filter(|id| catalog.group_of(id.bucket()) == group);
+        let own = catalog
+            .topics()
+            .iter()
+            .map(|(id, _)| id)
+            .filter(|id| catalog.groups().group_of(id.bucket()) == group);
         self.changed = own.collect();
     }
 
@@ -44,14 +48,14 @@ impl TopicProgressReporter {
     pub fn next(
         &mut self,
         catalog: &Catalog,
-        excess: impl Fn(TopicId) -> (u64, u64),
+        excess: impl Fn(TopicId) -> (MessageId, u64),
     ) -> Vec<(TopicId, TopicProgress)> {
         let mut topics: Vec<TopicId> =
             std::iter::from_fn(|| self.changed.pop_first()).take(PROGRESS_TOPICS_MAX).collect();
         let group = self.group;
-        let others = catalog.topics_from(self.next).map(|(id, _)| id);
+        let others = catalog.topics().iter_from(self.next).map(|(id, _)| id);
         let repeated: Vec<TopicId> = others
-            .filter(|id| catalog.group_of(id.bucket()) == group)
+            .filter(|id| catalog.groups().group_of(id.bucket()) == group)
             .take(PROGRESS_TOPICS_REPEATED)
             .collect();
         self.next = match repeated.last() {
@@ -65,7 +69,9 @@ impl TopicProgressReporter {
             let (excess_below, bytes_limit) = excess(id);
             TopicProgress { readable_end: topic.watermark() + 1, excess_below, bytes_limit }
         };
-        let live = |id: TopicId| catalog.topic(id).filter(|topic| !topic.deleted && topic.watermark() > 0);
+        let live = |id: TopicId| {
+            catalog.topic(id).filter(|topic| !topic.deleted && topic.watermark() >= MessageId::FIRST)
+        };
         topics.into_iter().filter_map(|id| Some((id, progress(live(id)?, id)))).collect()
     }
 }

@@ -29,10 +29,10 @@ impl UnknownTopics {
     pub fn check(&mut self, catalog: &Catalog, now: Duration) -> (u64, Vec<(LogId, TopicId)>) {
         let before = std::mem::take(&mut self.blocked);
         let (mut records, mut due) = (0, Vec::new());
-        for no in catalog.all_open_logs() {
+        for no in catalog.logs().all_open() {
             let log = catalog.log(no);
             let (runs, _) = log.runs().slice(log.ordered_end(), log.durable_end(), 1);
-            let is_unknown = |topic| catalog.topic(topic).is_none() && !catalog.is_deleted(topic);
+            let is_unknown = |topic| catalog.topic(topic).is_none() && !catalog.topics().is_deleted(topic);
             let Some(first) = runs.first().filter(|first| is_unknown(first.topic)) else {
                 continue;
             };

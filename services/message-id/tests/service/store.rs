@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use trunkline_ports::{CallOptions, Peer, Receiver, Sender, Task, TrafficClass};
 use trunkline_testkit::fixture::{SimulatedNode, node};
-use trunkline_types::{Incarnation, Lane, LogId, Ordinal, Role};
+use trunkline_types::{Incarnation, Lane, LogId, Ordinal, Role, Sequence};
 use trunkline_wire::Status;
 use trunkline_wire::internal::order_service::SESSION;
 use trunkline_wire::internal::session_request::Kind as Says;
@@ -128,7 +128,7 @@ impl FakeStore {
     }
 
     pub async fn digest(&self, logs: &[(LogId, u64)]) {
-        let digest = trunkline_ordering::group::digest(logs.iter().copied());
+        let digest = trunkline_ordering::group::digest(logs.iter().map(|&(log, end)| (log, Sequence(end))));
         let logs = u32::try_from(logs.len()).unwrap();
         self.send(Says::Digest(Digest { group: self.group, session: self.session, digest, logs })).await;
     }

@@ -11,8 +11,8 @@ use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{
     CallOptions, NodeContext, Peer, Receiver, Sender, Storage, StorageError, TrafficClass,
 };
-use trunkline_types::LogId;
 use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_CHUNKS_IN_FLIGHT_MAX};
+use trunkline_types::{LogId, Sequence};
 use trunkline_wire::Status;
 use trunkline_wire::internal::store_service::READ_PAYLOAD;
 use trunkline_wire::internal::{
@@ -49,7 +49,7 @@ impl std::fmt::Debug for PayloadFetcher {
 /// A payload to fetch, and the stores to try, in order.
 pub(crate) struct FetchPlan {
     pub(crate) name: LogId,
-    pub(crate) at: (LogNo, u64),
+    pub(crate) at: (LogNo, Sequence),
     pub(crate) payload_ref: PayloadRef,
     /// The number of chunks that are durable here.
     pub(crate) durable_chunks: Arc<watch::Sender<u32>>,
@@ -95,7 +95,7 @@ impl PayloadFetcher {
                 Ok(()) => return true,
                 Err(status) => {
                     let (log, seq) = (plan.name, plan.at.1);
-                    tracing::debug!(%log, seq, %address, %status, "failed to fetch a payload from this source");
+                    tracing::debug!(%log, %seq, %address, %status, "failed to fetch a payload from this source");
                 }
             }
         }
@@ -158,7 +158,7 @@ impl PayloadFetcher {
         plan: &FetchPlan,
         first_chunk: u32,
     ) -> Result<PayloadStream, Status> {
-        let record = RecordAddress { log: Some(plan.name.into()), sequence: plan.at.1 };
+        let record = RecordAddress { log: Some(plan.name.into()), sequence: plan.at.1.0 };
         let mut source = PayloadStream::open(&self.ctx, address, record, first_chunk, 0).await?;
         let first = source.receive().await?;
         if first.payload.as_ref() != Some(&*plan.payload_ref.descriptor) {

@@ -2,7 +2,7 @@
 
 use tokio::sync::{oneshot, watch};
 use trunkline_ordering::store::LogNo;
-use trunkline_types::{LogId, TopicId};
+use trunkline_types::{LogId, Sequence, TopicId};
 
 use crate::disk::keys::PayloadNo;
 use crate::disk::payloads::PayloadRef;
@@ -15,9 +15,9 @@ pub(crate) enum BlobInput {
     /// The stream of an upload has ended.
     UploadClosed { upload: PayloadNo },
     /// The fetch of a record's payload succeeded (`complete`) or gave up.
-    PayloadFetched { log: LogNo, seq: u64, complete: bool },
+    PayloadFetched { log: LogNo, seq: Sequence, complete: bool },
     /// Returns the location of a record's payload.
-    LocatePayload { log: LogId, seq: u64, reply: oneshot::Sender<Option<PayloadLocation>> },
+    LocatePayload { log: LogId, seq: Sequence, reply: oneshot::Sender<Option<PayloadLocation>> },
 }
 
 /// The topic and sizes that a push server declares at the start of an upload.

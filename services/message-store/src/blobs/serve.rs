@@ -8,7 +8,7 @@ use trunkline_ordering::store::LogNo;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::limits::{DEADLINE_MAX, HEARTBEAT_INTERVAL};
-use trunkline_types::{LogId, TopicId};
+use trunkline_types::{LogId, MessageId, Sequence, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{
@@ -28,7 +28,7 @@ use crate::rpc_context::{RpcContext, first_request};
 
 /// A payload that is being served.
 struct PayloadReader {
-    at: (LogNo, u64),
+    at: (LogNo, Sequence),
     payload_ref: PayloadRef,
     /// The number of durable chunks, or `None` if the payload is complete.
     durable_chunks: Option<watch::Receiver<u32>>,
@@ -68,7 +68,7 @@ pub(crate) async fn serve(
 }
 
 async fn open_by_record(rpc: &RpcContext, address: RecordAddress) -> Result<PayloadReader, Status> {
-    let (log, seq) = (convert::log_id(address.log)?, number(address.sequence, "sequence")?);
+    let (log, seq) = (convert::log_id(address.log)?, Sequence(number(address.sequence, "sequence")?));
     let not_here = || not_found("this store does not have the payload");
     let log = match rpc.handle.request(|reply| BlobInput::LocatePayload { log, seq, reply }).await? {
         Some(PayloadLocation::InFlight { log, payload_ref, durable_chunks }) => {
@@ -93,19 +93,19 @@ async fn open_by_record(rpc: &RpcContext, address: RecordAddress) -> Result<Payl
     })
 }
 
-async fn find_closed_log(rpc: &RpcContext, log: &LogId, seq: u64) -> Result<Option<LogNo>, Status> {
+async fn find_closed_log(rpc: &RpcContext, log: &LogId, seq: Sequence) -> Result<Option<LogNo>, Status> {
     let located = cold::locate_closed(&*rpc.storage, log).await?;
     Ok(located.filter(|location| seq < location.durable).map(|location| location.log))
 }
 
 /// Looks up a payload in the index. Returns `NOT_FOUND` if the message is not readable here.
 async fn open_by_message(rpc: &RpcContext, address: MessageAddress) -> Result<PayloadReader, Status> {
-    let (topic_id, id) = (address.topic_id, number(address.message_id, "message_id")?);
+    let (topic_id, id) = (address.topic_id, MessageId(number(address.message_id, "message_id")?));
     let not_here = || not_found(format!("message {id} is not readable on this store"));
     let topic = TopicId(topic_id);
     rpc.diverged.check(topic.bucket())?;
     let runs = rpc.handle.request(|reply| ReadInput::LocateMessage { topic, id, reply }).await?;
-    let request = ReadRequest { topic_id, from: id, max_messages: 1, ..ReadRequest::default() };
+    let request = ReadRequest { topic_id, from: id.0, max_messages: 1, ..ReadRequest::default() };
     let runs = cold::find_index_runs(&*rpc.storage, &request, id + 1, 1, runs.ok_or_else(not_here)?).await;
     let runs = runs.map_err(|error| cold::storage_status(&error))?;
     let run = runs.into_iter().find(|run| run.first <= id && id < run.end()).ok_or_else(not_here)?;

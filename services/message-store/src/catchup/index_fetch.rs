@@ -11,7 +11,7 @@ use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::CONNECT_TIMEOUT;
-use trunkline_types::{Bucket, LogId, NodeId, TopicId};
+use trunkline_types::{Bucket, LogId, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, number, producer_seq_run};
 use trunkline_wire::internal::replication_service::COPY_INDEX;
 use trunkline_wire::internal::{self, CopyIndexRequest, CopyIndexResponse};
@@ -122,7 +122,7 @@ struct CopyValidator {
     buckets: BTreeSet<Bucket>,
     event_index: u64,
     /// The bucket, next expected sequence and ordered end of each log.
-    logs: BTreeMap<u32, (Bucket, u64, u64)>,
+    logs: BTreeMap<u32, (Bucket, Sequence, Sequence)>,
     ids: BTreeMap<TopicId, IdCounts>,
     /// The number of records that the stream describes only as trimmed.
     trimmed_records: u64,
@@ -190,13 +190,20 @@ impl CopyValidator {
             return Err(Malformed("topics.topic_id"));
         }
         let options = convert::options_bytes(topic.options.as_ref());
-        Ok(CopiedTopic { topic: id, name: topic.name, options, deleted_at, next, trimmed: earliest })
+        Ok(CopiedTopic {
+            topic: id,
+            name: topic.name,
+            options,
+            deleted_at,
+            next: MessageId(next),
+            trimmed: MessageId(earliest),
+        })
     }
 
     fn log(&mut self, copied: internal::CopiedLog) -> Result<SourceLog, Malformed> {
         let name: LogId = convert::log_id(copied.log)?;
-        let ordered = convert::positive(copied.ordered, "logs.ordered")?;
-        let is_repeated = self.logs.insert(copied.number, (name.bucket, 1, ordered)).is_some();
+        let ordered = convert::sequence(copied.ordered, "logs.ordered")?;
+        let is_repeated = self.logs.insert(copied.number, (name.bucket, Sequence::FIRST, ordered)).is_some();
         if is_repeated || !self.buckets.contains(&name.bucket) {
             return Err(Malformed("logs.log"));
         }
@@ -215,16 +222,16 @@ impl CopyValidator {
         if first_id + count - 1 > ids.total {
             return Err(Malformed("sequences.count"));
         }
-        Ok(SourceSequences { topic, first, first_id, count })
+        Ok(SourceSequences { topic, first, first_id: MessageId(first_id), count })
     }
 
-    fn time(&self, copied: &internal::CopiedTime) -> Result<(TopicId, u64, u64), Malformed> {
+    fn time(&self, copied: &internal::CopiedTime) -> Result<(TopicId, MessageId, u64), Malformed> {
         let topic = TopicId(copied.topic_id);
         let ids = self.ids.get(&topic).ok_or(Malformed("times.topic_id"))?;
         if copied.id == 0 || copied.id > ids.total {
             return Err(Malformed("times.id"));
         }
-        Ok((topic, copied.id, number(copied.commit_time_ms, "times.commit_time_ms")?))
+        Ok((topic, MessageId(copied.id), number(copied.commit_time_ms, "times.commit_time_ms")?))
     }
 
     fn ordered(&mut self, message: &internal::RecordsOrdered) -> Result<SourceRuns, Malformed> {
@@ -237,19 +244,19 @@ impl CopyValidator {
         *next = upto;
         let (mut discarded_runs, mut seq) = (BTreeMap::new(), from);
         for (run, encoded) in runs.iter().zip(&message.runs) {
-            if run.topic == TRIMMED_TOPIC && run.first_id == 0 {
+            if run.topic == TRIMMED_TOPIC && run.is_discarded() {
                 self.trimmed_records += run.count;
                 seq += run.count;
                 continue;
             }
-            if run.first_id == 0 && encoded.discard_index > 0 {
+            if run.is_discarded() && encoded.discard_index > 0 {
                 discarded_runs.insert(seq, number(encoded.discard_index, "ordered.runs.void_index")?);
             }
             seq += run.count;
             if run.topic.bucket() != *bucket {
                 return Err(Malformed("ordered.runs.topic_id"));
             }
-            if run.first_id != 0 {
+            if !run.is_discarded() {
                 let counts = self.ids.get_mut(&run.topic).ok_or(Malformed("ordered.runs.topic_id"))?;
                 counts.received += run.count;
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use trunkline_ordering::store::{LogNo, TRIMMED_TOPIC};
 use trunkline_ports::{Receiver, Responder, ScanLimit, Storage, StorageError};
 use trunkline_types::limits::PAGE_BYTES_MAX;
-use trunkline_types::{Bucket, TopicId};
+use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq};
 use trunkline_wire::internal::{
     self, CopiedLog, CopiedSequences, CopiedTime, CopiedTopic, CopyIndexRequest, CopyIndexResponse,
@@ -34,18 +34,18 @@ pub(super) fn snapshot(
     buckets: &BTreeSet<Bucket>,
     merge_guard: Arc<()>,
 ) -> IndexSnapshot {
-    let event_index = store.catalog.events_from(group) - 1;
-    let open = store.catalog.open_logs(group).map(|log_no| (log_no, store.catalog.log(log_no)));
+    let event_index = store.catalog.groups().events_from(group) - 1;
+    let open = store.catalog.logs().open_in(group).map(|log_no| (log_no, store.catalog.log(log_no)));
     let selected = open.filter(|(_, log)| buckets.contains(&log.log_id.bucket) && log.is_registered());
     let logs = selected.map(|(log_no, log)| CopiedLog {
         number: log_no.0,
         log: Some(log.log_id.into()),
         predecessor: convert::to_predecessor(log.predecessor),
         group_number: log.number().unwrap_or(0),
-        ordered: log.staged_end(),
+        ordered: log.staged_end().0,
         closed: log.closed.is_some(),
     });
-    let topics = store.catalog.topics().filter(|(id, _)| buckets.contains(&id.bucket()));
+    let topics = store.catalog.topics().iter().filter(|(id, _)| buckets.contains(&id.bucket()));
     let topics = topics.map(|(id, topic)| CopiedTopic {
         topic: Some(Topic {
             name: topic.name.clone(),
@@ -53,23 +53,23 @@ pub(super) fn snapshot(
             options: TopicOptions::decode(&topic.options[..]).ok(),
         }),
         deleted_at: if topic.deleted { topic.deleted_at.max(1) } else { 0 },
-        next_id: topic.staged_next,
-        earliest: topic.earliest(),
+        next_id: topic.staged_next.0,
+        earliest: topic.earliest().0,
     });
     // Include fully purged topics, because the logs' ordered runs may still refer to them.
     let purged =
-        store.catalog.purged_topics().filter(|id| buckets.contains(&id.bucket())).map(|id| CopiedTopic {
+        store.catalog.topics().purged().filter(|id| buckets.contains(&id.bucket())).map(|id| CopiedTopic {
             topic: Some(Topic { topic_id: id.0, ..Topic::default() }),
             deleted_at: 1,
             next_id: 1,
             earliest: 1,
         });
     let topics = topics.chain(purged);
-    let ended = store.catalog.incarnations_ended(group);
+    let ended = store.catalog.logs().incarnations_ended(group);
     let incarnations_ended =
         ended.map(|(node, counter)| IncarnationsEnded { node: node.0, counter }).collect();
-    let next_log = store.catalog.next_log();
-    let everywhere = store.catalog.durable_everywhere(group);
+    let next_log = store.catalog.logs().next_log();
+    let everywhere = store.catalog.groups().durable_everywhere(group);
     let (logs, topics) = (logs.collect(), topics.collect());
 
     IndexSnapshot { event_index, logs, topics, incarnations_ended, everywhere, next_log, merge_guard }
@@ -106,10 +106,11 @@ pub(crate) async fn serve(
     };
     send(&responses, first).await?;
     logs.extend(closed_logs(storage, &buckets, &logs, next_log).await.map_err(|e| cold::storage_status(&e))?);
-    let ends: Vec<(LogNo, u64)> = logs.iter().map(|log| (LogNo(log.number), log.ordered)).collect();
+    let ends: Vec<(LogNo, Sequence)> =
+        logs.iter().map(|log| (LogNo(log.number), Sequence(log.ordered))).collect();
     let id_of = |topic: &CopiedTopic| topic.topic.as_ref().map_or(0, |topic| topic.topic_id);
-    let next_ids: Vec<(TopicId, u64)> =
-        topics.iter().map(|topic| (TopicId(id_of(topic)), topic.next_id)).collect();
+    let next_ids: Vec<(TopicId, MessageId)> =
+        topics.iter().map(|topic| (TopicId(id_of(topic)), MessageId(topic.next_id))).collect();
     for topics in pages(topics) {
         send(&responses, CopyIndexResponse { topics, ..CopyIndexResponse::default() }).await?;
     }
@@ -150,7 +151,7 @@ async fn closed_logs(
                 log: Some(row.name().into()),
                 predecessor: convert::to_predecessor(row.predecessor),
                 group_number: 0,
-                ordered: end,
+                ordered: end.0,
                 closed: true,
             });
         }
@@ -181,14 +182,14 @@ async fn send_times(
     responses: &Responder<CopyIndexResponse>,
     storage: &dyn Storage,
     topic: TopicId,
-    next_id: u64,
+    next_id: MessageId,
 ) -> Result<(), Status> {
     let mut rows = RowScanner::within(keys::TIMES, keys::topic_key(topic), keys::id_key(topic, next_id));
     let mut times = Vec::new();
     while let Some((key, value)) = rows.next(storage).await.map_err(|error| cold::storage_status(&error))? {
         let row = keys::decode_id_key(&key).zip(keys::decode_time(&value));
         let ((_, id), commit_time_ms) = row.ok_or_else(|| Status::data_loss("a row of times"))?;
-        times.push(CopiedTime { topic_id: topic.0, id, commit_time_ms });
+        times.push(CopiedTime { topic_id: topic.0, id: id.0, commit_time_ms });
         if times.len() == ROWS_MAX {
             let times = std::mem::take(&mut times);
             send(responses, CopyIndexResponse { times, ..CopyIndexResponse::default() }).await?;
@@ -205,9 +206,9 @@ async fn send_orders(
     responses: &Responder<CopyIndexResponse>,
     storage: &dyn Storage,
     log: LogNo,
-    ordered: u64,
+    ordered: Sequence,
 ) -> Result<(), Status> {
-    let mut from = 1;
+    let mut from = Sequence::FIRST;
     while from < ordered {
         let limit = ScanLimit::rows(ROWS_MAX);
         let rows = storage
@@ -221,7 +222,7 @@ async fn send_orders(
             if keys::decode_record_key(&key) != Some((log, next)) {
                 return Err(gap_error());
             }
-            let discarded = if run.first_id == 0 && run.topic != TRIMMED_TOPIC {
+            let discarded = if run.is_discarded() && run.topic != TRIMMED_TOPIC {
                 storage
                     .get(keys::DISCARDED, keys::record_key(log, next))
                     .await
@@ -233,7 +234,7 @@ async fn send_orders(
                 discarded.as_deref().and_then(keys::decode_discarded).map_or(0, |discarded| discarded.index);
             // Discarded records that have been purged are sent as trimmed. Duplicates keep their topic and
             // deduplication key.
-            let is_purged = run.first_id == 0 && void_index == 0 && !run.is_duplicate();
+            let is_purged = run.is_discarded() && void_index == 0 && !run.is_duplicate();
             let topic = if is_purged { TRIMMED_TOPIC } else { run.topic };
             next += run.count;
             let ordered = convert::ordered_run(&run);
@@ -242,7 +243,7 @@ async fn send_orders(
         if next == from {
             return Err(gap_error());
         }
-        let ordered = vec![RecordsOrdered { number: log.0, from, runs }];
+        let ordered = vec![RecordsOrdered { number: log.0, from: from.0, runs }];
         send(responses, CopyIndexResponse { ordered, ..CopyIndexResponse::default() }).await?;
         from = next;
     }
@@ -254,7 +255,7 @@ async fn send_sequences(
     responses: &Responder<CopyIndexResponse>,
     storage: &dyn Storage,
     topic: TopicId,
-    next_id: u64,
+    next_id: MessageId,
 ) -> Result<(), Status> {
     let mut rows = RowScanner::within(keys::SEQUENCES, keys::topic_key(topic), keys::topic_end_key(topic));
     let mut sequences = Vec::new();
@@ -262,7 +263,7 @@ async fn send_sequences(
         let corrupt = || Status::data_loss("a row of sequences");
         let (_, of) = keys::decode_sequence_key(&key).ok_or_else(corrupt)?;
         let (first_id, count) = keys::decode_pair(&value).ok_or_else(corrupt)?;
-        let count = count.min(next_id.saturating_sub(first_id));
+        let count = count.min(next_id.saturating_since(MessageId(first_id)));
         if count > 0 {
             let (producer_id, producer_sequence) = from_producer_seq(Some(of));
             let topic_id = topic.0;

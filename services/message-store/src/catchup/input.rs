@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{CopiedTopic, LogNo};
-use trunkline_types::{Bucket, LogId, NodeId, ProducerSeq, TopicId};
+use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{self, IncarnationsEnded, Record};
 
@@ -26,7 +26,7 @@ pub(crate) enum CatchUpInput {
     /// All buckets of an incoming index copy have arrived.
     CopyEnded { group: u16, event_index: u64 },
     /// Returns the end of the trimmed range that starts at sequence `from`.
-    TrimmedUntil { from: u64, orders: OrderedRuns, reply: oneshot::Sender<u64> },
+    TrimmedUntil { from: Sequence, orders: OrderedRuns, reply: oneshot::Sender<Sequence> },
     /// Records of a closed log arrived from another store.
     CopiedRecords { copied: CopiedRecords, permit: OwnedSemaphorePermit },
 }
@@ -35,7 +35,7 @@ pub(crate) enum CatchUpInput {
 #[derive(Debug)]
 pub(crate) struct CopiedRecords {
     pub(super) log: LogId,
-    pub(super) from: u64,
+    pub(super) from: Sequence,
     pub(super) records: Vec<Record>,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct IndexPart {
     pub(super) ordered: Vec<SourceRuns>,
     pub(super) sequences: Vec<SourceSequences>,
     /// Tuples of topic, first ID and commit time in milliseconds.
-    pub(super) times: Vec<(TopicId, u64, u64)>,
+    pub(super) times: Vec<(TopicId, MessageId, u64)>,
     /// True for the last message of a complete copy.
     pub(super) done: bool,
 }
@@ -81,17 +81,17 @@ pub(super) struct SourceLog {
     /// The ordering group's number for the log, or `None` if the log is closed.
     pub(super) number: Option<u32>,
     /// The exclusive end of the sequenced records.
-    pub(super) ordered: u64,
+    pub(super) ordered: Sequence,
 }
 
 /// Consecutive ordered runs of one log, starting at sequence `from`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SourceRuns {
     pub(super) stream_number: u32,
-    pub(super) from: u64,
+    pub(super) from: Sequence,
     pub(super) runs: Vec<OrderedRun>,
     /// Maps the first sequence of each discarded run to the index of the event that discarded it.
-    pub(super) discarded_runs: BTreeMap<u64, u64>,
+    pub(super) discarded_runs: BTreeMap<Sequence, u64>,
 }
 
 /// A range of producer sequence numbers that maps to consecutive message IDs.
@@ -99,6 +99,6 @@ pub(super) struct SourceRuns {
 pub(super) struct SourceSequences {
     pub(super) topic: TopicId,
     pub(super) first: ProducerSeq,
-    pub(super) first_id: u64,
+    pub(super) first_id: MessageId,
     pub(super) count: u64,
 }

@@ -18,7 +18,7 @@ use trunkline_ports::{
 };
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::{CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE};
-use trunkline_types::{LogId, TopicId, checksum};
+use trunkline_types::{LogId, Sequence, TopicId, checksum};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::replication_service::COPY_LOG;
 use trunkline_wire::internal::{CopyLogRequest, CopyLogResponse, Record};
@@ -46,8 +46,8 @@ const PAYLOAD_POLL: Backoff = Backoff::new(Duration::from_millis(4), Duration::f
 pub(super) struct IncompleteLog {
     log: LogNo,
     name: LogId,
-    next: u64,
-    end: u64,
+    next: Sequence,
+    end: Sequence,
     /// The addresses of the other replicas, nearest first.
     sources: Vec<Arc<str>>,
 }
@@ -56,7 +56,13 @@ impl IncompleteLog {
     pub(super) fn new(store: &StoreState, log: LogNo) -> Self {
         let state = store.catalog.log(log);
         let sources = store.topology().replica_addresses(state.log_id.bucket);
-        Self { log, name: state.log_id, next: state.accepted_end(), end: state.closed.unwrap_or(1), sources }
+        Self {
+            log,
+            name: state.log_id,
+            next: state.accepted_end(),
+            end: state.closed.unwrap_or(Sequence::FIRST),
+            sources,
+        }
     }
 }
 
@@ -103,7 +109,7 @@ impl LogFetcher {
         let (sender, mut receiver) =
             timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| peer_timeout())??;
         let envelope = Some(self.ctx.envelope());
-        let request = CopyLogRequest { envelope, log: Some(log.name.into()), from: log.next };
+        let request = CopyLogRequest { envelope, log: Some(log.name.into()), from: log.next.0 };
         sender.send(&request).await.map_err(|_| peer_timeout())?;
         while log.next < log.end {
             let frame =
@@ -124,7 +130,7 @@ impl LogFetcher {
 
     /// Skips to `until`, because the source has trimmed the records before it. Fails unless this store's own
     /// index confirms the trim.
-    async fn skip_trimmed(&self, log: &mut IncompleteLog, until: u64) -> Result<(), Status> {
+    async fn skip_trimmed(&self, log: &mut IncompleteLog, until: Sequence) -> Result<(), Status> {
         let (deadline, mut backoff) = (Instant::now() + COPIED_PAYLOADS_WAIT_MAX, PAYLOAD_POLL);
         while log.next < until {
             let orders = rows::orders(&*self.storage, log.log, log.next, false).await;
@@ -153,7 +159,7 @@ impl LogFetcher {
 
 /// Checks that the records continue the log, belong to its bucket and match their checksums.
 fn validate(log: &IncompleteLog, frame: CopyLogResponse) -> Result<CopiedRecords, Malformed> {
-    let from = number(frame.from, "from")?;
+    let from = Sequence(number(frame.from, "from")?);
     let end = from.saturating_add(frame.records.len() as u64);
     let makes_progress = !frame.records.is_empty() || from > log.next;
     if from < log.next || end > log.end || !makes_progress {
@@ -176,10 +182,11 @@ pub(crate) async fn serve(
 ) -> Result<(), Status> {
     let request = first_request(&mut requests).await?;
     rpc.ctx.check_envelope(request.envelope.as_ref())?;
-    let (log, mut from) = (convert::log_id(request.log)?, number(request.from, "from")?);
+    let (log, mut from) = (convert::log_id(request.log)?, Sequence(number(request.from, "from")?));
     let Some(location) = rpc.locate(log).await? else { return Ok(()) };
-    let send = async |from, records| {
-        let sent = timeout(failure_timeout(), responses.send(&CopyLogResponse { from, records })).await;
+    let send = async |from: Sequence, records| {
+        let sent =
+            timeout(failure_timeout(), responses.send(&CopyLogResponse { from: from.0, records })).await;
         sent.map_err(|_| peer_timeout())?.map_err(|_| Status::unavailable("the stream is closed"))
     };
     while from < location.durable {
@@ -202,7 +209,7 @@ pub(crate) async fn serve(
 
 /// Returns the end of the trimmed range that starts at the unreadable record `from`. If the record is
 /// corrupt instead of trimmed, starts a repair and fails.
-async fn trimmed_end(rpc: &RpcContext, log: LogNo, from: u64) -> Result<u64, Status> {
+async fn trimmed_end(rpc: &RpcContext, log: LogNo, from: Sequence) -> Result<Sequence, Status> {
     let orders = rows::orders(&*rpc.storage, log, from, false).await.map_err(|e| cold::storage_status(&e))?;
     let next = rpc.handle.request(|reply| CatchUpInput::TrimmedUntil { from, orders, reply }).await?;
     if next == from {
@@ -222,7 +229,8 @@ mod tests {
     fn validate_requires_intact_consecutive_records() {
         let (incarnation, ordinal) = (Incarnation { counter: 1, random: 1 }, Ordinal(1));
         let name = LogId { bucket: Bucket(3), node: NodeId(1), incarnation, lane: Lane(0), ordinal };
-        let log = IncompleteLog { log: LogNo(1), name, next: 4, end: 6, sources: Vec::new() };
+        let log =
+            IncompleteLog { log: LogNo(1), name, next: Sequence(4), end: Sequence(6), sources: Vec::new() };
         let record = |bucket| {
             let body = bytes::Bytes::from_static(b"body");
             let topic_id = TopicId::new(1, Bucket(bucket)).0;

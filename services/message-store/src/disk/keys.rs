@@ -13,7 +13,8 @@ use trunkline_ordering::store::{Discarded, IndexRun, LogNo, Run, SizeChunk};
 use trunkline_ports::ColumnFamily;
 use trunkline_ports::storage::AccessPattern;
 use trunkline_types::{
-    Bucket, Incarnation, IntervalSet, Lane, LogId, NodeId, Ordinal, ProducerId, ProducerSeq, TopicId,
+    Bucket, Incarnation, IntervalSet, Lane, LogId, MessageId, NodeId, Ordinal, ProducerId, ProducerSeq,
+    Sequence, TopicId,
 };
 use trunkline_wire::Message as _;
 use trunkline_wire::internal::{ChunkedPayload, Record};
@@ -71,13 +72,18 @@ pub const COLUMN_FAMILIES: &[ColumnFamily] = &[
 ];
 
 /// Returns the key of a sequence in a log, for the column families that are keyed by both.
-pub(crate) fn record_key(log: LogNo, seq: u64) -> Bytes {
-    [&log.0.to_be_bytes()[..], &seq.to_be_bytes()].concat().into()
+pub(crate) fn record_key(log: LogNo, seq: Sequence) -> Bytes {
+    [&log.0.to_be_bytes()[..], &seq.0.to_be_bytes()].concat().into()
+}
+
+/// Returns the inclusive lower bound of a log's [`record_key`]s.
+pub(crate) fn log_start_key(log: LogNo) -> Bytes {
+    record_key(log, Sequence(0))
 }
 
 /// Returns the exclusive upper bound of a log's [`record_key`]s.
 pub(crate) fn log_end_key(log: LogNo) -> Bytes {
-    record_key(LogNo(log.0 + 1), 0)
+    log_start_key(LogNo(log.0 + 1))
 }
 
 pub(crate) fn log_key(log: LogNo) -> Bytes {
@@ -93,14 +99,14 @@ pub(crate) fn topic_key(topic: TopicId) -> Bytes {
 }
 
 /// Returns the key of a message ID in a topic.
-pub(crate) fn id_key(topic: TopicId, id: u64) -> Bytes {
-    [topic.0.to_be_bytes(), id.to_be_bytes()].concat().into()
+pub(crate) fn id_key(topic: TopicId, id: MessageId) -> Bytes {
+    [topic.0.to_be_bytes(), id.0.to_be_bytes()].concat().into()
 }
 
 /// Decodes an [`id_key`].
-pub(crate) fn decode_id_key(key: &[u8]) -> Option<(TopicId, u64)> {
+pub(crate) fn decode_id_key(key: &[u8]) -> Option<(TopicId, MessageId)> {
     let mut fields = FieldReader(key);
-    Some((TopicId(fields.u64()?), fields.u64()?))
+    Some((TopicId(fields.u64()?), MessageId(fields.u64()?)))
 }
 
 pub(crate) fn time_value(ms: u64) -> Bytes {
@@ -173,17 +179,17 @@ pub(crate) fn log_id_key(log: &LogId) -> Bytes {
     [&bucket[..], &node, &counter, &random, &[lane.0], &ordinal].concat().into()
 }
 
-pub(crate) fn closed_value(log: LogNo, end: u64) -> Bytes {
+pub(crate) fn closed_value(log: LogNo, end: Sequence) -> Bytes {
     record_key(log, end)
 }
 
-pub(crate) fn decode_closed(value: &[u8]) -> Option<(LogNo, u64)> {
+pub(crate) fn decode_closed(value: &[u8]) -> Option<(LogNo, Sequence)> {
     decode_record_key(value)
 }
 
-pub(crate) fn decode_record_key(key: &[u8]) -> Option<(LogNo, u64)> {
+pub(crate) fn decode_record_key(key: &[u8]) -> Option<(LogNo, Sequence)> {
     let mut fields = FieldReader(key);
-    Some((LogNo(fields.u32()?), fields.number()?))
+    Some((LogNo(fields.u32()?), Sequence(fields.number()?)))
 }
 
 pub(crate) fn decode_topic_key(key: &[u8]) -> Option<TopicId> {
@@ -191,21 +197,21 @@ pub(crate) fn decode_topic_key(key: &[u8]) -> Option<TopicId> {
 }
 
 pub(crate) fn index_value(run: &IndexRun) -> Bytes {
-    [&run.log.0.to_be_bytes()[..], &run.seq.to_be_bytes(), &run.count.to_be_bytes()].concat().into()
+    [&run.log.0.to_be_bytes()[..], &run.seq.0.to_be_bytes(), &run.count.to_be_bytes()].concat().into()
 }
 
 pub(crate) fn decode_index_run(key: &[u8], value: &[u8]) -> Option<IndexRun> {
     let (mut key, mut value) = (FieldReader(key.get(8..)?), FieldReader(value));
     Some(IndexRun {
-        first: key.number()?,
+        first: MessageId(key.number()?),
         log: LogNo(value.u32()?),
-        seq: value.number()?,
+        seq: Sequence(value.number()?),
         count: value.number()?,
     })
 }
 
 pub(crate) fn order_value(run: &OrderedRun) -> Bytes {
-    let mut value = [run.topic.0, run.first_id, run.count].map(u64::to_be_bytes).concat();
+    let mut value = [run.topic.0, run.first_id.0, run.count].map(u64::to_be_bytes).concat();
     if let Some(dedup_key) = run.producer_seq.filter(|_| run.is_duplicate()) {
         value.extend(dedup_key.producer.0);
         value.extend(dedup_key.sequence.to_be_bytes());
@@ -220,7 +226,7 @@ pub(crate) fn decode_ordered_run(value: &[u8]) -> Option<OrderedRun> {
         Some(producer) => Some(ProducerSeq { producer: ProducerId(producer), sequence: value.u64()? }),
         None => None,
     };
-    Some(OrderedRun { topic, first_id, count, producer_seq })
+    Some(OrderedRun { topic, first_id: MessageId(first_id), count, producer_seq })
 }
 
 pub(crate) fn pair_value(a: u64, b: u64) -> Bytes {
@@ -246,7 +252,7 @@ pub(crate) fn decode_discarded(value: &[u8]) -> Option<Discarded> {
 /// Decodes a row of [`SIZES`].
 pub(crate) fn decode_size_chunk(key: &[u8], value: &[u8]) -> Option<SizeChunk> {
     let (end, bytes) = decode_pair(value)?;
-    Some(SizeChunk { first: FieldReader(key.get(8..)?).u64()?, end, bytes })
+    Some(SizeChunk { first: MessageId(FieldReader(key.get(8..)?).u64()?), end: MessageId(end), bytes })
 }
 
 pub(crate) fn record_value(record: &Record) -> Bytes {
@@ -281,7 +287,7 @@ pub(crate) struct LogRow {
     ordinal: u32,
     pub(crate) predecessor: Option<Predecessor>,
     /// The exclusive end of the log, if it is closed.
-    pub(crate) closed: Option<u64>,
+    pub(crate) closed: Option<Sequence>,
     /// The log is closed and durable here up to its end.
     pub(crate) complete: bool,
 }
@@ -290,7 +296,7 @@ impl LogRow {
     pub(crate) fn new(
         name: LogId,
         predecessor: Option<Predecessor>,
-        closed: Option<u64>,
+        closed: Option<Sequence>,
         complete: bool,
     ) -> Self {
         let Incarnation { counter, random } = name.incarnation;
@@ -334,24 +340,27 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let run = IndexRun { first: 5, log: LogNo(1), seq: 7, count: 2 };
-        let (key, value) = (id_key(TopicId(3), 5), index_value(&run));
+        let run = IndexRun { first: MessageId(5), log: LogNo(1), seq: Sequence(7), count: 2 };
+        let (key, value) = (id_key(TopicId(3), MessageId(5)), index_value(&run));
         assert_eq!(key[..], [0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 5]);
         assert_eq!(value[..], [0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 2]);
         assert_eq!(decode_index_run(&key, &value), Some(run));
-        assert_eq!((decode_id_key(&key), decode_time(&time_value(300))), (Some((TopicId(3), 5)), Some(300)));
+        assert_eq!(
+            (decode_id_key(&key), decode_time(&time_value(300))),
+            (Some((TopicId(3), MessageId(5))), Some(300))
+        );
         assert_eq!(time_value(300)[..], [0, 0, 0, 0, 0, 0, 1, 44]);
-        assert_eq!(record_key(LogNo(1), 2)[..], [0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]);
-        assert_eq!(decode_record_key(&record_key(LogNo(9), 8)), Some((LogNo(9), 8)));
-        let order = OrderedRun { topic: TopicId(3), first_id: 5, count: 2, producer_seq: None };
+        assert_eq!(record_key(LogNo(1), Sequence(2))[..], [0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]);
+        assert_eq!(decode_record_key(&record_key(LogNo(9), Sequence(8))), Some((LogNo(9), Sequence(8))));
+        let order = OrderedRun { topic: TopicId(3), first_id: MessageId(5), count: 2, producer_seq: None };
         assert_eq!(decode_ordered_run(&order_value(&order)), Some(order));
         let discarded = Discarded { count: 2, group: 3, index: 4 };
         assert_eq!(discarded_value(&discarded)[..], [0, 0, 0, 0, 0, 0, 0, 2, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4]);
         assert_eq!(decode_discarded(&discarded_value(&discarded)), Some(discarded));
-        let counted = SizeChunk { first: 5, end: 7, bytes: 9 };
-        assert_eq!(decode_size_chunk(&id_key(TopicId(3), 5), &pair_value(7, 9)), Some(counted));
+        let counted = SizeChunk { first: MessageId(5), end: MessageId(7), bytes: 9 };
+        assert_eq!(decode_size_chunk(&id_key(TopicId(3), MessageId(5)), &pair_value(7, 9)), Some(counted));
         let dedup_key = ProducerSeq { producer: ProducerId([7; 16]), sequence: 9 };
-        let duplicates = OrderedRun { first_id: 0, producer_seq: Some(dedup_key), ..order };
+        let duplicates = OrderedRun { first_id: MessageId(0), producer_seq: Some(dedup_key), ..order };
         assert_eq!(order_value(&duplicates)[24..], [&[7; 16][..], &[0, 0, 0, 0, 0, 0, 0, 9]].concat());
         assert_eq!(decode_ordered_run(&order_value(&duplicates)), Some(duplicates));
         assert_eq!(order_value(&OrderedRun { producer_seq: Some(dedup_key), ..order }), order_value(&order));
@@ -366,15 +375,15 @@ mod tests {
         let incarnation = Incarnation { counter: 3, random: 4 };
         let name =
             LogId { bucket: Bucket(1), node: NodeId(2), incarnation, lane: Lane(0), ordinal: Ordinal(5) };
-        let predecessor = Some(Predecessor { ordinal: 4, end: 300, overtaking: true });
-        let row = LogRow::new(name, predecessor, Some(9), false);
+        let predecessor = Some(Predecessor { ordinal: 4, end: Sequence(300), overtaking: true });
+        let row = LogRow::new(name, predecessor, Some(Sequence(9)), false);
         assert_eq!(encode(&row)[..], [1, 2, 3, 4, 0, 5, 1, 4, 0xac, 2, 1, 1, 9, 0]);
         assert_eq!(decode::<LogRow>(&encode(&row)).map(|row| row.name()), Some(name));
         assert_eq!(
             log_id_key(&name)[..],
             [0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 5]
         );
-        assert_eq!(decode_closed(&closed_value(LogNo(7), 9)), Some((LogNo(7), 9)));
+        assert_eq!(decode_closed(&closed_value(LogNo(7), Sequence(9))), Some((LogNo(7), Sequence(9))));
         let plain = Run { topic: TopicId(7), count: 2, producer_seq: None };
         let producer_seq = Run { topic: TopicId(300), count: 1, producer_seq: Some(dedup_key) };
         let value = runs_value(&[plain, producer_seq]);
@@ -394,9 +403,14 @@ mod tests {
     #[test]
     fn rows_with_extreme_numbers_are_corrupt() {
         let (topic, count) = (TopicId(3), u64::MAX);
-        assert_eq!(decode_record_key(&record_key(LogNo(1), u64::MAX)), None);
+        assert_eq!(decode_record_key(&record_key(LogNo(1), Sequence::MAX)), None);
         assert_eq!(
-            decode_ordered_run(&order_value(&OrderedRun { topic, first_id: 1, count, producer_seq: None })),
+            decode_ordered_run(&order_value(&OrderedRun {
+                topic,
+                first_id: MessageId(1),
+                count,
+                producer_seq: None
+            })),
             None
         );
         assert_eq!(decode_runs(&runs_value(&[Run { topic, count, producer_seq: None }; 2])), None);

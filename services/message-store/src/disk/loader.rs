@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use trunkline_ordering::store::{Discarded, DurableEnds, IndexRun, LogNo, PurgePlan, Run, SizeChunk};
 use trunkline_ports::{ScanLimit, Storage, StorageError};
-use trunkline_types::{NodeId, TopicId};
+use trunkline_types::{MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::internal::Record;
 
 use crate::disk::keys::{self, PayloadNo};
@@ -32,14 +32,14 @@ pub(crate) struct PurgePage {
     /// There are no index runs after `runs`.
     pub(crate) is_last: bool,
     /// The first ID of the commit time row that covers the first run. Earlier time rows can be deleted.
-    pub(crate) times_from: u64,
+    pub(crate) times_from: MessageId,
     pub(crate) payloads: PayloadNumbers,
 }
 
 /// One page of discarded runs to purge.
 #[derive(Debug)]
 pub(crate) struct DiscardedPage {
-    pub(crate) discarded_runs: Vec<(LogNo, u64, Discarded)>,
+    pub(crate) discarded_runs: Vec<(LogNo, Sequence, Discarded)>,
     pub(crate) payloads: PayloadNumbers,
     /// The logs' durable ends when the read started.
     pub(crate) written: DurableEnds,
@@ -48,7 +48,7 @@ pub(crate) struct DiscardedPage {
 }
 
 /// The large payloads of records to purge, by log and sequence.
-pub(crate) type PayloadNumbers = BTreeMap<(LogNo, u64), PayloadNo>;
+pub(crate) type PayloadNumbers = BTreeMap<(LogNo, Sequence), PayloadNo>;
 
 /// A position in a log that is read from disk for the follower `node`, on its connection `stream`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub(crate) struct FollowerRead {
     pub(crate) node: NodeId,
     pub(crate) stream: u64,
     pub(crate) log: LogNo,
-    pub(crate) from: u64,
+    pub(crate) from: Sequence,
 }
 
 /// The result of a background read.
@@ -70,7 +70,7 @@ pub(crate) enum LoadResult {
     /// A log's runs with their first sequences, which the catalog requested.
     Runs {
         log: LogNo,
-        runs: Vec<(u64, Run)>,
+        runs: Vec<(Sequence, Run)>,
     },
     /// Records for a follower's catch-up. `damaged` means that the next record is missing or corrupt.
     Records {
@@ -93,7 +93,7 @@ pub(crate) enum LoadResult {
     /// The sizes of a topic's messages, starting at ID `from`.
     Sizes {
         topic: TopicId,
-        from: u64,
+        from: MessageId,
         bytes: Vec<u64>,
     },
     Failed(StorageError),
@@ -106,11 +106,11 @@ pub(crate) enum LoadPurpose {
     /// the rows in the meantime.
     Prefix { index_version: u64 },
     /// To verify a source's claim that the records below `until` are trimmed.
-    Skip { until: u64 },
+    Skip { until: Sequence },
     /// To check whether a missing record that a follower needs is trimmed.
     Serve(FollowerRead),
     /// To check whether a record whose payload could not be fetched is trimmed.
-    Payload { seq: u64 },
+    Payload { seq: Sequence },
 }
 
 /// The background reads that are in flight or queued.
@@ -145,22 +145,22 @@ impl Loader {
     }
 
     /// Reads a topic's index runs, starting with the run that contains `from`.
-    pub(crate) fn index(&mut self, topic: TopicId, from: u64) {
+    pub(crate) fn index(&mut self, topic: TopicId, from: MessageId) {
         let storage = self.storage.clone();
         self.push(async move {
-            let runs = rows::index_runs(&*storage, topic, from, u64::MAX, ROWS_MAX).await?;
+            let runs = rows::index_runs(&*storage, topic, from, MessageId::MAX, ROWS_MAX).await?;
             Ok(LoadResult::Index { topic, runs })
         });
     }
 
     /// Reads the topics and producers of a log's records, starting at `from`.
-    pub(crate) fn runs(&mut self, log: LogNo, from: u64) {
+    pub(crate) fn runs(&mut self, log: LogNo, from: Sequence) {
         let storage = self.storage.clone();
         self.push(async move {
             let before = storage
                 .scan_reverse(
                     keys::RUNS,
-                    keys::record_key(log, 0),
+                    keys::log_start_key(log),
                     keys::record_key(log, from),
                     ScanLimit::rows(1),
                 )
@@ -181,7 +181,7 @@ impl Loader {
     }
 
     /// Reads up to about `bytes` of the records below `until`, for a follower.
-    pub(crate) fn records(&mut self, read: FollowerRead, until: u64, bytes: usize) {
+    pub(crate) fn records(&mut self, read: FollowerRead, until: Sequence, bytes: usize) {
         let storage = self.storage.clone();
         self.push(async move {
             let limit = ScanLimit { rows: ROWS_MAX, bytes };
@@ -194,9 +194,10 @@ impl Loader {
     pub(crate) fn purge_page(&mut self, purge: PurgePlan) {
         let (storage, topic, from) = (self.storage.clone(), purge.topic, purge.from);
         self.push(async move {
-            let runs = rows::index_runs(&*storage, topic, from, u64::MAX, ROWS_MAX).await?;
+            let runs = rows::index_runs(&*storage, topic, from, MessageId::MAX, ROWS_MAX).await?;
             let is_last = runs.len() < ROWS_MAX - 1;
-            let times_from = rows::commit_time(&*storage, topic, from).await?.map_or(0, |(first, _)| first);
+            let times_from =
+                rows::commit_time(&*storage, topic, from).await?.map_or(MessageId(0), |(first, _)| first);
             let ranges = runs.iter().map(|run| (run.log, run.seq..run.seq + run.count));
             let payloads = payload_numbers(&*storage, ranges).await?;
             Ok(LoadResult::PurgePage(PurgePage { purge, runs, is_last, times_from, payloads }))
@@ -227,7 +228,7 @@ impl Loader {
     }
 
     /// Reads a log's ordered runs, starting at `from`.
-    pub(crate) fn orders(&mut self, log: LogNo, from: u64, purpose: LoadPurpose) {
+    pub(crate) fn orders(&mut self, log: LogNo, from: Sequence, purpose: LoadPurpose) {
         let storage = self.storage.clone();
         self.push(async move {
             let orders =
@@ -240,7 +241,7 @@ impl Loader {
     pub(crate) fn size_chunks(&mut self, topic: TopicId) {
         let storage = self.storage.clone();
         self.push(async move {
-            let (from, to) = (keys::id_key(topic, 0), keys::id_key(topic, u64::MAX));
+            let (from, to) = (keys::id_key(topic, MessageId(0)), keys::id_key(topic, MessageId::MAX));
             let rows = storage.scan(keys::SIZES, from, to, ScanLimit::rows(usize::MAX)).await?;
             let chunks =
                 rows.iter().map(|(key, value)| keys::decode_size_chunk(key, value)).collect::<Option<_>>();
@@ -250,7 +251,7 @@ impl Loader {
 
     /// Reads the sizes of a prefix of the messages `from..until`. An unreadable message counts as 0 bytes, so
     /// that it does not block the count.
-    pub(crate) fn sizes(&mut self, topic: TopicId, from: u64, until: u64) {
+    pub(crate) fn sizes(&mut self, topic: TopicId, from: MessageId, until: MessageId) {
         let storage = self.storage.clone();
         self.push(async move {
             let (mut bytes, mut next) = (Vec::new(), from);
@@ -287,7 +288,7 @@ impl Loader {
 
 async fn payload_numbers(
     storage: &dyn Storage,
-    ranges: impl Iterator<Item = (LogNo, Range<u64>)>,
+    ranges: impl Iterator<Item = (LogNo, Range<Sequence>)>,
 ) -> Result<PayloadNumbers, StorageError> {
     let mut payloads = PayloadNumbers::new();
     for (log, ranges) in ranges {

@@ -12,6 +12,8 @@ use trunkline_ports::storage::Row;
 use trunkline_ports::{Batch, ScanLimit, Storage, StorageError};
 use trunkline_wire::internal::ChunkedPayload;
 
+use trunkline_types::Sequence;
+
 use crate::disk::keys::{self, PayloadNo};
 use crate::disk::rows;
 
@@ -27,7 +29,7 @@ pub(crate) struct PayloadRef {
 pub(crate) async fn find_for_record(
     storage: &dyn Storage,
     log: LogNo,
-    seq: u64,
+    seq: Sequence,
 ) -> Result<Option<PayloadRef>, StorageError> {
     let Some(row) = storage.get(keys::PAYLOADS, keys::record_key(log, seq)).await? else { return Ok(None) };
     let (number, descriptor) = keys::decode_payload(&row).ok_or_else(|| rows::corrupt("payloads"))?;
@@ -56,8 +58,8 @@ pub(crate) fn drop_pending(batch: &mut Batch, payload: PayloadNo) {
 pub(crate) async fn find_in_range(
     storage: &dyn Storage,
     log: LogNo,
-    seqs: Range<u64>,
-) -> Result<Vec<(u64, PayloadRef)>, StorageError> {
+    seqs: Range<Sequence>,
+) -> Result<Vec<(Sequence, PayloadRef)>, StorageError> {
     let (from, to) = (keys::record_key(log, seqs.start), keys::record_key(log, seqs.end));
     let rows = storage.scan(keys::PAYLOADS, from, to, ScanLimit::rows(usize::MAX)).await?;
     let payload = |(key, value): &Row| {
@@ -65,12 +67,12 @@ pub(crate) async fn find_in_range(
             keys::decode_record_key(key).zip(keys::decode_payload(value))?;
         Some((seq, PayloadRef { number, descriptor: Arc::new(descriptor) }))
     };
-    let payloads: Option<Vec<(u64, PayloadRef)>> = rows.iter().map(payload).collect();
+    let payloads: Option<Vec<(Sequence, PayloadRef)>> = rows.iter().map(payload).collect();
     payloads.ok_or_else(|| rows::corrupt("payloads"))
 }
 
 /// Deletes the payload of a record. `batch` must also delete the record.
-pub(crate) fn drop_with_record(batch: &mut Batch, log: LogNo, seq: u64, payload: PayloadNo) {
+pub(crate) fn drop_with_record(batch: &mut Batch, log: LogNo, seq: Sequence, payload: PayloadNo) {
     drop_chunks(batch, payload);
     batch.delete(keys::PAYLOADS, keys::record_key(log, seq));
 }

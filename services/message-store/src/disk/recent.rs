@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use trunkline_ordering::store::LogNo;
-use trunkline_types::TopicId;
+use trunkline_types::{Sequence, TopicId};
 use trunkline_wire::internal::Record;
 
 use crate::disk::keys;
@@ -21,7 +21,7 @@ const UNIT_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug, Default)]
 struct LogCache {
     /// The sequence of the first record.
-    base: u64,
+    base: Sequence,
     records: VecDeque<Record>,
 }
 
@@ -30,7 +30,7 @@ struct LogCache {
 struct EvictionUnit {
     log: LogNo,
     /// The exclusive end sequence.
-    end: u64,
+    end: Sequence,
     bytes: usize,
     /// When the first record was added.
     added_at: Duration,
@@ -65,7 +65,7 @@ impl RecentRecords {
     ///
     /// The cached copy shares that encoding's buffer. `record` itself points into a receive buffer, and
     /// caching it would keep the whole buffer alive without accounting for it.
-    pub(crate) fn push(&mut self, log: LogNo, seq: u64, record: &Record, now: Duration) -> Bytes {
+    pub(crate) fn push(&mut self, log: LogNo, seq: Sequence, record: &Record, now: Duration) -> Bytes {
         let value = keys::record_value(record);
         let record = keys::decode_record(value.clone()).expect("it has just been encoded");
         let bytes = value.len() + RECORD_OVERHEAD_BYTES;
@@ -88,23 +88,23 @@ impl RecentRecords {
         value
     }
 
-    pub(crate) fn get(&self, log: LogNo, seq: u64) -> Option<&Record> {
+    pub(crate) fn get(&self, log: LogNo, seq: Sequence) -> Option<&Record> {
         let cache = self.logs.get(&log)?;
-        let at = usize::try_from(seq.checked_sub(cache.base)?).ok()?;
+        let at = usize::try_from(seq.0.checked_sub(cache.base.0)?).ok()?;
         cache.records.get(at)
     }
 
     /// Removes a log's records from the sequence `end` on.
-    pub(crate) fn drop_from(&mut self, log: LogNo, end: u64) {
+    pub(crate) fn drop_from(&mut self, log: LogNo, end: Sequence) {
         if let Some(cache) = self.logs.get_mut(&log) {
-            let keep = end.saturating_sub(cache.base);
+            let keep = end.saturating_since(cache.base);
             cache.records.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
         }
     }
 
     /// Evicts the oldest durable records until the cache is within its limit. Returns the topics of the
     /// evicted records.
-    pub(crate) fn evict(&mut self, durable: impl Fn(LogNo) -> u64) -> Vec<TopicId> {
+    pub(crate) fn evict(&mut self, durable: impl Fn(LogNo) -> Sequence) -> Vec<TopicId> {
         let mut topics = Vec::new();
         while self.bytes > self.max_bytes {
             let Some(unit) = self.units.front().filter(|unit| durable(unit.log) >= unit.end) else {
@@ -143,9 +143,9 @@ mod tests {
         let buffer = Bytes::from(vec![7; 64 << 10]);
         let received = Record { producer_id: buffer.slice(..16), body: buffer.slice(16..100), ..record(0) };
         let mut recent = RecentRecords::new(1 << 20);
-        let value = recent.push(LogNo(1), 1, &received, Duration::ZERO);
+        let value = recent.push(LogNo(1), Sequence(1), &received, Duration::ZERO);
         assert_eq!(
-            (recent.get(LogNo(1), 1), keys::decode_record(value).as_ref()),
+            (recent.get(LogNo(1), Sequence(1)), keys::decode_record(value).as_ref()),
             (Some(&received), Some(&received))
         );
         drop(received);
@@ -156,21 +156,21 @@ mod tests {
     fn evicts_oldest_durable_records_first() {
         let mut recent = RecentRecords::new(3 * (100 << 10));
         for seq in 1..=4 {
-            recent.push(LogNo(1), seq, &record(100 << 10), Duration::from_secs(seq));
-            recent.push(LogNo(2), seq + 10, &record(10), Duration::from_secs(seq));
+            recent.push(LogNo(1), Sequence(seq), &record(100 << 10), Duration::from_secs(seq));
+            recent.push(LogNo(2), Sequence(seq + 10), &record(10), Duration::from_secs(seq));
         }
-        assert_eq!(recent.evict(|_| 1), []);
+        assert_eq!(recent.evict(|_| Sequence(1)), []);
         assert_eq!(recent.oldest_added_at(), Some(Duration::from_secs(1)));
-        assert!(recent.get(LogNo(1), 1).is_some(), "not on disk");
-        assert_eq!(recent.evict(|_| 99), [TopicId(1)]);
-        assert!(recent.get(LogNo(1), 1).is_none() && recent.get(LogNo(1), 2).is_none());
+        assert!(recent.get(LogNo(1), Sequence(1)).is_some(), "not on disk");
+        assert_eq!(recent.evict(|_| Sequence(99)), [TopicId(1)]);
+        assert!(recent.get(LogNo(1), Sequence(1)).is_none() && recent.get(LogNo(1), Sequence(2)).is_none());
         assert!(recent.oldest_added_at() > Some(Duration::from_secs(1)));
-        assert_eq!(recent.get(LogNo(1), 4).map(|record| record.body.len()), Some(100 << 10));
-        assert_eq!(recent.get(LogNo(2), 14).map(|record| record.body.len()), Some(10));
-        recent.drop_from(LogNo(2), 14);
-        assert!(recent.get(LogNo(2), 14).is_none());
-        recent.push(LogNo(3), 1, &record(4 * (100 << 10)), Duration::from_secs(9));
-        recent.evict(|_| 99);
+        assert_eq!(recent.get(LogNo(1), Sequence(4)).map(|record| record.body.len()), Some(100 << 10));
+        assert_eq!(recent.get(LogNo(2), Sequence(14)).map(|record| record.body.len()), Some(10));
+        recent.drop_from(LogNo(2), Sequence(14));
+        assert!(recent.get(LogNo(2), Sequence(14)).is_none());
+        recent.push(LogNo(3), Sequence(1), &record(4 * (100 << 10)), Duration::from_secs(9));
+        recent.evict(|_| Sequence(99));
         assert!((recent.logs.is_empty(), recent.bytes()) == (true, 0), "an evicted log leaves no state");
     }
 }

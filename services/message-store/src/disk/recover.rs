@@ -7,7 +7,7 @@ use bytes::Bytes;
 use trunkline_ordering::store::{Catalog, CatalogEffect, LogNo};
 use trunkline_ports::{Batch, ScanLimit, Storage};
 use trunkline_replication::IncarnationTracker;
-use trunkline_types::{Incarnation, Lane, NodeId};
+use trunkline_types::{Incarnation, Lane, MessageId, NodeId, Sequence};
 use trunkline_wire::internal::AppliedHash;
 
 use crate::disk::keys::{self, LogRow, Meta, PayloadNo, PeerProgress, TopicRow};
@@ -37,7 +37,7 @@ pub(crate) struct Recovered {
 
 /// The payloads of durable records that are not sequenced yet, by log and sequence. They must be deleted if
 /// their log is closed before them.
-pub(crate) type UnsequencedPayloads = BTreeMap<(LogNo, u64), PayloadNo>;
+pub(crate) type UnsequencedPayloads = BTreeMap<(LogNo, Sequence), PayloadNo>;
 
 /// Loads the store's state, and deletes payloads that have no record.
 pub(crate) async fn recover(
@@ -55,22 +55,26 @@ pub(crate) async fn recover(
     let mut rows = RowScanner::new(keys::META);
     while let Some((key, value)) = rows.next(storage).await? {
         match keys::decode_meta(&key, &value) {
-            Some(Meta::EventIndex { group, index }) => catalog.recover_group(group, index),
-            Some(Meta::Number { log: Some(log), .. }) if catalog.get(log).is_none() => {
+            Some(Meta::EventIndex { group, index }) => catalog.groups_mut().recover_event_index(group, index),
+            Some(Meta::Number { log: Some(log), .. }) if catalog.logs().get(log).is_none() => {
                 return Err(StartError::Corrupt("meta"));
             }
-            Some(Meta::Number { group, number, log }) => catalog.recover_number(group, number, log),
+            Some(Meta::Number { group, number, log }) => {
+                catalog.logs_mut().recover_number(group, number, log)
+            }
             Some(Meta::IncarnationsEnded { group, node, counter }) => {
-                catalog.recover_ended_incarnations(group, node, counter)
+                catalog.logs_mut().recover_ended_incarnations(group, node, counter)
             }
             Some(Meta::Seen { node, incarnation }) => incarnations.observe(node, incarnation),
             Some(Meta::PendingPayload(payload)) => payloads::drop_pending(&mut orphans, payload),
             Some(Meta::Copying { group, upto }) => drop(copying.insert(group, upto)),
-            Some(Meta::Everywhere { group, index }) => catalog.recover_durable_everywhere(group, index),
+            Some(Meta::Everywhere { group, index }) => {
+                catalog.groups_mut().recover_durable_everywhere(group, index)
+            }
             Some(Meta::Checkpoint { group, applied }) => drop(checkpoints.insert(group, applied)),
             Some(Meta::Diverged { group }) => diverged.push(group),
             Some(Meta::PeerProgress { node, progress: PeerProgress { counter, log, end } }) => {
-                if let Some(peer) = layout.topology.peer(node).filter(|_| catalog.get(log).is_some()) {
+                if let Some(peer) = layout.topology.peer(node).filter(|_| catalog.logs().get(log).is_some()) {
                     catalog.log_mut(log).record_store_ack(node, counter, peer.datacenter, end);
                 }
             }
@@ -83,32 +87,32 @@ pub(crate) async fn recover(
         let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("topics"))?;
         let row: TopicRow = keys::decode(&value).ok_or(StartError::Corrupt("topics"))?;
         if row.purged {
-            catalog.recover_purged_topic(id);
+            catalog.topics_mut().recover_purged_topic(id);
         } else {
-            catalog.recover_topic(id, row.name, row.options, row.deleted_at);
+            catalog.topics_mut().recover_topic(id, row.name, row.options, row.deleted_at);
         }
     }
     let mut rows = RowScanner::new(keys::MARKS);
     while let Some((key, value)) = rows.next(storage).await? {
         let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("marks"))?;
         let (next, readable) = keys::decode_pair(&value).ok_or(StartError::Corrupt("marks"))?;
-        catalog.recover_watermark(id, next, readable);
+        catalog.topics_mut().recover_watermark(id, MessageId(next), MessageId(readable));
     }
     let mut rows = RowScanner::new(keys::TRIMS);
     while let Some((key, value)) = rows.next(storage).await? {
         let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("trims"))?;
         let (trimmed, purged) = keys::decode_pair(&value).ok_or(StartError::Corrupt("trims"))?;
-        catalog.recover_trim(id, trimmed, purged);
+        catalog.topics_mut().recover_trim(id, MessageId(trimmed), MessageId(purged));
     }
     let mut rows = RowScanner::new(keys::PRODUCERS);
     while let Some((key, value)) = rows.next(storage).await? {
         let (topic, producer) = keys::decode_producer_key(&key).ok_or(StartError::Corrupt("producers"))?;
         let sequences = keys::decode_ranges(&value).ok_or(StartError::Corrupt("producers"))?;
-        catalog.recover_producer(topic, producer, sequences);
+        catalog.producers_mut().recover(topic, producer, sequences);
     }
     let mut effects = Vec::new();
     catalog.recovered(&mut effects);
-    for log in catalog.all_open_logs().map(|log| catalog.log(log).log_id) {
+    for log in catalog.logs().all_open().map(|log| catalog.log(log).log_id) {
         incarnations.observe(log.node, log.incarnation);
     }
     // A payload without a record was never acknowledged, and its transfer will not resume.
@@ -124,7 +128,7 @@ async fn recover_unsequenced(
     catalog: &Catalog,
 ) -> Result<UnsequencedPayloads, StartError> {
     let mut unsequenced = UnsequencedPayloads::new();
-    let logs = catalog.all_open_logs().map(|log| (log, catalog.log(log)));
+    let logs = catalog.logs().all_open().map(|log| (log, catalog.log(log)));
     for (log, state) in logs.filter(|(_, state)| state.log_id.lane == Lane::LARGE) {
         let mut from = state.ordered_end();
         loop {
@@ -180,32 +184,32 @@ async fn recover_logs(
         }
         expected += 1;
         if row.complete {
-            catalog.recover_closed(&name);
+            catalog.logs_mut().recover_closed(&name);
             continue;
         }
         let (durable, ordered) = (durable_end(storage, log_no).await?, ordered_end(storage, log_no).await?);
-        catalog.recover_log(name, row.predecessor, row.closed, durable, ordered);
+        catalog.logs_mut().recover_log(name, row.predecessor, row.closed, durable, ordered);
     }
     Ok(())
 }
 
 /// Returns a log's durable end according to its runs. The records themselves may be unreadable; they are
 /// repaired when they are read.
-async fn durable_end(storage: &dyn Storage, log: LogNo) -> Result<u64, StartError> {
+async fn durable_end(storage: &dyn Storage, log: LogNo) -> Result<Sequence, StartError> {
     let last = storage
-        .scan_reverse(keys::RUNS, keys::record_key(log, 0), keys::log_end_key(log), ScanLimit::rows(1))
+        .scan_reverse(keys::RUNS, keys::log_start_key(log), keys::log_end_key(log), ScanLimit::rows(1))
         .await?;
-    let Some((key, value)) = last.first() else { return Ok(1) };
+    let Some((key, value)) = last.first() else { return Ok(Sequence::FIRST) };
     let (_, seq) = keys::decode_record_key(key).ok_or(StartError::Corrupt("runs"))?;
     let runs = keys::decode_runs(value).ok_or(StartError::Corrupt("runs"))?;
     Ok(seq + runs.iter().map(|run| run.count).sum::<u64>())
 }
 
-async fn ordered_end(storage: &dyn Storage, log: LogNo) -> Result<u64, StartError> {
+async fn ordered_end(storage: &dyn Storage, log: LogNo) -> Result<Sequence, StartError> {
     let last = storage
-        .scan_reverse(keys::ORDERS, keys::record_key(log, 0), keys::log_end_key(log), ScanLimit::rows(1))
+        .scan_reverse(keys::ORDERS, keys::log_start_key(log), keys::log_end_key(log), ScanLimit::rows(1))
         .await?;
-    let Some((key, value)) = last.first() else { return Ok(1) };
+    let Some((key, value)) = last.first() else { return Ok(Sequence::FIRST) };
     let (_, seq) = keys::decode_record_key(key).ok_or(StartError::Corrupt("orders"))?;
     let run = keys::decode_ordered_run(value).ok_or(StartError::Corrupt("orders"))?;
     Ok(seq + run.count)

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{Discarded, IndexRun, LogNo};
 use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, Storage, StorageError};
-use trunkline_types::{TopicId, checksum};
+use trunkline_types::{MessageId, Sequence, TopicId, checksum};
 use trunkline_wire::internal::Record;
 
 use crate::disk::keys;
@@ -21,11 +21,11 @@ pub(crate) const PAGE_LIMIT: ScanLimit = ScanLimit::rows(4_096);
 #[derive(Debug, Default)]
 pub(crate) struct OrderedRuns {
     /// Consecutive runs with their first sequences.
-    pub(crate) runs: Vec<(u64, OrderedRun)>,
+    pub(crate) runs: Vec<(Sequence, OrderedRun)>,
     /// Discarded runs that have not been purged, by first sequence.
-    pub(crate) discarded_runs: BTreeMap<u64, Discarded>,
+    pub(crate) discarded_runs: BTreeMap<Sequence, Discarded>,
     /// The first sequences of the log's oldest remaining write batches, in ascending order.
-    pub(crate) writes: Vec<u64>,
+    pub(crate) writes: Vec<Sequence>,
 }
 
 /// Reads one page of a log's ordered runs, starting with the run that contains `from`. With `with_writes`,
@@ -33,10 +33,10 @@ pub(crate) struct OrderedRuns {
 pub(crate) async fn orders(
     storage: &dyn Storage,
     log: LogNo,
-    from: u64,
+    from: Sequence,
     with_writes: bool,
 ) -> Result<OrderedRuns, StorageError> {
-    let (begin, end) = (keys::record_key(log, 0), keys::log_end_key(log));
+    let (begin, end) = (keys::log_start_key(log), keys::log_end_key(log));
     let after = keys::record_key(log, from.saturating_add(1));
     let mut rows =
         storage.scan_reverse(keys::ORDERS, begin.clone(), after.clone(), ScanLimit::rows(1)).await?;
@@ -44,9 +44,9 @@ pub(crate) async fn orders(
     let run = |(key, value): &(Bytes, Bytes)| {
         Some((keys::decode_record_key(key)?.1, keys::decode_ordered_run(value)?))
     };
-    let runs: Option<Vec<(u64, OrderedRun)>> = rows.iter().map(run).collect();
+    let runs: Option<Vec<(Sequence, OrderedRun)>> = rows.iter().map(run).collect();
     let runs = runs.ok_or_else(|| corrupt("orders"))?;
-    let Some(until) = runs.last().map(|(seq, run)| seq + run.count) else {
+    let Some(until) = runs.last().map(|(seq, run)| *seq + run.count) else {
         return Ok(OrderedRuns::default());
     };
     let until = keys::record_key(log, until);
@@ -74,11 +74,11 @@ pub(crate) fn corrupt(family: &str) -> StorageError {
 pub(crate) async fn index_runs(
     storage: &dyn Storage,
     topic: TopicId,
-    from: u64,
-    until: u64,
+    from: MessageId,
+    until: MessageId,
     max: usize,
 ) -> Result<Vec<IndexRun>, StorageError> {
-    let first = (keys::id_key(topic, 0), keys::id_key(topic, from.saturating_add(1)));
+    let first = (keys::id_key(topic, MessageId(0)), keys::id_key(topic, from.saturating_add(1)));
     let mut rows = storage.scan_reverse(keys::INDEX, first.0, first.1.clone(), ScanLimit::rows(1)).await?;
     if max > 1 {
         let end = keys::id_key(topic, until);
@@ -94,8 +94,8 @@ pub(crate) async fn index_runs(
 pub(crate) async fn records(
     storage: &dyn Storage,
     log: LogNo,
-    from: u64,
-    until: u64,
+    from: Sequence,
+    until: Sequence,
     limit: ScanLimit,
 ) -> Result<(Vec<Record>, bool), StorageError> {
     let rows = match storage
@@ -107,7 +107,7 @@ pub(crate) async fn records(
         rows => rows?,
     };
     let mut records = Vec::with_capacity(rows.len());
-    for (seq, (key, value)) in (from..until).zip(rows) {
+    for (seq, (key, value)) in from.up_to(until).zip(rows) {
         match decode_intact(value).filter(|_| keys::decode_record_key(&key) == Some((log, seq))) {
             Some(record) => records.push(record),
             None => return Ok((records, true)),
@@ -122,10 +122,10 @@ pub(crate) async fn records(
 /// so the result is empty if the first one is corrupt.
 pub(crate) async fn replay(
     storage: &dyn Storage,
-    runs: &[(LogNo, Range<u64>)],
+    runs: &[(LogNo, Range<Sequence>)],
     limit: ScanLimit,
 ) -> Result<Vec<Record>, StorageError> {
-    let part = |(log, seqs): &(LogNo, Range<u64>)| KeyRange {
+    let part = |(log, seqs): &(LogNo, Range<Sequence>)| KeyRange {
         from: keys::record_key(*log, seqs.start),
         to: keys::record_key(*log, seqs.end),
         rows: usize::try_from(seqs.end - seqs.start).unwrap_or(usize::MAX),
@@ -138,9 +138,10 @@ pub(crate) async fn replay(
         }
         rows => rows?,
     };
-    let ranges = runs.iter().flat_map(|(log, seqs)| seqs.clone().map(|seq| (*log, seq)));
-    let is_next =
-        |(place, (key, _)): &((LogNo, u64), (Bytes, Bytes))| keys::decode_record_key(key) == Some(*place);
+    let ranges = runs.iter().flat_map(|(log, seqs)| seqs.start.up_to(seqs.end).map(|seq| (*log, seq)));
+    let is_next = |(place, (key, _)): &((LogNo, Sequence), (Bytes, Bytes))| {
+        keys::decode_record_key(key) == Some(*place)
+    };
     let next = ranges.zip(rows).take_while(is_next);
     Ok(next.map_while(|(_, (_, value))| decode_intact(value)).collect())
 }
@@ -148,11 +149,11 @@ pub(crate) async fn replay(
 async fn read_individually(
     storage: &dyn Storage,
     log: LogNo,
-    range: Range<u64>,
+    range: Range<Sequence>,
     limit: ScanLimit,
 ) -> Result<(Vec<Record>, bool), StorageError> {
     let (mut records, mut bytes) = (Vec::new(), 0);
-    for seq in range.take(limit.rows) {
+    for seq in range.start.up_to(range.end).take(limit.rows) {
         let value = match storage.get(keys::RECORDS, keys::record_key(log, seq)).await {
             Err(StorageError::Corrupt(_)) => None,
             value => value?,
@@ -176,7 +177,7 @@ fn decode_intact(value: Bytes) -> Option<Record> {
 pub(crate) async fn read_intact(
     storage: &dyn Storage,
     log: LogNo,
-    seq: u64,
+    seq: Sequence,
 ) -> Result<Option<Record>, StorageError> {
     let (records, _) = records(storage, log, seq, seq + 1, ScanLimit::rows(1)).await?;
     Ok(records.into_iter().next())
@@ -186,9 +187,9 @@ pub(crate) async fn read_intact(
 pub(crate) async fn commit_time(
     storage: &dyn Storage,
     topic: TopicId,
-    id: u64,
-) -> Result<Option<(u64, u64)>, StorageError> {
-    let (from, to) = (keys::id_key(topic, 0), keys::id_key(topic, id.saturating_add(1)));
+    id: MessageId,
+) -> Result<Option<(MessageId, u64)>, StorageError> {
+    let (from, to) = (keys::id_key(topic, MessageId(0)), keys::id_key(topic, id.saturating_add(1)));
     let rows = storage.scan_reverse(keys::TIMES, from, to, ScanLimit::rows(1)).await?;
     let row = |(key, value): &(Bytes, Bytes)| {
         let (_, first) = keys::decode_id_key(key).ok_or_else(|| corrupt("times"))?;

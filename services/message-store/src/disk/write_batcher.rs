@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use trunkline_ordering::store::{Catalog, LogNo, RowWrite, Run, StagedChange, TRIMMED_TOPIC};
 use trunkline_ports::{Batch, Storage, StorageError};
 use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
-use trunkline_types::{Incarnation, LogId, NodeId, ProducerId, ProducerSeq, TopicId};
+use trunkline_types::{Incarnation, LogId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::internal::{AppliedHash, Record};
 
 use crate::disk::keys::{self, PayloadNo, PeerProgress};
@@ -36,7 +36,7 @@ const ROWS_LINGER: Duration = Duration::from_millis(40);
 #[derive(Default)]
 pub(crate) struct BatchCompletion {
     /// The new durable end (exclusive) of each log that has records in the batch.
-    pub(crate) ends: BTreeMap<LogNo, u64>,
+    pub(crate) ends: BTreeMap<LogNo, Sequence>,
     /// Catalog changes that take effect once the batch is durable.
     pub(crate) settled: Vec<StagedChange>,
     /// Callbacks that wait for all earlier writes to be durable.
@@ -59,7 +59,7 @@ struct OpenBatch {
     batch: Batch,
     completion: BatchCompletion,
     /// The first sequence and the runs of each log's records in this batch.
-    runs: BTreeMap<LogNo, (u64, Vec<Run>)>,
+    runs: BTreeMap<LogNo, (Sequence, Vec<Run>)>,
     /// Topics whose next ID or watermark must be saved.
     marks: BTreeSet<TopicId>,
     /// Producers whose sequence ranges must be saved.
@@ -111,7 +111,7 @@ impl WriteBatcher {
 
     /// Adds an accepted record. `value` is encoded by [`keys::record_value`], `run` describes its topic and
     /// producer, and `is_local` is true if it was pushed in this datacenter.
-    pub(crate) fn add_record(&mut self, log: LogNo, seq: u64, value: Bytes, run: Run, is_local: bool) {
+    pub(crate) fn add_record(&mut self, log: LogNo, seq: Sequence, value: Bytes, run: Run, is_local: bool) {
         let open = &mut self.open;
         open.urgent |= is_local;
         open.has_remote_records |= !is_local;
@@ -129,7 +129,7 @@ impl WriteBatcher {
     pub(crate) fn rewrite(
         &mut self,
         log: LogNo,
-        seq: u64,
+        seq: Sequence,
         record: &Record,
         waiter: (LogId, oneshot::Sender<()>),
     ) {
@@ -141,7 +141,7 @@ impl WriteBatcher {
     }
 
     /// Links a fully stored payload to its record, and removes the payload's pending marker.
-    pub(crate) fn link_payload(&mut self, log: LogNo, seq: u64, payload_ref: &PayloadRef) {
+    pub(crate) fn link_payload(&mut self, log: LogNo, seq: Sequence, payload_ref: &PayloadRef) {
         let batch = &mut self.open.batch;
         batch.put(
             keys::PAYLOADS,
@@ -264,7 +264,7 @@ impl WriteBatcher {
             }
             RowWrite::Trim(id) => {
                 if let Some(topic) = catalog.topic(id) {
-                    let value = keys::pair_value(topic.earliest(), topic.purged_below);
+                    let value = keys::pair_value(topic.earliest().0, topic.purged_below.0);
                     batch.put(keys::TRIMS, keys::topic_key(id), value);
                 }
             }
@@ -278,7 +278,7 @@ impl WriteBatcher {
                 batch.put(
                     keys::SEQUENCES,
                     keys::sequence_key(topic, &first),
-                    keys::pair_value(first_id, count),
+                    keys::pair_value(first_id.0, count),
                 );
             }
             RowWrite::Producer { topic, producer } => drop(self.open.producers.insert((topic, producer))),
@@ -307,7 +307,7 @@ impl WriteBatcher {
 
     /// Records that the sequences `from..to` of a log were skipped, because they were trimmed before they
     /// were replicated here.
-    pub(crate) fn add_skipped(&mut self, log: LogNo, from: u64, to: u64) {
+    pub(crate) fn add_skipped(&mut self, log: LogNo, from: Sequence, to: Sequence) {
         let open = &mut self.open;
         open.has_remote_records = true;
         open.completion.ends.insert(log, to);
@@ -362,7 +362,7 @@ impl WriteBatcher {
         }
         for id in marks {
             if let Some(topic) = catalog.topic(id) {
-                let value = keys::pair_value(topic.staged_next, topic.watermark() + 1);
+                let value = keys::pair_value(topic.staged_next.0, topic.watermark().0 + 1);
                 batch.put(keys::MARKS, keys::topic_key(id), value);
             }
         }
@@ -396,7 +396,7 @@ fn put_log(batch: &mut Batch, catalog: &Catalog, log_no: LogNo) {
     if let Some(end) = log.closed.filter(|_| log.is_complete()) {
         batch.put(keys::CLOSED, keys::log_id_key(&log.log_id), keys::closed_value(log_no, end));
         // The index now describes these records, so their runs are no longer needed.
-        batch.delete_range(keys::RUNS, keys::record_key(log_no, 0), keys::log_end_key(log_no));
+        batch.delete_range(keys::RUNS, keys::log_start_key(log_no), keys::log_end_key(log_no));
     }
 }
 

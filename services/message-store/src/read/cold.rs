@@ -8,7 +8,7 @@ use bytes::Bytes;
 use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{IndexRun, LogNo, TRIMMED_TOPIC};
 use trunkline_ports::{ScanLimit, Storage, StorageError};
-use trunkline_types::{LogId, ProducerSeq, TopicId};
+use trunkline_types::{LogId, MessageId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadRequest, ReadResponse, ResolveRequest, ResolveResponse};
 use trunkline_wire::status::{self, reason};
@@ -41,16 +41,16 @@ pub(crate) async fn read(
     mut response: ReadResponse,
     cached_runs: Vec<IndexRun>,
 ) -> Result<ReadResponse, Status> {
-    let (topic, requested_id) = (TopicId(request.topic_id), request.from);
+    let (topic, requested_id) = (TopicId(request.topic_id), MessageId(request.from));
     // Start at `first_id`, which skips expired messages.
     let request = &ReadRequest { from: response.first_id, ..request };
-    let watermark = response.watermark;
+    let (from, watermark) = (MessageId(request.from), MessageId(response.watermark));
     let (messages, bytes_max) = read_limits(request);
-    let until = (watermark + 1).min(request.from.saturating_add(messages as u64));
+    let until = (watermark + 1).min(from.saturating_add(messages as u64));
     let runs = find_index_runs(storage, request, until, messages, cached_runs)
         .await
         .map_err(|e| storage_status(&e))?;
-    let record_ranges = record_ranges(&runs, request.from, until);
+    let record_ranges = record_ranges(&runs, from, until);
     let limit = ScanLimit { rows: messages, bytes: bytes_max };
     response.records = rows::replay(storage, &record_ranges, limit).await.map_err(|e| storage_status(&e))?;
     // Valid records are returned right away. A corrupt record is repaired only when it is the first one of a
@@ -60,13 +60,13 @@ pub(crate) async fn read(
     {
         // The message may have been trimmed since the worker responded. The next read reports that.
         let earliest = repairer.earliest(topic).await;
-        if earliest.is_none_or(|earliest| request.from < earliest) {
+        if earliest.is_none_or(|earliest| from < earliest) {
             return Ok(response);
         }
         match repairer.repair(*log, seqs.start).await {
             Ok(record) => response.records.push(record),
             // Report the expired range before the lost message first.
-            Err(RepairError::Lost) if requested_id < request.from => {}
+            Err(RepairError::Lost) if requested_id < from => {}
             Err(RepairError::Lost) if repairer.is_declared_lost(topic, requested_id).await => {
                 response.lost = true
             }
@@ -80,7 +80,7 @@ pub(crate) async fn read(
 }
 
 /// Returns the log and sequence ranges that hold the IDs `from..until`, stopping at the first gap in `runs`.
-fn record_ranges(runs: &[IndexRun], from: u64, until: u64) -> Vec<(LogNo, Range<u64>)> {
+fn record_ranges(runs: &[IndexRun], from: MessageId, until: MessageId) -> Vec<(LogNo, Range<Sequence>)> {
     let (mut record_ranges, mut next) = (Vec::new(), from);
     for run in runs.iter().filter(|run| run.end() > from) {
         if run.first > next || next >= until {
@@ -109,18 +109,18 @@ pub(crate) fn repair_status(error: RepairError, subject: &str) -> Status {
 pub(crate) async fn find_index_runs(
     storage: &dyn Storage,
     request: &ReadRequest,
-    until: u64,
+    until: MessageId,
     max: usize,
     cached_runs: Vec<IndexRun>,
 ) -> Result<Vec<IndexRun>, StorageError> {
-    let covers =
-        |runs: &[IndexRun]| runs.iter().any(|run| run.first <= request.from && request.from < run.end());
+    let from = MessageId(request.from);
+    let covers = |runs: &[IndexRun]| runs.iter().any(|run| run.first <= from && from < run.end());
     let mut runs = cached_runs;
     for _ in 0..INDEX_ATTEMPTS_MAX {
         if covers(&runs) {
             break;
         }
-        runs = rows::index_runs(storage, TopicId(request.topic_id), request.from, until, max).await?;
+        runs = rows::index_runs(storage, TopicId(request.topic_id), from, until, max).await?;
         if !covers(&runs) {
             tokio::time::sleep(INDEX_RETRY_DELAY).await;
         }
@@ -142,9 +142,9 @@ pub(crate) async fn resolve(
     storage: &dyn Storage,
     request: &ResolveRequest,
     location: LogLocation,
-    earliest: Option<u64>,
+    earliest: Option<MessageId>,
 ) -> Result<ResolveResponse, Status> {
-    let seq = request.sequence;
+    let seq = Sequence(request.sequence);
     let mut response = ResolveResponse {
         beyond_end: location.closed.is_some_and(|end| seq >= end),
         ..ResolveResponse::default()
@@ -166,14 +166,15 @@ pub(crate) async fn resolve(
         // known.
         let is_trimmed = run.topic == TRIMMED_TOPIC;
         response.sequenced = !is_trimmed || earliest.is_none();
-        response.message_id = run.first_id;
-        let is_expired = run.first_id > 0 && earliest.is_some_and(|earliest| run.first_id < earliest);
+        response.message_id = run.first_id.0;
+        let is_expired = !run.is_discarded() && earliest.is_some_and(|earliest| run.first_id < earliest);
         response.expired = is_expired || (is_trimmed && earliest.is_some());
         if let Some(key) = run.producer_seq.filter(|_| run.is_duplicate()) {
             let first = find_original(storage, run.topic, key).await.map_err(|e| storage_status(&e))?;
             (response.duplicate, response.on_disk) = (true, first.is_some_and(|(_, on_disk)| on_disk));
-            response.message_id = first.map_or(0, |(id, _)| id);
-            response.expired = response.message_id > 0 && earliest.is_some_and(|at| response.message_id < at);
+            response.message_id = first.map_or(0, |(id, _)| id.0);
+            response.expired =
+                response.message_id > 0 && earliest.is_some_and(|at| response.message_id < at.0);
         }
     }
     Ok(response)
@@ -185,7 +186,7 @@ async fn find_original(
     storage: &dyn Storage,
     topic: TopicId,
     of: ProducerSeq,
-) -> Result<Option<(u64, bool)>, StorageError> {
+) -> Result<Option<(MessageId, bool)>, StorageError> {
     let from = keys::sequence_key(topic, &ProducerSeq { sequence: 0, ..of });
     let to = keys::sequence_key(topic, &of.plus(1));
     let rows = storage.scan_reverse(keys::SEQUENCES, from, to, ScanLimit::rows(1)).await?;
@@ -196,7 +197,7 @@ async fn find_original(
     if nth >= count {
         return Ok(None);
     }
-    let id = first_id + nth;
+    let id = MessageId(first_id) + nth;
     let runs = rows::index_runs(storage, topic, id, id + 1, 1).await?;
     let on_disk = match runs.first().filter(|run| run.first <= id && id < run.end()) {
         Some(run) => storage.get(keys::RECORDS, keys::record_key(run.log, run.seq_of(id))).await?.is_some(),
@@ -209,9 +210,9 @@ async fn find_original(
 async fn read_ordered_run(
     storage: &dyn Storage,
     log: LogNo,
-    seq: u64,
+    seq: Sequence,
 ) -> Result<Option<OrderedRun>, StorageError> {
-    let (from, to): (Bytes, Bytes) = (keys::record_key(log, 0), keys::record_key(log, seq + 1));
+    let (from, to): (Bytes, Bytes) = (keys::log_start_key(log), keys::record_key(log, seq + 1));
     let rows = storage.scan_reverse(keys::ORDERS, from, to, ScanLimit::rows(1)).await?;
     let Some((key, value)) = rows.first() else { return Ok(None) };
     let (_, first) = keys::decode_record_key(key).ok_or_else(|| rows::corrupt("orders"))?;
@@ -220,7 +221,7 @@ async fn read_ordered_run(
     if nth >= run.count {
         return Ok(None);
     }
-    let first_id = if run.first_id == 0 { 0 } else { run.first_id + nth };
+    let first_id = if run.is_discarded() { OrderedRun::DISCARDED } else { run.first_id + nth };
     Ok(Some(OrderedRun {
         first_id,
         count: 1,
@@ -235,11 +236,16 @@ mod tests {
 
     #[test]
     fn record_ranges_stop_at_gaps() {
-        let run = |first, log, seq, count| IndexRun { first, log: LogNo(log), seq, count };
+        let run = |first, log, seq, count| IndexRun {
+            first: MessageId(first),
+            log: LogNo(log),
+            seq: Sequence(seq),
+            count,
+        };
         let runs = [run(1, 1, 10, 5), run(6, 2, 3, 1), run(7, 1, 15, 4), run(20, 1, 19, 4)];
         let record_ranges = |from, until| {
-            let record_ranges = record_ranges(&runs, from, until);
-            record_ranges.into_iter().map(|(log, seqs)| (log.0, seqs.start, seqs.end)).collect::<Vec<_>>()
+            let record_ranges = record_ranges(&runs, MessageId(from), MessageId(until));
+            record_ranges.into_iter().map(|(log, seqs)| (log.0, seqs.start.0, seqs.end.0)).collect::<Vec<_>>()
         };
         assert_eq!(record_ranges(3, 9), [(1, 12, 15), (2, 3, 4), (1, 15, 17)]);
         assert_eq!(record_ranges(7, 8), [(1, 15, 16)]);

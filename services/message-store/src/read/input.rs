@@ -3,7 +3,7 @@
 use tokio::sync::oneshot;
 use trunkline_ordering::store::{IndexRun, LogNo};
 use trunkline_ports::Span;
-use trunkline_types::{LogId, TopicId};
+use trunkline_types::{LogId, MessageId, Sequence, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadRequest, ReadResponse, TaggedRead};
 
@@ -26,11 +26,11 @@ pub(crate) enum ReadInput {
     /// Returns the ID and encoded options of a topic.
     FindTopic { name: String, reply: oneshot::Sender<Option<(TopicId, Vec<u8>)>> },
     /// Returns the topic's `declared_lost_below` option.
-    DeclaredLostBelow { topic: TopicId, reply: oneshot::Sender<u64> },
+    DeclaredLostBelow { topic: TopicId, reply: oneshot::Sender<MessageId> },
     /// Returns the topic's lowest retained ID.
-    Earliest { topic: TopicId, reply: oneshot::Sender<Option<u64>> },
+    Earliest { topic: TopicId, reply: oneshot::Sender<Option<MessageId>> },
     /// Returns the cached index runs of a message, or `None` if it is not readable here.
-    LocateMessage { topic: TopicId, id: u64, reply: oneshot::Sender<Option<Vec<IndexRun>>> },
+    LocateMessage { topic: TopicId, id: MessageId, reply: oneshot::Sender<Option<Vec<IndexRun>>> },
 }
 
 /// The result of looking up a read in the worker's memory.
@@ -62,9 +62,9 @@ pub(crate) struct PreparedRead {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogLocation {
     pub(crate) log: LogNo,
-    pub(crate) durable: u64,
-    pub(crate) ordered: u64,
-    pub(crate) closed: Option<u64>,
+    pub(crate) durable: Sequence,
+    pub(crate) ordered: Sequence,
+    pub(crate) closed: Option<Sequence>,
 }
 
 /// A request for the in-memory state that a time lookup needs.
@@ -72,7 +72,7 @@ pub(crate) struct LogLocation {
 pub(crate) struct TimesQuery {
     pub(crate) topic: TopicId,
     /// The ID whose commit time is requested, or 0.
-    pub(crate) id: u64,
+    pub(crate) id: MessageId,
     /// The lookup needs all rows, including those that are not durable yet.
     pub(crate) all_rows: bool,
 }
@@ -82,9 +82,9 @@ pub(crate) struct TimesQuery {
 pub(crate) struct TopicTimes {
     pub(crate) deleted: bool,
     /// The lowest retained ID.
-    pub(crate) earliest: u64,
+    pub(crate) earliest: MessageId,
     /// The next ID, according to the order events applied so far.
-    pub(crate) next: u64,
+    pub(crate) next: MessageId,
     /// The commit time of the requested ID, if it is recent enough to be in memory.
     pub(crate) commit_time_ms: Option<u64>,
     /// Resolves when the rows of all IDs below `next` are on disk.

@@ -3,7 +3,7 @@
 use tokio::sync::oneshot;
 use trunkline_ordering::store::{IndexRun, TopicIndex};
 use trunkline_types::limits::{READ_BYTES_MAX, READ_MESSAGES_MAX};
-use trunkline_types::{LogId, TopicId};
+use trunkline_types::{LogId, MessageId, TopicId};
 use trunkline_wire::internal::{ReadRequest, ReadResponse};
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::TopicOptions;
@@ -17,20 +17,21 @@ use crate::state::StoreState;
 pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest) -> ReadLookup {
     let id = TopicId(request.topic_id);
     let mut response = ReadResponse { first_id: request.from, earliest: 1, ..ReadResponse::default() };
-    response.topic_deleted = store.catalog.is_deleted(id);
+    response.topic_deleted = store.catalog.topics().is_deleted(id);
     let Some(topic) = store.catalog.topic(id) else {
         response.unknown_topic = !response.topic_deleted;
         return ReadLookup::Ready(response);
     };
-    (response.watermark, response.indexed) = (topic.watermark(), topic.next_id() - 1);
+    (response.watermark, response.indexed) = (topic.watermark().0, topic.next_id().0 - 1);
     if response.topic_deleted {
         return ReadLookup::Ready(response);
     }
     // A `first_id` above the requested ID tells the caller that the IDs in between have expired.
-    (response.earliest, response.first_id) = (topic.earliest(), request.from.max(topic.earliest()));
+    let first_id = MessageId(request.from).max(topic.earliest());
+    (response.earliest, response.first_id) = (topic.earliest().0, first_id.0);
     let (messages, bytes_max) = read_limits(request);
     let mut bytes = 0;
-    let mut next = response.first_id;
+    let mut next = first_id;
     while next <= topic.watermark() && response.records.len() < messages {
         let found = topic.find(next).and_then(|run| store.recent.get(run.log, run.seq_of(next)));
         let Some(record) = found else { break };
@@ -41,9 +42,9 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
         response.records.push(record.clone());
         next += 1;
     }
-    if response.records.is_empty() && response.first_id <= topic.watermark() {
+    if response.records.is_empty() && first_id <= topic.watermark() {
         metrics.cold_reads.inc();
-        let runs = topic.runs_from(response.first_id, messages);
+        let runs = topic.runs_from(first_id, messages);
         return ReadLookup::Cold { response, runs };
     }
     metrics.reads.inc();
@@ -51,19 +52,19 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
 }
 
 /// Returns a topic's lowest retained ID, or `None` if the topic is unknown or deleted.
-pub(super) fn earliest(store: &StoreState, topic: TopicId) -> Option<u64> {
+pub(super) fn earliest(store: &StoreState, topic: TopicId) -> Option<MessageId> {
     store.catalog.topic(topic).filter(|topic| !topic.deleted).map(TopicIndex::earliest)
 }
 
 /// Returns the topic's `declared_lost_below` option, or 0 if the topic is unknown.
-pub(super) fn declared_lost_below(store: &StoreState, topic: TopicId) -> u64 {
+pub(super) fn declared_lost_below(store: &StoreState, topic: TopicId) -> MessageId {
     let options = store.catalog.topic(topic).and_then(|topic| TopicOptions::decode(&topic.options[..]).ok());
-    options.map_or(0, |options| options.declared_lost_below)
+    MessageId(options.map_or(0, |options| options.declared_lost_below))
 }
 
 /// Returns the state of a log that is in the catalog.
 pub(super) fn locate(store: &StoreState, name: &LogId) -> Option<LogLocation> {
-    let log = store.catalog.find_log(name)?;
+    let log = store.catalog.logs().find(name)?;
     let state = store.catalog.log(log);
     Some(LogLocation {
         log,
@@ -74,14 +75,14 @@ pub(super) fn locate(store: &StoreState, name: &LogId) -> Option<LogLocation> {
 }
 
 /// Returns the cached index runs of a message, or `None` if it is not readable here.
-pub(super) fn locate_message(store: &StoreState, topic: TopicId, id: u64) -> Option<Vec<IndexRun>> {
+pub(super) fn locate_message(store: &StoreState, topic: TopicId, id: MessageId) -> Option<Vec<IndexRun>> {
     let topic = store.catalog.topic(topic).filter(|topic| !topic.deleted)?;
     (topic.earliest()..=topic.watermark()).contains(&id).then(|| topic.runs_from(id, 1))
 }
 
 /// Returns the ID and encoded options of the topic with this name.
 pub(super) fn find_topic(store: &StoreState, name: &str) -> Option<(TopicId, Vec<u8>)> {
-    let id = store.catalog.find_topic(name)?;
+    let id = store.catalog.topics().find(name)?;
     store.catalog.topic(id).map(|topic| (id, topic.options.clone()))
 }
 
@@ -91,7 +92,7 @@ pub(super) fn times(
     query: TimesQuery,
     is_copying: impl Fn(u16) -> bool,
 ) -> Result<Option<TopicTimes>, Status> {
-    if is_copying(store.catalog.group_of(query.topic.bucket())) {
+    if is_copying(store.catalog.groups().group_of(query.topic.bucket())) {
         return Err(status::unavailable(
             reason::STALE,
             "this store is copying its index; use another replica",

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use trunkline_ports::{Storage, StorageError};
-use trunkline_types::TopicId;
+use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{StoreFindTimeRequest, StoreFindTimeResponse};
 
@@ -21,7 +21,7 @@ pub(crate) async fn find(
     handle: &WorkerHandle,
     request: &StoreFindTimeRequest,
 ) -> Result<StoreFindTimeResponse, Status> {
-    let (topic, id, at_ms) = (TopicId(request.topic_id), request.id, request.at_ms);
+    let (topic, id, at_ms) = (TopicId(request.topic_id), MessageId(request.id), request.at_ms);
     let query = TimesQuery { topic, id, all_rows: at_ms > 0 };
     let mut response = StoreFindTimeResponse::default();
     let Some(times) = handle.request(|reply| ReadInput::Times { query, reply }).await?? else {
@@ -32,13 +32,13 @@ pub(crate) async fn find(
     if times.deleted {
         return Ok(response);
     }
-    response.first_id = times.next;
+    response.first_id = times.next.0;
     if let Some(on_disk) = times.on_disk {
         on_disk.await.map_err(|_| WorkerStopped)?;
         let first = first_at(storage, topic, at_ms, times.earliest..times.next).await;
-        response.first_id = first.map_err(|error| cold::storage_status(&error))?;
+        response.first_id = first.map_err(|error| cold::storage_status(&error))?.0;
     }
-    if id > 0 && id < times.next {
+    if id >= MessageId::FIRST && id < times.next {
         // For a trimmed ID, return the time of the oldest retained message.
         let id = id.max(times.earliest);
         let commit_time = match times.commit_time_ms {
@@ -62,8 +62,8 @@ async fn first_at(
     storage: &dyn Storage,
     topic: TopicId,
     at_ms: u64,
-    ids: Range<u64>,
-) -> Result<u64, StorageError> {
+    ids: Range<MessageId>,
+) -> Result<MessageId, StorageError> {
     let time_of =
         async |id| rows::commit_time(storage, topic, id).await.map(|row| row.map_or(0, |(_, ms)| ms));
     let last_ms = time_of(ids.end.saturating_sub(1)).await?;
@@ -85,9 +85,9 @@ async fn first_at(
 async fn bisect(
     storage: &dyn Storage,
     topic: TopicId,
-    ids: Range<u64>,
+    ids: Range<MessageId>,
     matches: impl Fn(u64) -> bool,
-) -> Result<u64, StorageError> {
+) -> Result<MessageId, StorageError> {
     let (mut low, mut high) = (ids.start, ids.end.max(ids.start));
     while low < high {
         let middle = low + (high - low) / 2;
@@ -114,11 +114,15 @@ mod tests {
         let (storage, topic) = (MemoryStorage::new(), TopicId::new(2, Bucket(0)));
         let mut batch = Batch::new();
         for (id, ms) in (1..).zip([100, 9_200, 9_300, 9_400, 9_500, 600, 700]) {
-            batch.put(keys::TIMES, keys::id_key(topic, id), keys::time_value(ms));
+            batch.put(keys::TIMES, keys::id_key(topic, MessageId(id)), keys::time_value(ms));
         }
         storage.write(batch).await.unwrap();
         for (at_ms, expected) in [(100, 1), (150, 2), (600, 2), (601, 7), (701, 8)] {
-            assert_eq!(first_at(&storage, topic, at_ms, 1..8).await, Ok(expected), "{at_ms}");
+            assert_eq!(
+                first_at(&storage, topic, at_ms, MessageId(1)..MessageId(8)).await,
+                Ok(MessageId(expected)),
+                "{at_ms}"
+            );
         }
     }
 
@@ -129,27 +133,47 @@ mod tests {
         let mut batch = Batch::new();
         // IDs 1 to 3 have no row. IDs 4 to 9 were committed at 500, 10 to 99 at 700, and the rest at 900.
         for (id, ms) in [(4, 500), (10, 700), (100, 900)] {
-            batch.put(keys::TIMES, keys::id_key(topic, id), keys::time_value(ms));
+            batch.put(keys::TIMES, keys::id_key(topic, MessageId(id)), keys::time_value(ms));
             for other in neighbors {
-                batch.put(keys::TIMES, keys::id_key(other, id - 1), keys::time_value(ms + 1));
+                batch.put(keys::TIMES, keys::id_key(other, MessageId(id - 1)), keys::time_value(ms + 1));
             }
         }
         storage.write(batch).await.unwrap();
         let cases = [(1, 4), (499, 4), (500, 4), (501, 10), (700, 10), (701, 100), (900, 100), (901, 120)];
         for (at_ms, expected) in cases {
-            assert_eq!(first_at(&storage, topic, at_ms, 1..120).await, Ok(expected), "{at_ms}");
+            assert_eq!(
+                first_at(&storage, topic, at_ms, MessageId(1)..MessageId(120)).await,
+                Ok(MessageId(expected)),
+                "{at_ms}"
+            );
         }
-        assert_eq!(first_at(&storage, topic, 900, 1..50).await, Ok(50), "beyond the requested range");
-        assert_eq!(first_at(&storage, topic, 1, 20..120).await, Ok(20), "earlier IDs are trimmed");
-        assert_eq!(first_at(&storage, TopicId::new(9, Bucket(0)), 1, 1..7).await, Ok(7), "without any row");
         assert_eq!(
-            first_at(&storage, TopicId::new(9, Bucket(0)), 1, 1..1).await,
-            Ok(1),
+            first_at(&storage, topic, 900, MessageId(1)..MessageId(50)).await,
+            Ok(MessageId(50)),
+            "beyond the requested range"
+        );
+        assert_eq!(
+            first_at(&storage, topic, 1, MessageId(20)..MessageId(120)).await,
+            Ok(MessageId(20)),
+            "earlier IDs are trimmed"
+        );
+        assert_eq!(
+            first_at(&storage, TopicId::new(9, Bucket(0)), 1, MessageId(1)..MessageId(7)).await,
+            Ok(MessageId(7)),
+            "without any row"
+        );
+        assert_eq!(
+            first_at(&storage, TopicId::new(9, Bucket(0)), 1, MessageId(1)..MessageId(1)).await,
+            Ok(MessageId(1)),
             "without any message"
         );
         for (id, expected) in [(3, None), (4, Some((4, 500))), (99, Some((10, 700))), (100, Some((100, 900)))]
         {
-            assert_eq!(rows::commit_time(&storage, topic, id).await, Ok(expected), "{id}");
+            assert_eq!(
+                rows::commit_time(&storage, topic, MessageId(id)).await,
+                Ok(expected.map(|(first, ms)| (MessageId(first), ms))),
+                "{id}"
+            );
         }
     }
 }

@@ -5,13 +5,13 @@ use std::ops::{Range, RangeInclusive};
 
 use tokio::time::Instant;
 use trunkline_ports::{Budget, Reservation};
-use trunkline_types::TopicId;
 use trunkline_types::limits::{READ_THROUGH_AFTER, READ_WAITERS_MAX};
+use trunkline_types::{MessageId, TopicId};
 
 use crate::read::queue::PendingRead;
 
 /// The topic, the awaited message ID, the stream and the tag of a read.
-type Key = (TopicId, u64, u64, u64);
+type Key = (TopicId, MessageId, u64, u64);
 
 #[derive(Debug)]
 struct Waiter {
@@ -39,7 +39,7 @@ impl Default for WaitingReads {
 }
 
 /// The keys of all reads that wait for one of `ids`.
-fn keys(topic: TopicId, ids: RangeInclusive<u64>) -> RangeInclusive<Key> {
+fn keys(topic: TopicId, ids: RangeInclusive<MessageId>) -> RangeInclusive<Key> {
     (topic, *ids.start(), 0, 0)..=(topic, *ids.end(), u64::MAX, u64::MAX)
 }
 
@@ -60,7 +60,8 @@ impl WaitingReads {
     ) {
         let late_at = indexed.then(|| Instant::now() + READ_THROUGH_AFTER);
         self.late.extend(late_at.map(|at| (at, topic)));
-        self.waiters.insert((topic, read.request.from, stream, read.tag), Waiter { read, late_at, _slot });
+        self.waiters
+            .insert((topic, MessageId(read.request.from), stream, read.tag), Waiter { read, late_at, _slot });
     }
 
     /// Removes the waiters in `keys` for which `which` is true, and returns them with their streams.
@@ -74,8 +75,8 @@ impl WaitingReads {
     }
 
     /// Removes and returns the reads that wait for an ID up to `watermark`.
-    pub(super) fn take_readable(&mut self, topic: TopicId, watermark: u64) -> Vec<(u64, PendingRead)> {
-        self.take(keys(topic, 0..=watermark), |_| true)
+    pub(super) fn take_readable(&mut self, topic: TopicId, watermark: MessageId) -> Vec<(u64, PendingRead)> {
+        self.take(keys(topic, MessageId(0)..=watermark), |_| true)
     }
 
     /// Removes and returns all reads of the topics that match `predicate`.
@@ -84,7 +85,7 @@ impl WaitingReads {
         taken.map(|((_, _, stream, _), waiter)| (stream, waiter.read)).collect()
     }
 
-    pub(super) fn cancel(&mut self, topic: TopicId, from: u64, stream: u64, tag: u64) {
+    pub(super) fn cancel(&mut self, topic: TopicId, from: MessageId, stream: u64, tag: u64) {
         self.waiters.remove(&(topic, from, stream, tag));
     }
 
@@ -94,11 +95,11 @@ impl WaitingReads {
     }
 
     /// Starts the timeout of the reads that wait for `ids`, which are ordered but not readable here.
-    pub(super) fn on_indexed(&mut self, topic: TopicId, ids: &Range<u64>) {
+    pub(super) fn on_indexed(&mut self, topic: TopicId, ids: &Range<MessageId>) {
         let late_at = Instant::now() + READ_THROUGH_AFTER;
         let mut any = false;
         for (_, waiter) in self.waiters.range_mut(keys(topic, ids.start..=ids.end)) {
-            if waiter.late_at.is_none() && ids.contains(&waiter.read.request.from) {
+            if waiter.late_at.is_none() && ids.contains(&MessageId(waiter.read.request.from)) {
                 waiter.late_at = Some(late_at);
                 any = true;
             }
@@ -117,9 +118,9 @@ impl WaitingReads {
     pub(super) fn take_late(&mut self, now: Instant) -> Vec<(u64, PendingRead)> {
         let mut late = Vec::new();
         while let Some((_, topic)) = self.late.pop_front_if(|(at, _)| *at <= now) {
-            late.extend(
-                self.take(keys(topic, 0..=u64::MAX), |waiter| waiter.late_at.is_some_and(|at| at <= now)),
-            );
+            late.extend(self.take(keys(topic, MessageId(0)..=MessageId::MAX), |waiter| {
+                waiter.late_at.is_some_and(|at| at <= now)
+            }));
         }
         late
     }

@@ -2,7 +2,7 @@
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use trunkline_ordering::store::LogNo;
-use trunkline_types::{Incarnation, NodeId};
+use trunkline_types::{Incarnation, NodeId, Sequence};
 use trunkline_wire::internal::{ReplicateRequest, ReplicateResponse};
 
 use crate::disk::rows::OrderedRuns;
@@ -22,7 +22,7 @@ pub(crate) enum ReplicationInput {
     /// The stream to a source ended or could not be opened.
     SourceDisconnected { node: NodeId },
     /// Skips trimmed records, up to `until`, while a closed log is being copied.
-    SkipTrimmed { log: LogNo, until: u64, orders: OrderedRuns, reply: oneshot::Sender<SkipResult> },
+    SkipTrimmed { log: LogNo, until: Sequence, orders: OrderedRuns, reply: oneshot::Sender<SkipResult> },
 }
 
 /// The state of a log after an attempt to skip trimmed records.
@@ -30,7 +30,7 @@ pub(crate) enum ReplicationInput {
 pub(crate) struct SkipResult {
     /// The next sequence that the log accepts. It can be lower than the records received, if too many records
     /// were waiting for payloads.
-    pub(crate) accepted: u64,
+    pub(crate) accepted: Sequence,
     /// Earlier records are waiting for their payloads. No records can be skipped until those arrive.
     pub(crate) awaits_payloads: bool,
 }

@@ -42,7 +42,7 @@ pub(super) fn disk_behind(rollback: Rollback) -> replicate_rejected::Reason {
 
 pub(super) fn announcement(log: &LogState) -> LogEnd {
     let predecessor = convert::to_predecessor(log.predecessor);
-    LogEnd { log: Some(log.log_id.into()), predecessor, end: log.durable_end() }
+    LogEnd { log: Some(log.log_id.into()), predecessor, end: log.durable_end().0 }
 }
 
 pub(super) fn records(log: &LogState, from: Sequence, records: Vec<Record>) -> LogRecords {
@@ -50,9 +50,9 @@ pub(super) fn records(log: &LogState, from: Sequence, records: Vec<Record>) -> L
     LogRecords { log: Some(log.log_id.into()), predecessor, from: from.0, records }
 }
 
-pub(super) fn skip(log: &LogState, from: u64, to: u64) -> LogSkip {
+pub(super) fn skip(log: &LogState, from: Sequence, to: Sequence) -> LogSkip {
     let predecessor = convert::to_predecessor(log.predecessor);
-    LogSkip { log: Some(log.log_id.into()), predecessor, from, to }
+    LogSkip { log: Some(log.log_id.into()), predecessor, from: from.0, to: to.0 }
 }
 
 /// Builds a follower's message to the source `node`.
@@ -71,7 +71,11 @@ pub(super) fn to_source(
             FollowerOutput::Cursor(log) => {
                 let log = store.catalog.log(log);
                 let (next, on_disk) = (log.accepted_end(), log.durable_end());
-                frame.cursors.push(LogCursor { log: Some(log.log_id.into()), next, on_disk });
+                frame.cursors.push(LogCursor {
+                    log: Some(log.log_id.into()),
+                    next: next.0,
+                    on_disk: on_disk.0,
+                });
             }
             FollowerOutput::CursorsDone => frame.cursors_done = true,
             FollowerOutput::Request(LogRequest { log, from, stop }) => {
@@ -94,16 +98,17 @@ fn ack(store: &StoreState, log: &LogState, source: NodeId) -> DurableAck {
     let source_datacenter = topology.peer(source).map(|peer| peer.datacenter);
     let is_third =
         |datacenter| datacenter != topology.local_datacenter() && Some(datacenter) != source_datacenter;
-    let ends = log.datacenter_ends().filter(|&(datacenter, end)| is_third(datacenter) && end > 1);
+    let ends =
+        log.datacenter_ends().filter(|&(datacenter, end)| is_third(datacenter) && end > Sequence::FIRST);
     let other_datacenters = ends
         .map(|(datacenter, end)| DatacenterEnd {
             datacenter: store.layout.datacenter_name(datacenter).to_owned(),
-            end,
+            end: end.0,
         })
         .collect();
     DurableAck {
         log: Some(log.log_id.into()),
-        end: log.durable_end(),
+        end: log.durable_end().0,
         other_datacenters,
         closed: log.is_complete(),
     }

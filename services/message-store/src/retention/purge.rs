@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{LogNo, TRIMMED_TOPIC};
 use trunkline_ports::{Batch, NodeContext, Storage};
-use trunkline_types::TopicId;
+use trunkline_types::{MessageId, Sequence, TopicId};
 
 use crate::disk::keys::{self, TopicRow};
 use crate::disk::loader::{DiscardedPage, LoadPurpose, PayloadNumbers, PurgePage};
@@ -52,7 +52,7 @@ pub(crate) struct Purger {
     is_busy: bool,
     interval: Duration,
     /// The sequence range of each log that has been purged since the last reclaim.
-    purged_ranges: BTreeMap<LogNo, (u64, u64)>,
+    purged_ranges: BTreeMap<LogNo, (Sequence, Sequence)>,
     reclaimed_at: Option<Instant>,
     is_reclaiming: bool,
 }
@@ -126,12 +126,12 @@ impl Purger {
         }
         if std::mem::take(&mut self.discarded) {
             self.is_busy = true;
-            store.loader.discarded_runs(Bytes::new(), store.catalog.snapshot_durable_ends());
+            store.loader.discarded_runs(Bytes::new(), store.catalog.logs().snapshot_durable_ends());
         } else if let Some(index_version) = index_version
             && let Some(log) = self.logs.pop_first()
         {
             self.is_busy = true;
-            store.loader.orders(log, 1, LoadPurpose::Prefix { index_version });
+            store.loader.orders(log, Sequence::FIRST, LoadPurpose::Prefix { index_version });
         }
     }
 
@@ -150,14 +150,17 @@ impl Purger {
             for (log, range) in &page.records {
                 delete_records(batch, *log, range.start, range.end, &loaded.payloads);
             }
-            let (index_end, times_end) =
-                if page.whole_topic { (u64::MAX, u64::MAX) } else { (page.index_below, loaded.times_from) };
+            let (index_end, times_end) = if page.whole_topic {
+                (MessageId::MAX, MessageId::MAX)
+            } else {
+                (page.index_below, loaded.times_from)
+            };
             for (family, end) in [(keys::INDEX, index_end), (keys::TIMES, times_end)] {
-                batch.delete_range(family, keys::id_key(topic, 0), keys::id_key(topic, end));
+                batch.delete_range(family, keys::id_key(topic, MessageId(0)), keys::id_key(topic, end));
             }
             match purged {
                 Some((earliest, purged)) => {
-                    batch.put(keys::TRIMS, keys::topic_key(topic), keys::pair_value(earliest, purged));
+                    batch.put(keys::TRIMS, keys::topic_key(topic), keys::pair_value(earliest.0, purged.0));
                 }
                 None => delete_topic(batch, topic),
             }
@@ -180,10 +183,10 @@ impl Purger {
         self.is_busy = false;
         self.payloads_deleted |= !payloads.is_empty();
         for (log, seq, discarded) in discarded_runs {
-            if discarded.index > store.catalog.durable_everywhere(discarded.group) {
+            if discarded.index > store.catalog.groups().durable_everywhere(discarded.group) {
                 continue;
             }
-            if !store.catalog.was_durable(&written, log, seq + discarded.count) {
+            if !store.catalog.logs().was_durable(&written, log, seq + discarded.count) {
                 self.deferred_discarded = true;
                 continue;
             }
@@ -196,7 +199,7 @@ impl Purger {
         }
         if let Some(next) = next {
             self.is_busy = true;
-            store.loader.discarded_runs(next, store.catalog.snapshot_durable_ends());
+            store.loader.discarded_runs(next, store.catalog.logs().snapshot_durable_ends());
         }
     }
 
@@ -213,20 +216,26 @@ impl Purger {
         if !is_current {
             return self.schedule_merges(vec![log]);
         }
-        let end = store.catalog.trimmed_until(1, &orders.runs, &orders.discarded_runs);
+        let end = store.catalog.trimmed_until(Sequence::FIRST, &orders.runs, &orders.discarded_runs);
         let merged =
-            orders.runs.iter().take_while(|(seq, run)| seq + run.count <= end && !has_receipts(store, run));
-        let (rows, end) = merged.fold((0, 1), |(rows, _), (seq, run)| (rows + 1, seq + run.count));
+            orders.runs.iter().take_while(|(seq, run)| *seq + run.count <= end && !has_receipts(store, run));
+        let (rows, end) =
+            merged.fold((0, Sequence::FIRST), |(rows, _), (seq, run)| (rows + 1, *seq + run.count));
         if rows < MERGE_MIN {
             return;
         }
         // Keep the row of the last write, because recovery derives the log's end from it.
-        let write = orders.writes.iter().copied().take_while(|write| *write < end).last().unwrap_or(0);
-        let trimmed = OrderedRun { topic: TRIMMED_TOPIC, first_id: 0, count: end - 1, producer_seq: None };
+        let write = orders.writes.iter().copied().take_while(|write| *write < end).last().unwrap_or_default();
+        let trimmed = OrderedRun {
+            topic: TRIMMED_TOPIC,
+            first_id: OrderedRun::DISCARDED,
+            count: end - Sequence::FIRST,
+            producer_seq: None,
+        };
         store.batcher.edit_batch(|batch| {
-            batch.delete_range(keys::ORDERS, keys::record_key(log, 0), keys::record_key(log, end));
-            batch.put(keys::ORDERS, keys::record_key(log, 1), keys::order_value(&trimmed));
-            batch.delete_range(keys::RUNS, keys::record_key(log, 0), keys::record_key(log, write));
+            batch.delete_range(keys::ORDERS, keys::log_start_key(log), keys::record_key(log, end));
+            batch.put(keys::ORDERS, keys::record_key(log, Sequence::FIRST), keys::order_value(&trimmed));
+            batch.delete_range(keys::RUNS, keys::log_start_key(log), keys::record_key(log, write));
         });
         store.batcher.note_merged(log);
     }
@@ -272,7 +281,7 @@ impl Purger {
         self.ctx.process.spawn("store-reclaim", reclaim);
     }
 
-    fn note_purged(&mut self, log: LogNo, from: u64, to: u64) {
+    fn note_purged(&mut self, log: LogNo, from: Sequence, to: Sequence) {
         self.logs.insert(log);
         let range = self.purged_ranges.entry(log).or_insert((from, to));
         *range = (range.0.min(from), range.1.max(to));
@@ -287,7 +296,7 @@ fn has_receipts(store: &StoreState, run: &OrderedRun) -> bool {
 }
 
 /// Deletes the records `from..to` of a log and their payloads.
-fn delete_records(batch: &mut Batch, log: LogNo, from: u64, to: u64, payloads: &PayloadNumbers) {
+fn delete_records(batch: &mut Batch, log: LogNo, from: Sequence, to: Sequence, payloads: &PayloadNumbers) {
     for (&(_, seq), &payload) in payloads.range((log, from)..(log, to)) {
         payloads::drop_with_record(batch, log, seq, payload);
     }
@@ -304,7 +313,7 @@ fn delete_topic(batch: &mut Batch, topic: TopicId) {
     for family in [keys::TRIMS, keys::MARKS] {
         batch.delete(family, keys::topic_key(topic));
     }
-    batch.delete_range(keys::SIZES, keys::id_key(topic, 0), keys::id_key(topic, u64::MAX));
+    batch.delete_range(keys::SIZES, keys::id_key(topic, MessageId(0)), keys::id_key(topic, MessageId::MAX));
     let row = TopicRow { name: String::new(), options: Vec::new(), deleted_at: Some(0), purged: true };
     batch.put(keys::TOPICS, keys::topic_key(topic), keys::encode(&row));
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use trunkline_ordering::store::{SizeChunk, SizeTracker, TopicIndex};
-use trunkline_types::{Lane, TopicId};
+use trunkline_types::{Lane, MessageId, TopicId};
 use trunkline_wire::Message as _;
 use trunkline_wire::v1::TopicOptions;
 
@@ -34,10 +34,10 @@ pub(crate) struct TopicSizes(BTreeMap<TopicId, SizeState>);
 impl TopicSizes {
     /// Returns the ID below which messages exceed the topic's size limit, and that limit in bytes. Returns
     /// `(1, 0)` if the topic is not measured.
-    pub(crate) fn excess_below(&self, topic: TopicId) -> (u64, u64) {
+    pub(crate) fn excess_below(&self, topic: TopicId) -> (MessageId, u64) {
         match self.0.get(&topic) {
             Some(SizeState::Counting { sizes, .. }) => (sizes.excess_below(), sizes.limit()),
-            Some(SizeState::Loading) | None => (1, 0),
+            Some(SizeState::Loading) | None => (MessageId::FIRST, 0),
         }
     }
 
@@ -51,12 +51,12 @@ impl TopicSizes {
             let limit = if topic.options.is_empty() { 0 } else { limit(topic) };
             (limit > 0).then_some((id, limit))
         };
-        let limits: BTreeMap<TopicId, u64> = store.catalog.topics().filter_map(limited).collect();
+        let limits: BTreeMap<TopicId, u64> = store.catalog.topics().iter().filter_map(limited).collect();
         let unlimited: Vec<TopicId> =
             self.0.keys().copied().filter(|topic| !limits.contains_key(topic)).collect();
         for topic in unlimited {
             self.forget(topic);
-            let (from, to) = (keys::id_key(topic, 0), keys::id_key(topic, u64::MAX));
+            let (from, to) = (keys::id_key(topic, MessageId(0)), keys::id_key(topic, MessageId::MAX));
             store.batcher.edit_batch(|batch| batch.delete_range(keys::SIZES, from, to));
         }
         for (topic, limit) in limits {
@@ -93,7 +93,7 @@ impl TopicSizes {
         &mut self,
         store: &mut StoreState,
         topic: TopicId,
-        from: u64,
+        from: MessageId,
         bytes: &[u64],
     ) {
         let Some(SizeState::Counting { sizes, reading }) = self.0.get_mut(&topic) else { return };
@@ -119,7 +119,8 @@ impl TopicSizes {
         let stop = end.min(sizes.next() + COUNTED_MAX);
         while !*reading && sizes.next() < stop {
             // The size of a large message must be read from disk.
-            let is_small = |log| store.catalog.get(log).is_some_and(|log| log.log_id.lane != Lane::LARGE);
+            let is_small =
+                |log| store.catalog.logs().get(log).is_some_and(|log| log.log_id.lane != Lane::LARGE);
             let found = topic.find(sizes.next()).filter(|run| is_small(run.log));
             let record = found.and_then(|run| store.recent.get(run.log, run.seq_of(sizes.next())));
             match record {
@@ -137,7 +138,7 @@ impl TopicSizes {
         }
         write_chunks(store, id, &full);
         if changed && let Some(first) = first {
-            let (from, to) = (keys::id_key(id, 0), keys::id_key(id, first));
+            let (from, to) = (keys::id_key(id, MessageId(0)), keys::id_key(id, first));
             store.batcher.edit_batch(|batch| batch.delete_range(keys::SIZES, from, to));
         }
     }
@@ -150,7 +151,7 @@ fn limit(topic: &TopicIndex) -> u64 {
 
 fn write_chunks(store: &mut StoreState, topic: TopicId, full: &[SizeChunk]) {
     for chunk in full {
-        let value = keys::pair_value(chunk.end, chunk.bytes);
+        let value = keys::pair_value(chunk.end.0, chunk.bytes);
         store.batcher.edit_batch(|batch| batch.put(keys::SIZES, keys::id_key(topic, chunk.first), value));
     }
 }

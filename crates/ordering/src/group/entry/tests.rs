@@ -27,7 +27,7 @@ fn golden_bytes() {
     let named = LogPart {
         log: LogReference::Id {
             log_id: log(5),
-            predecessor: Some(Predecessor { ordinal: 4, end: 300, overtaking: false }),
+            predecessor: Some(Predecessor { ordinal: 4, end: Sequence(300), overtaking: false }),
         },
         from: Sequence(1),
         runs: vec![run(7, 2)],
@@ -188,7 +188,7 @@ proptest! {
             _ => producer_run(topic, ProducerReference::Id(PRODUCER), sequence, count),
         });
         let runs: Vec<PartRun> = runs.collect();
-        let predecessor = Some(Predecessor { ordinal, end, overtaking });
+        let predecessor = Some(Predecessor { ordinal, end: Sequence(end), overtaking });
         let mut logs = vec![LogPart {
             log: LogReference::Id { log_id: log(ordinal), predecessor }, from: Sequence(end), runs: runs.clone(),
         }];

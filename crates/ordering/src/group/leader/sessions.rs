@@ -159,7 +159,7 @@ impl Sessions {
             return SessionMatch::Stale;
         }
         let same = (session.incarnation, session.number) == (source.incarnation, number);
-        if !same || digest(session.durable_ends.iter().map(|(&log, &end)| (log, end.0))) != store_digest {
+        if !same || digest(session.durable_ends.iter().map(|(&log, &end)| (log, end))) != store_digest {
             self.sessions.remove(&source.store);
             return SessionMatch::Unknown;
         }

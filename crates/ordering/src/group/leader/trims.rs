@@ -133,8 +133,7 @@ impl TrimPlanner {
         if below <= topic.earliest_id {
             return below;
         }
-        let readable =
-            |store| sessions.topic(store, topic.id).map(|progress| MessageId(progress.readable_end));
+        let readable = |store| sessions.topic(store, topic.id).map(|progress| progress.readable_end);
         below.min(replicas.reached_by_every_datacenter(topic.id.bucket(), readable))
     }
 
@@ -169,7 +168,7 @@ fn excess_below(topic: &Topic, replicas: &Replicas, sessions: &Sessions) -> Mess
     }
     let excess_below = |store| {
         let progress = sessions.topic(store, topic.id)?;
-        (progress.bytes_limit == topic.retention.bytes).then_some(MessageId(progress.excess_below))
+        (progress.bytes_limit == topic.retention.bytes).then_some(progress.excess_below)
     };
     replicas.reached_by_every_datacenter(topic.id.bucket(), excess_below)
 }

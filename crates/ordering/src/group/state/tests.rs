@@ -22,7 +22,7 @@ fn part_by_id(log_id: LogId, from: u64, runs: &[(u64, u64)]) -> LogPart {
 
 fn part_after(log_id: LogId, predecessor: (u32, u64, bool), from: u64, runs: &[(u64, u64)]) -> LogPart {
     let (ordinal, end, overtaking) = predecessor;
-    let predecessor = Some(Predecessor { ordinal, end, overtaking });
+    let predecessor = Some(Predecessor { ordinal, end: Sequence(end), overtaking });
     part(LogReference::Id { log_id, predecessor }, from, runs)
 }
 
@@ -89,7 +89,7 @@ impl Group {
             OrderEvent::Ordered { runs, .. } => Some(runs),
             _ => None,
         });
-        runs.flatten().map(|run| (run.topic.counter(), run.first_id, run.count)).collect()
+        runs.flatten().map(|run| (run.topic.counter(), run.first_id.0, run.count)).collect()
     }
 
     fn next_id(&self, counter: u64) -> u64 {
@@ -238,7 +238,7 @@ fn full_reference_supplies_unknown_dependency() {
     let opened = OrderEvent::LogOpened {
         number: 2,
         log: log(1, 1, 2),
-        predecessor: Some(Predecessor { ordinal: 1, end: 1, overtaking: false }),
+        predecessor: Some(Predecessor { ordinal: 1, end: Sequence(1), overtaking: false }),
     };
     assert_eq!(group.last_events()[0], opened);
     assert_eq!(group.assign(part_by_number(1, 1, &[(1, 1)])), 1);
@@ -441,9 +441,9 @@ proptest! {
                         let said: Vec<(u64, u64)> = (0..run.count).map(|_| (run.topic.counter(), 1)).collect();
                         prop_assert_eq!(said, content(names[&number].node.0, *at, *at + run.count));
                         *at += run.count;
-                        if run.first_id > 0 {
+                        if !run.is_discarded() {
                             let next = next_ids.entry(run.topic.counter()).or_insert(1);
-                            prop_assert_eq!(*next, run.first_id, "dense, each once");
+                            prop_assert_eq!(*next, run.first_id.0, "dense, each once");
                             *next += run.count;
                         }
                     }

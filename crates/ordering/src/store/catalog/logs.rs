@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 
-use trunkline_types::{EXPANSION_FENCE, Lane, LogId, NodeId, Ordinal, TopicId};
+use trunkline_types::{EXPANSION_FENCE, Lane, LogId, NodeId, Ordinal, Sequence, TopicId};
 
 use super::groups::GroupCount;
 use crate::closed_logs::ClosedLogs;
@@ -84,10 +84,10 @@ impl LogCatalog {
         self.closed.contains(log_id)
     }
 
-    /// Returns the exclusive end of the log's durable records, or `u64::MAX` for a forgotten log, which is
+    /// Returns the exclusive end of the log's durable records, or `Sequence::MAX` for a forgotten log, which is
     /// complete.
-    pub fn durable_end(&self, no: LogNo) -> u64 {
-        self.get(no).map_or(u64::MAX, LogState::durable_end)
+    pub fn durable_end(&self, no: LogNo) -> Sequence {
+        self.get(no).map_or(Sequence::MAX, LogState::durable_end)
     }
 
     /// Returns the next local log number. All assigned numbers are below it.
@@ -147,7 +147,8 @@ impl LogCatalog {
 
     /// Returns the number of the group's ordered records that are not durable in this store.
     pub fn missing_record_count(&self, group: u16) -> u64 {
-        let lacks = |log: &LogState| log.closed.unwrap_or(log.staged_end()).saturating_sub(log.durable_end());
+        let lacks =
+            |log: &LogState| log.closed.unwrap_or(log.staged_end()).saturating_since(log.durable_end());
         self.open_in(group).map(|no| lacks(self.log(no))).sum()
     }
 
@@ -159,9 +160,10 @@ impl LogCatalog {
 
     /// Returns `true` if `log` is durable below `end`. For a large-payload log, that must already have been
     /// true when `snapshot` was taken.
-    pub fn was_durable(&self, snapshot: &DurableEnds, log: LogNo, end: u64) -> bool {
+    pub fn was_durable(&self, snapshot: &DurableEnds, log: LogNo, end: Sequence) -> bool {
         let is_large = self.get(log).is_some_and(|log| log.log_id.lane == Lane::LARGE);
-        let snapshot_end = snapshot.get(log).unwrap_or(if is_large { 1 } else { u64::MAX });
+        let snapshot_end =
+            snapshot.get(log).unwrap_or(if is_large { Sequence::FIRST } else { Sequence::MAX });
         end <= snapshot_end.min(self.durable_end(log))
     }
 
@@ -237,11 +239,11 @@ impl LogCatalog {
 
     /// Accepts the records that continue the log. `records` has one run of length 1 for each record, starting
     /// at sequence `from`.
-    pub fn accept(&mut self, no: LogNo, from: u64, records: &[Run]) -> AcceptResult {
+    pub fn accept(&mut self, no: LogNo, from: Sequence, records: &[Run]) -> AcceptResult {
         let log = self.log_mut(no);
         let accepted = log.accept(from, records.len() as u64);
         if let AcceptResult::New(range) = &accepted {
-            for seq in range.clone() {
+            for seq in range.start.up_to(range.end) {
                 let at = usize::try_from(seq - from).expect("the offset is within `records`");
                 log.describe(seq, records[at]);
             }
@@ -253,7 +255,7 @@ impl LogCatalog {
     /// Returns the skipped sequences for the driver to write, or `None` if there are none.
     ///
     /// The caller must have confirmed the deletion with [`Catalog::trimmed_until`](crate::store::Catalog::trimmed_until).
-    pub fn skip(&mut self, no: LogNo, end: u64) -> Option<Range<u64>> {
+    pub fn skip(&mut self, no: LogNo, end: Sequence) -> Option<Range<Sequence>> {
         let log = self.logs.get_mut(&no)?;
         let (from, end) = (log.accepted_end(), end.min(log.ordered_end()));
         (end > from).then(|| {
@@ -263,7 +265,7 @@ impl LogCatalog {
     }
 
     /// Completes [`CatalogEffect::LoadRuns`]. `runs` are consecutive, and each comes with its first sequence.
-    pub fn runs_loaded(&mut self, no: LogNo, runs: &[(u64, Run)], effects: &mut Vec<CatalogEffect>) {
+    pub fn runs_loaded(&mut self, no: LogNo, runs: &[(Sequence, Run)], effects: &mut Vec<CatalogEffect>) {
         self.runs_loading.remove(&no);
         let Some(log) = self.logs.get_mut(&no) else { return };
         let before = log.runs().end();
@@ -293,7 +295,7 @@ impl LogCatalog {
 
     /// Records that the log is durable below `end`. Returns the topics whose watermark was waiting for one of
     /// those records, or `None` if the log has been forgotten.
-    pub(super) fn written(&mut self, no: LogNo, end: u64) -> Option<Vec<TopicId>> {
+    pub(super) fn written(&mut self, no: LogNo, end: Sequence) -> Option<Vec<TopicId>> {
         Some(self.logs.get_mut(&no)?.written(end))
     }
 
@@ -379,7 +381,7 @@ impl LogCatalog {
         &mut self,
         group: u16,
         number: u32,
-        end: u64,
+        end: Sequence,
         rows: &mut Vec<RowWrite>,
     ) -> Result<(), InconsistentEvent> {
         let log = self.resolve_number(group, number)?;
@@ -427,7 +429,7 @@ impl LogCatalog {
     }
 
     /// Publishes that the log's records below `end` are sequenced.
-    pub(super) fn publish_ordered(&mut self, no: LogNo, end: u64, effects: &mut Vec<CatalogEffect>) {
+    pub(super) fn publish_ordered(&mut self, no: LogNo, end: Sequence, effects: &mut Vec<CatalogEffect>) {
         let Some(log) = self.logs.get_mut(&no) else { return };
         log.publish_ordered(end);
         self.load_runs_if_needed(no, effects);
@@ -447,7 +449,7 @@ impl LogCatalog {
         rows.push(RowWrite::RemoveLogNumber { group, number });
     }
 
-    fn close_log(&mut self, no: LogNo, end: u64, rows: &mut Vec<RowWrite>) {
+    fn close_log(&mut self, no: LogNo, end: Sequence, rows: &mut Vec<RowWrite>) {
         let log = self.log_mut(no);
         log.replace_number(None);
         if log.close(end) {
@@ -499,9 +501,9 @@ impl LogCatalog {
         &mut self,
         log_id: LogId,
         predecessor: Option<Predecessor>,
-        closed: Option<u64>,
-        durable: u64,
-        ordered: u64,
+        closed: Option<Sequence>,
+        durable: Sequence,
+        ordered: Sequence,
     ) -> LogNo {
         let mut log = LogState::new(log_id, predecessor);
         log.recover(durable, ordered);

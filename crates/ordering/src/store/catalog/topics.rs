@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trunkline_types::TopicId;
+use trunkline_types::{MessageId, Sequence, TopicId};
 
 use super::logs::LogCatalog;
 use crate::group::OrderedRun;
@@ -71,7 +71,7 @@ impl TopicCatalog {
     pub(super) fn check_ids(&self, runs: &[OrderedRun]) -> Result<(), InconsistentEvent> {
         let mut next = BTreeMap::new();
         for run in runs.iter().filter(|run| !run.is_discarded()) {
-            let staged_next = self.topics.get(&run.topic).map_or(1, |topic| topic.staged_next);
+            let staged_next = self.topics.get(&run.topic).map_or(MessageId::FIRST, |topic| topic.staged_next);
             let next = next.entry(run.topic).or_insert(staged_next);
             if run.first_id != *next {
                 return Err(InconsistentEvent::TopicGap {
@@ -124,7 +124,7 @@ impl TopicCatalog {
     }
 
     /// Stages a trim of the IDs below `below`. Returns `false` if it removes nothing.
-    pub(super) fn stage_trim(&mut self, id: TopicId, below: u64, rows: &mut Vec<RowWrite>) -> bool {
+    pub(super) fn stage_trim(&mut self, id: TopicId, below: MessageId, rows: &mut Vec<RowWrite>) -> bool {
         let Some(topic) = self.topics.get_mut(&id).filter(|topic| below > topic.earliest()) else {
             return false;
         };
@@ -163,7 +163,7 @@ impl TopicCatalog {
         (topic.deleted, topic.deleted_at) = (source.deleted_at > 0, source.deleted_at);
         topic.trim(source.trimmed);
         // The copied rows may cover records that this store has already purged, so purge again from the start.
-        topic.purged_below = 1;
+        topic.purged_below = MessageId::FIRST;
         topic.staged_next = topic.staged_next.max(source.next);
         topic.forget_commit_time();
         rows.extend([RowWrite::Topic(id), RowWrite::Watermark(id), RowWrite::Trim(id)]);
@@ -195,7 +195,7 @@ impl TopicCatalog {
     pub(super) fn publish_copy(
         &mut self,
         id: TopicId,
-        next: u64,
+        next: MessageId,
         logs: &mut LogCatalog,
         effects: &mut Vec<CatalogEffect>,
     ) {
@@ -256,7 +256,7 @@ impl TopicCatalog {
 impl TopicCatalog {
     /// Evicts the topic's index runs whose records are no longer cached. `is_in_memory` returns whether the
     /// record at a log and sequence is cached.
-    pub fn evict_cold_runs(&mut self, id: TopicId, is_in_memory: impl Fn(LogNo, u64) -> bool) {
+    pub fn evict_cold_runs(&mut self, id: TopicId, is_in_memory: impl Fn(LogNo, Sequence) -> bool) {
         if let Some(topic) = self.topics.get_mut(&id) {
             topic.evict_cold_runs(is_in_memory);
         }
@@ -264,7 +264,7 @@ impl TopicCatalog {
 
     /// Records that the topic's records below `purged_below` are deleted from disk. If `whole_topic` is set,
     /// nothing of it is left.
-    pub(super) fn record_purged(&mut self, id: TopicId, purged_below: u64, whole_topic: bool) {
+    pub(super) fn record_purged(&mut self, id: TopicId, purged_below: MessageId, whole_topic: bool) {
         if whole_topic {
             self.topics.remove(&id);
             self.purged_topics.insert(id);
@@ -293,12 +293,12 @@ impl TopicCatalog {
     }
 
     /// Restores a topic's next message ID and its first unreadable ID.
-    pub fn recover_watermark(&mut self, id: TopicId, next: u64, readable: u64) {
+    pub fn recover_watermark(&mut self, id: TopicId, next: MessageId, readable: MessageId) {
         self.get_or_insert(id).recover(next, readable);
     }
 
     /// Restores a topic's first untrimmed ID, and the ID below which its records have been deleted from disk.
-    pub fn recover_trim(&mut self, id: TopicId, trimmed: u64, purged: u64) {
+    pub fn recover_trim(&mut self, id: TopicId, trimmed: MessageId, purged: MessageId) {
         if let Some(topic) = self.topics.get_mut(&id) {
             topic.trim(trimmed);
             topic.purged_below = purged;

@@ -12,33 +12,39 @@ fn ended_logs_are_reported_until_closed() {
     store.stage_events(vec![OrderEvent::IncarnationsEnded { node: NodeId(2), counter: 2 }]).unwrap();
     store.publish();
     let ended = |node, progress| LogProgress { log: log_id(node, 1), durable_end: progress };
-    assert_eq!(store.catalog.progress(GROUP).ended, [ended(2, 1)], "an empty log is listed too");
-    let predecessor = Some(Predecessor { ordinal: 1, end: 3, overtaking: true });
+    assert_eq!(store.catalog.progress(GROUP).ended, [ended(2, Sequence(1))], "an empty log is listed too");
+    let predecessor = Some(Predecessor { ordinal: 1, end: Sequence(3), overtaking: true });
     store.stage_events(vec![OrderEvent::LogOpened { number: 7, log: log_id(1, 2), predecessor }]).unwrap();
-    assert_eq!(store.catalog.progress(GROUP).ended, [ended(1, 3), ended(2, 1)], "its successor has begun");
+    assert_eq!(
+        store.catalog.progress(GROUP).ended,
+        [ended(1, Sequence(3)), ended(2, Sequence(1))],
+        "its successor has begun"
+    );
     store
         .stage_events(vec![
-            OrderEvent::LogClosed { number: 5, end: 2 },
-            OrderEvent::LogClosed { number: 6, end: 4 },
+            OrderEvent::LogClosed { number: 5, end: Sequence(2) },
+            OrderEvent::LogClosed { number: 6, end: Sequence(4) },
         ])
         .unwrap();
     let progress = store.catalog.progress(GROUP);
-    assert_eq!((progress.ended, progress.incomplete), (vec![], vec![ended(2, 1)]));
-    assert_eq!(store.catalog.log(log).durable_end(), 2, "records beyond the end are dropped");
+    assert_eq!((progress.ended, progress.incomplete), (vec![], vec![ended(2, Sequence(1))]));
+    assert_eq!(store.catalog.log(log).durable_end(), Sequence(2), "records beyond the end are dropped");
 }
 
 #[test]
 fn closed_log_completes_when_durable() {
     let mut store = Store::new();
     let log = store.accept(log_id(1, 1), &[topic(1), topic(1)]);
-    store.stage_events(vec![opened(5, log_id(1, 1)), OrderEvent::LogClosed { number: 5, end: 3 }]).unwrap();
+    store
+        .stage_events(vec![opened(5, log_id(1, 1)), OrderEvent::LogClosed { number: 5, end: Sequence(3) }])
+        .unwrap();
     assert_eq!(
-        (store.catalog.logs_missing_records().count(), store.catalog.incomplete_log_count()),
+        (store.catalog.logs().missing_records().count(), store.catalog.logs().incomplete_count()),
         (0, 1),
         "all records have been received"
     );
     store.written(log, 3);
-    assert_eq!(store.catalog.incomplete_log_count(), 0);
+    assert_eq!(store.catalog.logs().incomplete_count(), 0);
 }
 
 /// Returns a store whose log of two readable records has just been closed, with the log and the reporter.
@@ -50,8 +56,10 @@ fn closed() -> (Store, LogNo, Reporter) {
     reports.restart(&store.catalog);
     assert_eq!(reports.next(&store.catalog).map(|report| report.logs.len()), Some(1));
     store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
-    store.stage_events(vec![OrderEvent::Ordered { number: 5, from: 1, runs: vec![run(1, 1, 2)] }]).unwrap();
-    store.stage_events(vec![OrderEvent::LogClosed { number: 5, end: 3 }]).unwrap();
+    store
+        .stage_events(vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs: vec![run(1, 1, 2)] }])
+        .unwrap();
+    store.stage_events(vec![OrderEvent::LogClosed { number: 5, end: Sequence(3) }]).unwrap();
     store.publish();
     (store, log, reports)
 }
@@ -59,28 +67,33 @@ fn closed() -> (Store, LogNo, Reporter) {
 #[test]
 fn forgotten_log_stays_closed() {
     let (mut store, log, _) = closed();
-    assert_eq!(store.catalog.take_complete(), [log]);
-    store.catalog.forget(log);
-    assert_eq!((store.catalog.find_log(&log_id(1, 1)), store.catalog.get(log).is_none()), (None, true));
-    assert!(store.catalog.is_closed(&log_id(1, 1)) && !store.catalog.is_closed(&log_id(1, 2)));
-    assert!(store.catalog.has_no_open_logs(), "the log number is removed too");
+    assert_eq!(store.catalog.logs_mut().take_complete(), [log]);
+    store.catalog.logs_mut().forget(log);
+    assert_eq!(
+        (store.catalog.logs().find(&log_id(1, 1)), store.catalog.logs().get(log).is_none()),
+        (None, true)
+    );
+    assert!(store.catalog.logs().is_closed(&log_id(1, 1)) && !store.catalog.logs().is_closed(&log_id(1, 2)));
+    assert!(store.catalog.logs().has_no_open_logs(), "the log number is removed too");
     // Operations that were in flight when the log was forgotten complete harmlessly.
     store.written(log, 3);
-    store.catalog.runs_loaded(
+    store.catalog.logs_mut().runs_loaded(
         log,
-        &[(1, Run { topic: topic(1), count: 2, producer_seq: None })],
+        &[(Sequence(1), Run { topic: topic(1), count: 2, producer_seq: None })],
         &mut Vec::new(),
     );
     store.publish();
-    assert_eq!((store.watermark(1), store.catalog.durable_end(log)), (2, u64::MAX));
+    assert_eq!((store.watermark(1), store.catalog.logs().durable_end(log)), (2, Sequence::MAX));
     // Events that are received again after a broken session do not reopen the log.
-    let again =
-        vec![opened(5, log_id(1, 1)), OrderEvent::Ordered { number: 5, from: 1, runs: vec![run(1, 1, 2)] }];
+    let again = vec![
+        opened(5, log_id(1, 1)),
+        OrderEvent::Ordered { number: 5, from: Sequence(1), runs: vec![run(1, 1, 2)] },
+    ];
     store.stage_events(again).unwrap();
-    store.stage_events(vec![OrderEvent::LogClosed { number: 5, end: 3 }]).unwrap();
+    store.stage_events(vec![OrderEvent::LogClosed { number: 5, end: Sequence(3) }]).unwrap();
     store.publish();
-    assert!(store.catalog.has_no_open_logs() && store.catalog.find_log(&log_id(1, 1)).is_none());
-    let next = store.catalog.open_log(log_id(1, 2), None, &mut Vec::new());
+    assert!(store.catalog.logs().has_no_open_logs() && store.catalog.logs().find(&log_id(1, 1)).is_none());
+    let next = store.catalog.logs_mut().open(log_id(1, 2), None, &mut Vec::new());
     assert!(next > log, "a number is never reused");
 }
 
@@ -90,21 +103,26 @@ fn copy_closes_logs_and_tolerates_replay() {
     let log = store.accept(log_id(1, 1), &[topic(1), topic(1)]);
     store.written(log, 3);
     store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
-    let later = store.catalog.open_log(log_id(2, 1), None, &mut Vec::new());
+    let later = store.catalog.logs_mut().open(log_id(2, 1), None, &mut Vec::new());
     let copied_topic = CopiedTopic {
         topic: topic(1),
         name: "t1".to_owned(),
         options: vec![9],
         deleted_at: 0,
-        next: 4,
-        trimmed: 1,
+        next: MessageId(4),
+        trimmed: MessageId(1),
     };
     let logs = vec![
-        CopiedLog { log, number: None, ordered: 3 },
-        CopiedLog { log: later, number: Some(7), ordered: 2 },
+        CopiedLog { log, number: None, ordered: Sequence(3) },
+        CopiedLog { log: later, number: Some(7), ordered: Sequence(2) },
     ];
-    store.index.insert((topic(1), 1), IndexRun { first: 1, log, seq: 1, count: 2 });
-    store.index.insert((topic(1), 3), IndexRun { first: 3, log: later, seq: 1, count: 1 });
+    store
+        .index
+        .insert((topic(1), MessageId(1)), IndexRun { first: MessageId(1), log, seq: Sequence(1), count: 2 });
+    store.index.insert(
+        (topic(1), MessageId(3)),
+        IndexRun { first: MessageId(3), log: later, seq: Sequence(1), count: 1 },
+    );
     let incarnations_ended = vec![(NodeId(1), 2)];
     let copied = CopiedIndex {
         logs,
@@ -119,22 +137,23 @@ fn copy_closes_logs_and_tolerates_replay() {
     assert!(rows.contains(&RowWrite::RemoveLogNumber { group: GROUP, number: 5 }));
     assert!(rows.contains(&RowWrite::Copying { group: GROUP, upto: None }));
     store.publish();
-    assert_eq!((store.watermark(1), store.catalog.event_index(GROUP)), (2, 9));
-    assert_eq!(store.catalog.take_complete(), [log]);
-    store.catalog.forget(log);
+    assert_eq!((store.watermark(1), store.catalog.groups().event_index(GROUP)), (2, 9));
+    assert_eq!(store.catalog.logs_mut().take_complete(), [log]);
+    store.catalog.logs_mut().forget(log);
     // Another bucket's copy had an older event index, so events that this copy reflects arrive again.
     store.event_index = 9;
-    let ordered = |number, first| OrderEvent::Ordered { number, from: 1, runs: vec![run(1, first, 1)] };
+    let ordered =
+        |number, first| OrderEvent::Ordered { number, from: Sequence(1), runs: vec![run(1, first, 1)] };
     store
         .stage_events(vec![created(1), opened(5, log_id(1, 1)), ordered(5, 1), opened(7, log_id(2, 1))])
         .unwrap();
-    store.stage_events(vec![ordered(7, 3), OrderEvent::LogClosed { number: 5, end: 3 }]).unwrap();
+    store.stage_events(vec![ordered(7, 3), OrderEvent::LogClosed { number: 5, end: Sequence(3) }]).unwrap();
     store.publish();
     store.accept(log_id(2, 1), &[topic(1)]);
     store.written(later, 2);
     assert_eq!(store.watermark(1), 3);
-    store.stage_events(vec![OrderEvent::LogClosed { number: 7, end: 2 }]).unwrap();
-    assert!(store.catalog.has_no_open_logs());
+    store.stage_events(vec![OrderEvent::LogClosed { number: 7, end: Sequence(2) }]).unwrap();
+    assert!(store.catalog.logs().has_no_open_logs());
 }
 
 #[test]
@@ -145,8 +164,13 @@ fn closed_log_leaves_the_session() {
     reports.closed(log_id(2, 1));
     assert!(!reports.is_up_to_date());
     let report = reports.next(&store.catalog).unwrap();
-    let removal =
-        LogReport { log: log_id(1, 1), from: 0, durable_end: 0, runs: Vec::new(), predecessor: None };
+    let removal = LogReport {
+        log: log_id(1, 1),
+        from: Sequence(0),
+        durable_end: Sequence(0),
+        runs: Vec::new(),
+        predecessor: None,
+    };
     assert_eq!((report.first, report.logs), (false, vec![removal]));
     assert_eq!(reports.next(&store.catalog), None);
     assert_eq!(reports.digest(), (1, digest([]), 0));
@@ -155,29 +179,37 @@ fn closed_log_leaves_the_session() {
 #[test]
 fn recovery_restores_closed_and_ended_logs() {
     let mut catalog = Catalog::new(vec![true], 1);
-    catalog.recover_closed(&log_id(1, 2));
-    let open = catalog.recover_log(log_id(1, 1), None, None, 3, 1);
-    let lacking = catalog.recover_log(log_id(2, 1), None, Some(5), 4, 5);
-    let complete = catalog.recover_log(log_id(3, 1), None, Some(5), 5, 5);
-    assert_eq!((open, lacking, complete, catalog.next_log()), (LogNo(1), LogNo(2), LogNo(3), LogNo(4)));
+    catalog.logs_mut().recover_closed(&log_id(1, 2));
+    let open = catalog.logs_mut().recover_log(log_id(1, 1), None, None, Sequence(3), Sequence(1));
+    let lacking =
+        catalog.logs_mut().recover_log(log_id(2, 1), None, Some(Sequence(5)), Sequence(4), Sequence(5));
+    let complete =
+        catalog.logs_mut().recover_log(log_id(3, 1), None, Some(Sequence(5)), Sequence(5), Sequence(5));
+    assert_eq!(
+        (open, lacking, complete, catalog.logs().next_log()),
+        (LogNo(1), LogNo(2), LogNo(3), LogNo(4))
+    );
     let mut effects = Vec::new();
     catalog.recovered(&mut effects);
     assert!(effects.contains(&CatalogEffect::Complete(complete)), "the completion row must be written again");
     let progress =
         |node, ordinal, progress| LogProgress { log: log_id(node, ordinal), durable_end: progress };
     let report = catalog.progress(GROUP);
-    assert_eq!((report.ended, report.incomplete), (vec![progress(1, 1, 3)], vec![progress(2, 1, 4)]));
+    assert_eq!(
+        (report.ended, report.incomplete),
+        (vec![progress(1, 1, Sequence(3))], vec![progress(2, 1, Sequence(4))])
+    );
 }
 
 #[test]
 fn log_opened_after_successor_has_ended() {
     let mut store = Store::new();
-    let predecessor = |ordinal| Some(Predecessor { ordinal, end: 3, overtaking: true });
+    let predecessor = |ordinal| Some(Predecessor { ordinal, end: Sequence(3), overtaking: true });
     let named = |number, ordinal| {
         let predecessor = predecessor(ordinal - 1).filter(|before| before.ordinal > 0);
         OrderEvent::LogOpened { number, log: log_id(1, ordinal), predecessor }
     };
-    store.catalog.open_log(log_id(2, 2), predecessor(1), &mut Vec::new());
+    store.catalog.logs_mut().open(log_id(2, 2), predecessor(1), &mut Vec::new());
     store.stage_events(vec![named(5, 2), opened(8, log_id(2, 1))]).unwrap();
     assert_eq!(
         store.catalog.progress(GROUP).ended,
@@ -185,7 +217,7 @@ fn log_opened_after_successor_has_ended() {
         "a successor counts only once an event has opened it"
     );
     store.stage_events(vec![named(6, 1), named(7, 3)]).unwrap();
-    let ended = |ordinal| LogProgress { log: log_id(1, ordinal), durable_end: 1 };
+    let ended = |ordinal| LogProgress { log: log_id(1, ordinal), durable_end: Sequence(1) };
     let mut listed = store.catalog.progress(GROUP).ended;
     listed.sort_by_key(|progress| progress.log);
     assert_eq!(listed, [ended(1), ended(2)]);

@@ -8,17 +8,23 @@ fn readable_needs_record_and_id() {
     let mut store = Store::new();
     let log = store.accept(log_id(1, 1), &[topic(1), topic(1)]);
     store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
-    store.stage_events(vec![OrderEvent::Ordered { number: 5, from: 1, runs: vec![run(1, 1, 2)] }]).unwrap();
+    store
+        .stage_events(vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs: vec![run(1, 1, 2)] }])
+        .unwrap();
     store.written(log, 2);
     assert_eq!(
-        (store.watermark(1), store.catalog.event_index(GROUP), store.catalog.events_from(GROUP)),
+        (
+            store.watermark(1),
+            store.catalog.groups().event_index(GROUP),
+            store.catalog.groups().events_from(GROUP)
+        ),
         (0, 0, 3)
     );
     store.publish();
-    assert_eq!((store.watermark(1), store.catalog.event_index(GROUP)), (1, 2));
+    assert_eq!((store.watermark(1), store.catalog.groups().event_index(GROUP)), (1, 2));
     store.written(log, 3);
     assert_eq!(store.watermark(1), 2);
-    assert_eq!(store.catalog.find_topic("t1"), Some(topic(1)));
+    assert_eq!(store.catalog.topics().find("t1"), Some(topic(1)));
 }
 
 #[test]
@@ -33,15 +39,15 @@ fn index_read_retries_after_racing_write() {
             created(1),
             created(2),
             opened(1, log_id(1, 1)),
-            OrderEvent::Ordered { number: 1, from: 1, runs },
+            OrderEvent::Ordered { number: 1, from: Sequence(1), runs },
         ])
         .unwrap();
     let (after, before): (Vec<_>, Vec<_>) =
         std::mem::take(&mut store.unpublished).into_iter().partition(StagedChange::needs_disk);
     let mut effects = Vec::new();
     store.catalog.publish(&before, &mut effects);
-    store.catalog.written(no, 2 * count + 1, &mut effects);
-    let load = CatalogEffect::LoadIndex { topic: topic(1), from: 1 };
+    store.catalog.written(no, Sequence(2 * count + 1), &mut effects);
+    let load = CatalogEffect::LoadIndex { topic: topic(1), from: MessageId(1) };
     assert!(effects.contains(&load));
     // The read starts before the rows are durable, and completes afterwards.
     store.catalog.publish(&after, &mut effects);
@@ -55,8 +61,11 @@ fn index_read_retries_after_racing_write() {
 #[test]
 fn events_may_be_early_or_repeated() {
     let mut store = Store::new();
-    let ordered =
-        OrderEvent::Ordered { number: 5, from: 1, runs: vec![run(1, 1, 1), run(1, 0, 1), run(1, 2, 1)] };
+    let ordered = OrderEvent::Ordered {
+        number: 5,
+        from: Sequence(1),
+        runs: vec![run(1, 1, 1), run(1, 0, 1), run(1, 2, 1)],
+    };
     store.stage_events(vec![created(1), opened(5, log_id(1, 1)), ordered.clone()]).unwrap();
     store.publish();
     store.stage_events(vec![ordered]).expect("repeated events are skipped");
@@ -73,15 +82,18 @@ fn events_with_gaps_are_rejected() {
     let mut store = Store::new();
     store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
     let ordered = |number, from, first| OrderEvent::Ordered { number, from, runs: vec![run(1, first, 1)] };
-    let gap = InconsistentEvent::LogGap { log: log_id(1, 1), from: 2, ordered: 1 };
+    let gap = InconsistentEvent::LogGap { log: log_id(1, 1), from: Sequence(2), ordered: Sequence(1) };
     for (event, expected) in [
-        (ordered(6, 1, 1), InconsistentEvent::UnknownNumber(6)),
-        (ordered(5, 2, 1), gap),
-        (ordered(5, 1, 2), InconsistentEvent::TopicGap { topic: topic(1), first: 2, next: 1 }),
+        (ordered(6, Sequence(1), 1), InconsistentEvent::UnknownNumber(6)),
+        (ordered(5, Sequence(2), 1), gap),
+        (
+            ordered(5, Sequence(1), 2),
+            InconsistentEvent::TopicGap { topic: topic(1), first: MessageId(2), next: MessageId(1) },
+        ),
     ] {
-        let from = store.catalog.events_from(GROUP);
+        let from = store.catalog.groups().events_from(GROUP);
         assert_eq!(store.stage_events(vec![event]), Err(expected));
-        assert_eq!(store.catalog.events_from(GROUP), from, "the same events are requested again");
+        assert_eq!(store.catalog.groups().events_from(GROUP), from, "the same events are requested again");
     }
 }
 
@@ -90,9 +102,9 @@ fn deleted_topic_name_is_reusable() {
     let mut store = Store::new();
     store.stage_events(vec![created(1)]).unwrap();
     store.stage_events(vec![OrderEvent::TopicDeleted { topic: topic(1) }]).unwrap();
-    assert_eq!(store.catalog.find_topic("t1"), None);
+    assert_eq!(store.catalog.topics().find("t1"), None);
     assert!(store.catalog.topic(topic(1)).is_some_and(|topic| topic.deleted));
     let again = OrderEvent::TopicCreated { topic: topic(2), name: "t1".to_owned(), options: Vec::new() };
     store.stage_events(vec![again]).unwrap();
-    assert_eq!(store.catalog.find_topic("t1"), Some(topic(2)));
+    assert_eq!(store.catalog.topics().find("t1"), Some(topic(2)));
 }

@@ -27,8 +27,8 @@ fn step() -> impl Strategy<Value = Step> {
 /// A model of the state that a voter builds from reports.
 #[derive(Default)]
 struct Voter {
-    durable_ends: BTreeMap<LogId, u64>,
-    topics: BTreeMap<(LogId, u64), TopicId>,
+    durable_ends: BTreeMap<LogId, Sequence>,
+    topics: BTreeMap<(LogId, Sequence), TopicId>,
 }
 
 impl Voter {
@@ -64,13 +64,13 @@ proptest! {
                 Step::Accept { log, topic: counter, count } => {
                     store.accept(log_id(log, 1), &vec![topic(counter); count]);
                 }
-                Step::Write { log, back } => if let Some(no) = store.catalog.find_log(&log_id(log, 1)) {
-                    let end = store.catalog.log(no).accepted_end().saturating_sub(back).max(1);
-                    store.written(no, end);
+                Step::Write { log, back } => if let Some(no) = store.catalog.logs().find(&log_id(log, 1)) {
+                    let end = store.catalog.log(no).accepted_end().saturating_sub(back).max(Sequence(1));
+                    store.written(no, end.0);
                     reports.touch(no);
                 },
                 Step::Order { log, count } => {
-                    let no = store.catalog.find_log(&log_id(log, 1)).unwrap();
+                    let no = store.catalog.logs().find(&log_id(log, 1)).unwrap();
                     // Only records that this store has accepted are ordered, but they may not be durable yet.
                     let from = ordered[&log];
                     let known = store.records.get(&no).cloned().unwrap_or_default();
@@ -79,20 +79,20 @@ proptest! {
                     for (seq, id) in (from..).zip(&of) {
                         let next = next_id.entry(*id).or_insert(1);
                         sequenced.push((*id, *next, log, seq));
-                        runs.push(OrderedRun { topic: *id, first_id: *next, count: 1, producer_seq: None });
+                        runs.push(OrderedRun { topic: *id, first_id: MessageId(*next), count: 1, producer_seq: None });
                         *next += 1;
                     }
                     ordered.insert(log, from + of.len() as u64);
                     if !of.is_empty() {
                         let number = u32::try_from(log).unwrap();
-                        store.stage_events(vec![OrderEvent::Ordered { number, from, runs }]).unwrap();
+                        store.stage_events(vec![OrderEvent::Ordered { number, from: Sequence(from), runs }]).unwrap();
                     }
                 }
                 Step::Publish => {
                     store.publish();
                     published = sequenced.len();
                     for log in 1..3 {
-                        reports.touch(store.catalog.find_log(&log_id(log, 1)).unwrap());
+                        reports.touch(store.catalog.logs().find(&log_id(log, 1)).unwrap());
                     }
                 }
                 Step::Report => while let Some(report) = reports.next(&store.catalog) {
@@ -100,9 +100,9 @@ proptest! {
                 },
             }
             for counter in 1..4 {
-                let durable = |log: u64| store.catalog.log(store.catalog.find_log(&log_id(log, 1)).unwrap()).durable_end();
+                let durable = |log: u64| store.catalog.log(store.catalog.logs().find(&log_id(log, 1)).unwrap()).durable_end();
                 let ids = sequenced[..published].iter().filter(|(id, ..)| *id == topic(counter));
-                let readable = ids.take_while(|&&(_, _, log, seq)| seq < durable(log)).count() as u64;
+                let readable = ids.take_while(|&&(_, _, log, seq)| seq < durable(log).0).count() as u64;
                 prop_assert_eq!(store.watermark(counter), readable);
             }
         }
@@ -110,14 +110,14 @@ proptest! {
             voter.receive(report);
         }
         for log in 1..3 {
-            let no = store.catalog.find_log(&log_id(log, 1)).unwrap();
+            let no = store.catalog.logs().find(&log_id(log, 1)).unwrap();
             let known = store.catalog.log(no);
-            for seq in known.ordered_end()..known.durable_end() {
-                prop_assert_eq!(voter.topics.get(&(known.log_id, seq)), Some(&store.records[&no][index(seq - 1)]));
+            for seq in known.ordered_end().up_to(known.durable_end()) {
+                prop_assert_eq!(voter.topics.get(&(known.log_id, seq)), Some(&store.records[&no][index(seq.0 - 1)]));
             }
         }
         let (_, store_digest, logs) = reports.digest();
-        prop_assert_eq!(store_digest, digest(voter.durable_ends.iter().map(|(&log, &held)| (log, held))));
+        prop_assert_eq!(store_digest, digest(voter.durable_ends.iter().map(|(&log, &end)| (log, end))));
         prop_assert_eq!(logs, voter.durable_ends.len());
     }
 }

@@ -33,7 +33,7 @@ fn ranges(store: &Store, producer: u8) -> Vec<std::ops::Range<u64>> {
 fn sequences(first: ProducerSeq, first_id: u64, count: u64) -> [RowWrite; 2] {
     let producer = first.producer;
     [
-        RowWrite::Sequences { topic: topic(1), first, first_id, count },
+        RowWrite::Sequences { topic: topic(1), first, first_id: MessageId(first_id), count },
         RowWrite::Producer { topic: topic(1), producer },
     ]
 }
@@ -54,11 +54,12 @@ fn duplicates_write_no_sequence_rows() {
         run(1, 3, 1),
         producer_run(4, 1, key(2, 5)),
     ];
-    let rows = stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: 1, runs }]);
+    let rows = stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs }]);
     assert_eq!(rows, [sequences(key(1, 4), 1, 2), sequences(key(2, 5), 4, 1)].concat());
     assert_eq!((ranges(&store, 1), ranges(&store, 2)), (vec![4..6], vec![5..6]));
     let again = producer_run(5, 1, key(1, 1));
-    let rows = stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: 6, runs: vec![again] }]);
+    let rows =
+        stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: Sequence(6), runs: vec![again] }]);
     assert_eq!(rows, sequences(key(1, 1), 5, 1));
     assert_eq!(ranges(&store, 1), [1..2, 4..6], "a late, lower sequence number is not a duplicate");
 }
@@ -68,7 +69,7 @@ fn forget_and_delete_remove_producers() {
     let mut store = store();
     let runs =
         vec![producer_run(1, 2, key(1, 4)), producer_run(3, 1, key(2, 5)), producer_run(4, 1, key(3, 5))];
-    stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: 1, runs }]);
+    stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs }]);
     let producers = vec![key(1, 1).producer, key(9, 1).producer];
     let forgotten = |producer| RowWrite::ForgetProducer { topic: topic(1), producer };
     let rows = stage(
@@ -88,14 +89,14 @@ fn forget_and_delete_remove_producers() {
 fn copy_replaces_producers() {
     let mut store = store();
     let runs = vec![producer_run(1, 2, key(1, 4)), producer_run(3, 1, key(2, 5))];
-    stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: 1, runs }]);
+    stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs }]);
     let copied_topic = CopiedTopic {
         topic: topic(1),
         name: "t1".to_owned(),
         options: vec![],
         deleted_at: 0,
-        next: 9,
-        trimmed: 1,
+        next: MessageId(9),
+        trimmed: MessageId(1),
     };
     let sequences = [((topic(1), key(1, 1).producer), IntervalSet::from_iter([1..8]))].into();
     let copied = CopiedIndex { topics: vec![copied_topic], producers: sequences, ..CopiedIndex::default() };
@@ -110,10 +111,13 @@ fn copy_replaces_producers() {
 #[test]
 fn reports_include_deduplication_keys() {
     let mut store = Store::new();
-    let no = store.catalog.open_log(log_id(1, 1), None, &mut Vec::new());
+    let no = store.catalog.logs_mut().open(log_id(1, 1), None, &mut Vec::new());
     let records =
         [Some(key(1, 1)), Some(key(1, 2)), None, Some(key(1, 4))].map(|key| Run::single(topic(1), key));
-    assert_eq!(store.catalog.accept(no, 1, &records), AcceptResult::New(1..5));
+    assert_eq!(
+        store.catalog.logs_mut().accept(no, Sequence(1), &records),
+        AcceptResult::New(Sequence(1)..Sequence(5))
+    );
     store.written(no, 5);
     let mut reports = Reporter::new(GROUP);
     reports.restart(&store.catalog);

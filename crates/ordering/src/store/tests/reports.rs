@@ -13,7 +13,9 @@ fn unknown_topic_is_reported_once() {
     let at = Duration::from_secs;
     assert_eq!(unknown.check(&store.catalog, at(0)), (1, vec![]));
     store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
-    store.stage_events(vec![OrderEvent::Ordered { number: 5, from: 1, runs: vec![run(1, 1, 1)] }]).unwrap();
+    store
+        .stage_events(vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs: vec![run(1, 1, 1)] }])
+        .unwrap();
     store.publish();
     assert_eq!(unknown.check(&store.catalog, at(10)), (2, vec![]), "topic 1 was created, topic 2 was not");
     assert_eq!(unknown.check(&store.catalog, at(39)), (2, vec![]));
@@ -35,14 +37,17 @@ fn session_reports_bounded_increments() {
     let first = reports.next(&store.catalog).unwrap();
     assert_eq!(
         (first.session, first.first, first.logs[0].durable_end, first.logs[0].runs.len()),
-        (1, true, 11, 10)
+        (1, true, Sequence(11), 10)
     );
     assert_eq!(reports.next(&store.catalog), None);
-    assert_eq!(reports.digest(), (1, digest([(log_id(1, 1), 11)]), 1));
+    assert_eq!(reports.digest(), (1, digest([(log_id(1, 1), Sequence(11))]), 1));
     store.written(log, many + 1);
     reports.touch(log);
     let more = reports.next(&store.catalog).unwrap();
-    assert_eq!((more.first, more.logs[0].from, more.logs[0].durable_end), (false, 11, many + 1));
+    assert_eq!(
+        (more.first, more.logs[0].from, more.logs[0].durable_end),
+        (false, Sequence(11), Sequence(many + 1))
+    );
     assert_eq!(
         more.logs[0].runs.len(),
         REPORT_RUNS_PER_LOG_MAX - 10,
@@ -50,11 +55,14 @@ fn session_reports_bounded_increments() {
     );
     store.stage_events(vec![created(1), created(2), opened(5, log_id(1, 1))]).unwrap();
     let runs = (0..50).flat_map(|n| [run(1, n + 1, 1), run(2, n + 1, 1)]).collect();
-    store.stage_events(vec![OrderEvent::Ordered { number: 5, from: 1, runs }]).unwrap();
+    store.stage_events(vec![OrderEvent::Ordered { number: 5, from: Sequence(1), runs }]).unwrap();
     store.publish();
     reports.touch(log);
     let rest = reports.next(&store.catalog).unwrap();
-    assert_eq!((rest.logs[0].from, rest.logs[0].runs.len()), (REPORT_RUNS_PER_LOG_MAX as u64 + 1, 100));
+    assert_eq!(
+        (rest.logs[0].from, rest.logs[0].runs.len()),
+        (Sequence(REPORT_RUNS_PER_LOG_MAX as u64 + 1), 100)
+    );
     reports.restart(&store.catalog);
     assert_eq!(reports.next(&store.catalog).map(|report| (report.session, report.first)), Some((2, true)));
 }

@@ -16,7 +16,7 @@ fn two_topics() -> (Store, LogNo) {
     store.written(no, 21);
     let opened = OrderEvent::LogOpened { number: 1, log: log_id(1, 1), predecessor: None };
     let runs = (0..10).flat_map(|n| [run(1, n + 1, 1), run(2, n + 1, 1)]).collect();
-    store.stage_events(vec![opened, OrderEvent::Ordered { number: 1, from: 1, runs }]).unwrap();
+    store.stage_events(vec![opened, OrderEvent::Ordered { number: 1, from: Sequence(1), runs }]).unwrap();
     store.publish();
     (store, no)
 }
@@ -31,12 +31,14 @@ fn apply_events(store: &mut Store, events: Vec<OrderEvent>) -> Vec<CatalogEffect
 }
 
 /// Returns the log's ordered runs as they would be read from disk.
-fn orders() -> Vec<(u64, OrderedRun)> {
-    (0..20).map(|n| (n + 1, run(n % 2 + 1, n / 2 + 1, 1))).collect()
+fn orders() -> Vec<(Sequence, OrderedRun)> {
+    (0..20).map(|n| (Sequence(n + 1), run(n % 2 + 1, n / 2 + 1, 1))).collect()
 }
 
 fn rows(of: u64) -> Vec<IndexRun> {
-    (0..10).map(|n| IndexRun { first: n + 1, log: LogNo(0), seq: n * 2 + of, count: 1 }).collect()
+    (0..10)
+        .map(|n| IndexRun { first: MessageId(n + 1), log: LogNo(0), seq: Sequence(n * 2 + of), count: 1 })
+        .collect()
 }
 
 /// Starts a purge and returns its first page.
@@ -49,18 +51,21 @@ fn purge(store: &mut Store, topic: TopicId, runs: &[IndexRun], all: bool) -> Opt
 fn trim_is_immediate_and_purge_paged() {
     let (mut store, no) = two_topics();
     let one = topic(1);
-    let effects = apply_events(&mut store, vec![OrderEvent::Trimmed { topic: one, below: 6 }]);
+    let effects = apply_events(&mut store, vec![OrderEvent::Trimmed { topic: one, below: MessageId(6) }]);
     assert_eq!(effects, [CatalogEffect::Purge(one)]);
-    assert_eq!(store.catalog.topic(one).map(TopicIndex::earliest), Some(6));
+    assert_eq!(store.catalog.topic(one).map(TopicIndex::earliest), Some(MessageId(6)));
     let page = purge(&mut store, one, &rows(1)[..3], false).unwrap();
-    assert_eq!(page.records, [(no, 1..2), (no, 3..4), (no, 5..6)]);
-    assert_eq!((page.index_below, page.more, page.whole_topic), (4, true, false));
+    assert_eq!(
+        page.records,
+        [(no, Sequence::range(1..2)), (no, Sequence::range(3..4)), (no, Sequence::range(5..6))]
+    );
+    assert_eq!((page.index_below, page.more, page.whole_topic), (MessageId(4), true, false));
     let page = purge(&mut store, one, &rows(1)[3..], true).unwrap();
-    assert_eq!(page.records, [(no, 7..8), (no, 9..10)]);
-    assert_eq!((page.index_below, page.more), (6, false));
+    assert_eq!(page.records, [(no, Sequence::range(7..8)), (no, Sequence::range(9..10))]);
+    assert_eq!((page.index_below, page.more), (MessageId(6), false));
     assert_eq!(purge(&mut store, one, &rows(1), true), None, "there is no more to do");
     assert_eq!(
-        apply_events(&mut store, vec![OrderEvent::Trimmed { topic: one, below: 3 }]),
+        apply_events(&mut store, vec![OrderEvent::Trimmed { topic: one, below: MessageId(3) }]),
         [],
         "a trim never goes back"
     );
@@ -80,36 +85,44 @@ fn partly_trimmed_index_row_stays() {
     store.written(no, 10);
     let opened = OrderEvent::LogOpened { number: 1, log: log_id(1, 1), predecessor: None };
     store
-        .stage_events(vec![opened, OrderEvent::Ordered { number: 1, from: 1, runs: vec![run(1, 1, 9)] }])
+        .stage_events(vec![
+            opened,
+            OrderEvent::Ordered { number: 1, from: Sequence(1), runs: vec![run(1, 1, 9)] },
+        ])
         .unwrap();
-    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: 4 }]);
-    let whole = IndexRun { first: 1, log: no, seq: 1, count: 9 };
+    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: MessageId(4) }]);
+    let whole = IndexRun { first: MessageId(1), log: no, seq: Sequence(1), count: 9 };
     let page = purge(&mut store, topic(1), &[whole], true).unwrap();
-    assert_eq!((page.records, page.index_below), (vec![(no, 1..4)], 1));
-    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: 10 }]);
+    assert_eq!((page.records, page.index_below), (vec![(no, Sequence::range(1..4))], MessageId(1)));
+    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: MessageId(10) }]);
     let page = purge(&mut store, topic(1), &[whole], true).unwrap();
-    assert_eq!((page.records, page.index_below), (vec![(no, 4..10)], 10));
+    assert_eq!((page.records, page.index_below), (vec![(no, Sequence::range(4..10))], MessageId(10)));
 }
 
 #[test]
 fn purge_waits_for_missing_records() {
     let (mut store, _) = two_topics();
     let one = topic(1);
-    let later = store.catalog.open_log(log_id(1, 2), None, &mut Vec::new());
+    let later = store.catalog.logs_mut().open(log_id(1, 2), None, &mut Vec::new());
     let opened = OrderEvent::LogOpened { number: 2, log: log_id(1, 2), predecessor: None };
     store
-        .stage_events(vec![opened, OrderEvent::Ordered { number: 2, from: 1, runs: vec![run(1, 11, 5)] }])
+        .stage_events(vec![
+            opened,
+            OrderEvent::Ordered { number: 2, from: Sequence(1), runs: vec![run(1, 11, 5)] },
+        ])
         .unwrap();
-    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: one, below: 14 }]);
-    let index: Vec<IndexRun> =
-        rows(1).into_iter().chain([IndexRun { first: 11, log: later, seq: 1, count: 5 }]).collect();
+    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: one, below: MessageId(14) }]);
+    let index: Vec<IndexRun> = rows(1)
+        .into_iter()
+        .chain([IndexRun { first: MessageId(11), log: later, seq: Sequence(1), count: 5 }])
+        .collect();
     let page = purge(&mut store, one, &index, true).unwrap();
     assert_eq!((page.records.len(), page.must_retry, page.more), (10, true, false));
     assert!(store.catalog.may_purge(one));
     store.accept(log_id(1, 2), &[one; 5]);
     store.written(later, 6);
     let page = purge(&mut store, one, &index[10..], true).unwrap();
-    assert_eq!((page.records, page.must_retry), (vec![(later, 1..4)], false));
+    assert_eq!((page.records, page.must_retry), (vec![(later, Sequence::range(1..4))], false));
     assert!(!store.catalog.may_purge(one));
 }
 
@@ -123,13 +136,13 @@ fn deleted_topic_is_purged_entirely() {
         apply_events(&mut store, vec![OrderEvent::DurableEverywhere { index: deleted - 1 }]),
         [CatalogEffect::PurgeDiscarded(GROUP)]
     );
-    assert_eq!(store.catalog.trimmed_until(1, &orders(), &BTreeMap::new()), 1);
+    assert_eq!(store.catalog.trimmed_until(Sequence(1), &orders(), &BTreeMap::new()), Sequence(1));
     let effects = apply_events(&mut store, vec![OrderEvent::DurableEverywhere { index: deleted }]);
     assert_eq!(effects, [CatalogEffect::Purge(topic(1)), CatalogEffect::PurgeDiscarded(GROUP)]);
     let page = purge(&mut store, topic(1), &rows(1), true).unwrap();
     assert!(page.whole_topic && page.records.len() == 10, "{page:?}");
-    assert!(store.catalog.topic(topic(1)).is_none() && store.catalog.is_deleted(topic(1)));
-    assert_eq!(store.catalog.trimmed_until(1, &orders(), &BTreeMap::new()), 2);
+    assert!(store.catalog.topic(topic(1)).is_none() && store.catalog.topics().is_deleted(topic(1)));
+    assert_eq!(store.catalog.trimmed_until(Sequence(1), &orders(), &BTreeMap::new()), Sequence(2));
     let again = OrderEvent::TopicCreated { topic: topic(1), name: "t1".to_owned(), options: Vec::new() };
     store.stage_events(vec![again]).unwrap();
     assert!(store.catalog.topic(topic(1)).is_none(), "a repeated event does not recreate the topic");
@@ -145,32 +158,42 @@ fn only_committed_events_remove_records() {
     let (mut store, _) = two_topics();
     let none = BTreeMap::new();
     let trimmed_until = |store: &Store, from, markers| store.catalog.trimmed_until(from, &orders(), markers);
-    assert_eq!(trimmed_until(&store, 1, &none), 1);
-    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: 4 }]);
-    assert_eq!((trimmed_until(&store, 1, &none), trimmed_until(&store, 2, &none)), (2, 2));
-    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(2), below: 3 }]);
-    assert_eq!(trimmed_until(&store, 1, &none), 6, "1 to 3 of the one, 1 and 2 of the other");
+    assert_eq!(trimmed_until(&store, Sequence(1), &none), Sequence(1));
+    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: MessageId(4) }]);
+    assert_eq!(
+        (trimmed_until(&store, Sequence(1), &none), trimmed_until(&store, Sequence(2), &none)),
+        (Sequence(2), Sequence(2))
+    );
+    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(2), below: MessageId(3) }]);
+    assert_eq!(
+        trimmed_until(&store, Sequence(1), &none),
+        Sequence(6),
+        "1 to 3 of the one, 1 and 2 of the other"
+    );
     // A placeholder run counts as trimmed, and a run may be trimmed in part.
     let merged = [
-        (1, OrderedRun { topic: TRIMMED_TOPIC, first_id: 0, count: 4, producer_seq: None }),
-        (5, run(1, 3, 7)),
+        (
+            Sequence(1),
+            OrderedRun { topic: TRIMMED_TOPIC, first_id: MessageId(0), count: 4, producer_seq: None },
+        ),
+        (Sequence(5), run(1, 3, 7)),
     ];
-    assert_eq!(store.catalog.trimmed_until(1, &merged, &none), 6);
-    assert_eq!(store.catalog.trimmed_until(3, &merged, &none), 6);
+    assert_eq!(store.catalog.trimmed_until(Sequence(1), &merged, &none), Sequence(6));
+    assert_eq!(store.catalog.trimmed_until(Sequence(3), &merged, &none), Sequence(6));
     assert_eq!(
-        store.catalog.trimmed_until(3, &merged[1..], &none),
-        3,
+        store.catalog.trimmed_until(Sequence(3), &merged[1..], &none),
+        Sequence(3),
         "a missing run does not count as trimmed"
     );
     // Discarded records may be deleted once their event is durable in every datacenter.
-    let orders = [(1, run(9, 0, 3)), (4, run(1, 1, 1))];
-    let markers = BTreeMap::from([(1, Discarded { count: 3, group: GROUP, index: 2 })]);
-    assert_eq!(store.catalog.trimmed_until(1, &orders, &markers), 1);
+    let orders = [(Sequence(1), run(9, 0, 3)), (Sequence(4), run(1, 1, 1))];
+    let markers = BTreeMap::from([(Sequence(1), Discarded { count: 3, group: GROUP, index: 2 })]);
+    assert_eq!(store.catalog.trimmed_until(Sequence(1), &orders, &markers), Sequence(1));
     apply_events(&mut store, vec![OrderEvent::DurableEverywhere { index: 2 }]);
-    assert_eq!(store.catalog.trimmed_until(1, &orders, &markers), 5);
+    assert_eq!(store.catalog.trimmed_until(Sequence(1), &orders, &markers), Sequence(5));
     assert_eq!(
-        store.catalog.trimmed_until(1, &orders, &none),
-        5,
+        store.catalog.trimmed_until(Sequence(1), &orders, &none),
+        Sequence(5),
         "records without a marker are already purged"
     );
 }
@@ -179,18 +202,25 @@ fn only_committed_events_remove_records() {
 fn skip_stops_at_ordered_end() {
     let (mut store, _) = two_topics();
     let later = log_id(1, 2);
-    let no = store.catalog.open_log(later, None, &mut Vec::new());
+    let no = store.catalog.logs_mut().open(later, None, &mut Vec::new());
     let opened = OrderEvent::LogOpened { number: 2, log: later, predecessor: None };
     store
-        .stage_events(vec![opened, OrderEvent::Ordered { number: 2, from: 1, runs: vec![run(1, 11, 5)] }])
+        .stage_events(vec![
+            opened,
+            OrderEvent::Ordered { number: 2, from: Sequence(1), runs: vec![run(1, 11, 5)] },
+        ])
         .unwrap();
     store.publish();
-    assert_eq!(store.catalog.skip(no, 4), Some(1..4));
-    assert_eq!(store.catalog.skip(no, 4), None);
-    assert_eq!(store.catalog.skip(no, 99), Some(4..6), "skipping stops at the ordered end");
+    assert_eq!(store.catalog.logs_mut().skip(no, Sequence(4)), Some(Sequence::range(1..4)));
+    assert_eq!(store.catalog.logs_mut().skip(no, Sequence(4)), None);
+    assert_eq!(
+        store.catalog.logs_mut().skip(no, Sequence(99)),
+        Some(Sequence::range(4..6)),
+        "skipping stops at the ordered end"
+    );
     store.written(no, 6);
-    assert_eq!(store.catalog.log(no).durable_end(), 6);
-    assert_eq!(store.catalog.topic(topic(1)).map(TopicIndex::watermark), Some(15));
+    assert_eq!(store.catalog.log(no).durable_end(), Sequence(6));
+    assert_eq!(store.catalog.topic(topic(1)).map(TopicIndex::watermark), Some(MessageId(15)));
 }
 
 #[test]
@@ -199,13 +229,17 @@ fn watermark_skips_trimmed_messages() {
     let missing = log_id(2, 1);
     let opened = OrderEvent::LogOpened { number: 2, log: missing, predecessor: None };
     store
-        .stage_events(vec![opened, OrderEvent::Ordered { number: 2, from: 1, runs: vec![run(1, 11, 5)] }])
+        .stage_events(vec![
+            opened,
+            OrderEvent::Ordered { number: 2, from: Sequence(1), runs: vec![run(1, 11, 5)] },
+        ])
         .unwrap();
     store.publish();
-    assert_eq!(store.catalog.topic(topic(1)).map(TopicIndex::watermark), Some(10));
-    let effects = apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: 14 }]);
+    assert_eq!(store.catalog.topic(topic(1)).map(TopicIndex::watermark), Some(MessageId(10)));
+    let effects =
+        apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: MessageId(14) }]);
     assert!(effects.contains(&CatalogEffect::Readable(topic(1))), "{effects:?}");
-    assert_eq!(store.catalog.topic(topic(1)).map(TopicIndex::watermark), Some(13));
+    assert_eq!(store.catalog.topic(topic(1)).map(TopicIndex::watermark), Some(MessageId(13)));
 }
 
 #[test]
@@ -217,9 +251,12 @@ fn topic_progress_is_repeated() {
         excess_below: beyond,
         bytes_limit: 9,
     };
-    let beyond = |id: TopicId| (id.counter(), 9);
+    let beyond = |id: TopicId| (MessageId(id.counter()), 9);
     reporter.restart(&store.catalog);
-    let both = [(topic(1), progress(11, 1)), (topic(2), progress(11, 2))];
+    let both = [
+        (topic(1), progress(MessageId(11), MessageId(1))),
+        (topic(2), progress(MessageId(11), MessageId(2))),
+    ];
     assert_eq!(reporter.next(&store.catalog, beyond), both);
     assert_eq!(reporter.next(&store.catalog, beyond), both, "topics are repeated in case a report was lost");
     let mut other = TopicProgressReporter::new(GROUP + 1);

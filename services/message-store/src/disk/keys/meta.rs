@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use trunkline_ordering::store::LogNo;
-use trunkline_types::{Incarnation, NodeId};
+use trunkline_types::{Incarnation, NodeId, Sequence};
 use trunkline_wire::internal::AppliedHash;
 
 use super::fields::{FieldReader, PayloadNo};
@@ -69,12 +69,12 @@ pub(crate) fn diverged_key(group: u16) -> Bytes {
 pub(crate) struct PeerProgress {
     pub(crate) counter: u32,
     pub(crate) log: LogNo,
-    pub(crate) end: u64,
+    pub(crate) end: Sequence,
 }
 
 pub(crate) fn peer_progress_row(node: NodeId, progress: PeerProgress) -> (Bytes, Bytes) {
     let PeerProgress { counter, log, end } = progress;
-    let value = [&counter.to_be_bytes()[..], &log.0.to_be_bytes(), &end.to_be_bytes()].concat();
+    let value = [&counter.to_be_bytes()[..], &log.0.to_be_bytes(), &end.0.to_be_bytes()].concat();
     ([&[PEER_PROGRESS][..], &node.0.to_be_bytes()].concat().into(), value.into())
 }
 
@@ -131,7 +131,7 @@ pub(crate) fn decode_meta(key: &[u8], value: &[u8]) -> Option<Meta> {
         DIVERGED => Some(Meta::Diverged { group: key.u16()? }),
         PEER_PROGRESS => {
             let progress =
-                PeerProgress { counter: value.u32()?, log: LogNo(value.u32()?), end: value.u64()? };
+                PeerProgress { counter: value.u32()?, log: LogNo(value.u32()?), end: Sequence(value.u64()?) };
             Some(Meta::PeerProgress { node: NodeId(key.u64()?), progress })
         }
         PENDING_PAYLOAD => Some(Meta::PendingPayload(PayloadNo(key.u64()?))),

@@ -20,7 +20,7 @@ fn ended(by_successor: bool) -> (Group, u64) {
     group.first_report(3, 1, vec![log_report(log_id, 1, 4, &[(1, 3)])]);
     group.assign_all();
     if by_successor {
-        let predecessor = Some(Predecessor { ordinal: 1, end: 4, overtaking: false });
+        let predecessor = Some(Predecessor { ordinal: 1, end: Sequence(4), overtaking: false });
         let next = || vec![LogReport { predecessor, ..log_report(log(1, 1, 2), 1, 2, &[(1, 1)]) }];
         group.next_report(1, 1, next());
         group.next_report(3, 1, next());
@@ -100,7 +100,7 @@ fn leader_drops_closed_log_state() {
             runs: Vec::new(),
         };
         assert_eq!(group.next_report(store, 1, vec![removal]), ReportOutcome::Accepted);
-        let store_digest = digest([(other_log, 2)]);
+        let store_digest = digest([(other_log, Sequence(2))]);
         assert_eq!(
             group.leader.digest(&group.state, source(store), 1, store_digest),
             ReportOutcome::Accepted

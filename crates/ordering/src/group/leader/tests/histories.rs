@@ -77,7 +77,8 @@ impl History {
             }
             Step::RestartSession { store } => self.restart_session(store),
             Step::Digest { store } => {
-                let store_digest = digest(Self::logs().into_iter().zip(self.durable_ends[store]));
+                let store_digest =
+                    digest(Self::logs().into_iter().zip(self.durable_ends[store].map(Sequence)));
                 let source = source(STORES[store]);
                 let outcome =
                     self.group.leader.digest(&self.group.state, source, self.sessions[store], store_digest);

@@ -121,7 +121,7 @@ impl Group {
     /// Sends a store's once-per-second progress report and a matching digest.
     fn sync_store(&mut self, store: u64, durable_end: u64) {
         self.progress(store, self.index, &[]);
-        let store_digest = digest([(log(1, 1, 1), durable_end)]);
+        let store_digest = digest([(log(1, 1, 1), Sequence(durable_end))]);
         assert_eq!(self.leader.digest(&self.state, source(store), 1, store_digest), ReportOutcome::Accepted);
     }
 

@@ -88,7 +88,7 @@ fn records_wait_for_topic_creation() {
 fn log_waits_for_predecessor() {
     let mut group = Group::new();
     let (first, second) = (log(1, 1, 1), log(1, 1, 2));
-    let predecessor = Some(Predecessor { ordinal: 1, end: 3, overtaking: false });
+    let predecessor = Some(Predecessor { ordinal: 1, end: Sequence(3), overtaking: false });
     let later = || LogReport { predecessor, ..log_report(second, 1, 2, &[(1, 1)]) };
     group.first_report(1, 1, vec![later()]);
     group.first_report(3, 1, vec![later()]);

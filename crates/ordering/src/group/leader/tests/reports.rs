@@ -77,7 +77,7 @@ fn missing_runs_restart_the_session() {
         group.first_report(store, 1, vec![log_report(log_id, 3, 5, &[(1, 2)])]);
     }
     assert_eq!(group.assign(), None, "records 1 and 2 are durable but have no runs");
-    let digest = digest([(log_id, 5)]);
+    let digest = digest([(log_id, Sequence(5))]);
     assert_eq!(
         group.leader.digest(&group.state, source(1), 1, digest),
         ReportOutcome::Accepted,

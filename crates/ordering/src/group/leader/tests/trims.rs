@@ -38,7 +38,14 @@ fn assign_ten_to(group: &mut Group, topic_counter: u64, now_ms: u64) {
 
 fn report_topic(group: &mut Group, store: u64, topic: TopicId, readable_end: u64, excess_below: u64) {
     let bytes_limit = group.state.topics().get(topic).map_or(0, |topic| topic.retention.bytes);
-    let topics = vec![(topic, TopicProgress { readable_end, excess_below, bytes_limit })];
+    let topics = vec![(
+        topic,
+        TopicProgress {
+            readable_end: MessageId(readable_end),
+            excess_below: MessageId(excess_below),
+            bytes_limit,
+        },
+    )];
     let progress = StoreProgress { topics, event_index: group.index, ..StoreProgress::default() };
     assert_eq!(group.leader.progress(source(store), progress), ReportOutcome::Accepted);
 }

@@ -45,7 +45,7 @@ impl Group {
             _ => None,
         });
         let sequence = |run: &OrderedRun| run.producer_seq.map_or(0, |key| key.sequence);
-        runs.flatten().map(|run| (run.first_id, run.count, sequence(&run))).collect()
+        runs.flatten().map(|run| (run.first_id.0, run.count, sequence(&run))).collect()
     }
 
     /// Sets the first topic's retention age.
@@ -182,7 +182,7 @@ fn deleted_topic_has_no_producers() {
     let Some(OrderEvent::Ordered { runs, .. }) = group.last_events().pop() else {
         panic!("nothing was ordered")
     };
-    assert_eq!(runs, [OrderedRun { topic, first_id: 0, count: 1, producer_seq: None }]);
+    assert_eq!(runs, [OrderedRun { topic, first_id: MessageId(0), count: 1, producer_seq: None }]);
     assert_eq!(group.state.producers().in_topic(topic).count(), 0);
 }
 
@@ -291,7 +291,7 @@ proptest! {
                     prop_assert_eq!(run.is_duplicate(), !is_new, "{:?}", record);
                     if is_new {
                         let next = ids.entry(run.topic).or_insert(1);
-                        prop_assert_eq!(run.first_id + nth, *next, "dense");
+                        prop_assert_eq!(run.first_id.0 + nth, *next, "dense");
                         *next += 1;
                     }
                     position += 1;
