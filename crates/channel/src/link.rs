@@ -15,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use trunkline_api::status;
+use trunkline_rpc::Backoff;
 use trunkline_types::limits::{
     OVERLOAD_RETRY, RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, STREAMS_PER_CONNECTION_MAX,
 };
@@ -180,12 +181,8 @@ impl Link {
         unreachable(&self.address, "it does not respond")
     }
 
-    /// Returns an exponential backoff delay whose upper half is random.
     fn backoff(&self, failures: u32) -> Duration {
-        let half = RECONNECT_BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(RECONNECT_BACKOFF_MAX) / 2;
-        let jitter =
-            self.dialer.process.random() % u64::try_from(half.as_micros()).unwrap_or(u64::MAX).max(1);
-        half + Duration::from_micros(jitter)
+        Backoff::new(RECONNECT_BACKOFF_MIN, RECONNECT_BACKOFF_MAX).delay(failures, &self.dialer.process)
     }
 }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use trunkline_api::method::Unary;
-use trunkline_api::status::{reason, reason_of, unavailable};
+use trunkline_api::retry::{ErrorClass, classify};
+use trunkline_api::status::{reason_of, unavailable};
 use trunkline_api::{Code, Message, Status};
 use trunkline_rpc::{CallOptions, Network, Process, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
@@ -245,8 +246,7 @@ impl Client {
 
 /// Returns whether the error means that the server is unreachable or shutting down.
 pub(crate) fn is_connection_error(error: &Status) -> bool {
-    error.code() == Code::Unavailable
-        && matches!(reason_of(error).as_deref(), None | Some(reason::UNREACHABLE | reason::DRAINING))
+    matches!(classify(error), ErrorClass::Unreachable | ErrorClass::Draining)
 }
 
 /// Returns the error to report after the last attempt.

@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_rpc::{Network, Peer, Process, TrafficClass};
+use trunkline_rpc::{Backoff, Network, Peer, Process, TrafficClass};
 
 use crate::endpoints::{Endpoint, Endpoints};
 use crate::options::Options;
@@ -13,8 +13,7 @@ use crate::retry::RetryBudget;
 
 /// The first step of the exponential retry backoff. The delay is jittered between half of the step and the
 /// full step.
-const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The shared state of a client. An endpoint is identified by its index in configuration order.
 #[derive(Debug)]
@@ -103,14 +102,8 @@ impl Inner {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the jittered backoff after `times` failed attempts, or zero if there were none.
+    /// Returns the jittered backoff after `failures` failed attempts, or zero if there were none.
     pub(crate) fn backoff(&self, failures: u32) -> Duration {
-        if failures == 0 {
-            return Duration::ZERO;
-        }
-        let step = BACKOFF_INITIAL.saturating_mul(1 << (failures - 1).min(10)).min(BACKOFF_MAX);
-        let half = step / 2;
-        let micros = u64::try_from(half.as_micros()).unwrap_or(u64::MAX).max(1);
-        half + Duration::from_micros(self.process.random() % micros)
+        failures.checked_sub(1).map_or(Duration::ZERO, |earlier| BACKOFF.delay(earlier, &self.process))
     }
 }

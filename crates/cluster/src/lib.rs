@@ -1,5 +1,11 @@
 //! Mechanisms that nodes share to work with each other. They use only the ports, so the simulator runs them unchanged.
 //!
 //! - [`stream`]: long-lived streams between two nodes, with heartbeats and reconnection.
+//! - [`peers`]: ranks stores and voters by distance, and fails over between them.
+//! - [`metadata`]: the change feed that keeps cached topics and subscriptions up to date.
+//! - [`topics`]: topic lookups and the topic cache.
 
+pub mod metadata;
+pub mod peers;
 pub mod stream;
+pub mod topics;

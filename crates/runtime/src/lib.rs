@@ -6,15 +6,11 @@
 //! - [`deadline`]: the time by which a server must respond.
 //! - [`replaced`]: stops a node that has been replaced.
 //! - [`ticks`]: shared timer ticks, which let several senders batch their messages.
-//! - [`cache`], [`metadata`]: a bounded cache, and the protocol that invalidates cached topics and
-//!   subscriptions.
 //! - [`metrics`]: computed metrics, and the current values of a registry.
 //! - [`os_process`]: [`trunkline_ports::Process`] on top of Tokio and the operating system.
 
-pub mod cache;
 pub mod deadline;
 pub mod map_sync;
-pub mod metadata;
 pub mod metrics;
 pub mod os_process;
 pub mod replaced;
@@ -22,7 +18,6 @@ pub mod service;
 pub mod shutdown;
 pub mod ticks;
 
-pub use cache::Cache;
 pub use deadline::respond_by;
 pub use os_process::{KillOnDrop, OsProcess};
 pub use service::Service;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
+use trunkline_cluster::metadata::Feed;
 use trunkline_ports::services::{MapService, OrderService};
 use trunkline_ports::{Consensus, Group, NodeContext, Router, StateMachine};
-use trunkline_runtime::metadata::Feed;
 use trunkline_runtime::{Service, Shutdown, replaced};
 use trunkline_types::{ClusterMap, GroupId};
 

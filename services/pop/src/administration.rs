@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_types::hash64;
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::internal::{Dispatcher, StoredSubscription};
@@ -20,7 +21,6 @@ use crate::ownership::dead_letter_topic;
 use crate::positions::{ChangeOutcome, PositionClient, SubscriptionKey};
 use crate::starts::StartResolver;
 use crate::subscriptions::to_public;
-use crate::topics::TopicResolver;
 
 /// Timeout for notifying the dispatcher. A dispatcher that misses the notification learns of the change from
 /// the change feed or its next commit.

@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::time::{Instant, timeout_at};
+use trunkline_cluster::peers::{Candidate, PeerSelector};
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::AttemptCounts;
 use trunkline_ports::CallOptions;
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
@@ -31,9 +33,7 @@ use trunkline_wire::{Message, v1};
 use self::dedup_keys::DedupKeyAllocator;
 use crate::error::PopError;
 use crate::memory::CachedMessage;
-use crate::peer_selector::{Candidate, PeerSelector};
 use crate::positions::SubscriptionKey;
-use crate::topics::TopicResolver;
 
 /// A message to push to a dead letter topic.
 pub(crate) struct DeadLetterMessage {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::{Process, ResponseMeter};
 use trunkline_runtime::Shutdown;
 use trunkline_types::{ConsumerName, TopicName};
@@ -14,7 +15,6 @@ use crate::dispatcher_call::{DispatcherCall, RoutedAck, RoutedPop};
 use crate::error::PopError;
 use crate::handle::{AckCall, AckOp};
 use crate::positions::SubscriptionKey;
-use crate::topics::TopicResolver;
 use crate::validate;
 
 /// The topic and consumer that name a subscription.
@@ -123,7 +123,7 @@ impl DeliveryHandler {
         call: &E,
     ) -> Result<E::Response, PopError> {
         let result = self.dispatch.run(key, topic, call).await;
-        if self.topics.is_known_deleted(key.topic) {
+        if self.topics.client().is_known_deleted(key.topic) {
             return Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone()));
         }
         result

@@ -15,10 +15,11 @@ use trunkline_wire::internal::pop_peer_service::SUBSCRIPTION_CHANGED;
 use trunkline_wire::internal::{
     DispatchTarget, Dispatcher, NotDispatcher, StoredSubscription, SubscriptionChangedRequest,
 };
+use trunkline_wire::retry;
 
 use crate::change::SubscriptionChange;
 use crate::dispatcher_call::{DispatcherCall, describe_remote};
-use crate::error::{self, PopError};
+use crate::error::PopError;
 use crate::handle::{DispatchProgress, WorkerHandle};
 use crate::peers::{Liveness, LivenessWatch, PeerMonitor};
 use crate::positions::{AcquireResult, SubscriptionKey};
@@ -272,7 +273,7 @@ impl DispatchRouter {
                 let registration = claim.register(handle.clone());
                 // A change that was reported during the acquisition found no worker to notify.
                 if self.context.positions.required_index(key) != last_change
-                    || self.context.topics.is_known_deleted(key.topic)
+                    || self.context.topics.client().is_known_deleted(key.topic)
                 {
                     handle.invalidate();
                 }
@@ -321,8 +322,8 @@ impl DispatchRouter {
             Ok(Reply::Response(response)) => ForwardOutcome::Done(Ok(response)),
             Ok(Reply::Rejected(error)) => ForwardOutcome::Done(Err(error)),
             Ok(Reply::NotDispatcher(newer)) => ForwardOutcome::NotDispatcher(newer),
-            Err(error) if !error::is_retryable_elsewhere(&error) => ForwardOutcome::Done(Err(error.into())),
-            Err(error) if call.is_idempotent() || !error::is_unreachable(&error) => ForwardOutcome::Failed,
+            Err(error) if !retry::is_retryable_elsewhere(&error) => ForwardOutcome::Done(Err(error.into())),
+            Err(error) if call.is_idempotent() || !retry::is_unreachable(&error) => ForwardOutcome::Failed,
             // The call may have been executed and is not idempotent. Only a new dispatcher, which has no
             // state from it, may run it again.
             Err(_) => match timeout_at(call.deadline(), link.probe()).await {

@@ -238,35 +238,3 @@ impl From<PopError> for Status {
         error.to_status()
     }
 }
-
-/// Removes the "not stored" guarantee from one node's error, because another node may have executed the
-/// request.
-pub(crate) fn with_unknown_outcome(error: &Status) -> Status {
-    match status::reason_of(error) {
-        Some(reason) if status::is_not_stored(error) => status::unavailable(&reason, error.message()),
-        _ => error.clone(),
-    }
-}
-
-/// Returns whether another node might succeed, because the error concerns the connection or the node's state
-/// and not the request.
-pub(crate) fn is_retryable_elsewhere(status: &Status) -> bool {
-    match status.code() {
-        Code::Unavailable
-        | Code::DeadlineExceeded
-        | Code::Cancelled
-        | Code::Unknown
-        | Code::Unimplemented => true,
-        Code::FailedPrecondition => status::reason_of(status).as_deref() == Some(reason::STALE),
-        _ => false,
-    }
-}
-
-/// Returns whether the error gives no evidence that the node is alive.
-pub(crate) fn is_unreachable(status: &Status) -> bool {
-    match status.code() {
-        Code::Unavailable => status::reason_of(status).is_none_or(|code| code == reason::UNREACHABLE),
-        Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => true,
-        _ => false,
-    }
-}

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout};
+use trunkline_cluster::peers::PeerSelector;
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Responder, Sender, TrafficClass};
 use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, FETCH_CHUNKS_AHEAD, PAYLOAD_IDLE_MAX};
 use trunkline_types::{MessageId, TopicId};
@@ -16,8 +18,6 @@ use trunkline_wire::{Code, Status, v1};
 
 use crate::error::PopError;
 use crate::outbox::Outbox;
-use crate::peer_selector::PeerSelector;
-use crate::topics::TopicResolver;
 use crate::validate;
 
 /// Handler of the Fetch call.

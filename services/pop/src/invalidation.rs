@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use trunkline_cluster::metadata::{Invalidated, Watcher};
 use trunkline_ports::NodeContext;
-use trunkline_runtime::metadata::{Invalidated, Watcher};
 use trunkline_types::{ConsumerName, GroupId, TopicId};
 
 use crate::positions::SubscriptionKey;

@@ -21,8 +21,7 @@
 //!   `dispatcher_call` and `reply` (the calls and their results).
 //! - Worker state: `ownership`, `memory` and `worker_context`.
 //! - Metadata changes: `invalidation` notifies the workers, and `change` determines the effect on them.
-//! - Clients of other services: `peer_selector` (replica choice and failover), `read_link` (the read stream
-//!   to a store) and `dead_letters`.
+//! - Clients of other services: `read_link` (the read stream to a store) and `dead_letters`.
 
 mod administration;
 mod change;
@@ -41,7 +40,6 @@ mod options;
 mod options_update;
 mod outbox;
 mod ownership;
-mod peer_selector;
 mod peers;
 mod positions;
 mod read_link;
@@ -55,7 +53,6 @@ mod subscriptions;
 mod table;
 #[cfg(test)]
 mod tests;
-mod topics;
 mod validate;
 mod worker;
 mod worker_context;
@@ -64,6 +61,8 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
+use trunkline_cluster::peers::PeerSelector;
+use trunkline_cluster::topics::{TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{PopPeerService as _, PopService as _};
 use trunkline_runtime::{Service, Shutdown};
@@ -80,7 +79,6 @@ use dispatch::DispatchRouter;
 use fetching::FetchHandler;
 use memory::MemoryBudget;
 use metrics::Metrics;
-use peer_selector::PeerSelector;
 use positions::PositionClient;
 use reading::ReadHandler;
 use service::{PeerServer, PopServer};
@@ -88,8 +86,10 @@ use starts::StartResolver;
 use stores::StoreClient;
 use subscriptions::SubscriptionHandler;
 use table::DispatcherTable;
-use topics::TopicResolver;
 use worker_context::WorkerContext;
+
+/// Maximum number of topics whose ID is cached.
+const TOPICS_CACHED_MAX: usize = 131_072;
 
 /// Starts a pop server. The server has no persistent state to recover.
 ///
@@ -107,7 +107,8 @@ pub async fn start(
     let peers = PeerSelector::new(ctx.clone());
     let table = DispatcherTable::new(options.subscriptions_max, metrics.dispatched.clone());
     let (topic_changes, subscription_changes) = invalidation::watch(&ctx, &table);
-    let topics = TopicResolver::new(peers.clone(), topic_changes, options.auto_create_topics);
+    let topic_client = TopicClient::new(peers.clone(), topic_changes);
+    let topics = TopicResolver::new(topic_client, TOPICS_CACHED_MAX, options.auto_create_topics);
     let positions = PositionClient::new(peers.clone(), subscription_changes);
     let stores = StoreClient::new(peers.clone(), metrics.clone());
     let dead_letters = DeadLetterPublisher::new(peers.clone(), topics.clone());

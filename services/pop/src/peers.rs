@@ -16,8 +16,7 @@ use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::internal::pop_peer_service::PING;
 use trunkline_wire::internal::{Dispatcher, PingRequest};
-
-use crate::error;
+use trunkline_wire::retry;
 
 /// How long an unused peer is still pinged, so that the next call knows its liveness immediately.
 const LINGER: Duration = Duration::from_secs(10);
@@ -145,7 +144,7 @@ impl PeerMonitor {
         {
             Ok(response) => Some(response.node == to.node),
             // The peer is alive, but rejects this server's cluster map.
-            Err(error) if !error::is_unreachable(&error) => Some(true),
+            Err(error) if !retry::is_unreachable(&error) => Some(true),
             Err(_) => None,
         }
     }

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_cluster::metadata::Watcher;
+use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys};
-use trunkline_runtime::metadata::Watcher;
 use trunkline_types::{ConsumerName, GroupId, IntervalSet, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::from_dead_letter_keys;
 use trunkline_wire::internal::position_service::{
@@ -27,7 +28,6 @@ use trunkline_wire::internal::{
 use trunkline_wire::{Code, Status, v1};
 
 use crate::error::PopError;
-use crate::peer_selector::{Candidate, PeerSelector};
 
 use commits::CommitBatcher;
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::v1;
 
@@ -10,7 +11,6 @@ use crate::error::PopError;
 use crate::memory::content_bytes;
 use crate::starts::StartResolver;
 use crate::stores::{ReadBatch, ReadError, ReadRange, StoreClient};
-use crate::topics::TopicResolver;
 use crate::validate::{self, ReadStart};
 
 /// Stores limit a read by stored bytes, which include the framing and the push time of each message. A read asks for this
@@ -60,7 +60,9 @@ impl ReadHandler {
                     return Err(PopError::NoTopic(name));
                 }
                 Ok(Err(error)) => return Err(error.into()),
-                Ok(Ok(_)) if self.topics.is_known_deleted(topic) => return Err(PopError::NoTopic(name)),
+                Ok(Ok(_)) if self.topics.client().is_known_deleted(topic) => {
+                    return Err(PopError::NoTopic(name));
+                }
                 Ok(Ok(batch)) => batch,
                 Err(_) => return Err(PopError::StoresUnreadable),
             };

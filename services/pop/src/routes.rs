@@ -1,13 +1,14 @@
 //! A cache of the remote dispatchers of subscriptions.
 
+use std::num::NonZeroUsize;
 use std::sync::Mutex;
 
-use trunkline_runtime::Cache;
+use lru::LruCache;
 use trunkline_wire::internal::{Dispatcher, NotDispatcher, StoredSubscription};
 
 use crate::positions::SubscriptionKey;
 
-const CACHED_MAX: usize = 200_000;
+const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(200_000).expect("not zero");
 
 /// A subscription's dispatcher and its fencing token.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,25 +40,25 @@ impl Route {
 
 /// A cache of routes that have worked. A stale entry is detected when a call is forwarded along it.
 #[derive(Debug)]
-pub(crate) struct RouteCache(Mutex<Cache<SubscriptionKey, Route>>);
+pub(crate) struct RouteCache(Mutex<LruCache<SubscriptionKey, Route>>);
 
 impl Default for RouteCache {
     fn default() -> Self {
-        Self(Mutex::new(Cache::new(CACHED_MAX)))
+        Self(Mutex::new(LruCache::sparse(CACHED_MAX)))
     }
 }
 
 impl RouteCache {
     pub(crate) fn get(&self, key: &SubscriptionKey) -> Option<Route> {
-        self.0.lock().expect("the lock is not poisoned").get(key)
+        self.0.lock().expect("the lock is not poisoned").get(key).cloned()
     }
 
     pub(crate) fn put(&self, key: &SubscriptionKey, route: &Route) {
         let mut routes = self.0.lock().expect("the lock is not poisoned");
-        routes.insert(key.clone(), route.clone());
+        routes.put(key.clone(), route.clone());
     }
 
     pub(crate) fn remove(&self, key: &SubscriptionKey) {
-        self.0.lock().expect("the lock is not poisoned").remove(key);
+        self.0.lock().expect("the lock is not poisoned").pop(key);
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::time::Instant;
 use tracing::warn;
+use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_ports::trace;
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_types::{MessageId, TopicId, checksum};
@@ -20,11 +21,11 @@ use trunkline_wire::internal::{
     ChunkedPayload, ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest,
     StoreFindTimeResponse,
 };
+use trunkline_wire::retry;
 use trunkline_wire::{Code, Message, Status, v1};
 
-use crate::error::{self, PopError};
+use crate::error::PopError;
 use crate::metrics::Metrics;
-use crate::peer_selector::{Candidate, PeerSelector};
 use crate::read_link::{ReadLinks, ReadParams, SharedReadResult};
 use lag::LagTracker;
 
@@ -191,7 +192,7 @@ impl StoreClient {
             return Ok(bounds);
         }
         match last_error {
-            Some(error) if !responded && error::is_retryable_elsewhere(&error) => {
+            Some(error) if !responded && retry::is_retryable_elsewhere(&error) => {
                 Err(PopError::StoresUnreachable)
             }
             Some(error) if !responded => Err(error.into()),
@@ -254,7 +255,7 @@ impl StoreClient {
                 Ok(found) if found.unknown_topic => fallback = Some(found),
                 Ok(found) if id > 0 && found.commit_time_ms == 0 => fallback = Some(found),
                 Ok(found) => return Ok(found),
-                Err(error) if error::is_retryable_elsewhere(&error) && !is_last => {}
+                Err(error) if retry::is_retryable_elsewhere(&error) && !is_last => {}
                 Err(error) => return fallback.ok_or(error.into()),
             }
         }
@@ -360,7 +361,7 @@ impl StoreClient {
 
     /// Ranks store `to` last if `error` shows that it is unreachable.
     fn track_reachability(&self, to: &Candidate, error: Option<&Status>) {
-        if error.is_some_and(error::is_unreachable) {
+        if error.is_some_and(retry::is_unreachable) {
             self.peers.avoid(to.node);
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
+use trunkline_cluster::topics::{Reach, TopicResolver};
 use trunkline_types::{ConsumerName, GroupId, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::{status, v1};
@@ -16,7 +17,6 @@ use crate::ownership::dead_letter_topic;
 use crate::positions::{PositionClient, SubscriptionKey};
 use crate::starts::StartResolver;
 use crate::stores::StoreClient;
-use crate::topics::TopicResolver;
 
 /// Maximum number of concurrent requests of one listing.
 const CONCURRENCY_MAX: usize = 16;
@@ -208,8 +208,10 @@ impl SubscriptionHandler {
     /// Returns how long ago message `id` was ordered, by commit time, or `None` if that cannot be determined.
     async fn age(&self, topic: TopicId, id: MessageId, deadline: Instant) -> Option<Duration> {
         let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
-        let (ordered_at, now) =
-            futures::join!(self.stores.commit_time(topic, id, until), self.topics.commit_time(topic, until));
+        let (ordered_at, now) = futures::join!(
+            self.stores.commit_time(topic, id, until),
+            self.topics.client().commit_time(topic, until)
+        );
         Some(Duration::from_millis(now?.saturating_sub(ordered_at?)))
     }
 
@@ -217,9 +219,9 @@ impl SubscriptionHandler {
     async fn deleted_topics(&self, subscriptions: &[StoredSubscription], deadline: Instant) -> BTreeSet<u64> {
         let until = deadline.min(Instant::now() + DELETION_CHECK_TIMEOUT);
         let topics: BTreeSet<u64> = subscriptions.iter().map(|subscription| subscription.topic_id).collect();
-        let checks = topics
-            .into_iter()
-            .map(|topic| async move { self.topics.is_deleted(TopicId(topic), until).await.then_some(topic) });
+        let checks = topics.into_iter().map(|topic| async move {
+            self.topics.client().is_deleted(TopicId(topic), Reach::Cluster, until).await.then_some(topic)
+        });
         futures::stream::iter(checks).buffered(CONCURRENCY_MAX).filter_map(std::future::ready).collect().await
     }
 }

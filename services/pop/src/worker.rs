@@ -410,7 +410,7 @@ impl Worker {
 
     /// Applies a change that the feed has reported. The worker delivers nothing in the meantime.
     async fn revalidate(&mut self) {
-        if self.context.topics.is_known_deleted(self.key.topic) {
+        if self.context.topics.client().is_known_deleted(self.key.topic) {
             return self.on_topic_deleted();
         }
         match self.context.positions.find(&self.key, Instant::now() + REVALIDATE_TIMEOUT).await {

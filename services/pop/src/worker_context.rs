@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
 use trunkline_runtime::Shutdown;
 
@@ -13,7 +14,6 @@ use crate::metrics::Metrics;
 use crate::positions::PositionClient;
 use crate::stores::StoreClient;
 use crate::table::DispatcherTable;
-use crate::topics::TopicResolver;
 
 /// The clients, limits and metrics that every worker uses. Cheap to clone.
 #[derive(Clone)]

@@ -9,10 +9,9 @@ use trunkline_ports::{Budget, Reservation};
 use trunkline_runtime::Shutdown;
 use trunkline_types::TopicId;
 use trunkline_types::limits::CLIENT_STREAM_WINDOW_BYTES;
-use trunkline_wire::Status;
 use trunkline_wire::v1::{AckLevel, Message};
 
-use crate::error;
+use crate::error::PushError;
 use crate::options::Options;
 
 /// A unary push that waits for other datacenters counts as at least this many messages. With the defaults, such pushes
@@ -74,9 +73,9 @@ impl Admission {
 
     /// Registers a call, or fails if the server is draining. Draining waits until the returned token is
     /// dropped.
-    pub(crate) fn enter(&self) -> Result<TaskTrackerToken, Status> {
+    pub(crate) fn enter(&self) -> Result<TaskTrackerToken, PushError> {
         if self.shutdown.is_draining() {
-            return Err(error::draining());
+            return Err(PushError::Draining);
         }
         Ok(self.calls.token())
     }
@@ -87,14 +86,14 @@ impl Admission {
         topic: TopicId,
         level: AckLevel,
         messages: &[Message],
-    ) -> Result<Arc<Permit>, Status> {
+    ) -> Result<Arc<Permit>, PushError> {
         let (mut count, mut bytes) = (messages.len(), messages.iter().map(crate::validate::size).sum());
         if level >= AckLevel::Ordered {
             let attributes: usize = messages.iter().map(|message| message.attributes.len()).sum();
             count = count.max(WAITING_CALL_MESSAGES);
             bytes = self.bytes_max.min(bytes + attributes * WAITING_CALL_ATTRIBUTE_BYTES);
         }
-        self.pool(level).try_acquire(topic, count, bytes).ok_or_else(|| pool_full(level))
+        self.pool(level).try_acquire(topic, count, bytes).ok_or(PushError::Overloaded(level))
     }
 
     /// Waits for a permit, which applies backpressure to the sender of a stream.
@@ -108,18 +107,19 @@ impl Admission {
         messages: usize,
         bytes: usize,
         deadline: Instant,
-    ) -> Result<Arc<Permit>, Status> {
+    ) -> Result<Arc<Permit>, PushError> {
         let pool = self.pool(level);
         if let Some(permit) = pool.try_acquire(topic, messages, bytes) {
             return Ok(permit);
         }
         let buffered_bytes = self.bytes_max.min(bytes + CLIENT_STREAM_WINDOW_BYTES as usize);
-        let _waiting = pool.waiting.try_reserve(topic.0, buffered_bytes).ok_or_else(|| pool_full(level))?;
+        let _waiting =
+            pool.waiting.try_reserve(topic.0, buffered_bytes).ok_or(PushError::Overloaded(level))?;
         let reserving = async {
             let messages = pool.messages.reserve(topic.0, messages).await;
             Permit { _bytes: pool.bytes.reserve(topic.0, bytes).await, _messages: messages }
         };
-        timeout_at(deadline, reserving).await.map(Arc::new).map_err(|_| pool_full(level))
+        timeout_at(deadline, reserving).await.map(Arc::new).map_err(|_| PushError::Overloaded(level))
     }
 
     fn pool(&self, level: AckLevel) -> &Pool {
@@ -144,8 +144,4 @@ impl Admission {
         self.calls.close();
         self.calls.wait().await;
     }
-}
-
-fn pool_full(level: AckLevel) -> Status {
-    error::too_many_in_flight(&format!("messages at ack level {}", crate::progress::level_name(level)))
 }

@@ -14,11 +14,10 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_placement::replicas_in;
 use trunkline_ports::NodeContext;
 use trunkline_types::{Bucket, ClusterMap, NodeId, Role};
-use trunkline_wire::Status;
 
-use crate::error;
+use crate::append::AppendStreamId;
+use crate::error::PushError;
 use crate::link::{Link, LinkState};
-use crate::progress::AppendStreamId;
 
 /// Maximum time that a push waits for a replica of its bucket to become reachable.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -28,7 +27,7 @@ type Links = Arc<BTreeMap<NodeId, Arc<Link>>>;
 /// The links to all stores of this datacenter, and the coordinator of each bucket. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Coordinators {
-    host: NodeContext,
+    ctx: NodeContext,
     links: watch::Receiver<Links>,
     /// Each bucket's coordinator, and the version of the map under which it was last ranked.
     chosen: Arc<Mutex<BTreeMap<Bucket, (NodeId, u64)>>>,
@@ -38,17 +37,17 @@ pub(crate) struct Coordinators {
 #[derive(Clone, Debug)]
 pub(crate) struct Coordinator {
     pub(crate) link: Arc<Link>,
-    pub(crate) writer: AppendStreamId,
+    pub(crate) stream: AppendStreamId,
 }
 
 impl Coordinators {
     /// Opens a link to every store of this datacenter, and updates the links when the cluster map changes.
-    pub(crate) fn start(host: &NodeContext) -> Self {
-        let mut map = host.map.clone();
-        let first = Arc::new(update_links(host, &map.borrow_and_update(), &Links::default()));
+    pub(crate) fn start(ctx: &NodeContext) -> Self {
+        let mut map = ctx.map.clone();
+        let first = Arc::new(update_links(ctx, &map.borrow_and_update(), &Links::default()));
         let (links_tx, links_rx) = watch::channel(first);
-        let watcher = host.clone();
-        host.process.spawn("stores", async move {
+        let watcher = ctx.clone();
+        ctx.process.spawn("stores", async move {
             while map.changed().await.is_ok() {
                 let newest = map.borrow_and_update().clone();
                 let previous = links_tx.borrow().clone();
@@ -56,16 +55,20 @@ impl Coordinators {
             }
             links_tx.closed().await;
         });
-        Self { host: host.clone(), links: links_rx, chosen: Arc::default() }
+        Self { ctx: ctx.clone(), links: links_rx, chosen: Arc::default() }
     }
 
     /// Returns whether any store is reachable and accepts records.
     pub(crate) fn any_reachable(&self) -> bool {
-        self.links.borrow().values().any(|link| link.writer().is_some())
+        self.links.borrow().values().any(|link| link.stream().is_some())
     }
 
     /// Returns the coordinator of `bucket`, waiting up to [`WAIT_MAX`] for a replica to become reachable.
-    pub(crate) async fn for_bucket(&self, bucket: Bucket, deadline: Instant) -> Result<Coordinator, Status> {
+    pub(crate) async fn for_bucket(
+        &self,
+        bucket: Bucket,
+        deadline: Instant,
+    ) -> Result<Coordinator, PushError> {
         if let Some(coordinator) = self.current(bucket) {
             return Ok(coordinator);
         }
@@ -75,7 +78,7 @@ impl Coordinators {
             // Subscribe before reading the state, so that no change is missed.
             let mut links = self.links.clone();
             links.mark_unchanged();
-            let map = self.host.map();
+            let map = self.ctx.map();
             let ranked = self.ranked(&map, bucket, None);
             let mut watches: Vec<_> = ranked.iter().map(|link| link.watch()).collect();
             watches.iter_mut().for_each(watch::Receiver::mark_unchanged);
@@ -83,7 +86,7 @@ impl Coordinators {
                 return Ok(coordinator);
             }
             if timed_out {
-                return Err(error::no_coordinator(bucket));
+                return Err(PushError::NoCoordinator(bucket));
             }
             let mut changes = vec![async move { drop(links.changed().await) }.boxed()];
             changes.extend(
@@ -96,7 +99,7 @@ impl Coordinators {
     /// Moves `bucket` to another coordinator after the store `rejected` has rejected an append. Returns
     /// `None` if no other replica is reachable.
     pub(crate) fn fail_over(&self, rejected: NodeId, bucket: Bucket) -> Option<Coordinator> {
-        let map = self.host.map();
+        let map = self.ctx.map();
         self.choose(&map, bucket, &self.ranked(&map, bucket, Some(rejected)), true)
     }
 
@@ -104,14 +107,14 @@ impl Coordinators {
     /// every push.
     fn current(&self, bucket: Bucket) -> Option<Coordinator> {
         let (node, version) = *self.chosen.lock().unwrap_or_else(PoisonError::into_inner).get(&bucket)?;
-        let link = self.links.borrow().get(&node).cloned().filter(|_| version == self.host.map().version)?;
-        Some(Coordinator { writer: link.writer()?, link })
+        let link = self.links.borrow().get(&node).cloned().filter(|_| version == self.ctx.map().version)?;
+        Some(Coordinator { stream: link.stream()?, link })
     }
 
     /// Returns the links to the bucket's replicas in this datacenter in rank order, without `avoid`.
     fn ranked(&self, map: &ClusterMap, bucket: Bucket, avoid: Option<NodeId>) -> Vec<Arc<Link>> {
         let links = self.links.borrow();
-        let replicas = replicas_in(map, bucket, &self.host.identity.datacenter);
+        let replicas = replicas_in(map, bucket, &self.ctx.identity.datacenter);
         let usable = replicas.into_iter().filter(|node| Some(node.id) != avoid);
         usable.filter_map(|node| links.get(&node.id).cloned()).collect()
     }
@@ -128,8 +131,8 @@ impl Coordinators {
         let mut chosen = self.chosen.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = chosen.get(&bucket).map(|(node, _)| *node);
         let coordinator =
-            |link: &Arc<Link>| link.writer().map(|writer| Coordinator { link: link.clone(), writer });
-        let kept = ranked.iter().find(|link| Some(link.node) == previous).and_then(coordinator);
+            |link: &Arc<Link>| link.stream().map(|stream| Coordinator { link: link.clone(), stream });
+        let kept = ranked.iter().find(|link| Some(link.node()) == previous).and_then(coordinator);
         let found = kept.or_else(|| {
             // Until the timeout, wait for a higher-ranked store whose first connection attempt is still
             // running. Skip stores that are down.
@@ -137,19 +140,19 @@ impl Coordinators {
                 ranked.iter().take_while(|link| timed_out || link.state() != LinkState::Connecting);
             candidates.find_map(coordinator)
         })?;
-        chosen.insert(bucket, (found.link.node, map.version));
+        chosen.insert(bucket, (found.link.node(), map.version));
         Some(found)
     }
 }
 
 /// Returns a link for each store of this datacenter in `map`. Reuses the existing link if the store's address
 /// is unchanged.
-fn update_links(host: &NodeContext, map: &ClusterMap, previous: &Links) -> BTreeMap<NodeId, Arc<Link>> {
-    let stores = map.nodes_of(Role::MessageStore).filter(|node| node.datacenter == host.identity.datacenter);
+fn update_links(ctx: &NodeContext, map: &ClusterMap, previous: &Links) -> BTreeMap<NodeId, Arc<Link>> {
+    let stores = map.nodes_of(Role::MessageStore).filter(|node| node.datacenter == ctx.identity.datacenter);
     stores
         .map(|store| {
-            let kept = previous.get(&store.id).filter(|link| link.address == store.address).cloned();
-            (store.id, kept.unwrap_or_else(|| Arc::new(Link::start(host, store))))
+            let kept = previous.get(&store.id).filter(|link| link.address() == store.address).cloned();
+            (store.id, kept.unwrap_or_else(|| Arc::new(Link::start(ctx, store))))
         })
         .collect()
 }

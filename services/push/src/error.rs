@@ -1,136 +1,221 @@
-//! The errors that this service returns. An error is marked "not stored" only if it is certain that nothing
-//! was stored (I9).
+//! The errors of a push, and their gRPC statuses. An error is marked "not stored" only if it is certain that nothing was
+//! stored (I9).
 
 use std::time::Duration;
 
+use thiserror::Error;
+use trunkline_cluster::topics::LookupError;
+use trunkline_types::Bucket;
 use trunkline_wire::status::{self, reason};
+use trunkline_wire::v1::AckLevel;
 use trunkline_wire::{Code, Status};
 
 /// Retry delay suggested to a client that admission control has rejected.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The server is shutting down, and the client should use another one.
-pub(crate) fn draining() -> Status {
-    status::not_stored(&status::unavailable(reason::DRAINING, "this push server is shutting down"))
+/// The reason why a call, a stream or one message has failed.
+#[derive(Clone, Debug, Error)]
+pub(crate) enum PushError {
+    // The message was certainly not stored.
+    /// The request is invalid. The status names the field and its limit.
+    #[error(transparent)]
+    Invalid(Status),
+    #[error("this push server is shutting down")]
+    Draining,
+    #[error("too many messages at ack level {} are in flight at this push server", level_name(*.0))]
+    Overloaded(AckLevel),
+    #[error(transparent)]
+    Topic(#[from] LookupError),
+    #[error("no store of bucket {0} can be reached in this datacenter")]
+    NoCoordinator(Bucket),
+    #[error("the connection to the coordinator was lost before the message was sent to it")]
+    NotSent,
+    /// Holds the step that was running.
+    #[error("{0} did not finish before the deadline")]
+    TimedOutBeforeSend(&'static str),
+    #[error("the stream's order can no longer be kept; open a new stream")]
+    RejectedToKeepOrder,
+    #[error("the payload ended, or paused for too long, before its last chunk")]
+    PayloadNotSent,
+    /// A store has rejected the record, or a step before the append has failed there.
+    #[error(transparent)]
+    Rejected(Status),
+
+    // The message may have been stored.
+    #[error("the connection to the coordinator was lost; the message may have been stored")]
+    CoordinatorLost,
+    #[error("{} was not reached before the deadline, {}", level_name(*.requested), describe_progress(*.reached))]
+    LevelNotReached { requested: AckLevel, reached: AckLevel },
+    /// The message will never be delivered.
+    #[error("the topic was deleted before the message got its ID")]
+    TopicDeleted,
+
+    // The stream ends. Its messages from index `accepted` on were certainly not stored.
+    #[error("the coordinator has changed, so later messages could overtake earlier ones; open a new stream")]
+    OrderNotKept { accepted: u64 },
+    #[error("this push server is shutting down; open a new stream")]
+    StreamDrained { accepted: u64 },
+    /// The client's side of the stream has failed.
+    #[error(transparent)]
+    ClientStream(Status),
 }
 
-/// Admission control rejected the request. `what` describes the exhausted resource.
-pub(crate) fn too_many_in_flight(what: &str) -> Status {
-    status::overloaded(format!("too many {what} are in flight at this push server"), RETRY_AFTER)
+/// The way to retry after a failed append or upload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Recovery {
+    /// The topic was deleted. Look up its name again.
+    LookUpTopic,
+    /// This store is full or has a different cluster map. Its sibling may accept the records.
+    FailOver,
+    /// The store is unreachable or draining. The link's state already reflects that, so a retry selects another store.
+    Retry,
+    /// The failure must not be retried.
+    None,
 }
 
-/// No replica of the bucket is reachable in this datacenter, so nothing was sent.
-pub(crate) fn no_coordinator(bucket: impl std::fmt::Display) -> Status {
-    let message = format!("no store of bucket {bucket} can be reached in this datacenter");
-    status::not_stored(&status::unavailable(reason::UNREACHABLE, message))
+impl PushError {
+    /// Returns whether it is certain that the message was not stored.
+    pub(crate) fn is_not_stored(&self) -> bool {
+        match self {
+            Self::Invalid(_)
+            | Self::Draining
+            | Self::Overloaded(_)
+            | Self::Topic(_)
+            | Self::NoCoordinator(_)
+            | Self::NotSent
+            | Self::TimedOutBeforeSend(_)
+            | Self::RejectedToKeepOrder
+            | Self::PayloadNotSent
+            | Self::Rejected(_) => true,
+            Self::CoordinatorLost
+            | Self::LevelNotReached { .. }
+            | Self::TopicDeleted
+            | Self::OrderNotKept { .. }
+            | Self::StreamDrained { .. }
+            | Self::ClientStream(_) => false,
+        }
+    }
+
+    pub(crate) fn recovery(&self) -> Recovery {
+        match self {
+            Self::NotSent | Self::CoordinatorLost => Recovery::Retry,
+            Self::Rejected(status) => match (status.code(), status::reason_of(status).as_deref()) {
+                (Code::NotFound, _) => Recovery::LookUpTopic,
+                (_, Some(reason::DISK_FULL | reason::STALE)) => Recovery::FailOver,
+                (Code::Unavailable, _) => Recovery::Retry,
+                _ => Recovery::None,
+            },
+            _ => Recovery::None,
+        }
+    }
 }
 
-/// The connection to the coordinator was lost before the record was sent.
-pub(crate) fn not_sent() -> Status {
-    let message = "the connection to the coordinator was lost before the message was sent to it";
-    status::not_stored(&status::unavailable(reason::UNREACHABLE, message))
+impl From<PushError> for Status {
+    fn from(error: PushError) -> Self {
+        let (message, is_not_stored) = (error.to_string(), error.is_not_stored());
+        let unavailable = |reason| status::unavailable(reason, &message);
+        let ended = |reason, accepted: u64| {
+            status::with_metadata(&unavailable(reason), "accepted", accepted.to_string())
+        };
+        let status = match error {
+            PushError::Invalid(status) | PushError::ClientStream(status) => status,
+            PushError::Rejected(status) | PushError::Topic(LookupError::Failed(status)) => {
+                with_markable_code(status)
+            }
+            PushError::Draining => unavailable(reason::DRAINING),
+            PushError::Overloaded(_) => status::overloaded(message, RETRY_AFTER),
+            PushError::Topic(LookupError::Overloaded(_)) => {
+                status::overloaded(format!("{message} at this push server"), RETRY_AFTER)
+            }
+            PushError::Topic(LookupError::NotFound(_)) | PushError::TopicDeleted => {
+                status::not_found(message)
+            }
+            PushError::Topic(LookupError::TimedOut(_)) => unavailable(reason::NO_QUORUM),
+            PushError::NoCoordinator(_)
+            | PushError::NotSent
+            | PushError::PayloadNotSent
+            | PushError::CoordinatorLost => unavailable(reason::UNREACHABLE),
+            PushError::TimedOutBeforeSend(_) | PushError::LevelNotReached { .. } => {
+                unavailable(reason::LEVEL_NOT_REACHED)
+            }
+            PushError::RejectedToKeepOrder => unavailable(reason::ORDER_NOT_KEPT),
+            PushError::OrderNotKept { accepted } => ended(reason::ORDER_NOT_KEPT, accepted),
+            PushError::StreamDrained { accepted } => ended(reason::DRAINING, accepted),
+        };
+        if is_not_stored { status::not_stored(&status) } else { status }
+    }
 }
 
-/// The connection to the coordinator was lost after the record was sent, so it may have been stored.
-pub(crate) fn coordinator_lost() -> Status {
-    let message = "the connection to the coordinator was lost; the message may have been stored";
-    status::unavailable(reason::UNREACHABLE, message)
-}
-
-/// The deadline passed before the message reached its ack level.
-pub(crate) fn level_not_reached(requested: &str, reached: &str) -> Status {
-    let message = format!("{requested} was not reached before the deadline, {reached}");
-    status::unavailable(reason::LEVEL_NOT_REACHED, message)
-}
-
-/// The deadline passed before anything was sent to a store.
-pub(crate) fn timed_out_before_send(what: &str) -> Status {
-    let message = format!("{what} did not finish before the deadline");
-    status::not_stored(&status::unavailable(reason::LEVEL_NOT_REACHED, message))
-}
-
-/// The deadline passed before the topic was found or created.
-pub(crate) fn topic_not_found_in_time(name: impl std::fmt::Display) -> Status {
-    let message = format!("topic {name} could not be found or created before the deadline");
-    status::not_stored(&status::unavailable(reason::NO_QUORUM, message))
-}
-
-/// Ends a stream whose order can no longer be guaranteed. Messages from index `taken` on were certainly not
-/// stored.
-pub(crate) fn order_not_kept(taken: u64) -> Status {
-    let message =
-        "the coordinator has changed, so later messages could overtake earlier ones; open a new stream";
-    status::with_metadata(
-        &status::unavailable(reason::ORDER_NOT_KEPT, message),
-        "accepted",
-        taken.to_string(),
-    )
-}
-
-/// Like [`order_not_kept`], but for a server that is shutting down.
-pub(crate) fn stream_drained(taken: u64) -> Status {
-    let status =
-        status::unavailable(reason::DRAINING, "this push server is shutting down; open a new stream");
-    status::with_metadata(&status, "accepted", taken.to_string())
-}
-
-/// The result of a single message that was not sent because its stream's order can no longer be guaranteed.
-pub(crate) fn rejected_to_keep_order() -> Status {
-    let message = "the stream's order can no longer be kept; open a new stream";
-    status::not_stored(&status::unavailable(reason::ORDER_NOT_KEPT, message))
-}
-
-/// The topic does not exist and is not created automatically.
-pub(crate) fn no_such_topic(name: impl std::fmt::Display) -> Status {
-    status::not_stored(&status::not_found(format!("there is no topic {name}")))
-}
-
-/// The client announced a large payload but did not send all of its chunks.
-pub(crate) fn payload_not_sent() -> Status {
-    let message = "the payload ended, or paused for too long, before its last chunk";
-    status::not_stored(&status::unavailable(reason::UNREACHABLE, message))
-}
-
-/// The topic was deleted after the message was stored but before it got an ID. The message will never be
-/// delivered.
-pub(crate) fn topic_deleted() -> Status {
-    status::not_found("the topic was deleted before the message got its ID")
-}
-
-/// Marks another node's error as "not stored", for a failure that happened before any record was sent. Codes
-/// that cannot carry the mark become `UNAVAILABLE`.
-pub(crate) fn before_storing(error: &Status) -> Status {
+/// Turns the codes that cannot be marked "not stored" into `UNAVAILABLE`.
+fn with_markable_code(error: Status) -> Status {
     match error.code() {
         Code::DeadlineExceeded | Code::Cancelled | Code::Unknown | Code::Internal | Code::Ok => {
-            let reason = status::reason_of(error).unwrap_or_else(|| reason::UNREACHABLE.to_owned());
-            status::not_stored(&status::unavailable(&reason, error.message()))
+            status::unavailable(
+                status::reason_of(&error).as_deref().unwrap_or(reason::UNREACHABLE),
+                error.message(),
+            )
         }
-        _ => status::not_stored(error),
+        _ => error,
+    }
+}
+
+/// Returns the name of an ack level in errors, metrics and traces.
+pub(crate) fn level_name(level: AckLevel) -> &'static str {
+    level.as_str_name().trim_start_matches("ACK_LEVEL_")
+}
+
+fn describe_progress(reached: AckLevel) -> &'static str {
+    match reached {
+        AckLevel::Unspecified => "and the message may have been stored",
+        AckLevel::None => "the message is in the memory of one store",
+        AckLevel::Local => "the message is stored and will be ordered",
+        AckLevel::Ordered | AckLevel::Everywhere => "the message is ordered",
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use trunkline_wire::status::{
+        disk_full, failed_precondition, invalid, not_found, overloaded, unavailable,
+    };
+
     use super::*;
 
     #[test]
-    fn before_storing_marks_any_code() {
+    fn rejection_marks_any_code() {
         for error in [Status::deadline_exceeded("late"), Status::internal("bug"), Status::unavailable("gone")]
         {
-            let marked = before_storing(&error);
+            let marked = Status::from(PushError::Rejected(error));
             assert!(status::is_not_stored(&marked), "{marked:?}");
             assert_eq!(marked.code(), Code::Unavailable);
         }
-        let limit = before_storing(&Status::resource_exhausted("too many topics"));
+        let limit = Status::from(PushError::Rejected(Status::resource_exhausted("too many topics")));
         assert_eq!(limit.code(), Code::ResourceExhausted);
         assert!(status::is_not_stored(&limit));
     }
 
     #[test]
     fn uncertain_errors_are_not_marked() {
-        assert!(!status::is_not_stored(&coordinator_lost()));
-        assert!(!status::is_not_stored(&topic_deleted()));
-        assert!(!status::is_not_stored(&order_not_kept(3)));
-        assert_eq!(status::metadata_of(&order_not_kept(3), "accepted").as_deref(), Some("3"));
+        let ended = PushError::OrderNotKept { accepted: 3 };
+        for error in [PushError::CoordinatorLost, PushError::TopicDeleted, ended.clone()] {
+            assert!(!status::is_not_stored(&error.into()));
+        }
+        assert_eq!(status::metadata_of(&ended.into(), "accepted").as_deref(), Some("3"));
+    }
+
+    #[test]
+    fn failures_are_classified_for_retry() {
+        let table = [
+            (not_found("deleted"), Recovery::LookUpTopic),
+            (disk_full("full"), Recovery::FailOver),
+            (failed_precondition(reason::STALE, "an older map"), Recovery::FailOver),
+            (unavailable(reason::UNREACHABLE, "gone"), Recovery::Retry),
+            (unavailable(reason::DRAINING, "ending"), Recovery::Retry),
+            (overloaded("queue", Duration::from_millis(1)), Recovery::None),
+            (invalid("topic", "is wrong"), Recovery::None),
+        ];
+        for (cause, expected) in table {
+            assert_eq!(PushError::Rejected(cause.clone()).recovery(), expected, "{cause:?}");
+        }
     }
 }

@@ -1,89 +1,134 @@
 //! Keeps a producer's messages in order when it switches between small and large payloads.
 //!
-//! Large messages use separate logs (lane 1), and there is no order between lanes. A sender that changes
-//! lanes therefore waits at a *barrier* until all its earlier messages have an ID (I8). A PushStream tracks
-//! its own last lane. This module tracks the producers that have sent large messages.
+//! Large messages use separate logs (lane 1), and there is no order between lanes. A sender that changes lanes therefore
+//! waits at a *barrier* until all its earlier messages have an ID (I8). A PushStream tracks its own last lane. This module
+//! tracks the producers that have sent large messages.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use lru::LruCache;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use trunkline_types::limits::LARGE_PRODUCERS_MAX;
 use trunkline_types::{Bucket, Lane, ProducerId, TopicId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::Barrier;
 use trunkline_wire::v1::AckLevel;
 
 use crate::admission::Permit;
-use crate::coordinator::Coordinator;
-use crate::error;
-use crate::handle::{EncodedRecord, Server};
-use crate::link::AppendBatch;
-use crate::progress::{AppendOutcome, AppendStreamId};
-use crate::push::OUTCOMES_MAX;
+use crate::append::{AppendBatch, AppendOutcome, AppendStreamId, BatchContent, EncodedRecord, OUTCOMES_MAX};
+use crate::coordinator::{Coordinator, Coordinators};
+use crate::error::PushError;
 
 type ProducerKey = (TopicId, ProducerId);
 
-/// The producers whose last large message may not have an ID yet.
-#[derive(Debug, Default)]
-pub(crate) struct LargeProducers(Mutex<ProducerTable>);
-
-#[derive(Debug, Default)]
-struct ProducerTable {
-    /// For each producer, the coordinator and the serial number of its last large message.
-    producers: BTreeMap<ProducerKey, (AppendStreamId, u64)>,
-    /// The last serial number that was assigned.
+/// A producer's last large message, which may not have an ID yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct LargeSend {
+    producer: ProducerKey,
+    stream: AppendStreamId,
+    /// Distinguishes this message from later ones of the same producer.
     serial: u64,
 }
 
-impl LargeProducers {
-    fn with<T>(&self, f: impl FnOnce(&mut ProducerTable) -> T) -> T {
-        f(&mut self.0.lock().expect("the lock is not poisoned"))
+/// The last large message of each producer, in the order in which they were sent.
+#[derive(Debug)]
+struct LargeSends {
+    by_producer: LruCache<ProducerKey, LargeSend>,
+    last_serial: u64,
+}
+
+impl LargeSends {
+    fn new() -> Self {
+        // An entry may be evicted only after a barrier, so the limit is enforced by the caller of `insert`.
+        Self { by_producer: LruCache::unbounded(), last_serial: 0 }
     }
 
-    /// Records that a producer sends a large message. If the table is over its limit, returns the oldest
-    /// entry, which the caller must settle.
-    fn record_large(
-        &self,
-        key: ProducerKey,
-        writer: AppendStreamId,
-    ) -> Option<(ProducerKey, (AppendStreamId, u64))> {
-        self.with(|table| {
-            table.serial += 1;
-            table.producers.insert(key, (writer, table.serial));
-            let is_full = table.producers.len() > LARGE_PRODUCERS_MAX;
-            let oldest = table.producers.iter().min_by_key(|(_, (_, serial))| *serial).filter(|_| is_full);
-            oldest.map(|(&key, &sent)| (key, sent))
-        })
+    /// Records a large message. If the table is over its limit, returns the oldest entry, which the caller must settle.
+    fn insert(&mut self, producer: ProducerKey, stream: AppendStreamId) -> Option<LargeSend> {
+        self.last_serial += 1;
+        self.by_producer.put(producer, LargeSend { producer, stream, serial: self.last_serial });
+        let is_full = self.by_producer.len() > LARGE_PRODUCERS_MAX;
+        self.by_producer.peek_lru().filter(|_| is_full).map(|(_, oldest)| *oldest)
     }
 
-    /// Returns the entry of the first producer in `records` whose large message may not have an ID yet.
-    fn find_pending(
+    /// Returns the entry of the first of `producers` that has one.
+    fn find(&self, mut producers: impl Iterator<Item = ProducerKey>) -> Option<LargeSend> {
+        if self.by_producer.is_empty() {
+            return None;
+        }
+        producers.find_map(|producer| self.by_producer.peek(&producer).copied())
+    }
+
+    /// Removes an entry, unless its producer has sent another large message since.
+    fn remove(&mut self, sent: LargeSend) {
+        if self.by_producer.peek(&sent.producer) == Some(&sent) {
+            self.by_producer.pop(&sent.producer);
+        }
+    }
+}
+
+/// Makes producers wait when they switch lanes.
+#[derive(Debug)]
+pub(crate) struct LaneBarriers {
+    coordinators: Coordinators,
+    large_sends: Mutex<LargeSends>,
+}
+
+impl LaneBarriers {
+    pub(crate) fn new(coordinators: Coordinators) -> Self {
+        Self { coordinators, large_sends: Mutex::new(LargeSends::new()) }
+    }
+
+    /// Waits until all messages that the producers of `records` sent outside `lane` have an ID.
+    ///
+    /// # Errors
+    /// Fails if a barrier fails or times out. None of `records` was stored.
+    pub(crate) async fn await_producers(
         &self,
+        lane: Lane,
+        coordinator: &Coordinator,
         topic: TopicId,
         records: &[EncodedRecord],
-    ) -> Option<(ProducerKey, (AppendStreamId, u64))> {
-        self.with(|table| {
-            if table.producers.is_empty() {
-                return None;
+        permit: &Arc<Permit>,
+        deadline: Instant,
+    ) -> Result<(), PushError> {
+        let producers = || records.iter().filter_map(|record| Some((topic, record.producer_seq?.producer)));
+        if lane == Lane::SMALL {
+            loop {
+                let Some(sent) = self.large_sends().find(producers()) else { return Ok(()) };
+                self.settle(coordinator, sent, permit, deadline).await?;
             }
-            let producers = records.iter().filter_map(|record| record.producer_seq);
-            let mut sent = producers.filter_map(|producer_seq| {
-                let key = (topic, producer_seq.producer);
-                table.producers.get(&key).map(|&sent| (key, sent))
-            });
-            sent.next()
-        })
+        }
+        for producer in producers() {
+            await_barrier(coordinator, producer_barrier(producer, Lane::SMALL), permit, deadline).await?;
+            let oldest = self.large_sends().insert(producer, coordinator.stream);
+            if let Some(oldest) = oldest {
+                let coordinator = self.coordinators.for_bucket(oldest.producer.0.bucket(), deadline).await?;
+                self.settle(&coordinator, oldest, permit, deadline).await?;
+            }
+        }
+        Ok(())
     }
 
-    /// Removes a producer's entry, unless the producer has sent another large message since `serial`.
-    fn remove(&self, key: ProducerKey, serial: u64) {
-        self.with(|table| {
-            if table.producers.get(&key).is_some_and(|(_, last)| *last == serial) {
-                table.producers.remove(&key);
-            }
-        });
+    /// Waits until a producer's last large message has an ID, and removes its entry. Does not wait if the coordinator has
+    /// changed, because order is not guaranteed across coordinators.
+    async fn settle(
+        &self,
+        coordinator: &Coordinator,
+        sent: LargeSend,
+        permit: &Arc<Permit>,
+        deadline: Instant,
+    ) -> Result<(), PushError> {
+        if sent.stream.has_same_logs(coordinator.stream) {
+            await_barrier(coordinator, producer_barrier(sent.producer, Lane::LARGE), permit, deadline)
+                .await?;
+        }
+        self.large_sends().remove(sent);
+        Ok(())
+    }
+
+    fn large_sends(&self) -> MutexGuard<'_, LargeSends> {
+        self.large_sends.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -98,91 +143,60 @@ fn producer_barrier((topic, producer): ProducerKey, lane: Lane) -> Barrier {
     Barrier { topic_id, producer_id, ..lane_barrier(topic.bucket(), lane) }
 }
 
-impl Server {
-    /// Waits until all messages that the producers of `records` sent in the other lane have an ID.
-    ///
-    /// # Errors
-    /// Fails if a barrier fails or times out. None of `records` was stored.
-    pub(crate) async fn await_lane_switch(
-        &self,
-        lane: Lane,
-        coordinator: &Coordinator,
-        topic: TopicId,
-        records: &[EncodedRecord],
-        permit: &Arc<Permit>,
-        deadline: Instant,
-    ) -> Result<(), Status> {
-        if lane == Lane::SMALL {
-            while let Some((key, sent)) = self.lanes.find_pending(topic, records) {
-                self.settle(coordinator, key, sent, permit, deadline).await?;
+/// Waits until the coordinator reports that all records covered by `barrier` are ordered.
+///
+/// # Errors
+/// Fails if the coordinator rejects the barrier, is lost, or does not respond in time. The records behind the barrier were
+/// not sent.
+pub(crate) async fn await_barrier(
+    coordinator: &Coordinator,
+    barrier: Barrier,
+    permit: &Arc<Permit>,
+    deadline: Instant,
+) -> Result<(), PushError> {
+    let (reply, mut updates) = mpsc::channel(OUTCOMES_MAX);
+    let batch = AppendBatch {
+        content: BatchContent::Barrier(barrier),
+        first_index: 0,
+        level: AckLevel::Ordered,
+        deadline,
+        reply,
+        permit: permit.clone(),
+        stream: coordinator.stream,
+        span: None,
+    };
+    let waiting = async {
+        coordinator.link.append(batch).await;
+        loop {
+            match updates.recv().await.map(|update| update.outcome) {
+                Some(AppendOutcome::Ordered(_) | AppendOutcome::Duplicate(_)) => return Ok(()),
+                Some(AppendOutcome::Rejected(error)) => return Err(error),
+                Some(AppendOutcome::Lost) | None => return Err(PushError::RejectedToKeepOrder),
+                Some(_) => {}
             }
-            return Ok(());
         }
-        for producer_seq in records.iter().filter_map(|record| record.producer_seq) {
-            let key = (topic, producer_seq.producer);
-            self.await_barrier(coordinator, producer_barrier(key, Lane::SMALL), permit, deadline).await?;
-            if let Some((oldest, sent)) = self.lanes.record_large(key, coordinator.writer) {
-                let coordinator = self.coordinators.for_bucket(oldest.0.bucket(), deadline).await?;
-                self.settle(&coordinator, oldest, sent, permit, deadline).await?;
-            }
-        }
-        Ok(())
-    }
+    };
+    let result = timeout_at(deadline, waiting).await;
+    result.unwrap_or(Err(PushError::TimedOutBeforeSend("ordering the earlier messages")))
+}
 
-    /// Waits until a producer's last large message has an ID, and removes its entry. Does not wait if the
-    /// coordinator has changed, because order is not guaranteed across coordinators.
-    async fn settle(
-        &self,
-        coordinator: &Coordinator,
-        key: ProducerKey,
-        (writer, serial): (AppendStreamId, u64),
-        permit: &Arc<Permit>,
-        deadline: Instant,
-    ) -> Result<(), Status> {
-        if (writer.node, writer.incarnation) == (coordinator.writer.node, coordinator.writer.incarnation) {
-            self.await_barrier(coordinator, producer_barrier(key, Lane::LARGE), permit, deadline).await?;
-        }
-        self.lanes.remove(key, serial);
-        Ok(())
-    }
+#[cfg(test)]
+mod tests {
+    use trunkline_types::{Incarnation, NodeId};
 
-    /// Waits until the coordinator reports that all records covered by `barrier` are ordered.
-    ///
-    /// # Errors
-    /// Fails if the coordinator rejects the barrier, is lost, or does not respond in time. The error is
-    /// marked "not stored", because the records behind the barrier were not sent.
-    pub(crate) async fn await_barrier(
-        &self,
-        coordinator: &Coordinator,
-        barrier: Barrier,
-        permit: &Arc<Permit>,
-        deadline: Instant,
-    ) -> Result<(), Status> {
-        let (reply, mut updates) = mpsc::channel(OUTCOMES_MAX);
-        let batch = AppendBatch {
-            records: Vec::new(),
-            barrier: Some(barrier),
-            level: AckLevel::Ordered,
-            deadline,
-            reply,
-            permit: permit.clone(),
-            writer: coordinator.writer,
-            span: None,
-        };
-        let waiting = async {
-            coordinator.link.append(batch).await;
-            loop {
-                match updates.recv().await.map(|update| update.outcome) {
-                    Some(AppendOutcome::Ordered(_) | AppendOutcome::Duplicate(_)) => return Ok(()),
-                    Some(AppendOutcome::Rejected(status)) => {
-                        return Err(error::before_storing(&status));
-                    }
-                    Some(AppendOutcome::Lost) | None => return Err(error::rejected_to_keep_order()),
-                    Some(_) => {}
-                }
-            }
-        };
-        let result = timeout_at(deadline, waiting).await;
-        result.unwrap_or_else(|_| Err(error::timed_out_before_send("ordering the earlier messages")))
+    use super::*;
+
+    #[test]
+    fn full_table_returns_the_oldest_send() {
+        let stream =
+            AppendStreamId { node: NodeId(1), incarnation: Incarnation { counter: 1, random: 1 }, number: 1 };
+        let producer = |n: usize| (TopicId(n as u64), ProducerId([1; 16]));
+        let mut sends = LargeSends::new();
+        (0..LARGE_PRODUCERS_MAX).for_each(|n| assert_eq!(sends.insert(producer(n), stream), None));
+        let replaced = sends.find([producer(0)].into_iter()).expect("an entry");
+        assert_eq!(sends.insert(producer(0), stream), None);
+        sends.remove(replaced);
+        let oldest = sends.insert(producer(LARGE_PRODUCERS_MAX), stream).expect("the newer entry was kept");
+        assert_eq!(oldest.producer, producer(1));
     }
 }

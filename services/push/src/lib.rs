@@ -3,40 +3,34 @@
 //! It is stateless and has no disk. It never crosses the WAN to store a message. It contacts voters in other
 //! datacenters only about topics, such as one that is neither cached nor known locally.
 //!
-//! The modules on the path of a push:
-//! - [`grpc`] routes the public methods.
-//! - [`validate`] checks requests.
-//! - [`admission`] limits the messages in flight and rejects calls while the server drains.
-//! - [`topics`] resolves and caches topic names.
-//! - [`coordinator`] selects the store that takes a bucket's records.
-//! - [`push`] and [`stream`] handle Push and PushStream.
-//! - [`upload`] sends a large payload in chunks before its record, and [`lanes`] keeps large and small
-//!   messages in order.
-//! - [`link`] maintains the Append stream to one store.
-//! - [`progress`] tracks the ack level that a message has reached, without I/O.
-//! - [`replicas`] and [`receipt`] look up a record's status by its receipt.
+//! `push_service` and `topic_service` implement the two public services. The modules on the path of a push are:
+//! - `unary` and `stream` handle Push and PushStream, with the components in `context`.
+//! - `validate` checks requests, and `admission` limits the messages in flight.
+//! - `coordinator` selects the store that takes a bucket's records, and `link` maintains the Append stream to it.
+//! - `upload` sends a large payload in chunks before its record, and `lanes` keeps large and small messages in order.
+//! - `progress` decides when a message has reached its ack level, without I/O.
+//! - `replicas` and `receipt` look up a record's status by its receipt.
 //!
-//! [`catalog`] implements `TopicService`.
+//! Topic names are resolved by [`trunkline_cluster::topics`].
 
 mod admission;
-mod catalog;
+mod append;
+mod context;
 mod coordinator;
 mod error;
-mod grpc;
-mod handle;
 mod lanes;
 mod link;
 mod metrics;
 mod options;
 mod progress;
-mod push;
+mod push_service;
 mod receipt;
 mod replicas;
 mod stream;
 #[cfg(test)]
 mod tests;
-mod topics;
-mod trace;
+mod topic_service;
+mod unary;
 mod upload;
 mod validate;
 
@@ -44,16 +38,25 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use thiserror::Error;
+use trunkline_cluster::metadata::Watcher;
+use trunkline_cluster::peers::PeerSelector;
+use trunkline_cluster::topics::{TopicClient, TopicResolver};
+use trunkline_ports::services::{PushService as _, TopicService as _};
 use trunkline_ports::{NodeContext, Router};
 use trunkline_runtime::{Service, Shutdown};
+use trunkline_types::GroupId;
 use trunkline_wire::internal::GetStatusResponse;
 
 pub use options::Options;
 
 use admission::Admission;
+use context::PushContext;
 use coordinator::Coordinators;
-use handle::Server;
+use lanes::LaneBarriers;
 use metrics::Metrics;
+use push_service::PushHandlers;
+use replicas::Replicas;
+use topic_service::TopicHandlers;
 
 /// The reason why the push service failed to start.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -69,19 +72,32 @@ pub enum StartError {
 /// Returns [`StartError::Options`] if `options` is invalid. No task has been started in that case.
 #[allow(clippy::unused_async, reason = "all services share this signature")]
 pub async fn start(
-    host: NodeContext,
+    ctx: NodeContext,
     options: Options,
     shutdown: Shutdown,
     metrics: &mut Registry,
 ) -> Result<Service, StartError> {
     options.validate().map_err(StartError::Options)?;
     let admission = Admission::new(&options, shutdown);
-    let coordinators = Coordinators::start(&host);
-    let server = Server::new(host, admission, coordinators, Metrics::new(metrics), options);
-    let (ready, stats, drained) = (server.clone(), server.metrics.clone(), server.admission.clone());
+    let coordinators = Coordinators::start(&ctx);
+    let changes = Watcher::start(&ctx, (0..ctx.map().ordering_groups).map(GroupId::ordering), |_| {});
+    let client = TopicClient::new(PeerSelector::new(ctx.clone()), changes);
+    let topics = TopicResolver::new(client, options.topics_cached_max, options.auto_create_topics);
+    let topic_handlers = TopicHandlers::new(ctx.clone(), admission.clone(), topics.clone());
+    let context = Arc::new(PushContext {
+        lanes: LaneBarriers::new(coordinators.clone()),
+        replicas: Replicas::new(&ctx),
+        metrics: Metrics::new(metrics),
+        node: ctx,
+        options,
+        admission,
+        topics,
+        coordinators,
+    });
+    let (ready, stats, drained) = (context.clone(), context.metrics.clone(), context.admission.clone());
     Ok(Service {
         internal: Router::new(),
-        public: grpc::router(&server),
+        public: Arc::new(PushHandlers(context)).into_router().merge(Arc::new(topic_handlers).into_router()),
         status: Arc::new(move || GetStatusResponse {
             stats: stats.stats().into_iter().map(|(name, value)| (name.to_owned(), as_f64(value))).collect(),
             ..GetStatusResponse::default()

@@ -10,10 +10,10 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
-use trunkline_wire::status;
-use trunkline_wire::v1::{AckLevel, PushResult};
+use trunkline_wire::v1::AckLevel;
 
-use crate::progress;
+use crate::error::level_name;
+use crate::progress::MessageResult;
 
 /// Histogram buckets in seconds, from well below a local fsync to the longest deadline.
 const BUCKETS: [f64; 14] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 1.0, 2.5, 10.0, 60.0];
@@ -75,19 +75,19 @@ impl Metrics {
     }
 
     /// Records the result of one message that arrived at `since`.
-    pub(crate) fn record_result(&self, level: AckLevel, result: &PushResult, since: Instant) {
+    pub(crate) fn record_result(&self, level: AckLevel, result: &MessageResult, since: Instant) {
         let outcome = outcome(result);
-        self.messages.get_or_create(&PushLabels { level: progress::level_name(level), outcome }).inc();
+        self.messages.get_or_create(&PushLabels { level: level_name(level), outcome }).inc();
         self.count(outcome == "ok", 1);
         if outcome == "ok" {
-            let level = LevelLabels { level: progress::level_name(level) };
+            let level = LevelLabels { level: level_name(level) };
             self.seconds.get_or_create(&level).observe(since.elapsed().as_secs_f64());
         }
     }
 
     /// Counts messages that were rejected before they were sent to a store.
     pub(crate) fn record_rejected(&self, level: AckLevel, messages: usize) {
-        let label = PushLabels { level: progress::level_name(level), outcome: "not_stored" };
+        let label = PushLabels { level: level_name(level), outcome: "not_stored" };
         self.messages.get_or_create(&label).inc_by(messages as u64);
         self.count(false, messages as u64);
     }
@@ -129,11 +129,11 @@ impl Drop for OpenStream {
     }
 }
 
-fn outcome(result: &PushResult) -> &'static str {
+fn outcome(result: &MessageResult) -> &'static str {
     match &result.error {
         None => "ok",
-        Some(error) if status::is_not_stored(&status::from_message(error)) => "not_stored",
-        Some(_) if !result.receipt.is_empty() => "level_not_reached",
+        Some(error) if error.is_not_stored() => "not_stored",
+        Some(_) if result.receipt.is_some() => "level_not_reached",
         Some(_) => "unknown",
     }
 }

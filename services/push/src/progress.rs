@@ -1,30 +1,47 @@
-//! A pure state machine that turns the outcomes of one record into the client's `PushResult`.
+//! A pure state machine that turns the outcomes of one record into its result.
 
-use trunkline_types::{ClusterId, Incarnation, LogId, MessageId, NodeId, Receipt, Sequence, TopicId};
+use trunkline_types::{ClusterId, MessageId, Receipt, TopicId};
+use trunkline_wire::status;
 use trunkline_wire::v1::{AckLevel, PushResult};
-use trunkline_wire::{Status, status};
 
-use crate::error;
+use crate::append::AppendOutcome;
+use crate::error::PushError;
 
-/// An event reported for a record after it was queued on a store's link.
-#[derive(Clone, Debug)]
-pub(crate) enum AppendOutcome {
-    /// The record is in the coordinator's memory.
-    Accepted,
-    /// The record is durable in this datacenter (I1). The flag is set if it is already known to be a
-    /// duplicate.
-    Stored(LogId, Sequence, bool),
-    /// The record got this ID. `MessageId(0)` means that it was discarded because the topic was deleted.
-    Ordered(MessageId),
-    /// The record is a duplicate of the message with this ID. `None` means that the ID must be requested from
-    /// replicas.
-    Duplicate(Option<MessageId>),
-    /// The record is durable in every datacenter. Holds their names.
-    Everywhere(Vec<String>),
-    /// The record was certainly not stored.
-    Rejected(Status),
-    /// The stream to the coordinator broke, so it reports no further outcome.
-    Lost,
+/// The result of pushing one message. A failed message reports the progress that it has made.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MessageResult {
+    pub(crate) error: Option<PushError>,
+    /// Set once the message is stored.
+    pub(crate) receipt: Option<Receipt>,
+    reached: AckLevel,
+    message_id: Option<MessageId>,
+    datacenters: Vec<String>,
+    duplicate: bool,
+}
+
+impl MessageResult {
+    /// Returns the result for a message that failed before any store confirmed it.
+    pub(crate) fn failed(error: PushError) -> Self {
+        Self { error: Some(error), ..Self::default() }
+    }
+
+    /// Returns whether it is certain that the message was not stored.
+    pub(crate) fn is_not_stored(&self) -> bool {
+        self.error.as_ref().is_some_and(PushError::is_not_stored)
+    }
+}
+
+impl From<MessageResult> for PushResult {
+    fn from(result: MessageResult) -> Self {
+        Self {
+            error: result.error.map(|error| status::to_message(&error.into())),
+            receipt: result.receipt.map(|receipt| receipt.to_text()).unwrap_or_default(),
+            message_id: result.message_id.map_or(0, |id| id.0),
+            reached: result.reached.into(),
+            datacenters: result.datacenters,
+            duplicate: result.duplicate,
+        }
+    }
 }
 
 /// The caller's next action after an outcome.
@@ -33,7 +50,7 @@ pub(crate) enum Step {
     /// Wait for the next outcome.
     Wait,
     /// Return this final result to the client.
-    Done(PushResult),
+    Done(MessageResult),
     /// The record is stored. Poll the replicas with this receipt for its further progress.
     PollReplicas(Receipt),
 }
@@ -45,76 +62,55 @@ pub(crate) struct MessageProgress {
     topic: TopicId,
     checksum: u64,
     level: AckLevel,
-    receipt: Option<Receipt>,
-    reached: AckLevel,
-    message_id: MessageId,
-    datacenters: Vec<String>,
-    duplicate: bool,
+    so_far: MessageResult,
 }
 
 impl MessageProgress {
     /// Starts tracking a message. `level` must not be `UNSPECIFIED`.
     pub(crate) fn new(cluster: ClusterId, topic: TopicId, checksum: u64, level: AckLevel) -> Self {
-        Self {
-            cluster,
-            topic,
-            checksum,
-            level,
-            receipt: None,
-            reached: AckLevel::Unspecified,
-            message_id: MessageId(0),
-            datacenters: Vec::new(),
-            duplicate: false,
-        }
+        Self { cluster, topic, checksum, level, so_far: MessageResult::default() }
     }
 
     /// Applies an outcome and returns the next action.
     pub(crate) fn step(&mut self, outcome: AppendOutcome) -> Step {
+        let so_far = &mut self.so_far;
         match outcome {
             AppendOutcome::Accepted => self.reach(AckLevel::None),
             AppendOutcome::Stored(log, sequence, duplicate) => {
-                self.duplicate |= duplicate;
                 let (cluster, topic, checksum) = (self.cluster, self.topic, self.checksum);
-                self.receipt = Some(Receipt { cluster, topic, log, sequence, checksum });
+                so_far.receipt = Some(Receipt { cluster, topic, log, sequence, checksum });
+                so_far.duplicate |= duplicate;
                 self.reach(AckLevel::Local)
             }
-            AppendOutcome::Ordered(MessageId(0)) => Step::Done(self.failed(&error::topic_deleted())),
+            AppendOutcome::Ordered(MessageId(0)) => Step::Done(self.failed(PushError::TopicDeleted)),
             AppendOutcome::Ordered(id) => {
-                self.message_id = id;
+                so_far.message_id = Some(id);
                 self.reach(AckLevel::Ordered)
             }
-            AppendOutcome::Duplicate(first) => {
-                self.duplicate = true;
-                match (first, self.receipt) {
-                    (Some(id), _) => {
-                        self.message_id = id;
-                        self.reach(AckLevel::Ordered)
-                    }
-                    (None, Some(receipt)) => Step::PollReplicas(receipt),
-                    (None, None) => Step::Wait, // A store always reports `Stored` first.
-                }
+            AppendOutcome::Duplicate(Some(original)) => {
+                (so_far.duplicate, so_far.message_id) = (true, Some(original));
+                self.reach(AckLevel::Ordered)
+            }
+            AppendOutcome::Duplicate(None) => {
+                so_far.duplicate = true;
+                // A store always reports `Stored` first.
+                so_far.receipt.map_or(Step::Wait, Step::PollReplicas)
             }
             AppendOutcome::Everywhere(datacenters) => {
-                self.datacenters = datacenters;
+                so_far.datacenters = datacenters;
                 self.reach(AckLevel::Everywhere)
             }
-            AppendOutcome::Rejected(status) => Step::Done(self.failed(&status)),
-            AppendOutcome::Lost => match self.receipt {
+            AppendOutcome::Rejected(error) => Step::Done(self.failed(error)),
+            AppendOutcome::Lost => match so_far.receipt {
                 Some(receipt) => Step::PollReplicas(receipt),
-                None => Step::Done(self.failed(&error::coordinator_lost())),
+                None => Step::Done(self.failed(PushError::CoordinatorLost)),
             },
         }
     }
 
     /// Returns the result for a message whose deadline has passed.
-    pub(crate) fn timed_out(&self) -> PushResult {
-        let so_far = match self.reached {
-            AckLevel::Unspecified => "and the message may have been stored",
-            AckLevel::None => "the message is in the memory of one store",
-            AckLevel::Local => "the message is stored and will be ordered",
-            AckLevel::Ordered | AckLevel::Everywhere => "the message is ordered",
-        };
-        self.failed(&error::level_not_reached(level_name(self.level), so_far))
+    pub(crate) fn timed_out(&self) -> MessageResult {
+        self.failed(PushError::LevelNotReached { requested: self.level, reached: self.so_far.reached })
     }
 
     pub(crate) fn level(&self) -> AckLevel {
@@ -122,59 +118,20 @@ impl MessageProgress {
     }
 
     fn reach(&mut self, level: AckLevel) -> Step {
-        self.reached = self.reached.max(level);
-        if self.reached >= self.level { Step::Done(self.result()) } else { Step::Wait }
+        self.so_far.reached = self.so_far.reached.max(level);
+        if self.so_far.reached >= self.level { Step::Done(self.so_far.clone()) } else { Step::Wait }
     }
 
-    fn result(&self) -> PushResult {
-        PushResult {
-            error: None,
-            receipt: self.receipt.map(|receipt| receipt.to_text()).unwrap_or_default(),
-            message_id: self.message_id.0,
-            reached: self.reached.into(),
-            datacenters: self.datacenters.clone(),
-            duplicate: self.duplicate,
-        }
+    fn failed(&self, error: PushError) -> MessageResult {
+        MessageResult { error: Some(error), ..self.so_far.clone() }
     }
-
-    fn failed(&self, cause: &Status) -> PushResult {
-        PushResult { error: Some(status::to_message(cause)), ..self.result() }
-    }
-}
-
-/// Returns the result for a message that failed before any store confirmed it.
-pub(crate) fn rejected(cause: &Status) -> PushResult {
-    PushResult { error: Some(status::to_message(cause)), ..PushResult::default() }
-}
-
-/// Returns the name of an ack level in the API.
-pub(crate) fn level_name(level: AckLevel) -> &'static str {
-    match level {
-        AckLevel::Unspecified => "UNSPECIFIED",
-        AckLevel::None => "NONE",
-        AckLevel::Local => "LOCAL",
-        AckLevel::Ordered => "ORDERED",
-        AckLevel::Everywhere => "EVERYWHERE",
-    }
-}
-
-/// Identifies one Append stream to one incarnation of a coordinator.
-///
-/// Order is guaranteed only while it stays the same: a new incarnation writes to new logs, and records on a
-/// new stream may overtake those on the old one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct AppendStreamId {
-    pub(crate) node: NodeId,
-    pub(crate) incarnation: Incarnation,
-    /// The stream's number within its link.
-    pub(crate) stream: u64,
 }
 
 #[cfg(test)]
 mod tests {
-    use trunkline_types::{Bucket, Lane, Ordinal};
-    use trunkline_wire::Code;
+    use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
     use trunkline_wire::status::{is_not_stored, reason, reason_of, unavailable};
+    use trunkline_wire::{Code, Status};
 
     use super::*;
 
@@ -197,7 +154,7 @@ mod tests {
 
     fn done(level: AckLevel, outcomes: &[AppendOutcome]) -> PushResult {
         match run(level, outcomes).1 {
-            Step::Done(result) => result,
+            Step::Done(result) => result.into(),
             other => panic!("not done: {other:?}"),
         }
     }
@@ -228,11 +185,11 @@ mod tests {
 
     #[test]
     fn only_rejection_is_not_stored() {
-        let rejection = status::not_stored(&unavailable(reason::DRAINING, "ending"));
+        let rejection = PushError::Rejected(unavailable(reason::DRAINING, "ending"));
         assert!(is_not_stored(&error_of(&done(AckLevel::Local, &[AppendOutcome::Rejected(rejection)]))));
-        let result = done(AckLevel::Local, &[AppendOutcome::Lost]);
-        assert!(!is_not_stored(&error_of(&result)));
-        assert_eq!(result.receipt, "");
+        let lost = done(AckLevel::Local, &[AppendOutcome::Lost]);
+        assert!(!is_not_stored(&error_of(&lost)));
+        assert_eq!(lost.receipt, "");
     }
 
     #[test]
@@ -263,7 +220,7 @@ mod tests {
     #[test]
     fn timeout_reports_level_reached() {
         let (progress, _) = run(AckLevel::Ordered, &[AppendOutcome::Stored(log(), Sequence(3), false)]);
-        let result = progress.timed_out();
+        let result = PushResult::from(progress.timed_out());
         let error = error_of(&result);
         assert_eq!(error.code(), Code::Unavailable);
         assert_eq!(reason_of(&error).as_deref(), Some(reason::LEVEL_NOT_REACHED));

@@ -1,35 +1,58 @@
 //! The handler of GetReceipt, which returns the status of an earlier push from any datacenter.
 
+use std::time::Duration;
+
+use thiserror::Error;
 use tokio::time::Instant;
-use trunkline_ports::NodeContext;
-use trunkline_runtime::respond_by;
+use trunkline_cluster::topics::Reach;
 use trunkline_types::{MessageId, Receipt};
 use trunkline_wire::Status;
 use trunkline_wire::status::{invalid, reason, unavailable};
 use trunkline_wire::v1::{GetReceiptResponse, ReceiptState};
 
-use crate::replicas::{self, RecordStatus};
-use crate::topics::{LOCAL_TIMEOUT, VoterClient};
+use crate::context::PushContext;
+use crate::replicas::RecordStatus;
+
+/// Time to wait for the local voter to report whether the topic was deleted.
+const DELETION_CHECK_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The reason why a receipt has no status.
+#[derive(Debug, Error)]
+pub(crate) enum ReceiptError {
+    /// Holds the problem with the receipt.
+    #[error("{0}")]
+    Invalid(String),
+    #[error("only {responded} of {queried} replicas responded, and none of them has the record")]
+    Inconclusive { responded: usize, queried: usize },
+}
+
+impl From<ReceiptError> for Status {
+    fn from(error: ReceiptError) -> Self {
+        match error {
+            ReceiptError::Invalid(problem) => invalid("receipt", problem),
+            ReceiptError::Inconclusive { .. } => unavailable(reason::UNREACHABLE, error.to_string()),
+        }
+    }
+}
 
 /// Parses a receipt and returns the status that the bucket's replicas report for it.
 pub(crate) async fn get(
-    host: &NodeContext,
-    voters: &VoterClient,
+    ctx: &PushContext,
     text: &str,
     deadline: Instant,
-) -> Result<GetReceiptResponse, Status> {
-    let receipt = Receipt::from_text(text).map_err(|error| invalid("receipt", error.to_string()))?;
-    let map = host.map();
+) -> Result<GetReceiptResponse, ReceiptError> {
+    let receipt = Receipt::from_text(text).map_err(|error| ReceiptError::Invalid(error.to_string()))?;
+    let map = ctx.node.map();
     if receipt.cluster != map.cluster {
-        return Err(invalid("receipt", "belongs to another cluster"));
+        return Err(ReceiptError::Invalid("belongs to another cluster".to_owned()));
     }
     if u32::from(receipt.log.bucket.0) >= map.buckets {
-        return Err(invalid("receipt", "names a bucket that does not exist"));
+        return Err(ReceiptError::Invalid("names a bucket that does not exist".to_owned()));
     }
-    let until = respond_by(deadline);
+    let check_deadline = deadline.min(Instant::now() + DELETION_CHECK_TIMEOUT);
     let (mut status, is_deleted) = futures::join!(
-        replicas::query(host, &receipt, until),
-        voters.was_deleted(receipt.topic, until.min(Instant::now() + LOCAL_TIMEOUT))
+        ctx.replicas.query(&receipt, deadline),
+        ctx.topics.client().is_deleted(receipt.topic, Reach::Datacenter, check_deadline)
     );
     // Stores keep reporting a record's old status until they have purged its deleted topic.
     if is_deleted && !status.never_stored {
@@ -41,7 +64,7 @@ pub(crate) async fn get(
 
 /// Converts the replicas' combined reports to a response. Fails if the record was not found and some replicas
 /// did not respond.
-fn to_response(receipt: &Receipt, status: &RecordStatus) -> Result<GetReceiptResponse, Status> {
+fn to_response(receipt: &Receipt, status: &RecordStatus) -> Result<GetReceiptResponse, ReceiptError> {
     let state = match status.sequenced {
         _ if status.duplicate => ReceiptState::Duplicate,
         _ if status.expired => ReceiptState::Expired,
@@ -52,11 +75,7 @@ fn to_response(receipt: &Receipt, status: &RecordStatus) -> Result<GetReceiptRes
         // case.
         None if !status.on_disk.is_empty() || status.responded == status.queried => ReceiptState::Pending,
         None => {
-            let message = format!(
-                "only {} of {} replicas responded, and none of them has the record",
-                status.responded, status.queried
-            );
-            return Err(unavailable(reason::UNREACHABLE, message));
+            return Err(ReceiptError::Inconclusive { responded: status.responded, queried: status.queried });
         }
     };
     Ok(GetReceiptResponse {
@@ -76,11 +95,11 @@ mod tests {
 
     fn receipt() -> Receipt {
         let topic = TopicId(1 << 16 | 3);
-        let boot = Incarnation { counter: 1, random: 1 };
+        let incarnation = Incarnation { counter: 1, random: 1 };
         let log = LogId {
             bucket: topic.bucket(),
             node: NodeId(1),
-            incarnation: boot,
+            incarnation,
             lane: Lane(0),
             ordinal: Ordinal(1),
         };
@@ -111,7 +130,7 @@ mod tests {
         for (status, state) in table {
             match (to_response(&receipt(), &status), state) {
                 (Ok(response), Some(state)) => assert_eq!(response.state(), state, "{status:?}"),
-                (Err(error), None) => assert_eq!(error.code(), Code::Unavailable),
+                (Err(error), None) => assert_eq!(Status::from(error).code(), Code::Unavailable),
                 (other, _) => panic!("{status:?}: {other:?}"),
             }
         }

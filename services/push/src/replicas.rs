@@ -5,24 +5,24 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use trunkline_placement::replicas;
-use trunkline_ports::{NodeContext, Peer, TrafficClass};
-use trunkline_runtime::Backoff;
+use trunkline_ports::{Backoff, NodeContext, Peer, TrafficClass, trace};
 use trunkline_types::{Datacenter, DatacenterName, MessageId, Receipt};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{ResolveRequest, ResolveResponse, store_service};
 use trunkline_wire::v1::AckLevel;
 
-use crate::progress::AppendOutcome;
-use crate::trace;
+use crate::append::AppendOutcome;
 
 /// Time to wait for the replicas in one round of requests.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time to wait for the remaining replicas once one has reported that the record is sequenced.
 const LINGER: Duration = Duration::from_millis(300);
-const POLL_BACKOFF_FIRST: Duration = Duration::from_millis(50);
-const POLL_BACKOFF_MAX: Duration = Duration::from_millis(500);
+const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
+/// Maximum number of records whose status is polled concurrently.
+const POLLS_MAX: usize = 256;
 
 /// A record's status, merged from the responses of its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,64 +71,79 @@ impl RecordStatus {
     }
 }
 
-/// Queries all replicas of the receipt's bucket concurrently and merges their responses.
-pub(crate) async fn query(host: &NodeContext, receipt: &Receipt, deadline: Instant) -> RecordStatus {
-    let map = host.map();
-    let mut until = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
-    let request = ResolveRequest {
-        envelope: Some(host.envelope()),
-        log: Some(receipt.log.into()),
-        sequence: receipt.sequence.0,
-        topic_id: receipt.topic.0,
-        checksum: receipt.checksum,
-    };
-    let mut requests: FuturesUnordered<_> = replicas(&map, receipt.log.bucket)
-        .into_iter()
-        .map(|node| {
-            let (request, map) = (&request, &map);
-            let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
-            async move {
-                let options = trace::call_options(until);
-                let mut response = host.network.call(&peer, store_service::RESOLVE, request, options).await?;
-                // A new datacenter that is still copying does not count for durability.
-                response.on_disk &= map.datacenter(&node.datacenter).is_some_and(Datacenter::is_active);
-                Ok::<_, Status>((node.datacenter.clone(), response))
-            }
-        })
-        .collect();
-    let mut status = RecordStatus { queried: requests.len(), ..RecordStatus::default() };
-    while let Ok(Some(response)) = timeout_at(until, requests.next()).await {
-        // A replica that fails is not counted as having responded.
-        let Ok((datacenter, response)) = response else { continue };
-        status.merge(datacenter, &response);
-        if status.sequenced.is_some() {
-            if status.durable_in().len() == map.active_datacenters().count() {
-                break;
-            }
-            until = until.min(Instant::now() + LINGER);
-        }
-    }
-    status
+/// Queries the replicas of a record.
+#[derive(Debug)]
+pub(crate) struct Replicas {
+    ctx: NodeContext,
+    polls: Semaphore,
 }
 
-/// Polls the replicas until a stored record has reached `level`, and returns the final outcomes that its
-/// coordinator would have sent. Returns `None` at the deadline.
-pub(crate) async fn poll_until_level(
-    host: &NodeContext,
-    receipt: &Receipt,
-    level: AckLevel,
-    deadline: Instant,
-) -> Option<Vec<AppendOutcome>> {
-    let mut backoff = Backoff::new(POLL_BACKOFF_FIRST, POLL_BACKOFF_MAX);
-    while Instant::now() < deadline {
-        let status = query(host, receipt, deadline).await;
-        if let Some(outcomes) = outcomes(&status, level, host.map().active_datacenters().count()) {
-            return Some(outcomes);
-        }
-        let pause = backoff.next(&host.process);
-        tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
+impl Replicas {
+    pub(crate) fn new(ctx: &NodeContext) -> Self {
+        Self { ctx: ctx.clone(), polls: Semaphore::new(POLLS_MAX) }
     }
-    None
+
+    /// Queries all replicas of the receipt's bucket concurrently and merges their responses.
+    pub(crate) async fn query(&self, receipt: &Receipt, deadline: Instant) -> RecordStatus {
+        let map = self.ctx.map();
+        let mut until = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
+        let request = ResolveRequest {
+            envelope: Some(self.ctx.envelope()),
+            log: Some(receipt.log.into()),
+            sequence: receipt.sequence.0,
+            topic_id: receipt.topic.0,
+            checksum: receipt.checksum,
+        };
+        let mut requests: FuturesUnordered<_> = replicas(&map, receipt.log.bucket)
+            .into_iter()
+            .map(|node| {
+                let (request, map) = (&request, &map);
+                let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
+                async move {
+                    let options = trace::call_options(until);
+                    let mut response =
+                        self.ctx.network.call(&peer, store_service::RESOLVE, request, options).await?;
+                    // A new datacenter that is still copying does not count for durability.
+                    response.on_disk &= map.datacenter(&node.datacenter).is_some_and(Datacenter::is_active);
+                    Ok::<_, Status>((node.datacenter.clone(), response))
+                }
+            })
+            .collect();
+        let mut status = RecordStatus { queried: requests.len(), ..RecordStatus::default() };
+        while let Ok(Some(response)) = timeout_at(until, requests.next()).await {
+            // A replica that fails is not counted as having responded.
+            let Ok((datacenter, response)) = response else { continue };
+            status.merge(datacenter, &response);
+            if status.sequenced.is_some() {
+                if status.durable_in().len() == map.active_datacenters().count() {
+                    break;
+                }
+                until = until.min(Instant::now() + LINGER);
+            }
+        }
+        status
+    }
+
+    /// Polls the replicas until a stored record has reached `level`, when its coordinator cannot report that. Returns the
+    /// final outcomes that the coordinator would have sent, or none at the deadline.
+    pub(crate) async fn poll(
+        &self,
+        receipt: Receipt,
+        level: AckLevel,
+        deadline: Instant,
+    ) -> Vec<AppendOutcome> {
+        let _permit = self.polls.acquire().await.expect("never closed");
+        let mut backoff = POLL_BACKOFF;
+        while Instant::now() < deadline {
+            let status = self.query(&receipt, deadline).await;
+            if let Some(outcomes) = outcomes(&status, level, self.ctx.map().active_datacenters().count()) {
+                return outcomes;
+            }
+            let pause = backoff.next(&self.ctx.process);
+            tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
+        }
+        Vec::new()
+    }
 }
 
 /// Returns the final outcomes, or `None` if the record has not reached `level` yet.

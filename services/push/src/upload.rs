@@ -12,7 +12,7 @@ use trunkline_wire::internal::{ChunkedPayload, UploadRequest, UploadResponse, st
 use trunkline_wire::status::{self, invalid, reason};
 use trunkline_wire::v1::PayloadChunk;
 
-use crate::error;
+use crate::error::PushError;
 
 /// An open upload stream. Dropping it discards the chunks unless a record refers to them.
 #[derive(Debug)]
@@ -36,24 +36,24 @@ impl Upload {
     /// If the store has a newer cluster map, this waits for the map and retries on the same store. The store
     /// is still a valid coordinator, and failing over would end the bucket's streams.
     pub(crate) async fn begin(
-        host: &NodeContext,
+        ctx: &NodeContext,
         address: &str,
         topic: TopicId,
         bytes: u64,
         chunk_bytes: u32,
-    ) -> Result<Self, Status> {
-        let mut map = host.map.clone();
+    ) -> Result<Self, PushError> {
+        let mut map = ctx.map.clone();
         map.mark_unchanged();
-        let opened = Self::try_begin(host, address, topic, bytes, chunk_bytes).await;
+        let mut opened = Self::try_begin(ctx, address, topic, bytes, chunk_bytes).await;
         let is_stale = |cause: &Status| status::reason_of(cause).as_deref() == Some(reason::STALE);
         if opened.as_ref().is_err_and(is_stale) && timeout(CONNECT_TIMEOUT, map.changed()).await.is_ok() {
-            return Self::try_begin(host, address, topic, bytes, chunk_bytes).await;
+            opened = Self::try_begin(ctx, address, topic, bytes, chunk_bytes).await;
         }
-        opened
+        opened.map_err(PushError::Rejected)
     }
 
     async fn try_begin(
-        host: &NodeContext,
+        ctx: &NodeContext,
         address: &str,
         topic: TopicId,
         bytes: u64,
@@ -61,9 +61,9 @@ impl Upload {
     ) -> Result<Self, Status> {
         let peer = Peer::new(address, TrafficClass::Payloads);
         let handshake = async {
-            let opening = host.network.open(&peer, store_service::UPLOAD, CallOptions::default());
+            let opening = ctx.network.open(&peer, store_service::UPLOAD, CallOptions::default());
             let (sender, mut receiver) = opening.await?;
-            let (hello, topic_id) = (Some(host.envelope()), topic.0);
+            let (hello, topic_id) = (Some(ctx.envelope()), topic.0);
             let first = UploadRequest { hello, topic_id, bytes, chunk_bytes, ..UploadRequest::default() };
             // Ignore a send error, because the store's response has the more precise status.
             let _ = sender.send(&first).await;
@@ -80,8 +80,7 @@ impl Upload {
                 written: 0,
             })
         };
-        let opened = timeout(CONNECT_TIMEOUT, handshake).await.unwrap_or_else(|_| Err(timed_out()));
-        opened.map_err(|cause| error::before_storing(&cause))
+        timeout(CONNECT_TIMEOUT, handshake).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
     /// Returns the ID by which the record refers to this upload. It is valid only for the store's current
@@ -104,26 +103,26 @@ impl Upload {
     }
 
     /// Validates the next chunk, and sends it once the store has written enough of the earlier ones.
-    pub(crate) async fn send(&mut self, chunk: PayloadChunk) -> Result<(), Status> {
+    pub(crate) async fn send(&mut self, chunk: PayloadChunk) -> Result<(), PushError> {
         let index = self.sent();
         let expected = length(self.bytes, self.chunk_bytes, index);
         let found = chunk.data.len() as u64;
         if found != expected {
-            return Err(invalid(
+            return Err(PushError::Invalid(invalid(
                 "chunk.data",
                 format!("is {found} bytes long, chunk {index} has {expected}"),
-            ));
+            )));
         }
         let sum = checksum(&chunk.data);
         if chunk.checksum.is_some_and(|declared| declared != sum) {
-            return Err(invalid("chunk.checksum", "does not fit the data"));
+            return Err(PushError::Invalid(invalid("chunk.checksum", "does not fit the data")));
         }
         self.payload_checksum.update(&chunk.data);
         self.chunk_checksums.push(sum);
         if self.is_sent()
             && chunk.payload_checksum.is_some_and(|declared| declared != self.payload_checksum.get())
         {
-            return Err(invalid("chunk.payload_checksum", "does not fit the payload"));
+            return Err(PushError::Invalid(invalid("chunk.payload_checksum", "does not fit the payload")));
         }
         while index - self.written >= UPLOAD_CHUNKS_AHEAD {
             self.await_progress().await?;
@@ -131,15 +130,11 @@ impl Upload {
         let (chunk, checksum) = (chunk.data, sum);
         let request = UploadRequest { chunk, checksum, ..UploadRequest::default() };
         let sent = timeout(PAYLOAD_IDLE_MAX, self.sender.send(&request)).await;
-        if matches!(sent, Ok(Ok(()))) {
-            Ok(())
-        } else {
-            Err(error::before_storing(&self.final_status().await))
-        }
+        if matches!(sent, Ok(Ok(()))) { Ok(()) } else { Err(PushError::Rejected(self.final_status().await)) }
     }
 
     /// Waits until all chunks are durable at the store, and returns the payload's description for the record.
-    pub(crate) async fn finish(&mut self) -> Result<ChunkedPayload, Status> {
+    pub(crate) async fn finish(&mut self) -> Result<ChunkedPayload, PushError> {
         while self.written < self.chunk_count() {
             self.await_progress().await?;
         }
@@ -148,7 +143,7 @@ impl Upload {
     }
 
     /// Waits for the store's next progress report.
-    async fn await_progress(&mut self) -> Result<(), Status> {
+    async fn await_progress(&mut self) -> Result<(), PushError> {
         let received =
             timeout(PAYLOAD_IDLE_MAX, self.receiver.next()).await.unwrap_or_else(|_| Err(timed_out()));
         match received {
@@ -156,8 +151,8 @@ impl Upload {
                 self.written = response.written.clamp(self.written, self.sent());
                 Ok(())
             }
-            Ok(None) => Err(error::before_storing(&upload_ended())),
-            Err(cause) => Err(error::before_storing(&cause)),
+            Ok(None) => Err(PushError::Rejected(upload_ended())),
+            Err(cause) => Err(PushError::Rejected(cause)),
         }
     }
 

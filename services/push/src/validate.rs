@@ -13,9 +13,10 @@ pub(crate) fn topic(name: String) -> Result<TopicName, Status> {
     TopicName::new(name).map_err(|error| invalid("topic", error.to_string()))
 }
 
-/// Parses an ack level. `UNSPECIFIED` selects the topic's default.
-pub(crate) fn ack_level(field: &str, level: i32) -> Result<AckLevel, Status> {
-    AckLevel::try_from(level).map_err(|_| invalid(field, format!("is {level}, which is not an ack level")))
+/// Parses the field `ack_level`. `UNSPECIFIED` selects the topic's default.
+pub(crate) fn ack_level(level: i32) -> Result<AckLevel, Status> {
+    AckLevel::try_from(level)
+        .map_err(|_| invalid("ack_level", format!("is {level}, which is not an ack level")))
 }
 
 /// Checks a message's payload against the topic's size limit.

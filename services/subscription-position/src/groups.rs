@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
+use trunkline_cluster::metadata::Feed;
 use trunkline_delivery::position::{ApplyResult, Entry};
 use trunkline_placement::voters;
 use trunkline_ports::{Consensus, Group, NodeContext};
-use trunkline_runtime::metadata::Feed;
 use trunkline_types::{ConsumerName, GroupId, TopicId};
 use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
 

@@ -4,10 +4,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use prometheus_client::metrics::gauge::Gauge;
+use trunkline_cluster::metadata::Feed;
 use trunkline_delivery::position::{Entry, Positions};
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Process, StateMachine};
-use trunkline_runtime::metadata::Feed;
 use trunkline_types::GroupId;
 use trunkline_wire::internal::MetadataChange;
 

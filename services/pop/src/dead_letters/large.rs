@@ -1,6 +1,7 @@
 //! Copies the large payload of a dead letter, chunk by chunk, to the store that will append its record.
 
 use tokio::time::timeout;
+use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_ports::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_IDLE_MAX, UPLOAD_CHUNKS_AHEAD};
@@ -9,7 +10,6 @@ use trunkline_wire::internal::{ChunkedPayload, MessageAddress, UploadRequest, Up
 
 use crate::error::PopError;
 use crate::fetching::PayloadReader;
-use crate::peer_selector::{Candidate, PeerSelector};
 
 /// A payload upload to a store. The store keeps the payload for its record until this value is dropped.
 pub(super) struct PayloadUpload {

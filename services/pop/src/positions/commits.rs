@@ -11,6 +11,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
+use trunkline_cluster::peers::PeerSelector;
 use trunkline_ports::process::TaskGuard;
 use trunkline_runtime::{Backoff, Ticks};
 use trunkline_types::GroupId;
@@ -21,7 +22,6 @@ use trunkline_wire::internal::{CommitAllRequest, CommitOutcome, CommitRequest, C
 use trunkline_wire::{Code, Message as _, Status, status};
 
 use crate::error::PopError;
-use crate::peer_selector::PeerSelector;
 
 /// The batch interval.
 const BATCH_INTERVAL: Duration = Duration::from_millis(16);

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_cluster::topics::{Reach, TopicResolver};
 use trunkline_types::TopicId;
 
 use super::in_flight::{InFlight, finished};
-use crate::topics::TopicResolver;
 
 /// How long cached messages are delivered without evidence that the topic still exists.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -34,7 +34,9 @@ impl DeletionCheck {
     pub(super) fn start_if_due(&mut self, topics: &Arc<TopicResolver>, topic: TopicId, last_call: Instant) {
         if last_call > self.checked_at && self.request.is_none() && self.checked_at.elapsed() >= INTERVAL {
             let (topics, until) = (topics.clone(), Instant::now() + TIMEOUT);
-            self.request = Some(InFlight::new(0, async move { topics.is_deleted(topic, until).await }));
+            self.request = Some(InFlight::new(0, async move {
+                topics.client().is_deleted(topic, Reach::Cluster, until).await
+            }));
         }
     }
 

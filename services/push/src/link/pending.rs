@@ -11,9 +11,9 @@ use trunkline_wire::internal::{AppendRecord, AppendResult, Record, append_result
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::AckLevel;
 
-use super::{AppendBatch, AppendUpdate, OutgoingRecord};
 use crate::admission::Permit;
-use crate::progress::AppendOutcome;
+use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent, EncodedRecord};
+use crate::error::PushError;
 
 #[derive(Debug)]
 struct Waiter {
@@ -33,13 +33,19 @@ pub(super) struct PendingAppends {
 }
 
 impl PendingAppends {
-    /// Registers a batch's records and appends their wire form to `frame`.
-    pub(super) fn register(&mut self, batch: AppendBatch, now: Instant, frame: &mut Vec<AppendRecord>) {
+    /// Registers a batch's records and appends their wire form to `frame`. Returns the bytes of their bodies.
+    pub(super) fn register(
+        &mut self,
+        batch: AppendBatch,
+        now: Instant,
+        frame: &mut Vec<AppendRecord>,
+    ) -> usize {
         // At least 1 ms, because 0 means no timeout.
         let timeout = batch.deadline.saturating_duration_since(now).as_micros().div_ceil(1_000).max(1);
         let timeout_ms = u32::try_from(timeout).unwrap_or(u32::MAX);
         let traceparent = batch.span.as_ref().map(|span| span.traceparent());
-        let mut add = |index, record, upload, barrier| {
+        let (mut index, mut bytes) = (batch.first_index, 0);
+        let mut add = |record, upload, barrier| {
             self.last_tag += 1;
             let (level, deadline, reply) = (batch.level, batch.deadline, batch.reply.clone());
             self.waiters.insert(
@@ -48,19 +54,24 @@ impl PendingAppends {
             );
             let (tag, level, traceparent) = (self.last_tag, level.into(), String::new());
             frame.push(AppendRecord { tag, record, level, timeout_ms, traceparent, upload, barrier });
+            index += 1;
         };
-        for OutgoingRecord { index, topic, checksum, body, producer_seq, upload } in batch.records {
-            let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
-            let record = Record { topic_id: topic.0, checksum, body, producer_id, producer_sequence };
-            add(index, Some(record), upload, None);
-        }
-        if batch.barrier.is_some() {
-            add(0, None, 0, batch.barrier);
+        match batch.content {
+            BatchContent::Records { topic, records, upload } => {
+                for EncodedRecord { checksum, body, producer_seq } in records {
+                    bytes += body.len();
+                    let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
+                    let record = Record { topic_id: topic.0, checksum, body, producer_id, producer_sequence };
+                    add(Some(record), upload.unwrap_or(0), None);
+                }
+            }
+            BatchContent::Barrier(barrier) => add(None, 0, Some(barrier)),
         }
         // A log keeps its records in order, so tracing the last record covers the whole batch.
         if let (Some(last), Some(traceparent)) = (frame.last_mut(), traceparent) {
             last.traceparent = traceparent;
         }
+        bytes
     }
 
     /// Forwards a store's response to its caller. Returns whether the store reported that it is draining.
@@ -71,7 +82,7 @@ impl PendingAppends {
         let Some(outcome) = decode_outcome(response.kind) else {
             return false; // A response that this version cannot decode.
         };
-        let is_draining = matches!(&outcome, AppendOutcome::Rejected(status)
+        let is_draining = matches!(&outcome, AppendOutcome::Rejected(PushError::Rejected(status))
             if status::reason_of(status).as_deref() == Some(reason::DRAINING));
         let last = is_final(waiter.level, &outcome);
         let _ = waiter.reply.try_send(AppendUpdate { index: waiter.index, outcome });
@@ -118,7 +129,7 @@ fn decode_outcome(kind: Option<append_result::Kind>) -> Option<AppendOutcome> {
         append_result::Kind::Duplicate(_) => AppendOutcome::Duplicate(None),
         append_result::Kind::Everywhere(everywhere) => AppendOutcome::Everywhere(everywhere.datacenters),
         append_result::Kind::Rejected(status) => {
-            AppendOutcome::Rejected(status::not_stored(&status::from_message(&status)))
+            AppendOutcome::Rejected(PushError::Rejected(status::from_message(&status)))
         }
     })
 }

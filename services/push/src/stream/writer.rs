@@ -3,67 +3,80 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::StreamExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use trunkline_ports::{Responder, Span};
-use trunkline_types::{NodeId, Receipt, TopicId, TopicName};
+use trunkline_types::{NodeId, TopicId, TopicName};
 use trunkline_wire::Status;
-use trunkline_wire::status::{from_message, is_not_stored};
-use trunkline_wire::v1::{PushResult, PushStreamResponse, PushStreamResult};
+use trunkline_wire::v1::{PushStreamResponse, PushStreamResult};
 
-use super::{ReaderEvent, WindowPermit};
-use crate::handle::Server;
-use crate::link::AppendUpdate;
-use crate::progress::{AppendOutcome, MessageProgress, Step};
-use crate::push::{FailureKind, classify_failure};
+use super::window::WindowPermit;
+use crate::append::{AppendOutcome, AppendUpdate};
+use crate::context::PushContext;
+use crate::error::{PushError, Recovery};
+use crate::progress::{MessageProgress, MessageResult, Step};
 use crate::upload::Upload;
 
 /// Maximum number of results in one response.
 const RESULTS_MAX: usize = 1_000;
 
-/// A message that was sent to its coordinator and has no result yet.
-struct InFlightMessage {
-    topic: (TopicName, TopicId),
-    node: NodeId,
-    progress: MessageProgress,
-    since: Instant,
-    deadline: Instant,
-    _permit: WindowPermit,
-    _span: Option<Span>,
-    _upload: Option<Box<Upload>>,
+/// An event for the writer. The numbers are stream indexes.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly all events are `Sent`, and a box would cost an allocation each"
+)]
+pub(super) enum StreamEvent<'a> {
+    /// A message is about to be sent to its coordinator. This event precedes the message's first outcome.
+    Sent(u64, InFlightMessage<'a>),
+    /// A message was rejected without being sent to a store.
+    Rejected(u64, PushError),
+    /// No more messages follow. The stream ends with this result once all messages in flight have completed.
+    Ended(Result<(), PushError>),
 }
 
-/// A poll of the replicas for the message with the given index.
-type ReplicaPoll = BoxFuture<'static, (u64, Option<Vec<AppendOutcome>>)>;
+/// A message that was sent to its coordinator and has no result yet.
+pub(super) struct InFlightMessage<'a> {
+    pub(super) topic: (TopicName, TopicId),
+    pub(super) coordinator: NodeId,
+    pub(super) progress: MessageProgress,
+    pub(super) since: Instant,
+    pub(super) deadline: Instant,
+    pub(super) _permit: WindowPermit<'a>,
+    /// The span of the message's batch, which ends with the batch's last message.
+    pub(super) _span: Option<Span>,
+    /// The upload of a large payload. The store keeps the chunks while it is open.
+    pub(super) _upload: Option<Box<Upload>>,
+}
 
 /// Tracks the messages in flight on one PushStream and sends their results.
 pub(super) struct Writer<'a> {
-    server: &'a Server,
-    events: mpsc::Receiver<ReaderEvent>,
+    ctx: &'a PushContext,
+    events: mpsc::Receiver<StreamEvent<'a>>,
     updates: mpsc::Receiver<AppendUpdate>,
-    broken: CancellationToken,
+    broken: &'a CancellationToken,
     /// The messages in flight, by index.
-    in_flight: BTreeMap<u64, InFlightMessage>,
+    in_flight: BTreeMap<u64, InFlightMessage<'a>>,
     /// Their deadlines and indexes. The order can differ from index order, because large messages have a
     /// longer timeout.
     deadlines: BTreeSet<(Instant, u64)>,
-    polls: FuturesUnordered<ReplicaPoll>,
+    /// Polls of the replicas, each for the message with the returned index.
+    polls: FuturesUnordered<BoxFuture<'a, (u64, Vec<AppendOutcome>)>>,
     results: Vec<PushStreamResult>,
-    ended: Option<Result<(), Status>>,
+    ended: Option<Result<(), PushError>>,
 }
 
 impl<'a> Writer<'a> {
     pub(super) fn new(
-        server: &'a Server,
-        events: mpsc::Receiver<ReaderEvent>,
+        ctx: &'a PushContext,
+        events: mpsc::Receiver<StreamEvent<'a>>,
         updates: mpsc::Receiver<AppendUpdate>,
-        broken: CancellationToken,
+        broken: &'a CancellationToken,
     ) -> Self {
         Self {
-            server,
+            ctx,
             events,
             updates,
             broken,
@@ -75,7 +88,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    pub(super) async fn run(mut self, responses: Responder<PushStreamResponse>) -> Result<(), Status> {
+    pub(super) async fn run(mut self, responses: Responder<PushStreamResponse>) -> Result<(), PushError> {
         loop {
             self.wait().await;
             self.drain_queued();
@@ -84,7 +97,7 @@ impl<'a> Writer<'a> {
                 let count = self.results.len().min(RESULTS_MAX);
                 let response = PushStreamResponse { results: self.results.drain(..count).collect() };
                 if responses.send(&response).await.is_err() {
-                    return Err(Status::cancelled("the caller is gone"));
+                    return Err(PushError::ClientStream(Status::cancelled("the caller is gone")));
                 }
             }
             if self.in_flight.is_empty()
@@ -95,7 +108,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Waits for one event. Reader events take priority, so that a message is registered before its first
+    /// Waits for one event. Stream events take priority, so that a message is registered before its first
     /// outcome is handled.
     async fn wait(&mut self) {
         let next_deadline = self.deadlines.first().map(|&(deadline, _)| deadline);
@@ -104,11 +117,12 @@ impl<'a> Writer<'a> {
             Some(event) = self.events.recv() => self.on_event(event),
             Some(update) = self.updates.recv() => self.step(update.index, update.outcome),
             Some((index, outcomes)) = self.polls.next() => {
-                for outcome in outcomes.into_iter().flatten() {
+                for outcome in outcomes {
                     self.step(index, outcome);
                 }
             }
-            () = sleep_until_some(next_deadline) => self.expire_timed_out(),
+            Some(()) = OptionFuture::from(next_deadline.map(sleep_until)) => self.expire_timed_out(),
+            else => {}
         }
     }
 
@@ -125,19 +139,14 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn on_event(&mut self, event: ReaderEvent) {
+    fn on_event(&mut self, event: StreamEvent<'a>) {
         match event {
-            ReaderEvent::Started { index, topic, node, progress, since, deadline, permit, span, upload } => {
-                let (_permit, _span, _upload) = (permit, span, upload);
-                let message =
-                    InFlightMessage { topic, node, progress, since, deadline, _permit, _span, _upload };
-                self.deadlines.insert((deadline, index));
+            StreamEvent::Sent(index, message) => {
+                self.deadlines.insert((message.deadline, index));
                 self.in_flight.insert(index, message);
             }
-            ReaderEvent::Rejected { index, result } => {
-                self.results.push(PushStreamResult { index, result: Some(result) })
-            }
-            ReaderEvent::Ended(status) => self.ended = Some(status),
+            StreamEvent::Rejected(index, error) => self.push_result(index, MessageResult::failed(error)),
+            StreamEvent::Ended(result) => self.ended = Some(result),
         }
     }
 
@@ -149,15 +158,11 @@ impl<'a> Writer<'a> {
         match message.progress.step(outcome) {
             Step::Wait => {}
             Step::Done(result) => self.complete(index, result),
-            Step::PollReplicas(receipt) => self.poll_replicas(index, receipt),
+            Step::PollReplicas(receipt) => {
+                let poll = self.ctx.replicas.poll(receipt, message.progress.level(), message.deadline);
+                self.polls.push(Box::pin(async move { (index, poll.await) }));
+            }
         }
-    }
-
-    fn poll_replicas(&mut self, index: u64, receipt: Receipt) {
-        let Some(message) = self.in_flight.get(&index) else { return };
-        let (server, level, deadline) = (self.server.clone(), message.progress.level(), message.deadline);
-        self.polls
-            .push(Box::pin(async move { (index, server.poll_receipt(receipt, level, deadline).await) }));
     }
 
     /// Completes every message whose deadline has passed.
@@ -170,38 +175,25 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn complete(&mut self, index: u64, result: PushResult) {
+    fn complete(&mut self, index: u64, result: MessageResult) {
         let Some(message) = self.in_flight.remove(&index) else { return };
         self.deadlines.remove(&(message.deadline, index));
-        self.server.metrics.record_result(message.progress.level(), &result, message.since);
-        if let Some(error) = result.error.as_ref().map(from_message)
-            && is_not_stored(&error)
-        {
-            self.on_rejected(&message, &error);
-        }
-        self.results.push(PushStreamResult { index, result: Some(result) });
-    }
-
-    /// Reacts to a "not stored" error: evicts a deleted topic from the cache, or fails over and ends the
-    /// stream.
-    fn on_rejected(&self, message: &InFlightMessage, status: &Status) {
+        self.ctx.metrics.record_result(message.progress.level(), &result, message.since);
         let (name, topic) = &message.topic;
-        match classify_failure(status) {
-            FailureKind::TopicDeleted => self.server.topics.forget(name, *topic),
-            FailureKind::StoreRejected => {
-                if self.server.coordinators.fail_over(message.node, topic.bucket()).is_some() {
+        match result.error.as_ref().map_or(Recovery::None, PushError::recovery) {
+            Recovery::LookUpTopic => self.ctx.topics.mark_deleted(name, *topic),
+            Recovery::FailOver => {
+                if self.ctx.coordinators.fail_over(message.coordinator, topic.bucket()).is_some() {
                     self.broken.cancel();
                 }
             }
-            // The reader detects a lost store from the link's state.
-            FailureKind::StoreUnavailable | FailureKind::Permanent => {}
+            // The submitter detects a lost store from the link's state.
+            Recovery::Retry | Recovery::None => {}
         }
+        self.push_result(index, result);
     }
-}
 
-async fn sleep_until_some(when: Option<Instant>) {
-    match when {
-        Some(when) => sleep_until(when).await,
-        None => futures::future::pending().await,
+    fn push_result(&mut self, index: u64, result: MessageResult) {
+        self.results.push(PushStreamResult { index, result: Some(result.into()) });
     }
 }

@@ -10,18 +10,20 @@ use trunkline_ports::{NodeContext, Peer, TrafficClass, trace};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId};
 use trunkline_wire::method::Unary;
-use trunkline_wire::{Code, Message, Status, status};
+use trunkline_wire::retry::{is_retryable_elsewhere, is_unreachable};
+use trunkline_wire::status::{self, reason};
+use trunkline_wire::{Message, Status};
 
-use crate::error;
-
+/// Time allowed for a voter's response in addition to the network round trips.
+const VOTER_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 /// How long an unreachable node is ranked last.
 const AVOIDED_FOR: Duration = Duration::from_secs(2);
 /// Maximum number of tracked unreachable nodes. Far above the size of a cluster.
 const AVOIDED_MAX: usize = 4_096;
 
-/// Selects the stores or voters to call: the nearest first, and recently unreachable ones last.
-#[derive(Clone)]
-pub(crate) struct PeerSelector {
+/// Selects the stores or voters to call: the nearest first, and recently unreachable ones last. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct PeerSelector {
     ctx: NodeContext,
     ranked: Arc<Mutex<Rankings>>,
     /// Recently unreachable nodes, each with the time until which it is ranked last.
@@ -30,15 +32,18 @@ pub(crate) struct PeerSelector {
 
 /// A node that can serve a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Candidate {
-    pub(crate) node: NodeId,
-    pub(crate) peer: Peer,
+pub struct Candidate {
+    /// The node's ID.
+    pub node: NodeId,
+    /// Its address, with the traffic class for records (stores) or calls (voters).
+    pub peer: Peer,
     /// Whether the node is in this server's datacenter.
-    pub(crate) is_local: bool,
+    pub is_local: bool,
+    round_trip: Duration,
 }
 
 /// Cached rankings. Every call needs one, and they change only with the cluster map.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Rankings {
     /// The version of the cluster map that the rankings were computed from.
     version: u64,
@@ -46,28 +51,30 @@ struct Rankings {
 }
 
 /// A set of nodes to rank.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Target {
     Stores(Bucket),
     Voters(GroupId),
 }
 
 impl PeerSelector {
-    pub(crate) fn new(ctx: NodeContext) -> Self {
+    /// Creates a selector that ranks nodes by their distance from the node of `ctx`.
+    pub fn new(ctx: NodeContext) -> Self {
         Self { ctx, ranked: Arc::default(), avoided: Arc::default() }
     }
 
-    pub(crate) fn ctx(&self) -> &NodeContext {
+    /// Returns the context of this node.
+    pub fn ctx(&self) -> &NodeContext {
         &self.ctx
     }
 
     /// Returns the stores of a bucket: local replicas by rank, then the others by round-trip time.
-    pub(crate) fn stores(&self, bucket: Bucket) -> Arc<[Candidate]> {
+    pub fn stores(&self, bucket: Bucket) -> Arc<[Candidate]> {
         self.ranked(Target::Stores(bucket))
     }
 
     /// Returns the voters of a group, ordered by round-trip time.
-    pub(crate) fn voters(&self, group: GroupId) -> Arc<[Candidate]> {
+    pub fn voters(&self, group: GroupId) -> Arc<[Candidate]> {
         self.ranked(Target::Voters(group))
     }
 
@@ -107,43 +114,82 @@ impl PeerSelector {
             node: node.id,
             peer: Peer::new(node.address.as_str(), class),
             is_local: node.datacenter == *local_datacenter,
+            round_trip: map.round_trip(local_datacenter, &node.datacenter),
         };
         nodes.into_iter().map(candidate).collect()
     }
 
-    /// Ranks `node` last for the next [`AVOIDED_FOR`].
-    pub(crate) fn avoid(&self, node: NodeId) {
+    /// Ranks `node` last for the next two seconds.
+    pub fn avoid(&self, node: NodeId) {
         let mut avoided = self.avoided.lock().expect("the lock is not poisoned");
         if avoided.len() < AVOIDED_MAX {
             avoided.insert(node, Instant::now() + AVOIDED_FOR);
         }
     }
 
-    /// Calls the candidates in order, and returns the first response or the first error that another node
-    /// would also return.
+    /// Calls the candidates in order until one responds. Use it only for idempotent requests.
     ///
-    /// Every candidate but the last gets at most the default failure timeout, so an unresponsive node does
-    /// not use up the deadline. If all fail, the error is marked "not stored" only if every attempt was (I9).
-    pub(crate) async fn call<Q: Message, A: Message + Default>(
+    /// Every candidate but the last gets at most the default failure timeout, so an unresponsive node does not use up the
+    /// deadline.
+    ///
+    /// # Errors
+    /// The first error that another node would also return. If there is none, `UNAVAILABLE`, which is marked "not stored"
+    /// only if the error of every attempt was (I9).
+    pub async fn call<Q: Message, A: Message + Default>(
         &self,
         candidates: &[Candidate],
         method: Unary<Q, A>,
         request: &Q,
         deadline: Instant,
     ) -> Result<A, Status> {
-        let (mut best_error, mut is_not_stored) = (None, true);
+        let attempt_timeout = |_: &Candidate, is_last: bool| (!is_last).then_some(DEFAULT_FAILURE_TIMEOUT);
+        let unreachable = || "no replica is reachable; retry, or use another datacenter".to_owned();
+        self.fail_over(candidates, method, request, deadline, attempt_timeout, unreachable).await
+    }
+
+    /// Like [`Self::call`] for the voters of `group`, but every attempt has a timeout that depends on the round-trip times.
+    /// In a datacenter that is cut off, the call therefore fails within seconds, however long the deadline is.
+    ///
+    /// # Errors
+    /// The same as [`Self::call`].
+    pub async fn call_voters<Q: Message, A: Message + Default>(
+        &self,
+        group: GroupId,
+        method: Unary<Q, A>,
+        request: &Q,
+        deadline: Instant,
+    ) -> Result<A, Status> {
+        let worst_round_trip = self.ctx.map().round_trip_worst();
+        let attempt_timeout = |voter: &Candidate, is_last: bool| {
+            // One round trip to the voter, and one each for forwarding to the leader, the commit and a preceding lookup.
+            let timeout = voter.round_trip + worst_round_trip * 3 + VOTER_TIMEOUT_MARGIN;
+            Some(if is_last { timeout * 2 } else { timeout })
+        };
+        let unreachable = || format!("no voter of {group} answers");
+        self.fail_over(&self.voters(group), method, request, deadline, attempt_timeout, unreachable).await
+    }
+
+    async fn fail_over<Q: Message, A: Message + Default>(
+        &self,
+        candidates: &[Candidate],
+        method: Unary<Q, A>,
+        request: &Q,
+        deadline: Instant,
+        attempt_timeout: impl Fn(&Candidate, bool) -> Option<Duration>,
+        unreachable: impl FnOnce() -> String,
+    ) -> Result<A, Status> {
+        let (mut reported, mut is_not_stored) = (None, true);
         for (index, candidate) in candidates.iter().enumerate() {
-            let is_last = index + 1 == candidates.len();
-            let until =
-                if is_last { deadline } else { deadline.min(Instant::now() + DEFAULT_FAILURE_TIMEOUT) };
+            let timeout = attempt_timeout(candidate, index + 1 == candidates.len());
+            let until = timeout.map_or(deadline, |timeout| deadline.min(Instant::now() + timeout));
             match self.ctx.network.call(&candidate.peer, method, request, trace::call_options(until)).await {
-                Err(error) if error::is_retryable_elsewhere(&error) => {
+                Err(error) if is_retryable_elsewhere(&error) => {
                     is_not_stored &= status::is_not_stored(&error);
-                    if error::is_unreachable(&error) {
+                    if is_unreachable(&error) {
                         self.avoid(candidate.node);
-                    } else if !best_error.as_ref().is_some_and(is_unimplemented) {
+                    } else if let Some(reason) = status::reason_of(&error) {
                         // A node's own error is more informative than a timeout.
-                        best_error = Some(error);
+                        reported = Some(status::unavailable(&reason, error.message()));
                     }
                 }
                 result => return result,
@@ -152,16 +198,12 @@ impl PeerSelector {
                 break;
             }
         }
-        let failed = best_error.map_or_else(
-            || error::PopError::NoReplicaReachable.into(),
-            |best_error| error::with_unknown_outcome(&best_error),
-        );
-        Err(if is_not_stored { status::not_stored(&failed) } else { failed })
+        let error = reported.unwrap_or_else(|| status::unavailable(reason::UNREACHABLE, unreachable()));
+        Err(if is_not_stored { status::not_stored(&error) } else { error })
     }
 }
 
-/// Returns whether the node's version lacks the method. Such an error is preserved, so that the caller can
-/// fall back to an older method.
-fn is_unimplemented(error: &Status) -> bool {
-    error.code() == Code::Unimplemented
+/// Returns the candidates in this datacenter.
+pub fn local(candidates: &[Candidate]) -> Vec<Candidate> {
+    candidates.iter().filter(|candidate| candidate.is_local).cloned().collect()
 }

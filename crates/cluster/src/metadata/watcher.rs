@@ -8,7 +8,7 @@ use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use trunkline_placement::voters_by_distance;
-use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
+use trunkline_ports::{Backoff, CallOptions, NodeContext, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, GroupId, Node, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::metadata_service::{AWAIT_VISIBLE, WATCH_CHANGES};
@@ -18,7 +18,6 @@ use trunkline_wire::internal::{
 use trunkline_wire::status::{self, reason};
 
 use super::{ChangeLog, LEASE, POLL_WAIT};
-use crate::Backoff;
 
 /// After a lease expires, calls wait this long for a new one. Then they use the last known metadata without waiting.
 const RENEWAL_WAIT: Duration = Duration::from_millis(200);

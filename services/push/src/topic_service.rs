@@ -1,52 +1,66 @@
-//! The handlers of `TopicService`, which list, create, get, update and delete topics.
+//! Implements `TopicService`, which lists, creates, gets, updates and deletes topics. Most errors come from the voters and
+//! are passed on unchanged.
 
-mod updates;
+mod stores;
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream;
 use prost_types::Timestamp;
-use tokio::time::Instant;
-use trunkline_placement::replicas;
-use trunkline_ports::{NodeContext, Peer, TrafficClass};
+use trunkline_cluster::topics::{Reach, TopicResolver};
+use trunkline_ports::services::TopicService;
+use trunkline_ports::{CallContext, NodeContext};
 use trunkline_runtime::respond_by;
 use trunkline_types::limits::PAGE_BYTES_MAX;
-use trunkline_types::{GroupId, TopicId, TopicName};
-use trunkline_wire::internal::{OrderListTopicsResponse, ReadRequest, store_service};
-use trunkline_wire::retry::is_retryable_elsewhere;
-use trunkline_wire::status::{invalid, not_found, reason, unavailable};
+use trunkline_types::{GroupId, MessageId, TopicId, TopicName};
+use trunkline_wire::internal::OrderListTopicsResponse;
+use trunkline_wire::status::{invalid, not_found};
 use trunkline_wire::v1::{
-    CreateTopicRequest, CreateTopicResponse, DeleteTopicResponse, GetTopicResponse, ListTopicsRequest,
-    ListTopicsResponse, Topic, UpdateTopicRequest, UpdateTopicResponse,
+    CreateTopicRequest, CreateTopicResponse, DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest,
+    GetTopicResponse, ListTopicsRequest, ListTopicsResponse, Topic, UpdateTopicRequest, UpdateTopicResponse,
 };
-use trunkline_wire::{Code, Message as _, Status};
+use trunkline_wire::{Message as _, Status};
 
-use crate::handle::Server;
-use crate::trace;
+use crate::admission::Admission;
 use crate::validate;
 
 /// Maximum number of ordering groups that `ListTopics` queries concurrently.
 const CONCURRENT_GROUPS_MAX: usize = 16;
-/// Time to wait for a store's watermark before trying the next replica.
-const WATERMARK_TIMEOUT: Duration = Duration::from_millis(500);
 /// First character of every page token, so that a later version can change the format.
 const TOKEN_VERSION: char = '1';
 
-impl Server {
+/// The handlers of `TopicService`.
+#[derive(Debug)]
+pub(crate) struct TopicHandlers {
+    ctx: NodeContext,
+    admission: Admission,
+    topics: Arc<TopicResolver>,
+}
+
+impl TopicHandlers {
+    pub(crate) fn new(ctx: NodeContext, admission: Admission, topics: Arc<TopicResolver>) -> Self {
+        Self { ctx, admission, topics }
+    }
+}
+
+impl TopicService for TopicHandlers {
+    type Error = Status;
+
     /// Returns one page of topics in bytewise name order, merged from the tables of all ordering groups.
-    pub(crate) async fn list_topics(
+    async fn list_topics(
         &self,
+        call: CallContext,
         request: ListTopicsRequest,
-        deadline: Instant,
     ) -> Result<ListTopicsResponse, Status> {
         let _call = self.admission.enter()?;
         let size = validate::page_size(request.page_size)?;
         validate::prefix(&request.prefix)?;
         let after = parse_page_token(&request.page_token)?;
-        let (until, limit) = (respond_by(deadline), u32::try_from(size).unwrap_or(u32::MAX));
-        let groups = (0..self.host.map().ordering_groups).map(GroupId::ordering);
-        let requests = groups.map(|group| self.voters.list(group, &request.prefix, &after, limit, until));
+        let (until, limit) = (respond_by(call.deadline), u32::try_from(size).unwrap_or(u32::MAX));
+        let groups = (0..self.ctx.map().ordering_groups).map(GroupId::ordering);
+        let requests =
+            groups.map(|group| self.topics.client().list(group, &request.prefix, &after, limit, until));
         let mut responses = stream::iter(requests).buffer_unordered(CONCURRENT_GROUPS_MAX);
         let mut parts = Vec::new();
         while let Some(response) = responses.next().await {
@@ -55,99 +69,86 @@ impl Server {
         Ok(merge(parts, size))
     }
 
-    /// Creates a topic. Returns an existing topic if it has the same options, and `ALREADY_EXISTS` if its
-    /// options differ.
-    pub(crate) async fn create_topic(
+    /// Creates a topic. Returns an existing topic if it has the same options, and `ALREADY_EXISTS` if its options differ.
+    async fn create_topic(
         &self,
+        call: CallContext,
         request: CreateTopicRequest,
-        deadline: Instant,
     ) -> Result<CreateTopicResponse, Status> {
         let _call = self.admission.enter()?;
-        let name = validate::topic(request.topic)?;
+        let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
         let options = request.options.unwrap_or_default();
         validate::topic_options(&options)?;
-        let until = respond_by(deadline);
-        let (topic, index) = self.voters.create(&name, options, false, until).await?;
-        self.topics.remember(&name, &topic, index);
-        self.voters.await_visible(&name, index, until).await?;
+        let created = self.topics.client().create(&name, Some(options), until).await?;
+        let topic = created.topic.ok_or_else(missing_topic)?;
+        self.topics.remember(&name, &topic, created.index);
+        self.topics.client().await_visible(&name, created.index, until).await?;
         Ok(CreateTopicResponse { topic: Some(topic) })
     }
 
     /// Returns a topic with its watermark and its earliest retained message ID.
-    pub(crate) async fn get_topic(
+    async fn get_topic(
         &self,
-        name: String,
-        deadline: Instant,
+        call: CallContext,
+        request: GetTopicRequest,
     ) -> Result<GetTopicResponse, Status> {
         let _call = self.admission.enter()?;
-        let (name, until) = (validate::topic(name)?, respond_by(deadline));
-        let found = self.voters.find_anywhere(&name, until).await?;
-        let (topic, next_id) = found.ok_or_else(|| not_found(format!("there is no topic {name}")))?;
-        let (watermark, earliest) =
-            readable_range(&self.host, TopicId(topic.topic_id), next_id, until).await?;
-        Ok(GetTopicResponse { topic: Some(topic), watermark, earliest })
+        let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
+        let client = self.topics.client();
+        let mut found = client.find(&name, Reach::Cluster, until).await?;
+        // The leader is needed only if the nearest voter lacks the topic or its latest change.
+        let id = found.topic.as_ref().map(|topic| TopicId(topic.topic_id));
+        if id.is_none_or(|id| found.index < client.recent_changes(id, |log| log.required_index(id, ""))) {
+            found = client.find_confirmed(&name, until).await?;
+        }
+        let topic = found.topic.ok_or_else(|| not_found(format!("there is no topic {name}")))?;
+        let ids =
+            stores::readable_ids(&self.ctx, TopicId(topic.topic_id), MessageId(found.next_id), until).await?;
+        Ok(GetTopicResponse { topic: Some(topic), watermark: ids.end().0, earliest: ids.start().0 })
     }
 
     /// Updates the options in the request's mask, or all options if the mask is empty.
-    pub(crate) async fn update_topic(
+    async fn update_topic(
         &self,
+        call: CallContext,
         request: UpdateTopicRequest,
-        deadline: Instant,
     ) -> Result<UpdateTopicResponse, Status> {
         let _call = self.admission.enter()?;
-        let name = validate::topic(request.topic)?;
+        let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
         let mask = request.update_mask.map(|mask| mask.paths).unwrap_or_default();
-        let (options, until) = (request.options.unwrap_or_default(), respond_by(deadline));
-        let (topic, index, expired_below) = self.voters.update(&name, options, mask, until).await?;
-        self.topics.remember(&name, &topic, index);
-        self.voters.await_visible(&name, index, until).await?;
-        self.await_stores(&topic, index, expired_below, until).await;
+        let client = self.topics.client();
+        let updated = client.update(&name, request.options.unwrap_or_default(), mask, until).await?;
+        let topic = updated.topic.ok_or_else(missing_topic)?;
+        self.topics.remember(&name, &topic, updated.index);
+        client.await_visible(&name, updated.index, until).await?;
+        stores::await_update(
+            &self.ctx,
+            client,
+            &topic,
+            updated.index,
+            MessageId(updated.expired_below),
+            until,
+        )
+        .await;
         Ok(UpdateTopicResponse { topic: Some(topic) })
     }
 
     /// Deletes a topic. Succeeds with `deleted: false` if the topic does not exist.
-    pub(crate) async fn delete_topic(
+    async fn delete_topic(
         &self,
-        name: String,
-        deadline: Instant,
+        call: CallContext,
+        request: DeleteTopicRequest,
     ) -> Result<DeleteTopicResponse, Status> {
         let _call = self.admission.enter()?;
-        let (name, until) = (validate::topic(name)?, respond_by(deadline));
-        Ok(DeleteTopicResponse { deleted: self.voters.delete(&name, until).await? })
+        let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
+        let response = self.topics.client().delete(&name, until).await?;
+        self.topics.client().await_visible(&name, response.index, until).await?;
+        Ok(DeleteTopicResponse { deleted: response.deleted })
     }
 }
 
-/// Returns the topic's watermark and earliest retained ID, as reported by the nearest replica that responds.
-async fn readable_range(
-    host: &NodeContext,
-    topic: TopicId,
-    next_id: u64,
-    until: Instant,
-) -> Result<(u64, u64), Status> {
-    let map = host.map();
-    let mut stores = replicas(&map, topic.bucket());
-    stores.sort_by_key(|store| map.round_trip(&host.identity.datacenter, &store.datacenter));
-    // The read starts after the last message, so the response contains only the range of IDs.
-    let request = ReadRequest {
-        envelope: Some(host.envelope()),
-        topic_id: topic.0,
-        from: next_id.max(1),
-        max_messages: 1,
-        max_bytes: 1,
-    };
-    for store in stores {
-        let round_trip = map.round_trip(&host.identity.datacenter, &store.datacenter);
-        let options = trace::call_options(until.min(Instant::now() + WATERMARK_TIMEOUT + round_trip));
-        let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
-        match host.network.call(&peer, store_service::READ, &request, options).await {
-            Ok(response) => return Ok((response.watermark, response.earliest)),
-            Err(status) if is_retryable_elsewhere(&status) => {}
-            // The replica does not have the topic yet, so there is nothing to read.
-            Err(status) if status.code() == Code::NotFound => return Ok((0, 1)),
-            Err(status) => return Err(status),
-        }
-    }
-    Err(unavailable(reason::UNREACHABLE, format!("no store of topic {topic} can be reached")))
+fn missing_topic() -> Status {
+    Status::internal("malformed message: topic")
 }
 
 /// Merges the groups' responses into one page of at most `size` topics.

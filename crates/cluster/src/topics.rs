@@ -1,0 +1,10 @@
+//! Topic metadata for push and pop servers.
+//!
+//! - [`TopicClient`] sends topic requests to the voters of the ordering groups, and follows their change feeds.
+//! - [`TopicResolver`] resolves names through a cache, the nodes of this datacenter, and finally a quorum.
+
+mod client;
+mod resolver;
+
+pub use client::{Reach, TopicClient};
+pub use resolver::{LookupError, TopicInfo, TopicResolver};

@@ -1,0 +1,420 @@
+//! Resolves topic names. Cache entries do not expire: each use checks them against the changes that the voters report (see
+//! [`crate::metadata`]).
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::select;
+use futures::stream::FuturesUnordered;
+use lru::LruCache;
+use thiserror::Error;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_ports::trace;
+use trunkline_types::limits::{DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX};
+use trunkline_types::{TopicId, TopicName};
+use trunkline_wire::internal::{MetadataChange, StoreFindTopicRequest, store_service};
+use trunkline_wire::v1::{AckLevel, Topic, TopicOptions};
+use trunkline_wire::{Message as _, Status, status};
+
+use super::client::{Reach, TopicClient};
+use crate::metadata::ChangeLog;
+use crate::peers::local;
+
+/// Timeout for a lookup within this datacenter.
+const LOCAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long to wait for a local voter before the local replicas are queried in parallel.
+const VOTER_HEDGE_DELAY: Duration = Duration::from_millis(50);
+/// How long a push waits for the refresh of a cache entry that may be stale.
+const REFRESH_WAIT: Duration = Duration::from_millis(300);
+/// Maximum number of deleted topic IDs that are remembered while the deletion propagates.
+const TOMBSTONES_MAX: NonZeroUsize = NonZeroUsize::new(1_024).expect("not zero");
+
+/// The ID of a topic, and the options that a push needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TopicInfo {
+    /// The topic's ID. A topic that is deleted and created again gets a new one.
+    pub id: TopicId,
+    /// The ack level of pushes that do not specify one. Never `UNSPECIFIED`.
+    pub default_level: AckLevel,
+    /// Maximum size of a payload, in bytes.
+    pub message_bytes_max: u64,
+}
+
+impl TopicInfo {
+    fn new(id: TopicId, options: &TopicOptions) -> Self {
+        let default_level = match options.default_ack_level() {
+            AckLevel::Unspecified => AckLevel::Local,
+            level => level,
+        };
+        let message_bytes_max = match options.message_bytes_max {
+            0 => PAYLOAD_BYTES_MAX,
+            bytes => bytes.min(PAYLOAD_BYTES_MAX),
+        };
+        Self { id, default_level, message_bytes_max }
+    }
+
+    /// Returns the ack level of a push that requests `level`.
+    pub fn effective_level(&self, level: AckLevel) -> AckLevel {
+        if level == AckLevel::Unspecified { self.default_level } else { level }
+    }
+}
+
+/// The reason why [`TopicResolver::for_push`] has no topic.
+#[derive(Clone, Debug, Error)]
+pub enum LookupError {
+    /// The topic does not exist, and automatic creation is off.
+    #[error("there is no topic {0}")]
+    NotFound(TopicName),
+    /// The deadline has passed. The lookup continues in the background.
+    #[error("topic {0} could not be found or created before the deadline")]
+    TimedOut(TopicName),
+    /// Too many lookups are in flight. Holds a description of their kind.
+    #[error("too many {0} are in flight")]
+    Overloaded(&'static str),
+    /// The voters have rejected the request or are unreachable.
+    #[error(transparent)]
+    Failed(#[from] Status),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct CachedTopic {
+    topic: TopicInfo,
+    /// The entry reflects all changes up to this Raft index of the topic's group.
+    index: u64,
+}
+
+impl CachedTopic {
+    fn new(topic: &Topic, index: u64) -> Self {
+        let options = topic.options.clone().unwrap_or_default();
+        Self { topic: TopicInfo::new(TopicId(topic.topic_id), &options), index }
+    }
+
+    /// Applies the topic's latest update in `log`, so that an update needs no lookup.
+    fn updated(self, log: &ChangeLog) -> Self {
+        let update =
+            log.latest(self.topic.id, "").filter(|change| change.index > self.index && !change.topic_deleted);
+        let Some(&MetadataChange { index, default_ack_level, message_bytes_max, .. }) = update else {
+            return self;
+        };
+        let options = TopicOptions { default_ack_level, message_bytes_max, ..TopicOptions::default() };
+        Self { topic: TopicInfo::new(self.topic.id, &options), index }
+    }
+}
+
+/// The result of checking the cache for a name.
+enum CacheState {
+    Fresh(TopicInfo),
+    /// The entry is older than the change log, so it may have missed a change.
+    Stale(TopicInfo),
+    Missing,
+}
+
+/// A lookup that several pushes wait for.
+type SharedLookup = watch::Receiver<Option<Result<TopicInfo, LookupError>>>;
+
+#[derive(Debug)]
+struct State {
+    cache: LruCache<TopicName, CachedTopic>,
+    lookups: BTreeMap<TopicName, SharedLookup>,
+    /// Topics that a store has reported as deleted. A voter or replica that still returns one of them is ignored.
+    tombstones: LruCache<TopicId, ()>,
+}
+
+/// Resolves topic names, with a cache.
+///
+/// Methods that return a [`Status`] fail as those of [`TopicClient`] do. They fail only if the topic is not known in this
+/// datacenter.
+#[derive(Debug)]
+pub struct TopicResolver {
+    client: TopicClient,
+    auto_create: bool,
+    state: Mutex<State>,
+    /// Limits the shared lookups in this datacenter.
+    local_lookups: Arc<Semaphore>,
+    /// Limits the shared lookups that need a quorum. They can hang, and must not block local lookups.
+    remote_lookups: Semaphore,
+}
+
+impl TopicResolver {
+    /// Creates a resolver that caches up to `cached_max` topics. With `auto_create`, it creates missing topics where noted.
+    pub fn new(client: TopicClient, cached_max: usize, auto_create: bool) -> Arc<Self> {
+        let cache = LruCache::sparse(NonZeroUsize::new(cached_max).unwrap_or(NonZeroUsize::MIN));
+        let state = State { cache, lookups: BTreeMap::new(), tombstones: LruCache::sparse(TOMBSTONES_MAX) };
+        Arc::new(Self {
+            client,
+            auto_create,
+            state: Mutex::new(state),
+            local_lookups: Arc::new(Semaphore::new(TOPIC_LOOKUPS_MAX)),
+            remote_lookups: Semaphore::new(TOPIC_CREATIONS_MAX),
+        })
+    }
+
+    /// Returns the client for requests that bypass the cache.
+    pub fn client(&self) -> &TopicClient {
+        &self.client
+    }
+
+    /// Returns the topic's ID if it is cached and the entry is still valid.
+    pub async fn cached(&self, name: &TopicName) -> Option<TopicId> {
+        match self.check_cache(name).await {
+            CacheState::Fresh(topic) => Some(topic.id),
+            CacheState::Stale(_) | CacheState::Missing => None,
+        }
+    }
+
+    /// Returns the cached ID, or else the result of [`Self::find`].
+    ///
+    /// # Errors
+    /// See [`TopicResolver`].
+    pub async fn resolve(&self, name: &TopicName, deadline: Instant) -> Result<Option<TopicId>, Status> {
+        match self.cached(name).await {
+            Some(id) => Ok(Some(id)),
+            None => self.find(name, deadline).await,
+        }
+    }
+
+    /// Looks up a topic's ID, bypassing the cache. `None` is always confirmed by a linearizable read.
+    ///
+    /// # Errors
+    /// See [`TopicResolver`].
+    pub async fn find(&self, name: &TopicName, deadline: Instant) -> Result<Option<TopicId>, Status> {
+        match self.find_local(name, Reach::Cluster, deadline).await {
+            Some(entry) if !self.is_tombstoned(entry.topic.id) => Ok(Some(self.insert(name, entry).id)),
+            _ => self.confirm(name, deadline).await,
+        }
+    }
+
+    /// Looks up a topic's ID with a linearizable read.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` without a quorum.
+    pub async fn confirm(&self, name: &TopicName, deadline: Instant) -> Result<Option<TopicId>, Status> {
+        Ok(self.find_confirmed(name, deadline).await?.map(|topic| topic.id))
+    }
+
+    /// Like [`Self::find`], but creates a missing topic. Also returns whether it was just created.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if the topic is missing and automatic creation is off.
+    pub async fn find_or_create(
+        &self,
+        name: &TopicName,
+        deadline: Instant,
+    ) -> Result<(TopicId, bool), Status> {
+        match self.find(name, deadline).await? {
+            Some(id) => Ok((id, false)),
+            None if self.auto_create => {
+                self.create(name, deadline).await.map(|(topic, is_new)| (topic.id, is_new))
+            }
+            None => Err(status::not_found(LookupError::NotFound(name.clone()).to_string())),
+        }
+    }
+
+    /// Returns the topic to push to, and creates it if it is missing.
+    ///
+    /// Concurrent calls for one name share a lookup. A topic that this datacenter knows needs no call to another
+    /// datacenter, and a cached topic that cannot be refreshed in time is used as it is (I7).
+    ///
+    /// # Errors
+    /// See [`LookupError`].
+    pub async fn for_push(
+        self: &Arc<Self>,
+        name: &TopicName,
+        deadline: Instant,
+    ) -> Result<TopicInfo, LookupError> {
+        let mut is_retry = false;
+        loop {
+            let topic = match self.check_cache(name).await {
+                CacheState::Fresh(topic) => return Ok(topic),
+                CacheState::Missing => self.join_lookup(name, deadline).await?,
+                CacheState::Stale(last_known) => {
+                    match self.join_lookup(name, deadline.min(Instant::now() + REFRESH_WAIT)).await {
+                        Err(error @ LookupError::NotFound(_)) => return Err(error),
+                        refreshed => refreshed.unwrap_or(last_known),
+                    }
+                }
+            };
+            // The lookup may have started before the topic was deleted.
+            if is_retry || !self.client.is_known_deleted(topic.id) {
+                return Ok(topic);
+            }
+            is_retry = true;
+        }
+    }
+
+    /// Caches a topic that another call has returned, as of its group's Raft `index`.
+    pub fn remember(&self, name: &TopicName, topic: &Topic, index: u64) {
+        self.insert(name, CachedTopic::new(topic, index));
+    }
+
+    /// Removes a name from the cache, so that it is looked up again.
+    pub fn evict(&self, name: &TopicName) {
+        self.state().cache.pop(name);
+    }
+
+    /// Records that a store has reported the topic as deleted. From now on, only a quorum can resolve a name to this ID.
+    pub fn mark_deleted(&self, name: &TopicName, id: TopicId) {
+        let mut state = self.state();
+        if state.cache.peek(name).is_some_and(|cached| cached.topic.id == id) {
+            state.cache.pop(name);
+        }
+        state.tombstones.put(id, ());
+    }
+
+    fn is_tombstoned(&self, id: TopicId) -> bool {
+        let is_marked = self.state().tombstones.contains(&id);
+        is_marked || self.client.is_known_deleted(id)
+    }
+
+    async fn check_cache(&self, name: &TopicName) -> CacheState {
+        let Some(cached) = self.state().cache.get(name).copied() else { return CacheState::Missing };
+        self.client.fresh(cached.topic.id).await;
+        self.client.recent_changes(cached.topic.id, |log| {
+            let cached = cached.updated(log);
+            if log.is_deleted(cached.topic.id) {
+                CacheState::Missing
+            } else if cached.index >= log.floor() {
+                CacheState::Fresh(cached.topic)
+            } else {
+                CacheState::Stale(cached.topic)
+            }
+        })
+    }
+
+    /// Caches `entry` with the topic's latest known update applied, and returns the result.
+    fn insert(&self, name: &TopicName, entry: CachedTopic) -> TopicInfo {
+        let entry = self.client.recent_changes(entry.topic.id, |log| entry.updated(log));
+        self.state().cache.put(name.clone(), entry);
+        entry.topic
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for the shared lookup of `name`, and starts it if there is none.
+    async fn join_lookup(
+        self: &Arc<Self>,
+        name: &TopicName,
+        deadline: Instant,
+    ) -> Result<TopicInfo, LookupError> {
+        let mut lookup = self.start_lookup(name)?;
+        let result = timeout_at(deadline, lookup.wait_for(Option::is_some)).await;
+        result
+            .ok()
+            .and_then(|result| result.ok()?.clone())
+            .unwrap_or_else(|| Err(LookupError::TimedOut(name.clone())))
+    }
+
+    fn start_lookup(self: &Arc<Self>, name: &TopicName) -> Result<SharedLookup, LookupError> {
+        let mut state = self.state();
+        if let Some(lookup) = state.lookups.get(name) {
+            return Ok(lookup.clone());
+        }
+        let permit = self.local_lookups.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| LookupError::Overloaded("topic lookups"))?;
+        let (result_tx, lookup) = watch::channel(None);
+        state.lookups.insert(name.clone(), lookup.clone());
+        drop(state);
+        let (resolver, name) = (self.clone(), name.clone());
+        let task = async move {
+            let result = resolver.run_lookup(&name, permit, Instant::now() + DEADLINE_DEFAULT).await;
+            resolver.state().lookups.remove(&name);
+            result_tx.send_replace(Some(result));
+        };
+        self.client.peers().ctx().process.spawn("find-topic", trace::scope(trace::current(), task));
+        Ok(lookup)
+    }
+
+    async fn run_lookup(
+        &self,
+        name: &TopicName,
+        local_permit: OwnedSemaphorePermit,
+        deadline: Instant,
+    ) -> Result<TopicInfo, LookupError> {
+        let nearby = self.find_local(name, Reach::Datacenter, deadline).await;
+        if let Some(entry) = nearby.filter(|entry| !self.is_tombstoned(entry.topic.id)) {
+            return Ok(self.insert(name, entry));
+        }
+        let remote_permit = self.remote_lookups.try_acquire();
+        let _remote_permit =
+            remote_permit.map_err(|_| LookupError::Overloaded("lookups of unknown topics"))?;
+        drop(local_permit);
+        if self.auto_create {
+            // A voter confirms with a quorum that a topic exists, so this cannot return a deleted one.
+            return Ok(self.create(name, deadline).await?.0);
+        }
+        self.find_confirmed(name, deadline).await?.ok_or_else(|| LookupError::NotFound(name.clone()))
+    }
+
+    async fn find_confirmed(&self, name: &TopicName, deadline: Instant) -> Result<Option<TopicInfo>, Status> {
+        let response = self.client.find_confirmed(name, deadline).await?;
+        let Some(topic) = response.topic else {
+            self.evict(name);
+            return Ok(None);
+        };
+        Ok(Some(self.insert(name, CachedTopic::new(&topic, response.index))))
+    }
+
+    /// Creates the topic with default options unless it exists. Also returns whether it is new.
+    async fn create(&self, name: &TopicName, deadline: Instant) -> Result<(TopicInfo, bool), Status> {
+        let response = self.client.create(name, None, deadline).await?;
+        let topic = response.topic.ok_or_else(|| Status::internal("malformed message: topic"))?;
+        Ok((self.insert(name, CachedTopic::new(&topic, response.index)), response.created))
+    }
+
+    /// Looks the topic up in this datacenter. `None` does not prove that the topic is absent.
+    ///
+    /// A voter is preferred because its data is the most recent. Replicas learn topics from order events, so they can also
+    /// respond in a partitioned datacenter without a voter. `reach` selects the voters that check a replica's response.
+    async fn find_local(&self, name: &TopicName, reach: Reach, deadline: Instant) -> Option<CachedTopic> {
+        let until = deadline.min(Instant::now() + LOCAL_TIMEOUT);
+        let mut at_voter = pin!(self.find_at_voter(name, until));
+        match timeout(VOTER_HEDGE_DELAY, &mut at_voter).await {
+            Ok(Some(entry)) => Some(entry),
+            // Either the voter is behind, or the replica has missed a deletion that is too old for the change log.
+            Ok(None) => {
+                let entry = self.find_at_replicas(name, until).await?;
+                (entry.index == 0 || !self.client.is_deleted(entry.topic.id, reach, until).await)
+                    .then_some(entry)
+            }
+            Err(_) => match select(at_voter, pin!(self.find_at_replicas(name, until))).await.factor_first() {
+                (Some(entry), _) => Some(entry),
+                (None, other) => other.await,
+            },
+        }
+    }
+
+    async fn find_at_voter(&self, name: &TopicName, until: Instant) -> Option<CachedTopic> {
+        let response = self.client.find(name, Reach::Datacenter, until).await.ok()?;
+        let topic = response.topic.filter(|_| response.index >= self.client.floor(name))?;
+        Some(CachedTopic::new(&topic, response.index))
+    }
+
+    async fn find_at_replicas(&self, name: &TopicName, until: Instant) -> Option<CachedTopic> {
+        // A replica reports no index. Assume that it has applied the changes that are too old for the change log.
+        let (index, peers) = (self.client.floor(name), self.client.peers());
+        let replicas = local(&peers.stores(name.bucket(peers.ctx().map().buckets)));
+        let request =
+            StoreFindTopicRequest { envelope: Some(peers.ctx().envelope()), name: name.as_str().to_owned() };
+        // Query all replicas in parallel, so that an unresponsive one does not block the others.
+        let query =
+            |replica| peers.call(std::slice::from_ref(replica), store_service::FIND_TOPIC, &request, until);
+        let mut responses: FuturesUnordered<_> = replicas.iter().map(query).collect();
+        while let Some(response) = responses.next().await {
+            if let Some(response) = response.ok().filter(|response| response.found) {
+                let options = TopicOptions::decode(response.options).unwrap_or_default();
+                return Some(CachedTopic {
+                    topic: TopicInfo::new(TopicId(response.topic_id), &options),
+                    index,
+                });
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,132 @@
+//! The requests that a link sends to a store, and the outcomes that it reports.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use trunkline_ports::Span;
+use trunkline_types::{Incarnation, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId, checksum};
+use trunkline_wire::Message as _;
+use trunkline_wire::convert::producer_seq;
+use trunkline_wire::internal::{Barrier, ChunkedPayload, RecordBody};
+use trunkline_wire::v1::{AckLevel, Message};
+
+use crate::admission::Permit;
+use crate::error::PushError;
+
+/// Maximum number of outcomes per record: stored, ordered, everywhere, and a final error.
+pub(crate) const OUTCOMES_MAX: usize = 4;
+
+/// A message in the form in which stores keep it. It is encoded only once, and its checksum is verified along the path to
+/// the pop server.
+#[derive(Clone, Debug)]
+pub(crate) struct EncodedRecord {
+    pub(crate) checksum: u64,
+    pub(crate) body: Bytes,
+    pub(crate) producer_seq: Option<ProducerSeq>,
+}
+
+impl EncodedRecord {
+    /// Encodes a validated message. `large` describes a payload that was uploaded to the coordinator in chunks.
+    pub(crate) fn new(message: Message, large: Option<ChunkedPayload>, push_time_ms: u64) -> Self {
+        let Message { payload, key, attributes, producer_id, producer_sequence } = message;
+        let producer_seq =
+            producer_seq(&producer_id, producer_sequence).expect("the caller has validated the message");
+        let body = Bytes::from(RecordBody { payload, key, attributes, push_time_ms, large }.encode_to_vec());
+        Self { checksum: checksum(&body), body, producer_seq }
+    }
+}
+
+/// Identifies one Append stream to one incarnation of a coordinator.
+///
+/// Order is guaranteed only while it stays the same: a new incarnation writes to new logs, and records on a new stream may
+/// overtake those on the old one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AppendStreamId {
+    pub(crate) node: NodeId,
+    pub(crate) incarnation: Incarnation,
+    /// The stream's number within its link.
+    pub(crate) number: u64,
+}
+
+impl AppendStreamId {
+    /// Returns whether both streams append to the same logs.
+    pub(crate) fn has_same_logs(self, other: Self) -> bool {
+        (self.node, self.incarnation) == (other.node, other.incarnation)
+    }
+}
+
+/// The content of an [`AppendBatch`].
+#[derive(Debug)]
+pub(crate) enum BatchContent {
+    /// Records of one topic, in order.
+    Records {
+        topic: TopicId,
+        records: Vec<EncodedRecord>,
+        /// The ID of the upload that carried the payload of the only record. `None` if the payloads are inline.
+        upload: Option<u64>,
+    },
+    /// Counts as one record, which is reported as `Ordered` once the records that the barrier covers are ordered.
+    Barrier(Barrier),
+}
+
+/// Records that one caller appends together.
+#[derive(Debug)]
+pub(crate) struct AppendBatch {
+    pub(crate) content: BatchContent,
+    /// The caller's index of the first record. The others follow consecutively.
+    pub(crate) first_index: u64,
+    pub(crate) level: AckLevel,
+    /// The time after which the caller no longer waits for outcomes.
+    pub(crate) deadline: Instant,
+    /// Must have capacity for every outcome of every record in flight, because the link never waits to send one.
+    pub(crate) reply: mpsc::Sender<AppendUpdate>,
+    /// Held until the last record of the batch has completed.
+    pub(crate) permit: Arc<Permit>,
+    /// The stream that must carry the batch. If it has been replaced, the batch is rejected.
+    pub(crate) stream: AppendStreamId,
+    /// The batch's span, if the trace is sampled.
+    pub(crate) span: Option<Span>,
+}
+
+impl AppendBatch {
+    /// Reports every record of the batch as not sent.
+    pub(crate) fn reject(self) {
+        let count = match &self.content {
+            BatchContent::Records { records, .. } => records.len(),
+            BatchContent::Barrier(_) => 1,
+        };
+        for index in (self.first_index..).take(count) {
+            let _ = self
+                .reply
+                .try_send(AppendUpdate { index, outcome: AppendOutcome::Rejected(PushError::NotSent) });
+        }
+    }
+}
+
+/// An outcome of the record with the caller's `index`.
+#[derive(Debug)]
+pub(crate) struct AppendUpdate {
+    pub(crate) index: u64,
+    pub(crate) outcome: AppendOutcome,
+}
+
+/// An event reported for a record after it was queued on a store's link.
+#[derive(Clone, Debug)]
+pub(crate) enum AppendOutcome {
+    /// The record is in the coordinator's memory.
+    Accepted,
+    /// The record is durable on two stores (I1). The flag is set if it is already known to be a duplicate.
+    Stored(LogId, Sequence, bool),
+    /// The record got this ID. `MessageId(0)` means that it was discarded because the topic was deleted.
+    Ordered(MessageId),
+    /// The record is a duplicate of the message with this ID. `None` means that the ID must be requested from replicas.
+    Duplicate(Option<MessageId>),
+    /// The record is durable in every datacenter. Holds their names.
+    Everywhere(Vec<String>),
+    /// The record was certainly not stored.
+    Rejected(PushError),
+    /// The stream to the coordinator broke, so it reports no further outcome.
+    Lost,
+}

@@ -1,0 +1,47 @@
+//! Implements `PushService`.
+
+use std::sync::Arc;
+
+use trunkline_ports::services::PushService;
+use trunkline_ports::{CallContext, Receiver, Responder};
+use trunkline_runtime::respond_by;
+use trunkline_wire::Status;
+use trunkline_wire::v1::{
+    GetReceiptRequest, GetReceiptResponse, PushRequest, PushResponse, PushStreamRequest, PushStreamResponse,
+};
+
+use crate::context::PushContext;
+use crate::{receipt, stream, unary};
+
+/// The handlers of `PushService`. Errors become gRPC statuses here.
+#[derive(Debug)]
+pub(crate) struct PushHandlers(pub(crate) Arc<PushContext>);
+
+impl PushService for PushHandlers {
+    type Error = Status;
+
+    async fn push(&self, call: CallContext, request: PushRequest) -> Result<PushResponse, Status> {
+        let _call = self.0.admission.enter()?;
+        let results = unary::push(&self.0, request, respond_by(call.deadline)).await?;
+        Ok(PushResponse { results: results.into_iter().map(Into::into).collect() })
+    }
+
+    async fn push_stream(
+        &self,
+        call: CallContext,
+        requests: Receiver<PushStreamRequest>,
+        responses: Responder<PushStreamResponse>,
+    ) -> Result<(), Status> {
+        let _call = self.0.admission.enter()?;
+        Ok(stream::serve(&self.0, call.deadline, requests, responses).await?)
+    }
+
+    async fn get_receipt(
+        &self,
+        call: CallContext,
+        request: GetReceiptRequest,
+    ) -> Result<GetReceiptResponse, Status> {
+        let _call = self.0.admission.enter()?;
+        Ok(receipt::get(&self.0, &request.receipt, respond_by(call.deadline)).await?)
+    }
+}

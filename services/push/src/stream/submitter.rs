@@ -1,0 +1,258 @@
+//! Sends the batches of a PushStream to their coordinators, and keeps them in order (I8).
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use trunkline_cluster::topics::TopicInfo;
+use trunkline_types::{Bucket, Lane, TopicName};
+use trunkline_wire::v1::AckLevel;
+
+use super::window::{StreamWindow, WindowPermit};
+use super::writer::{InFlightMessage, StreamEvent};
+use crate::admission::Permit;
+use crate::append::{AppendBatch, AppendOutcome, AppendStreamId, AppendUpdate, BatchContent, EncodedRecord};
+use crate::context::PushContext;
+use crate::coordinator::Coordinator;
+use crate::error::{PushError, Recovery};
+use crate::lanes::{await_barrier, lane_barrier};
+use crate::progress::MessageProgress;
+use crate::upload::Upload;
+
+/// Maximum number of coordinators that are tried for one upload.
+const UPLOAD_ATTEMPTS_MAX: usize = 3;
+
+/// Consecutive valid messages of one request, which are sent to the coordinator together.
+#[derive(Debug)]
+pub(super) struct StreamBatch<'a> {
+    pub(super) name: TopicName,
+    pub(super) topic: TopicInfo,
+    /// The stream's ack level. `UNSPECIFIED` selects the topic's default.
+    pub(super) requested_level: AckLevel,
+    /// The stream index of the first message.
+    pub(super) first: u64,
+    /// The start of the messages' latency.
+    pub(super) since: Instant,
+    pub(super) deadline: Instant,
+    pub(super) records: Vec<EncodedRecord>,
+    /// One permit per message. A large message has its permit before it has a record.
+    pub(super) permits: Vec<WindowPermit<'a>>,
+    /// The bytes to reserve in admission control.
+    pub(super) bytes: usize,
+}
+
+impl StreamBatch<'_> {
+    /// Returns the stream indexes of the messages.
+    fn indexes(&self) -> Range<u64> {
+        self.first..self.first + self.permits.len() as u64
+    }
+}
+
+/// A batch was rejected because it could overtake earlier messages. The stream must end.
+#[derive(Debug)]
+pub(super) struct OrderBroken;
+
+/// Passes every message of a stream to the writer exactly once, either as sent or as rejected.
+pub(super) struct Submitter<'a> {
+    ctx: &'a PushContext,
+    window: &'a StreamWindow,
+    events: mpsc::Sender<StreamEvent<'a>>,
+    updates: mpsc::Sender<AppendUpdate>,
+    broken: &'a CancellationToken,
+    /// For each bucket used so far, the Append stream and the lane of its last message.
+    last_sent: BTreeMap<Bucket, (AppendStreamId, Lane)>,
+}
+
+impl<'a> Submitter<'a> {
+    pub(super) fn new(
+        ctx: &'a PushContext,
+        window: &'a StreamWindow,
+        events: mpsc::Sender<StreamEvent<'a>>,
+        updates: mpsc::Sender<AppendUpdate>,
+        broken: &'a CancellationToken,
+    ) -> Self {
+        Self { ctx, window, events, updates, broken, last_sent: BTreeMap::new() }
+    }
+
+    /// Sends a batch of small messages to its bucket's coordinator.
+    pub(super) async fn send_small(&mut self, batch: StreamBatch<'a>) -> Result<(), OrderBroken> {
+        if batch.records.is_empty() {
+            return Ok(());
+        }
+        match self.ctx.coordinators.for_bucket(batch.topic.id.bucket(), batch.deadline).await {
+            Ok(coordinator) => return self.send(batch, &coordinator, None).await,
+            Err(error) => self.reject_batch(&batch, &error).await,
+        }
+        Ok(())
+    }
+
+    /// Opens an upload of `bytes` at the batch's coordinator. Fails over to another store if that cannot reorder the stream.
+    pub(super) async fn open_upload(
+        &self,
+        batch: &StreamBatch<'a>,
+        bytes: u64,
+    ) -> Result<(Coordinator, Upload), PushError> {
+        let (ctx, topic, bucket) = (self.ctx, batch.topic.id, batch.topic.id.bucket());
+        let mut coordinator = ctx.coordinators.for_bucket(bucket, batch.deadline).await?;
+        for _ in 0..UPLOAD_ATTEMPTS_MAX {
+            let opening =
+                Upload::begin(&ctx.node, coordinator.link.address(), topic, bytes, ctx.options.chunk_bytes());
+            let error = match opening.await {
+                Ok(upload) => return Ok((coordinator, upload)),
+                Err(error) => error,
+            };
+            match error.recovery() {
+                Recovery::FailOver => match ctx.coordinators.fail_over(coordinator.stream.node, bucket) {
+                    Some(other) if !self.last_sent.contains_key(&bucket) => {
+                        coordinator = other;
+                        continue;
+                    }
+                    Some(_) => self.broken.cancel(),
+                    None => {}
+                },
+                Recovery::LookUpTopic => ctx.topics.mark_deleted(&batch.name, topic),
+                Recovery::Retry | Recovery::None => {}
+            }
+            return Err(error);
+        }
+        Err(PushError::NoCoordinator(bucket))
+    }
+
+    /// Sends a batch to `coordinator`. With an `upload`, the batch is one large message.
+    pub(super) async fn send(
+        &mut self,
+        batch: StreamBatch<'a>,
+        coordinator: &Coordinator,
+        upload: Option<Box<Upload>>,
+    ) -> Result<(), OrderBroken> {
+        let (bucket, count) = (batch.topic.id.bucket(), batch.records.len());
+        let level = batch.topic.effective_level(batch.requested_level);
+        let lane = if upload.is_some() { Lane::LARGE } else { Lane::SMALL };
+        let permit =
+            match self.ctx.admission.acquire(batch.topic.id, level, count, batch.bytes, batch.deadline).await
+            {
+                Ok(permit) => permit,
+                Err(error) => {
+                    self.reject_batch(&batch, &error).await;
+                    return Ok(());
+                }
+            };
+        if self.could_overtake(bucket, coordinator.stream, count) || self.broken.is_cancelled() {
+            self.reject_batch(&batch, &PushError::RejectedToKeepOrder).await;
+            return Err(OrderBroken);
+        }
+        match self.await_lane_switch(lane, coordinator, &batch, &permit).await {
+            Ok(()) => {
+                self.last_sent.insert(bucket, (coordinator.stream, lane));
+                self.append(batch, level, coordinator, permit, upload).await;
+            }
+            Err(error) => self.reject_batch(&batch, &error).await,
+        }
+        Ok(())
+    }
+
+    /// Returns whether `unsent` records on `stream` could overtake those that were sent to the bucket before.
+    fn could_overtake(&self, bucket: Bucket, stream: AppendStreamId, unsent: usize) -> bool {
+        self.last_sent.get(&bucket).is_some_and(|&(previous, _)| {
+            previous != stream && !(previous.has_same_logs(stream) && self.window.is_idle(unsent))
+        })
+    }
+
+    /// Waits until the messages that this stream, or a producer in the batch, sent to the bucket in the other lane have an
+    /// ID.
+    async fn await_lane_switch(
+        &self,
+        lane: Lane,
+        coordinator: &Coordinator,
+        batch: &StreamBatch<'a>,
+        permit: &Arc<Permit>,
+    ) -> Result<(), PushError> {
+        let (topic, deadline) = (batch.topic.id, batch.deadline);
+        let waiting = async {
+            if let Some(&(_, previous)) = self.last_sent.get(&topic.bucket())
+                && previous != lane
+            {
+                await_barrier(coordinator, lane_barrier(topic.bucket(), previous), permit, deadline).await?;
+            }
+            self.ctx.lanes.await_producers(lane, coordinator, topic, &batch.records, permit, deadline).await
+        };
+        tokio::select! {
+            biased;
+            () = self.broken.cancelled() => Err(PushError::RejectedToKeepOrder),
+            ordered = waiting => ordered,
+        }
+    }
+
+    /// Registers the messages with the writer, and then queues them on the coordinator's link.
+    async fn append(
+        &self,
+        batch: StreamBatch<'a>,
+        level: AckLevel,
+        coordinator: &Coordinator,
+        permit: Arc<Permit>,
+        mut upload: Option<Box<Upload>>,
+    ) {
+        let (indexes, topic, upload_id) =
+            (batch.indexes(), batch.topic.id, upload.as_ref().map(|upload| upload.id()));
+        let StreamBatch { name, since, deadline, records, permits, bytes, .. } = batch;
+        self.ctx.metrics.record_bytes(bytes);
+        let span = coordinator.link.append_span(&self.ctx.node, level, records.len());
+        let cluster = self.ctx.node.map().cluster;
+        for ((index, record), permit) in indexes.clone().zip(&records).zip(permits) {
+            let message = InFlightMessage {
+                topic: (name.clone(), topic),
+                coordinator: coordinator.stream.node,
+                progress: MessageProgress::new(cluster, topic, record.checksum, level),
+                since,
+                deadline,
+                _permit: permit,
+                _span: span.clone(),
+                _upload: upload.take(),
+            };
+            self.notify(StreamEvent::Sent(index, message)).await;
+        }
+        let batch = AppendBatch {
+            content: BatchContent::Records { topic, records, upload: upload_id },
+            first_index: indexes.start,
+            level,
+            deadline,
+            reply: self.updates.clone(),
+            permit,
+            stream: coordinator.stream,
+            span,
+        };
+        if timeout_at(deadline, coordinator.link.append(batch)).await.is_err() {
+            // The link never received the batch, so report the rejections in its place.
+            for index in indexes {
+                let outcome =
+                    AppendOutcome::Rejected(PushError::TimedOutBeforeSend("sending to the coordinator"));
+                let _ = self.updates.send(AppendUpdate { index, outcome }).await;
+            }
+        }
+    }
+
+    pub(super) async fn reject_batch(&self, batch: &StreamBatch<'a>, error: &PushError) {
+        self.reject(batch.indexes(), batch.requested_level, error).await;
+    }
+
+    /// Rejects the messages with these stream indexes. `level` is the label for the metrics.
+    pub(super) async fn reject(&self, indexes: Range<u64>, level: AckLevel, error: &PushError) {
+        self.ctx.metrics.record_rejected(level, indexes.clone().count());
+        for index in indexes {
+            self.notify(StreamEvent::Rejected(index, error.clone())).await;
+        }
+    }
+
+    /// Ends the stream with `result`, once all messages in flight have completed.
+    pub(super) async fn end(self, result: Result<(), PushError>) {
+        self.notify(StreamEvent::Ended(result)).await;
+    }
+
+    async fn notify(&self, event: StreamEvent<'a>) {
+        // This cannot fail, because the submitter is dropped when the writer returns.
+        let _ = self.events.send(event).await;
+    }
+}
