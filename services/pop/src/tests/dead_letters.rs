@@ -56,7 +56,7 @@ async fn dead_letter_keeps_large_payload() {
         assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap().len(), 1);
         tokio::time::sleep(Duration::from_millis(2_100)).await;
     }
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [0_u64; 0]);
     let [dead_letter] = &cluster.topics.bodies("dead")[..] else { panic!("one message") };
     assert_eq!(dead_letter.large.as_ref().map(|payload| payload.bytes), Some(large.len() as u64));
     assert!(cluster.topics.payload("dead", 1) == large);
@@ -68,7 +68,7 @@ async fn takeover_does_not_duplicate_dead_letter() {
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
     cluster.topics.push("t", 1);
     fail_twice(&cluster, "nyc").await;
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap()), [0_u64; 0]);
     while cluster.topics.bodies("dead").is_empty() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -77,7 +77,7 @@ async fn takeover_does_not_duplicate_dead_letter() {
     cluster.pops["nyc"].node.process.crash();
     cluster.set_quorum(true);
     assert_eq!(cluster.describe("mci").await.unwrap().0.position, 0, "the acknowledgement was not committed");
-    assert_eq!(ids(&cluster.pop("sea", "s", Vec::new(), 9, 1_000).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("sea", "s", Vec::new(), 9, 1_000).await.unwrap()), [0_u64; 0]);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let position = cluster.describe("sea").await.unwrap().0.position;
     assert_eq!(
@@ -98,13 +98,13 @@ async fn dead_letter_push_waits_for_commit() {
         cluster.set_quorum(false);
         tokio::time::sleep(Duration::from_millis(2_100)).await;
     }
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 1_000).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 1_000).await.unwrap()), [0_u64; 0]);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(cluster.topics.bodies("dead"), [], "no push before the commit");
     cluster.pops["nyc"].node.process.crash();
     cluster.set_quorum(true);
     modes::ack(&cluster, "sea", &last).await.unwrap();
-    assert_eq!(ids(&cluster.pop("sea", "s", Vec::new(), 9, 1_000).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("sea", "s", Vec::new(), 9, 1_000).await.unwrap()), [0_u64; 0]);
     assert_eq!(
         (cluster.topics.bodies("dead").len(), cluster.describe("sea").await.unwrap().0.position),
         (0, 1)
@@ -121,7 +121,7 @@ async fn dead_letters_have_consecutive_sequences() {
     for id in [1, 5] {
         assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [id]);
     }
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 4_000).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 4_000).await.unwrap()), [0_u64; 0]);
     let mut records = cluster.topics.records("dead");
     records.sort_by_key(|dead_letter| dead_letter.producer_sequence);
     let [first, second] = &records[..] else { panic!("two dead letters") };
@@ -136,7 +136,7 @@ async fn dead_letters_bypass_producer_limit() {
     cluster.set_append_behavior(&AppendBehavior::RejectProducers);
     cluster.topics.push("t", 1);
     fail_twice(&cluster, "nyc").await;
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 1_000).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 1_000).await.unwrap()), [0_u64; 0]);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(
         (cluster.topics.bodies("dead").len(), cluster.describe("nyc").await.unwrap().0.position),
@@ -173,7 +173,7 @@ async fn seek_allows_second_dead_letter() {
         tokio::time::sleep(Duration::from_secs(3)).await;
         cluster.seek("nyc", EARLIEST, "").await.unwrap();
         fail_twice(&cluster, "nyc").await;
-        assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), []);
+        assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [0_u64; 0]);
         assert_eq!(
             (cluster.topics.bodies("dead").len(), expected),
             (expected, cluster.topics.bodies("dead").len())
@@ -193,7 +193,7 @@ async fn update_adds_dead_letter_topic() {
     cluster.update_to("sea", with).await.unwrap();
     assert_eq!(
         ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()),
-        [],
+        [0_u64; 0],
         "the message is out of attempts"
     );
     assert_eq!(cluster.topics.bodies("dead").len(), 1);
@@ -210,7 +210,7 @@ async fn removing_dead_letter_topic_resumes_delivery() {
     cluster.topics.push("t", 1);
     fail_twice(&cluster, "nyc").await;
     cluster.set_quorum(false);
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [0_u64; 0]);
     cluster.set_quorum(true);
     let without = v1::UpdateSubscriptionRequest {
         topic: "t".to_owned(),
@@ -245,7 +245,7 @@ async fn dead_letter_waits_for_missing_topic() {
     cluster.topics.delete("dead");
     fail_twice(&cluster, "nyc").await;
     let position_after_a_pop = async || {
-        assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 8_000).await.unwrap()), []);
+        assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 8_000).await.unwrap()), [0_u64; 0]);
         cluster.describe("nyc").await.unwrap().0.position
     };
     assert_eq!(position_after_a_pop().await, 0);

@@ -53,7 +53,7 @@ async fn forwarded_empty_pop_meets_deadline() {
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
     let began = Instant::now();
-    assert_eq!(ids(&cluster.pop("sea", "s", Vec::new(), 1, 60_000).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("sea", "s", Vec::new(), 1, 60_000).await.unwrap()), [0_u64; 0]);
     let took = began.elapsed();
     assert!((Duration::from_millis(9_700)..Duration::from_secs(10)).contains(&took), "{took:?}");
 }

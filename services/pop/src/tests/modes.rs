@@ -137,7 +137,7 @@ async fn cancelled_pops_free_slots_and_reads() {
     drop(waiting);
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert!(cluster.reads() <= reads + 1, "reads stop when no Pop is waiting");
-    assert_eq!(ids(&cluster.pop("nyc", "one more", Vec::new(), 1, 0).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("nyc", "one more", Vec::new(), 1, 0).await.unwrap()), [0_u64; 0]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,7 +18,7 @@ async fn pop_delivers_in_order_once() {
     assert_eq!(got, (1..=25).collect::<Vec<_>>());
     assert_eq!(cluster.reads(), reads, "no call to a store on the path of a Pop");
     let began = Instant::now();
-    assert_eq!(ids(&cluster.pop("nyc", "a", previous, 10, 0).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("nyc", "a", previous, 10, 0).await.unwrap()), [0_u64; 0]);
     assert_eq!(cluster.reads(), reads + 1, "a store is checked before an empty response");
     assert!(began.elapsed() < Duration::from_millis(5), "{:?}", began.elapsed());
     let (subscription, status) = cluster.describe("sea").await.unwrap();

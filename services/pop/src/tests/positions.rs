@@ -45,7 +45,7 @@ async fn seek_redelivers_and_expires_tokens() {
     assert_eq!(cluster.seek("nyc", LATEST, "").await.unwrap().position, 20, "a forward seek works too");
     let next = cluster.pop_as("d", "nyc", "a", tokens(&other), 5, 0).await.unwrap();
     assert_eq!(ids(&next), [6, 7, 8, 9, 10], "the other consumer is unaffected");
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()), [0_u64; 0]);
 }
 
 #[tokio::test(start_paused = true)]

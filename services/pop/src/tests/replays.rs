@@ -28,7 +28,7 @@ async fn seek_resets_keys_delays_and_attempts() {
     }
     assert_eq!(
         ids(&cluster.pop("nyc", "one", Vec::new(), 9, 0).await.unwrap()),
-        [],
+        [0_u64; 0],
         "client two has all messages"
     );
     ack(&cluster, "nyc", &tokens(&again)).await.unwrap();
@@ -50,7 +50,7 @@ async fn seek_discards_immediate_reservations() {
     }
     assert_eq!(got, (100..400).collect::<Vec<_>>(), "each message is delivered once after the seek");
     assert_eq!(cluster.seek("mci", LATEST, "").await.unwrap().position, 1_000);
-    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 20, 0).await.unwrap()), []);
+    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 20, 0).await.unwrap()), [0_u64; 0]);
     cluster.topics.push("t", 1);
     assert_eq!(ids(&cluster.pop("sea", "a", Vec::new(), 20, 0).await.unwrap()), [1_001]);
 }
