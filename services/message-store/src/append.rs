@@ -15,13 +15,12 @@ use trunkline_ports::{NodeContext, Span};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, ProducerSeq, Sequence, TopicId};
-use trunkline_wire::Status;
 use trunkline_wire::convert::{Malformed, producer};
 use trunkline_wire::internal::{
     Accepted, AppendRecord, AppendResponse, AppendResult, Barrier, Duplicate, Everywhere, Ordered, Record,
     Stored, append_result,
 };
-use trunkline_wire::status::{self, reason};
+use trunkline_wire::status;
 use trunkline_wire::v1::AckLevel;
 
 use self::input::AppendInput;
@@ -29,6 +28,7 @@ use self::spans::PushSpans;
 use crate::blobs::Blobs;
 use crate::convert;
 use crate::diverged::DivergedGroups;
+use crate::error::StoreError;
 use crate::metrics::Metrics;
 use crate::state::{Effect, StoreState};
 use crate::stream_queue::StreamTx;
@@ -37,8 +37,6 @@ use crate::stream_queue::StreamTx;
 const WAITING_MAX: usize = 1 << 18;
 /// The maximum number of unsent results per stream. A stream that exceeds it is closed.
 const UNSENT_RESULTS_MAX: usize = 1 << 17;
-/// The retry delay suggested to a push that was rejected because too many are waiting.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Identifies a push by its stream ID and its tag in that stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -147,9 +145,9 @@ impl Coordinator {
             let span = self.ctx.traces.child_span(Some(&record.traceparent), "append");
             if let Err(rejection) = self.append_one(store, blobs, push, record, span.as_ref()) {
                 self.metrics.rejected.inc();
-                span.inspect(|span| span.attribute("refused", rejection.message().to_owned()));
+                span.inspect(|span| span.attribute("rejected", rejection.to_string()));
                 let rejection =
-                    append_result::Kind::Rejected(status::to_message(&status::not_stored(&rejection)));
+                    append_result::Kind::Rejected(status::to_message(&rejection.not_stored().into()));
                 self.queue_result(push, rejection);
             }
         }
@@ -163,21 +161,21 @@ impl Coordinator {
         push: PushId,
         append: AppendRecord,
         span: Option<&Span>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         let level = match AckLevel::try_from(append.level) {
             Ok(AckLevel::None) => None,
             Ok(AckLevel::Unspecified | AckLevel::Local) => Some(AppendStage::Stored),
             Ok(AckLevel::Ordered) => Some(AppendStage::Ordered),
             Ok(AckLevel::Everywhere) => Some(AppendStage::Everywhere),
-            Err(_) => return Err(status::invalid("level", "is unknown")),
+            Err(_) => return Err(StoreError::Invalid("level", "is unknown")),
         };
         if level.is_some_and(|level| self.waiting >= waiting_max(level)) {
-            return Err(status::overloaded("too many pushes are waiting for this ack level", RETRY_AFTER));
+            return Err(StoreError::Overloaded("too many pushes are waiting for this ack level"));
         }
         if let Some(barrier) = append.barrier {
             return self.barrier(store, push, barrier, append.timeout_ms);
         }
-        let record = append.record.ok_or_else(|| status::invalid("record", "is missing"))?;
+        let record = append.record.ok_or(StoreError::Invalid("record", "is missing"))?;
         let run = convert::record_run(&record)?;
         self.admit(store, run.topic, run.producer_seq)?;
         let (log, seq) = match append.upload {
@@ -223,7 +221,7 @@ impl Coordinator {
         record: &Record,
         run: Run,
         upload: u64,
-    ) -> Result<(LogNo, Sequence), Status> {
+    ) -> Result<(LogNo, Sequence), StoreError> {
         let payload_ref = blobs.claim_upload(upload, record)?;
         let log = self.current_large_log(store, run.topic.bucket());
         let seq = store.catalog.log(log).accepted_end();
@@ -241,7 +239,7 @@ impl Coordinator {
         push: PushId,
         barrier: Barrier,
         timeout_ms: u32,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         let bucket = Bucket(u16::try_from(barrier.bucket).map_err(|_| Malformed("barrier.bucket"))?);
         let log = match u8::try_from(barrier.lane).map(Lane) {
             Ok(Lane::SMALL) => self.current.get(usize::from(bucket.0)).copied().flatten(),
@@ -256,7 +254,7 @@ impl Coordinator {
         let open = log.and_then(|log| Some((log, store.catalog.logs().get(log)?)));
         match open {
             Some(_) if self.is_full() => {
-                return Err(status::overloaded("too many pushes are waiting for results", RETRY_AFTER));
+                return Err(StoreError::Overloaded("too many pushes are waiting for results"));
             }
             Some((log, state)) if state.ordered_end() < state.accepted_end() => {
                 let last = state.accepted_end() - 1;
@@ -295,25 +293,22 @@ impl Coordinator {
         store: &StoreState,
         topic: TopicId,
         producer_seq: Option<ProducerSeq>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         if self.shutdown.is_draining() {
-            return Err(status::unavailable(reason::DRAINING, "the store is draining"));
+            return Err(StoreError::Draining);
         }
         if topic.counter() == 0 || !store.catalog.is_replica_of(topic.bucket()) {
-            return Err(status::failed_precondition(
-                reason::STALE,
-                "this store is not a replica of the topic's bucket",
-            ));
+            return Err(StoreError::NotReplica);
         }
         self.diverged.check(topic.bucket())?;
         if store.catalog.topics().is_deleted(topic) {
-            return Err(status::not_found("the topic was deleted"));
+            return Err(StoreError::TopicDeleted);
         }
         if self.is_full() {
-            return Err(status::overloaded("too many pushes are waiting for results", RETRY_AFTER));
+            return Err(StoreError::Overloaded("too many pushes are waiting for results"));
         }
         let within_limits = producer_seq.map_or(Ok(()), |key| store.catalog.producers().check(topic, &key));
-        within_limits.map_err(|error| status::producer_limit(error.to_string()))
+        Ok(within_limits?)
     }
 
     /// Returns the bucket's current lane 0 log. Opens a new one if there is none or an overtaking log is due.

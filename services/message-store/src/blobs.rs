@@ -21,7 +21,6 @@ pub(crate) mod upload;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::watch;
 use trunkline_ordering::store::{LogNo, PendingPayloads, QuotaKey, Run};
@@ -29,10 +28,8 @@ use trunkline_ports::process::Task;
 use trunkline_ports::{Batch, Budget, NodeContext, Reservation};
 use trunkline_types::limits::{PAYLOADS_REPLICATING_MAX, RECORDS_AWAITING_MAX, UPLOADS_MAX};
 use trunkline_types::{Lane, LogId, NodeId, Sequence, TopicId};
-use trunkline_wire::Status;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{ChunkedPayload, Record};
-use trunkline_wire::status::{self, reason};
 
 use self::fetch::{FetchPlan, PayloadFetcher};
 use self::input::{BlobInput, PayloadLocation, UploadHeader};
@@ -41,11 +38,10 @@ use crate::disk::loader::LoadPurpose;
 use crate::disk::payloads::{self, PayloadRef};
 use crate::disk::recover::UnsequencedPayloads;
 use crate::disk::rows::OrderedRuns;
+use crate::error::StoreError;
 use crate::metrics::Metrics;
 use crate::state::{Effect, StoreState};
 
-/// The retry delay suggested to an upload that was rejected because too many are in progress.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// Deferred records are requested again once this many fit.
 const RETRY_CAPACITY_MIN: usize = RECORDS_AWAITING_MAX / 8;
 
@@ -148,9 +144,9 @@ impl Blobs {
     }
 
     /// Registers an upload and returns its payload number. The caller must have admitted the topic.
-    pub(crate) fn begin_upload(&mut self, header: UploadHeader) -> Result<PayloadNo, Status> {
+    pub(crate) fn begin_upload(&mut self, header: UploadHeader) -> Result<PayloadNo, StoreError> {
         let Some(_slot) = self.upload_slots.try_reserve(header.topic.0, 1) else {
-            return Err(status::overloaded("too many large payloads are being uploaded", RETRY_AFTER));
+            return Err(StoreError::Overloaded("too many large payloads are being uploaded"));
         };
         let number = self.next_payload_number();
         self.uploads.insert(number, Upload { header, chunks: None, _slot });
@@ -163,20 +159,17 @@ impl Blobs {
     }
 
     /// Claims a complete upload for `record`, after checking that the record describes it.
-    pub(crate) fn claim_upload(&mut self, upload: u64, record: &Record) -> Result<PayloadRef, Status> {
+    pub(crate) fn claim_upload(&mut self, upload: u64, record: &Record) -> Result<PayloadRef, StoreError> {
         let descriptor = ChunkedPayload::from_body(record.body.clone())?;
         let number = PayloadNo(upload);
         let Some(Upload { header, chunks: Some(chunks), .. }) = self.uploads.get(&number) else {
-            return Err(status::failed_precondition(
-                reason::STALE,
-                "this store has no complete upload with this number",
-            ));
+            return Err(StoreError::UnknownUpload);
         };
         let matches = header.topic == TopicId(record.topic_id)
             && (header.bytes, header.chunk_bytes) == (descriptor.bytes, descriptor.chunk_bytes)
             && *chunks == descriptor.chunks;
         if !matches {
-            return Err(status::invalid("record.large", "does not match the upload"));
+            return Err(StoreError::Invalid("record.large", "does not match the upload"));
         }
         self.uploads.remove(&number);
         Ok(PayloadRef { number, descriptor: Arc::new(descriptor) })

@@ -26,8 +26,6 @@ use trunkline_ports::{NodeContext, Storage};
 use trunkline_replication::PeerStore;
 use trunkline_types::limits::LOGS_COPIED_LISTED;
 use trunkline_types::{Bucket, Lane, Sequence};
-use trunkline_wire::Status;
-use trunkline_wire::status::{self, reason};
 
 use self::index_fetch::{CopyPlan, CopySource};
 use self::input::{CatchUpInput, CopiedRecords, IndexPart, IndexSnapshot, SourceSequences};
@@ -36,6 +34,7 @@ use crate::blobs::Blobs;
 use crate::convert;
 use crate::disk::keys;
 use crate::diverged::DivergedGroups;
+use crate::error::StoreError;
 use crate::handle::WorkerHandle;
 use crate::metrics::Metrics;
 use crate::state::{Effect, StoreState};
@@ -247,27 +246,19 @@ impl CatchUp {
         store: &mut StoreState,
         group: u16,
         buckets: &BTreeSet<Bucket>,
-        reply: oneshot::Sender<Result<IndexSnapshot, Status>>,
+        reply: oneshot::Sender<Result<IndexSnapshot, StoreError>>,
     ) {
         let is_served = |bucket: &Bucket| {
             store.catalog.is_replica_of(*bucket) && store.catalog.groups().group_of(*bucket) == group
         };
         if self.index_copies.contains_key(&group) {
-            let error = status::unavailable(
-                reason::STALE,
-                "this store is itself copying the index; use another replica",
-            );
-            return drop(reply.send(Err(error)));
+            return drop(reply.send(Err(StoreError::CopyingIndex)));
         }
         if let Err(error) = buckets.iter().try_for_each(|bucket| self.diverged.check(*bucket)) {
             return drop(reply.send(Err(error)));
         }
         if !buckets.iter().all(is_served) {
-            let error = status::failed_precondition(
-                reason::STALE,
-                "this store is not a replica of every requested bucket",
-            );
-            return drop(reply.send(Err(error)));
+            return drop(reply.send(Err(StoreError::NotReplica)));
         }
         let snapshot = index_serve::snapshot(store, group, buckets, self.merge_guard.clone());
         store.batcher.run_when_durable(move || drop(reply.send(Ok(snapshot))));

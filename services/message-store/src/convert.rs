@@ -77,7 +77,7 @@ pub(crate) fn entry_events(at: internal::EntryEvents) -> Result<EntryEvents, Mal
 }
 
 fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
-    Ok(match from.kind.ok_or(Malformed("fact.what"))? {
+    Ok(match from.kind.ok_or(Malformed("event.kind"))? {
         order_event::Kind::TopicCreated(created) => {
             let topic = created.topic.ok_or(Malformed("topic_created.topic"))?;
             let options = options_bytes(topic.options.as_ref());

@@ -11,7 +11,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use trunkline_ports::NodeContext;
 use trunkline_types::Bucket;
-use trunkline_wire::{Status, status};
+
+use crate::error::StoreError;
 
 /// The set of diverged ordering groups. Clones share the state.
 #[derive(Clone, Debug)]
@@ -60,9 +61,9 @@ impl DivergedGroups {
     /// Checks that this store can serve `bucket`.
     ///
     /// # Errors
-    /// Returns `UNAVAILABLE` if the bucket's group has diverged.
-    pub(crate) fn check(&self, bucket: Bucket) -> Result<(), Status> {
+    /// Returns [`StoreError::Diverged`] if the bucket's group has diverged.
+    pub(crate) fn check(&self, bucket: Bucket) -> Result<(), StoreError> {
         let group = self.ctx.map.borrow().ordering_group(bucket);
-        if self.contains(group.number) { Err(status::diverged(group)) } else { Ok(()) }
+        if self.contains(group.number) { Err(StoreError::Diverged(group)) } else { Ok(()) }
     }
 }

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use trunkline_types::limits::APPEND_QUEUE_BYTES_MAX;
-use trunkline_wire::Status;
 
 use crate::append::input::AppendInput;
 use crate::blobs::input::BlobInput;
 
 use crate::catchup::input::CatchUpInput;
+use crate::error::WorkerStopped;
 use crate::read::input::ReadInput;
 use crate::repair::input::RepairInput;
 
@@ -70,16 +70,6 @@ pub(crate) struct WorkerHandle {
     replication_bytes: Arc<Semaphore>,
     next_stream: Arc<AtomicU64>,
     wake: Arc<Notify>,
-}
-
-/// The error returned when the worker has stopped because the process is shutting down.
-#[derive(Debug)]
-pub(crate) struct WorkerStopped;
-
-impl From<WorkerStopped> for Status {
-    fn from(_: WorkerStopped) -> Self {
-        Self::unavailable("the store is shutting down")
-    }
 }
 
 impl WorkerHandle {

@@ -17,7 +17,6 @@ mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -25,9 +24,7 @@ use trunkline_ordering::store::TopicIndex;
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::{READ_RESPONSE_BYTES_MAX, READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX};
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadRequest, TaggedRead};
-use trunkline_wire::status::{self, reason};
 
 use self::disk_permits::DiskReadPermits;
 use self::input::{PreparedRead, ReadInput, ReadLookup};
@@ -35,12 +32,11 @@ use self::lookup::read_limits;
 use self::queue::{PendingRead, ReadQueue};
 use self::waiting::WaitingReads;
 use crate::diverged::DivergedGroups;
+use crate::error::StoreError;
 use crate::metrics::Metrics;
 use crate::state::StoreState;
 use crate::stream_queue::StreamTx;
 
-/// The retry delay suggested to a read that was rejected because too many reads are queued.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// Disk reads start only while fewer bytes than this are in flight. The rest of the window is reserved for
 /// reads from memory.
 const FROM_DISK_BYTES_MAX: u64 = READS_IN_FLIGHT_BYTES_MAX / 2;
@@ -189,11 +185,11 @@ impl Readers {
         let slot = waits.then(|| self.waiting.reserve(topic)).flatten();
         let is_full = if waits { slot.is_none() } else { self.queued() >= READ_WAITERS_MAX };
         let rejection = if request.from == 0 {
-            Some(status::invalid("from", "must be at least 1"))
+            Some(StoreError::Invalid("from", "must be at least 1"))
         } else if let Err(rejection) = self.check_readable(store, is_copying, &request) {
             Some(rejection)
         } else if is_full {
-            Some(status::overloaded("too many reads are waiting", RETRY_AFTER))
+            Some(StoreError::Overloaded("too many reads are waiting"))
         } else {
             None
         };
@@ -201,7 +197,7 @@ impl Readers {
         let Self { streams, waiting, .. } = self;
         let Some(stream) = streams.get_mut(&stream_id) else { return };
         let slot = slot.filter(|_| rejection.is_none());
-        let pending = PendingRead { tag, request, rejection, span };
+        let pending = PendingRead { tag, request, rejection: rejection.map(Box::new), span };
         if let Some(slot) = slot {
             stream.waits.insert(tag, (topic, from));
             waiting.add(topic, stream_id, pending, indexed, slot);
@@ -217,16 +213,13 @@ impl Readers {
         store: &StoreState,
         is_copying: &impl Fn(u16) -> bool,
         request: &ReadRequest,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         let topic = TopicId(request.topic_id);
         self.diverged.check(topic.bucket())?;
         if is_copying(store.catalog.groups().group_of(topic.bucket()))
             && store.catalog.topic(topic).is_none_or(|topic| MessageId(request.from) > topic.watermark())
         {
-            return Err(status::unavailable(
-                reason::UNREACHABLE,
-                "this store is copying its index after falling behind; use another replica",
-            ));
+            return Err(StoreError::Behind);
         }
         Ok(())
     }
@@ -242,7 +235,7 @@ impl Readers {
         let mut released =
             self.waiting.take_topics(|topic| store.catalog.groups().group_of(topic.bucket()) == group);
         for (_, pending) in &mut released {
-            pending.rejection = self.check_readable(store, is_copying, &pending.request).err();
+            pending.rejection = self.check_readable(store, is_copying, &pending.request).err().map(Box::new);
         }
         self.mark_ready(released);
     }
@@ -329,7 +322,8 @@ impl Readers {
         disk_permits: Option<&DiskReadPermits>,
     ) -> Result<PreparedRead, PendingRead> {
         let PendingRead { tag, request, rejection, span } = pending;
-        let lookup = rejection.map_or_else(|| Ok(lookup::read(store, &self.metrics, &request)), Err);
+        let lookup =
+            rejection.map_or_else(|| Ok(lookup::read(store, &self.metrics, &request)), |error| Err(*error));
         let (counted_bytes, disk_permit) = match &lookup {
             Ok(ReadLookup::Ready(found)) => {
                 (found.records.iter().map(|record| record.body.len() as u64).sum(), None)

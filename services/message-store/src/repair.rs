@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use thiserror::Error;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 use trunkline_ordering::store::LogNo;
@@ -23,6 +22,7 @@ use crate::blobs::fetch;
 use crate::disk::keys::{self, LogRow};
 use crate::disk::payloads::{self, PayloadRef};
 use crate::disk::rows;
+use crate::error::RepairError;
 use crate::handle::WorkerHandle;
 use crate::metrics::Metrics;
 use crate::read::input::ReadInput;
@@ -31,20 +31,6 @@ use crate::state::StoreState;
 /// The number of lost records to remember, so that each is logged once. Beyond this, a record may be logged
 /// again.
 const LOST_MAX: usize = 1_024;
-
-/// The reason why a record or chunk could not be repaired.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub(crate) enum RepairError {
-    #[error("too many records are waiting for repair")]
-    Busy,
-    #[error("it is no longer stored here")]
-    Deleted,
-    /// No intact copy was found, but some replicas were unreachable.
-    #[error("it cannot be read here, and not all other replicas can be reached")]
-    Unreachable,
-    #[error("it is corrupt on every replica")]
-    Lost,
-}
 
 /// Repairs records and payload chunks. Cheap to clone.
 #[derive(Clone)]
@@ -253,9 +239,9 @@ impl Inner {
             match fetch::fetch_chunk(&self.ctx, address, record, payload_ref, chunk).await {
                 Ok(Some(bytes)) => return Ok((bytes, address.clone())),
                 Ok(None) => {}
-                Err(status) => {
-                    tracing::debug!(%address, %status, "failed to fetch a chunk from a replica");
-                    unreachable |= !matches!(status.code(), Code::NotFound | Code::DataLoss);
+                Err(error) => {
+                    tracing::debug!(%address, %error, "failed to fetch a chunk from a replica");
+                    unreachable |= !matches!(error.code(), Code::NotFound | Code::DataLoss);
                 }
             }
         }

@@ -4,15 +4,16 @@ use std::sync::Arc;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
+use trunkline_cluster::stream::StreamError;
 use trunkline_ports::{NodeContext, Receiver, Storage, StorageError};
 use trunkline_types::LogId;
 use trunkline_types::limits::CONNECT_TIMEOUT;
+use trunkline_wire::Message;
 use trunkline_wire::internal::{ReadRequest, ReadResponse};
-use trunkline_wire::{Message, Status};
 
 use crate::blobs::chunks::ChunkDisk;
 use crate::diverged::DivergedGroups;
-use crate::error::peer_timeout;
+use crate::error::{StoreError, WorkerStopped};
 use crate::handle::WorkerHandle;
 use crate::metrics::Metrics;
 use crate::read::cold;
@@ -33,12 +34,12 @@ pub(crate) struct RpcContext {
 }
 
 impl RpcContext {
-    /// Stops the process after a failed write, because the state of the disk is unknown. Returns the status
+    /// Stops the process after a failed write, because the state of the disk is unknown. Returns the error
     /// for the caller.
-    pub(crate) fn on_write_error(&self, error: &StorageError) -> Status {
+    pub(crate) fn on_write_error(&self, error: StorageError) -> StoreError {
         tracing::error!(%error, "a write failed");
         self.ctx.process.fail(&format!("the store cannot write: {error}"));
-        Status::unavailable(error.to_string())
+        StoreError::WriteFailed(error)
     }
 
     /// Completes the worker's lookup, reading the records from disk if necessary.
@@ -46,7 +47,7 @@ impl RpcContext {
         &self,
         request: &ReadRequest,
         lookup: ReadLookup,
-    ) -> Result<ReadResponse, Status> {
+    ) -> Result<ReadResponse, StoreError> {
         match lookup {
             ReadLookup::Ready(response) => Ok(response),
             ReadLookup::Cold { response: found, runs } => {
@@ -57,12 +58,12 @@ impl RpcContext {
     }
 
     /// Waits for a permit to read from disk.
-    pub(crate) async fn acquire_disk_permit(&self) -> Result<SemaphorePermit<'_>, Status> {
-        self.cold_reads.acquire().await.map_err(|_| Status::unavailable("the store is shutting down"))
+    pub(crate) async fn acquire_disk_permit(&self) -> Result<SemaphorePermit<'_>, StoreError> {
+        self.cold_reads.acquire().await.map_err(|_| WorkerStopped.into())
     }
 
     /// Looks up a log in the catalog, or among the closed logs on disk.
-    pub(crate) async fn locate(&self, log: LogId) -> Result<Option<LogLocation>, Status> {
+    pub(crate) async fn locate(&self, log: LogId) -> Result<Option<LogLocation>, StoreError> {
         match self.handle.request(|reply| ReadInput::Locate { log, reply }).await? {
             Some(location) => Ok(Some(location)),
             None => cold::locate_closed(&*self.storage, &log).await,
@@ -71,6 +72,6 @@ impl RpcContext {
 }
 
 /// Waits for the request that opens a streaming call.
-pub(crate) async fn first_request<Q: Message + Default>(requests: &mut Receiver<Q>) -> Result<Q, Status> {
-    timeout(CONNECT_TIMEOUT, requests.next()).await.map_err(|_| peer_timeout())??.ok_or_else(peer_timeout)
+pub(crate) async fn first_request<Q: Message + Default>(requests: &mut Receiver<Q>) -> Result<Q, StoreError> {
+    Ok(timeout(CONNECT_TIMEOUT, requests.next()).await??.ok_or(StreamError::Closed)?)
 }

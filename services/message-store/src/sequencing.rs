@@ -255,7 +255,7 @@ impl Sequencer {
             }),
             session_response::Kind::EventsUnavailable(behind) => convert::ordering_group(behind.group)
                 .and_then(|group| {
-                    let events_from = number(behind.events_from, "behind.facts_from")?;
+                    let events_from = number(behind.events_from, "events_unavailable.events_from")?;
                     if !self.diverged.contains(group) && self.begin_copying(group) {
                         store.emit(Effect::IndexBehind { group, events_from });
                     }
@@ -283,7 +283,7 @@ impl Sequencer {
         if self.groups.get(&group).is_none_or(is_paused) || self.diverged.contains(group) {
             return Ok(());
         }
-        let applied = number(events.applied, "facts.applied")?;
+        let applied = number(events.applied, "events.applied")?;
         let (mut rows, mut settled) = (Vec::new(), Vec::new());
         let mut inconsistent = None;
         for entry in events.entries {

@@ -13,9 +13,9 @@ use trunkline_wire::internal::{
     ResolveResponse, StoreFindTimeRequest, StoreFindTimeResponse, StoreFindTopicRequest,
     StoreFindTopicResponse, UploadRequest, UploadResponse,
 };
-use trunkline_wire::{Status, status};
 
 use crate::disk::rows;
+use crate::error::StoreError;
 use crate::read::input::ReadInput;
 use crate::read::{self, cold, times};
 use crate::rpc_context::RpcContext;
@@ -33,14 +33,14 @@ struct Server {
 
 /// The RPCs that push and pop servers call.
 impl StoreService for Server {
-    type Error = Status;
+    type Error = StoreError;
 
     async fn append(
         &self,
         _: CallContext,
         requests: Receiver<AppendRequest>,
         responses: Responder<AppendResponse>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         append::stream::serve(&self.rpc, requests, responses).await
     }
 
@@ -49,7 +49,7 @@ impl StoreService for Server {
         _: CallContext,
         requests: Receiver<ReadsRequest>,
         responses: Responder<ReadsResponse>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         read::stream::serve(&self.rpc, requests, responses).await
     }
 
@@ -58,7 +58,7 @@ impl StoreService for Server {
         _: CallContext,
         requests: Receiver<UploadRequest>,
         responses: Responder<UploadResponse>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         blobs::upload::serve(&self.rpc, requests, responses).await
     }
 
@@ -67,21 +67,21 @@ impl StoreService for Server {
         _: CallContext,
         requests: Receiver<ReadPayloadRequest>,
         responses: Responder<ReadPayloadResponse>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         blobs::serve::serve(&self.rpc, requests, responses).await
     }
 
-    async fn read(&self, _: CallContext, request: ReadRequest) -> Result<ReadResponse, Status> {
+    async fn read(&self, _: CallContext, request: ReadRequest) -> Result<ReadResponse, StoreError> {
         self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
         if request.from == 0 {
-            return Err(status::invalid("from", "must be at least 1"));
+            return Err(StoreError::Invalid("from", "must be at least 1"));
         }
         self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
         let lookup = self.rpc.handle.request(|reply| ReadInput::Read { request, reply }).await?;
         self.rpc.complete_read(&request, lookup).await
     }
 
-    async fn resolve(&self, _: CallContext, request: ResolveRequest) -> Result<ResolveResponse, Status> {
+    async fn resolve(&self, _: CallContext, request: ResolveRequest) -> Result<ResolveResponse, StoreError> {
         self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
         let log = convert::log_id(request.log)?;
         self.rpc.diverged.check(log.bucket)?;
@@ -98,7 +98,7 @@ impl StoreService for Server {
         &self,
         _: CallContext,
         request: StoreFindTopicRequest,
-    ) -> Result<StoreFindTopicResponse, Status> {
+    ) -> Result<StoreFindTopicResponse, StoreError> {
         self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
         let found =
             self.rpc.handle.request(|reply| ReadInput::FindTopic { name: request.name, reply }).await?;
@@ -114,7 +114,7 @@ impl StoreService for Server {
         &self,
         _: CallContext,
         request: StoreFindTimeRequest,
-    ) -> Result<StoreFindTimeResponse, Status> {
+    ) -> Result<StoreFindTimeResponse, StoreError> {
         self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
         self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
         let _permit = self.rpc.acquire_disk_permit().await?;
@@ -124,14 +124,14 @@ impl StoreService for Server {
 
 /// The RPCs that other stores call.
 impl ReplicationService for Server {
-    type Error = Status;
+    type Error = StoreError;
 
     async fn replicate(
         &self,
         _: CallContext,
         requests: Receiver<ReplicateRequest>,
         responses: Responder<ReplicateResponse>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         replication::stream::serve(&self.rpc, requests, responses).await
     }
 
@@ -140,7 +140,7 @@ impl ReplicationService for Server {
         _: CallContext,
         requests: Receiver<CopyIndexRequest>,
         responses: Responder<CopyIndexResponse>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         catchup::index_serve::serve(&self.rpc, requests, responses).await
     }
 
@@ -149,7 +149,7 @@ impl ReplicationService for Server {
         _: CallContext,
         requests: Receiver<CopyLogRequest>,
         responses: Responder<CopyLogResponse>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         catchup::logs::serve(&self.rpc, requests, responses).await
     }
 
@@ -159,14 +159,12 @@ impl ReplicationService for Server {
         &self,
         _: CallContext,
         request: FetchRecordRequest,
-    ) -> Result<FetchRecordResponse, Status> {
+    ) -> Result<FetchRecordResponse, StoreError> {
         self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
         let (log, seq) = (convert::log_id(request.log)?, Sequence(number(request.sequence, "sequence")?));
         let location = self.rpc.locate(log).await?.filter(|location| seq < location.durable);
         let record = match location {
-            Some(location) => rows::read_intact(&*self.rpc.storage, location.log, seq)
-                .await
-                .map_err(|error| cold::storage_status(&error))?,
+            Some(location) => rows::read_intact(&*self.rpc.storage, location.log, seq).await?,
             None => None,
         };
         Ok(FetchRecordResponse { record })

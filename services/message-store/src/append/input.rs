@@ -1,11 +1,11 @@
 //! The inputs of the coordinator.
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{AppendRecord, AppendResponse};
 
 use crate::blobs::input::UploadHeader;
 use crate::disk::keys::PayloadNo;
+use crate::error::StoreError;
 use crate::stream_queue::StreamTx;
 
 /// A message from a push server's append or upload stream.
@@ -16,5 +16,5 @@ pub(crate) enum AppendInput {
     /// Appends records. `permit` holds their queue capacity until they are durable.
     Append { stream: u64, records: Vec<AppendRecord>, permit: OwnedSemaphorePermit },
     /// Registers an upload and returns its payload number.
-    BeginUpload { header: UploadHeader, reply: oneshot::Sender<Result<PayloadNo, Status>> },
+    BeginUpload { header: UploadHeader, reply: oneshot::Sender<Result<PayloadNo, StoreError>> },
 }

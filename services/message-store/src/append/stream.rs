@@ -1,8 +1,6 @@
 //! The network side of an `Append` stream. Applies admission control, passes a push server's records to the
 //! worker, and sends back the results.
 
-use std::time::Duration;
-
 use tokio::time::timeout;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
@@ -14,19 +12,16 @@ use trunkline_wire::internal::{
 use trunkline_wire::{Status, status};
 
 use crate::append::input::AppendInput;
-use crate::error::{disk_full, peer_timeout};
+use crate::error::StoreError;
 use crate::rpc_context::{RpcContext, first_request};
 use crate::stream_queue::StreamRx;
-
-/// The retry delay suggested to a push that was rejected because the append queue is full.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Serves one push server's stream.
 pub(crate) async fn serve(
     rpc: &RpcContext,
     mut requests: Receiver<AppendRequest>,
     responses: Responder<AppendResponse>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let first = first_request(&mut requests).await?;
     rpc.ctx.check_envelope(first.hello.as_ref())?;
     let hello_response = AppendResponse { hello: Some(rpc.ctx.envelope()), results: Vec::new() };
@@ -47,7 +42,7 @@ async fn receive_appends(
     first: Vec<AppendRecord>,
     requests: &mut Receiver<AppendRequest>,
     responses: &Responder<AppendResponse>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let mut records = first;
     loop {
         if !records.is_empty() {
@@ -67,31 +62,34 @@ async fn admit_records(
     stream: u64,
     mut records: Vec<AppendRecord>,
     responses: &Responder<AppendResponse>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let mut rejected = Vec::new();
     records.retain(|append| {
         let matches_checksum = |record: &Record| checksum(&record.body) == record.checksum;
         let is_valid = append.record.as_ref().map_or(append.barrier.is_some(), matches_checksum);
         if !is_valid {
-            rejected
-                .push(rejection(append.tag, &status::invalid("record.checksum", "does not match the body")));
+            rejected.push(rejection(
+                append.tag,
+                &not_stored(StoreError::Invalid("record.checksum", "does not match the body")),
+            ));
         }
         is_valid
     });
     let bytes = records.iter().filter_map(|append| append.record.as_ref()).map(|r| r.body.len() + 64).sum();
     let permit = if rpc.storage.has_free_space() {
-        rpc.handle
-            .try_reserve_append(bytes)
-            .ok_or_else(|| status::overloaded("the store's append queue is full", RETRY_AFTER))
+        rpc.handle.try_reserve_append(bytes).ok_or(StoreError::Overloaded("the store's append queue is full"))
     } else {
-        Err(disk_full())
+        Err(StoreError::DiskFull)
     };
     match permit {
         Ok(permit) if !records.is_empty() => {
             rpc.handle.send(AppendInput::Append { stream, records, permit }).await?;
         }
         Ok(_) => {}
-        Err(status) => rejected.extend(records.iter().map(|append| rejection(append.tag, &status))),
+        Err(error) => {
+            let status = not_stored(error);
+            rejected.extend(records.iter().map(|append| rejection(append.tag, &status)));
+        }
     }
     if rejected.is_empty() {
         return Ok(());
@@ -99,8 +97,12 @@ async fn admit_records(
     send_response(responses, &AppendResponse { hello: None, results: rejected }).await
 }
 
-fn rejection(tag: u64, error: &Status) -> AppendResult {
-    let error = status::to_message(&status::not_stored(error));
+fn not_stored(error: StoreError) -> Status {
+    error.not_stored().into()
+}
+
+fn rejection(tag: u64, status: &Status) -> AppendResult {
+    let error = status::to_message(status);
     AppendResult { tag, kind: Some(append_result::Kind::Rejected(error)) }
 }
 
@@ -108,12 +110,12 @@ fn rejection(tag: u64, error: &Status) -> AppendResult {
 async fn send_results(
     rx: &mut StreamRx<AppendResponse>,
     responses: &Responder<AppendResponse>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     loop {
         match timeout(HEARTBEAT_INTERVAL, rx.next()).await {
             Ok(Some(response)) => send_response(responses, &response).await?,
             Ok(None) => {
-                return Err(Status::unavailable("the caller did not read the append results fast enough"));
+                return Err(StoreError::SlowCaller);
             }
             Err(_) => send_response(responses, &AppendResponse::default()).await?,
         }
@@ -123,7 +125,6 @@ async fn send_results(
 async fn send_response(
     responses: &Responder<AppendResponse>,
     response: &AppendResponse,
-) -> Result<(), Status> {
-    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| peer_timeout())?;
-    sent.map_err(|_| Status::unavailable("the stream is closed"))
+) -> Result<(), StoreError> {
+    Ok(timeout(failure_timeout(), responses.send(response)).await??)
 }

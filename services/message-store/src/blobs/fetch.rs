@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use trunkline_cluster::stream::StreamError;
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{
@@ -13,7 +14,6 @@ use trunkline_ports::{
 };
 use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_CHUNKS_IN_FLIGHT_MAX};
 use trunkline_types::{LogId, Sequence};
-use trunkline_wire::Status;
 use trunkline_wire::internal::store_service::READ_PAYLOAD;
 use trunkline_wire::internal::{
     ReadPayloadRequest, ReadPayloadResponse, RecordAddress, read_payload_request,
@@ -22,7 +22,7 @@ use trunkline_wire::internal::{
 use crate::blobs::chunks::{ChunkDisk, ChunkWriter};
 use crate::blobs::input::BlobInput;
 use crate::disk::payloads::PayloadRef;
-use crate::error::peer_timeout;
+use crate::error::TransferError;
 use crate::handle::WorkerHandle;
 
 /// The maximum number of outstanding chunk requests of one payload: half of the store's limit.
@@ -93,16 +93,16 @@ impl PayloadFetcher {
         for address in &plan.sources {
             match self.fetch_from(address, plan).await {
                 Ok(()) => return true,
-                Err(status) => {
+                Err(error) => {
                     let (log, seq) = (plan.name, plan.at.1);
-                    tracing::debug!(%log, %seq, %address, %status, "failed to fetch a payload from this source");
+                    tracing::debug!(%log, %seq, %address, %error, "failed to fetch a payload from this source");
                 }
             }
         }
         false
     }
 
-    async fn fetch_from(&self, address: &Arc<str>, plan: &FetchPlan) -> Result<(), Status> {
+    async fn fetch_from(&self, address: &Arc<str>, plan: &FetchPlan) -> Result<(), TransferError> {
         let mut chunks =
             ChunkWriter::new(self.disk.clone(), plan.payload_ref.number, *plan.durable_chunks.borrow());
         let total = plan.payload_ref.descriptor.count();
@@ -124,18 +124,18 @@ impl PayloadFetcher {
                 biased;
                 written = chunks.next_written() => {
                     permits.pop_front();
-                    let written = written.map_err(|error| self.on_write_error(&error))?;
+                    let written = written.map_err(|error| self.on_write_error(error))?;
                     plan.durable_chunks.send_replace(written);
                     if written == total {
                         return Ok(());
                     }
                 }
                 response = timeout_at(last_received + failure_timeout(), source.receiver.next()), if is_waiting => {
-                    let response = response.map_err(|_| peer_timeout())??.ok_or_else(peer_timeout)?;
+                    let response = response??.ok_or(StreamError::Closed)?;
                     last_received = Instant::now();
                     if !response.chunk.is_empty() {
                         if !plan.payload_ref.descriptor.is_valid_chunk(chunks.next(), &response.chunk) {
-                            return Err(Status::data_loss("a chunk does not match its checksum"));
+                            return Err(TransferError::Corrupt("a chunk does not match its checksum"));
                         }
                         chunks.push(response.chunk);
                     }
@@ -157,20 +157,20 @@ impl PayloadFetcher {
         address: &Arc<str>,
         plan: &FetchPlan,
         first_chunk: u32,
-    ) -> Result<PayloadStream, Status> {
+    ) -> Result<PayloadStream, TransferError> {
         let record = RecordAddress { log: Some(plan.name.into()), sequence: plan.at.1.0 };
         let mut source = PayloadStream::open(&self.ctx, address, record, first_chunk, 0).await?;
         let first = source.receive().await?;
         if first.payload.as_ref() != Some(&*plan.payload_ref.descriptor) {
-            return Err(Status::data_loss("the source has a different payload for this record"));
+            return Err(TransferError::Corrupt("the source has a different payload for this record"));
         }
         Ok(source)
     }
 
     /// Stops the process after a failed write, because the state of the disk is unknown.
-    fn on_write_error(&self, error: &StorageError) -> Status {
+    fn on_write_error(&self, error: StorageError) -> TransferError {
         self.ctx.process.fail(&format!("the store cannot write: {error}"));
-        Status::unavailable(error.to_string())
+        error.into()
     }
 }
 
@@ -181,27 +181,22 @@ impl PayloadStream {
         record: RecordAddress,
         first_chunk: u32,
         credit: u32,
-    ) -> Result<Self, Status> {
+    ) -> Result<Self, TransferError> {
         let peer = Peer::new(address.clone(), TrafficClass::Payloads);
         let opening = ctx.network.open(&peer, READ_PAYLOAD, CallOptions::default());
-        let (sender, receiver) = timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| peer_timeout())??;
+        let (sender, receiver) = timeout(CONNECT_TIMEOUT, opening).await??;
         let mut source = Self { sender, receiver };
         let target = Some(read_payload_request::Target::Record(record));
         source.send(ReadPayloadRequest { hello: Some(ctx.envelope()), target, first_chunk, credit }).await?;
         Ok(source)
     }
 
-    async fn send(&mut self, request: ReadPayloadRequest) -> Result<(), Status> {
-        let sent =
-            timeout(failure_timeout(), self.sender.send(&request)).await.map_err(|_| peer_timeout())?;
-        sent.map_err(|_| Status::unavailable("the stream is closed"))
+    async fn send(&mut self, request: ReadPayloadRequest) -> Result<(), TransferError> {
+        Ok(timeout(failure_timeout(), self.sender.send(&request)).await??)
     }
 
-    async fn receive(&mut self) -> Result<ReadPayloadResponse, Status> {
-        timeout(failure_timeout(), self.receiver.next())
-            .await
-            .map_err(|_| peer_timeout())??
-            .ok_or_else(peer_timeout)
+    async fn receive(&mut self) -> Result<ReadPayloadResponse, TransferError> {
+        Ok(timeout(failure_timeout(), self.receiver.next()).await??.ok_or(StreamError::Closed)?)
     }
 }
 
@@ -212,7 +207,7 @@ pub(crate) async fn fetch_chunk(
     record: RecordAddress,
     payload_ref: &PayloadRef,
     chunk: u32,
-) -> Result<Option<bytes::Bytes>, Status> {
+) -> Result<Option<bytes::Bytes>, TransferError> {
     let mut source = PayloadStream::open(ctx, address, record, chunk, 1).await?;
     source.receive().await?;
     loop {

@@ -9,21 +9,18 @@ use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::limits::{DEADLINE_MAX, HEARTBEAT_INTERVAL};
 use trunkline_types::{LogId, MessageId, Sequence, TopicId};
-use trunkline_wire::Status;
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{
     MessageAddress, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, RecordAddress, read_payload_request,
 };
-use trunkline_wire::status::{failed_precondition, not_found, reason, unavailable};
 
 use crate::blobs::chunks::STALLED_AFTER;
 use crate::blobs::input::{BlobInput, PayloadLocation};
 use crate::convert;
 use crate::disk::payloads::{self, PayloadRef};
-use crate::error::peer_timeout;
+use crate::error::{RepairError, StoreError};
 use crate::read::cold;
 use crate::read::input::ReadInput;
-use crate::repair::RepairError;
 use crate::rpc_context::{RpcContext, first_request};
 
 /// A payload that is being served.
@@ -42,10 +39,10 @@ pub(crate) async fn serve(
     rpc: &RpcContext,
     mut requests: Receiver<ReadPayloadRequest>,
     responses: Responder<ReadPayloadResponse>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let first = first_request(&mut requests).await?;
     rpc.ctx.check_envelope(first.hello.as_ref())?;
-    let mut reader = match first.target.ok_or(Malformed("of"))? {
+    let mut reader = match first.target.ok_or(Malformed("target"))? {
         read_payload_request::Target::Record(address) => open_by_record(rpc, address).await?,
         read_payload_request::Target::Message(address) => open_by_message(rpc, address).await?,
     };
@@ -54,7 +51,7 @@ pub(crate) async fn serve(
     let mut credit = first.credit;
     for next in first.first_chunk..reader.payload_ref.descriptor.count() {
         while credit == 0 {
-            let more = timeout(DEADLINE_MAX, requests.next()).await.map_err(|_| peer_timeout())??;
+            let more = timeout(DEADLINE_MAX, requests.next()).await??;
             let Some(more) = more else { return Ok(()) };
             credit = credit.saturating_add(more.credit);
         }
@@ -67,9 +64,8 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-async fn open_by_record(rpc: &RpcContext, address: RecordAddress) -> Result<PayloadReader, Status> {
+async fn open_by_record(rpc: &RpcContext, address: RecordAddress) -> Result<PayloadReader, StoreError> {
     let (log, seq) = (convert::log_id(address.log)?, Sequence(number(address.sequence, "sequence")?));
-    let not_here = || not_found("this store does not have the payload");
     let log = match rpc.handle.request(|reply| BlobInput::LocatePayload { log, seq, reply }).await? {
         Some(PayloadLocation::InFlight { log, payload_ref, durable_chunks }) => {
             return Ok(PayloadReader {
@@ -80,43 +76,38 @@ async fn open_by_record(rpc: &RpcContext, address: RecordAddress) -> Result<Payl
             });
         }
         Some(PayloadLocation::OnDisk(log)) => log,
-        None => find_closed_log(rpc, &log, seq).await?.ok_or_else(not_here)?,
+        None => find_closed_log(rpc, &log, seq).await?.ok_or(StoreError::PayloadNotFound)?,
     };
-    let payload_ref = payloads::find_for_record(&*rpc.storage, log, seq)
-        .await
-        .map_err(|error| cold::storage_status(&error))?;
+    let payload_ref = payloads::find_for_record(&*rpc.storage, log, seq).await?;
     Ok(PayloadReader {
         at: (log, seq),
-        payload_ref: payload_ref.ok_or_else(not_here)?,
+        payload_ref: payload_ref.ok_or(StoreError::PayloadNotFound)?,
         durable_chunks: None,
         repair: false,
     })
 }
 
-async fn find_closed_log(rpc: &RpcContext, log: &LogId, seq: Sequence) -> Result<Option<LogNo>, Status> {
+async fn find_closed_log(rpc: &RpcContext, log: &LogId, seq: Sequence) -> Result<Option<LogNo>, StoreError> {
     let located = cold::locate_closed(&*rpc.storage, log).await?;
     Ok(located.filter(|location| seq < location.durable).map(|location| location.log))
 }
 
 /// Looks up a payload in the index. Returns `NOT_FOUND` if the message is not readable here.
-async fn open_by_message(rpc: &RpcContext, address: MessageAddress) -> Result<PayloadReader, Status> {
+async fn open_by_message(rpc: &RpcContext, address: MessageAddress) -> Result<PayloadReader, StoreError> {
     let (topic_id, id) = (address.topic_id, MessageId(number(address.message_id, "message_id")?));
-    let not_here = || not_found(format!("message {id} is not readable on this store"));
+    let not_here = || StoreError::MessageNotFound(id);
     let topic = TopicId(topic_id);
     rpc.diverged.check(topic.bucket())?;
     let runs = rpc.handle.request(|reply| ReadInput::LocateMessage { topic, id, reply }).await?;
     let request = ReadRequest { topic_id, from: id.0, max_messages: 1, ..ReadRequest::default() };
-    let runs = cold::find_index_runs(&*rpc.storage, &request, id + 1, 1, runs.ok_or_else(not_here)?).await;
-    let runs = runs.map_err(|error| cold::storage_status(&error))?;
+    let runs = cold::find_index_runs(&*rpc.storage, &request, id + 1, 1, runs.ok_or_else(not_here)?).await?;
     let run = runs.into_iter().find(|run| run.first <= id && id < run.end()).ok_or_else(not_here)?;
     let at = (run.log, run.seq_of(id));
-    let payload_ref = payloads::find_for_record(&*rpc.storage, at.0, at.1)
-        .await
-        .map_err(|error| cold::storage_status(&error))?;
-    let not_large = || failed_precondition(reason::NOT_LARGE, format!("message {id} has no large payload"));
+    let payload_ref = payloads::find_for_record(&*rpc.storage, at.0, at.1).await?;
+
     Ok(PayloadReader {
         at,
-        payload_ref: payload_ref.ok_or_else(not_large)?,
+        payload_ref: payload_ref.ok_or(StoreError::NotLarge(id))?,
         durable_chunks: None,
         repair: true,
     })
@@ -128,19 +119,16 @@ impl PayloadReader {
         &mut self,
         chunk: u32,
         responses: &Responder<ReadPayloadResponse>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), StoreError> {
         let Some(durable_chunks) = &mut self.durable_chunks else { return Ok(()) };
         let mut progress_at = Instant::now();
         while *durable_chunks.borrow_and_update() <= chunk {
             match timeout(HEARTBEAT_INTERVAL, durable_chunks.changed()).await {
                 Ok(Ok(())) => progress_at = Instant::now(),
                 Ok(Err(_)) if *durable_chunks.borrow() > chunk => return Ok(()),
-                Ok(Err(_)) => return Err(not_found("the payload was dropped from this store")),
+                Ok(Err(_)) => return Err(StoreError::PayloadNotFound),
                 Err(_) if progress_at.elapsed() >= STALLED_AFTER => {
-                    return Err(unavailable(
-                        reason::UNREACHABLE,
-                        "the payload's transfer to this store has stalled",
-                    ));
+                    return Err(StoreError::PayloadStalled);
                 }
                 Err(_) => send_response(responses, &ReadPayloadResponse::default()).await?,
             }
@@ -148,19 +136,19 @@ impl PayloadReader {
         Ok(())
     }
 
-    async fn read(&self, rpc: &RpcContext, next: u32) -> Result<Bytes, Status> {
+    async fn read(&self, rpc: &RpcContext, next: u32) -> Result<Bytes, StoreError> {
         if let Some(bytes) = payloads::read_chunk(&*rpc.storage, &self.payload_ref, next).await {
             return Ok(bytes);
         }
         if !self.repair {
             // The calling store can use another replica, so repair the chunk in the background.
             rpc.repairer.chunk_in_background(self.at, self.payload_ref.clone(), next);
-            return Err(Status::data_loss(format!("chunk {next} cannot be read here")));
+            return Err(StoreError::ChunkUnreadable(next));
         }
         let repaired = rpc.repairer.repair_chunk(self.at, &self.payload_ref, next).await;
         repaired.map_err(|error| match error {
-            RepairError::Deleted => not_found("the payload is no longer retained"),
-            error => cold::repair_status(error, &format!("chunk {next} of a payload")),
+            RepairError::Deleted => StoreError::PayloadNotFound,
+            error => StoreError::Repair(format!("chunk {next} of a payload"), error),
         })
     }
 }
@@ -168,7 +156,6 @@ impl PayloadReader {
 async fn send_response(
     responses: &Responder<ReadPayloadResponse>,
     response: &ReadPayloadResponse,
-) -> Result<(), Status> {
-    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| peer_timeout())?;
-    sent.map_err(|_| Status::unavailable("the stream is closed"))
+) -> Result<(), StoreError> {
+    Ok(timeout(failure_timeout(), responses.send(response)).await??)
 }

@@ -3,20 +3,19 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_cluster::stream::StreamError;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Process, Receiver, Responder};
 use trunkline_types::limits::{DEADLINE_MAX, PAYLOAD_IDLE_MAX};
 use trunkline_types::{TopicId, checksum};
-use trunkline_wire::Status;
 use trunkline_wire::convert::chunked_payload::{check_sizes, count, length};
 use trunkline_wire::internal::{UploadRequest, UploadResponse};
-use trunkline_wire::status::{self, not_stored};
 
 use crate::append::input::AppendInput;
 use crate::blobs::chunks::ChunkWriter;
 use crate::blobs::input::{BlobInput, UploadHeader};
 use crate::disk::keys::PayloadNo;
-use crate::error::{disk_full, peer_timeout};
+use crate::error::StoreError;
 use crate::handle::WorkerHandle;
 use crate::rpc_context::{RpcContext, first_request};
 
@@ -47,17 +46,18 @@ pub(crate) async fn serve(
     rpc: &RpcContext,
     mut requests: Receiver<UploadRequest>,
     responses: Responder<UploadResponse>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let first = first_request(&mut requests).await?;
     rpc.ctx.check_envelope(first.hello.as_ref())?;
-    check_sizes(first.bytes, first.chunk_bytes).map_err(|malformed| not_stored(&malformed.into()))?;
+    check_sizes(first.bytes, first.chunk_bytes)
+        .map_err(|malformed| StoreError::from(malformed).not_stored())?;
     if !rpc.storage.has_free_space() {
-        return Err(not_stored(&disk_full()));
+        return Err(StoreError::DiskFull.not_stored());
     }
     let header =
         UploadHeader { topic: TopicId(first.topic_id), bytes: first.bytes, chunk_bytes: first.chunk_bytes };
     let upload = rpc.handle.request(|reply| AppendInput::BeginUpload { header, reply }).await?;
-    let upload = upload.map_err(|error| not_stored(&error))?;
+    let upload = upload.map_err(StoreError::not_stored)?;
     let _guard = UploadGuard { handle: rpc.handle.clone(), process: rpc.ctx.process.clone(), upload };
     send_response(&responses, UploadResponse { upload: upload.0, written: 0 }).await?;
     let chunks = receive_chunks(rpc, header, upload, &mut requests, &responses).await?;
@@ -76,7 +76,7 @@ async fn receive_chunks(
     upload: PayloadNo,
     requests: &mut Receiver<UploadRequest>,
     responses: &Responder<UploadResponse>,
-) -> Result<Vec<u64>, Status> {
+) -> Result<Vec<u64>, StoreError> {
     let total = count(header.bytes, header.chunk_bytes);
     let mut chunks = ChunkWriter::new(rpc.chunk_disk.clone(), upload, 0);
     let mut checksums = Vec::new();
@@ -87,21 +87,21 @@ async fn receive_chunks(
         tokio::select! {
             biased;
             written = chunks.next_written() => {
-                let written = written.map_err(|error| rpc.on_write_error(&error))?;
+                let written = written.map_err(|error| rpc.on_write_error(error))?;
                 idle_at = Instant::now() + PAYLOAD_IDLE_MAX;
                 if written < total {
                     send_response(responses, UploadResponse { upload: 0, written }).await?;
                 }
             }
             request = timeout_at(idle_at, requests.next()), if may_receive => {
-                let request = request.map_err(|_| peer_timeout())??.ok_or_else(peer_timeout)?;
+                let request = request??.ok_or(StreamError::Closed)?;
                 idle_at = Instant::now() + PAYLOAD_IDLE_MAX;
                 let next = chunks.next();
                 let expected = length(header.bytes, header.chunk_bytes, next);
                 let is_valid = request.chunk.len() as u64 == expected
                     && checksum(&request.chunk) == request.checksum;
                 if !is_valid {
-                    return Err(status::invalid("chunk", format!("{next} does not match its length or checksum")));
+                    return Err(StoreError::InvalidChunk(next));
                 }
                 checksums.push(request.checksum);
                 chunks.push(request.chunk);
@@ -114,7 +114,6 @@ async fn receive_chunks(
 async fn send_response(
     responses: &Responder<UploadResponse>,
     response: UploadResponse,
-) -> Result<(), Status> {
-    let sent = timeout(failure_timeout(), responses.send(&response)).await.map_err(|_| peer_timeout())?;
-    sent.map_err(|_| Status::unavailable("the stream is closed"))
+) -> Result<(), StoreError> {
+    Ok(timeout(failure_timeout(), responses.send(&response)).await??)
 }

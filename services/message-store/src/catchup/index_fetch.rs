@@ -15,11 +15,11 @@ use trunkline_types::{Bucket, LogId, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, number, producer_seq_run};
 use trunkline_wire::internal::replication_service::COPY_INDEX;
 use trunkline_wire::internal::{self, CopyIndexRequest, CopyIndexResponse};
-use trunkline_wire::{Code, Message as _, Status};
+use trunkline_wire::{Code, Message as _};
 
 use crate::catchup::input::{CatchUpInput, IndexPart, SourceLog, SourceRuns, SourceSequences};
 use crate::convert;
-use crate::error::peer_timeout;
+use crate::error::TransferError;
 use crate::handle::WorkerHandle;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
@@ -57,11 +57,11 @@ pub(super) async fn fetch(ctx: NodeContext, handle: WorkerHandle, mut plan: Copy
                         event_index = event_index.min(copied_index);
                         plan.buckets.retain(|bucket| !buckets.contains(bucket));
                     }
-                    Err(status) if matches!(status.code(), Code::DataLoss | Code::InvalidArgument) => {
-                        tracing::warn!(group, address = %source.address, %status, "the source's index is corrupt or malformed");
+                    Err(error) if matches!(error.code(), Code::DataLoss | Code::InvalidArgument) => {
+                        tracing::warn!(group, address = %source.address, %error, "the source's index is corrupt or malformed");
                     }
-                    Err(status) => {
-                        tracing::debug!(group, address = %source.address, %status, "failed to copy the index from this source");
+                    Err(error) => {
+                        tracing::debug!(group, address = %source.address, %error, "failed to copy the index from this source");
                     }
                 }
             }
@@ -82,28 +82,26 @@ async fn fetch_once(
     plan: &mut CopyPlan,
     address: &Arc<str>,
     buckets: &BTreeSet<Bucket>,
-) -> Result<u64, Status> {
+) -> Result<u64, TransferError> {
     let group = plan.group;
     let peer = Peer::new(address.clone(), TrafficClass::Calls);
     let opening = ctx.network.open(&peer, COPY_INDEX, CallOptions::default());
-    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| peer_timeout())??;
+    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await??;
     let request = CopyIndexRequest {
         envelope: Some(ctx.envelope()),
         group: convert::pack_group(group),
         buckets: buckets.iter().map(|bucket| bucket.0.into()).collect(),
     };
-    sender.send(&request).await.map_err(|_| peer_timeout())?;
+    sender.send(&request).await?;
     let stream = handle.next_stream_id();
     let mut validator = None;
-    while let Some(frame) =
-        timeout(failure_timeout() * 5, receiver.next()).await.map_err(|_| peer_timeout())??
-    {
+    while let Some(frame) = timeout(failure_timeout() * 5, receiver.next()).await?? {
         let permit = handle.reserve_replication(frame.encoded_len()).await?;
         let validator =
             validator.get_or_insert_with(|| CopyValidator::new(buckets.clone(), frame.event_index));
         let part = validator.validate(frame)?;
         if part.event_index < plan.event_index {
-            return Err(Status::unavailable("the source has not applied enough order events"));
+            return Err(TransferError::Incomplete("the source has not applied enough order events"));
         }
         // Rows from this copy are about to be written, so older copies are no longer acceptable.
         plan.event_index = part.event_index;
@@ -113,7 +111,7 @@ async fn fetch_once(
             return Ok(event_index);
         }
     }
-    Err(Status::unavailable("the copy ended before it was complete"))
+    Err(TransferError::Incomplete("the copy ended before it was complete"))
 }
 
 /// Checks that the messages of one copy stream are consistent and complete.
@@ -156,7 +154,7 @@ impl CopyValidator {
     }
 
     fn validate(&mut self, frame: CopyIndexResponse) -> Result<IndexPart, Malformed> {
-        let event_index = number(self.event_index, "facts_index")?;
+        let event_index = number(self.event_index, "event_index")?;
         let ended = frame.incarnations_ended.iter().map(|ended| (NodeId(ended.node), ended.counter));
         let part = IndexPart {
             event_index,
@@ -250,7 +248,7 @@ impl CopyValidator {
                 continue;
             }
             if run.is_discarded() && encoded.discard_index > 0 {
-                discarded_runs.insert(seq, number(encoded.discard_index, "ordered.runs.void_index")?);
+                discarded_runs.insert(seq, number(encoded.discard_index, "ordered.runs.discard_index")?);
             }
             seq += run.count;
             if run.topic.bucket() != *bucket {
@@ -377,7 +375,7 @@ mod tests {
         }
         assert_eq!(
             CopyValidator::new([Bucket(3)].into(), u64::MAX).validate(valid()),
-            Err(Malformed("facts_index"))
+            Err(Malformed("event_index"))
         );
     }
 }

@@ -8,19 +8,19 @@ use trunkline_ordering::store::{LogNo, TRIMMED_TOPIC};
 use trunkline_ports::{Receiver, Responder, ScanLimit, Storage, StorageError};
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
+use trunkline_wire::Message;
 use trunkline_wire::convert::{Malformed, from_producer_seq};
 use trunkline_wire::internal::{
     self, CopiedLog, CopiedSequences, CopiedTime, CopiedTopic, CopyIndexRequest, CopyIndexResponse,
     IncarnationsEnded, RecordsOrdered,
 };
 use trunkline_wire::v1::{Topic, TopicOptions};
-use trunkline_wire::{Message, Status};
 
 use crate::catchup::input::{CatchUpInput, IndexSnapshot};
 use crate::convert;
 use crate::disk::keys::{self, LogRow};
-use crate::disk::rows::RowScanner;
-use crate::read::cold;
+use crate::disk::rows::{self, RowScanner};
+use crate::error::StoreError;
 use crate::rpc_context::{RpcContext, first_request};
 use crate::state::StoreState;
 
@@ -80,7 +80,7 @@ pub(crate) async fn serve(
     rpc: &RpcContext,
     mut requests: Receiver<CopyIndexRequest>,
     responses: Responder<CopyIndexResponse>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let request = first_request(&mut requests).await?;
     rpc.ctx.check_envelope(request.envelope.as_ref())?;
     let group = convert::ordering_group(request.group)?;
@@ -105,7 +105,7 @@ pub(crate) async fn serve(
         ..CopyIndexResponse::default()
     };
     send(&responses, first).await?;
-    logs.extend(closed_logs(storage, &buckets, &logs, next_log).await.map_err(|e| cold::storage_status(&e))?);
+    logs.extend(closed_logs(storage, &buckets, &logs, next_log).await?);
     let ends: Vec<(LogNo, Sequence)> =
         logs.iter().map(|log| (LogNo(log.number), Sequence(log.ordered))).collect();
     let id_of = |topic: &CopiedTopic| topic.topic.as_ref().map_or(0, |topic| topic.topic_id);
@@ -183,12 +183,12 @@ async fn send_times(
     storage: &dyn Storage,
     topic: TopicId,
     next_id: MessageId,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let mut rows = RowScanner::within(keys::TIMES, keys::topic_key(topic), keys::id_key(topic, next_id));
     let mut times = Vec::new();
-    while let Some((key, value)) = rows.next(storage).await.map_err(|error| cold::storage_status(&error))? {
+    while let Some((key, value)) = rows.next(storage).await? {
         let row = keys::decode_id_key(&key).zip(keys::decode_time(&value));
-        let ((_, id), commit_time_ms) = row.ok_or_else(|| Status::data_loss("a row of times"))?;
+        let ((_, id), commit_time_ms) = row.ok_or_else(|| rows::corrupt("times"))?;
         times.push(CopiedTime { topic_id: topic.0, id: id.0, commit_time_ms });
         if times.len() == ROWS_MAX {
             let times = std::mem::take(&mut times);
@@ -207,41 +207,38 @@ async fn send_orders(
     storage: &dyn Storage,
     log: LogNo,
     ordered: Sequence,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let mut from = Sequence::FIRST;
     while from < ordered {
         let limit = ScanLimit::rows(ROWS_MAX);
         let rows = storage
             .scan(keys::ORDERS, keys::record_key(log, from), keys::record_key(log, ordered), limit)
             .await;
-        let rows = rows.map_err(|error| cold::storage_status(&error))?;
+        let rows = rows?;
         let mut runs = Vec::with_capacity(rows.len());
         let mut next = from;
         for (key, value) in rows {
-            let run = keys::decode_ordered_run(&value).ok_or_else(|| Status::data_loss("a row of orders"))?;
+            let run = keys::decode_ordered_run(&value).ok_or_else(|| rows::corrupt("orders"))?;
             if keys::decode_record_key(&key) != Some((log, next)) {
-                return Err(gap_error());
+                return Err(StoreError::IndexGap);
             }
             let discarded = if run.is_discarded() && run.topic != TRIMMED_TOPIC {
-                storage
-                    .get(keys::DISCARDED, keys::record_key(log, next))
-                    .await
-                    .map_err(|e| cold::storage_status(&e))?
+                storage.get(keys::DISCARDED, keys::record_key(log, next)).await?
             } else {
                 None
             };
-            let void_index =
+            let discard_index =
                 discarded.as_deref().and_then(keys::decode_discarded).map_or(0, |discarded| discarded.index);
             // Discarded records that have been purged are sent as trimmed. Duplicates keep their topic and
             // deduplication key.
-            let is_purged = run.is_discarded() && void_index == 0 && !run.is_duplicate();
+            let is_purged = run.is_discarded() && discard_index == 0 && !run.is_duplicate();
             let topic = if is_purged { TRIMMED_TOPIC } else { run.topic };
             next += run.count;
             let ordered = convert::ordered_run(&run);
-            runs.push(internal::OrderedRun { topic_id: topic.0, discard_index: void_index, ..ordered });
+            runs.push(internal::OrderedRun { topic_id: topic.0, discard_index, ..ordered });
         }
         if next == from {
-            return Err(gap_error());
+            return Err(StoreError::IndexGap);
         }
         let ordered = vec![RecordsOrdered { number: log.0, from: from.0, runs }];
         send(responses, CopyIndexResponse { ordered, ..CopyIndexResponse::default() }).await?;
@@ -256,11 +253,11 @@ async fn send_sequences(
     storage: &dyn Storage,
     topic: TopicId,
     next_id: MessageId,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let mut rows = RowScanner::within(keys::SEQUENCES, keys::topic_key(topic), keys::topic_end_key(topic));
     let mut sequences = Vec::new();
-    while let Some((key, value)) = rows.next(storage).await.map_err(|error| cold::storage_status(&error))? {
-        let corrupt = || Status::data_loss("a row of sequences");
+    while let Some((key, value)) = rows.next(storage).await? {
+        let corrupt = || rows::corrupt("sequences");
         let (_, of) = keys::decode_sequence_key(&key).ok_or_else(corrupt)?;
         let (first_id, count) = keys::decode_pair(&value).ok_or_else(corrupt)?;
         let count = count.min(next_id.saturating_since(MessageId(first_id)));
@@ -280,12 +277,8 @@ async fn send_sequences(
     send(responses, CopyIndexResponse { sequences, ..CopyIndexResponse::default() }).await
 }
 
-fn gap_error() -> Status {
-    Status::data_loss("the index has a gap")
-}
-
-async fn send(responses: &Responder<CopyIndexResponse>, frame: CopyIndexResponse) -> Result<(), Status> {
-    responses.send(&frame).await.map_err(|_| Status::unavailable("the stream is closed"))
+async fn send(responses: &Responder<CopyIndexResponse>, frame: CopyIndexResponse) -> Result<(), StoreError> {
+    Ok(responses.send(&frame).await?)
 }
 
 #[cfg(test)]

@@ -7,10 +7,10 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{CopiedTopic, LogNo};
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{self, IncarnationsEnded, Record};
 
 use crate::disk::rows::OrderedRuns;
+use crate::error::StoreError;
 
 /// A message from a task that sends or receives a copy.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(crate) enum CatchUpInput {
     CopySnapshot {
         group: u16,
         buckets: BTreeSet<Bucket>,
-        reply: oneshot::Sender<Result<IndexSnapshot, Status>>,
+        reply: oneshot::Sender<Result<IndexSnapshot, StoreError>>,
     },
     /// One message of an incoming index copy.
     CopyPart { group: u16, stream: u64, part: IndexPart, permit: OwnedSemaphorePermit },

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use tokio::time::{Instant, timeout};
+use trunkline_cluster::stream::Outbound;
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{
@@ -19,17 +20,16 @@ use trunkline_ports::{
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::{CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE};
 use trunkline_types::{LogId, Sequence, TopicId, checksum};
+use trunkline_wire::Message as _;
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::replication_service::COPY_LOG;
 use trunkline_wire::internal::{CopyLogRequest, CopyLogResponse, Record};
-use trunkline_wire::{Message as _, Status};
 
 use crate::catchup::input::{CatchUpInput, CopiedRecords};
 use crate::convert;
 use crate::disk::rows;
-use crate::error::peer_timeout;
+use crate::error::{StoreError, TransferError};
 use crate::handle::WorkerHandle;
-use crate::read::cold;
 use crate::replication::input::ReplicationInput;
 use crate::rpc_context::{RpcContext, first_request};
 use crate::state::StoreState;
@@ -93,8 +93,8 @@ impl LogFetcher {
     async fn fetch_log(&self, mut log: IncompleteLog) -> u64 {
         let begin = log.next;
         for source in log.sources.clone() {
-            if let Err(status) = self.fetch_from(&mut log, source.clone()).await {
-                tracing::debug!(log = %log.name, %source, %status, "failed to copy a closed log from this source");
+            if let Err(error) = self.fetch_from(&mut log, source.clone()).await {
+                tracing::debug!(log = %log.name, %source, %error, "failed to copy a closed log from this source");
             }
             if log.next >= log.end {
                 break;
@@ -103,19 +103,17 @@ impl LogFetcher {
         log.next - begin
     }
 
-    async fn fetch_from(&self, log: &mut IncompleteLog, source: Arc<str>) -> Result<(), Status> {
+    async fn fetch_from(&self, log: &mut IncompleteLog, source: Arc<str>) -> Result<(), TransferError> {
         let peer = Peer::new(source, TrafficClass::Replication);
         let opening = self.ctx.network.open(&peer, COPY_LOG, CallOptions::default());
-        let (sender, mut receiver) =
-            timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| peer_timeout())??;
+        let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await??;
         let envelope = Some(self.ctx.envelope());
         let request = CopyLogRequest { envelope, log: Some(log.name.into()), from: log.next.0 };
-        sender.send(&request).await.map_err(|_| peer_timeout())?;
+        sender.send(&request).await?;
         while log.next < log.end {
-            let frame =
-                timeout(failure_timeout() * 2, receiver.next()).await.map_err(|_| peer_timeout())??;
+            let frame = timeout(failure_timeout() * 2, receiver.next()).await??;
             let Some(frame) = frame else {
-                return Err(Status::unavailable("the source's log is also incomplete"));
+                return Err(TransferError::Incomplete("the source's log is also incomplete"));
             };
             let permit = self.handle.reserve_replication(frame.encoded_len()).await?;
             let copied = validate(log, frame)?;
@@ -130,11 +128,10 @@ impl LogFetcher {
 
     /// Skips to `until`, because the source has trimmed the records before it. Fails unless this store's own
     /// index confirms the trim.
-    async fn skip_trimmed(&self, log: &mut IncompleteLog, until: Sequence) -> Result<(), Status> {
+    async fn skip_trimmed(&self, log: &mut IncompleteLog, until: Sequence) -> Result<(), TransferError> {
         let (deadline, mut backoff) = (Instant::now() + COPIED_PAYLOADS_WAIT_MAX, PAYLOAD_POLL);
         while log.next < until {
-            let orders = rows::orders(&*self.storage, log.log, log.next, false).await;
-            let orders = orders.map_err(|error| cold::storage_status(&error))?;
+            let orders = rows::orders(&*self.storage, log.log, log.next, false).await?;
             let (log_no, before) = (log.log, log.next);
             let result = self
                 .handle
@@ -147,10 +144,10 @@ impl LogFetcher {
             }
             log.next = result.accepted;
             if result.awaits_payloads || log.next < before {
-                return Err(Status::unavailable("earlier records are still waiting for payloads"));
+                return Err(TransferError::Incomplete("earlier records are still waiting for payloads"));
             }
             if log.next == before {
-                return Err(Status::unavailable("the local index does not confirm the trim"));
+                return Err(TransferError::Incomplete("the local index does not confirm the trim"));
             }
         }
         Ok(())
@@ -179,28 +176,24 @@ pub(crate) async fn serve(
     rpc: &RpcContext,
     mut requests: Receiver<CopyLogRequest>,
     responses: Responder<CopyLogResponse>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let request = first_request(&mut requests).await?;
     rpc.ctx.check_envelope(request.envelope.as_ref())?;
     let (log, mut from) = (convert::log_id(request.log)?, Sequence(number(request.from, "from")?));
     let Some(location) = rpc.locate(log).await? else { return Ok(()) };
-    let send = async |from: Sequence, records| {
-        let sent =
-            timeout(failure_timeout(), responses.send(&CopyLogResponse { from: from.0, records })).await;
-        sent.map_err(|_| peer_timeout())?.map_err(|_| Status::unavailable("the stream is closed"))
-    };
+    let mut outbound = Outbound::from(responses);
     while from < location.durable {
-        let read = rows::records(&*rpc.storage, location.log, from, location.durable, FRAME_LIMIT).await;
-        let (records, _) = read.map_err(|error| cold::storage_status(&error))?;
+        let (records, _) =
+            rows::records(&*rpc.storage, location.log, from, location.durable, FRAME_LIMIT).await?;
         if records.is_empty() {
             from = trimmed_end(rpc, location.log, from).await?;
             // No later record can imply the trimmed range, so send an empty message at the end.
             if from == location.durable {
-                send(from, records).await?;
+                outbound.send(&CopyLogResponse { from: from.0, records }).await?;
             }
         } else {
             let next = from + records.len() as u64;
-            send(from, records).await?;
+            outbound.send(&CopyLogResponse { from: from.0, records }).await?;
             from = next;
         }
     }
@@ -209,12 +202,12 @@ pub(crate) async fn serve(
 
 /// Returns the end of the trimmed range that starts at the unreadable record `from`. If the record is
 /// corrupt instead of trimmed, starts a repair and fails.
-async fn trimmed_end(rpc: &RpcContext, log: LogNo, from: Sequence) -> Result<Sequence, Status> {
-    let orders = rows::orders(&*rpc.storage, log, from, false).await.map_err(|e| cold::storage_status(&e))?;
+async fn trimmed_end(rpc: &RpcContext, log: LogNo, from: Sequence) -> Result<Sequence, StoreError> {
+    let orders = rows::orders(&*rpc.storage, log, from, false).await?;
     let next = rpc.handle.request(|reply| CatchUpInput::TrimmedUntil { from, orders, reply }).await?;
     if next == from {
         rpc.repairer.in_background(log, from);
-        return Err(Status::unavailable("a record is unreadable on this store; use another replica"));
+        return Err(StoreError::RecordUnreadable);
     }
     Ok(next)
 }

@@ -9,28 +9,17 @@ use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{IndexRun, LogNo, TRIMMED_TOPIC};
 use trunkline_ports::{ScanLimit, Storage, StorageError};
 use trunkline_types::{LogId, MessageId, ProducerSeq, Sequence, TopicId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadRequest, ReadResponse, ResolveRequest, ResolveResponse};
-use trunkline_wire::status::{self, reason};
 
 use crate::disk::{keys, rows};
+use crate::error::{RepairError, StoreError};
 use crate::read::input::LogLocation;
 use crate::read::lookup::read_limits;
-use crate::repair::{RepairError, Repairer};
+use crate::repair::Repairer;
 
 /// The delay between index lookups. Index rows reach the disk shortly after their messages become readable.
 const INDEX_RETRY_DELAY: Duration = Duration::from_millis(10);
 const INDEX_ATTEMPTS_MAX: usize = 10;
-/// The retry delay suggested to a read that was rejected because the repair queue is full.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
-
-/// Converts a storage error to a gRPC status.
-pub(crate) fn storage_status(error: &StorageError) -> Status {
-    match error {
-        StorageError::Corrupt(subject) => Status::data_loss(format!("corrupt: {subject}")),
-        StorageError::Full(_) | StorageError::Failed(_) => Status::unavailable(error.to_string()),
-    }
-}
 
 /// Fills `response` with messages from disk, from its `first_id` up to its watermark. `cached_runs` are the
 /// index runs that the worker had in memory.
@@ -40,19 +29,17 @@ pub(crate) async fn read(
     request: ReadRequest,
     mut response: ReadResponse,
     cached_runs: Vec<IndexRun>,
-) -> Result<ReadResponse, Status> {
+) -> Result<ReadResponse, StoreError> {
     let (topic, requested_id) = (TopicId(request.topic_id), MessageId(request.from));
     // Start at `first_id`, which skips expired messages.
     let request = &ReadRequest { from: response.first_id, ..request };
     let (from, watermark) = (MessageId(request.from), MessageId(response.watermark));
     let (messages, bytes_max) = read_limits(request);
     let until = (watermark + 1).min(from.saturating_add(messages as u64));
-    let runs = find_index_runs(storage, request, until, messages, cached_runs)
-        .await
-        .map_err(|e| storage_status(&e))?;
+    let runs = find_index_runs(storage, request, until, messages, cached_runs).await?;
     let record_ranges = record_ranges(&runs, from, until);
     let limit = ScanLimit { rows: messages, bytes: bytes_max };
-    response.records = rows::replay(storage, &record_ranges, limit).await.map_err(|e| storage_status(&e))?;
+    response.records = rows::replay(storage, &record_ranges, limit).await?;
     // Valid records are returned right away. A corrupt record is repaired only when it is the first one of a
     // read.
     if response.records.is_empty()
@@ -72,7 +59,7 @@ pub(crate) async fn read(
             }
             Err(error) => {
                 let subject = format!("message {} of topic {}", request.from, request.topic_id);
-                return Err(repair_status(error, &subject));
+                return Err(StoreError::Repair(subject, error));
             }
         }
     }
@@ -92,16 +79,6 @@ fn record_ranges(runs: &[IndexRun], from: MessageId, until: MessageId) -> Vec<(L
         next = end;
     }
     record_ranges
-}
-
-/// Converts a repair failure to a gRPC status. `subject` describes the record or chunk.
-pub(crate) fn repair_status(error: RepairError, subject: &str) -> Status {
-    let subject = format!("{subject}: {error}");
-    match error {
-        RepairError::Lost => Status::data_loss(subject),
-        RepairError::Busy => status::overloaded(subject, RETRY_AFTER),
-        RepairError::Deleted | RepairError::Unreachable => status::unavailable(reason::UNREACHABLE, subject),
-    }
 }
 
 /// Returns the index runs from the request's first ID on. Uses `cached_runs` if they cover that ID. Otherwise
@@ -129,10 +106,13 @@ pub(crate) async fn find_index_runs(
 }
 
 /// Looks up a log that is closed and complete. Such logs are kept only on disk.
-pub(crate) async fn locate_closed(storage: &dyn Storage, log: &LogId) -> Result<Option<LogLocation>, Status> {
-    let row = storage.get(keys::CLOSED, keys::log_id_key(log)).await.map_err(|e| storage_status(&e))?;
+pub(crate) async fn locate_closed(
+    storage: &dyn Storage,
+    log: &LogId,
+) -> Result<Option<LogLocation>, StoreError> {
+    let row = storage.get(keys::CLOSED, keys::log_id_key(log)).await?;
     let Some(row) = row else { return Ok(None) };
-    let (log, end) = keys::decode_closed(&row).ok_or_else(|| storage_status(&rows::corrupt("closed")))?;
+    let (log, end) = keys::decode_closed(&row).ok_or_else(|| rows::corrupt("closed"))?;
     Ok(Some(LogLocation { log, durable: end, ordered: end, closed: Some(end) }))
 }
 
@@ -143,24 +123,20 @@ pub(crate) async fn resolve(
     request: &ResolveRequest,
     location: LogLocation,
     earliest: Option<MessageId>,
-) -> Result<ResolveResponse, Status> {
+) -> Result<ResolveResponse, StoreError> {
     let seq = Sequence(request.sequence);
     let mut response = ResolveResponse {
         beyond_end: location.closed.is_some_and(|end| seq >= end),
         ..ResolveResponse::default()
     };
     if seq < location.durable {
-        let value = storage
-            .get(keys::RECORDS, keys::record_key(location.log, seq))
-            .await
-            .map_err(|e| storage_status(&e))?;
+        let value = storage.get(keys::RECORDS, keys::record_key(location.log, seq)).await?;
         let record = value.and_then(keys::decode_record);
         response.on_disk = record
             .is_some_and(|record| record.checksum == request.checksum && record.topic_id == request.topic_id);
     }
     if seq < location.ordered
-        && let Some(run) =
-            read_ordered_run(storage, location.log, seq).await.map_err(|e| storage_status(&e))?
+        && let Some(run) = read_ordered_run(storage, location.log, seq).await?
     {
         // A trimmed run no longer identifies its topic or IDs. For a deleted topic, only the deletion is
         // known.
@@ -170,7 +146,7 @@ pub(crate) async fn resolve(
         let is_expired = !run.is_discarded() && earliest.is_some_and(|earliest| run.first_id < earliest);
         response.expired = is_expired || (is_trimmed && earliest.is_some());
         if let Some(key) = run.producer_seq.filter(|_| run.is_duplicate()) {
-            let first = find_original(storage, run.topic, key).await.map_err(|e| storage_status(&e))?;
+            let first = find_original(storage, run.topic, key).await?;
             (response.duplicate, response.on_disk) = (true, first.is_some_and(|(_, on_disk)| on_disk));
             response.message_id = first.map_or(0, |(id, _)| id.0);
             response.expired =

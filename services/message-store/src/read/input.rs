@@ -4,9 +4,9 @@ use tokio::sync::oneshot;
 use trunkline_ordering::store::{IndexRun, LogNo};
 use trunkline_ports::Span;
 use trunkline_types::{LogId, MessageId, Sequence, TopicId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadRequest, ReadResponse, TaggedRead};
 
+use crate::error::StoreError;
 use crate::read::disk_permits::DiskReadPermit;
 use crate::stream_queue::StreamTx;
 
@@ -20,7 +20,7 @@ pub(crate) enum ReadInput {
     /// New reads, cancellations and flow control from a `Reads` stream.
     Reads { stream: u64, reads: Vec<TaggedRead>, cancelled: Vec<u64>, received_bytes: u64 },
     /// Returns the in-memory state needed to look up a topic's commit times.
-    Times { query: TimesQuery, reply: oneshot::Sender<Result<Option<TopicTimes>, Status>> },
+    Times { query: TimesQuery, reply: oneshot::Sender<Result<Option<TopicTimes>, StoreError>> },
     /// Returns the state of a log that is in the catalog.
     Locate { log: LogId, reply: oneshot::Sender<Option<LogLocation>> },
     /// Returns the ID and encoded options of a topic.
@@ -48,7 +48,7 @@ pub(crate) enum ReadLookup {
 pub(crate) struct PreparedRead {
     pub(crate) tag: u64,
     pub(crate) request: ReadRequest,
-    pub(crate) lookup: Result<ReadLookup, Status>,
+    pub(crate) lookup: Result<ReadLookup, StoreError>,
     /// The number of bytes that the read counts against the stream's window.
     pub(crate) counted_bytes: u64,
     /// Held until the disk read finishes. `None` if the read does not need the disk.

@@ -4,11 +4,11 @@ use tokio::sync::oneshot;
 use trunkline_ordering::store::{IndexRun, TopicIndex};
 use trunkline_types::limits::{READ_BYTES_MAX, READ_MESSAGES_MAX};
 use trunkline_types::{LogId, MessageId, TopicId};
+use trunkline_wire::Message as _;
 use trunkline_wire::internal::{ReadRequest, ReadResponse};
-use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::TopicOptions;
-use trunkline_wire::{Message as _, Status};
 
+use crate::error::StoreError;
 use crate::metrics::Metrics;
 use crate::read::input::{LogLocation, ReadLookup, TimesQuery, TopicTimes};
 use crate::state::StoreState;
@@ -91,12 +91,9 @@ pub(super) fn times(
     store: &mut StoreState,
     query: TimesQuery,
     is_copying: impl Fn(u16) -> bool,
-) -> Result<Option<TopicTimes>, Status> {
+) -> Result<Option<TopicTimes>, StoreError> {
     if is_copying(store.catalog.groups().group_of(query.topic.bucket())) {
-        return Err(status::unavailable(
-            reason::STALE,
-            "this store is copying its index; use another replica",
-        ));
+        return Err(StoreError::CopyingIndex);
     }
     let Some(topic) = store.catalog.topic(query.topic) else { return Ok(None) };
     let (deleted, earliest, next) = (topic.deleted, topic.earliest(), topic.staged_next);

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use trunkline_ports::Span;
 use trunkline_types::TopicId;
-use trunkline_wire::Status;
 use trunkline_wire::internal::ReadRequest;
+
+use crate::error::StoreError;
 
 /// A read that has no result yet.
 #[derive(Debug)]
@@ -13,7 +14,7 @@ pub(super) struct PendingRead {
     pub(super) tag: u64,
     pub(super) request: ReadRequest,
     /// The error to return instead of a result.
-    pub(super) rejection: Option<Status>,
+    pub(super) rejection: Option<Box<StoreError>>,
     /// The read's tracing span, if its call is traced.
     pub(super) span: Option<Span>,
 }

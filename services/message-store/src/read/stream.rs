@@ -5,14 +5,14 @@
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until, timeout};
+use trunkline_cluster::stream::StreamError;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadResponse, ReadResult, ReadsRequest, ReadsResponse, read_result};
-use trunkline_wire::status::{self, reason};
+use trunkline_wire::status;
 
-use crate::error::peer_timeout;
+use crate::error::StoreError;
 use crate::read::input::{PreparedRead, ReadInput, ReadLookup};
 use crate::rpc_context::RpcContext;
 use crate::stream_queue::StreamRx;
@@ -22,9 +22,9 @@ pub(crate) async fn serve(
     rpc: &RpcContext,
     mut requests: Receiver<ReadsRequest>,
     responses: Responder<ReadsResponse>,
-) -> Result<(), Status> {
-    let first = timeout(CONNECT_TIMEOUT, requests.next()).await.map_err(|_| peer_timeout())??;
-    let first = first.ok_or_else(peer_timeout)?;
+) -> Result<(), StoreError> {
+    let first = timeout(CONNECT_TIMEOUT, requests.next()).await??;
+    let first = first.ok_or(StreamError::Closed)?;
     let mut map = rpc.ctx.map.clone();
     let version = map.borrow().version;
     rpc.ctx.check_envelope(first.hello.as_ref())?;
@@ -37,7 +37,7 @@ pub(crate) async fn serve(
     tokio::select! {
         biased;
         // This store's buckets may have changed, so make the pop server reconnect using the new map.
-        Ok(_) = changed => Err(status::failed_precondition(reason::STALE, "the cluster map has changed")),
+        Ok(_) = changed => Err(StoreError::MapChanged),
         ended = receive_requests(rpc, stream, first, &mut requests) => ended,
         ended = send_results(rpc, &mut rx, &responses) => ended,
     }
@@ -48,14 +48,14 @@ async fn receive_requests(
     stream: u64,
     first: ReadsRequest,
     requests: &mut Receiver<ReadsRequest>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let mut request = first;
     loop {
         let ReadsRequest { reads, cancelled, received_bytes, .. } = request;
         if !reads.is_empty() || !cancelled.is_empty() || received_bytes > 0 {
             rpc.handle.send(ReadInput::Reads { stream, reads, cancelled, received_bytes }).await?;
         }
-        let next = timeout(failure_timeout(), requests.next()).await.map_err(|_| peer_timeout())??;
+        let next = timeout(failure_timeout(), requests.next()).await??;
         let Some(next) = next else { return Ok(()) };
         request = next;
     }
@@ -65,7 +65,7 @@ async fn send_results(
     rpc: &RpcContext,
     rx: &mut StreamRx<Vec<PreparedRead>>,
     responses: &Responder<ReadsResponse>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     // The flow-control window bounds the number of these reads.
     let mut from_disk = FuturesUnordered::new();
     let mut heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
@@ -105,15 +105,14 @@ async fn read_from_disk(rpc: &RpcContext, read: PreparedRead) -> ReadResult {
     read_result(tag, counted_bytes, found)
 }
 
-fn read_result(tag: u64, counted_bytes: u64, found: Result<ReadResponse, Status>) -> ReadResult {
+fn read_result(tag: u64, counted_bytes: u64, found: Result<ReadResponse, StoreError>) -> ReadResult {
     let kind = match found {
         Ok(found) => read_result::Kind::Read(found),
-        Err(error) => read_result::Kind::Failed(status::to_message(&error)),
+        Err(error) => read_result::Kind::Failed(status::to_message(&error.into())),
     };
     ReadResult { tag, counted_bytes, kind: Some(kind) }
 }
 
-async fn send(responses: &Responder<ReadsResponse>, response: &ReadsResponse) -> Result<(), Status> {
-    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| peer_timeout())?;
-    sent.map_err(|_| Status::unavailable("the stream is closed"))
+async fn send(responses: &Responder<ReadsResponse>, response: &ReadsResponse) -> Result<(), StoreError> {
+    Ok(timeout(failure_timeout(), responses.send(response)).await??)
 }

@@ -7,12 +7,11 @@ use std::ops::Range;
 
 use trunkline_ports::{Storage, StorageError};
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{StoreFindTimeRequest, StoreFindTimeResponse};
 
 use crate::disk::rows;
-use crate::handle::{WorkerHandle, WorkerStopped};
-use crate::read::cold;
+use crate::error::{StoreError, WorkerStopped};
+use crate::handle::WorkerHandle;
 use crate::read::input::{ReadInput, TimesQuery};
 
 /// Handles a `FIND_TIME` call.
@@ -20,7 +19,7 @@ pub(crate) async fn find(
     storage: &dyn Storage,
     handle: &WorkerHandle,
     request: &StoreFindTimeRequest,
-) -> Result<StoreFindTimeResponse, Status> {
+) -> Result<StoreFindTimeResponse, StoreError> {
     let (topic, id, at_ms) = (TopicId(request.topic_id), MessageId(request.id), request.at_ms);
     let query = TimesQuery { topic, id, all_rows: at_ms > 0 };
     let mut response = StoreFindTimeResponse::default();
@@ -36,17 +35,14 @@ pub(crate) async fn find(
     if let Some(on_disk) = times.on_disk {
         on_disk.await.map_err(|_| WorkerStopped)?;
         let first = first_at(storage, topic, at_ms, times.earliest..times.next).await;
-        response.first_id = first.map_err(|error| cold::storage_status(&error))?.0;
+        response.first_id = first?.0;
     }
     if id >= MessageId::FIRST && id < times.next {
         // For a trimmed ID, return the time of the oldest retained message.
         let id = id.max(times.earliest);
         let commit_time = match times.commit_time_ms {
             Some(ms) => Some(ms),
-            None => rows::commit_time(storage, topic, id)
-                .await
-                .map_err(|error| cold::storage_status(&error))?
-                .map(|row| row.1),
+            None => rows::commit_time(storage, topic, id).await?.map(|row| row.1),
         };
         response.commit_time_ms = commit_time.unwrap_or(0);
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
+use trunkline_cluster::stream::StreamError;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Responder, Sender, TrafficClass};
 use trunkline_runtime::Backoff;
@@ -13,9 +14,9 @@ use trunkline_types::{NodeId, checksum};
 use trunkline_wire::alias::{AliasDecoder, AliasEncoder};
 use trunkline_wire::internal::replication_service::REPLICATE;
 use trunkline_wire::internal::{Envelope, ReplicateRequest, ReplicateResponse};
-use trunkline_wire::{Code, Message as _, Status};
+use trunkline_wire::{Code, Message as _};
 
-use crate::error::peer_timeout;
+use crate::error::{StoreError, TransferError};
 use crate::handle::WorkerHandle;
 use crate::replication::input::ReplicationInput;
 use crate::rpc_context::{RpcContext, first_request};
@@ -29,11 +30,11 @@ pub(crate) async fn replicate(ctx: NodeContext, handle: WorkerHandle, node: Node
     let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     loop {
         let mut opened = None;
-        if let Err(status) = replicate_once(&ctx, &handle, node, &address, &mut opened).await {
-            if status.code() == Code::DataLoss {
-                tracing::warn!(%node, %status, "closing the replication stream because of corrupt data");
+        if let Err(error) = replicate_once(&ctx, &handle, node, &address, &mut opened).await {
+            if error.code() == Code::DataLoss {
+                tracing::warn!(%node, %error, "closing the replication stream because of corrupt data");
             } else {
-                tracing::debug!(%node, %status, "the replication stream from a source has ended");
+                tracing::debug!(%node, %error, "the replication stream from a source has ended");
             }
         }
         if let Some(opened) = opened {
@@ -53,19 +54,16 @@ async fn replicate_once(
     node: NodeId,
     address: &Arc<str>,
     opened: &mut Option<Instant>,
-) -> Result<(), Status> {
+) -> Result<(), TransferError> {
     let peer = Peer::new(address.clone(), TrafficClass::Replication);
     let opening = ctx.network.open(&peer, REPLICATE, CallOptions::default());
-    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| peer_timeout())??;
+    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await??;
     let hello = ReplicateRequest { hello: Some(ctx.envelope()), ..ReplicateRequest::default() };
     send_request(&sender, &hello).await?;
-    let first = timeout(CONNECT_TIMEOUT, receiver.next())
-        .await
-        .map_err(|_| peer_timeout())??
-        .ok_or_else(peer_timeout)?;
+    let first = timeout(CONNECT_TIMEOUT, receiver.next()).await??.ok_or(StreamError::Closed)?;
     ctx.check_envelope(first.hello.as_ref())?;
     let Some(hello) = first.hello.as_ref().filter(|hello| hello.node == node.0) else {
-        return Err(Status::failed_precondition("a different node is listening at this address"));
+        return Err(StreamError::WrongNode.into());
     };
     let incarnation = hello.incarnation();
     let (tx, mut rx) = handle.stream_queue();
@@ -84,16 +82,16 @@ async fn receive_responses(
     node: NodeId,
     stream: u64,
     receiver: &mut Receiver<ReplicateResponse>,
-) -> Result<(), Status> {
+) -> Result<(), TransferError> {
     let mut aliases = AliasDecoder::default();
     loop {
-        let frame = timeout(failure_timeout(), receiver.next()).await.map_err(|_| peer_timeout())??;
+        let frame = timeout(failure_timeout(), receiver.next()).await??;
         let Some(mut frame) = frame else { return Ok(()) };
         aliases.decode(&mut frame)?;
         let bytes = frame.encoded_len();
         let mut records = frame.records.iter().flat_map(|log| &log.records);
         if records.any(|record| checksum(&record.body) != record.checksum) {
-            return Err(Status::data_loss("a record does not match its checksum"));
+            return Err(TransferError::Corrupt("a record does not match its checksum"));
         }
         if bytes > 0 {
             let permit = handle.reserve_replication(bytes).await?;
@@ -105,7 +103,7 @@ async fn receive_responses(
 async fn send_requests(
     rx: &mut StreamRx<ReplicateRequest>,
     sender: &Sender<ReplicateRequest>,
-) -> Result<(), Status> {
+) -> Result<(), TransferError> {
     let mut aliases = AliasEncoder::default();
     loop {
         match timeout(HEARTBEAT_INTERVAL, rx.next()).await {
@@ -119,9 +117,11 @@ async fn send_requests(
     }
 }
 
-async fn send_request(sender: &Sender<ReplicateRequest>, frame: &ReplicateRequest) -> Result<(), Status> {
-    let sent = timeout(failure_timeout(), sender.send(frame)).await.map_err(|_| peer_timeout())?;
-    sent.map_err(|_| Status::unavailable("the stream is closed"))
+async fn send_request(
+    sender: &Sender<ReplicateRequest>,
+    frame: &ReplicateRequest,
+) -> Result<(), TransferError> {
+    Ok(timeout(failure_timeout(), sender.send(frame)).await??)
 }
 
 /// Serves the source's side of a replication stream.
@@ -129,11 +129,11 @@ pub(crate) async fn serve(
     rpc: &RpcContext,
     mut requests: Receiver<ReplicateRequest>,
     responses: Responder<ReplicateResponse>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let RpcContext { ctx, handle, .. } = rpc;
     let first = first_request(&mut requests).await?;
     ctx.check_envelope(first.hello.as_ref())?;
-    let hello: &Envelope = first.hello.as_ref().ok_or_else(peer_timeout)?;
+    let hello: &Envelope = first.hello.as_ref().ok_or(StreamError::Closed)?;
     let (node, incarnation) = (NodeId(hello.node), hello.incarnation());
     let hello_response = ReplicateResponse { hello: Some(ctx.envelope()), ..ReplicateResponse::default() };
     send_response(&responses, &hello_response).await?;
@@ -152,10 +152,10 @@ async fn receive_requests(
     node: NodeId,
     stream: u64,
     requests: &mut Receiver<ReplicateRequest>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let mut aliases = AliasDecoder::default();
     loop {
-        let frame = timeout(failure_timeout(), requests.next()).await.map_err(|_| peer_timeout())??;
+        let frame = timeout(failure_timeout(), requests.next()).await??;
         let Some(mut frame) = frame else { return Ok(()) };
         aliases.decode(&mut frame)?;
         if frame.encoded_len() > 0 {
@@ -167,7 +167,7 @@ async fn receive_requests(
 async fn send_responses(
     rx: &mut StreamRx<ReplicateResponse>,
     responses: &Responder<ReplicateResponse>,
-) -> Result<(), Status> {
+) -> Result<(), StoreError> {
     let mut aliases = AliasEncoder::default();
     loop {
         match timeout(HEARTBEAT_INTERVAL, rx.next()).await {
@@ -184,7 +184,6 @@ async fn send_responses(
 async fn send_response(
     responses: &Responder<ReplicateResponse>,
     frame: &ReplicateResponse,
-) -> Result<(), Status> {
-    let sent = timeout(failure_timeout(), responses.send(frame)).await.map_err(|_| peer_timeout())?;
-    sent.map_err(|_| Status::unavailable("the stream is closed"))
+) -> Result<(), StoreError> {
+    Ok(timeout(failure_timeout(), responses.send(frame)).await??)
 }

@@ -14,7 +14,6 @@ use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, TrafficClass};
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SUSPECT_AFTER};
-use trunkline_wire::Status;
 use trunkline_wire::internal::node_service::GET_STATUS;
 use trunkline_wire::internal::order_service::SESSION;
 use trunkline_wire::internal::{
@@ -22,7 +21,7 @@ use trunkline_wire::internal::{
     session_response,
 };
 
-use crate::error::peer_timeout;
+use crate::error::TransferError;
 use crate::handle::WorkerHandle;
 use crate::layout::SessionPlan;
 use crate::sequencing::input::SequencingInput;
@@ -50,8 +49,8 @@ pub(crate) async fn run(ctx: NodeContext, handle: WorkerHandle, plan_index: usiz
         let better = tokio::select! {
             biased;
             ended = session => {
-                if let Err(status) = ended {
-                    tracing::debug!(%voter, %status, "a session has ended");
+                if let Err(error) = ended {
+                    tracing::debug!(%voter, %error, "a session has ended");
                 }
                 None
             }
@@ -82,10 +81,10 @@ async fn session_once(
     voter: &Arc<str>,
     last_received: &mut Option<Instant>,
     stalled: &Notify,
-) -> Result<(), Status> {
+) -> Result<(), TransferError> {
     let peer = Peer::new(voter.clone(), TrafficClass::Calls);
     let opening = ctx.network.open(&peer, SESSION, CallOptions::default());
-    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| peer_timeout())??;
+    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await??;
     let (tx, mut rx) = handle.stream_queue();
     let stream = handle.next_stream_id();
     handle.send(SequencingInput::SessionOpened { plan, stream, tx }).await?;
@@ -103,9 +102,9 @@ async fn receive(
     receiver: &mut Receiver<SessionResponses>,
     last_received: &mut Option<Instant>,
     stalled: &Notify,
-) -> Result<(), Status> {
+) -> Result<(), TransferError> {
     loop {
-        let message = timeout(failure_timeout(), receiver.next()).await.map_err(|_| peer_timeout())??;
+        let message = timeout(failure_timeout(), receiver.next()).await??;
         let Some(message) = message else { return Ok(()) };
         *last_received = Some(Instant::now());
         for kind in message.responses.into_iter().filter_map(|response| response.kind) {
@@ -120,15 +119,14 @@ async fn receive(
 async fn send_all(
     rx: &mut StreamRx<SessionRequests>,
     sender: &Sender<SessionRequests>,
-) -> Result<(), Status> {
+) -> Result<(), TransferError> {
     loop {
         let message = match timeout(HEARTBEAT_INTERVAL, rx.next()).await {
             Ok(Some(message)) => message,
             Ok(None) => return Ok(()),
             Err(_) => heartbeat(),
         };
-        let sent = timeout(failure_timeout(), sender.send(&message)).await.map_err(|_| peer_timeout())?;
-        sent.map_err(|_| Status::unavailable("the stream is closed"))?;
+        timeout(failure_timeout(), sender.send(&message)).await??;
     }
 }
 
