@@ -1,9 +1,12 @@
 //! A bounded queue from the worker to one stream. The worker never blocks on it: it checks for capacity
 //! before sending, and is woken when a full queue has capacity again.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
 
+use futures::Stream;
 use tokio::sync::{Notify, mpsc};
 
 /// The sending half of a stream's queue, owned by the worker.
@@ -49,13 +52,15 @@ impl<T> StreamTx<T> {
     }
 }
 
-impl<T> StreamRx<T> {
-    /// Returns the next message, or `None` once the worker has dropped the sender. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Option<T> {
-        let message = self.receiver.recv().await;
+/// Ends once the worker has dropped the sender.
+impl<T> Stream for StreamRx<T> {
+    type Item = T;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
+        let message = ready!(self.receiver.poll_recv(cx));
         if self.blocked.swap(false, Ordering::SeqCst) {
             self.wake.notify_one();
         }
-        message
+        Poll::Ready(message)
     }
 }

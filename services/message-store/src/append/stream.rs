@@ -1,6 +1,7 @@
 //! The network side of an `Append` stream. Applies admission control, passes a push server's records to the
 //! worker, and sends back the results.
 
+use futures::StreamExt as _;
 use tokio::time::timeout;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};

@@ -15,9 +15,8 @@ use trunkline_cluster::stream::Outbound;
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{
-    CallOptions, NodeContext, Peer, Receiver, Responder, ScanLimit, Storage, TrafficClass,
+    Backoff, CallOptions, NodeContext, Peer, Receiver, Responder, ScanLimit, Storage, TrafficClass,
 };
-use trunkline_runtime::Backoff;
 use trunkline_types::limits::{CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE};
 use trunkline_types::{LogId, Sequence, TopicId, checksum};
 use trunkline_wire::Message as _;

@@ -4,11 +4,8 @@
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep_until, timeout};
-use trunkline_cluster::stream::StreamError;
-use trunkline_ports::process::failure_timeout;
+use trunkline_cluster::stream::{Inbound, Outbound, StreamError, accept};
 use trunkline_ports::{Receiver, Responder};
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_wire::internal::{ReadResponse, ReadResult, ReadsRequest, ReadsResponse, read_result};
 use trunkline_wire::status;
 
@@ -20,17 +17,16 @@ use crate::stream_queue::StreamRx;
 /// Serves one pop server's stream.
 pub(crate) async fn serve(
     rpc: &RpcContext,
-    mut requests: Receiver<ReadsRequest>,
+    requests: Receiver<ReadsRequest>,
     responses: Responder<ReadsResponse>,
 ) -> Result<(), StoreError> {
-    let first = timeout(CONNECT_TIMEOUT, requests.next()).await??;
-    let first = first.ok_or(StreamError::Closed)?;
+    let (mut outbound, inbound, first) = accept(requests, responses).await?;
     let mut map = rpc.ctx.map.clone();
     let version = map.borrow().version;
     rpc.ctx.check_envelope(first.hello.as_ref())?;
     let hello_response = ReadsResponse { hello: Some(rpc.ctx.envelope()), results: Vec::new() };
-    send(&responses, &hello_response).await?;
-    let (tx, mut rx) = rpc.handle.stream_queue();
+    outbound.send(&hello_response).await?;
+    let (tx, rx) = rpc.handle.stream_queue();
     let stream = rpc.handle.next_stream_id();
     rpc.handle.send(ReadInput::Opened { stream, tx }).await?;
     let changed = map.wait_for(|now| now.version != version);
@@ -38,8 +34,8 @@ pub(crate) async fn serve(
         biased;
         // This store's buckets may have changed, so make the pop server reconnect using the new map.
         Ok(_) = changed => Err(StoreError::MapChanged),
-        ended = receive_requests(rpc, stream, first, &mut requests) => ended,
-        ended = send_results(rpc, &mut rx, &responses) => ended,
+        ended = receive_requests(rpc, stream, first, inbound) => ended,
+        ended = send_results(rpc, rx, outbound) => ended,
     }
 }
 
@@ -47,7 +43,7 @@ async fn receive_requests(
     rpc: &RpcContext,
     stream: u64,
     first: ReadsRequest,
-    requests: &mut Receiver<ReadsRequest>,
+    mut inbound: Inbound<ReadsRequest>,
 ) -> Result<(), StoreError> {
     let mut request = first;
     loop {
@@ -55,20 +51,21 @@ async fn receive_requests(
         if !reads.is_empty() || !cancelled.is_empty() || received_bytes > 0 {
             rpc.handle.send(ReadInput::Reads { stream, reads, cancelled, received_bytes }).await?;
         }
-        let next = timeout(failure_timeout(), requests.next()).await??;
-        let Some(next) = next else { return Ok(()) };
-        request = next;
+        request = match inbound.next().await {
+            Err(StreamError::Closed) => return Ok(()),
+            next => next?,
+        };
     }
 }
 
 async fn send_results(
     rpc: &RpcContext,
-    rx: &mut StreamRx<Vec<PreparedRead>>,
-    responses: &Responder<ReadsResponse>,
+    mut rx: StreamRx<Vec<PreparedRead>>,
+    mut outbound: Outbound<ReadsResponse>,
 ) -> Result<(), StoreError> {
     // The flow-control window bounds the number of these reads.
     let mut from_disk = FuturesUnordered::new();
-    let mut heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
+
     loop {
         let mut response = ReadsResponse::default();
         tokio::select! {
@@ -86,13 +83,11 @@ async fn send_results(
                     }
                 }
             }
-            () = sleep_until(heartbeat_at) => {}
+            () = outbound.heartbeat_due() => outbound.send(&response).await?,
         }
-        if response.results.is_empty() && Instant::now() < heartbeat_at {
-            continue;
+        if !response.results.is_empty() {
+            outbound.send(&response).await?;
         }
-        send(responses, &response).await?;
-        heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
     }
 }
 
@@ -111,8 +106,4 @@ fn read_result(tag: u64, counted_bytes: u64, found: Result<ReadResponse, StoreEr
         Err(error) => read_result::Kind::Failed(status::to_message(&error.into())),
     };
     ReadResult { tag, counted_bytes, kind: Some(kind) }
-}
-
-async fn send(responses: &Responder<ReadsResponse>, response: &ReadsResponse) -> Result<(), StoreError> {
-    Ok(timeout(failure_timeout(), responses.send(response)).await??)
 }

@@ -1,25 +1,23 @@
-//! The network side of a replication stream. The follower opens the stream and the source serves it. Both
-//! send heartbeats when idle, and close the stream after the failure timeout.
+//! The network side of a replication stream. The follower opens the stream and the source serves it.
+//! [`trunkline_cluster::stream`] provides the handshake, the heartbeats and the failure detection.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
-use trunkline_cluster::stream::StreamError;
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Responder, Sender, TrafficClass};
-use trunkline_runtime::Backoff;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
+use futures::StreamExt as _;
+use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, accept, expect_node};
+use trunkline_ports::{Backoff, NodeContext, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::{NodeId, checksum};
-use trunkline_wire::alias::{AliasDecoder, AliasEncoder};
+use trunkline_wire::alias::{AliasDecoder, AliasEncoder, ContainsLogIds};
+use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::replication_service::REPLICATE;
-use trunkline_wire::internal::{Envelope, ReplicateRequest, ReplicateResponse};
-use trunkline_wire::{Code, Message as _};
+use trunkline_wire::internal::{ReplicateRequest, ReplicateResponse};
+use trunkline_wire::{Code, Message};
 
 use crate::error::{StoreError, TransferError};
 use crate::handle::WorkerHandle;
 use crate::replication::input::ReplicationInput;
-use crate::rpc_context::{RpcContext, first_request};
+use crate::rpc_context::RpcContext;
 use crate::stream_queue::StreamRx;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
@@ -27,53 +25,42 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Replicates from one store, reconnecting with backoff, until the task is aborted or the worker stops.
 pub(crate) async fn replicate(ctx: NodeContext, handle: WorkerHandle, node: NodeId, address: Arc<str>) {
-    let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
+    let mut dialer = Dialer::new(&ctx, Backoff::new(BACKOFF_FIRST, BACKOFF_MAX));
+    let peer = Peer::new(address, TrafficClass::Replication);
     loop {
-        let mut opened = None;
-        if let Err(error) = replicate_once(&ctx, &handle, node, &address, &mut opened).await {
+        if let Err(error) = replicate_once(&ctx, &handle, &mut dialer, node, &peer).await {
             if error.code() == Code::DataLoss {
                 tracing::warn!(%node, %error, "closing the replication stream because of corrupt data");
             } else {
                 tracing::debug!(%node, %error, "the replication stream from a source has ended");
             }
         }
-        if let Some(opened) = opened {
-            backoff.reset_if_stable(opened.elapsed());
-        }
         if handle.send(ReplicationInput::SourceDisconnected { node }).await.is_err() {
             return;
         }
-        backoff.wait(&ctx.process).await;
+        dialer.back_off().await;
     }
 }
 
-/// Runs one replication stream until it ends. Sets `opened` when the handshake succeeds.
+/// Runs the follower's side of one stream until it ends.
 async fn replicate_once(
     ctx: &NodeContext,
     handle: &WorkerHandle,
+    dialer: &mut Dialer,
     node: NodeId,
-    address: &Arc<str>,
-    opened: &mut Option<Instant>,
+    peer: &Peer,
 ) -> Result<(), TransferError> {
-    let peer = Peer::new(address.clone(), TrafficClass::Replication);
-    let opening = ctx.network.open(&peer, REPLICATE, CallOptions::default());
-    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await??;
     let hello = ReplicateRequest { hello: Some(ctx.envelope()), ..ReplicateRequest::default() };
-    send_request(&sender, &hello).await?;
-    let first = timeout(CONNECT_TIMEOUT, receiver.next()).await??.ok_or(StreamError::Closed)?;
+    let (outbound, inbound, first) = dialer.connect(peer, REPLICATE, &hello).await?;
     ctx.check_envelope(first.hello.as_ref())?;
-    let Some(hello) = first.hello.as_ref().filter(|hello| hello.node == node.0) else {
-        return Err(StreamError::WrongNode.into());
-    };
-    let incarnation = hello.incarnation();
-    let (tx, mut rx) = handle.stream_queue();
+    let incarnation = expect_node(first.hello.as_ref(), node)?;
+    let (tx, rx) = handle.stream_queue();
     let stream = handle.next_stream_id();
     handle.send(ReplicationInput::SourceConnected { node, incarnation, stream, tx }).await?;
-    *opened = Some(Instant::now());
     tokio::select! {
         biased;
-        ended = receive_responses(handle, node, stream, &mut receiver) => ended,
-        ended = send_requests(&mut rx, &sender) => ended,
+        ended = receive_responses(handle, node, stream, inbound) => ended,
+        ended = send_frames(rx, outbound) => Ok(ended?),
     }
 }
 
@@ -81,12 +68,11 @@ async fn receive_responses(
     handle: &WorkerHandle,
     node: NodeId,
     stream: u64,
-    receiver: &mut Receiver<ReplicateResponse>,
+    mut inbound: Inbound<ReplicateResponse>,
 ) -> Result<(), TransferError> {
     let mut aliases = AliasDecoder::default();
     loop {
-        let frame = timeout(failure_timeout(), receiver.next()).await??;
-        let Some(mut frame) = frame else { return Ok(()) };
+        let mut frame = inbound.next().await?;
         aliases.decode(&mut frame)?;
         let bytes = frame.encoded_len();
         let mut records = frame.records.iter().flat_map(|log| &log.records);
@@ -100,50 +86,25 @@ async fn receive_responses(
     }
 }
 
-async fn send_requests(
-    rx: &mut StreamRx<ReplicateRequest>,
-    sender: &Sender<ReplicateRequest>,
-) -> Result<(), TransferError> {
-    let mut aliases = AliasEncoder::default();
-    loop {
-        match timeout(HEARTBEAT_INTERVAL, rx.next()).await {
-            Ok(Some(mut frame)) => {
-                aliases.encode(&mut frame);
-                send_request(sender, &frame).await?;
-            }
-            Ok(None) => return Ok(()),
-            Err(_) => send_request(sender, &ReplicateRequest::default()).await?,
-        }
-    }
-}
-
-async fn send_request(
-    sender: &Sender<ReplicateRequest>,
-    frame: &ReplicateRequest,
-) -> Result<(), TransferError> {
-    Ok(timeout(failure_timeout(), sender.send(frame)).await??)
-}
-
 /// Serves the source's side of a replication stream.
 pub(crate) async fn serve(
     rpc: &RpcContext,
-    mut requests: Receiver<ReplicateRequest>,
+    requests: Receiver<ReplicateRequest>,
     responses: Responder<ReplicateResponse>,
 ) -> Result<(), StoreError> {
     let RpcContext { ctx, handle, .. } = rpc;
-    let first = first_request(&mut requests).await?;
+    let (mut outbound, inbound, first) = accept(requests, responses).await?;
     ctx.check_envelope(first.hello.as_ref())?;
-    let hello: &Envelope = first.hello.as_ref().ok_or(StreamError::Closed)?;
+    let hello = first.hello.ok_or(Malformed("hello"))?;
     let (node, incarnation) = (NodeId(hello.node), hello.incarnation());
-    let hello_response = ReplicateResponse { hello: Some(ctx.envelope()), ..ReplicateResponse::default() };
-    send_response(&responses, &hello_response).await?;
-    let (tx, mut rx) = handle.stream_queue();
+    outbound.send(&ReplicateResponse { hello: Some(ctx.envelope()), ..ReplicateResponse::default() }).await?;
+    let (tx, rx) = handle.stream_queue();
     let stream = handle.next_stream_id();
     handle.send(ReplicationInput::FollowerConnected { node, incarnation, stream, tx }).await?;
     tokio::select! {
         biased;
-        ended = receive_requests(handle, node, stream, &mut requests) => ended,
-        ended = send_responses(&mut rx, &responses) => ended,
+        ended = receive_requests(handle, node, stream, inbound) => ended,
+        ended = send_frames(rx, outbound) => Ok(ended?),
     }
 }
 
@@ -151,12 +112,14 @@ async fn receive_requests(
     handle: &WorkerHandle,
     node: NodeId,
     stream: u64,
-    requests: &mut Receiver<ReplicateRequest>,
+    mut inbound: Inbound<ReplicateRequest>,
 ) -> Result<(), StoreError> {
     let mut aliases = AliasDecoder::default();
     loop {
-        let frame = timeout(failure_timeout(), requests.next()).await??;
-        let Some(mut frame) = frame else { return Ok(()) };
+        let mut frame = match inbound.next().await {
+            Err(StreamError::Closed) => return Ok(()),
+            frame => frame?,
+        };
         aliases.decode(&mut frame)?;
         if frame.encoded_len() > 0 {
             handle.send(ReplicationInput::FollowerFrame { node, stream, frame }).await?;
@@ -164,26 +127,15 @@ async fn receive_requests(
     }
 }
 
-async fn send_responses(
-    rx: &mut StreamRx<ReplicateResponse>,
-    responses: &Responder<ReplicateResponse>,
-) -> Result<(), StoreError> {
+/// Sends the worker's messages until it closes the stream. An empty message is a heartbeat.
+async fn send_frames<T: Message + Default + ContainsLogIds>(
+    frames: StreamRx<T>,
+    mut outbound: Outbound<T>,
+) -> Result<(), StreamError> {
     let mut aliases = AliasEncoder::default();
-    loop {
-        match timeout(HEARTBEAT_INTERVAL, rx.next()).await {
-            Ok(Some(mut frame)) => {
-                aliases.encode(&mut frame);
-                send_response(responses, &frame).await?;
-            }
-            Ok(None) => return Ok(()),
-            Err(_) => send_response(responses, &ReplicateResponse::default()).await?,
-        }
-    }
-}
-
-async fn send_response(
-    responses: &Responder<ReplicateResponse>,
-    frame: &ReplicateResponse,
-) -> Result<(), StoreError> {
-    Ok(timeout(failure_timeout(), responses.send(frame)).await??)
+    let frames = frames.map(|mut frame| {
+        aliases.encode(&mut frame);
+        frame
+    });
+    outbound.send_all(frames, T::default).await
 }

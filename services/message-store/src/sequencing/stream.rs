@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, TrafficClass};
-use trunkline_runtime::Backoff;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SUSPECT_AFTER};
+use tokio::time::Instant;
+use trunkline_cluster::stream::{Dialer, Inbound};
+use trunkline_ports::{Backoff, CallOptions, NodeContext, Peer, TrafficClass};
+use trunkline_types::limits::SUSPECT_AFTER;
 use trunkline_wire::internal::node_service::GET_STATUS;
 use trunkline_wire::internal::order_service::SESSION;
 use trunkline_wire::internal::{
@@ -25,7 +24,6 @@ use crate::error::TransferError;
 use crate::handle::WorkerHandle;
 use crate::layout::SessionPlan;
 use crate::sequencing::input::SequencingInput;
-use crate::stream_queue::StreamRx;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -37,15 +35,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maintains the session of one plan until the task is aborted.
 pub(crate) async fn run(ctx: NodeContext, handle: WorkerHandle, plan_index: usize, plan: SessionPlan) {
-    let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
+    let mut dialer = Dialer::new(&ctx, Backoff::new(BACKOFF_FIRST, BACKOFF_MAX));
     let mut probe = Backoff::new(PROBE_FIRST, PROBE_MAX);
     let mut index = 0;
     loop {
         let Some(voter) = plan.voters.get(index) else { return };
         let nearest = plan.voters.first().filter(|_| index > 0);
-        let (began, mut last_received) = (Instant::now(), None);
+        let mut last_received = None;
         let stalled = Notify::new();
-        let session = session_once(&ctx, &handle, plan_index, voter, &mut last_received, &stalled);
+        let session = session_once(&mut dialer, &handle, plan_index, voter, &mut last_received, &stalled);
         let better = tokio::select! {
             biased;
             ended = session => {
@@ -57,7 +55,7 @@ pub(crate) async fn run(ctx: NodeContext, handle: WorkerHandle, plan_index: usiz
             () = wait_for_nearest(&ctx, nearest, &mut probe) => Some(0),
             other = ready_voter(&ctx, &plan.voters, index, &stalled) => Some(other),
         };
-        let was_stable = last_received.is_some() && backoff.reset_if_stable(began.elapsed());
+        let was_stable = dialer.disconnected() && last_received.is_some();
         if was_stable && index == 0 {
             probe.reset();
         }
@@ -67,7 +65,7 @@ pub(crate) async fn run(ctx: NodeContext, handle: WorkerHandle, plan_index: usiz
         index =
             better.unwrap_or(if was_stable && was_responsive { 0 } else { (index + 1) % plan.voters.len() });
         if index == 0 {
-            backoff.wait(&ctx.process).await;
+            dialer.back_off().await;
         }
     }
 }
@@ -75,7 +73,7 @@ pub(crate) async fn run(ctx: NodeContext, handle: WorkerHandle, plan_index: usiz
 /// Runs one session until it ends. Sets `last_received` to the time of the voter's last message, and notifies
 /// `stalled` each time the voter reports that it is stalled.
 async fn session_once(
-    ctx: &NodeContext,
+    dialer: &mut Dialer,
     handle: &WorkerHandle,
     plan: usize,
     voter: &Arc<str>,
@@ -83,15 +81,14 @@ async fn session_once(
     stalled: &Notify,
 ) -> Result<(), TransferError> {
     let peer = Peer::new(voter.clone(), TrafficClass::Calls);
-    let opening = ctx.network.open(&peer, SESSION, CallOptions::default());
-    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await??;
-    let (tx, mut rx) = handle.stream_queue();
+    let (mut outbound, inbound) = dialer.open(&peer, SESSION).await?;
+    let (tx, rx) = handle.stream_queue();
     let stream = handle.next_stream_id();
     handle.send(SequencingInput::SessionOpened { plan, stream, tx }).await?;
     tokio::select! {
         biased;
-        ended = receive(handle, plan, stream, &mut receiver, last_received, stalled) => ended,
-        ended = send_all(&mut rx, &sender) => ended,
+        ended = receive(handle, plan, stream, inbound, last_received, stalled) => ended,
+        ended = outbound.send_all(rx, heartbeat) => Ok(ended?),
     }
 }
 
@@ -99,13 +96,12 @@ async fn receive(
     handle: &WorkerHandle,
     plan: usize,
     stream: u64,
-    receiver: &mut Receiver<SessionResponses>,
+    mut inbound: Inbound<SessionResponses>,
     last_received: &mut Option<Instant>,
     stalled: &Notify,
 ) -> Result<(), TransferError> {
     loop {
-        let message = timeout(failure_timeout(), receiver.next()).await??;
-        let Some(message) = message else { return Ok(()) };
+        let message = inbound.next().await?;
         *last_received = Some(Instant::now());
         for kind in message.responses.into_iter().filter_map(|response| response.kind) {
             if matches!(kind, session_response::Kind::Stalled(_)) {
@@ -113,20 +109,6 @@ async fn receive(
             }
             handle.send(SequencingInput::SessionFrame { plan, stream, response: kind }).await?;
         }
-    }
-}
-
-async fn send_all(
-    rx: &mut StreamRx<SessionRequests>,
-    sender: &Sender<SessionRequests>,
-) -> Result<(), TransferError> {
-    loop {
-        let message = match timeout(HEARTBEAT_INTERVAL, rx.next()).await {
-            Ok(Some(message)) => message,
-            Ok(None) => return Ok(()),
-            Err(_) => heartbeat(),
-        };
-        timeout(failure_timeout(), sender.send(&message)).await??;
     }
 }
 
