@@ -568,7 +568,7 @@ impl Replication {
         let trimmed_end =
             store.catalog.trimmed_until(state.accepted_end(), &orders.runs, &orders.discarded_runs);
         if let Some(skipped) = store.catalog.logs_mut().skip(log, trimmed_end.min(until)) {
-            tracing::debug!(log = %store.catalog.log(log).log_id, ?skipped, "records are gone: they are passed over");
+            tracing::debug!(log = %store.catalog.log(log).log_id, ?skipped, "skipping records that were trimmed before they were replicated");
             self.metrics.skipped.inc_by(skipped.end - skipped.start);
             store.batcher.add_skipped(log, skipped.start, skipped.end);
         }
@@ -722,10 +722,11 @@ impl Replication {
         if let Some(SourceChange { previous }) =
             self.follower.on_records(store, node, log, new.is_empty(), store.now())
         {
-            let is_local = |node| store.topology().is_local(node);
-            let (origin, boot) = (name.node, name.incarnation.counter);
-            let (was_near, is_near) = (previous.map(is_local), is_local(node));
-            tracing::debug!(log = %name, %origin, boot, holder = %node, ?was_near, is_near, "a log comes another way");
+            let topology = store.topology();
+            let (origin, incarnation) = (name.node, name.incarnation.counter);
+            let (was_local, is_local) =
+                (previous.map(|node| topology.is_local(node)), topology.is_local(node));
+            tracing::debug!(log = %name, %origin, incarnation, source = %node, ?was_local, is_local, "a log's source has changed");
         }
         Ok(())
     }

@@ -148,13 +148,15 @@ impl RareStates {
             "stepped down as leader" => {
                 (event.number("in_flight") > 0).then_some(RareState::LeaderChangedInFlight)
             }
-            "a log comes another way" => classify_source_change(event, cluster),
+            "a log's source has changed" => classify_source_change(event, cluster),
             "the index was copied" => Some(RareState::IndexCopied),
             "dispatches" => has_outstanding(event, oracle).then_some(RareState::DispatcherMoved),
             "reports go through another voter" => {
                 goes_through_a_third(event, cluster).then_some(RareState::ThirdDatacenter)
             }
-            "records are gone: they are passed over" => Some(RareState::TrimmedRecordsSkipped),
+            "skipping records that were trimmed before they were replicated" => {
+                Some(RareState::TrimmedRecordsSkipped)
+            }
             "a snapshot was installed" => Some(RareState::SnapshotInstalled),
             "an outage has ended: fresh messages overtake the backlog" => {
                 let datacenter = cluster.node(&event.node).datacenter.0.clone();
@@ -205,14 +207,15 @@ impl RareStates {
 /// Classifies a change of a log's source: to a sibling of its dead origin, or from a local store to the WAN.
 fn classify_source_change(event: &LogEvent, cluster: &Cluster) -> Option<RareState> {
     let origin = node_id(event.field("origin"), cluster)?;
-    let source = node_id(event.field("holder"), cluster)?;
-    let origin_lives =
-        cluster.incarnation_of(origin).is_some_and(|counter| u64::from(counter) == event.number("boot"));
+    let source = node_id(event.field("source"), cluster)?;
+    let origin_lives = cluster
+        .incarnation_of(origin)
+        .is_some_and(|counter| u64::from(counter) == event.number("incarnation"));
     let datacenter_of = |node: NodeId| cluster.map().node(node).map(|node| node.datacenter.clone());
     if source != origin && !origin_lives && datacenter_of(source) == datacenter_of(origin) {
         return Some(RareState::DeadOriginFinished);
     }
-    let switched = event.field("was_near") == "Some(true)" && event.field("is_near") == "false";
+    let switched = event.field("was_local") == "Some(true)" && event.field("is_local") == "false";
     switched.then_some(RareState::RelaySwitched)
 }
 
