@@ -4,7 +4,7 @@
 //! are lost before or after they are applied. The test covers every ack mode, with and without keys, and ends
 //! with a fault-free phase in which all messages must be acknowledged.
 
-#![allow(clippy::unwrap_used, reason = "a test says so by failing")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 #[path = "schedules/acts.rs"]
 mod acts;
@@ -55,7 +55,7 @@ impl Payload for Message {
 struct WaitingPop {
     client: usize,
     processed: usize,
-    fate: ResponseOutcome,
+    outcome: ResponseOutcome,
     /// The topic's last ID when the Pop started.
     last: u64,
 }

@@ -208,12 +208,12 @@ impl DispatchRouter {
         if let Some(to) = route.dispatcher.as_ref().filter(|dispatcher| !self.is_this_server(dispatcher)) {
             match self.forward(key, to, route.token, call).await {
                 ForwardOutcome::Done(response) => {
-                    self.context.metrics.record_forward("answered");
+                    self.context.metrics.record_forward("responded");
                     self.routes.put(key, &route);
                     return Ok(RouteOutcome::Done(response));
                 }
                 ForwardOutcome::NotDispatcher(Some(newer)) if newer.token > route.token => {
-                    self.context.metrics.record_forward("elsewhere");
+                    self.context.metrics.record_forward("redirected");
                     return Ok(RouteOutcome::Retry(Some(newer)));
                 }
                 ForwardOutcome::NotDispatcher(_) => self.context.metrics.record_forward("released"),
@@ -266,7 +266,7 @@ impl DispatchRouter {
         match self.context.positions.acquire(key, token_seen, until).await {
             Ok(AcquireResult::Acquired(subscription)) => {
                 self.context.metrics.record_acquire("acquired");
-                tracing::debug!(%topic, consumer = %key.consumer, token_seen, "dispatches");
+                tracing::debug!(%topic, consumer = %key.consumer, token_seen, "acquired the subscription");
                 let (handle, inbox) = WorkerHandle::new();
                 let worker =
                     Worker::new(self.context.clone(), key.clone(), topic.clone(), &subscription, inbox);
@@ -281,7 +281,7 @@ impl DispatchRouter {
                 Ok(None)
             }
             Ok(AcquireResult::Conflict(subscription)) => {
-                self.context.metrics.record_acquire("overtaken");
+                self.context.metrics.record_acquire("conflict");
                 Ok(Some(Route::from(subscription)))
             }
             Err(error) if error.code() == Code::NotFound => {

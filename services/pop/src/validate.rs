@@ -67,17 +67,14 @@ pub(crate) fn names_and_tokens(
 
 /// Validates a key shard selection.
 pub(crate) fn key_shard(field: &str, value: Option<v1::KeyShard>) -> Result<Option<KeyShard>, PopError> {
-    let Some(v1::KeyShard { index: member, count: members }) = value else { return Ok(None) };
-    if !(1..=KEY_SHARDS_MAX).contains(&members) {
+    let Some(v1::KeyShard { index, count }) = value else { return Ok(None) };
+    if !(1..=KEY_SHARDS_MAX).contains(&count) {
         return Err(invalid(format!("{field}.count"), format!("must be 1 to {KEY_SHARDS_MAX}")));
     }
-    if member >= members {
-        return Err(invalid(
-            format!("{field}.index"),
-            format!("is {member}, must be below count, {members}"),
-        ));
+    if index >= count {
+        return Err(invalid(format!("{field}.index"), format!("is {index}, must be below count, {count}")));
     }
-    Ok(Some(KeyShard { member, members }))
+    Ok(Some(KeyShard { index, count }))
 }
 
 /// Validates a nack's delay and returns it in milliseconds.

@@ -106,7 +106,7 @@ impl PositionService for PositionServer {
             ApplyResult::NotFound => return Err(self.reject("acquire", PositionError::NotFound)),
             other => return Err(PositionError::Unexpected(Box::new(other))),
         };
-        self.groups.metrics.record_proposal("acquire", if acquired { "acquired" } else { "overtaken" });
+        self.groups.metrics.record_proposal("acquire", if acquired { "acquired" } else { "conflict" });
         Ok(AcquireResponse { acquired, subscription: Some(convert::encode_full(&subscription)) })
     }
 
@@ -160,7 +160,7 @@ impl PositionService for PositionServer {
             ApplyResult::NotFound => return Err(self.reject("seek", PositionError::NotFound)),
             other => return Err(PositionError::Unexpected(Box::new(other))),
         };
-        self.groups.metrics.record_proposal("seek", if applied { "sought" } else { "overtaken" });
+        self.groups.metrics.record_proposal("seek", if applied { "applied" } else { "conflict" });
         Ok(SeekSubscriptionResponse {
             applied,
             index,
@@ -191,7 +191,7 @@ impl PositionService for PositionServer {
             ApplyResult::NotFound => return Err(self.reject("update", PositionError::NotFound)),
             other => return Err(PositionError::Unexpected(Box::new(other))),
         };
-        self.groups.metrics.record_proposal("update", if updated { "updated" } else { "overtaken" });
+        self.groups.metrics.record_proposal("update", if updated { "updated" } else { "conflict" });
         Ok(UpdateSubscriptionResponse {
             updated,
             index,

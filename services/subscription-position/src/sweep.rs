@@ -65,7 +65,7 @@ async fn is_deleted(ctx: &NodeContext, topic: TopicId) -> bool {
 async fn remove_subscriptions(groups: &PositionGroups, member: &GroupMember, topic: TopicId) {
     let until = Instant::now() + PROPOSAL_TIMEOUT;
     // If the proposal fails, a later round checks the topic again.
-    if groups.propose(member, "end", &Entry::TopicDeleted(topic), until).await.is_ok() {
+    if groups.propose(member, "topic_deleted", &Entry::TopicDeleted(topic), until).await.is_ok() {
         tracing::debug!(%topic, "removed the subscriptions of a deleted topic");
     }
 }

@@ -150,7 +150,9 @@ impl RareStates {
             }
             "a log's source has changed" => classify_source_change(event, cluster),
             "the index was copied" => Some(RareState::IndexCopied),
-            "dispatches" => has_outstanding(event, oracle).then_some(RareState::DispatcherMoved),
+            "acquired the subscription" => {
+                has_outstanding(event, oracle).then_some(RareState::DispatcherMoved)
+            }
             "reports go through another voter" => {
                 goes_through_a_third(event, cluster).then_some(RareState::ThirdDatacenter)
             }

@@ -22,23 +22,23 @@ pub enum Client {
 /// extra waiting.
 pub type Key = u64;
 
-/// A static partition of a subscription's keys: those whose hash modulo `members` equals `member`.
+/// A static partition of a subscription's keys: those whose hash modulo `count` equals `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyShard {
-    /// The index of this shard. Less than `members`.
-    pub member: u32,
+    /// The index of this shard. Less than `count`.
+    pub index: u32,
     /// The number of shards.
-    pub members: u32,
+    pub count: u32,
 }
 
 impl KeyShard {
     /// Returns whether `key` belongs to this shard. A message without a key belongs to every shard.
     pub(super) fn contains(self, key: Option<Key>) -> bool {
-        key.is_none_or(|key| Self::member_of(key, self.members) == self.member)
+        key.is_none_or(|key| Self::index_of(key, self.count) == self.index)
     }
 
     /// Returns the index of the shard that contains `key`.
-    pub(super) fn member_of(key: Key, members: u32) -> u32 {
-        u32::try_from(key % u64::from(members.max(1))).expect("the remainder is below `members`")
+    pub(super) fn index_of(key: Key, count: u32) -> u32 {
+        u32::try_from(key % u64::from(count.max(1))).expect("the remainder is below `count`")
     }
 }

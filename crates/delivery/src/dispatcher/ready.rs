@@ -42,20 +42,20 @@ impl FreeKeys {
     fn first(&mut self, shard: Option<KeyShard>) -> Option<MessageId> {
         let lowest = *self.keys.first_key_value()?.0;
         let Some(shard) = shard else { return Some(lowest) };
-        let index = self.indexes.entry(shard.members).or_default().entry(shard.member).or_insert_with(|| {
+        let ids = self.indexes.entry(shard.count).or_default().entry(shard.index).or_insert_with(|| {
             let own = self.keys.iter().filter(|&(_, &key)| shard.contains(Some(key)));
             let index: BTreeSet<MessageId> = own.map(|(&id, _)| id).collect();
             self.indexed += INDEX_OVERHEAD + index.len() as u64;
             index
         });
-        let first = index.first().copied();
+        let first = ids.first().copied();
         self.trim();
         first
     }
 
     fn indexes_of(&mut self, key: Key) -> impl Iterator<Item = &mut BTreeSet<MessageId>> {
         let counts = self.indexes.iter_mut();
-        counts.filter_map(move |(&members, indexes)| indexes.get_mut(&KeyShard::member_of(key, members)))
+        counts.filter_map(move |(&count, indexes)| indexes.get_mut(&KeyShard::index_of(key, count)))
     }
 
     /// Drops indexes if they exceed the limit. Keeps the empty ones if possible, because waiting pops use those at every step.
@@ -147,9 +147,9 @@ mod tests {
         #[test]
         fn index_agrees_with_a_scan(steps in prop::collection::vec(((0u64..20).prop_map(MessageId), any::<Key>(), 1u32..8), 1..100)) {
             let mut free = FreeKeys::default();
-            for (id, key, members) in steps {
+            for (id, key, count) in steps {
                 if free.keys.contains_key(&id) { free.remove(id) } else { free.insert(id, key) }
-                for shard in (0..members).map(|member| KeyShard { member, members }) {
+                for shard in (0..count).map(|index| KeyShard { index, count }) {
                     let expected = free.keys.iter().find(|(_, key)| shard.contains(Some(**key))).map(|(&id, _)| id);
                     prop_assert_eq!(free.first(Some(shard)), expected);
                 }
@@ -168,23 +168,22 @@ mod tests {
 
     #[test]
     fn indexes_of_waiting_shards_survive_limit() {
-        // All keys belong to member 0, whatever the count.
+        // All keys belong to shard 0, whatever the count.
         let mut free = FreeKeys::default();
         (1..=DELIVERY_WINDOW_MAX).for_each(|id| free.insert(MessageId(id), 0));
-        for members in 2..20 {
-            assert_eq!(free.first(Some(KeyShard { member: 1, members })), None);
-            assert_eq!(free.first(Some(KeyShard { member: 0, members })), Some(MessageId(1)));
+        for count in 2..20 {
+            assert_eq!(free.first(Some(KeyShard { index: 1, count })), None);
+            assert_eq!(free.first(Some(KeyShard { index: 0, count })), Some(MessageId(1)));
             assert!(size(&free) <= INDEXED_MAX && free.indexed == size(&free));
         }
-        assert!((2..20).all(|members| free.indexes[&members].contains_key(&1)));
+        assert!((2..20).all(|count| free.indexes[&count].contains_key(&1)));
     }
 
     #[test]
     fn empty_indexes_are_bounded() {
         let mut free = FreeKeys::default();
         free.insert(MessageId(1), 0);
-        for shard in
-            (1_017..=1_024).flat_map(|members| (1..members).map(move |member| KeyShard { member, members }))
+        for shard in (1_017..=1_024).flat_map(|count| (1..count).map(move |index| KeyShard { index, count }))
         {
             assert_eq!(free.first(Some(shard)), None);
         }

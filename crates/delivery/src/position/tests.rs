@@ -112,7 +112,7 @@ fn one_concurrent_acquire_wins() {
     let ApplyResult::Acquired(won) = positions.apply(10, acquire(0, 1)) else { panic!("not acquired") };
     assert_eq!((won.fencing_token, won.dispatcher), (FencingToken(1), Some(node(1))));
     let ApplyResult::AcquireConflict(lost) = positions.apply(11, acquire(0, 2)) else {
-        panic!("not overtaken")
+        panic!("expected a conflict")
     };
     assert_eq!((lost.fencing_token, lost.dispatcher), (FencingToken(1), Some(node(1))));
     assert!(matches!(positions.apply(12, acquire(1, 2)), ApplyResult::Acquired(_)));
@@ -161,7 +161,7 @@ fn acknowledged_ranges_are_bounded() {
     let scattered = |count: u64| (0..count).map(|n| 10 + 2 * n..11 + 2 * n).collect::<Vec<_>>();
     let max = ACKNOWLEDGED_RANGES_MAX as u64;
     assert_eq!(positions.apply(11, commit(9, 0, 1, &scattered(max + 1))), ApplyResult::TooManyRanges);
-    assert!(found(&positions).acknowledged.is_empty(), "nothing of it was applied");
+    assert!(found(&positions).acknowledged.is_empty(), "the commit had no effect");
     assert_eq!(positions.apply(12, commit(9, 0, 1, &scattered(max))), ApplyResult::Committed);
 }
 
@@ -195,7 +195,10 @@ fn releasing_reservations_needs_current_token() {
     assert_eq!((stored, found(&positions).position().0), (vec![5..7, 9..11], 6));
     positions.apply(13, acquire(1, 2));
     positions.apply(14, commit(9, 0, 2, &[7..9]));
-    assert!(matches!(positions.apply(15, Entry::Commit(last)), ApplyResult::Fenced(_)), "it comes too late");
+    assert!(
+        matches!(positions.apply(15, Entry::Commit(last)), ApplyResult::Fenced(_)),
+        "the dispatcher was replaced"
+    );
     assert_eq!(found(&positions).position().0, 10);
 }
 

@@ -22,7 +22,7 @@ impl World {
         if self.servers[server].dispatcher.is_none() {
             return;
         }
-        let waiting = WaitingPop { client: client_number, processed, fate: outcome, last: self.last };
+        let waiting = WaitingPop { client: client_number, processed, outcome, last: self.last };
         self.forget_holds(client_number, server);
         self.drop_unacknowledged(client_number, server);
         self.servers[server].waiting.insert(number, waiting);
@@ -94,7 +94,7 @@ impl World {
                         && !self.processed.contains(lower)
                         && !state.holds.contains_key(lower)
                 });
-                assert_eq!(before, None, "{id} before this one of its key");
+                assert_eq!(before, None, "{id} overtook a lower ID of its key");
             }
             let last = state.last.get(&id).filter(|(holder, _)| *holder == client);
             let since = last.map_or(token.attempt, |(_, since)| *since);
@@ -109,10 +109,10 @@ impl World {
             let id = delivery.token.id.0;
             let is_first = self.delivered.insert(id);
             if self.mode == AckMode::Immediate {
-                assert!(is_first, "{id} came twice, at most once is promised");
+                assert!(is_first, "{id} was delivered twice in IMMEDIATE");
             } else if is_first && key_of(id).is_none() {
                 let later = self.delivered.range(id + 1..).find(|later| key_of(**later).is_none());
-                assert_eq!(later, None, "{id} came for the first time after this one");
+                assert_eq!(later, None, "{id} was first delivered after a higher ID");
             }
         }
         let fresh = deliveries.iter().filter(|delivery| delivery.token.attempt == 1);
@@ -131,7 +131,10 @@ impl World {
             if key_of(id).is_some() && self.mode != AckMode::Immediate {
                 let mut lower = (1..id).filter(|lower| key_of(*lower) == key_of(id));
                 let missed = lower.find(|lower| !self.received.contains(lower));
-                assert_eq!(missed, None, "no client has got this one of its key, and {client} gets {id}");
+                assert_eq!(
+                    missed, None,
+                    "{client} received {id} before any client received a lower ID of its key"
+                );
             }
         }
         self.to_acknowledge[client] =

@@ -56,11 +56,11 @@ impl World {
         match effect {
             Effect::Deliver { pop, deliveries, expired } => {
                 assert!(expired.is_empty());
-                let WaitingPop { client, processed, fate: outcome, last } =
+                let WaitingPop { client, processed, outcome, last } =
                     state.waiting.remove(&pop).expect("it waits");
                 if deliveries.is_empty() && self.mode != AckMode::Immediate {
                     let missed = (1..=last).find(|id| key_of(*id).is_none() && !self.delivered.contains(id));
-                    assert_eq!(missed, None, "an empty answer, though this was there before its Pop began");
+                    assert_eq!(missed, None, "empty response although a message existed before the Pop");
                 }
                 if outcome == ResponseOutcome::Unsent {
                     if self.mode != AckMode::Immediate {

@@ -277,15 +277,15 @@ async fn sharded_stream_gets_only_its_keys() {
     let keys: Vec<String> = (0..40).map(|key| key.to_string()).collect();
     cluster.topics.push_keys("t", &keys.iter().map(String::as_str).collect::<Vec<_>>());
     let mut got = Vec::new();
-    for member in 0..2 {
-        let key_shard = Some(v1::KeyShard { index: member, count: 2 });
+    for index in 0..2 {
+        let key_shard = Some(v1::KeyShard { index, count: 2 });
         let mut consumer = cluster.consume("nyc", v1::ConsumeStart { key_shard, ..start() }, 100).await;
         let deliveries = consumer.deliveries().await;
         let hash = |delivery: &v1::Delivery| {
             let received = delivery.message.as_ref().unwrap().message.as_ref().unwrap();
             trunkline_types::hash64(received.key.as_bytes()) % 2
         };
-        assert!(deliveries.iter().all(|delivery| hash(delivery) == u64::from(member)));
+        assert!(deliveries.iter().all(|delivery| hash(delivery) == u64::from(index)));
         consumer.ack(tokens(&deliveries)).await;
         consumer.response().await;
         got.extend(ids(&deliveries));

@@ -13,7 +13,7 @@ fn keyed(keys: &[Key], mode: AckMode) -> Harness {
 fn pop_shard(
     harness: &mut Harness,
     client: &str,
-    member: u32,
+    index: u32,
     messages_max: u64,
 ) -> Vec<DeliveredMessage<Message>> {
     harness.pops += 1;
@@ -22,7 +22,7 @@ fn pop_shard(
         number,
         client: named(client),
         acked_tokens: Vec::new(),
-        shard: Some(KeyShard { member, members: 2 }),
+        shard: Some(KeyShard { index, count: 2 }),
         round: 0,
         messages_max,
         bytes_max: 1 << 20,

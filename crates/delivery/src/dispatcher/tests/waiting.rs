@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn empty_topic_yields_empty_response() {
     let mut harness = Harness::new(1, &[], 0);
-    assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [], "the first read says that there is nothing");
+    assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [], "the first read finds no message");
     let waiting = harness.start_pop(named("a"), &[], 1, 5_000);
     harness.advance(4_999);
     assert_eq!(harness.outcome(waiting), None);
@@ -43,7 +43,7 @@ fn empty_response_needs_newer_read() {
     assert_eq!(
         ids(&harness.pop(named("a"), &[], 1)),
         [(2, 1)],
-        "a store has it, although the read that waits there has not answered yet"
+        "a store has the message, although the long poll has not returned yet"
     );
 }
 

@@ -47,14 +47,14 @@ fn seek_fences_previous_generation() {
     assert_eq!((subscription.dispatcher, subscription.fencing_token), (None, FencingToken(2)));
     for (case, entry) in [
         ("the generation before", commit(9, 0, 1, &[3..9])),
-        ("its dispatcher in this one", commit(9, 1, 1, &[3..9])),
+        ("the old token with the new generation", commit(9, 1, 1, &[3..9])),
         ("the old generation with the new token", commit(9, 0, 2, &[3..9])),
     ] {
         assert!(matches!(positions.apply(13, entry), ApplyResult::Fenced(_)), "{case}");
     }
     assert!(
         matches!(positions.apply(14, acquire(1, 1)), ApplyResult::AcquireConflict(_)),
-        "it has to look again"
+        "the seek has changed the token"
     );
     assert!(matches!(positions.apply(15, acquire(2, 2)), ApplyResult::Acquired(_)));
     assert_eq!(positions.apply(16, commit(9, 1, 3, &[3..5])), ApplyResult::Committed);
@@ -72,20 +72,24 @@ fn repeated_and_delayed_seeks_are_ignored() {
         let ApplyResult::SeekApplied { subscription, previous_dispatcher: None } = again else {
             panic!("{again:?}")
         };
-        assert_eq!((subscription.generation, subscription.position().0), (Generation(1), 4), "as it went on");
+        assert_eq!(
+            (subscription.generation, subscription.position().0),
+            (Generation(1), 4),
+            "the repeated seek changes nothing"
+        );
     }
     let ApplyResult::Conflict(current) = positions.apply(16, seek(9, 0, 78, 1)) else {
-        panic!("it came late")
+        panic!("a delayed seek was applied")
     };
     assert_eq!((current.generation, current.last_seek), (Generation(1), 77));
     assert!(matches!(positions.apply(17, seek(9, 1, 78, 1)), ApplyResult::SeekApplied { .. }));
     let late = positions.apply(18, seek(9, 0, 77, 3));
-    assert!(matches!(late, ApplyResult::Conflict(_)), "the first again, after the second: {late:?}");
+    assert!(matches!(late, ApplyResult::Conflict(_)), "a retry of the first seek after the second: {late:?}");
     assert_eq!((found(&positions).generation, found(&positions).position().0), (Generation(2), 0));
     let other = positions.apply(19, seek(8, 2, 79, 9));
-    assert!(matches!(other, ApplyResult::Conflict(_)), "of an instance that is gone: {other:?}");
+    assert!(matches!(other, ApplyResult::Conflict(_)), "a seek of a deleted instance: {other:?}");
     let zero = positions.apply(20, seek(9, 1, 0, 9));
-    assert!(matches!(zero, ApplyResult::Conflict(_)), "without a number nothing is the same: {zero:?}");
+    assert!(matches!(zero, ApplyResult::Conflict(_)), "seek ID 0 is not deduplicated: {zero:?}");
 }
 
 #[test]
@@ -106,7 +110,7 @@ fn update_compares_options_and_keeps_dispatcher() {
     else {
         panic!("not updated")
     };
-    assert_eq!((&updated.options, updated.revision), (&second, 1), "where it began stays");
+    assert_eq!((&updated.options, updated.revision), (&second, 1), "the start cannot be updated");
     assert_eq!(
         (updated.generation, updated.fencing_token, updated.position().0),
         (Generation(0), FencingToken(1), 6)
@@ -117,7 +121,7 @@ fn update_compares_options_and_keeps_dispatcher() {
     assert_eq!(again.revision, 1);
     let third = with_deadline(2_000);
     let ApplyResult::Conflict(current) = positions.apply(14, update(9, first, third.clone())) else {
-        panic!("it has not seen the second")
+        panic!("an update of outdated options was applied")
     };
     assert_eq!(current.options, second);
     assert!(matches!(positions.apply(15, update(8, second.clone(), third)), ApplyResult::Conflict(_)));
@@ -136,7 +140,11 @@ fn recreated_subscription_is_new_instance() {
         assert_eq!(positions.apply(15, entry), ApplyResult::NotFound);
     }
     positions.apply(16, create("c", Start::Earliest, 1));
-    assert_eq!(positions.apply(17, delete(9)), ApplyResult::NotFound, "one that came late ends nothing new");
+    assert_eq!(
+        positions.apply(17, delete(9)),
+        ApplyResult::NotFound,
+        "a delayed deletion spares the new instance"
+    );
     positions.apply(18, acquire(0, 2));
     assert!(matches!(positions.apply(19, commit(9, 0, 1, &[1..8])), ApplyResult::Fenced(_)));
     assert_eq!((found(&positions).instance, found(&positions).position().0), (16, 0));
