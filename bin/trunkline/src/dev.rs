@@ -39,9 +39,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Size of the recent-records cache of each of the six stores.
-const RECENT_RECORDS_BYTES: usize = 128 << 20;
+const RECENT_RECORDS_BYTES: ByteSize = ByteSize::mib(128);
 /// Size of that cache with `--small-caches`.
-const SMALL_RECENT_RECORDS_BYTES: usize = 8 << 20;
+const SMALL_RECENT_RECORDS_BYTES: ByteSize = ByteSize::mib(8);
 const SMALL_BLOCK_CACHE: ByteSize = ByteSize::mib(8);
 
 const EXAMPLES: &str = "Examples:
@@ -70,12 +70,12 @@ pub struct Dev {
     /// Use small caches and direct I/O, to simulate data that is far larger than memory. For benchmarks.
     #[arg(long, hide = true)]
     small_caches: bool,
-    /// Minimum size of each store's recent-records cache, in bytes. For benchmarks with delayed readers.
-    #[arg(long, hide = true, default_value_t = 0)]
-    record_cache_bytes: usize,
-    /// Sets `storage.flush-rate-limit`, in bytes. For benchmarks with a known load.
+    /// Minimum size of each store's recent-records cache. For benchmarks with delayed readers.
+    #[arg(long, hide = true, default_value = "0")]
+    record_cache_bytes: ByteSize,
+    /// Sets `storage.flush-rate-limit`. For benchmarks with a known load.
     #[arg(long, hide = true)]
-    flush_rate_limit: Option<u64>,
+    flush_rate_limit: Option<ByteSize>,
     /// Export traces to this OTLP/gRPC endpoint, such as http://127.0.0.1:4317
     #[arg(long, env = "TRUNKLINE_OTLP_ENDPOINT")]
     otlp_endpoint: Option<String>,
@@ -108,7 +108,7 @@ impl Dev {
         let _panics = trunkline_telemetry::abort_on_panic();
         let mut signals = Signals::listen();
         let mut options = options(self.small_caches, self.record_cache_bytes);
-        options.storage.flush_rate_limit = self.flush_rate_limit.map(ByteSize);
+        options.storage.flush_rate_limit = self.flush_rate_limit;
         options.storage.validate().map_err(StartupError::new)?;
         let databases = layout.plans().iter().filter(|plan| plan.role.is_stateful()).count();
         crate::serve::limit_open_files(&mut options.storage, databases);
@@ -129,7 +129,7 @@ impl Dev {
 }
 
 /// Returns options that suit many nodes on one machine.
-fn options(small_caches: bool, record_cache_bytes: usize) -> Options {
+fn options(small_caches: bool, record_cache_bytes: ByteSize) -> Options {
     let mut options = Options { storage: trunkline_storage::Options::small(), ..Options::default() };
     options.message_store.record_cache_bytes = record_cache_bytes.max(RECENT_RECORDS_BYTES);
     options.message_store.reclaim_interval = RECLAIM_INTERVAL;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use trunkline_transport::ClientOptions;
-use trunkline_types::ByteSize;
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, LISTENER_KEEPALIVE_TIMEOUT};
+use trunkline_types::{ByteSize, ByteSizeExt as _};
 
 /// The options of each service and of the components that a process shares.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -114,7 +114,7 @@ impl Clients {
         let budgets =
             [("request-bytes-max", self.request_bytes_max), ("response-bytes-max", self.response_bytes_max)];
         for (field, value) in budgets {
-            if value.bytes() < ByteSize::mib(32).bytes() {
+            if value < ByteSize::mib(32) {
                 return Err(format!("{field}: must be at least 32MiB"));
             }
         }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{ConsensusError, Leadership, NodeContext, StateMachine, Storage};
-use trunkline_types::{ClusterMap, GroupId, NodeId};
+use trunkline_types::{ByteSizeExt as _, ClusterMap, GroupId, NodeId};
 use trunkline_wire::internal::{AppliedHash, RaftLogId};
 
 use crate::balance::LeaderPlacement;
@@ -97,7 +97,7 @@ impl Member {
     ) -> Result<Arc<Self>, ConsensusError> {
         let NodeResources { ctx, storage, writer, peers, options, stopped, groups_diverged } = resources;
         let (node_id, timing) = (ctx.identity.node, Timing::new(ctx.map().round_trip_worst(), &options));
-        let log = RaftLog::open(id, storage.clone(), writer, options.log_cache_bytes).await?;
+        let log = RaftLog::open(id, storage.clone(), writer, options.log_cache_bytes.as_usize()).await?;
         let snapshots = SnapshotStore::open(id, storage).await?;
         let (counters, hashes) = (Arc::new(Counters::default()), AppliedHashes::default());
         let ((applied_sender, applied), snapshot_due) = (watch::channel(0), Arc::new(Notify::new()));
@@ -107,7 +107,7 @@ impl Member {
             hashes: hashes.clone(),
             applied: applied_sender,
             snapshot_due: snapshot_due.clone(),
-            snapshot_bytes: options.snapshot_bytes,
+            snapshot_bytes: options.snapshot_bytes.as_u64(),
         };
         let validate = machine.validator();
         let machine = MachineAdapter::new(machine, snapshots.clone(), context);
@@ -159,7 +159,7 @@ impl Member {
             leader_contact,
             freshness: Mutex::default(),
             applied,
-            admission: Semaphore::new(options.proposals_bytes_max / PERMIT_BYTES),
+            admission: Semaphore::new(options.proposals_bytes_max.as_usize() / PERMIT_BYTES),
             validate,
             diverged: AtomicBool::new(false),
             groups_diverged,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use trunkline_types::ByteSize;
 
 /// The default and the minimum of [`Options::election_timeout`].
 pub(crate) const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(380);
@@ -15,17 +16,17 @@ pub struct Options {
     /// Number of entries after which a snapshot is taken. Default: 100,000.
     pub snapshot_entries: u64,
     /// Bytes of applied entries after which a snapshot is taken. Default: 32 MiB.
-    pub snapshot_bytes: u64,
+    pub snapshot_bytes: ByteSize,
     /// Number of entries that stay in the log although a snapshot covers them, so that a slightly lagging
     /// voter needs no snapshot. Default: 5,000.
     pub trailing_entries: u64,
     /// Bytes of each group's newest entries that are cached in memory. Default: 4 MiB.
-    pub log_cache_bytes: usize,
+    pub log_cache_bytes: ByteSize,
     /// Maximum number of entries per append request. Default: 512.
     pub entries_per_append_max: u64,
     /// Maximum bytes of uncommitted proposals per group. Further proposals are rejected. Default: 16 MiB,
     /// minimum: 1 MiB.
-    pub proposals_bytes_max: usize,
+    pub proposals_bytes_max: ByteSize,
     /// Interval at which leadership is moved back to each group's preferred voter. Zero disables balancing.
     /// Default: 3 s.
     #[serde(with = "humantime_serde")]
@@ -42,11 +43,11 @@ impl Default for Options {
             // Snapshots are rare, because entries wait while the whole state is encoded (10 MB for tens of
             // thousands of subscriptions). In return, a restart may replay this many entries.
             snapshot_entries: 100_000,
-            snapshot_bytes: 32 << 20,
+            snapshot_bytes: ByteSize::mib(32),
             trailing_entries: 5_000,
-            log_cache_bytes: 4 << 20,
+            log_cache_bytes: ByteSize::mib(4),
             entries_per_append_max: 512,
-            proposals_bytes_max: 16 << 20,
+            proposals_bytes_max: ByteSize::mib(16),
             balance_interval: Duration::from_secs(3),
             election_timeout: ELECTION_TIMEOUT_MIN,
         }
@@ -61,7 +62,7 @@ impl Options {
     pub fn validate(&self) -> Result<(), String> {
         let positive = [
             ("snapshot-entries", self.snapshot_entries),
-            ("snapshot-bytes", self.snapshot_bytes),
+            ("snapshot-bytes", self.snapshot_bytes.as_u64()),
             ("entries-per-append-max", self.entries_per_append_max),
         ];
         for (name, value) in positive {
@@ -69,8 +70,8 @@ impl Options {
                 return Err(format!("{name}: must be at least 1"));
             }
         }
-        if self.proposals_bytes_max < 1 << 20 {
-            return Err(format!("proposals-bytes-max: {} is below 1048576", self.proposals_bytes_max));
+        if self.proposals_bytes_max < ByteSize::mib(1) {
+            return Err(format!("proposals-bytes-max: {} is below 1 MiB", self.proposals_bytes_max));
         }
         if !(ELECTION_TIMEOUT_MIN..=ELECTION_TIMEOUT_MAX).contains(&self.election_timeout) {
             return Err(format!(

@@ -19,7 +19,7 @@ use trunkline_consensus::Options;
 use trunkline_ports::ProposeError;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{FaultyStorage, MapBuilder, MemoryStorage};
-use trunkline_types::Role;
+use trunkline_types::{ByteSize, Role};
 
 use nodes::{Cluster, GROUP, Voter, converge, leader, within};
 
@@ -240,8 +240,12 @@ async fn lagging_voter_receives_snapshot() {
 
 #[tokio::test(start_paused = true)]
 async fn entries_survive_crash_of_all_voters() {
-    let options =
-        Options { snapshot_entries: 30, trailing_entries: 5, log_cache_bytes: 100, ..no_balancing() };
+    let options = Options {
+        snapshot_entries: 30,
+        trailing_entries: 5,
+        log_cache_bytes: ByteSize(100),
+        ..no_balancing()
+    };
     let mut cluster = Cluster::new(three_datacenters(), options);
     let voters = cluster.start_all().await;
     let mut last = 0;
@@ -405,7 +409,7 @@ async fn stopped_node_rejects_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn excess_proposals_are_rejected() {
-    let options = Options { proposals_bytes_max: 1 << 20, ..no_balancing() };
+    let options = Options { proposals_bytes_max: ByteSize::mib(1), ..no_balancing() };
     let mut cluster = Cluster::new(three_datacenters(), options);
     let voters = cluster.start_all().await;
     let leader_index = leader(&voters).await;

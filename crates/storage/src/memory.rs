@@ -4,6 +4,7 @@
 use std::fmt;
 
 use rocksdb::{Cache, WriteBufferManager};
+use trunkline_types::ByteSizeExt as _;
 
 use crate::options::Options;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use trunkline_types::ByteSize;
 use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
+use trunkline_types::{ByteSize, ByteSizeExt as _};
 
 const WRITE_BUFFER_MIN: ByteSize = ByteSize::mib(1);
 /// With a lower rate, even a few concurrent replays would each wait for seconds.
@@ -130,7 +130,7 @@ impl Options {
         if self.replay_rate_limit < REPLAY_RATE_LIMIT_MIN {
             return Err(format!("storage.replay-rate-limit must be at least {REPLAY_RATE_LIMIT_MIN}"));
         }
-        let slowest = ByteSize(self.write_buffer.bytes() / FLUSH_SECONDS_MAX);
+        let slowest = ByteSize(self.write_buffer.as_u64() / FLUSH_SECONDS_MAX);
         if self.flush_rate_limit.is_some_and(|bytes| bytes < slowest) {
             return Err(format!(
                 "storage.flush-rate-limit must be at least {slowest}: a write buffer in {FLUSH_SECONDS_MAX} s"
@@ -171,6 +171,10 @@ mod tests {
             serde_json::from_str(r#"{"block-cache": "1GiB", "compression": "none"}"#).unwrap();
         assert_eq!(options.block_cache, ByteSize(1 << 30));
         assert_eq!(options.compression, Compression::None);
+        for (size, bytes) in [("\"1.5GiB\"", 3 << 29), ("\"64mib\"", 64 << 20), ("5000", 5_000)] {
+            let options: Options = serde_json::from_str(&format!(r#"{{"block-cache": {size}}}"#)).unwrap();
+            assert_eq!(options.block_cache, ByteSize(bytes));
+        }
         assert!(serde_json::from_str::<Options>(r#"{"block-cash": 1}"#).is_err());
     }
 

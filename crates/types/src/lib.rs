@@ -1,7 +1,6 @@
 //! The basic types that all other crates share. This is the lowest layer: it has only plain values and does
 //! no I/O.
 //!
-//! - [`byte_size`]: human-readable byte sizes for configuration.
 //! - [`ids`]: identifiers of nodes, topics, logs, messages, producers and Raft groups.
 //! - [`names`]: validated topic and consumer names.
 //! - [`interval_set`]: exact sets of integers, stored as ranges.
@@ -10,7 +9,6 @@
 //! - [`invariants`]: the guarantees that must hold under any failure.
 //! - [`limits`]: all size limits, count limits and timeouts.
 
-pub mod byte_size;
 pub mod ids;
 pub mod interval_set;
 pub mod invariants;
@@ -19,7 +17,7 @@ pub mod map;
 pub mod names;
 pub mod receipt;
 
-pub use byte_size::ByteSize;
+pub use bytesize::ByteSize;
 pub use ids::{
     Bucket, ClientId, ClusterId, FencingToken, Generation, GroupId, GroupKind, Incarnation, Lane, LogId,
     MessageId, NodeId, Ordinal, ProducerId, ProducerSeq, Sequence, TopicId,
@@ -30,6 +28,18 @@ pub use map::{
 };
 pub use names::{ConsumerName, InvalidName, TopicName};
 pub use receipt::Receipt;
+
+/// Converts a configured [`ByteSize`] to the type of in-memory lengths.
+pub trait ByteSizeExt {
+    /// Returns the size in bytes, saturating at `usize::MAX`.
+    fn as_usize(&self) -> usize;
+}
+
+impl ByteSizeExt for ByteSize {
+    fn as_usize(&self) -> usize {
+        usize::try_from(self.as_u64()).unwrap_or(usize::MAX)
+    }
+}
 
 /// Returns the XXH3-64 hash of `bytes`. Placement and checksums depend on it, so the algorithm must never
 /// change.

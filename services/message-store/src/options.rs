@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use trunkline_types::ByteSize;
 use trunkline_types::limits::RECENT_RECORDS_BYTES_DEFAULT;
 
 /// The `message-store` section of a node's configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
 pub struct Options {
-    /// The size in bytes of the cache of recent records, shared by all logs. Readers and followers are served
+    /// The size of the cache of recent records, shared by all logs. Readers and followers are served
     /// from it without disk access. Default: 2,304 MiB.
-    pub record_cache_bytes: usize,
+    pub record_cache_bytes: ByteSize,
     /// The maximum number of catch-up bytes in flight to one follower, so that catch-up does not delay new
     /// records. Default: 4 MiB. Minimum: 64 KiB.
-    pub catch_up_bytes: usize,
+    pub catch_up_bytes: ByteSize,
     /// The maximum number of concurrent disk reads of records that have left the cache. Default: 32. Minimum:
     /// 1.
     pub disk_reads_max: usize,
@@ -27,8 +28,8 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            record_cache_bytes: RECENT_RECORDS_BYTES_DEFAULT,
-            catch_up_bytes: 4 << 20,
+            record_cache_bytes: ByteSize(RECENT_RECORDS_BYTES_DEFAULT as u64),
+            catch_up_bytes: ByteSize::mib(4),
             disk_reads_max: 32,
             reclaim_interval: Duration::from_secs(600),
         }
@@ -41,8 +42,8 @@ impl Options {
     /// # Errors
     /// Returns a message that names the invalid configuration key and its limit.
     pub fn validate(&self) -> Result<(), String> {
-        if self.catch_up_bytes < 1 << 16 {
-            return Err("catch-up-bytes must be at least 65536".to_owned());
+        if self.catch_up_bytes < ByteSize::kib(64) {
+            return Err("catch-up-bytes must be at least 64 KiB".to_owned());
         }
         if self.disk_reads_max == 0 {
             return Err("disk-reads-max must be at least 1".to_owned());

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use trunkline_ordering::store::{CatalogEffect, RowWrite, StagedChange};
 use trunkline_ports::{NodeContext, Storage};
 use trunkline_runtime::Shutdown;
+use trunkline_types::ByteSizeExt as _;
 use trunkline_types::limits::PROGRESS_INTERVAL;
 
 use crate::append::Coordinator;
@@ -98,7 +99,7 @@ impl Worker {
         let fetcher = PayloadFetcher::new(ctx.clone(), handle.clone(), init.chunk_disk);
         let buckets = layout.assigned.len();
         let mut worker = Self {
-            store: StoreState::new(layout, catalog, effects, &storage, options.record_cache_bytes),
+            store: StoreState::new(layout, catalog, effects, &storage, options.record_cache_bytes.as_usize()),
             coordinator: Coordinator::new(
                 ctx.clone(),
                 shutdown.clone(),
@@ -112,7 +113,7 @@ impl Worker {
                 init.repairer,
                 metrics.clone(),
                 incarnations,
-                options.catch_up_bytes,
+                options.catch_up_bytes.as_usize(),
             ),
             sequencer: Sequencer::new(
                 ctx.clone(),

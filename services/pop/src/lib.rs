@@ -119,7 +119,7 @@ pub async fn start(
         topics: topics.clone(),
         dead_letters,
         table: table.clone(),
-        memory: MemoryBudget::new(options.buffer_bytes_max.bytes()),
+        memory: MemoryBudget::new(options.buffer_bytes_max.as_u64()),
         metrics: metrics.clone(),
         shutdown: shutdown.clone(),
         clock_origin: Instant::now(),

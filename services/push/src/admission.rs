@@ -7,8 +7,8 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use trunkline_ports::{Budget, Reservation};
 use trunkline_runtime::Shutdown;
-use trunkline_types::TopicId;
 use trunkline_types::limits::CLIENT_STREAM_WINDOW_BYTES;
+use trunkline_types::{ByteSizeExt as _, TopicId};
 use trunkline_wire::v1::{AckLevel, Message};
 
 use crate::error::PushError;

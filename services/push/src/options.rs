@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use serde::Deserialize;
-use trunkline_types::ByteSize;
 use trunkline_types::limits::{
     BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, DEADLINE_DEFAULT, DEADLINE_MAX, PAYLOAD_CHUNK_BYTES,
     PAYLOAD_INLINE_BYTES_MAX,
 };
+use trunkline_types::{ByteSize, ByteSizeExt as _};
 
 /// Settings of a push server: section `push`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -52,7 +52,7 @@ impl Default for Options {
 
 impl Options {
     pub(crate) fn chunk_bytes(&self) -> u32 {
-        u32::try_from(self.chunk_bytes.bytes()).unwrap_or(PAYLOAD_CHUNK_BYTES)
+        u32::try_from(self.chunk_bytes.as_u64()).unwrap_or(PAYLOAD_CHUNK_BYTES)
     }
 
     /// Checks that every option is within its range.
@@ -80,7 +80,7 @@ impl Options {
             ("inline-bytes-max", self.inline_bytes_max, PAYLOAD_INLINE_BYTES_MAX as u64),
             ("chunk-bytes", self.chunk_bytes, PAYLOAD_CHUNK_BYTES.into()),
         ] {
-            if !(1..=max).contains(&value.bytes()) {
+            if !(1..=max).contains(&value.as_u64()) {
                 return Err(format!("{field}: {value} is not between 1 and {max} bytes"));
             }
         }

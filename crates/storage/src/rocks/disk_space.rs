@@ -43,7 +43,7 @@ impl DiskSpace {
     pub(super) fn refresh(&self) -> Option<DiskUsage> {
         let disk = fs2::statvfs(&self.path).ok()?;
         let (total, free) = (disk.total_space(), disk.available_space());
-        let reserve = self.reserve.map_or_else(|| default_reserve(total), ByteSize::bytes);
+        let reserve = self.reserve.map_or_else(|| default_reserve(total), |reserve| reserve.as_u64());
         let enough = free >= reserve;
         if self.enough.swap(enough, Ordering::Relaxed) != enough {
             report(&self.path, enough, free, reserve);

@@ -40,7 +40,7 @@ impl State {
 impl ReplayLimiter {
     pub(super) fn new(per_second: ByteSize) -> Self {
         let state = State { free_at: Instant::now(), written_at: None };
-        Self { bytes_per_second: per_second.bytes(), state: Mutex::new(state) }
+        Self { bytes_per_second: per_second.as_u64(), state: Mutex::new(state) }
     }
 
     pub(super) fn record_write(&self) {

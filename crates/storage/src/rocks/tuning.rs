@@ -6,6 +6,7 @@ use rocksdb::{
 };
 use trunkline_ports::ColumnFamily;
 use trunkline_ports::storage::AccessPattern;
+use trunkline_types::ByteSizeExt as _;
 
 use crate::memory::SharedMemory;
 use crate::options::{Compression, Options};
@@ -45,14 +46,14 @@ pub(super) fn database_options(options: &Options, memory: &SharedMemory) -> rock
     database.set_recycle_log_file_num(0);
     database.set_track_and_verify_wals_in_manifest(true);
     database.set_paranoid_checks(true);
-    database.set_max_total_wal_size(options.write_ahead_log.bytes());
+    database.set_max_total_wal_size(options.write_ahead_log.as_u64());
 
     database.set_write_buffer_manager(&memory.write_buffers);
     database.set_max_open_files(i32::try_from(options.open_files_max).unwrap_or(i32::MAX));
     database.set_max_background_jobs(i32::try_from(options.background_jobs).unwrap_or(i32::MAX));
     database.set_bytes_per_sync(BYTES_PER_SYNC);
     if let Some(limit) = options.flush_rate_limit {
-        let bytes = i64::try_from(limit.bytes()).unwrap_or(i64::MAX);
+        let bytes = i64::try_from(limit.as_u64()).unwrap_or(i64::MAX);
         database.set_ratelimiter(bytes, FLUSH_STEP_MICROS, FLUSH_FAIRNESS);
         // The page cache would merge the small writes into bursts again.
         database.set_use_direct_io_for_flush_and_compaction(true);
@@ -111,7 +112,7 @@ pub(super) fn family_options(
         // a blob file has no live payload; see `reclaim`.
         tuned.set_enable_blob_files(true);
         tuned.set_min_blob_size(BLOB_BYTES_MIN);
-        tuned.set_blob_file_size(options.blob_file.bytes());
+        tuned.set_blob_file_size(options.blob_file.as_u64());
         tuned.set_blob_compression_type(DBCompressionType::None);
         tuned.set_enable_blob_gc(false);
         // There is no blob cache, because the service keeps recent payloads in memory and old ones are read

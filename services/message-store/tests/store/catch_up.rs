@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use trunkline_message_store::Options;
 use trunkline_testkit::{MapBuilder, eventually};
-use trunkline_types::Ordinal;
+use trunkline_types::{ByteSize, Ordinal};
 use trunkline_wire::internal::ReplicationStatus;
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::v1::AckLevel;
@@ -83,7 +83,11 @@ async fn ordering_stall_causes_no_overtaking() {
 
 #[tokio::test(start_paused = true)]
 async fn restarted_store_catches_up_from_disk() {
-    let options = Options { record_cache_bytes: 100_000, catch_up_bytes: 1 << 16, ..Options::default() };
+    let options = Options {
+        record_cache_bytes: ByteSize(100_000),
+        catch_up_bytes: ByteSize::kib(64),
+        ..Options::default()
+    };
     let mut cluster =
         Cluster::with_options(MapBuilder::three_datacenters(), options, Duration::from_millis(1)).await;
     let topic = cluster.orderer.create_topic("t");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use trunkline_message_store::Options;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{MapBuilder, Random, eventually};
-use trunkline_types::TopicId;
+use trunkline_types::{ByteSize, TopicId};
 
 use crate::cluster::{Cluster, bodies};
 
@@ -33,7 +33,11 @@ fn acknowledged_messages_survive_random_faults() {
 /// Runs one random scenario, and returns the number of logs that were closed.
 async fn run_scenario(seed: u64) -> usize {
     let random = Random::new(seed);
-    let options = Options { record_cache_bytes: 30_000, catch_up_bytes: 1 << 16, ..Options::default() };
+    let options = Options {
+        record_cache_bytes: ByteSize(30_000),
+        catch_up_bytes: ByteSize::kib(64),
+        ..Options::default()
+    };
     let builder = MapBuilder::three_datacenters();
     let mut cluster = Cluster::with_options(builder, options, Duration::from_millis(random.below(3))).await;
     cluster.orderer.close_ended();

@@ -4,6 +4,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_message_store::Options;
 use trunkline_testkit::MapBuilder;
+use trunkline_types::ByteSize;
 use trunkline_wire::Code;
 
 use crate::cluster::{Cluster, bodies};
@@ -41,8 +42,8 @@ async fn read_reports_unknown_topic() {
 
 /// Interleaves two topics in one log, so that each message is its own run. Reads them all, and returns the
 /// number of disk reads.
-async fn cold_reads_of_interleaved_topics(record_cache_bytes: usize) -> f64 {
-    let options = Options { record_cache_bytes, ..Options::default() };
+async fn cold_reads_of_interleaved_topics(cache_bytes: u64) -> f64 {
+    let options = Options { record_cache_bytes: ByteSize(cache_bytes), ..Options::default() };
     let cluster =
         Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::from_millis(1))
             .await;
@@ -78,7 +79,7 @@ async fn cache_serves_many_short_runs() {
 
 #[tokio::test(start_paused = true)]
 async fn small_cache_serves_fresh_messages() {
-    let options = Options { record_cache_bytes: 300_000, ..Options::default() };
+    let options = Options { record_cache_bytes: ByteSize(300_000), ..Options::default() };
     let cluster =
         Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::from_millis(1))
             .await;

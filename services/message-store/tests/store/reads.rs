@@ -5,11 +5,11 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use trunkline_message_store::Options;
 use trunkline_testkit::MapBuilder;
-use trunkline_types::TopicId;
 use trunkline_types::limits::{
     DEFAULT_FAILURE_TIMEOUT, DISK_READS_MAX, HEARTBEAT_INTERVAL, READ_RESPONSE_BYTES_MAX,
     READS_IN_FLIGHT_BYTES_MAX,
 };
+use trunkline_types::{ByteSize, TopicId};
 use trunkline_wire::Code;
 
 use crate::cluster::{Cluster, bodies};
@@ -81,7 +81,7 @@ async fn ready_reads_overtake_waiting_reads() {
 #[tokio::test(start_paused = true)]
 async fn window_bounds_results_in_flight() {
     // From memory, and from disk.
-    for record_cache_bytes in [64 << 20, 100_000] {
+    for record_cache_bytes in [ByteSize::mib(64), ByteSize(100_000)] {
         let options = Options { record_cache_bytes, ..Options::default() };
         let cluster =
             Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::ZERO).await;
@@ -112,7 +112,7 @@ async fn window_bounds_results_in_flight() {
 
 #[tokio::test(start_paused = true)]
 async fn replays_do_not_block_fresh_reads() {
-    let options = Options { record_cache_bytes: 100_000, ..Options::default() };
+    let options = Options { record_cache_bytes: ByteSize(100_000), ..Options::default() };
     let cluster =
         Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::ZERO).await;
     let (old, fresh) = (cluster.orderer.create_topic("old"), cluster.orderer.create_topic("fresh"));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use trunkline_message_store::{COLUMN_FAMILIES, Options};
 use trunkline_testkit::{MapBuilder, eventually};
-use trunkline_types::{Role, TopicId};
+use trunkline_types::{ByteSize, Role, TopicId};
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::v1::AckLevel;
 
@@ -243,7 +243,7 @@ async fn discarded_records_are_purged() {
 
 #[tokio::test(start_paused = true)]
 async fn size_excess_is_reported_across_restarts() {
-    let options = Options { record_cache_bytes: 300_000, ..Options::default() };
+    let options = Options { record_cache_bytes: ByteSize(300_000), ..Options::default() };
     let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1);
     let mut cluster = Cluster::with_options(builder, options, Duration::from_millis(1)).await;
     let topic = cluster.orderer.create_topic("t");
