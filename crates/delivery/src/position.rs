@@ -139,16 +139,10 @@ impl Positions {
         }
     }
 
-    /// Encodes all subscriptions in key order, for a Raft snapshot. The appendix holds their dead-letter
-    /// deduplication keys, by index in that order.
+    /// Encodes all subscriptions in key order, for a Raft snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
         let subscriptions: Vec<&Subscription> = self.subscriptions.values().collect();
-        let keys = (0_u64..).zip(subscriptions.iter().map(|subscription| &subscription.dead_letter_keys));
-        let appendix = keys.filter(|(_, keys)| !keys.is_empty()).collect();
-        format::append(
-            format::encode_large(&subscriptions, subscriptions.len() * SUBSCRIPTION_BYTES),
-            &appendix,
-        )
+        format::encode_large(&subscriptions, subscriptions.len() * SUBSCRIPTION_BYTES)
     }
 
     /// Replaces the state with the output of [`Self::snapshot`].
@@ -156,11 +150,9 @@ impl Positions {
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have another format version. The state is then unchanged.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
-        let (subscriptions, mut keys): (Vec<Subscription>, BTreeMap<u64, DeadLetterDedupKeys>) =
-            format::decode(bytes)?;
+        let subscriptions: Vec<Subscription> = format::decode(bytes)?;
         let mut restored = Self::new(self.subscriptions_max);
-        for (index, mut subscription) in (0..).zip(subscriptions) {
-            subscription.dead_letter_keys = keys.remove(&index).unwrap_or_default();
+        for subscription in subscriptions {
             restored.insert(subscription);
         }
         *self = restored;

@@ -53,12 +53,7 @@ impl ApplyResult {
     /// Encodes the result. Dead-letter deduplication keys are included only in the results of an acquisition,
     /// because only dispatchers need them.
     pub fn encode(&self) -> Vec<u8> {
-        match self {
-            Self::Acquired(subscription) | Self::AcquireConflict(subscription) => {
-                format::append(format::encode(self), &subscription.dead_letter_keys)
-            }
-            _ => format::encode(self),
-        }
+        format::encode(self)
     }
 
     /// Decodes the output of [`ApplyResult::encode`].
@@ -66,10 +61,6 @@ impl ApplyResult {
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have another format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (mut result, appendix) = format::decode(bytes)?;
-        if let Self::Acquired(subscription) | Self::AcquireConflict(subscription) = &mut result {
-            subscription.dead_letter_keys = appendix;
-        }
-        Ok(result)
+        format::decode(bytes)
     }
 }

@@ -104,8 +104,7 @@ pub struct Commit {
     /// IDs that were reserved for ack mode IMMEDIATE but not delivered. They become unacknowledged again.
     /// Only a dispatcher's last commit has any.
     pub released: IntervalSet,
-    /// The deduplication keys of messages that are out of attempts. Encoded after the other fields.
-    #[serde(skip)]
+    /// The deduplication keys of messages that are out of attempts.
     pub dead_letter_keys: DeadLetterDedupKeys,
 }
 
@@ -157,10 +156,7 @@ pub struct Delete {
 impl Entry {
     /// Encodes the entry for the Raft log.
     pub fn encode(&self) -> Vec<u8> {
-        match self {
-            Self::Commit(commit) => format::append(format::encode(self), &commit.dead_letter_keys),
-            _ => format::encode(self),
-        }
+        format::encode(self)
     }
 
     /// Decodes the output of [`Entry::encode`].
@@ -168,10 +164,6 @@ impl Entry {
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have another format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (mut entry, appendix) = format::decode(bytes)?;
-        if let Self::Commit(commit) = &mut entry {
-            commit.dead_letter_keys = appendix;
-        }
-        Ok(entry)
+        format::decode(bytes)
     }
 }

@@ -1,16 +1,11 @@
-//! The encoding of entries, results and snapshots: a version byte, a postcard value, and an optional
-//! appendix.
-//!
-//! The appendix holds dead-letter deduplication keys (see ADR 16).
-
-use std::collections::BTreeMap;
+//! The encoding of entries, results and snapshots: a version byte followed by a postcard value.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 /// The format version. Adding an enum variant at the end is compatible; any other change needs a new version.
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// The error for position group data that this version cannot decode. If it occurs in a committed entry or a
 /// snapshot, the process stops, because skipping the data would make this voter diverge.
@@ -35,23 +30,12 @@ pub(super) fn encode_large(value: &impl Serialize, bytes: usize) -> Vec<u8> {
     postcard::to_extend(value, encoded).expect("plain data in memory always encodes")
 }
 
-/// Adds an appendix to an encoded value. An empty appendix adds no bytes.
-pub(super) fn append(encoded: Vec<u8>, appendix: &BTreeMap<impl Serialize, impl Serialize>) -> Vec<u8> {
-    if appendix.is_empty() {
-        return encoded;
-    }
-    postcard::to_extend(appendix, encoded).expect("plain data in memory always encodes")
-}
-
-/// Decodes a value and its appendix.
-pub(super) fn decode<T: DeserializeOwned, A: DeserializeOwned + Default>(
-    bytes: &[u8],
-) -> Result<(T, A), DecodeError> {
-    let malformed = |error: postcard::Error| DecodeError::Malformed(error.to_string());
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     match bytes.split_first() {
-        Some((&VERSION, body)) => match postcard::take_from_bytes(body).map_err(malformed)? {
-            (value, []) => Ok((value, A::default())),
-            (value, appendix) => Ok((value, postcard::from_bytes(appendix).map_err(malformed)?)),
+        Some((&VERSION, body)) => match postcard::take_from_bytes(body) {
+            Ok((value, [])) => Ok(value),
+            Ok(_) => Err(DecodeError::Malformed("trailing bytes".to_owned())),
+            Err(error) => Err(DecodeError::Malformed(error.to_string())),
         },
         Some((&version, _)) => Err(DecodeError::Version(version)),
         None => Err(DecodeError::Malformed("empty".to_owned())),

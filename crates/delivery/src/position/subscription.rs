@@ -124,9 +124,7 @@ pub struct Subscription {
     pub last_seek: u64,
     /// Signs the subscription's ack tokens.
     pub token_key: TokenKey,
-    /// The deduplication keys of the messages in `counts` that are being dead-lettered. Encoded after the
-    /// other fields.
-    #[serde(skip)]
+    /// The deduplication keys of the messages in `counts` that are being dead-lettered.
     pub dead_letter_keys: DeadLetterDedupKeys,
 }
 

@@ -250,19 +250,19 @@ fn snapshot_round_trips() {
 fn encoding_is_stable_and_versioned() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     for (entry, golden) in [
-        (create("c", Start::Id(MessageId(5)), 5), "030085801c066f72646572730163020500b0ea01000000050708"),
+        (create("c", Start::Id(MessageId(5)), 5), "040085801c066f72646572730163020500b0ea01000000050708"),
         (
             acquire(3, 1),
-            "030185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
+            "040185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
         ),
-        (commit(9, 0, 1, &[5..7, 9..300]), "030285801c016309000102050709ac020000"),
-        (commit_counts(&[(6, 2, 1)], &[5..6]), "030285801c01630900010105060106020100"),
-        (administration::seek(9, 3, 77, 300), "030385801c016309034dac02"),
+        (commit(9, 0, 1, &[5..7, 9..300]), "040285801c016309000102050709ac02000000"),
+        (commit_counts(&[(6, 2, 1)], &[5..6]), "040285801c0163090001010506010602010000"),
+        (administration::seek(9, 3, 77, 300), "040385801c016309034dac02"),
         (
             administration::update(9, options(Start::Latest), administration::with_deadline(1_000)),
-            "030485801c0163090000b0ea010000000000e807000000",
+            "040485801c0163090000b0ea010000000000e807000000",
         ),
-        (administration::delete(9), "030585801c016309"),
+        (administration::delete(9), "040585801c016309"),
     ] {
         assert_eq!(hex(&entry.encode()), golden);
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
@@ -270,14 +270,16 @@ fn encoding_is_stable_and_versioned() {
     assert_eq!(
         hex(&dispatched().snapshot()),
         concat!(
-            "030185801c066f72646572730163090000b0ea010000000005000110303030303030303030303030303030",
-            "31036e79630e3132372e302e302e313a37313033010000000708"
+            "040185801c066f72646572730163090000b0ea010000000005000110303030303030303030303030303030",
+            "31036e79630e3132372e302e302e313a3731303301000000070800"
         )
     );
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
     assert_eq!(Entry::decode(&[2, 0]), Err(DecodeError::Version(2)));
-    assert!(matches!(Entry::decode(&[3, 99]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(Entry::decode(&[4, 99]), Err(DecodeError::Malformed(_))));
+    let too_long = [administration::delete(9).encode(), vec![0]].concat();
+    assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }
 
 #[test]

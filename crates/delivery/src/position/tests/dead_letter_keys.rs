@@ -49,10 +49,3 @@ fn keys_are_kept_until_ack_or_seek() {
         assert_eq!(found(&positions).dead_letter_keys, kept, "{entry:?}");
     }
 }
-
-#[test]
-fn keys_are_encoded_as_appendix() {
-    let (with, without) = (out_of_attempts(keys()).encode(), out_of_attempts(DeadLetterDedupKeys::new()));
-    assert_eq!(with, [&without.encode()[..], &[1, 6], &[7; 16], &[3]].concat());
-    assert_eq!(postcard::from_bytes(&with[1..]), Ok(without));
-}
