@@ -93,7 +93,10 @@ pub(crate) async fn call<Q: Message, A: Message + Default>(
 }
 
 /// Calls `method` on each address in turn until one is reachable.
-pub(crate) async fn call_first<Q: Message, A: Message + Default>(
+///
+/// # Errors
+/// Fails if no address is reachable, or with the error that the first reachable one returns.
+pub async fn call_first<Q: Message, A: Message + Default>(
     network: &Network,
     addresses: &[String],
     method: Unary<Q, A>,

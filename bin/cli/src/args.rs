@@ -157,7 +157,10 @@ pub(crate) fn producer(text: &str) -> Result<ProducerId, String> {
 
 /// Parses a duration such as `5s`, `200ms` or `1m`; a bare number means seconds. The limit is 100 years, so
 /// that deadlines and conversions cannot overflow.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+///
+/// # Errors
+/// Returns a message if `text` is not a duration or exceeds the limit.
+pub fn duration(text: &str) -> Result<Duration, String> {
     const MAX: Duration = Duration::from_secs(100 * 366 * 24 * 3_600);
     let parsed = text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
     match parsed.map_err(|error| error.to_string())? {

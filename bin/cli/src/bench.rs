@@ -4,17 +4,20 @@
 //! even if the message was sent late (Tene, "How not to measure latency"). In a closed loop (no `--rate`),
 //! each stream sends as fast as its window allows.
 //!
+//! [`run_load`] runs a [`LoadSpec`] and returns a [`Report`].
+//!
 //! - `load`: one run, from creating its topics to its report.
+//! - `state`: the state that the tasks of a run share.
 //! - `subscribers`: the assignment of consumers to topics (no I/O).
 //! - `payload`: the payload header, which carries the intended send time.
 //! - `recorder`: counters, latencies, and which messages arrived where (no I/O).
 //! - `senders`, `readers`, `poppers`: the load generators.
 //! - `disk`: the raw performance of the disk.
-//! - `usage`, `memory`: the cluster's resource usage and memory growth.
+//! - `usage`, `memory`, `cpu`: the cluster's resource usage and memory growth, and the machine's CPU load.
 //! - `lower_bound`: the minimum latencies that the WAN allows.
 //! - `report`: the results and their plausibility checks.
-//! - `suite`: the fixed list of cases behind the table in the README.
 
+mod cpu;
 mod disk;
 mod load;
 mod lower_bound;
@@ -22,13 +25,12 @@ mod memory;
 mod metronome;
 mod payload;
 mod poppers;
-mod processor;
 mod readers;
 mod recorder;
 mod report;
 mod senders;
+mod state;
 mod subscribers;
-mod suite;
 mod usage;
 
 use std::path::PathBuf;
@@ -37,15 +39,22 @@ use std::time::Duration;
 use crate::args::{AckArgs, Admin, Connection, duration};
 use crate::context::Context;
 use crate::failure::Failure;
-use load::LoadSpec;
-use payload::{HEADER_BYTES, PayloadSizes};
-use subscribers::Subscribers;
+use payload::HEADER_BYTES;
+
+pub use cpu::CpuLoad;
+pub use disk::DiskStats;
+pub use load::{Interrupted, LoadSpec, run_load, run_load_with};
+pub use lower_bound::WanDelays;
+pub use memory::MemorySamples;
+pub use payload::PayloadSizes;
+pub use report::{Latency, PairLatency, Report, RunEnvironment, cores, ms};
+pub use subscribers::Subscribers;
+pub use usage::ClusterUsage;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline bench --rate 1000 --duration 30s               # open loop, 1,000 messages per second in total
   trunkline bench --rate 723 --size 5000 --ack ordered
   trunkline bench --topics 16 --subscribers 2 --json       # closed loop: as fast as possible
-  trunkline bench suite --cases idle,start                 # cases from the README's table, each on a fresh cluster
 
 All datacenters push an equal share of the load. In every datacenter, each topic is read, and popped by each of its
 subscribers. Latencies are measured from a message's intended send time; pop latency is the duration of the call.
@@ -53,30 +62,7 @@ A message counts as lost if its push was acknowledged but a reader or subscriber
 
 /// The arguments of `trunkline bench`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
-    #[command(subcommand)]
-    command: Option<Command>,
-    #[command(flatten)]
-    load: LoadArgs,
-}
-
-#[derive(Clone, Debug, clap::Subcommand)]
-enum Command {
-    /// Run a fixed list of cases, each on a fresh `trunkline dev`, and compare the results with their targets
-    #[command(after_help = suite::EXAMPLES)]
-    Suite(suite::Args),
-    /// Run the suite at the full planned load: 5,000 topics, and 10,000 consumers with 5 subscriptions each
-    #[command(after_help = suite::PLANET_EXAMPLES)]
-    Planet(suite::Args),
-    /// Run the capacity plan's load, scaled to this machine, and compare the results with the plan
-    #[command(after_help = suite::verify::EXAMPLES)]
-    VerifyPlan(suite::verify::Args),
-}
-
-/// The arguments of a single benchmark run.
-#[derive(Clone, Debug, clap::Args)]
-struct LoadArgs {
     /// Messages per second across all datacenters [default: as fast as possible]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     rate: Option<u64>,
@@ -122,7 +108,7 @@ fn size(text: &str) -> Result<usize, String> {
     }
 }
 
-impl LoadArgs {
+impl Args {
     fn load(self) -> LoadSpec {
         LoadSpec {
             rate: self.rate,
@@ -143,15 +129,9 @@ impl LoadArgs {
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    match args.command {
-        Some(Command::Suite(args)) => return suite::run(args, context).await,
-        Some(Command::VerifyPlan(args)) => return suite::verify::run(args, context).await,
-        Some(Command::Planet(args)) => return suite::planet(args, context).await,
-        None => {}
-    }
-    let json = args.load.connection.json;
+    let json = args.connection.json;
     let mut interrupted = (context.interrupted)();
-    let report = load::run(&args.load.load(), context, &mut interrupted).await?;
+    let report = run_load(&args.load(), context, &mut interrupted).await?;
     report.print(context, json)?;
     match report.problems() {
         problems if problems.is_empty() => Ok(()),

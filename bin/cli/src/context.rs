@@ -59,7 +59,7 @@ pub struct Context {
     /// Whether standard error is a terminal, on which progress bars can be drawn.
     pub interactive: bool,
     /// The git commit that the program was built from, or "unknown".
-    pub commit: &'static str,
+    pub commit: String,
     /// Installs a signal handler for a command that needs to clean up. After the call, the first Ctrl-C or
     /// SIGTERM resolves the returned future instead of ending the process.
     pub interrupted: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>,
@@ -73,7 +73,10 @@ impl fmt::Debug for Context {
 
 impl Context {
     /// Returns a client of the cluster that `connection` selects.
-    pub(crate) fn client(&self, connection: &Connection) -> Result<Client, Failure> {
+    ///
+    /// # Errors
+    /// Fails if `connection` selects a datacenter that has no endpoint.
+    pub fn client(&self, connection: &Connection) -> Result<Client, Failure> {
         let client = Client::with_network(
             self.network.clone(),
             self.process.clone(),
@@ -99,13 +102,13 @@ impl Context {
     }
 
     /// Prints an informational line to standard error.
-    pub(crate) fn note(&mut self, text: &str) {
+    pub fn note(&mut self, text: &str) {
         // There is nowhere to report a failure to write to standard error.
         let _ = writeln!(self.stderr, "{text}");
     }
 
     /// Flushes the output, prints the error if there is one, and returns the exit code.
-    pub(crate) fn finish(&mut self, result: Result<(), Failure>) -> Exit {
+    pub fn finish(&mut self, result: Result<(), Failure>) -> Exit {
         let flushed = result.and_then(|()| self.stdout.flush().map_err(Failure::from));
         let (exit, message) = match flushed {
             Ok(()) | Err(Failure::OutputClosed) => return Exit::Done,
@@ -163,7 +166,7 @@ pub(crate) mod testing {
             stderr: Box::new(err.clone()),
             stdin: None,
             interactive: false,
-            commit: "unknown",
+            commit: "unknown".to_owned(),
             interrupted: Box::new(|| Box::pin(std::future::pending())),
         };
         (context, out, err)

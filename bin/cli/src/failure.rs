@@ -7,7 +7,7 @@ use trunkline_wire::status::is_not_stored;
 
 /// The reason why a command failed. It determines the exit code and the message.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// An argument is invalid.
     #[error("{0}")]
     Usage(String),
@@ -41,16 +41,6 @@ impl From<io::Error> for Failure {
             Self::OutputClosed
         } else {
             Self::Failed(error.to_string())
-        }
-    }
-}
-
-impl From<trunkline_capacity::PlanError> for Failure {
-    fn from(error: trunkline_capacity::PlanError) -> Self {
-        match error {
-            trunkline_capacity::PlanError::Input(text) => Self::Usage(text),
-            trunkline_capacity::PlanError::Failed(text) => Self::Failed(text),
-            trunkline_capacity::PlanError::Output(error) => error.into(),
         }
     }
 }

@@ -3,13 +3,14 @@
 //!
 //! - [`Command`]: the clap definition of the commands.
 //! - [`run`]: executes a command in a [`Context`] and returns the exit code.
+//! - [`bench`](mod@bench): the load generator, which the benchmark suite in `tools/bench` also uses.
 //!
 //! Each command has its own module. Output is human-readable by default, and one JSON object per line with
 //! `--json`.
 
 mod admin;
 mod args;
-mod bench;
+pub mod bench;
 mod consume;
 mod context;
 mod failure;
@@ -35,8 +36,10 @@ mod topics;
 
 use clap::Subcommand;
 
-pub use args::{AckArgs, AckLevelArg, Admin, Connection};
+pub use admin::call_first as call_admin;
+pub use args::{AckArgs, AckLevelArg, Admin, Connection, duration};
 pub use context::{Context, Exit};
+pub use failure::Failure;
 
 /// A client command.
 #[derive(Clone, Debug, Subcommand)]
@@ -101,9 +104,6 @@ pub enum Command {
     /// Measure push, pop and end-to-end latency under load
     #[command(after_help = bench::EXAMPLES)]
     Bench(Box<bench::Args>),
-    /// Estimate the machines needed for a load, with the formula for each number
-    #[command(after_help = trunkline_capacity::EXAMPLES)]
-    Plan(Box<trunkline_capacity::Args>),
 }
 
 /// Runs `command` and returns its exit code. Errors are printed to standard error.
@@ -129,7 +129,6 @@ pub async fn run(command: Command, mut context: Context) -> Exit {
         Command::CommitTime(command) => operator::commit_time(command, &mut context).await,
         Command::Datacenters(command) => operator::datacenters(command, &mut context).await,
         Command::Bench(args) => bench::run(*args, &mut context).await,
-        Command::Plan(args) => trunkline_capacity::run(&args, &mut context.stdout).map_err(Into::into),
     };
     context.finish(result)
 }

@@ -168,7 +168,7 @@ fn context() -> Context {
         stderr: Box::new(std::io::stderr()),
         stdin: Some(Box::new(std::io::BufReader::new(std::io::stdin()))),
         interactive: std::io::stderr().is_terminal(),
-        commit: COMMIT,
+        commit: COMMIT.to_owned(),
         interrupted: Box::new(move || interrupted(&signal_process)),
     }
 }

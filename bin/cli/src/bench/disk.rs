@@ -42,14 +42,15 @@ pub(super) struct DiskProbe {
 
 /// The results of the disk measurements.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct DiskStats {
+pub struct DiskStats {
     /// Median time to append one payload and fsync it.
-    pub(super) append_fsync_p50: Option<Duration>,
+    pub append_fsync_p50: Option<Duration>,
     /// The same while five other files are also appended to, each about 240 times per second.
-    pub(super) concurrent_p50: Option<Duration>,
-    pub(super) concurrent_p99: Option<Duration>,
+    pub concurrent_p50: Option<Duration>,
+    /// The 99th percentile of the same measurement.
+    pub concurrent_p99: Option<Duration>,
     /// Mean write throughput with one fsync per 4 MiB.
-    pub(super) bytes_per_second: Option<f64>,
+    pub bytes_per_second: Option<f64>,
 }
 
 impl DiskProbe {

@@ -12,15 +12,16 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 use trunkline_client::api::{AckLevel, SubscriptionOptions, TopicOptions};
 use trunkline_client::{Client, Code, Endpoints, Options};
+use trunkline_ports::Network;
 use trunkline_ports::process::TaskGuard;
-use trunkline_ports::{Network, Process};
 
+use super::cpu::CpuTicks;
 use super::disk::DiskProbe;
 use super::memory::MemorySamples;
 use super::payload::{PayloadGenerator, PayloadSizes};
-use super::processor::CpuTicks;
 use super::recorder::{PushPhase, Recorder};
 use super::report::{Report, RunEnvironment};
+use super::state::{Phase, RunState, STREAMED_TOPICS_MAX};
 use super::subscribers::Subscribers;
 use super::usage::ClusterUsage;
 use super::{poppers, readers, senders};
@@ -28,10 +29,6 @@ use crate::args::{Connection, StartAt};
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// Maximum number of topics that each get their own push stream and reader. With more topics, each message is
-/// a unary call and most topics are read only at the end, so that thousands of waiting calls do not distort
-/// the results.
-pub(super) const STREAMED_TOPICS_MAX: usize = 64;
 /// Maximum number of concurrent calls that create or delete topics.
 const TOPIC_CALLS_MAX: usize = 64;
 /// Maximum number of concurrent Subscribe calls. It is higher because each takes several WAN round trips.
@@ -39,73 +36,56 @@ const SUBSCRIBE_CALLS_MAX: usize = 512;
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
-pub(super) struct LoadSpec {
+pub struct LoadSpec {
     /// Messages per second across all datacenters. `None` selects a closed loop.
-    pub(super) rate: Option<u64>,
-    pub(super) sizes: PayloadSizes,
-    pub(super) duration: Duration,
-    pub(super) level: AckLevel,
-    pub(super) topics: u32,
-    pub(super) subscribers: Subscribers,
+    pub rate: Option<u64>,
+    /// The distribution of payload sizes.
+    pub sizes: PayloadSizes,
+    /// The length of the push phase.
+    pub duration: Duration,
+    /// The ack level of every push.
+    pub level: AckLevel,
+    /// The number of topics that the run creates.
+    pub topics: u32,
+    /// The number and behavior of the subscribers.
+    pub subscribers: Subscribers,
     /// How long to wait at the end without progress before undelivered messages count as lost.
-    pub(super) settle_timeout: Duration,
-    pub(super) probe_dir: PathBuf,
-    pub(super) connection: Connection,
+    pub settle_timeout: Duration,
+    /// The directory in which the raw disk performance is measured.
+    pub probe_dir: PathBuf,
+    /// The client endpoints.
+    pub connection: Connection,
     /// Whether clients fail over when their datacenter is unreachable. Otherwise such calls count as failed.
-    pub(super) failover: bool,
+    pub failover: bool,
     /// The admin addresses. Empty if they are unknown.
-    pub(super) admin: Vec<String>,
+    pub admin: Vec<String>,
     /// Ends the push phase early once this many messages are acknowledged.
-    pub(super) acked_max: Option<u64>,
+    pub acked_max: Option<u64>,
     /// Keeps the topics after the run, for cases that need a filled cluster.
-    pub(super) keep_topics: bool,
-}
-
-/// The state that all tasks of a run share.
-#[derive(Clone)]
-pub(super) struct RunState {
-    pub(super) process: Process,
-    /// One client per datacenter, for pushes and pops.
-    pub(super) clients: Arc<Vec<Client>>,
-    /// One client per datacenter, for reads. These never fail over.
-    pub(super) readers: Arc<Vec<Client>>,
-    pub(super) datacenters: Arc<Vec<String>>,
-    pub(super) topics: Arc<Vec<String>>,
-    pub(super) pool: Arc<PayloadGenerator>,
-    pub(super) recorder: Recorder,
-    pub(super) started: Instant,
-    pub(super) level: AckLevel,
-}
-
-/// The phase of a run, which its tasks watch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
-    Push,
-    /// Pushing has stopped. Readers and poppers continue.
-    Settle,
+    pub keep_topics: bool,
 }
 
 /// A future that resolves on Ctrl-C.
-pub(super) type Interrupted = BoxFuture<'static, ()>;
+pub type Interrupted = BoxFuture<'static, ()>;
 
 /// Runs `load` and returns its report.
 ///
 /// # Errors
 /// Fails if the setup fails or the run is interrupted. The topics are deleted even then, unless `keep_topics`
 /// is set.
-pub(super) async fn run(
+pub async fn run_load(
     load: &LoadSpec,
     context: &mut Context,
     interrupted: &mut Interrupted,
 ) -> Result<Report, Failure> {
-    run_with(load, context, interrupted, ready(Ok(()))).await
+    run_load_with(load, context, interrupted, ready(Ok(()))).await
 }
 
-/// Like [`run`], but also runs `meanwhile`, starting with the first push.
+/// Like [`run_load`], but also runs `meanwhile`, starting with the first push.
 ///
 /// # Errors
-/// Fails as `run` does, or if `meanwhile` fails.
-pub(super) async fn run_with(
+/// Fails as `run_load` does, or if `meanwhile` fails.
+pub async fn run_load_with(
     load: &LoadSpec,
     context: &mut Context,
     interrupted: &mut Interrupted,
@@ -180,7 +160,7 @@ async fn measure(
     }
     let before = ClusterUsage::read(&context.network, &load.admin).await;
     let bar = context.progress_bar(load.duration);
-    let processor = CpuTicks::read();
+    let cpu = CpuTicks::read();
     bench.started = Instant::now();
     let until = bench.started + load.duration;
     let (phase, phase_rx) = watch::channel(Phase::Push);
@@ -210,7 +190,7 @@ async fn measure(
         never = memory.watch(&context.network, &load.admin) => match never {},
         both = async { tokio::try_join!(pushing, meanwhile) } => Some(both?.0),
     };
-    let processor = processor.and_then(|before| CpuTicks::read()?.since(before));
+    let cpu = cpu.and_then(|before| CpuTicks::read()?.since(before));
     phase.send_replace(Phase::Settle);
     sending.finish().await;
     let Some(pushed) = pushed else { return Err(Failure::Interrupted) };
@@ -236,9 +216,9 @@ async fn measure(
     drop::<Vec<TaskGuard>>(tasks);
     probe(&mut disk, is_closed_loop, context).await;
     let env = RunEnvironment {
-        commit: context.commit,
+        commit: context.commit.clone(),
         disk: disk.stats(),
-        processor,
+        cpu,
         usage: ClusterUsage::between(before, after),
         memory,
     };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// One-way delays between datacenters, by (from, to).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct WanDelays(BTreeMap<(String, String), Duration>);
+pub struct WanDelays(BTreeMap<(String, String), Duration>);
 
 impl WanDelays {
     pub(super) fn new(links: impl IntoIterator<Item = (String, String, Duration)>) -> Self {

@@ -16,7 +16,7 @@ const SAMPLES_MIN: usize = 6;
 
 /// Samples of (seconds since the start, resident bytes).
 #[derive(Clone, Debug, Default)]
-pub(super) struct MemorySamples(Vec<(f64, f64)>);
+pub struct MemorySamples(Vec<(f64, f64)>);
 
 impl MemorySamples {
     /// Takes samples until the future is dropped.
@@ -33,7 +33,7 @@ impl MemorySamples {
     }
 
     /// Returns the peak resident bytes of each minute.
-    pub(super) fn by_minute(&self) -> Vec<f64> {
+    pub fn by_minute(&self) -> Vec<f64> {
         let minutes =
             self.0.chunk_by(|(previous, _), (next, _)| (previous / 60.0).floor() == (next / 60.0).floor());
         minutes.map(|samples| samples.iter().map(|(_, bytes)| *bytes).fold(0.0, f64::max)).collect()
@@ -41,7 +41,7 @@ impl MemorySamples {
 
     /// Returns the growth after the warm-up in bytes per minute, from a least-squares fit.
     #[allow(clippy::cast_precision_loss, reason = "few samples")]
-    pub(super) fn slope(&self) -> Option<f64> {
+    pub fn slope(&self) -> Option<f64> {
         let end = self.0.last()?.0;
         let warm: Vec<_> = self.0.iter().filter(|(at, _)| *at >= end * WARM_UP).collect();
         if warm.len() < SAMPLES_MIN {

@@ -40,14 +40,16 @@ pub(super) struct PayloadGenerator {
 
 /// The distribution of payload sizes, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum PayloadSizes {
+pub enum PayloadSizes {
+    /// Every payload has this size.
     Fixed(usize),
     /// Uniformly distributed from 0.5 to 1.5 times this size.
     Uniform(usize),
 }
 
 impl PayloadSizes {
-    pub(super) fn mean(self) -> usize {
+    /// Returns the mean size in bytes.
+    pub fn mean(self) -> usize {
         match self {
             Self::Fixed(size) | Self::Uniform(size) => size,
         }

@@ -9,9 +9,9 @@ use trunkline_client::api::PopResponse;
 use trunkline_client::{Status, Subscriber};
 use trunkline_ports::process::TaskGuard;
 
-use super::load::RunState;
 use super::metronome;
 use super::payload::PayloadHeader;
+use super::state::RunState;
 use super::subscribers::{Subscribers, Subscription};
 
 /// Maximum number of messages per pop.

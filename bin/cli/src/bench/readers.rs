@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use trunkline_ports::process::TaskGuard;
 use trunkline_types::limits::READ_MESSAGES_MAX;
 
-use super::load::{Phase, RunState, STREAMED_TOPICS_MAX};
+use super::state::{Phase, RunState, STREAMED_TOPICS_MAX};
 
 /// How long a read waits for the first message.
 const WAIT: Duration = Duration::from_secs(5);

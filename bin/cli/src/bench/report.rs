@@ -6,81 +6,104 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::cpu::CpuLoad;
 use super::disk::DiskStats;
 use super::memory::MemorySamples;
-use super::processor::CpuLoad;
 use super::usage::ClusterUsage;
 use crate::context::Context;
 use crate::output;
 
 /// The rate and latency percentiles of one kind of operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub(super) struct Latency {
+pub struct Latency {
     /// Operations per second over the push phase.
-    pub(super) rate: f64,
-    pub(super) p50_ms: f64,
-    pub(super) p99_ms: f64,
-    pub(super) p999_ms: f64,
+    pub rate: f64,
+    /// The median latency.
+    pub p50_ms: f64,
+    /// The 99th percentile.
+    pub p99_ms: f64,
+    /// The 99.9th percentile.
+    pub p999_ms: f64,
 }
 
 /// The latency from a push in one datacenter to a read in another.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(super) struct PairLatency {
-    pub(super) from: String,
-    pub(super) to: String,
+pub struct PairLatency {
+    /// The datacenter of the push.
+    pub from: String,
+    /// The datacenter of the read.
+    pub to: String,
+    /// The time from the intended send time until the message was read.
     #[serde(flatten)]
-    pub(super) latency: Latency,
+    pub latency: Latency,
 }
 
 /// The environment of a run and the resources that it used.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RunEnvironment {
-    /// The git commit that this program was built from.
-    pub(super) commit: &'static str,
-    pub(super) disk: DiskStats,
+pub struct RunEnvironment {
+    /// The git commit of the binary that was measured.
+    pub commit: String,
+    /// The raw performance of the disk.
+    pub disk: DiskStats,
     /// CPU load during the push phase.
-    pub(super) processor: Option<CpuLoad>,
-    pub(super) usage: ClusterUsage,
+    pub cpu: Option<CpuLoad>,
+    /// The cluster's resource usage during the run.
+    pub usage: ClusterUsage,
     /// The cluster's memory usage during the push phase.
-    pub(super) memory: MemorySamples,
+    pub memory: MemorySamples,
 }
 
 /// All results of a run.
-#[derive(Clone, Debug)]
-pub(super) struct Report {
-    pub(super) push: Latency,
-    pub(super) pop: Latency,
-    pub(super) visible: Latency,
-    pub(super) push_by_datacenter: Vec<(String, Latency)>,
-    pub(super) pop_by_datacenter: Vec<(String, Latency)>,
-    pub(super) visible_by_pair: Vec<PairLatency>,
-    pub(super) sent: u64,
-    pub(super) acked: u64,
-    pub(super) failed: u64,
-    pub(super) pops_failed: u64,
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// The time from the intended send time until the push was acknowledged.
+    pub push: Latency,
+    /// The duration of pop calls.
+    pub pop: Latency,
+    /// The time from the intended send time until the message was read.
+    pub visible: Latency,
+    /// `push` for each datacenter.
+    pub push_by_datacenter: Vec<(String, Latency)>,
+    /// `pop` for each datacenter.
+    pub pop_by_datacenter: Vec<(String, Latency)>,
+    /// `visible` for each pair of datacenters.
+    pub visible_by_pair: Vec<PairLatency>,
+    /// Messages that were pushed.
+    pub sent: u64,
+    /// Messages whose push was acknowledged.
+    pub acked: u64,
+    /// Messages whose push failed.
+    pub failed: u64,
+    /// Pop calls that failed.
+    pub pops_failed: u64,
     /// Messages that had no push result when the run ended.
-    pub(super) unanswered: u64,
-    pub(super) first_failure: Option<String>,
-    pub(super) first_pop_failure: Option<String>,
-    pub(super) popped: u64,
+    pub unanswered: u64,
+    /// The error of the first push that failed.
+    pub first_failure: Option<String>,
+    /// The error of the first pop that failed.
+    pub first_pop_failure: Option<String>,
+    /// Messages that were delivered to subscribers.
+    pub popped: u64,
     /// Messages popped per second during the push phase, after the warm-up.
-    pub(super) popped_rate: f64,
+    pub popped_rate: f64,
     /// The fraction of failures among all pushes and all timed or failed pops.
-    pub(super) failure_ratio: f64,
-    pub(super) lost: u64,
+    pub failure_ratio: f64,
+    /// Acknowledged messages that a reader or subscriber never received.
+    pub lost: u64,
     /// Messages that have more than one ID.
-    pub(super) duplicated: u64,
+    pub duplicated: u64,
     /// Deliveries of messages that their subscription had already received.
-    pub(super) redelivered: u64,
+    pub redelivered: u64,
     /// Acknowledged messages per second, measured until every store had all of them on disk.
-    pub(super) replicated_rate: Option<f64>,
+    pub replicated_rate: Option<f64>,
     /// Inconsistent counts and cleanup failures.
-    pub(super) inconsistencies: Vec<String>,
-    pub(super) env: RunEnvironment,
+    pub inconsistencies: Vec<String>,
+    /// The machine and the resources that the run used.
+    pub env: RunEnvironment,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Line<'a> {
+struct Line<'a> {
     push: Latency,
     pop: Latency,
     visible: Latency,
@@ -103,7 +126,7 @@ pub(super) struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     replicated_rate: Option<f64>,
     cores: usize,
-    commit: &'static str,
+    commit: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     disk_append_fsync_p50_ms: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -113,9 +136,9 @@ pub(super) struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     disk_bytes_per_second: Option<f64>,
     #[serde(flatten)]
-    processor: Option<CpuLoad>,
+    cpu: Option<CpuLoad>,
     #[serde(flatten)]
-    figures: &'a ClusterUsage,
+    usage: &'a ClusterUsage,
     #[serde(skip_serializing_if = "Option::is_none")]
     resident_bytes_per_minute: Option<f64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -124,18 +147,19 @@ pub(super) struct Line<'a> {
     errors: Vec<String>,
 }
 
-pub(super) fn ms(time: Duration) -> f64 {
+/// Converts `time` to milliseconds, rounded to microseconds.
+pub fn ms(time: Duration) -> f64 {
     output::round(time.as_secs_f64() * 1_000.0)
 }
 
 /// Returns the number of cores available to this process.
-pub(super) fn cores() -> usize {
+pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
 }
 
 impl Report {
     /// Returns the reasons why the run failed: violated guarantees and implausible measurements.
-    pub(super) fn problems(&self) -> Vec<String> {
+    pub fn problems(&self) -> Vec<String> {
         let mut problems = self.inconsistencies.clone();
         if self.lost > 0 {
             problems.push(format!("{} acknowledged messages were lost", self.lost));
@@ -162,7 +186,7 @@ impl Report {
         problems
     }
 
-    pub(super) fn append_fsync_p50_ms(&self) -> Option<f64> {
+    fn append_fsync_p50_ms(&self) -> Option<f64> {
         self.env.disk.append_fsync_p50.map(ms)
     }
 
@@ -172,7 +196,7 @@ impl Report {
         }
         self.table(context)?;
         let Self { sent, acked, failed, popped, lost, duplicated, redelivered, .. } = self;
-        let RunEnvironment { commit, disk, processor, usage, memory } = &self.env;
+        let RunEnvironment { commit, disk, cpu, usage, memory } = &self.env;
         let out = &mut context.stdout;
         writeln!(out, "\nsent {sent}  acknowledged {acked}  failed {failed}  popped {popped}")?;
         writeln!(out, "lost {lost}  duplicated {duplicated}  redelivered {redelivered}")?;
@@ -183,7 +207,7 @@ impl Report {
             writeln!(out, "{} pops failed, the first: {why}", self.pops_failed)?;
         }
         if let Some(rate) = self.replicated_rate {
-            writeln!(out, "on disk in every store: {rate:.0} messages a second")?;
+            writeln!(out, "on disk in every store: {rate:.0} messages/s")?;
         }
         write!(out, "{} cores, commit {commit}", cores())?;
         if let Some(ms) = self.append_fsync_p50_ms() {
@@ -192,8 +216,8 @@ impl Report {
         if let Some(bytes) = disk.bytes_per_second {
             write!(out, " and {:.0} MB/s", bytes / 1e6)?;
         }
-        if let Some(CpuLoad { busy, withheld }) = processor {
-            write!(out, ", its processor {busy:.0} % busy and {withheld:.1} % withheld by the host")?;
+        if let Some(CpuLoad { busy, steal }) = cpu {
+            write!(out, ", CPU {busy:.0} % busy and {steal:.1} % steal time")?;
         }
         for (label, value) in [
             ("seconds of CPU", usage.cpu_seconds),
@@ -205,12 +229,12 @@ impl Report {
             }
         }
         if let Some(slope) = memory.slope() {
-            write!(out, ", memory {:+.1} MB a minute", slope / 1e6)?;
+            write!(out, ", memory {:+.1} MB/min", slope / 1e6)?;
         }
         writeln!(out)
     }
 
-    pub(super) fn line(&self, cores: usize) -> Line<'_> {
+    fn line(&self, cores: usize) -> Line<'_> {
         Line {
             push: self.push,
             pop: self.pop,
@@ -231,13 +255,13 @@ impl Report {
             first_pop_failure: self.first_pop_failure.as_deref(),
             replicated_rate: self.replicated_rate,
             cores,
-            commit: self.env.commit,
+            commit: &self.env.commit,
             disk_append_fsync_p50_ms: self.append_fsync_p50_ms(),
             disk_six_files_p50_ms: self.env.disk.concurrent_p50.map(ms),
             disk_six_files_p99_ms: self.env.disk.concurrent_p99.map(ms),
             disk_bytes_per_second: self.env.disk.bytes_per_second.map(f64::round),
-            processor: self.env.processor,
-            figures: &self.env.usage,
+            cpu: self.env.cpu,
+            usage: &self.env.usage,
             resident_bytes_per_minute: self.env.memory.slope().map(f64::round),
             resident_bytes_by_minute: self.env.memory.by_minute(),
             errors: self.problems(),
@@ -246,7 +270,7 @@ impl Report {
 
     fn table(&self, context: &mut Context) -> io::Result<()> {
         let mut table = output::table(
-            &["what", "from", "to", "per second", "p50 ms", "p99 ms", "p99.9 ms"],
+            &["operation", "from", "to", "per second", "p50 ms", "p99 ms", "p99.9 ms"],
             &[3, 4, 5, 6],
         );
         let mut row = |label: &str, from: &str, to: &str, latency: &Latency| {
@@ -275,7 +299,7 @@ fn by_name(latencies: &[(String, Latency)]) -> BTreeMap<&str, Latency> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use std::time::Duration;
 
     use super::*;
@@ -285,7 +309,7 @@ pub(super) mod tests {
         Latency { rate: 10.0, p50_ms: ms, p99_ms: ms * 2.0, p999_ms: ms * 3.0 }
     }
 
-    pub(crate) fn report() -> Report {
+    fn report() -> Report {
         Report {
             push: latency(1.0),
             pop: latency(2.0),
@@ -313,12 +337,12 @@ pub(super) mod tests {
             replicated_rate: None,
             inconsistencies: vec![],
             env: RunEnvironment {
-                commit: "unknown",
+                commit: "unknown".to_owned(),
                 disk: DiskStats {
                     append_fsync_p50: Some(Duration::from_micros(500)),
                     ..DiskStats::default()
                 },
-                processor: Some(CpuLoad { busy: 75.0, withheld: 2.5 }),
+                cpu: Some(CpuLoad { busy: 75.0, steal: 2.5 }),
                 usage: ClusterUsage { cpu_seconds: Some(1.5), ..ClusterUsage::default() },
                 memory: MemorySamples::default(),
             },
@@ -339,7 +363,7 @@ pub(super) mod tests {
              \"visible_by_pair\":[{{\"from\":\"nyc\",\"to\":\"sea\",{visible}}}],\
              \"sent\":5,\"acked\":4,\"failed\":1,\"unanswered\":0,\"popped\":4,\"pops_failed\":0,\"lost\":0,\"duplicated\":0,\
              \"redelivered\":0,\"cores\":2,\"commit\":\"unknown\",\"disk_append_fsync_p50_ms\":0.5,\
-             \"processor_busy_percent\":75.0,\"processor_withheld_percent\":2.5,\"cpu_seconds\":1.5}}"
+             \"cpu_busy_percent\":75.0,\"cpu_steal_percent\":2.5,\"cpu_seconds\":1.5}}"
         );
         assert_eq!(json, expected);
     }

@@ -11,9 +11,9 @@ use trunkline_client::api::Message;
 use trunkline_client::{Client, PushOutcome, PushStream, StreamOptions};
 use trunkline_ports::process::TaskGuard;
 
-use super::load::{Phase, RunState, STREAMED_TOPICS_MAX};
 use super::metronome;
 use super::payload::PayloadHeader;
+use super::state::{Phase, RunState, STREAMED_TOPICS_MAX};
 
 /// Maximum messages in flight per stream in a closed loop.
 const CLOSED_WINDOW: usize = 128;

@@ -4,13 +4,20 @@ use std::time::Duration;
 
 /// The number and behavior of the subscribers in a run.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Subscribers {
+pub enum Subscribers {
     /// This many subscribers per datacenter, each subscribed to every topic. They pop as soon as messages are
     /// readable.
     Eager(u32),
     /// `count` subscribers spread over the datacenters. Each subscribes to `topics_each` topics and pops each
     /// once per `every`.
-    Polling { count: u32, topics_each: u32, every: Duration },
+    Polling {
+        /// The number of subscribers in all datacenters.
+        count: u32,
+        /// The number of topics per subscriber.
+        topics_each: u32,
+        /// The interval between two pops of a subscription.
+        every: Duration,
+    },
 }
 
 /// One subscriber's subscription to one topic.

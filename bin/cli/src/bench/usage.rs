@@ -13,31 +13,33 @@ use crate::output;
 
 /// Resource usage summed over all nodes. A field is `None` if no node reports it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub(super) struct ClusterUsage {
+pub struct ClusterUsage {
     /// Bytes carried by the links between datacenters.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) wan_bytes: Option<f64>,
+    pub wan_bytes: Option<f64>,
     /// Bytes of encoded Raft entries in all groups, with each entry counted once.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) raft_bytes: Option<f64>,
+    pub raft_bytes: Option<f64>,
     /// The part of `raft_bytes` that belongs to subscription-position groups.
     #[serde(skip)]
-    pub(super) position_bytes: Option<f64>,
+    pub position_bytes: Option<f64>,
+    /// User and system CPU time.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) cpu_seconds: Option<f64>,
+    pub cpu_seconds: Option<f64>,
+    /// Resident memory.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) resident_bytes: Option<f64>,
+    pub resident_bytes: Option<f64>,
     /// The one-way delays between datacenters.
     #[serde(skip)]
-    pub(super) distances: WanDelays,
+    pub distances: WanDelays,
     /// Number of records that stores know about but have not yet written to disk.
     #[serde(skip)]
-    pub(super) records_behind: Option<u64>,
+    pub records_behind: Option<u64>,
 }
 
 impl ClusterUsage {
     /// Fetches the current usage. All fields are empty if no admin address is reachable.
-    pub(super) async fn read(network: &Network, admin: &[String]) -> Self {
+    pub async fn read(network: &Network, admin: &[String]) -> Self {
         let response = admin::call_first(network, admin, admin_service::STATUS, &StatusRequest {}).await;
         response.map(Self::from_status).unwrap_or_default()
     }
@@ -69,7 +71,7 @@ impl ClusterUsage {
     }
 
     /// Returns the usage between two snapshots. Gauges such as memory are taken from `after`.
-    pub(super) fn between(before: Self, after: Self) -> Self {
+    pub fn between(before: Self, after: Self) -> Self {
         // A decrease means that a node restarted and reset its counter, so the usage is unknown.
         let used = |before: Option<f64>, after: Option<f64>| {
             Some(output::round(after? - before?)).filter(|used| *used >= 0.0)

@@ -26,9 +26,6 @@ fn invalid_arguments_fail_at_parsing() {
         "bench --size 5",
         "bench --size 2000000",
         "bench --rate 0",
-        "bench --rate 5 suite",
-        "bench suite --cases",
-        "plan --model theirs",
         "topics",
         "nonsense",
     ] {
@@ -51,10 +48,6 @@ fn invalid_arguments_fail_at_parsing() {
         "lag orders",
         "status --admin 10.0.0.1:7120,10.0.0.2:7120 --json",
         "stop nyc-store-1",
-        "bench suite --cases idle,start --duration 5s --figures f.json --readme README.md",
-        "bench verify-plan --duration 5s --data d --page docs/capacity.md",
-        "plan --what-if retention=365d,size=20kB --emit kubernetes",
-        "plan measure --figures f.json",
         "bench --rate 100 --size 5000 --duration 5s --ack ordered --topics 2 --subscribers 0",
     ] {
         parse(args).expect(args);

@@ -1,12 +1,7 @@
 //! The metrics that the suite reports, and the target of each.
 
-use std::collections::BTreeMap;
-
-use serde::Serialize;
-
 use self::Target::{AtLeast, AtMost, Within};
-use super::case::Outcome;
-use crate::output::round;
+use crate::outcome::Outcomes;
 
 /// Inclusive bounds that a metric must meet.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -46,20 +41,22 @@ impl Target {
 }
 
 /// One line of the table.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub(super) struct Row {
-    pub(super) case: &'static str,
-    pub(super) figure: &'static str,
-    pub(super) unit: &'static str,
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Row {
+    pub(crate) case: &'static str,
+    pub(crate) metric: &'static str,
+    pub(crate) unit: &'static str,
     /// `None` if the case failed or did not measure it.
-    pub(super) value: Option<f64>,
+    pub(crate) value: Option<f64>,
     /// The formatted target. Empty if there is none.
-    pub(super) bar: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) missed_by: Option<f64>,
+    pub(crate) target: String,
+    pub(crate) missed_by: Option<f64>,
 }
 
-type Outcomes = BTreeMap<String, Outcome>;
+/// Rounds to three decimal places.
+fn round(value: f64) -> f64 {
+    (value * 1_000.0).round() / 1_000.0
+}
 
 /// How a metric is computed from the outcomes.
 enum Source {
@@ -110,34 +107,33 @@ const fn own(
 
 const METRICS: &[Metric] = &[
     own("local-real", "push p50", "ms", "push_p50_ms", AtMost(3.0)),
-    own("local-real", "push p50, in units of f", "f", "push_p50_f", Target::None),
     own("local-real", "push p99", "ms", "push_p99_ms", AtMost(15.0)),
-    own("local-real", "push p99, in units of f", "f", "push_p99_f", Target::None),
+    own("local-real", "raw disk: append and fsync, p50", "ms", "disk_append_fsync_p50_ms", Target::None),
     own(
         "local-real",
-        "the disk alone, six files at that rate, p50",
+        "raw disk: the same with six files at this rate, p50",
         "ms",
         "disk_six_files_p50_ms",
         Target::None,
     ),
     own(
         "local-real",
-        "the disk alone, six files at that rate, p99",
+        "raw disk: the same with six files at this rate, p99",
         "ms",
         "disk_six_files_p99_ms",
         Target::None,
     ),
     own("local-real", "visible p99, slowest pair", "ms", "visible_p99_ms", AtMost(160.0)),
     own("local-real", "pop p99", "ms", "pop_p99_ms", AtMost(10.0)),
-    own("local-real", "WAN bytes / payload byte", "", "wan_per_payload", AtMost(2.1)),
-    own("local-real", "CPU / message", "µs", "cpu_us_per_message", Target::None),
-    own("local-real", "the machine's processor, in use", "%", "processor_busy_percent", Target::None),
-    own("local-real", "the same, withheld by its host", "%", "processor_withheld_percent", Target::None),
+    own("local-real", "WAN bytes per payload byte", "", "wan_per_payload", AtMost(2.1)),
+    own("local-real", "CPU time per message", "µs", "cpu_us_per_message", Target::None),
+    own("local-real", "machine CPU in use", "%", "cpu_busy_percent", Target::None),
+    own("local-real", "machine CPU steal time", "%", "cpu_steal_percent", Target::None),
     own("local-150ms", "push p50", "ms", "push_p50_ms", AtMost(3.0)),
     own("local-150ms", "push p99", "ms", "push_p99_ms", AtMost(15.0)),
     Metric {
         case: "local-150ms",
-        name: "push p50, distance from that without WAN",
+        name: "push p50, difference from `local-none`",
         unit: "ms",
         source: Source::Difference("local-none", "push_p50_ms"),
         target: AtMost(1.0),
@@ -151,86 +147,98 @@ const METRICS: &[Metric] = &[
     own("light", "push p99", "ms", "push_p99_ms", Target::None),
     own("light", "visible p99, slowest pair", "ms", "visible_p99_ms", Target::None),
     own("light", "pop p99", "ms", "pop_p99_ms", Target::None),
-    own("light", "CPU / message", "µs", "cpu_us_per_message", Target::None),
-    own("light-unpopped", "CPU / message", "µs", "cpu_us_per_message", Target::None),
+    own("light", "CPU time per message", "µs", "cpu_us_per_message", Target::None),
+    own("light-unpopped", "CPU time per message", "µs", "cpu_us_per_message", Target::None),
     own("ordered-150ms", "push p50", "ms", "push_p50_ms", Within(295.0, 380.0)),
     own("ordered-150ms", "push p99", "ms", "push_p99_ms", AtMost(420.0)),
-    own("unthrottled", "on disk on all six replicas", "/s", "replicated_rate", AtLeast(4_000.0)),
-    own("unthrottled", "the raw disk, appends with fsync", "MB/s", "disk_mb_per_s", Target::None),
-    own("unthrottled", "of the raw disk's bytes/s, six times", "%", "disk_share_percent", Target::None),
-    own("unthrottled", "CPU / message", "µs", "cpu_us_per_message", Target::None),
+    own("unthrottled", "messages stored on all six replicas", "/s", "replicated_rate", AtLeast(4_000.0)),
+    own("unthrottled", "raw disk: write throughput", "MB/s", "disk_mb_per_s", Target::None),
+    own(
+        "unthrottled",
+        "share of that throughput used by the six replicas",
+        "%",
+        "disk_share_percent",
+        Target::None,
+    ),
+    own("unthrottled", "CPU time per message", "µs", "cpu_us_per_message", Target::None),
     own("unthrottled-popped", "messages popped", "/s", "popped_rate", Target::None),
-    own("subscriptions", "Raft bytes of positions / message popped", "", "positions_per_pop", Target::None),
-    own("relay", "WAN bytes / payload byte", "", "wan_per_payload", AtMost(2.1)),
-    own("raft-one-topic", "Raft bytes / message", "", "raft_per_message", AtMost(4.0)),
-    own("raft-5000-topics", "Raft bytes / message", "", "raft_per_message", AtMost(16.0)),
-    own("raft-1mib", "Raft bytes / message", "", "raft_per_message", Target::None),
+    own(
+        "subscriptions",
+        "Raft bytes for positions per message popped",
+        "",
+        "positions_per_pop",
+        Target::None,
+    ),
+    own("relay", "WAN bytes per payload byte", "", "wan_per_payload", AtMost(2.1)),
+    own("raft-one-topic", "Raft bytes per message", "", "raft_per_message", AtMost(4.0)),
+    own("raft-5000-topics", "Raft bytes per message", "", "raft_per_message", AtMost(16.0)),
+    own("raft-1mib", "Raft bytes per message", "", "raft_per_message", Target::None),
     Metric {
         case: "raft-1mib",
-        name: "Raft bytes / message, of those with 1 kB",
+        name: "the same, relative to `raft-1kb`",
         unit: "×",
         source: Source::Ratio("raft-1kb", "raft_per_message"),
         target: AtMost(1.1),
     },
-    own("idle", "CPU, of one core", "%", "cpu_percent", AtMost(10.0)),
+    own("idle", "CPU, as a share of one core", "%", "cpu_percent", AtMost(10.0)),
     own("idle", "memory", "MB", "resident_mb", AtMost(600.0)),
     own("start", "payload in each store", "GB", "filled_gb", AtLeast(2.0)),
-    own("start", "ready after a stop", "s", "ready_s", AtMost(10.0)),
-    own("start", "ready after kill -9", "s", "ready_after_kill_s", AtMost(10.0)),
-    own("start", "bytes on disk / payload byte, in each store", "", "disk_per_payload", Target::None),
-    own("replay", "visible p99 beside replays, of that without", "×", "visible_p99_slowdown", AtMost(1.5)),
-    own("replay", "pop p99 beside replays, of that without", "×", "pop_p99_slowdown", AtMost(1.5)),
-    own("replay", "replayed meanwhile", "MB/s", "replayed_mb_per_s", BACKGROUND_THROUGHPUT),
-    own("large", "push p99 beside large payloads, of that without", "×", "push_p99_slowdown", AtMost(2.0)),
-    own("large", "visible p99 beside them, of that without", "×", "visible_p99_slowdown", Target::None),
-    own("large", "large payloads, everywhere", "MB/s", "large_mb_per_s", BACKGROUND_THROUGHPUT),
-    own("planet-real", "push p99", "ms", "push_p99_ms", AtMost(25.0)),
-    own("planet-real", "pop p99", "ms", "pop_p99_ms", AtMost(20.0)),
-    own("planet-real", "visible p99, slowest pair", "ms", "visible_p99_ms", AtMost(450.0)),
-    own("planet-real", "messages popped", "/s", "popped_rate", AtLeast(7_000.0)),
-    own("planet-real", "delivered again", "", "redelivered", AtMost(0.0)),
-    own("planet-real", "memory, at most", "MB", "memory_peak_mb", Target::None),
-    own("planet-real", "memory grows by", "MB/min", "memory_mb_per_min", Target::None),
-    own("planet-real", "CPU / message", "µs", "cpu_us_per_message", Target::None),
-    own("planet-real", "the machine's processor, in use", "%", "processor_busy_percent", Target::None),
-    own("planet-real", "the same, withheld by its host", "%", "processor_withheld_percent", Target::None),
-    own("planet-150ms", "push p99", "ms", "push_p99_ms", AtMost(25.0)),
-    own("planet-150ms", "pop p99", "ms", "pop_p99_ms", AtMost(20.0)),
-    own("planet-150ms", "visible p99, slowest pair", "ms", "visible_p99_ms", AtMost(450.0)),
-    own("planet-150ms", "messages popped", "/s", "popped_rate", AtLeast(7_000.0)),
-    own("planet-150ms", "delivered again", "", "redelivered", AtMost(0.0)),
-    own("planet-150ms", "memory grows by", "MB/min", "memory_mb_per_min", Target::None),
-    own("planet-outage", "push p99", "ms", "push_p99_ms", AtMost(500.0)),
-    own("planet-outage", "pop p99", "ms", "pop_p99_ms", AtMost(500.0)),
+    own("start", "time until ready, after a clean stop", "s", "ready_s", AtMost(10.0)),
+    own("start", "time until ready, after kill -9", "s", "ready_after_kill_s", AtMost(10.0)),
+    own("start", "disk bytes per payload byte, in each store", "", "disk_per_payload", Target::None),
+    own("replay", "visible p99, relative to no replays", "×", "visible_p99_slowdown", AtMost(1.5)),
+    own("replay", "pop p99, relative to no replays", "×", "pop_p99_slowdown", AtMost(1.5)),
+    own("replay", "replay throughput", "MB/s", "replayed_mb_per_s", BACKGROUND_THROUGHPUT),
+    own("large", "push p99, relative to no large payloads", "×", "push_p99_slowdown", AtMost(2.0)),
+    own("large", "visible p99, relative to no large payloads", "×", "visible_p99_slowdown", Target::None),
+    own("large", "large payloads stored in all datacenters", "MB/s", "large_mb_per_s", BACKGROUND_THROUGHPUT),
+    own("full-real", "push p99", "ms", "push_p99_ms", AtMost(25.0)),
+    own("full-real", "pop p99", "ms", "pop_p99_ms", AtMost(20.0)),
+    own("full-real", "visible p99, slowest pair", "ms", "visible_p99_ms", AtMost(450.0)),
+    own("full-real", "messages popped", "/s", "popped_rate", AtLeast(7_000.0)),
+    own("full-real", "redeliveries", "", "redelivered", AtMost(0.0)),
+    own("full-real", "peak memory", "MB", "memory_peak_mb", Target::None),
+    own("full-real", "memory growth", "MB/min", "memory_mb_per_min", Target::None),
+    own("full-real", "CPU time per message", "µs", "cpu_us_per_message", Target::None),
+    own("full-real", "machine CPU in use", "%", "cpu_busy_percent", Target::None),
+    own("full-real", "machine CPU steal time", "%", "cpu_steal_percent", Target::None),
+    own("full-150ms", "push p99", "ms", "push_p99_ms", AtMost(25.0)),
+    own("full-150ms", "pop p99", "ms", "pop_p99_ms", AtMost(20.0)),
+    own("full-150ms", "visible p99, slowest pair", "ms", "visible_p99_ms", AtMost(450.0)),
+    own("full-150ms", "messages popped", "/s", "popped_rate", AtLeast(7_000.0)),
+    own("full-150ms", "redeliveries", "", "redelivered", AtMost(0.0)),
+    own("full-150ms", "memory growth", "MB/min", "memory_mb_per_min", Target::None),
+    own("full-outage", "push p99", "ms", "push_p99_ms", AtMost(500.0)),
+    own("full-outage", "pop p99", "ms", "pop_p99_ms", AtMost(500.0)),
     own(
-        "planet-outage",
-        "visible p99 in the other two",
+        "full-outage",
+        "visible p99 in the other two datacenters",
         "ms",
         "visible_in_the_others_p99_ms",
         AtMost(1_000.0),
     ),
-    own("planet-outage", "messages popped", "/s", "popped_rate", AtLeast(7_000.0)),
-    own("planet-outage", "delivered again", "", "redelivered", Target::None),
-    own("planet-outage", "calls that failed", "%", "failed_percent", AtMost(1.0)),
-    own("planet-unpopped", "CPU / message", "µs", "cpu_us_per_message", Target::None),
+    own("full-outage", "messages popped", "/s", "popped_rate", AtLeast(7_000.0)),
+    own("full-outage", "redeliveries", "", "redelivered", Target::None),
+    own("full-outage", "failed calls", "%", "failed_percent", AtMost(1.0)),
+    own("full-unpopped", "CPU time per message", "µs", "cpu_us_per_message", Target::None),
 ];
 
 /// Returns the rows of all cases that were run, in list order. A comparison is omitted if its other case was
 /// not run.
-pub(super) fn rows(outcomes: &Outcomes) -> Vec<Row> {
-    let was_run = |figure: &&Metric| {
-        let cases = [Some(figure.case), figure.source.other()];
+pub(crate) fn rows(outcomes: &Outcomes) -> Vec<Row> {
+    let was_run = |metric: &&Metric| {
+        let cases = [Some(metric.case), metric.source.other()];
         cases.into_iter().flatten().all(|case| outcomes.contains_key(case))
     };
-    let row = |figure: &Metric| {
-        let value = figure.source.value(outcomes, figure.case).map(round);
+    let row = |metric: &Metric| {
+        let value = metric.source.value(outcomes, metric.case).map(round);
         Row {
-            case: figure.case,
-            figure: figure.name,
-            unit: figure.unit,
+            case: metric.case,
+            metric: metric.name,
+            unit: metric.unit,
             value,
-            bar: figure.target.format(),
-            missed_by: value.and_then(|value| figure.target.missed_by(value)),
+            target: metric.target.format(),
+            missed_by: value.and_then(|value| metric.target.missed_by(value)),
         }
     };
     METRICS.iter().filter(was_run).map(row).collect()
@@ -238,8 +246,9 @@ pub(super) fn rows(outcomes: &Outcomes) -> Vec<Row> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::cases::all;
     use super::*;
+    use crate::cases::all;
+    use crate::outcome::Outcome;
 
     fn outcomes(cases: &[(&str, &[(&str, f64)])]) -> Outcomes {
         let outcome = |values: &[(&str, f64)]| Outcome {
@@ -251,7 +260,7 @@ mod tests {
 
     #[test]
     fn missed_by_is_distance_from_target() {
-        for (bar, value, missed_by) in [
+        for (target, value, missed_by) in [
             (AtMost(3.0), 3.0, None),
             (AtMost(3.0), 3.5, Some(0.5)),
             (AtLeast(4_000.0), 4_000.0, None),
@@ -261,15 +270,15 @@ mod tests {
             (Within(295.0, 380.0), 390.0, Some(10.0)),
             (Target::None, 1e9, None),
         ] {
-            assert_eq!(bar.missed_by(value), missed_by, "{bar:?} of {value}");
+            assert_eq!(target.missed_by(value), missed_by, "{target:?} of {value}");
         }
         assert!(AtMost(3.0).missed_by(f64::NAN).is_some());
     }
 
     #[test]
     fn comparisons_need_both_cases() {
-        let figure = "push p50, distance from that without WAN";
-        let find = |rows: &[Row]| rows.iter().find(|row| row.figure == figure).cloned();
+        let metric = "push p50, difference from `local-none`";
+        let find = |rows: &[Row]| rows.iter().find(|row| row.metric == metric).cloned();
         let far = ("local-150ms", &[("push_p50_ms", 4.0)][..]);
         assert_eq!(find(&rows(&outcomes(&[far]))), None);
         let row = find(&rows(&outcomes(&[far, ("local-none", &[("push_p50_ms", 5.5)])]))).expect("both");
@@ -291,15 +300,15 @@ mod tests {
 
     #[test]
     fn metrics_and_cases_match() {
-        for figure in METRICS {
-            let cases = [Some(figure.case), figure.source.other()];
+        for metric in METRICS {
+            let cases = [Some(metric.case), metric.source.other()];
             for name in cases.into_iter().flatten() {
                 assert!(all().any(|case| case.name == name), "{name}");
             }
         }
         for case in all() {
             let is_reported =
-                |figure: &Metric| figure.case == case.name || figure.source.other() == Some(case.name);
+                |metric: &Metric| metric.case == case.name || metric.source.other() == Some(case.name);
             assert!(METRICS.iter().any(is_reported), "{}", case.name);
         }
     }

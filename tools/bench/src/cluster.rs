@@ -1,21 +1,23 @@
-//! Runs `trunkline dev` as a child process, using the current executable.
+//! Runs `trunkline dev` as a child process.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader};
+use std::io::{self, BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, interval, timeout};
+use trunkline_cli::bench::LoadSpec;
+use trunkline_cli::{Connection, Failure};
 use trunkline_client::Endpoints;
 
-use crate::args::Connection;
-use crate::failure::Failure;
-use crate::input;
+use crate::cases::Workload;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to wait at the end of a run, without progress, before undelivered messages count as lost.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The prefix of the line that `trunkline dev` prints when it is ready.
 const READY: &str = "Trunkline runs";
 const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
@@ -25,17 +27,18 @@ const PORTS_PER_DATACENTER: u16 = 100;
 const CLIENT_PORT_OFFSET: u16 = 1;
 const ADMIN_PORT_OFFSET: u16 = 20;
 
-/// The addresses and data directory that successive benchmark clusters use.
+/// The binary, addresses and data directory that successive benchmark clusters use.
 #[derive(Clone, Debug)]
-pub(super) struct Site {
+pub(crate) struct Site {
+    binary: PathBuf,
     base_port: u16,
     data: PathBuf,
     endpoints: Endpoints,
-    pub(super) admin: Vec<String>,
+    pub(crate) admin: Vec<String>,
 }
 
 impl Site {
-    pub(super) fn new(base_port: u16, data: &Path) -> Result<Self, Failure> {
+    pub(crate) fn new(binary: PathBuf, base_port: u16, data: &Path) -> Result<Self, Failure> {
         if base_port.checked_add(PORTS_PER_DATACENTER * 3).is_none() {
             return Err(Failure::Usage(format!(
                 "--base-port {base_port}: too high; the next 300 ports must also be valid"
@@ -54,25 +57,65 @@ impl Site {
             endpoints.collect::<Vec<_>>().join(",").parse().expect("three addresses are endpoints");
         let admin = (0..DATACENTERS.len()).map(|index| address(index, ADMIN_PORT_OFFSET)).collect();
         // Use a subdirectory, because it is deleted with all its contents.
-        Ok(Self { base_port, data: data.join("bench-cluster"), endpoints, admin })
+        Ok(Self { binary, base_port, data: data.join("bench-cluster"), endpoints, admin })
     }
 
-    pub(super) fn connection(&self) -> Connection {
-        Connection { endpoints: self.endpoints.clone(), datacenter: None, json: false }
+    /// Returns the commit that the binary was built from, as its `--version` prints it in parentheses.
+    pub(crate) fn commit(&self) -> Result<String, Failure> {
+        let invalid = |problem| Failure::Usage(format!("--binary {}: {problem}", self.binary.display()));
+        let output = Command::new(&self.binary).arg("--version").output();
+        let output = output.map_err(|error| invalid(error.to_string()))?;
+        let version = String::from_utf8_lossy(&output.stdout);
+        let commit = version.split(['(', ')']).nth(1);
+        commit.map(str::to_owned).ok_or_else(|| invalid("its --version names no commit".to_owned()))
     }
 
-    pub(super) fn data(&self) -> &Path {
-        &self.data
+    /// Returns the parameters of a run of `workload` against the cluster at this site.
+    pub(crate) fn load_spec(&self, workload: Workload, duration: Duration) -> LoadSpec {
+        LoadSpec {
+            rate: workload.rate,
+            sizes: workload.sizes,
+            duration,
+            level: workload.level,
+            topics: workload.topics,
+            subscribers: workload.subscribers,
+            settle_timeout: SETTLE_TIMEOUT,
+            probe_dir: self.data.clone(),
+            connection: Connection { endpoints: self.endpoints.clone(), datacenter: None, json: false },
+            failover: false,
+            admin: self.admin.clone(),
+            acked_max: None,
+            keep_topics: false,
+        }
+    }
+
+    /// Deletes the data of an earlier run. The returned guard deletes the data of the next one.
+    pub(crate) fn empty_data(&self) -> io::Result<DataGuard<'_>> {
+        match fs::remove_dir_all(&self.data) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(DataGuard(&self.data)),
+        }
     }
 
     /// Returns the size of all table and blob files. Write-ahead logs are excluded because they are
     /// transient.
-    pub(super) fn stored_bytes(&self) -> io::Result<u64> {
+    pub(crate) fn stored_bytes(&self) -> io::Result<u64> {
         stored_bytes(&self.data)
     }
 
     fn log(&self) -> PathBuf {
         self.data.join("log")
+    }
+}
+
+/// Deletes a data directory when dropped. Must outlive the cluster that uses the directory.
+#[must_use]
+pub(crate) struct DataGuard<'a>(&'a Path);
+
+impl Drop for DataGuard<'_> {
+    fn drop(&mut self) {
+        // The next run reports a directory that cannot be deleted.
+        let _ = fs::remove_dir_all(self.0);
     }
 }
 
@@ -82,11 +125,11 @@ const HUGE_PAGES: [(&str, &str); 2] =
 
 /// The cache configuration of the stores.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Caches {
+pub(crate) enum Caches {
     Standard,
     /// Small caches, which simulate data that is far larger than memory.
     Small,
-    /// Caches sized for a known load. See docs/planet.md.
+    /// Caches sized for a known load. See docs/benchmarks/README.md.
     Planned {
         recent_bytes: u64,
         flush_rate_limit: u64,
@@ -94,20 +137,18 @@ pub(super) enum Caches {
 }
 
 /// A running cluster. Killed when dropped.
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     child: Child,
-    /// Keeps the pipe open, so that later writes by the child do not fail.
-    output: mpsc::Receiver<io::Result<Vec<u8>>>,
     /// The time from spawning the process until it reported readiness.
-    pub(super) ready_after: Duration,
+    pub(crate) ready_after: Duration,
 }
 
 impl Cluster {
     /// Starts a cluster on the site's existing data, and waits until every node is ready.
-    pub(super) async fn start(site: &Site, wan: &str, caches: Caches) -> Result<Self, Failure> {
+    pub(crate) async fn start(site: &Site, wan: &str, caches: Caches) -> Result<Self, Failure> {
         fs::create_dir_all(&site.data)?;
         let log = File::options().create(true).append(true).open(site.log())?;
-        let mut command = Command::new(std::env::current_exe()?);
+        let mut command = Command::new(&site.binary);
         for (name, _) in
             std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("TRUNKLINE_"))
         {
@@ -129,14 +170,12 @@ impl Cluster {
         let started = Instant::now();
         let mut child = command.spawn()?;
         let stdout = child.stdout.take().expect("it is piped");
-        let output = input::lines(Box::new(BufReader::new(stdout)));
+        let ready = watch_output(stdout);
         // From here on it is killed when dropped.
-        let mut cluster = Self { child, output, ready_after: Duration::ZERO };
+        let mut cluster = Self { child, ready_after: Duration::ZERO };
         let ready = async {
-            while let Some(line) = cluster.output.recv().await {
-                if line?.starts_with(READY.as_bytes()) {
-                    return Ok(started.elapsed());
-                }
+            if ready.await.is_ok() {
+                return Ok(started.elapsed());
             }
             let log = fs::read_to_string(site.log()).unwrap_or_default();
             let last = log.lines().next_back().unwrap_or("its log is empty");
@@ -150,7 +189,7 @@ impl Cluster {
     }
 
     /// Sends SIGINT and waits for a successful exit.
-    pub(super) async fn stop(mut self) -> Result<(), Failure> {
+    pub(crate) async fn stop(mut self) -> Result<(), Failure> {
         let kill_status =
             Command::new("sh").arg("-c").arg(format!("kill -INT {}", self.child.id())).status()?;
         let mut ticks = interval(Duration::from_millis(20));
@@ -169,7 +208,7 @@ impl Cluster {
     }
 
     /// Kills the process with SIGKILL.
-    pub(super) fn kill(mut self) -> Result<(), Failure> {
+    pub(crate) fn kill(mut self) -> Result<(), Failure> {
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
@@ -182,6 +221,22 @@ impl Drop for Cluster {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Reads the child's output until it ends. The result resolves when the cluster is ready, and fails if the
+/// output ends first.
+#[allow(clippy::disallowed_methods, reason = "reading a pipe blocks")]
+fn watch_output(stdout: ChildStdout) -> oneshot::Receiver<()> {
+    let (notify, ready) = oneshot::channel();
+    std::thread::spawn(move || {
+        let mut lines = BufReader::new(stdout).lines().map_while(Result::ok);
+        if lines.any(|line| line.starts_with(READY)) {
+            let _ = notify.send(());
+            // Keep the pipe open, so that later writes by the child do not fail.
+            lines.for_each(drop);
+        }
+    });
+    ready
 }
 
 fn stored_bytes(directory: &Path) -> io::Result<u64> {
@@ -206,14 +261,11 @@ mod tests {
 
     #[test]
     fn addresses_match_dev_layout() {
-        let site = Site::new(17_100, Path::new("data")).expect("there is room");
-        assert_eq!(site.data(), Path::new("data/bench-cluster"), "what else is in data stays");
+        let site = Site::new("trunkline".into(), 17_100, Path::new("data")).unwrap();
+        assert_eq!(site.data, Path::new("data/bench-cluster"));
         assert_eq!(site.admin, ["127.0.0.1:17120", "127.0.0.1:17220", "127.0.0.1:17320"]);
-        assert_eq!(
-            site.connection().endpoints.to_string(),
-            "nyc=127.0.0.1:17101,mci=127.0.0.1:17201,sea=127.0.0.1:17301"
-        );
-        assert!(Site::new(65_400, Path::new("data")).is_err());
+        assert_eq!(site.endpoints.to_string(), "nyc=127.0.0.1:17101,mci=127.0.0.1:17201,sea=127.0.0.1:17301");
+        assert!(Site::new("trunkline".into(), 65_400, Path::new("data")).is_err());
     }
 
     #[test]

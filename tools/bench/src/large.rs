@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use trunkline_cli::bench::{Interrupted, LoadSpec, run_load};
+use trunkline_cli::{Context, Failure};
 use trunkline_client::Client;
 use trunkline_client::api::{AckLevel, Message};
 use trunkline_ports::process::TaskGuard;
 use trunkline_types::limits::PAYLOAD_BYTES_MAX;
 
-use super::case::Outcome;
-use crate::bench::load::{self, Interrupted, LoadSpec};
-use crate::context::Context;
-use crate::failure::Failure;
+use crate::outcome::Outcome;
 
 /// Number of concurrent large pushes, all to the first datacenter.
 const CONCURRENT_PUSHES: usize = 4;
@@ -23,19 +22,19 @@ const TOPIC: &str = "bench-large";
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs the load `small` without and then with concurrent large pushes.
-pub(super) async fn run(
+pub(crate) async fn run(
     outcome: &mut Outcome,
     small: &LoadSpec,
     context: &mut Context,
     interrupted: &mut Interrupted,
 ) -> Result<(), Failure> {
-    let baseline = load::run(small, context, interrupted).await?;
+    let baseline = run_load(small, context, interrupted).await?;
     let (started, pushed) = (Instant::now(), Arc::new(AtomicU64::new(0)));
     let payloads = payloads(context, small, &pushed)?;
-    let contended = load::run(small, context, interrupted).await?;
+    let contended = run_load(small, context, interrupted).await?;
     let seconds = started.elapsed().as_secs_f64();
     drop::<Vec<TaskGuard>>(payloads);
-    outcome.record_report(&contended, small.sizes)?;
+    outcome.record_report(&contended, small.sizes);
     #[allow(clippy::cast_precision_loss, reason = "informational value")]
     for (name, value) in [
         ("large_mb_per_s", pushed.load(Ordering::Relaxed) as f64 / 1e6 / seconds),

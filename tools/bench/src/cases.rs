@@ -2,26 +2,24 @@
 
 use std::time::Duration;
 
+use trunkline_cli::bench::{PayloadSizes, Subscribers};
 use trunkline_client::api::AckLevel;
-
-use crate::bench::payload::PayloadSizes;
-use crate::bench::subscribers::Subscribers;
 
 /// One benchmark run on its own cluster.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Case {
-    pub(super) name: &'static str,
+pub(crate) struct Case {
+    pub(crate) name: &'static str,
     /// The description in the results table.
-    pub(super) description: &'static str,
+    pub(crate) description: &'static str,
     /// The value of `trunkline dev --wan`.
-    pub(super) wan: &'static str,
-    pub(super) duration: Duration,
-    pub(super) scenario: Scenario,
+    pub(crate) wan: &'static str,
+    pub(crate) duration: Duration,
+    pub(crate) scenario: Scenario,
 }
 
 impl Case {
     /// Returns the case with `rate` pushes per second. Closed-loop cases are unchanged.
-    pub(super) fn with_rate(self, rate: u64) -> Self {
+    pub(crate) fn with_rate(self, rate: u64) -> Self {
         let at = |workload: Workload| Workload { rate: workload.rate.map(|_| rate), ..workload };
         let scenario = match self.scenario {
             Scenario::Load(workload) => Scenario::Load(at(workload)),
@@ -37,7 +35,7 @@ impl Case {
 
 /// The scenario that a case runs.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Scenario {
+pub(crate) enum Scenario {
     Load(Workload),
     /// Stops the named store under load after a third of the duration, and restarts it after two thirds.
     Restart(Workload, &'static str),
@@ -60,13 +58,13 @@ pub(super) enum Scenario {
 
 /// The traffic pattern of a case.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Workload {
+pub(crate) struct Workload {
     /// Pushes per second. `None` selects a closed loop.
-    pub(super) rate: Option<u64>,
-    pub(super) sizes: PayloadSizes,
-    pub(super) level: AckLevel,
-    pub(super) topics: u32,
-    pub(super) subscribers: Subscribers,
+    pub(crate) rate: Option<u64>,
+    pub(crate) sizes: PayloadSizes,
+    pub(crate) level: AckLevel,
+    pub(crate) topics: u32,
+    pub(crate) subscribers: Subscribers,
 }
 
 /// The required peak load: 5,000 topics × 10,000 messages per day × 1.25.
@@ -88,7 +86,7 @@ const PLANNED: Workload = Workload {
     ..PEAK
 };
 /// The polling interval of the scaled load. A pop returns three messages on average.
-pub(super) const POLLED_EVERY: Duration = Duration::from_secs(20);
+pub(crate) const POLLED_EVERY: Duration = Duration::from_secs(20);
 /// The planned load scaled to a small machine, with the same messages and subscriptions per topic.
 const SCALED: Workload = Workload {
     rate: Some(100),
@@ -120,99 +118,94 @@ const fn load(
     Case { name, description, wan, duration, scenario: Scenario::Load(workload) }
 }
 
-pub(super) const CASES: &[Case] = &[
-    load("local-real", "723 push/s × 5 kB, LOCAL, 3 subscribers, real distances", "real", MINUTE, PEAK),
-    load("local-150ms", "723 push/s × 5 kB, LOCAL, 3 subscribers, 150 ms", "150ms", MINUTE, PEAK),
-    load("local-none", "723 push/s × 5 kB, LOCAL, 3 subscribers, no distance", "none", MINUTE, PEAK),
-    load("light", "200 push/s × 5 kB, LOCAL, 3 subscribers, real distances", "real", HALF_MINUTE, LIGHT),
+/// The short cases, each of which measures one aspect.
+pub(crate) const SUITE: &[Case] = &[
+    load("local-real", "723 pushes/s × 5 kB, LOCAL, 3 subscribers, real WAN", "real", MINUTE, PEAK),
+    load("local-150ms", "723 pushes/s × 5 kB, LOCAL, 3 subscribers, 150 ms WAN", "150ms", MINUTE, PEAK),
+    load("local-none", "723 pushes/s × 5 kB, LOCAL, 3 subscribers, no WAN delay", "none", MINUTE, PEAK),
+    load("light", "200 pushes/s × 5 kB, LOCAL, 3 subscribers, real WAN", "real", HALF_MINUTE, LIGHT),
     load(
         "light-unpopped",
-        "200 push/s × 5 kB, LOCAL, no subscriber, real distances",
+        "200 pushes/s × 5 kB, LOCAL, no subscriber, real WAN",
         "real",
         HALF_MINUTE,
         Workload { subscribers: Subscribers::Eager(0), ..LIGHT },
     ),
     load(
         "ordered-150ms",
-        "723 push/s × 5 kB, ORDERED, 3 subscribers, 150 ms",
+        "723 pushes/s × 5 kB, ORDERED, 3 subscribers, 150 ms WAN",
         "150ms",
         MINUTE,
         Workload { level: AckLevel::Ordered, ..PEAK },
     ),
     load(
         "unthrottled",
-        "as fast as it goes, 5 kB, LOCAL, real distances",
+        "maximum rate, 5 kB, LOCAL, real WAN",
         "real",
         HALF_MINUTE,
         Workload { rate: None, subscribers: Subscribers::Eager(0), ..PEAK },
     ),
     load(
         "unthrottled-popped",
-        "the same with 3 subscribers",
+        "maximum rate, 5 kB, LOCAL, 3 subscribers, real WAN",
         "real",
         HALF_MINUTE,
         Workload { rate: None, ..PEAK },
     ),
     load(
         "subscriptions",
-        "100 push/s × 5 kB, LOCAL, 690 topics, 6,900 subscriptions, real distances",
+        "100 pushes/s × 5 kB, LOCAL, 690 topics, 6,900 subscriptions, real WAN",
         "real",
         MINUTE,
         SCALED,
     ),
     Case {
         name: "relay",
-        description: "723 push/s × 5 kB, LOCAL, 3 subscribers; a relay is stopped and started",
+        description: "723 pushes/s × 5 kB, LOCAL, 3 subscribers; a store that replicates over the WAN restarts",
         wan: "real",
         duration: MINUTE,
         scenario: Scenario::Restart(PEAK, "mci-store-1"),
     },
-    load("raft-one-topic", "3,000 push/s × 1 kB, one topic", "real", HALF_MINUTE, ORDER),
+    load("raft-one-topic", "3,000 pushes/s × 1 kB, one topic", "real", HALF_MINUTE, ORDER),
     load(
         "raft-5000-topics",
-        "3,000 push/s × 1 kB, 5,000 topics",
+        "3,000 pushes/s × 1 kB, 5,000 topics",
         "real",
         HALF_MINUTE,
         Workload { topics: 5_000, ..ORDER },
     ),
     load(
         "raft-1mib",
-        "20 push/s × 1 MiB, one topic",
+        "20 pushes/s × 1 MiB, one topic",
         "real",
         HALF_MINUTE,
         Workload { rate: Some(20), sizes: PayloadSizes::Fixed(MIB), ..ORDER },
     ),
     load(
         "raft-1kb",
-        "20 push/s × 1 kB, one topic, to compare",
+        "20 pushes/s × 1 kB, one topic, as the baseline of `raft-1mib`",
         "real",
         HALF_MINUTE,
         Workload { rate: Some(20), ..ORDER },
     ),
-    Case {
-        name: "idle",
-        description: "nothing is pushed",
-        wan: "real",
-        duration: MINUTE,
-        scenario: Scenario::Idle,
-    },
+    Case { name: "idle", description: "no load", wan: "real", duration: MINUTE, scenario: Scenario::Idle },
     Case {
         name: "start",
-        description: "start with 2 GB in each store",
+        description: "restart with 2 GB in each store",
         wan: "real",
         duration: Duration::from_secs(900),
         scenario: Scenario::Start { bytes: 2_000_000_000 },
     },
     Case {
         name: "replay",
-        description: "200 push/s × 5 kB beside replays of 400 MB, caches of 16 MB",
+        description: "200 pushes/s × 5 kB during replays of 400 MB, with 16 MB of caches",
         wan: "none",
         duration: HALF_MINUTE,
         scenario: Scenario::Replay { bytes: 400_000_000, fresh: LIGHT },
     },
     Case {
         name: "large",
-        description: "200 push/s × 5 kB beside four payloads of 100 MB at a time, real distances",
+        description: "200 pushes/s × 5 kB during four concurrent pushes of 100 MB, real WAN",
         wan: "real",
         duration: HALF_MINUTE,
         scenario: Scenario::Large(Workload { rate: Some(200), ..PEAK }),
@@ -220,25 +213,19 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 /// The cases that run the full planned load.
-pub(super) const FULL_LOAD: &[Case] = &[
-    load(
-        "planet-real",
-        "5,000 topics, 50,000 subscriptions, 723 push/s, real distances",
-        "real",
-        LONG,
-        PLANNED,
-    ),
-    load("planet-150ms", "the same, 150 ms", "150ms", LONG, PLANNED),
+pub(crate) const FULL_LOAD: &[Case] = &[
+    load("full-real", "5,000 topics, 50,000 subscriptions, 723 pushes/s, real WAN", "real", LONG, PLANNED),
+    load("full-150ms", "the same load, 150 ms WAN", "150ms", LONG, PLANNED),
     Case {
-        name: "planet-outage",
-        description: "the same, real distances; sea is gone for the second half",
+        name: "full-outage",
+        description: "the same load, real WAN; one datacenter is down for the second half",
         wan: "real",
         duration: LONG,
         scenario: Scenario::Outage(PLANNED, "sea"),
     },
     load(
-        "planet-unpopped",
-        "the same pushes without a subscription, real distances",
+        "full-unpopped",
+        "the same pushes without subscriptions, real WAN",
         "real",
         MINUTE,
         // Configure the cluster as if it had subscribers, so that the difference is the cost of pops.
@@ -246,12 +233,12 @@ pub(super) const FULL_LOAD: &[Case] = &[
     ),
 ];
 
-pub(super) fn all() -> impl Iterator<Item = &'static Case> {
-    CASES.iter().chain(FULL_LOAD)
+pub(crate) fn all() -> impl Iterator<Item = &'static Case> {
+    SUITE.iter().chain(FULL_LOAD)
 }
 
 /// The load that fills the stores.
-pub(super) const FILL: Workload = Workload { rate: None, subscribers: Subscribers::Eager(0), ..PEAK };
+pub(crate) const FILL: Workload = Workload { rate: None, subscribers: Subscribers::Eager(0), ..PEAK };
 
 #[cfg(test)]
 mod tests {

@@ -6,26 +6,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_cli::bench::{Interrupted, LoadSpec, run_load};
+use trunkline_cli::{Context, Failure};
 use trunkline_client::Client;
 use trunkline_client::api::ListTopicsRequest;
 use trunkline_ports::process::TaskGuard;
 use trunkline_types::limits::READ_MESSAGES_MAX;
 
-use super::case::Outcome;
-use crate::bench::load::{self, Interrupted, LoadSpec};
-use crate::context::Context;
-use crate::failure::Failure;
+use crate::outcome::Outcome;
 
 /// Number of topics with old messages. Each replay cycles through all of them.
-pub(super) const TOPICS: u32 = 64;
-pub(super) const FILL_MAX: Duration = Duration::from_secs(900);
+pub(crate) const TOPICS: u32 = 64;
+pub(crate) const FILL_MAX: Duration = Duration::from_secs(900);
 /// Number of concurrent replays in each datacenter.
 const REPLAYS: usize = 2;
 /// Delay after a failed read. The client has already retried by then.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Writes `bytes` of old messages with the load `fill`, then runs the load `fresh` without and with replays.
-pub(super) async fn run(
+pub(crate) async fn run(
     outcome: &mut Outcome,
     bytes: u64,
     fill: LoadSpec,
@@ -35,15 +34,15 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let size = fill.sizes.mean();
     let fill = LoadSpec { acked_max: Some(bytes / size as u64), keep_topics: true, ..fill };
-    let filled = load::run(&fill, context, interrupted).await?;
+    let filled = run_load(&fill, context, interrupted).await?;
     let old_topics = existing_topics(&context.client(&fill.connection)?).await?;
-    let baseline = load::run(fresh, context, interrupted).await?;
+    let baseline = run_load(fresh, context, interrupted).await?;
     let (started, read) = (Instant::now(), Arc::new(AtomicU64::new(0)));
     let replays = replays(context, fresh, &old_topics, &read)?;
-    let contended = load::run(fresh, context, interrupted).await?;
+    let contended = run_load(fresh, context, interrupted).await?;
     let seconds = started.elapsed().as_secs_f64();
     drop::<Vec<TaskGuard>>(replays);
-    outcome.record_report(&contended, fresh.sizes)?;
+    outcome.record_report(&contended, fresh.sizes);
     #[allow(clippy::cast_precision_loss, reason = "informational value")]
     for (name, value) in [
         ("filled_gb", filled.acked as f64 * size as f64 / 1e9),
@@ -60,7 +59,7 @@ pub(super) async fn run(
 }
 
 /// Returns the names of up to `TOPICS` existing topics.
-pub(super) async fn existing_topics(client: &Client) -> Result<Arc<Vec<String>>, Failure> {
+pub(crate) async fn existing_topics(client: &Client) -> Result<Arc<Vec<String>>, Failure> {
     let request = ListTopicsRequest { page_size: TOPICS, ..ListTopicsRequest::default() };
     let listed = client.list_topics(&request).await?;
     Ok(Arc::new(listed.topics.into_iter().map(|topic| topic.name).collect()))

@@ -1,14 +1,15 @@
 //! The `start` case: measures the disk usage and restart time of filled stores.
 
-use super::case::{Outcome, REPLICAS, unless_interrupted};
-use super::cluster::{Caches, Cluster, Site};
-use crate::bench::load::{self, Interrupted, LoadSpec};
-use crate::context::Context;
-use crate::failure::Failure;
+use trunkline_cli::bench::{Interrupted, LoadSpec, run_load};
+use trunkline_cli::{Context, Failure};
+
+use crate::cluster::{Caches, Cluster, Site};
+use crate::environment::unless_interrupted;
+use crate::outcome::{Outcome, REPLICAS};
 
 /// Fills the running cluster, then times a restart after a clean stop and after a kill. Each of the six
 /// stores holds all the data.
-pub(super) async fn run(
+pub(crate) async fn run(
     outcome: &mut Outcome,
     cluster: Cluster,
     fill: &LoadSpec,
@@ -16,8 +17,8 @@ pub(super) async fn run(
     context: &mut Context,
     interrupted: &mut Interrupted,
 ) -> Result<(), Failure> {
-    let report = load::run(fill, context, interrupted).await?;
-    outcome.record_report(&report, fill.sizes)?;
+    let report = run_load(fill, context, interrupted).await?;
+    outcome.record_report(&report, fill.sizes);
     #[allow(clippy::cast_precision_loss, reason = "informational value")]
     let filled = report.acked as f64 * fill.sizes.mean() as f64;
     outcome.put("filled_gb", filled / 1e9);

@@ -1,7 +1,7 @@
-//! `trunkline bench verify-plan`: runs the capacity plan's load, scaled to this machine, and compares the
+//! `trunkline-bench verify-plan`: runs the capacity plan's load, scaled to this machine, and compares the
 //! measurements with the plan's predictions.
 //!
-//! The load has the same pattern as `bench planet`. `trunkline_capacity` scales it, predicts and compares;
+//! The load has the same pattern as `full-load`. `trunkline_capacity` scales it, predicts and compares;
 //! this module runs and measures it.
 
 use std::path::PathBuf;
@@ -9,42 +9,29 @@ use std::time::Duration;
 
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout_at};
 use trunkline_capacity::{SampleLoad, SampleResults};
+use trunkline_cli::bench::{ClusterUsage, PayloadSizes, Subscribers, cores, run_load_with};
+use trunkline_cli::{Context, Failure, call_admin, duration};
 use trunkline_client::Client;
 use trunkline_client::api::AckLevel;
 use trunkline_ports::Network;
 use trunkline_wire::internal::{StatusRequest, StatusResponse, admin_service};
 
-use super::case::{Outcome, load_spec, unless_interrupted};
-use super::cases::{POLLED_EVERY, Workload};
-use super::cluster::{Caches, Cluster, Site};
-use super::{SiteArgs, remove, replay, rewrite, table};
-use crate::admin;
-use crate::args::duration;
-use crate::bench::load;
-use crate::bench::payload::PayloadSizes;
-use crate::bench::report::cores;
-use crate::bench::subscribers::Subscribers;
-use crate::bench::usage::ClusterUsage;
-use crate::context::Context;
-use crate::failure::Failure;
-
-pub(in crate::bench) const EXAMPLES: &str = "Examples:
-  trunkline bench verify-plan                                      # twelve minutes
-  trunkline bench verify-plan --duration 5s                        # a trial; too short to measure disk growth
-  trunkline bench verify-plan --page docs/capacity.md              # `make verify-plan`";
+use crate::cases::{POLLED_EVERY, Workload};
+use crate::cluster::{Caches, Cluster, Site};
+use crate::environment::unless_interrupted;
+use crate::outcome::Outcome;
+use crate::{page, replay};
 
 /// Number of old messages per read.
 const OLD_READ_BATCH: u32 = 5;
 const DAY_SECONDS: f64 = 86_400.0;
 
-/// The arguments of `trunkline bench verify-plan`.
+/// The arguments of `trunkline-bench verify-plan`.
 #[derive(Clone, Debug, clap::Args)]
-pub(in crate::bench) struct Args {
+pub(crate) struct Args {
     /// How long to push; disks are measured in the second half
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration)]
     duration: Duration,
-    #[command(flatten)]
-    place: SiteArgs,
     /// Rewrite the table in this file, between its markers
     #[arg(long, value_name = "FILE")]
     page: Option<PathBuf>,
@@ -60,31 +47,30 @@ struct Measurements {
     growth_forecast: Option<f64>,
 }
 
-pub(in crate::bench) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let (sample, site) = (SampleLoad::for_cores(cores())?, args.place.site()?);
+pub(crate) async fn run(args: Args, site: &Site, context: &mut Context) -> Result<(), Failure> {
+    let sample = SampleLoad::for_cores(cores()).map_err(|error| Failure::Failed(error.to_string()))?;
     context.note(&sample.describe());
     let mut interrupted = (context.interrupted)();
-    remove(site.data())?;
+    let _data = site.empty_data()?;
     let cluster =
-        unless_interrupted(&mut interrupted, Cluster::start(&site, "real", Caches::Standard)).await??;
-    let load = load_spec(workload(&sample), &site, args.duration);
+        unless_interrupted(&mut interrupted, Cluster::start(site, "real", Caches::Standard)).await??;
+    let load = site.load_spec(workload(&sample), args.duration);
     let (client, network) = (context.client(&load.connection)?, context.network.clone());
     let mut measurements = Measurements::default();
     let watching = async {
-        measurements = watch(&sample, args.duration, &site, &client, &network).await?;
+        measurements = watch(&sample, args.duration, site, &client, &network).await?;
         Ok::<(), Failure>(())
     };
     let mut outcome = Outcome::new(args.duration, context);
-    let report = load::run_with(&load, context, &mut interrupted, watching).await?;
+    let report = run_load_with(&load, context, &mut interrupted, watching).await?;
     cluster.stop().await?;
-    remove(site.data())?;
-    outcome.record_report(&report, load.sizes)?;
-    let text = sample.table(&seen(&outcome, &measurements));
+    outcome.record_report(&report, load.sizes);
+    let text = sample.table(&sample_results(&outcome, &measurements));
     write!(context.stdout, "{text}")?;
     if let Some(error) = outcome.error {
         return Err(Failure::Failed(error));
     }
-    args.page.map_or(Ok(()), |page| rewrite(&page, &table::VERIFIED, &text))
+    args.page.map_or(Ok(()), |file| page::rewrite(&file, "verify-plan", &text))
 }
 
 fn workload(sample: &SampleLoad) -> Workload {
@@ -101,11 +87,14 @@ fn workload(sample: &SampleLoad) -> Workload {
     }
 }
 
-fn seen(outcome: &Outcome, Measurements { usage, growth, growth_forecast }: &Measurements) -> SampleResults {
+fn sample_results(
+    outcome: &Outcome,
+    Measurements { usage, growth, growth_forecast }: &Measurements,
+) -> SampleResults {
     let seconds = |name: &str| outcome.values.get(name).map(|ms| ms / 1e3);
     SampleResults {
-        day: outcome.date.split('T').next().unwrap_or_default().to_owned(),
-        commit: outcome.commit.chars().take(12).collect(),
+        day: outcome.day().to_owned(),
+        commit: outcome.short_commit().to_owned(),
         cores: outcome.cores,
         seconds: outcome.seconds,
         cpu_seconds: usage.cpu_seconds,
@@ -133,7 +122,7 @@ async fn watch(
     let end = Instant::now() + duration;
     let before = ClusterUsage::read(network, &site.admin).await;
     sleep(duration / 2).await;
-    let status = admin::call_first(network, &site.admin, admin_service::STATUS, &StatusRequest {}).await?;
+    let status = call_admin(network, &site.admin, admin_service::STATUS, &StatusRequest {}).await?;
     let (halfway, stored) = (Instant::now(), site.stored_bytes()?);
     if let Ok(ended) = timeout_at(end, read_old(sample, client)).await {
         ended?;
