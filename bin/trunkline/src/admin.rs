@@ -5,17 +5,16 @@ mod fan_out;
 mod operator;
 mod pages;
 mod replace;
+mod state;
 
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
-use tokio::sync::watch;
 use tokio::time::Instant;
+use trunkline_ports::CallContext;
 use trunkline_ports::services::AdminService;
-use trunkline_ports::{CallContext, Network};
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{BindError, BoundSocket, Listener, ListenerKind, Routes, Wan};
-use trunkline_types::{ClusterMap, DatacenterName};
+use trunkline_types::DatacenterName;
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
     AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CutRequest, CutResponse,
@@ -23,42 +22,10 @@ use trunkline_wire::internal::{
     ReplaceResponse, StartNodeRequest, StartNodeResponse, StatusRequest, StatusResponse, StopNodeRequest,
     StopNodeResponse,
 };
-use trunkline_wire::status::failed_precondition;
 
-use crate::metrics::Metrics;
-use crate::startup_error::StartupError;
+use self::state::rejected;
 
-pub(crate) use fan_out::NodeInfo;
-
-/// Stops and starts individual nodes. Only `trunkline dev` implements this.
-pub(crate) trait NodeControls: Send + Sync + 'static {
-    /// Stops a node abruptly, like `kill -9`.
-    fn stop(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>>;
-    /// Restarts a stopped node from its data directory.
-    fn start(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>>;
-}
-
-/// The state that the admin handlers of one process use.
-#[derive(Clone)]
-pub(crate) struct AdminState {
-    pub(crate) network: Network,
-    pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
-    /// Nodes of this process. Status reports include them even if the cluster map does not list them.
-    pub(crate) nodes: Arc<[NodeInfo]>,
-    pub(crate) metrics: Arc<Metrics>,
-    /// The listener's datacenter. Selects the status page that is served at `/`.
-    pub(crate) datacenter: DatacenterName,
-    pub(crate) healthy: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// The simulated WAN. Set only in `trunkline dev`.
-    pub(crate) wan: Option<Arc<Wan>>,
-    pub(crate) controls: Option<Arc<dyn NodeControls>>,
-}
-
-impl std::fmt::Debug for AdminState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("AdminState")
-    }
-}
+pub(crate) use state::{AdminState, NodeControls, NodeInfo};
 
 /// A running admin listener.
 #[derive(Debug)]
@@ -163,8 +130,4 @@ fn not_dev() -> Status {
     rejected(
         "only `trunkline dev` supports this command; in a real cluster, stop the process or block its network",
     )
-}
-
-fn rejected(why: impl std::fmt::Display) -> Status {
-    failed_precondition("REFUSED", why.to_string())
 }

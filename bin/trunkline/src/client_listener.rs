@@ -11,7 +11,7 @@ use trunkline_runtime::OsProcess;
 use trunkline_transport::{BindError, BoundSocket, ClientLimits, Listener, ListenerKind, Routes, in_process};
 use trunkline_types::Role;
 
-use crate::node::Environment;
+use crate::environment::Environment;
 
 /// The listener for clients. It stays open while a node is starting or stopped; that node's methods then
 /// return `UNAVAILABLE`.

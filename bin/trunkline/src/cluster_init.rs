@@ -1,10 +1,12 @@
 //! Implements `trunkline cluster init`: collects the node IDs, builds the first cluster map, sends it to the
 //! message-id nodes, and waits until group 0 has committed it.
 //!
-//! The procedure is safe to repeat and to interrupt at any point, because an existing map is kept. The `add`
-//! module adds datacenters.
+//! `trunkline cluster add` submits new datacenters to group 0, and waits until they have copied all data and
+//! count toward durability.
+//!
+//! Both commands are safe to repeat and to interrupt, because an existing map is kept and the cluster
+//! completes an expansion on its own.
 
-mod add;
 mod differences;
 
 use std::time::Duration;
@@ -15,12 +17,16 @@ use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_runtime::Backoff;
 use trunkline_runtime::map_sync::{decode, encode};
 use trunkline_types::{ClusterId, ClusterMap, Node, NodeId, Role};
+use trunkline_wire::internal::map_service::ADD_DATACENTERS;
 use trunkline_wire::internal::{
-    BootstrapRequest, GetMapRequest, GetStatusRequest, IdentifyRequest, IdentifyResponse, node_service,
+    AddDatacentersRequest, BootstrapRequest, GetMapRequest, GetStatusRequest, IdentifyRequest,
+    IdentifyResponse, node_service,
 };
+use trunkline_wire::status::{self, reason};
 use trunkline_wire::{Code, Status};
 
 use crate::map_file::{MapFile, NodeEntry};
+use crate::map_voters;
 use crate::startup_error::StartupError;
 
 /// Timeout of one call to one node. Calls are retried until the overall deadline.
@@ -53,6 +59,39 @@ impl Bootstrapper {
         }
         differences::check(file, &map)?;
         Ok(map)
+    }
+
+    /// Adds the datacenters in `file` that the cluster lacks. Returns the map version in which all of them
+    /// are active.
+    ///
+    /// # Errors
+    /// Fails if no cluster exists, `file` conflicts with it, a node is unreachable, or the deadline passes.
+    pub async fn add(&self, file: &MapFile) -> Result<u64, StartupError> {
+        let no_cluster =
+            || StartupError::new("these nodes do not form a cluster yet; run `trunkline cluster init` first");
+        let map = self.existing_map(file).await?.ok_or_else(no_cluster)?;
+        differences::check(file, &map)?;
+        let wanted = self.first_map(file, map.cluster).await?;
+        differences::check_identities(&wanted, &map)?;
+        let request = AddDatacentersRequest { cluster: map.cluster.0, map: encode(&wanted).into() };
+        let mut backoff = self.backoff();
+        loop {
+            let options = || self.call_options();
+            let call =
+                map_voters::call_any(&self.network, &map, ADD_DATACENTERS, &request, options, is_final);
+            let why = match call.await {
+                Ok(response) if response.done => return Ok(response.map_version),
+                Ok(_) => "they are still copying data in the background".to_owned(),
+                Err(error) if is_final(&error) => return Err(StartupError::new(error.message())),
+                Err(error) => error.message().to_owned(),
+            };
+            let timed_out = |()| {
+                StartupError::new(format!(
+                    "not all datacenters are active yet: {why}. Repeat this command to keep waiting"
+                ))
+            };
+            self.pause(&mut backoff).await.map_err(timed_out)?;
+        }
     }
 
     /// Creates the cluster unless it exists, and returns its map once group 0 has committed one.
@@ -218,6 +257,11 @@ fn check_identity(node: &NodeEntry, cluster: &str, identity: &IdentifyResponse) 
             Err(StartupError::new(format!("{name} ({address}): its {label} is {found:?}, not {expected:?}")))
         }
     }
+}
+
+fn is_final(error: &Status) -> bool {
+    let is_stale = status::reason_of(error).as_deref() == Some(reason::STALE);
+    error.code() == Code::InvalidArgument || (error.code() == Code::FailedPrecondition && !is_stale)
 }
 
 #[cfg(test)]

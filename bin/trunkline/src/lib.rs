@@ -7,6 +7,7 @@
 //! - [`serve`]: selected roles of one datacenter in one process, and their configuration file.
 //! - [`cluster_init`] and [`map_file`]: forming a cluster from running nodes.
 //! - `node`: one running node of any role, with its identity, data directory, listener and service.
+//!   `environment` has the settings from which it starts.
 //! - `map_cache`, `bootstrap`, `node_service`: how a node obtains the cluster map.
 //! - `map_voters`: calls to the voters that change the map.
 //! - `client_listener` and `admin`: the listeners for clients and operators. The latter serves `metrics` and
@@ -21,6 +22,7 @@ mod client_listener;
 pub mod cluster_init;
 pub mod command;
 pub mod dev;
+mod environment;
 pub mod health;
 mod manual;
 mod map_cache;

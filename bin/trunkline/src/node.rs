@@ -1,84 +1,37 @@
 //! One running node: its identity, data directory and internal listener, and the service that starts once it
 //! has a cluster map.
 
+mod hooks;
 mod open;
 mod services;
 mod starting;
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
-use trunkline_ports::{Identity, NodeContext, Process};
+use trunkline_ports::{Identity, NodeContext};
+use trunkline_runtime::map_sync::MapPoller;
 use trunkline_runtime::{KillOnDrop, OsProcess, Shutdown};
-use trunkline_storage::{Directory, RocksStorage, SharedMemory};
-use trunkline_transport::{
-    GrpcTransport, InProcessRegistration, InProcessTransport, Listener, Wan, WanDialer,
-};
-use trunkline_types::{ClusterMap, DatacenterName, Role};
-use trunkline_wire::internal::GetStatusResponse;
+use trunkline_storage::{Directory, RocksStorage};
+use trunkline_transport::{BoundSocket, InProcessRegistration, Listener, ListenerKind, Routes};
+use trunkline_types::{ClusterMap, Role};
 
+use self::hooks::{Getter, ServiceHooks};
+use self::starting::{
+    ServiceStarter, StartupStage, ensure_not_replaced, node_context, os_process, status_getter,
+};
 use crate::client_listener::{ClientListener, ClientRoutes};
-use crate::map_cache::RoundTrips;
+use crate::environment::{Environment, NodeSpec};
+use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
-use crate::options::Options;
+use crate::node_service;
 use crate::startup_error::StartupError;
 
-/// The settings that are specific to one node.
-#[derive(Clone, Debug)]
-pub(crate) struct NodeSpec {
-    pub(crate) role: Role,
-    pub(crate) datacenter: DatacenterName,
-    /// The human-readable name, such as `nyc-store-1`.
-    pub(crate) name: String,
-    /// The address that the internal listener binds to.
-    pub(crate) listen: String,
-    /// The address at which other nodes reach the internal listener.
-    pub(crate) advertise: String,
-    /// The data directory. `None` for stateless roles.
-    pub(crate) data: Option<std::path::PathBuf>,
-}
-
-/// The settings and resources that all nodes of a process share.
-#[derive(Clone, Debug)]
-pub(crate) struct Environment {
-    pub(crate) cluster_name: String,
-    pub(crate) seeds: Vec<String>,
-    pub(crate) options: Arc<Options>,
-    pub(crate) memory: SharedMemory,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) wan: Option<Arc<Wan>>,
-    pub(crate) in_process: InProcessTransport,
-    pub(crate) round_trips: Option<RoundTrips>,
-    /// Whether calls create trace spans.
-    pub(crate) traced: bool,
-    /// The newest map that other nodes of this process have, used as the starting map.
-    pub(crate) newest_map: Option<Arc<ClusterMap>>,
-}
-
-impl Environment {
-    /// Returns a gRPC transport for a caller in `datacenter`. It passes through the emulated WAN, if there is one.
-    pub(crate) fn grpc_transport(&self, process: &Process, datacenter: &DatacenterName) -> GrpcTransport {
-        let Some(wan) = self.wan.clone() else { return GrpcTransport::new(process.clone()) };
-        GrpcTransport::over(
-            process.clone(),
-            Arc::new(WanDialer::new(wan, datacenter.clone(), process.clone())),
-        )
-    }
-}
-
-/// The start-up progress of a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum StartupStage {
-    /// The node is waiting for a map or is starting its service.
-    Starting,
-    /// The node is new, and the cluster map does not assign it a role yet.
-    Waiting,
-    Started,
-    Failed(StartupError),
-}
+/// How long peer streams have to close after the service has stopped.
+const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A running node. End it with [`Node::stop`] or [`Node::kill`].
 pub(crate) struct Node {
@@ -98,47 +51,9 @@ pub(crate) struct Node {
     metrics: Arc<Metrics>,
 }
 
-/// A shared callback that returns a current value.
-type Getter<T> = Arc<dyn Fn() -> T + Send + Sync>;
-
-/// The callbacks and handles that the service provides once it has started.
-#[derive(Default)]
-struct ServiceHooks {
-    status: OnceLock<Getter<GetStatusResponse>>,
-    ready: OnceLock<Getter<bool>>,
-    drained: Mutex<Option<BoxFuture<'static, ()>>>,
-    map_committed: OnceLock<services::MapCommitted>,
-}
-
-impl ServiceHooks {
-    fn is_ready(&self, shutdown: &Shutdown) -> bool {
-        !shutdown.is_draining() && self.ready.get().is_some_and(|ready| ready())
-    }
-
-    fn map_committed(&self) -> u64 {
-        let committed = self.map_committed.get().and_then(|map| map.borrow().clone());
-        committed.map_or(0, |map| map.version)
-    }
-
-    fn status(&self, identity: &Identity, map_version: u64, shutdown: &Shutdown) -> GetStatusResponse {
-        let service_status = self.status.get().map(|status| status()).unwrap_or_default();
-        GetStatusResponse {
-            name: identity.name.clone(),
-            role: identity.role.as_str().to_owned(),
-            datacenter: identity.datacenter.0.clone(),
-            node: identity.node.0,
-            incarnation_counter: identity.incarnation.counter,
-            map_version,
-            map_committed: self.map_committed(),
-            ready: self.is_ready(shutdown),
-            ..service_status
-        }
-    }
-}
-
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Node").field("host", &self.ctx).finish_non_exhaustive()
+        f.debug_struct("Node").field("ctx", &self.ctx).finish_non_exhaustive()
     }
 }
 
@@ -194,7 +109,7 @@ impl Node {
     /// Stops accepting work, and waits until `deadline` for work in flight. Idempotent.
     async fn drain(&self, deadline: Instant) {
         self.shutdown.drain();
-        let drained = self.hooks.drained.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let drained = self.hooks.take_drained();
         if let Some(drained) = drained
             && timeout_at(deadline, drained).await.is_err()
         {
@@ -208,7 +123,7 @@ impl Node {
         self.shutdown.stop();
         let Self { listener, joined, process, storage, directory, metrics, ctx, .. } = self;
         // The only remaining calls are peer streams, which will reconnect to other nodes.
-        let streams_deadline = deadline.min(Instant::now() + starting::STREAM_CLOSE_TIMEOUT);
+        let streams_deadline = deadline.min(Instant::now() + STREAM_CLOSE_TIMEOUT);
         tokio::join!(listener.drain(streams_deadline), joined.leave(streams_deadline));
         tear_down(&process, storage, directory, &metrics, &ctx.identity.name).await;
     }
@@ -232,11 +147,95 @@ impl Node {
         client_routes: Option<Arc<ClientRoutes>>,
     ) -> Result<Self, StartupError> {
         let data = spec.data.clone();
-        let started = starting::start(spec, env, client_routes).await;
+        let started = launch(spec, env, client_routes).await;
         let node = started.map_err(|refusal| refusal.recorded_in(data.as_deref()))?;
         node.directory.iter().for_each(Directory::forget_damage);
         Ok(node)
     }
+}
+
+/// Opens the listener and the data directory, and spawns the tasks that follow the map and start the service.
+async fn launch(
+    spec: NodeSpec,
+    env: &Environment,
+    client_routes: Option<Arc<ClientRoutes>>,
+) -> Result<Node, StartupError> {
+    let bound = BoundSocket::bind(&spec.listen).await?;
+    let process = os_process(&spec, env);
+    let opened = open::open(&spec, env, process.process()).await?;
+    let (directory, storage) = opened.unzip();
+    let (cluster, round_trips) = (&env.cluster_name, env.round_trips.clone());
+    let cache = MapCache::open(&spec.name, directory.clone(), cluster, round_trips)?;
+    if let Some(newest) = &env.newest_map {
+        cache.offer((**newest).clone()).await?;
+    }
+    if let (Some(directory), map) = (&directory, cache.get()) {
+        ensure_not_replaced(&spec.name, directory.node(), &map)?;
+    }
+    let cache = Arc::new(cache);
+    let ctx = node_context(&spec, env, &process, directory.as_ref(), &cache);
+    let (shutdown, hooks) = (Shutdown::new(), Arc::new(ServiceHooks::default()));
+
+    let healthy = {
+        let (hooks, shutdown) = (hooks.clone(), shutdown.clone());
+        Arc::new(move || hooks.is_ready(&shutdown))
+    };
+    let node_routes = node_service::router(
+        &ctx,
+        &cache,
+        &env.cluster_name,
+        status_getter(&ctx, &hooks, &shutdown),
+        healthy.clone(),
+    );
+    let routes = Routes::starting(node_routes.clone());
+    let listener =
+        Listener::serve(bound, ListenerKind::Internal, routes.clone(), healthy, &process.process());
+    let (datacenter, in_process) = (spec.datacenter.clone(), &env.in_process);
+    let joined = in_process.join(datacenter, &spec.advertise, routes.clone(), process.process());
+    let poller = MapPoller {
+        map: cache.watch(),
+        network: ctx.network.clone(),
+        process: process.process(),
+        datacenter: spec.datacenter.clone(),
+        own_address: Some(spec.advertise.clone()),
+        seeds: env.seeds.clone(),
+    };
+    process.process().spawn("follow map", poller.run(cache.sink()));
+
+    let (stage_tx, stage) = watch::channel(StartupStage::Starting);
+    let start = ServiceStarter {
+        ctx: ctx.clone(),
+        cache,
+        storage: storage.clone(),
+        directory: directory.clone(),
+        shutdown: shutdown.clone(),
+        env: env.clone(),
+        hooks: hooks.clone(),
+        node_routes,
+        routes,
+        client_routes,
+    };
+    process.process().spawn("start", async move {
+        let stage = match start.run(&stage_tx).await {
+            Ok(()) => StartupStage::Started,
+            Err(why) => StartupStage::Failed(why),
+        };
+        stage_tx.send_replace(stage);
+    });
+    let kill_on_drop = process.kill_on_drop();
+    Ok(Node {
+        ctx,
+        process,
+        _kill_on_drop: kill_on_drop,
+        shutdown,
+        listener,
+        joined,
+        storage,
+        directory,
+        hooks,
+        stage,
+        metrics: env.metrics.clone(),
+    })
 }
 
 async fn tear_down(

@@ -19,9 +19,10 @@ pub use self::config::Config;
 use self::config::serves_clients;
 use crate::admin::{AdminListener, AdminState, NodeInfo};
 use crate::client_listener::ClientListener;
+use crate::environment::Environment;
 use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
-use crate::node::{Environment, Node, stop_all};
+use crate::node::{Node, stop_all};
 use crate::signals::Signals;
 use crate::startup_error::{Kind, StartupError};
 

@@ -6,6 +6,7 @@
 mod consumer;
 mod entry;
 mod event;
+mod expiry;
 mod old_messages;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
@@ -20,6 +21,7 @@ use crate::payload::PayloadKind;
 use crate::schedule::{PlannedPush, RETENTION};
 use consumer::ConsumerChecker;
 use entry::{ReadState, TrackedMessage};
+use expiry::{covers, plausible_expirations};
 use old_messages::OldMessages;
 
 pub(crate) use event::{Finding, FreshnessSample};
@@ -316,18 +318,6 @@ impl TopicChecker {
                 .extend(entry.receipt_if_due(now).map(|receipt| Finding::LookUpReceipt { number, receipt }));
         }
     }
-}
-
-/// Returns `expired` if it is plausible, and otherwise no ranges. Messages can have expired unread only if
-/// the last one was received at least a retention period ago.
-fn plausible_expirations(expired: Vec<Range<u64>>, last: Option<Duration>, now: Duration) -> Vec<Range<u64>> {
-    let is_long_ago = last.is_none_or(|last| now.saturating_sub(last) >= RETENTION);
-    if is_long_ago { expired } else { Vec::new() }
-}
-
-/// Returns whether one expired range contains all of `gap`. An empty or backward gap is never covered.
-fn covers(expired: &[Range<u64>], gap: Range<u64>) -> bool {
-    gap.start < gap.end && expired.iter().any(|range| range.start <= gap.start && gap.end <= range.end)
 }
 
 fn rejected_but_present(number: u64) -> Finding {

@@ -7,65 +7,17 @@ use tokio::time::Instant;
 use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::map_sync::encode;
 use trunkline_transport::WanBytes;
+use trunkline_types::NodeId;
 use trunkline_types::limits::DEADLINE_MARGIN;
-use trunkline_types::{DatacenterName, Node, NodeId, Role};
 use trunkline_wire::internal::{
     GetStatusRequest, GetStatusResponse, NodeStatus, StatusResponse, WanLinkStatus, node_service,
 };
 
-use super::{AdminState, pages};
-use crate::node::NodeSpec;
+use super::pages;
+use super::state::{AdminState, NodeInfo};
 
 /// Timeout of the status request to one node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The name, address and role of a node, which are available without contacting it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NodeInfo {
-    pub(crate) name: String,
-    pub(crate) address: String,
-    pub(crate) role: Role,
-    pub(crate) datacenter: DatacenterName,
-    /// 0 if unknown. Push and pop nodes generate a new ID on every start.
-    pub(crate) id: NodeId,
-}
-
-impl From<&NodeSpec> for NodeInfo {
-    fn from(plan: &NodeSpec) -> Self {
-        Self {
-            name: plan.name.clone(),
-            address: plan.advertise.clone(),
-            role: plan.role,
-            datacenter: plan.datacenter.clone(),
-            id: NodeId(0),
-        }
-    }
-}
-
-impl From<&crate::node::Node> for NodeInfo {
-    fn from(node: &crate::node::Node) -> Self {
-        let identity = node.identity();
-        Self {
-            name: identity.name.clone(),
-            address: identity.address.clone(),
-            role: identity.role,
-            datacenter: identity.datacenter.clone(),
-            id: identity.node,
-        }
-    }
-}
-
-impl From<&Node> for NodeInfo {
-    fn from(node: &Node) -> Self {
-        Self {
-            name: node.name.clone(),
-            address: node.address.clone(),
-            role: node.role,
-            datacenter: node.datacenter.clone(),
-            id: node.id,
-        }
-    }
-}
 
 /// Returns the status of every node, sorted by name.
 pub(super) async fn status(state: &AdminState, deadline: Instant) -> StatusResponse {

@@ -14,7 +14,7 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::{Code, Status};
 
-use super::AdminState;
+use super::state::AdminState;
 use crate::map_voters;
 
 /// Timeout of the request to one node.

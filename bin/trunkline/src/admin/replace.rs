@@ -16,7 +16,7 @@ use trunkline_wire::internal::{
 use trunkline_wire::retry::is_retryable_elsewhere;
 use trunkline_wire::status::{self, reason};
 
-use super::{AdminState, rejected};
+use super::state::{AdminState, rejected};
 use crate::map_voters;
 
 /// Replaces a node. If the deadline passes first, the response has `done` unset and the replacement

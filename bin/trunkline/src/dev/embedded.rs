@@ -12,7 +12,8 @@ use trunkline_types::{DatacenterName, Role};
 use super::layout::Layout;
 use crate::admin::NodeControls;
 use crate::client_listener::{ClientListener, ClientRoutes};
-use crate::node::{Environment, Node, NodeSpec, stop_all};
+use crate::environment::{Environment, NodeSpec};
+use crate::node::{Node, stop_all};
 use crate::startup_error::StartupError;
 
 /// All nodes of the development cluster.

@@ -9,9 +9,9 @@ use std::time::Duration;
 use trunkline_transport::Wan;
 use trunkline_types::{ClusterMap, Datacenter, DatacenterName, Role};
 
+use crate::environment::NodeSpec;
 use crate::map_cache::RoundTrips;
 use crate::map_file::{MapFile, NodeEntry};
-use crate::node::NodeSpec;
 use crate::startup_error::StartupError;
 
 pub(super) const CLUSTER: &str = "dev";

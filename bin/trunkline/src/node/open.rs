@@ -6,7 +6,7 @@ use trunkline_ports::{ColumnFamily, Process};
 use trunkline_storage::{Directory, RocksStorage};
 use trunkline_types::Role;
 
-use super::{Environment, NodeSpec};
+use crate::environment::{Environment, NodeSpec};
 use crate::startup_error::StartupError;
 
 /// A locked data directory and the database in it.

@@ -1,121 +1,44 @@
-//! The start-up sequence of a node.
+//! The steps of a node's start-up, and the task that starts its service.
 
-use std::sync::{Arc, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_ports::{Identity, Network, NodeContext, Router, Traces};
-use trunkline_runtime::map_sync::MapPoller;
 use trunkline_runtime::{OsProcess, Shutdown};
 use trunkline_storage::RocksStorage;
 use trunkline_telemetry::MissingParent;
-use trunkline_transport::{BoundSocket, Listener, ListenerKind, Routes};
+use trunkline_transport::Routes;
 use trunkline_types::{ClusterMap, Incarnation, NodeId, NodeStatus};
 use trunkline_wire::internal::GetStatusResponse;
 
+use super::hooks::{Getter, ServiceHooks};
 use super::services::{MapCommitted, ServiceDeps, StartedService};
-use super::{Environment, Getter, Node, NodeSpec, ServiceHooks, StartupStage, open};
 use crate::client_listener::{ClientRoutes, ReadyCheck};
+use crate::environment::{Environment, NodeSpec};
 use crate::map_cache::MapCache;
-use crate::node_service;
 use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
 use crate::traced::traced;
 
-/// How long peer streams have to close after the service has stopped.
-pub(super) const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
-
-pub(super) async fn start(
-    spec: NodeSpec,
-    env: &Environment,
-    client_routes: Option<Arc<ClientRoutes>>,
-) -> Result<Node, StartupError> {
-    let bound = BoundSocket::bind(&spec.listen).await?;
-    let process = os_process(&spec, env);
-    let opened = open::open(&spec, env, process.process()).await?;
-    let (directory, storage) = opened.unzip();
-    let (cluster, round_trips) = (&env.cluster_name, env.round_trips.clone());
-    let cache = MapCache::open(&spec.name, directory.clone(), cluster, round_trips)?;
-    if let Some(newest) = &env.newest_map {
-        cache.offer((**newest).clone()).await?;
-    }
-    if let (Some(directory), map) = (&directory, cache.get()) {
-        ensure_not_replaced(&spec.name, directory.node(), &map)?;
-    }
-    let cache = Arc::new(cache);
-    let ctx = node_context(&spec, env, &process, directory.as_ref(), &cache);
-    let (shutdown, hooks) = (Shutdown::new(), Arc::new(ServiceHooks::default()));
-
-    let healthy = {
-        let (hooks, shutdown) = (hooks.clone(), shutdown.clone());
-        Arc::new(move || hooks.is_ready(&shutdown))
-    };
-    let node_routes = node_service::router(
-        &ctx,
-        &cache,
-        &env.cluster_name,
-        status_getter(&ctx, &hooks, &shutdown),
-        healthy.clone(),
-    );
-    let routes = Routes::starting(node_routes.clone());
-    let listener =
-        Listener::serve(bound, ListenerKind::Internal, routes.clone(), healthy, &process.process());
-    let (datacenter, in_process) = (spec.datacenter.clone(), &env.in_process);
-    let joined = in_process.join(datacenter, &spec.advertise, routes.clone(), process.process());
-    let poller = MapPoller {
-        map: cache.watch(),
-        network: ctx.network.clone(),
-        process: process.process(),
-        datacenter: spec.datacenter.clone(),
-        own_address: Some(spec.advertise.clone()),
-        seeds: env.seeds.clone(),
-    };
-    process.process().spawn("follow map", poller.run(cache.sink()));
-
-    let (stage_tx, stage) = watch::channel(StartupStage::Starting);
-    let start = ServiceStarter {
-        ctx: ctx.clone(),
-        cache,
-        storage: storage.clone(),
-        directory: directory.clone(),
-        shutdown: shutdown.clone(),
-        env: env.clone(),
-        hooks: hooks.clone(),
-        node_routes,
-        routes,
-        client_routes,
-    };
-    process.process().spawn("start", async move {
-        let stage = match start.run(&stage_tx).await {
-            Ok(()) => StartupStage::Started,
-            Err(why) => StartupStage::Failed(why),
-        };
-        stage_tx.send_replace(stage);
-    });
-    let kill_on_drop = process.kill_on_drop();
-    Ok(Node {
-        ctx,
-        process,
-        _kill_on_drop: kill_on_drop,
-        shutdown,
-        listener,
-        joined,
-        storage,
-        directory,
-        hooks,
-        stage,
-        metrics: env.metrics.clone(),
-    })
+/// The start-up progress of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum StartupStage {
+    /// The node is waiting for a map or is starting its service.
+    Starting,
+    /// The node is new, and the cluster map does not assign it a role yet.
+    Waiting,
+    Started,
+    Failed(StartupError),
 }
 
-fn os_process(spec: &NodeSpec, env: &Environment) -> OsProcess {
+pub(super) fn os_process(spec: &NodeSpec, env: &Environment) -> OsProcess {
     let process = OsProcess::new(abort_handler(spec.name.clone()))
         .with_refusal_handler(exit_handler(spec.name.clone()));
     process.with_failure_timeout(env.options.timeouts.failure)
 }
 
 /// Fails if the map lists `node` as replaced. A replaced node can never rejoin.
-fn ensure_not_replaced(name: &str, node: NodeId, map: &ClusterMap) -> Result<(), StartupError> {
+pub(super) fn ensure_not_replaced(name: &str, node: NodeId, map: &ClusterMap) -> Result<(), StartupError> {
     let NodeStatus::Replaced(replacement) = map.node_status(node) else { return Ok(()) };
     let (by, version) = (replacement.by, map.version);
     let why = format!("node {node} was replaced by {by}, as the cluster map of version {version} says");
@@ -141,7 +64,7 @@ fn exit_handler(name: String) -> impl Fn(&str) + Send + Sync + 'static {
     }
 }
 
-fn node_context(
+pub(super) fn node_context(
     spec: &NodeSpec,
     env: &Environment,
     process: &OsProcess,
@@ -174,7 +97,7 @@ fn node_context(
     }
 }
 
-fn status_getter(
+pub(super) fn status_getter(
     ctx: &NodeContext,
     hooks: &Arc<ServiceHooks>,
     shutdown: &Shutdown,
@@ -184,18 +107,18 @@ fn status_getter(
 }
 
 /// The background task that starts a node's service once the cluster map assigns the node a role.
-struct ServiceStarter {
-    ctx: NodeContext,
-    cache: Arc<MapCache>,
-    storage: Option<Arc<RocksStorage>>,
-    directory: Option<trunkline_storage::Directory>,
-    shutdown: Shutdown,
-    env: Environment,
-    hooks: Arc<ServiceHooks>,
+pub(super) struct ServiceStarter {
+    pub(super) ctx: NodeContext,
+    pub(super) cache: Arc<MapCache>,
+    pub(super) storage: Option<Arc<RocksStorage>>,
+    pub(super) directory: Option<trunkline_storage::Directory>,
+    pub(super) shutdown: Shutdown,
+    pub(super) env: Environment,
+    pub(super) hooks: Arc<ServiceHooks>,
     /// The NodeService routes, which are served even before the service starts.
-    node_routes: Router,
-    routes: Routes,
-    client_routes: Option<Arc<ClientRoutes>>,
+    pub(super) node_routes: Router,
+    pub(super) routes: Routes,
+    pub(super) client_routes: Option<Arc<ClientRoutes>>,
 }
 
 impl ServiceStarter {
@@ -219,7 +142,7 @@ impl ServiceStarter {
         ensure_not_replaced(&identity.name, me, &settled).map(|()| true)
     }
 
-    async fn run(self, stage_tx: &watch::Sender<StartupStage>) -> Result<(), StartupError> {
+    pub(super) async fn run(self, stage_tx: &watch::Sender<StartupStage>) -> Result<(), StartupError> {
         if !self.wait_for_role(stage_tx).await? {
             return Ok(());
         }
@@ -251,7 +174,7 @@ impl ServiceStarter {
         }
         self.env.metrics.put(name, registry);
         if let Some(map_committed) = map_committed {
-            let _ = self.hooks.map_committed.set(map_committed.clone());
+            self.hooks.watch_committed_map(map_committed.clone());
             let sync = sync_committed_map(self.cache.clone(), map_committed);
             self.ctx.process.spawn("committed map", sync);
         }
@@ -261,9 +184,7 @@ impl ServiceStarter {
             false => router,
         };
         self.routes.replace(self.node_routes.merge(traced(service.internal, MissingParent::Ignore)));
-        let _ = self.hooks.status.set(service.status);
-        let _ = self.hooks.ready.set(service.ready.clone());
-        *self.hooks.drained.lock().unwrap_or_else(PoisonError::into_inner) = Some(service.drained);
+        self.hooks.set(service.status, service.ready, service.drained);
         if let Some(client_routes) = self.client_routes {
             let (hooks, shutdown) = (self.hooks.clone(), self.shutdown.clone());
             let ready = ReadyCheck(Arc::new(move || hooks.is_ready(&shutdown)));

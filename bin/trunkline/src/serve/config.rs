@@ -9,7 +9,7 @@ use figment::providers::{Env, Format as _, Toml};
 use serde::Deserialize;
 use trunkline_types::{DatacenterName, Role};
 
-use crate::node::NodeSpec;
+use crate::environment::NodeSpec;
 use crate::options::{Clients, Options};
 use crate::startup_error::StartupError;
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use trunkline_types::IntervalSet;
 
-use super::{Finding, covers, plausible_expirations};
+use super::event::Finding;
+use super::expiry::{covers, plausible_expirations};
 use crate::indicator::Violation;
 
 /// The number of recent IDs for which acknowledgements are remembered. This is far more than a probe topic

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Finding, FreshnessSample, PushStatus};
+use super::event::{Finding, FreshnessSample, PushStatus};
 use crate::indicator::Violation;
 use crate::schedule::PlannedPush;
 

@@ -2,16 +2,8 @@
 
 use std::time::Duration;
 
-use super::{Incident, SloEvaluator};
-use crate::checker::TopicChecker;
 use crate::indicator::{Indicator, Violation};
 use crate::windows::{Alert, EventCounts, Verdict};
-
-/// The age at which an acknowledged message without an ID is reported as overdue. This happens while its
-/// datacenter is cut off.
-const OVERDUE_AFTER: Duration = Duration::from_secs(60);
-
-const HOUR: Duration = Duration::from_secs(3_600);
 
 /// The number of pushes by result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -105,71 +97,13 @@ impl Report {
     }
 }
 
-impl SloEvaluator {
-    /// Returns the status over the last `window`.
-    pub fn report(&self, now: Duration, window: Duration) -> Report {
-        let indicators: Vec<IndicatorReport> = self
-            .stats
-            .iter()
-            .filter(|(indicator, stats)| !indicator.is_occasional() || stats.has_events())
-            .map(|(&indicator, stats)| {
-                let count = stats.windows.over(now, window);
-                let [p50, p99] =
-                    stats.quantiles([0.5, 0.99]).map_or([None; 2], |latencies| latencies.map(Some));
-                IndicatorReport {
-                    indicator,
-                    count,
-                    verdict: count.verdict(),
-                    p50,
-                    p99,
-                    budget_left: stats.windows.budget_left(now),
-                    alert: stats.windows.alert(now),
-                    burn_rate: stats.windows.over(now, HOUR).burn_rate().unwrap_or_default(),
-                }
-            })
-            .collect();
-        let violations =
-            Violation::ALL.map(|violation| self.violation_report(violation, now, window)).to_vec();
-        let verdicts =
-            indicators.iter().map(|entry| entry.verdict).chain(violations.iter().map(|entry| entry.verdict));
-        let verdicts = verdicts.chain(self.large.verdict());
-        Report {
-            now,
-            verdict: verdicts.max().unwrap_or(Verdict::NotMeasured),
-            indicators,
-            violations,
-            pushes: self.pushes,
-            large: self.large,
-            overdue: self.overdue(now),
-            incidents: self.incidents.iter().rev().cloned().collect(),
-        }
-    }
-
-    /// Returns the number of acknowledged messages that are more than a minute old and have no ID.
-    pub fn overdue(&self, now: Duration) -> usize {
-        self.checkers.iter().map(|ledger| ledger.overdue(now, OVERDUE_AFTER)).sum()
-    }
-
-    /// Returns the ID of a message in `topic` that is old enough to be read from disk but has not expired.
-    pub fn old_message_id(&self, now: Duration, topic: usize) -> Option<u64> {
-        self.checkers[topic].old_message_id(now)
-    }
-
-    /// Returns whether any push still awaits its response, or any stored message still awaits a reader.
-    pub fn is_waiting(&self) -> bool {
-        self.checkers.iter().any(TopicChecker::is_waiting)
-    }
-
-    /// Returns the status of one kind of violation. A single occurrence in the window violates the guarantee.
-    fn violation_report(&self, violation: Violation, now: Duration, window: Duration) -> ViolationReport {
-        let (count, last) = self.violations.get(&violation).copied().unwrap_or_default();
-        let verdict = if count > 0 && now.saturating_sub(last) <= window {
-            Verdict::Violated
-        } else if self.pushes.stored == 0 {
-            Verdict::NotMeasured
-        } else {
-            Verdict::Met
-        };
-        ViolationReport { violation, count, verdict }
-    }
+/// A human-readable record of a bad event or violation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Incident {
+    /// The time at which it was observed.
+    pub at: Duration,
+    /// A description of the problem.
+    pub description: String,
+    /// The ID of the related trace. The trace exists only if the servers record traces.
+    pub trace: Option<String>,
 }

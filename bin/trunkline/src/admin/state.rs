@@ -1,0 +1,98 @@
+//! The state that the admin handlers share.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+use trunkline_ports::Network;
+use trunkline_transport::Wan;
+use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role};
+use trunkline_wire::Status;
+use trunkline_wire::status::failed_precondition;
+
+use crate::environment::NodeSpec;
+use crate::metrics::Metrics;
+use crate::startup_error::StartupError;
+
+/// Stops and starts individual nodes. Only `trunkline dev` implements this.
+pub(crate) trait NodeControls: Send + Sync + 'static {
+    /// Stops a node abruptly, like `kill -9`.
+    fn stop(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>>;
+    /// Restarts a stopped node from its data directory.
+    fn start(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>>;
+}
+
+/// The state that the admin handlers of one process use.
+#[derive(Clone)]
+pub(crate) struct AdminState {
+    pub(crate) network: Network,
+    pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
+    /// Nodes of this process. Status reports include them even if the cluster map does not list them.
+    pub(crate) nodes: Arc<[NodeInfo]>,
+    pub(crate) metrics: Arc<Metrics>,
+    /// The listener's datacenter. Selects the status page that is served at `/`.
+    pub(crate) datacenter: DatacenterName,
+    pub(crate) healthy: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// The simulated WAN. Set only in `trunkline dev`.
+    pub(crate) wan: Option<Arc<Wan>>,
+    pub(crate) controls: Option<Arc<dyn NodeControls>>,
+}
+
+impl std::fmt::Debug for AdminState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("AdminState")
+    }
+}
+
+/// The name, address and role of a node, which are available without contacting it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NodeInfo {
+    pub(crate) name: String,
+    pub(crate) address: String,
+    pub(crate) role: Role,
+    pub(crate) datacenter: DatacenterName,
+    /// 0 if unknown. Push and pop nodes generate a new ID on every start.
+    pub(crate) id: NodeId,
+}
+
+impl From<&NodeSpec> for NodeInfo {
+    fn from(spec: &NodeSpec) -> Self {
+        Self {
+            name: spec.name.clone(),
+            address: spec.advertise.clone(),
+            role: spec.role,
+            datacenter: spec.datacenter.clone(),
+            id: NodeId(0),
+        }
+    }
+}
+
+impl From<&crate::node::Node> for NodeInfo {
+    fn from(node: &crate::node::Node) -> Self {
+        let identity = node.identity();
+        Self {
+            name: identity.name.clone(),
+            address: identity.address.clone(),
+            role: identity.role,
+            datacenter: identity.datacenter.clone(),
+            id: identity.node,
+        }
+    }
+}
+
+impl From<&Node> for NodeInfo {
+    fn from(node: &Node) -> Self {
+        Self {
+            name: node.name.clone(),
+            address: node.address.clone(),
+            role: node.role,
+            datacenter: node.datacenter.clone(),
+            id: node.id,
+        }
+    }
+}
+
+/// Returns the error for a command that the cluster cannot carry out in its current state.
+pub(super) fn rejected(why: impl std::fmt::Display) -> Status {
+    failed_precondition("REFUSED", why.to_string())
+}
