@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use crate::indicator::Violation;
 use crate::payload::PayloadKind;
-use crate::schedule::{PlannedPush, RETENTION};
+use crate::schedule::PlannedPush;
 use consumer::ConsumerChecker;
 use entry::{ReadState, TrackedMessage};
 use expiry::{covers, plausible_expirations};

@@ -3,6 +3,7 @@
 use PayloadKind::Own;
 
 use super::*;
+use crate::schedule::RETENTION;
 use crate::indicator::Operation;
 use crate::schedule::OLD_MESSAGE_AGE;
 
