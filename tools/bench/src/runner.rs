@@ -96,7 +96,7 @@ fn caches(work: Scenario) -> Caches {
                         // Production caches ten minutes. Here the cache covers 1.5 times the polling interval.
                         recent_bytes: bytes_per_second * every.as_secs() * 3 / 2,
                         // Six stores share one flush thread, and this rate keeps it busy a third of the time.
-                        flushed_per_second: bytes_per_second.max(1 << 20) * 6 * 3,
+                        flush_rate_limit: bytes_per_second.max(1 << 20) * 6 * 3,
                     }
                 }
                 _ => Caches::Standard,

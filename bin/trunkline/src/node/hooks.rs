@@ -65,7 +65,7 @@ impl ServiceHooks {
             role: identity.role.as_str().to_owned(),
             datacenter: identity.datacenter.0.clone(),
             node: identity.node.0,
-            boot_counter: identity.incarnation.counter,
+            incarnation_counter: identity.incarnation.counter,
             map_version,
             map_committed: self.map_committed(),
             ready: self.is_ready(shutdown),
