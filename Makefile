@@ -10,6 +10,12 @@ OPTIMIZED := $(CARGO_TARGET_DIR)/$(OPTIMIZED_PROFILE)/trunkline
 TEST := TRUNKLINE_BIN="$(BINARY)" cargo test --locked
 # The optimized simulator takes minutes to compile and runs about three times as fast.
 SIMULATE := cargo run --locked $(if $(filter dev,$(PROFILE)),,--release) -p trunkline-simulation
+BENCH := "$(CARGO_TARGET_DIR)/dist/trunkline-bench" --binary "$(OPTIMIZED)"
+# A run with another duration or rate is a trial, and its results are not saved.
+BENCH_ARGS = $(if $(CASES),--cases $(CASES)) $(if $(RATE),--rate $(RATE)) $(if $(DURATION),--duration $(DURATION)) \
+	$(if $(DURATION)$(RATE),,--save docs/benchmarks)
+# The protocols of the last release, against which `buf breaking` checks proto/.
+PROTO_BASELINE := tests/lint/proto-baseline.binpb
 
 PREFIX ?= $(HOME)/.local
 DATA ?= ./data
@@ -18,12 +24,14 @@ SEEDS ?= 200
 MINUTES ?= 2
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build build-optimized run install dist image up smoke drill down test test-api test-slow test-all chaos sim mutants fuzz \
-	bench planet profile faults picture plan measure verify-plan verify format lint tidy wire manifests workflows rules \
-	deny alerts clean
+.PHONY: help setup build build-optimized run install dist clean image up smoke drill down test test-api test-slow \
+	test-all chaos sim mutants fuzz verify format lint clippy doc tidy manifests deny alerts build-bench bench \
+	bench-full-load profile plan verify-plan proto-baseline rules faults picture
 
-help: ## Show this list
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
+help:
+	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+
+##@ Build and run
 
 setup: ## Install the tools that the build needs, or name the missing ones
 	@deploy/setup
@@ -44,6 +52,12 @@ install: build ## Copy the binary to ~/.local/bin (PREFIX=/usr/local; PROFILE=di
 dist: build-optimized ## Write a release tarball and its checksum to dist/
 	@deploy/package "$(OPTIMIZED)" dist
 
+clean: ## Delete target/ and dist/; the compiled RocksDB stays in ~/.cache/trunkline
+	cargo clean
+	rm -rf dist
+
+##@ Containers
+
 image: build-optimized ## Build the container images; works without a registry
 	deploy/image "$(OPTIMIZED)"
 
@@ -59,6 +73,8 @@ drill: setup ## Under load: lose a datacenter, upgrade, roll back, lose a machin
 
 down: ## Stop the containers and keep their data (WIPE=1: delete it)
 	@WIPE=$(WIPE) deploy/compose/all down
+
+##@ Tests
 
 test: build ## Run the unit, conformance, simulator and integration tests
 	$(TEST) --workspace -- --skip slow::
@@ -84,60 +100,33 @@ mutants: ## Check that the simulator catches deliberate bugs, and write docs/int
 fuzz: setup ## Fuzz every RPC and decoder (CASES=1000000 TARGETS=public,disk; KEEP=1: update the corpus; REPLAY=file: repeat a fault)
 	@CASES=$(CASES) TARGETS=$(TARGETS) KEEP=$(KEEP) REPLAY=$(REPLAY) tests/fuzz/run
 
-bench: build-optimized ## Run the benchmarks and update the README (CASES=local-real,idle; DURATION=5s: a trial that changes no file)
-	"$(OPTIMIZED)" bench suite --data "$(CARGO_TARGET_DIR)" \
-		$(if $(CASES),--cases $(CASES)) \
-		$(if $(DURATION),--duration $(DURATION),--figures docs/figures.json --readme README.md)
+##@ Static checks
 
-planet: build-optimized ## Measure the full planned load, 40 minutes (CASES=…; DURATION=90s RATE=900: a trial that changes no file)
-	"$(OPTIMIZED)" bench planet --data "$(CARGO_TARGET_DIR)" \
-		$(if $(CASES),--cases $(CASES)) $(if $(RATE),--rate $(RATE)) $(if $(DURATION),--duration $(DURATION)) \
-		$(if $(DURATION)$(RATE),,--figures docs/planet.json --readme docs/planet.md)
-
-profile: build-optimized ## Profile the planned load with perf, as root, and draw docs/planet.svg
-	@deploy/setup perf flamegraph pgrep python3
-	tests/profile/run "$(OPTIMIZED)" "$(CARGO_TARGET_DIR)"
-
-faults: ## Measure how soon a probe detects each fault, and update docs/operations/slo.md
-	TRUNKLINE_WRITE_FAULTS=1 $(TEST) -p trunkline-probe --lib each_fault
-
-picture: build ## Take the screenshot docs/operations/probe.png with Chromium
-	TRUNKLINE_PICTURE=docs/operations/probe.png $(TEST) -p trunkline-integration --test integration browser
-
-plan: ## Calculate the machines that a load needs (ARGS="--what-if retention=365d --model trunkline")
-	@cargo run --quiet --locked -p trunkline-capacity -- $(ARGS)
-
-measure: bench ## Run the benchmarks and copy their results into the plan (capacity/measured.toml)
-	cargo run --quiet --locked -p trunkline-capacity -- measure --figures docs/figures.json
-
-verify-plan: build-optimized ## Compare the plan with a run of its load, scaled to this machine (DURATION=5s: a trial that changes no file)
-	"$(OPTIMIZED)" bench verify-plan --data "$(CARGO_TARGET_DIR)" \
-		$(if $(DURATION),--duration $(DURATION),--page docs/capacity.md)
-
-verify: format lint tidy manifests workflows deny alerts ## Run all static checks
+verify: format lint clippy doc tidy manifests deny alerts ## Run all static checks
 
 format:
 	cargo fmt --all --check
 
-lint: setup
+lint: ## Check spelling, proto/ and the GitHub workflows with typos, buf and actionlint
+	@tests/lint/run typos
+	@tests/lint/run buf lint
+	@tests/lint/run buf breaking --against $(PROTO_BASELINE) || \
+		{ echo "This breaks upgrades from the baseline. If that is intended, run 'make proto-baseline'." >&2; exit 1; }
+	@tests/lint/run actionlint .github/workflows/*.yml
+
+clippy: setup
 	cargo clippy --locked --workspace --all-targets -- -D warnings
+
+doc: setup ## Build the Rust API documentation into target/doc, and fail on warnings
+	RUSTDOCFLAGS="--cfg tokio_unstable -D warnings" cargo doc --locked --workspace --no-deps
 
 tidy: ## Check the repository's conventions (tests/tidy)
 	$(TEST) -p trunkline-tidy
 
-wire: ## Record additions to proto/ in the compatibility list (BREAK=1: also breaking changes)
-	TRUNKLINE_WIRE_ACCEPT=$(if $(BREAK),breaks,additions) $(TEST) -p trunkline-wire --test compatibility
-
 manifests: ## Check deploy/kubernetes and deploy/systemd
 	@tests/manifests/run
 
-workflows: ## Check the GitHub Actions workflows with actionlint
-	@tests/workflows/run
-
-rules: ## Copy deploy/alerts into the Kubernetes manifests
-	cd deploy/kubernetes/monitoring && { sed '/^spec:/q' rules.yaml; sed 's/^./  &/' ../../alerts/trunkline.yml; } >rules.new && mv rules.new rules.yaml
-
-deny: ## Check the licenses and sources of dependencies, if cargo-deny is installed
+deny:
 	@if cargo deny --version >/dev/null 2>&1; then \
 		cargo deny --offline check bans licenses sources; \
 	else \
@@ -151,6 +140,37 @@ alerts: ## Test the alerting rules, if promtool is installed (`deploy/setup prom
 		echo "promtool is not installed: the alerts were not tested"; \
 	fi
 
-clean: ## Delete target/ and dist/; the compiled RocksDB stays in ~/.cache/trunkline
-	cargo clean
-	rm -rf dist
+##@ Benchmarks and capacity
+
+build-bench: build-optimized
+	@deploy/build bench
+
+bench: build-bench ## Run the benchmarks and update docs/benchmarks (CASES=local-real,idle; DURATION=5s: a trial that changes no file)
+	$(BENCH) suite $(BENCH_ARGS)
+
+bench-full-load: build-bench ## The same for the full planned load, 40 minutes (CASES=full-real; DURATION=90s RATE=900: a trial)
+	$(BENCH) full-load $(BENCH_ARGS)
+
+profile: build-bench ## Profile the full load with perf, as root, and draw target/profile.svg
+	@deploy/setup perf flamegraph pgrep python3
+	tools/profile $(BENCH)
+
+plan: ## Calculate the machines that a load needs (ARGS="--what-if retention=365d --model trunkline")
+	@cargo run --quiet --locked -p trunkline-capacity -- $(ARGS)
+
+verify-plan: build-bench ## Compare the plan with a run of its load, scaled to this machine (DURATION=5s: a trial that changes no file)
+	$(BENCH) verify-plan $(if $(DURATION),--duration $(DURATION),--page docs/capacity.md)
+
+##@ Generated files
+
+proto-baseline: ## Accept proto/ as the baseline of the compatibility check: at a release, or after an intended break
+	tests/lint/run buf build --exclude-source-info --output $(PROTO_BASELINE)
+
+rules: ## Copy deploy/alerts into the Kubernetes manifests
+	cd deploy/kubernetes/monitoring && { sed '/^spec:/q' rules.yaml; sed 's/^./  &/' ../../alerts/trunkline.yml; } >rules.new && mv rules.new rules.yaml
+
+faults: ## Measure how soon a probe detects each fault, and update docs/operations/slo.md
+	TRUNKLINE_WRITE_FAULTS=1 $(TEST) -p trunkline-probe --lib each_fault
+
+picture: build ## Take the screenshot docs/operations/probe.png with Chromium
+	TRUNKLINE_PICTURE=docs/operations/probe.png $(TEST) -p trunkline-integration --test integration browser

@@ -27,9 +27,9 @@ jobs:
         uses: actions/cache@v4
         with:
           path: ~/.cache/trunkline
-          key: tools-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'crates/storage/build.rs', 'tests/*/requirements.txt') }}
+          key: tools-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'crates/storage/build.rs', 'tests/*/requirements.txt', 'tests/lint/run') }}
           restore-keys: tools-${{ runner.arch }}-
-      - name: Install micromamba, which installs actionlint
+      - name: Install micromamba, which installs the linters
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -9,7 +9,7 @@ volumeBindingMode: WaitForFirstConsumer
 allowVolumeExpansion: true
 reclaimPolicy: Retain
 ---
-# Large, slow disks. Used only if `trunkline plan` selects them for the stores.
+# Large, slow disks. Used only if `make plan` selects them for the stores.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: { name: trunkline-hdd }

@@ -1,4 +1,4 @@
-//! Checks of the repository's conventions, such as crate layers, banned names and spelling.
+//! Checks of the repository's conventions, such as crate layers, banned names and links.
 //!
 //! Each check is a function from its input to a list of violations, so it can be tested on small examples.
 //! `tests/repository.rs` runs the checks on this repository.
@@ -7,16 +7,12 @@
 //! - [`manifests`] checks the dependencies between crates.
 //! - [`sources`] checks Rust files.
 //! - [`links`] checks the links and file paths in Markdown pages.
-//! - [`protos`] checks protobuf files.
-//! - [`spelling`] checks for American spelling.
 //! - [`tree`] lists the repository's files and packages.
 
 pub mod alerts;
 pub mod links;
 pub mod manifests;
-pub mod protos;
 pub mod sources;
-pub mod spelling;
 pub mod tree;
 
 /// A one-line description of a rule violation and its location.

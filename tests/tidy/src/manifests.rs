@@ -33,6 +33,8 @@ pub struct Dependency {
 pub struct Package {
     /// The package name.
     pub name: String,
+    /// The directory of the manifest, from the repository root.
+    pub directory: String,
     /// The layer, from the `layer` key in `[package.metadata]`. `None` if the key is missing.
     pub layer: Option<u64>,
     /// The direct dependencies.
@@ -226,7 +228,12 @@ mod tests {
     fn package(name: &str, layer: Option<u64>, dependencies: &[(&str, DependencyKind)]) -> Package {
         let dependencies =
             dependencies.iter().map(|(name, kind)| Dependency { name: (*name).into(), kind: *kind });
-        Package { name: name.into(), layer, dependencies: dependencies.collect() }
+        Package {
+            name: name.into(),
+            directory: format!("crates/{name}"),
+            layer,
+            dependencies: dependencies.collect(),
+        }
     }
 
     #[test]

@@ -67,7 +67,7 @@ fn unfinished(file: &File) -> Vec<Violation> {
 }
 
 /// Returns whether the file at `path` contains only tests.
-pub fn is_test(path: &str) -> bool {
+fn is_test(path: &str) -> bool {
     path.split('/').any(|part| part == "tests" || part == "tests.rs") && !path.starts_with("tests/tidy/src/")
 }
 

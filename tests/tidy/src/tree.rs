@@ -66,7 +66,7 @@ fn collect(root: &Path, folder: &Path, endings: &[&str], found: &mut Vec<File>) 
 /// Fails if `cargo metadata` fails.
 pub fn packages(manifest: &Path) -> Result<Vec<Package>> {
     let metadata = MetadataCommand::new().manifest_path(manifest).no_deps().exec()?;
-    Ok(metadata.packages.iter().map(package).collect())
+    Ok(metadata.packages.iter().map(|found| package(found, metadata.workspace_root.as_str())).collect())
 }
 
 /// Returns the features that Cargo enables when `selection` (arguments of `cargo tree`) chooses the packages.
@@ -86,7 +86,7 @@ pub fn features(root: &Path, selection: &[&str]) -> Result<Features> {
     Ok(crates.map(|(name, features)| (name.to_owned(), features.to_owned())).collect())
 }
 
-fn package(found: &cargo_metadata::Package) -> Package {
+fn package(found: &cargo_metadata::Package, root: &str) -> Package {
     let dependencies = found.dependencies.iter().map(|dependency| Dependency {
         name: dependency.name.clone(),
         kind: match dependency.kind {
@@ -95,8 +95,10 @@ fn package(found: &cargo_metadata::Package) -> Package {
             _ => DependencyKind::Normal,
         },
     });
+    let directory = found.manifest_path.parent().and_then(|directory| directory.strip_prefix(root).ok());
     Package {
         name: found.name.to_string(),
+        directory: directory.map(ToString::to_string).unwrap_or_default(),
         layer: found.metadata.get("layer").and_then(|layer| layer.as_u64()),
         dependencies: dependencies.collect(),
     }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 
 use trunkline_tidy::tree::{self, File};
-use trunkline_tidy::{Violation, alerts, links, manifests, protos, sources, spelling};
+use trunkline_tidy::{Violation, alerts, links, manifests, sources};
 
 #[track_caller]
 fn assert_none(violations: Vec<Violation>) {
@@ -54,6 +54,17 @@ fn examples_depend_only_on_the_client() {
     let ours: Vec<_> =
         shipped.map(|dependency| dependency.name).filter(|name| name.starts_with("trunkline-")).collect();
     assert_eq!(ours, ["trunkline-client"]);
+}
+
+#[test]
+fn server_contains_no_tools() {
+    let packages = packages();
+    let (tools, others): (Vec<_>, Vec<_>) = packages
+        .iter()
+        .partition(|package| package.directory == "capacity" || package.directory.starts_with("tools/"));
+    assert!(tools.len() >= 2, "the planner or the benchmark suite has moved");
+    let allowed: Vec<_> = others.iter().map(|package| package.name.as_str()).collect();
+    assert_none(manifests::reaches_only(&packages, "trunkline-node", &allowed));
 }
 
 #[test]
@@ -119,20 +130,6 @@ fn rust_files_follow_conventions() {
 #[test]
 fn real_time_tests_avoid_sleeping() {
     assert_none(sources::sleeps(&files(&[".rs"])));
-}
-
-#[test]
-fn protos_follow_conventions() {
-    let ours = files(&[".proto"]).into_iter().filter(|file| !file.path.starts_with("proto/google/"));
-    assert_none(ours.flat_map(|file| protos::check(&file)).collect());
-}
-
-#[test]
-fn spelling_is_american() {
-    let texts = files(&[".rs", ".md", ".proto", ".toml", ".yaml", ".yml", ".py", "Makefile"]);
-    // Tests may misspell, to see what comes of it.
-    let texts = texts.iter().filter(|file| !sources::is_test(&file.path));
-    assert_none(texts.flat_map(spelling::check).collect());
 }
 
 #[test]

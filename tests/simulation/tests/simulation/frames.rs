@@ -1,6 +1,6 @@
 //! Counts the frames that nodes exchange per message. Each frame costs a wake-up, system calls and HTTP/2
 //! processing on both sides, and at the planned peak frames account for most of the CPU time
-//! (docs/profile.md). Run with `-- --nocapture` to print the table.
+//! (docs/benchmarks/README.md). Run with `-- --nocapture` to print the table.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
