@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Subcommand, ValueEnum};
 
 use crate::emit::{self, Platform};
-use crate::failure::PlanError;
+use crate::error::PlanError;
 use crate::inputs::{self, Inputs};
 use crate::measured::{self, Measured};
 use crate::plan::Plan;
@@ -15,18 +15,16 @@ use crate::report;
 
 /// The usage examples that `--help` shows.
 pub const EXAMPLES: &str = "Examples:
-  trunkline plan                                       # the reference answer and ours, side by side
-  trunkline plan --model reference                     # line by line, with formulas
-  trunkline plan --what-if retention=365d,size=20kB    # `copies`, `hdd.disk`: any key of the inputs, or its end
-  trunkline plan --inputs ours.toml --output plan      # plan/plan.md, plan.json and charts
-  trunkline plan --emit kubernetes                     # a component for deploy/kubernetes
+  plan                                       # the reference solution and Trunkline, side by side
+  plan --model reference                     # line by line, with formulas
+  plan --what-if retention=365d,size=20kB    # a key of the inputs, or a unique suffix of one
+  plan --inputs my.toml --output plan        # writes plan/plan.md, plan.json and charts
+  plan --emit kubernetes                     # a component for deploy/kubernetes
+  plan measure                               # updates capacity/measured.toml after `make bench`
 
 capacity/inputs.toml has the default inputs; docs/capacity.md explains how to read the plan.";
 
-const MEASURE_EXAMPLES: &str = "Examples:
-  trunkline plan measure --figures docs/figures.json   # after `make bench`; `make measure` does both";
-
-/// The arguments of `trunkline plan`.
+/// The planner's command-line arguments.
 #[derive(Clone, Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
@@ -69,15 +67,14 @@ enum Model {
 #[derive(Clone, Debug, Subcommand)]
 enum Command {
     /// Derive the plan's measured constants from the results of `make bench`
-    #[command(after_help = MEASURE_EXAMPLES)]
     Measure(Measure),
 }
 
 #[derive(Clone, Debug, clap::Args)]
 struct Measure {
-    /// The results file written by `trunkline bench suite`
-    #[arg(long, value_name = "FILE")]
-    figures: PathBuf,
+    /// The results file written by `make bench`
+    #[arg(long, value_name = "FILE", default_value = "docs/benchmarks/results.json")]
+    results: PathBuf,
     /// Write the constants to this file
     #[arg(long, value_name = "FILE", default_value = measured::DEFAULT.0)]
     measured: PathBuf,
@@ -116,10 +113,10 @@ pub fn run(args: &Args, out: &mut dyn Write) -> Result<(), PlanError> {
 
 impl Measure {
     fn run(&self, out: &mut dyn Write) -> Result<(), PlanError> {
-        let (file, results) = read_or_default(Some(&self.figures), ("", ""))?;
+        let (file, results) = read_or_default(Some(&self.results), ("", ""))?;
         let constants = measured::from_results(&file, &results, self.machine.as_deref())?;
         write(&self.measured, &constants)?;
-        Ok(writeln!(out, "{} is written from {file}", self.measured.display())?)
+        Ok(writeln!(out, "wrote {} from {file}", self.measured.display())?)
     }
 }
 

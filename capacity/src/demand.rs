@@ -21,11 +21,11 @@ pub(crate) fn demand(inputs: &Inputs, sheet: &mut Worksheet) -> Demand {
     let load = &inputs.load;
     sheet.select_section(POSSIBLE);
     let pushed = sheet.line("pushed", Unit::PerDay, &load.topics * &load.messages_per_topic);
-    let pushed_peak = sheet.line("pushed at the peak", Unit::PerSecond, &pushed * &load.peak);
+    let pushed_peak = sheet.line("peak push rate", Unit::PerSecond, &pushed * &load.peak);
     let popped = &load.consumers * &load.topics_per_consumer * &load.messages_per_topic;
     let popped = sheet.line("popped", Unit::PerDay, popped);
-    let popped_peak = sheet.line("popped at the peak", Unit::PerSecond, &popped * &load.peak);
-    let daily = sheet.line("storage for a day", Unit::BytesPerDay, &pushed * &load.message_size);
-    let retained = sheet.line("storage for the retention", Unit::Bytes, &daily * &load.retention);
+    let popped_peak = sheet.line("peak pop rate", Unit::PerSecond, &popped * &load.peak);
+    let daily = sheet.line("storage per day", Unit::BytesPerDay, &pushed * &load.message_size);
+    let retained = sheet.line("retained storage", Unit::Bytes, &daily * &load.retention);
     Demand { pushed, pushed_peak, popped, popped_peak, retained }
 }

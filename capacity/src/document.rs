@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use toml::{Table, Value};
 
-use crate::failure::PlanError;
+use crate::error::PlanError;
 use crate::term::Term;
 use crate::unit::Unit;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::document::Document;
-use crate::failure::PlanError;
+use crate::error::PlanError;
 use crate::term::Term;
 use crate::unit::Unit;
 use crate::wan::Wan;
@@ -178,7 +178,7 @@ impl Load {
             peak: document.quantity("load.peak", Unit::Factor),
             retention: document.quantity("load.retention", Unit::Time),
             recent_reads: document.quantity("load.recent-reads", Unit::Share),
-            recent: document.quantity("load.recent", Unit::Time),
+            recent: document.quantity("load.recent-age", Unit::Time),
         }
     }
 }
@@ -186,7 +186,7 @@ impl Load {
 impl Objectives {
     fn take(document: &mut Document) -> Self {
         Self {
-            within: document.quantity("objectives.within", Unit::Share),
+            within: document.quantity("objectives.percentile", Unit::Share),
             latency: document.quantity("objectives.latency", Unit::Time),
             freshness: document.quantity("objectives.freshness", Unit::Time),
             loss: document.quantity("objectives.loss", Unit::Share),
@@ -231,7 +231,7 @@ impl Reference {
     fn take(document: &mut Document) -> Self {
         Self {
             voters: document.quantity("reference.voters", Unit::Count),
-            spare: document.quantity("reference.spare", Unit::Factor),
+            spare: document.quantity("reference.headroom", Unit::Factor),
             local_call: document.quantity("reference.local-call", Unit::Time),
         }
     }
@@ -244,15 +244,15 @@ impl Trunkline {
             voters: quantity("voters", Unit::Count),
             ordering_groups: quantity("ordering-groups", Unit::Count),
             position_groups: quantity("position-groups", Unit::Count),
-            tick: quantity("tick", Unit::Time),
-            filter: quantity("filter", Unit::Count),
+            tick: quantity("batch-interval", Unit::Time),
+            filter: quantity("filter-bits", Unit::Count),
             cache: quantity("cache", Unit::Bytes),
             failover: quantity("failover", Unit::Time),
-            full: quantity("full", Unit::Share),
-            busy: quantity("busy", Unit::Share),
-            reads: quantity("reads", Unit::Share),
+            full: quantity("disk-usage-max", Unit::Share),
+            busy: quantity("utilization-max", Unit::Share),
+            reads: quantity("read-time-max", Unit::Share),
             seeks_per_commit: quantity("seeks-per-commit", Unit::Factor),
-            repair: quantity("repair", Unit::Share),
+            repair: quantity("repair-share", Unit::Share),
             writes_per_payload: quantity("writes-per-payload", Unit::Factor),
             chunk: quantity("chunk", Unit::Bytes),
             chunks_uploaded: quantity("chunks-uploaded", Unit::Count),
@@ -267,14 +267,14 @@ impl Failures {
             let frequency = document.named(&format!("failures.{kind}"), name, Unit::PerYear);
             FailureRate {
                 frequency,
-                duration: document.quantity(&format!("failures.{kind}-away"), Unit::Time),
+                duration: document.quantity(&format!("failures.{kind}-duration"), Unit::Time),
             }
         };
         Self {
             machine: both("machine", "machine failures"),
             disk: both("disk", "disk failures"),
             datacenter: both("datacenter", "datacenter failures"),
-            cut: both("cut", "cuts"),
+            cut: both("partition", "partitions"),
             destroyed: both("destroyed", "datacenters destroyed"),
         }
     }

@@ -18,7 +18,7 @@ mod command;
 mod demand;
 mod document;
 mod emit;
-mod failure;
+mod error;
 mod inputs;
 mod measured;
 mod plan;
@@ -33,7 +33,7 @@ mod wan;
 mod year;
 
 pub use command::{Args, EXAMPLES, run};
-pub use failure::PlanError;
+pub use error::PlanError;
 pub use inputs::{DEFAULT as DEFAULT_INPUTS, Inputs};
 pub use measured::Measured;
 pub use plan::{ClusterSize, GrowthPoint, Plan};

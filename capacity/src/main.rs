@@ -1,4 +1,4 @@
-//! A standalone build of `trunkline plan`, which compiles quickly because it omits the rest of Trunkline.
+//! The entry point of the capacity planner, which `make plan` runs.
 
 use std::io;
 use std::process::ExitCode;

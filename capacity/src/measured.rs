@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use serde_json::Value;
 
 use crate::document::Document;
-use crate::failure::PlanError;
+use crate::error::PlanError;
 use crate::term::Term;
 use crate::unit::Unit;
 
@@ -35,7 +35,7 @@ pub struct Measured {
 /// The definition of one constant: the benchmark cases that it needs, and how to compute it from them.
 struct Constant {
     name: &'static str,
-    what: &'static str,
+    description: &'static str,
     unit: Unit,
     cases: &'static [&'static str],
     compute: fn(&[&Value]) -> Option<f64>,
@@ -46,108 +46,104 @@ fn value(cases: &[&Value], name: &str) -> Option<f64> {
     cases.first()?.get("values")?.get(name)?.as_f64()
 }
 
-fn bench(cases: &[&Value], name: &str) -> Option<f64> {
-    cases.first()?.get("bench")?.get(name)?.as_f64()
-}
-
 const CONSTANTS: [Constant; 14] = [
     Constant {
         name: "cpu-per-push",
-        what: "processor time of the whole cluster for a message that nobody pops",
+        description: "CPU time of the whole cluster per message, without subscribers",
         unit: Unit::Time,
         cases: &["light-unpopped"],
         compute: |cases| Some(value(cases, "cpu_us_per_message")? * 1e-6),
     },
     Constant {
         name: "cpu-per-pop",
-        what: "what each delivery adds to it",
+        description: "additional CPU time per delivery",
         unit: Unit::Time,
         cases: &["light", "light-unpopped"],
         compute: |cases| {
             let added = value(cases, "cpu_us_per_message")? - value(&cases[1..], "cpu_us_per_message")?;
-            Some(added * 1e-6 * bench(cases, "acked")? / bench(cases, "popped")?)
+            Some(added * 1e-6 * value(cases, "acked")? / value(cases, "popped")?)
         },
     },
     Constant {
         name: "cluster-memory",
-        what: "of the whole cluster under load: more than any one process of it needs, but for caches",
+        description: "memory of the whole cluster under load; an upper bound for one process, excluding its caches",
         unit: Unit::Bytes,
         cases: &["local-real"],
-        compute: |cases| bench(cases, "resident_bytes"),
+        compute: |cases| value(cases, "resident_bytes"),
     },
     Constant {
         name: "fsync",
-        what: "an append of 5 kB and its fsync, the median",
+        description: "median time to append 5 kB and fsync it",
         unit: Unit::Time,
         cases: &["local-real"],
         compute: |cases| Some(value(cases, "disk_append_fsync_p50_ms")? * 1e-3),
     },
     Constant {
         name: "push-time",
-        what: "99 % of LOCAL pushes take at most so long",
+        description: "p99 latency of LOCAL pushes",
         unit: Unit::Time,
         cases: &["local-real"],
         compute: |cases| Some(value(cases, "push_p99_ms")? * 1e-3),
     },
     Constant {
         name: "pop-time",
-        what: "99 % of pops take at most so long",
+        description: "p99 latency of pops",
         unit: Unit::Time,
         cases: &["local-real"],
         compute: |cases| Some(value(cases, "pop_p99_ms")? * 1e-3),
     },
     Constant {
         name: "visible-time",
-        what: "99 % of messages can be popped in the farthest datacenter after at most so long, at real distances",
+        description: "p99 time until a message is readable in the farthest datacenter, with the measured round trips",
         unit: Unit::Time,
         cases: &["local-real"],
         compute: |cases| Some(value(cases, "visible_p99_ms")? * 1e-3),
     },
     Constant {
         name: "ordered-time",
-        what: "99 % of ORDERED pushes take at most so long, where each round trip is 150 ms",
+        description: "p99 latency of ORDERED pushes, with round trips of 150 ms",
         unit: Unit::Time,
         cases: &["ordered-150ms"],
         compute: |cases| Some(value(cases, "push_p99_ms")? * 1e-3),
     },
     Constant {
         name: "push-rate",
-        what: "messages of 5 kB a second, on disk on all six replicas, as fast as it goes",
+        description: "maximum rate at which messages of 5 kB are stored on all six replicas",
         unit: Unit::PerSecond,
         cases: &["unthrottled"],
         compute: |cases| value(cases, "replicated_rate"),
     },
     Constant {
         name: "pops-per-core",
-        what: "messages popped a second, for each core, while as many are pushed as it bears",
+        description: "messages popped per second and core, at the maximum push rate",
         unit: Unit::PerSecond,
         cases: &["unthrottled-popped"],
         compute: |cases| Some(value(cases, "popped_rate")? / cases.first()?.get("cores")?.as_f64()?),
     },
     Constant {
         name: "raft-per-message",
-        what: "bytes of ordering entries for a message, with 5,000 topics",
+        description: "bytes of ordering entries per message, with 5,000 topics",
         unit: Unit::Bytes,
         cases: &["raft-5000-topics"],
         compute: |cases| value(cases, "raft_per_message"),
     },
     Constant {
         name: "positions-per-pop",
-        what: "bytes of position entries for a message popped, with ten subscriptions of each topic",
+        description: "bytes of position entries per message popped, with ten subscriptions per topic",
         unit: Unit::Bytes,
         cases: &["subscriptions"],
         compute: |cases| value(cases, "positions_per_pop"),
     },
     Constant {
         name: "wan-per-payload",
-        what: "bytes between three datacenters, in all, for a byte of payload",
+        description: "total WAN bytes between three datacenters per payload byte",
         unit: Unit::Factor,
         cases: &["local-real"],
         compute: |cases| value(cases, "wan_per_payload"),
     },
     Constant {
         name: "disk-per-payload",
-        what: "bytes in tables and payload files of a store, for a byte of payload",
+        description: "disk bytes of a store per payload byte",
         unit: Unit::Factor,
         cases: &["start"],
         compute: |cases| value(cases, "disk_per_payload"),
@@ -163,8 +159,8 @@ impl Measured {
         let mut document = Document::parse(file, text)?;
         let mut constant = |name: &str| {
             let definition =
-                CONSTANTS.iter().find(|constant| constant.name == name).expect("it is in the list");
-            for key in ["what", "date", "machine", "run"] {
+                CONSTANTS.iter().find(|constant| constant.name == name).expect("the constant is defined");
+            for key in ["description", "date", "machine", "run"] {
                 document.text(&format!("{name}.{key}"));
             }
             document.named(&format!("{name}.value"), &name.replace('-', " "), definition.unit)
@@ -190,7 +186,7 @@ impl Measured {
     }
 }
 
-/// Generates `measured.toml` from the JSON results of `trunkline bench suite`. `machine` describes the
+/// Generates `measured.toml` from the JSON results of `make bench`. `machine` describes the
 /// benchmark machine and defaults to its number of cores.
 ///
 /// # Errors
@@ -198,18 +194,18 @@ impl Measured {
 pub(crate) fn from_results(file: &str, results: &str, machine: Option<&str>) -> Result<String, PlanError> {
     let invalid = |message: String| PlanError::Input(format!("{file}: {message}"));
     let results: Value = serde_json::from_str(results)
-        .map_err(|error| invalid(format!("is not what `make bench` writes: {error}")))?;
+        .map_err(|error| invalid(format!("is not a results file of `make bench`: {error}")))?;
     let mut text = String::from(
-        "# Written by `make measure` from docs/figures.json. Three datacenters shared one machine, whose processor was full but in light runs.\n",
+        "# Generated by `make plan ARGS=measure` from benchmark results. Three datacenters shared one machine.\n",
     );
-    for Constant { name, what, unit, cases, compute: of } in CONSTANTS {
+    for Constant { name, description, unit, cases, compute: of } in CONSTANTS {
         let missing = || {
             let cases = cases.join(",");
             invalid(format!(
                 "the results have no value for {name}, expected a run of `make bench CASES={cases}`"
             ))
         };
-        let find_case = |case: &&str| results.get("cases")?.get(case);
+        let find_case = |case: &&str| results.get(case);
         let runs = cases.iter().map(find_case).collect::<Option<Vec<_>>>().ok_or_else(missing)?;
         let value = of(&runs).and_then(|value| unit.validate(value)).ok_or_else(missing)?;
         let (case, run) = (cases[0], runs[0]);
@@ -221,7 +217,7 @@ pub(crate) fn from_results(file: &str, results: &str, machine: Option<&str>) -> 
         let shown = if unit == Unit::Factor { unit.show(value) } else { format!("{:?}", unit.show(value)) };
         let _ = write!(
             text,
-            "\n[{name}]\nvalue = {shown}\nwhat = {what:?}\ndate = {date:?}\nmachine = {machine:?}\nrun = {run:?}\n"
+            "\n[{name}]\nvalue = {shown}\ndescription = {description:?}\ndate = {date:?}\nmachine = {machine:?}\nrun = {run:?}\n"
         );
     }
     Ok(text)

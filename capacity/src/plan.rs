@@ -92,7 +92,7 @@ impl GrowthPoint {
 fn scale(sheet: &mut Worksheet, size: ClusterSize) {
     sheet.select_section(SCALES);
     let described =
-        |value, unit| Term::described(value, unit, "the same with ten times the topics and consumers");
+        |value, unit| Term::described(value, unit, "the plan for ten times the topics and consumers");
     sheet.line("machines at 10 × the load", Unit::Count, described(size.machines, Unit::Count));
     sheet.line("price at 10 × the load", Unit::PerMonth, described(size.price, Unit::PerMonth));
 }

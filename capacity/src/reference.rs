@@ -22,18 +22,18 @@ const fn step(description: &'static str, wan: f64, seeks: f64, calls: f64) -> St
 }
 
 const PUSH: [Step; 5] = [
-    step("push: the client calls push, which looks the topic up", 0.0, 0.0, 2.0),
-    step("push: message ID goes to its leader, which logs it", 1.0, 1.0, 1.0),
-    step("push: the leader asks a majority, which logs it", 1.0, 1.0, 0.0),
-    step("push: message store writes index and message", 0.0, 2.0, 1.0),
-    step("push: message store writes the second copy", 0.0, 1.0, 1.0),
+    step("push: client call and topic lookup", 0.0, 0.0, 2.0),
+    step("push: the message ID leader logs the request", 1.0, 1.0, 1.0),
+    step("push: a majority logs it", 1.0, 1.0, 0.0),
+    step("push: a store writes the index and the message", 0.0, 2.0, 1.0),
+    step("push: a store writes the second copy", 0.0, 1.0, 1.0),
 ];
 const POP: [Step; 5] = [
-    step("pop: the client calls pop, which looks the topic up", 0.0, 0.0, 2.0),
-    step("pop: subscription position is read at its leader", 1.0, 0.0, 1.0),
-    step("pop: message store reads index and message", 0.0, 2.0, 1.0),
-    step("pop: the new position goes to the leader, which logs it", 1.0, 1.0, 1.0),
-    step("pop: the leader asks a majority, which logs it", 1.0, 1.0, 0.0),
+    step("pop: client call and topic lookup", 0.0, 0.0, 2.0),
+    step("pop: the position is read at its leader", 1.0, 0.0, 1.0),
+    step("pop: a store reads the index and the message", 0.0, 2.0, 1.0),
+    step("pop: the leader logs the new position", 1.0, 1.0, 1.0),
+    step("pop: a majority logs it", 1.0, 1.0, 0.0),
 ];
 
 impl Step {
@@ -52,7 +52,7 @@ pub(crate) fn compute(inputs: &Inputs) -> Worksheet {
     // Round up to one significant digit of bits per second.
     let traffic = |rate: &Term| (rate * &inputs.load.message_size).ceil_to_one_digit(0.125);
     let push = sheet.line("push traffic, in and out", Unit::BitsPerSecond, traffic(&demand.pushed_peak));
-    sheet.note("how they round is our reconstruction");
+    sheet.note("the rounding is reconstructed");
     let pop = sheet.line("pop traffic", Unit::BitsPerSecond, traffic(&demand.popped_peak));
     latency(inputs, &mut sheet);
     sheet.select_section(FEASIBLE);
@@ -68,7 +68,7 @@ fn media(inputs: &Inputs, demand: &Demand, sheet: &mut Worksheet) {
     {
         let machines =
             (&demand.retained / capacity).ceil() * &inputs.datacenters.copies * &inputs.datacenters.count;
-        sheet.line(&format!("machines to keep it {name}"), Unit::Count, machines);
+        sheet.line(&format!("machines to store it {name}"), Unit::Count, machines);
     }
 }
 
@@ -78,7 +78,7 @@ fn machines(inputs: &Inputs, demand: &Demand, traffic: [Term; 2], sheet: &mut Wo
     for (name, traffic) in ["push", "pop"].into_iter().zip(traffic) {
         let servers = (traffic / &inputs.hdd.network).ceil() + Term::number(1.0);
         all.push(sheet.line(name, Unit::Count, servers));
-        sheet.note("what the traffic needs, and one that may fail");
+        sheet.note("enough for the traffic, plus one spare");
     }
     for name in ["message ID", "subscription position"] {
         all.push(sheet.line(name, Unit::Count, inputs.reference.voters.clone()));
@@ -86,16 +86,16 @@ fn machines(inputs: &Inputs, demand: &Demand, traffic: [Term; 2], sheet: &mut Wo
     let stores = (&demand.retained / &inputs.hdd.disk).ceil() * &datacenters.copies;
     let stores = sheet.line("message store", Unit::Count, stores);
     let reads = &demand.popped / (&stores * &datacenters.count);
-    sheet.at_most("random reads of a disk", Unit::PerSecond, reads, &inputs.hdd.random_reads);
-    sheet.note("not in the answer: each pop is a seek, on average over the day");
+    sheet.at_most("random reads per disk", Unit::PerSecond, reads, &inputs.hdd.random_reads);
+    sheet.note("not part of the solution: the daily average, with one seek per pop");
     let sum = all.into_iter().reduce(|sum, next| sum + next).unwrap_or_else(|| Term::number(0.0));
-    let sum = sheet.line("machines of a datacenter", Unit::Count, sum + &stores);
+    let sum = sheet.line("machines per datacenter", Unit::Count, sum + &stores);
     let machines = (sum * &datacenters.count * &inputs.reference.spare).ceil();
     let machines = sheet.line("machines", Unit::Count, machines);
     let others = &datacenters.count - Term::number(1.0);
     let wan = wan_price(inputs, &demand.pushed * &inputs.load.message_size * others, sheet);
     sheet.line("price", Unit::PerMonth, machines * &inputs.hdd.price + wan);
-    sheet.note("not in the answer");
+    sheet.note("not part of the solution");
 }
 
 /// Writes and returns the monthly price of `bytes_per_second` of WAN traffic.
@@ -121,7 +121,7 @@ fn latency(inputs: &Inputs, sheet: &mut Worksheet) {
             let name = format!("{name}, {table} round trips");
             sheet.at_most(&name, Unit::Time, all.time(each), &inputs.objectives.latency);
             sheet.note(if is_exercise {
-                "the total is theirs, the split into steps is our reconstruction"
+                "the total is Google's, and the steps are reconstructed"
             } else {
                 "the same steps"
             });

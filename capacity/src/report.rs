@@ -3,84 +3,9 @@
 //! - `terminal` prints both models side by side, or one model with its formulas.
 //! - `markdown` writes the full plan.
 //! - `charts` draws machines and price against load.
+//! - `tables` builds the rows that `terminal` and `markdown` share.
 
 pub(crate) mod charts;
 pub(crate) mod markdown;
+mod tables;
 pub(crate) mod terminal;
-
-use crate::plan::{GrowthPoint, Plan, STEPS_PER_DECADE};
-use crate::sheet::{Line, Worksheet};
-use crate::unit::{Unit, format_number};
-use crate::year::HITS_MIN;
-
-/// A table's headings and rows.
-type Table<const N: usize> = ([&'static str; N], Vec<[String; N]>);
-
-/// Pairs the lines of both models by name, under each question. A line that only one model has stays before
-/// the next shared line.
-fn side_by_side(plan: &Plan) -> Vec<(&'static str, Vec<[String; 3]>)> {
-    let mut questions = Vec::new();
-    for (ours, theirs) in plan.trunkline.sections.iter().zip(&plan.reference.sections) {
-        let shown =
-            |sheet: &Worksheet, name: &str| sheet.get(name).map_or(String::new(), |line| line.shown.clone());
-        let row = |line: &Line| {
-            let name = &line.name;
-            [name.clone(), shown(&plan.reference, name), shown(&plan.trunkline, name)]
-        };
-        let mut rows = Vec::new();
-        let mut left = theirs.lines.iter().filter(|line| !line.is_step);
-        for line in ours.lines.iter().filter(|line| !line.is_step) {
-            if plan.reference.get(&line.name).is_some() {
-                rows.extend(left.by_ref().take_while(|theirs| theirs.name != line.name).map(row));
-            }
-            rows.push(row(line));
-        }
-        rows.extend(left.map(row));
-        questions.push((ours.question, rows));
-    }
-    questions
-}
-
-/// Returns the growth table, with one row per factor of ten.
-fn growth(plan: &Plan) -> Table<6> {
-    let row = |point: &GrowthPoint| {
-        [
-            format_number(point.topics),
-            Unit::PerSecond.show(point.pushed),
-            format_number(point.reference.machines),
-            format_number(point.trunkline.machines),
-            format_number(point.reference.price),
-            format_number(point.trunkline.price),
-        ]
-    };
-    let headings =
-        ["topics", "pushed", "machines: reference", "trunkline", "USD/month: reference", "trunkline"];
-    (headings, plan.growth.iter().step_by(STEPS_PER_DECADE.into()).map(row).collect())
-}
-
-/// Returns the table of simulated outage minutes, and its caption.
-fn year(plan: &Plan) -> (Table<2>, String) {
-    let headings = ["a year of failures", "minutes outside"];
-    let Some(year) = &plan.year else {
-        return ((headings, Vec::new()), "There are too many failures in a year to simulate one.".to_owned());
-    };
-    let rows = year.rows.iter().map(|row| [row.what.to_owned(), row.outside.show()]).collect();
-    let caption = format!(
-        "Means of {} simulated years (seed {}), with 95 % confidence intervals where at least {HITS_MIN} years had any.",
-        format_number(f64::from(year.years)),
-        year.seed,
-    );
-    ((headings, rows), caption)
-}
-
-/// Returns the table of simulated message losses with the loss budget, and its caption.
-fn losses(plan: &Plan) -> Option<(Table<3>, String)> {
-    let year = plan.year.as_ref()?;
-    let budget = format!("≤ {}", format_number(year.loss_budget));
-    let rows = year.losses.iter().map(|loss| [loss.what.to_owned(), loss.lost.show(), budget.clone()]);
-    let caption = format!(
-        "Means of as many years as it takes to lose {} datacenters, likewise.",
-        format_number(f64::from(year.destroyed)),
-    );
-    Some(((["a year of failures", "messages lost", "budget"], rows.collect()), caption))
-}

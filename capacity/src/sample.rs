@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use self::Target::{AtMost, Within};
-use crate::failure::PlanError;
+use crate::error::PlanError;
 use crate::inputs::{self, Inputs};
 use crate::measured::{self, Measured};
 use crate::sheet::Worksheet;
@@ -18,7 +18,7 @@ use crate::unit::{Unit, format_number};
 /// generator.
 const CPU_FRACTION: f64 = 0.5;
 const BYTES: Target = Within(0.2);
-const PROCESSOR: Target = Within(0.3);
+const CPU: Target = Within(0.3);
 
 /// A workload that fits one machine. It has the plan's message size, and the plan's message rate and
 /// subscribers per topic.
@@ -136,7 +136,7 @@ impl SampleLoad {
         let Self { rate, topics, subscribers, topics_each, message_bytes, share, .. } = self;
         let count = |count: &u32| format_number(f64::from(*count));
         format!(
-            "{} messages of {} a second, {} of the plan's peak: {} topics, {} subscribers of {topics_each} topics each",
+            "{} messages of {} per second, {} of the plan's peak: {} topics, {} subscribers of {topics_each} topics each",
             count(rate),
             Unit::Bytes.show(f64::from(*message_bytes)),
             Unit::Share.show(*share),
@@ -149,8 +149,8 @@ impl SampleLoad {
     pub fn table(&self, results: &SampleResults) -> String {
         let SampleResults { day, commit, cores, seconds, .. } = results;
         let mut text = format!(
-            "{day}, commit {commit}, {cores} cores for cluster and load together, for {}: {}.\n\n\
-             | what | by which lines of the plan | predicted | measured | off by | target | |\n|---|---|---|---|---|---|---|\n",
+            "{day}, commit {commit}, {cores} cores shared by the cluster and the load, for {}: {}.\n\n\
+             | Quantity | Line of the plan | Predicted | Measured | Error | Target | Result |\n|---|---|---|---|---|---|---|\n",
             Unit::Time.show(*seconds),
             self.describe(),
         );
@@ -176,43 +176,36 @@ impl SampleLoad {
             Row { label, source, unit, predicted, measured, target }
         };
         let line = |name: &str| self.line(&[name], 1.0);
-        let forecast =
-            ("what stores said halfway, in `trunkline status`".to_owned(), results.growth_forecast);
-        let entries = ["ordering entries in bytes", "position entries in bytes"];
+        let forecast = ("the stores' forecast in `trunkline status`".to_owned(), results.growth_forecast);
+        let entries = ["ordering log bytes", "position log bytes"];
         [
+            row("cores", line("cores used in total"), Unit::Factor, per_second(results.cpu_seconds), CPU),
             row(
-                "cores",
-                line("cores in use everywhere"),
-                Unit::Factor,
-                per_second(results.cpu_seconds),
-                PROCESSOR,
-            ),
-            row(
-                "between datacenters",
+                "WAN traffic",
                 line("traffic between datacenters"),
                 Unit::BitsPerSecond,
                 per_second(results.wan_bytes),
                 BYTES,
             ),
             row(
-                "growth of all disks",
-                self.line(&["storage of a datacenter"], self.datacenters),
+                "disk growth",
+                self.line(&["storage per datacenter"], self.datacenters),
                 Unit::BytesPerSecond,
                 results.growth,
                 BYTES,
             ),
-            row("the same, foreseen", forecast, Unit::BytesPerSecond, results.growth, BYTES),
+            row("disk growth forecast", forecast, Unit::BytesPerSecond, results.growth, BYTES),
             row(
-                "Raft",
+                "Raft traffic",
                 self.line(&entries, 1.0),
                 Unit::BytesPerSecond,
                 per_second(results.raft_bytes),
                 AtMost,
             ),
-            row("99 % of pushes", line("push, measured round trips"), Unit::Time, results.push_time, AtMost),
-            row("99 % of pops", line("pop, measured round trips"), Unit::Time, results.pop_time, AtMost),
+            row("push p99", line("push, measured round trips"), Unit::Time, results.push_time, AtMost),
+            row("pop p99", line("pop, measured round trips"), Unit::Time, results.pop_time, AtMost),
             row(
-                "99 % visible everywhere",
+                "visible p99",
                 line("visible everywhere, measured round trips"),
                 Unit::Time,
                 results.visible_time,
@@ -260,7 +253,7 @@ impl Row {
             error.map_or_else(String::new, |error| format!("{:+.0} %", (error * 100.0).round() + 0.0)),
             match self.target {
                 Within(share) => format!("± {}", Unit::Share.show(share)),
-                AtMost => "at most".to_owned(),
+                AtMost => "upper bound".to_owned(),
             },
             match is_met {
                 Some(true) => "met".to_owned(),
@@ -296,7 +289,7 @@ mod tests {
         // Half of two cores, at 2.36 ms for a message and ten times 0.786 ms for its pops.
         assert_eq!(
             sample(2).describe(),
-            "98 messages of 5 kB a second, 13.5 % of the plan's peak: 677 topics, 1,354 subscribers of 5 topics each"
+            "98 messages of 5 kB per second, 13.5 % of the plan's peak: 677 topics, 1,354 subscribers of 5 topics each"
         );
     }
 
@@ -322,14 +315,14 @@ mod tests {
         assert_eq!(
             rows,
             [
-                "| cores | cores in use everywhere | 1 | 0.7 | +43 % | ± 30 % | **missed** |",
-                "| between datacenters | traffic between datacenters | 8.31 Mb/s | 8.31 Mb/s | +0 % | ± 20 % | met |",
-                "| growth of all disks | storage of a datacenter × 3 | 3.23 MB/s | 3 MB/s | +8 % | ± 20 % | met |",
-                "| the same, foreseen | what stores said halfway, in `trunkline status` | 2 MB/s | 3 MB/s | -33 % | ± 20 % | **missed** |",
-                "| Raft | ordering entries in bytes + position entries in bytes | 99 kB/s | 10 kB/s | +890 % | at most | met |",
-                "| 99 % of pushes | push, measured round trips | 55 ms | 100 ms | -45 % | at most | **missed** |",
-                "| 99 % of pops | pop, measured round trips | 27 ms | 20 ms | +35 % | at most | met |",
-                "| 99 % visible everywhere | visible everywhere, measured round trips | 238 ms | – |  | at most | **not measured** |",
+                "| cores | cores used in total | 1 | 0.7 | +43 % | ± 30 % | **missed** |",
+                "| WAN traffic | traffic between datacenters | 8.31 Mb/s | 8.31 Mb/s | +0 % | ± 20 % | met |",
+                "| disk growth | storage per datacenter × 3 | 3.23 MB/s | 3 MB/s | +8 % | ± 20 % | met |",
+                "| disk growth forecast | the stores' forecast in `trunkline status` | 2 MB/s | 3 MB/s | -33 % | ± 20 % | **missed** |",
+                "| Raft traffic | ordering log bytes + position log bytes | 99 kB/s | 10 kB/s | +890 % | upper bound | met |",
+                "| push p99 | push, measured round trips | 55 ms | 100 ms | -45 % | upper bound | **missed** |",
+                "| pop p99 | pop, measured round trips | 27 ms | 20 ms | +35 % | upper bound | met |",
+                "| visible p99 | visible everywhere, measured round trips | 238 ms | – |  | upper bound | **not measured** |",
             ]
         );
     }

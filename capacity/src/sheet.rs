@@ -36,7 +36,7 @@ pub struct Line {
     /// The formula, written with the names of inputs and other lines.
     pub formula: String,
     /// The formula with values substituted for the names.
-    pub figures: String,
+    pub substituted: String,
     /// An explanation or a source. May be empty.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub note: String,
@@ -61,7 +61,7 @@ pub(crate) const SCALES: &str = "Does it scale?";
 impl Line {
     /// Returns whether the substituted formula adds nothing to the formula and the value.
     pub(crate) fn is_plain(&self) -> bool {
-        self.shown.starts_with(&self.figures) || self.figures == self.formula
+        self.shown.starts_with(&self.substituted) || self.substituted == self.formula
     }
 }
 
@@ -75,7 +75,7 @@ impl Worksheet {
     /// differs from the order of the sections.
     pub(crate) fn select_section(&mut self, question: &str) {
         let at = self.sections.iter().position(|section| section.question == question);
-        self.current = at.expect("there are no questions but these");
+        self.current = at.expect("the question is one of QUESTIONS");
     }
 
     /// Appends a line. Returns its value as a term called `name`, for use in later formulas.
@@ -85,7 +85,7 @@ impl Worksheet {
             value: term.value,
             shown: unit.show(term.value),
             formula: term.formula,
-            figures: term.figures,
+            substituted: term.substituted,
             note: String::new(),
             holds: None,
             is_step: false,

@@ -13,7 +13,7 @@ use crate::unit::{Unit, format_number};
 pub(crate) struct Term {
     pub(crate) value: f64,
     pub(crate) formula: String,
-    pub(crate) figures: String,
+    pub(crate) substituted: String,
     binding: Binding,
 }
 
@@ -28,7 +28,7 @@ enum Binding {
 impl Term {
     /// Returns a named quantity.
     pub(crate) fn new(name: &str, value: f64, unit: Unit) -> Self {
-        Self { value, formula: name.to_owned(), figures: unit.show(value), binding: Binding::Whole }
+        Self { value, formula: name.to_owned(), substituted: unit.show(value), binding: Binding::Whole }
     }
 
     /// Returns a numeric literal.
@@ -52,24 +52,24 @@ impl Term {
     pub(crate) fn ceil_to_one_digit(self, unit: f64) -> Self {
         let step = unit * 10_f64.powf((self.value / unit).log10().floor());
         let value = (self.value / step * (1.0 - 1e-12)).ceil() * step;
-        self.enclose("up to one digit (", ")", value)
+        self.enclose("round up to one digit (", ")", value)
     }
 
     pub(crate) fn max(self, other: Self) -> Self {
         let value = self.value.max(other.value);
-        self.binary_function("most of", other, value)
+        self.binary_function("max", other, value)
     }
 
     pub(crate) fn min(self, other: Self) -> Self {
         let value = self.value.min(other.value);
-        self.binary_function("least of", other, value)
+        self.binary_function("min", other, value)
     }
 
     fn enclose(self, before: &str, after: &str, value: f64) -> Self {
         Self {
             value,
             formula: format!("{before}{}{after}", self.formula),
-            figures: format!("{before}{}{after}", self.figures),
+            substituted: format!("{before}{}{after}", self.substituted),
             binding: Binding::Whole,
         }
     }
@@ -78,7 +78,7 @@ impl Term {
         Self {
             value,
             formula: format!("{which} ({}; {})", self.formula, other.formula),
-            figures: format!("{which} ({}; {})", self.figures, other.figures),
+            substituted: format!("{which} ({}; {})", self.substituted, other.substituted),
             binding: Binding::Whole,
         }
     }
@@ -96,7 +96,7 @@ impl Term {
         Self {
             value,
             formula: both(&self.formula, &other.formula),
-            figures: both(&self.figures, &other.figures),
+            substituted: both(&self.substituted, &other.substituted),
             binding,
         }
     }
@@ -137,17 +137,17 @@ mod tests {
     fn formula_has_minimal_parentheses() {
         let [a, b, c] =
             [("a", 6.0), ("b", 2.0), ("c", 1.0)].map(|(name, value)| Term::new(name, value, Unit::Factor));
-        for (term, value, formula, figures) in [
+        for (term, value, formula, substituted) in [
             (&a * &b + &c, 13.0, "a × b + c", "6 × 2 + 1"),
             ((&a + &b) * &c, 8.0, "(a + b) × c", "(6 + 2) × 1"),
             (&a / (&b * &c), 3.0, "a ÷ (b × c)", "6 ÷ (2 × 1)"),
             (&a / &b * &c, 3.0, "a ÷ b × c", "6 ÷ 2 × 1"),
             (&a - (&b - &c), 5.0, "a − (b − c)", "6 − (2 − 1)"),
             ((&c / &b).ceil() * &a, 6.0, "⌈c ÷ b⌉ × a", "⌈1 ÷ 2⌉ × 6"),
-            (a.clone().max(&b * &c), 6.0, "most of (a; b × c)", "most of (6; 2 × 1)"),
+            (a.clone().max(&b * &c), 6.0, "max (a; b × c)", "max (6; 2 × 1)"),
         ] {
             assert!((term.value - value).abs() < 1e-9, "{formula}: {}", term.value);
-            assert_eq!((term.formula.as_str(), term.figures.as_str()), (formula, figures));
+            assert_eq!((term.formula.as_str(), term.substituted.as_str()), (formula, substituted));
         }
     }
 

@@ -56,11 +56,11 @@ pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet
     sheet.select_section(FEASIBLE);
     let stores = stores::compute(inputs, measured, &demand, &mut sheet);
     let frontends = frontends::compute(inputs, measured, &demand, &mut sheet);
-    let machines = sheet.line("machines of a datacenter", Unit::Count, &frontends.count + &stores.count);
+    let machines = sheet.line("machines per datacenter", Unit::Count, &frontends.count + &stores.count);
     sheet.line("machines", Unit::Count, machines * &inputs.datacenters.count);
     let wan = wan_price(inputs, traffic, &mut sheet);
-    let fronts_price = &frontends.count * &inputs.datacenters.count * &inputs.ssd.price;
-    sheet.line("price", Unit::PerMonth, &stores.price + fronts_price + wan);
+    let frontends_price = &frontends.count * &inputs.datacenters.count * &inputs.ssd.price;
+    sheet.line("price", Unit::PerMonth, &stores.price + frontends_price + wan);
     latency::compute(inputs, measured, &stores, &mut sheet);
     let (losses, repair) = resilience::compute(inputs, measured, &demand, &stores, &frontends, &mut sheet);
     let fleet = Fleet {
@@ -91,9 +91,9 @@ fn traffic(inputs: &Inputs, measured: &Measured, demand: &Demand, sheet: &mut Wo
     let each = &measured.wan_per_payload / Term::number(2.0) * (&datacenters.count - Term::number(1.0));
     let wan = &demand.pushed * &load.message_size * &each;
     sheet.at_most("traffic between datacenters", Unit::BitsPerSecond, &wan * &load.peak, &datacenters.link);
-    sheet.note("a payload crosses to each other datacenter once");
+    sheet.note("each payload is sent once to each other datacenter");
     let recent = &demand.pushed * &load.message_size * &load.recent;
-    sheet.line("recent messages, in memory", Unit::Bytes, recent);
-    sheet.note("one copy: it spares the disks the recent reads");
+    sheet.line("recent messages in memory", Unit::Bytes, recent);
+    sheet.note("one copy, which serves recent reads without disk access");
     wan
 }

@@ -122,7 +122,7 @@ mod tests {
         Wan::new(3, pairs.flat_map(|((a, b), trip)| [((a, b), trip), ((b, a), trip)]).collect())
     }
 
-    /// Section 10 of the design: 2 r for ORDERED, 2.5 r until all can read; 85 to 105 ms at the measured round trips.
+    /// An ORDERED push takes 2 round trips, and a message is readable everywhere after 2.5.
     #[test]
     fn budgets_match_design() {
         let flat = wan([150.0; 3]);

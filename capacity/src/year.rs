@@ -8,6 +8,7 @@
 //! The seed determines the result. Failures are independent, except that a datacenter failure takes down all
 //! of its machines.
 
+mod estimate;
 mod failures;
 mod losses;
 mod outages;
@@ -18,14 +19,14 @@ use serde::Serialize;
 
 use crate::inputs::Inputs;
 use crate::trunkline::Fleet;
-use crate::unit::format_number;
 use failures::{FailureRates, YEAR};
+
+pub use estimate::Estimate;
+pub(crate) use estimate::HITS_MIN;
 
 /// Limit on the total number of simulated failures. Fewer years are simulated if necessary, to bound the run
 /// time.
 const FAILURES_MAX: f64 = 2e6;
-/// Minimum number of nonzero samples for a meaningful confidence interval.
-pub(crate) const HITS_MIN: usize = 30;
 
 /// Number of datacenter losses to sample per simulated year, up to `DESTROYED_MAX` in total.
 const DESTROYED_PER_YEAR: u32 = 1_000;
@@ -52,57 +53,18 @@ pub struct FailureSimulation {
 #[derive(Clone, Debug, Serialize)]
 pub struct OutageEstimate {
     /// The operation, such as "push ORDERED".
-    pub what: &'static str,
+    pub operation: &'static str,
     /// The minutes per year in which the operation violates its SLO.
-    pub outside: Estimate,
+    pub minutes: Estimate,
 }
 
 /// The simulated message loss if all messages are pushed at one ack level.
 #[derive(Clone, Debug, Serialize)]
 pub struct LossEstimate {
     /// The ack level, such as "push LOCAL".
-    pub what: &'static str,
+    pub operation: &'static str,
     /// The messages lost per year.
     pub lost: Estimate,
-}
-
-/// A yearly mean with its confidence interval.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Estimate {
-    /// The mean per year.
-    pub mean: f64,
-    /// Half the width of the 95 % confidence interval. `None` if there were too few nonzero samples.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub margin: Option<f64>,
-}
-
-impl Estimate {
-    fn of(values: impl Iterator<Item = f64> + Clone, years: f64) -> Self {
-        let mean = values.clone().sum::<f64>() / years;
-        let squares: f64 = values.clone().map(|value| (value - mean).powi(2)).sum();
-        let deviation = (squares / (years - 1.0).max(1.0) / years).sqrt();
-        Self::new(mean, deviation, values.filter(|value| *value > 0.0).count())
-    }
-
-    /// Creates an estimate. `deviation` is the standard error of the mean, and `hits` is the number of
-    /// nonzero samples.
-    fn new(mean: f64, deviation: f64, hits: usize) -> Self {
-        Self { mean, margin: (hits >= HITS_MIN).then_some(1.96 * deviation) }
-    }
-
-    /// Adds an independent outage that covers the fraction `share` of the year, without counting the overlap
-    /// twice.
-    fn with_outage(self, share: f64) -> Self {
-        let mean = self.mean + (YEAR / 60.0 - self.mean) * share;
-        Self { mean, margin: self.margin.map(|margin| margin * (1.0 - share)) }
-    }
-
-    pub(crate) fn show(&self) -> String {
-        match self.margin {
-            Some(margin) => format!("{} ± {}", format_number(self.mean), format_number(margin)),
-            None => format_number(self.mean),
-        }
-    }
 }
 
 /// Simulates `years` years, or fewer if they have too many failures. Returns `None` if even one year has too
@@ -129,29 +91,9 @@ pub(crate) fn simulate(inputs: &Inputs, fleet: &Fleet, years: u32, seed: u64) ->
     Some(FailureSimulation {
         seed,
         years,
-        rows: rows.map(|(what, outside)| OutageEstimate { what, outside }).into(),
-        losses: losses.map(|(what, lost)| LossEstimate { what, lost }).collect(),
+        rows: rows.map(|(operation, minutes)| OutageEstimate { operation, minutes }).into(),
+        losses: losses.map(|(operation, lost)| LossEstimate { operation, lost }).collect(),
         destroyed,
         loss_budget: fleet.loss_budget * YEAR,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn margin_needs_enough_nonzero_samples() {
-        let of = |hit: usize| Estimate::of((0..1_000).map(|year| if year < hit { 20.0 } else { 0.0 }), 1e3);
-        assert_eq!(of(0).show(), "0");
-        assert_eq!(of(29).show(), "0.58");
-        // 1.96 × 20 × √(0.03 × 0.97 ÷ 999)
-        assert_eq!(of(30).show(), "0.6 ± 0.212");
-    }
-
-    #[test]
-    fn overlapping_outages_count_once() {
-        let half = Estimate { mean: YEAR / 120.0, margin: Some(8.0) };
-        assert_eq!(half.with_outage(0.5), Estimate { mean: YEAR / 80.0, margin: Some(4.0) });
-    }
 }

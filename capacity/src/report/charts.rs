@@ -18,8 +18,8 @@ const TRUNKLINE_COLOR: RGBColor = RGBColor(16, 96, 160);
 /// Returns the SVG contents of [`MACHINES`] and [`PRICE`].
 pub(crate) fn draw(plan: &Plan) -> Result<[String; 2], Box<dyn Error>> {
     Ok([
-        chart(plan, "Machines", "messages pushed a second", |point| point.pushed, |size| size.machines)?,
-        chart(plan, "US dollars a month", "topics", |point| point.topics, |size| size.price)?,
+        chart(plan, "Machines", "messages pushed per second", |point| point.pushed, |size| size.machines)?,
+        chart(plan, "US dollars per month", "topics", |point| point.topics, |size| size.price)?,
     ])
 }
 

@@ -3,39 +3,41 @@
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
 
+use super::tables;
 use crate::plan::Plan;
 use crate::sheet::Worksheet;
 
 /// Renders both models side by side, the growth table and the failure simulation.
 pub(crate) fn both(plan: &Plan) -> String {
     let mut rows = Vec::new();
-    for (question, lines) in super::side_by_side(plan) {
+    for (question, lines) in tables::side_by_side(plan) {
         rows.push([question.to_owned(), String::new(), String::new()]);
         rows.extend(lines.into_iter().map(|[name, theirs, ours]| [format!("  {name}"), theirs, ours]));
     }
-    let (headings, growth) = super::growth(plan);
+    let (headings, growth) = tables::growth(plan);
     [
         table(["", "reference", "trunkline"], rows, false),
         table(headings, growth, true),
         year(plan),
-        "The totals of the reference answer are Google's; where they tell no way to one, it is our reconstruction.\n\
-         Each number with its formula: --model reference, --model trunkline. How to read it: docs/capacity.md\n"
+        "The reference totals are Google's. Derivations that its solution omits are reconstructed.\n\
+         For the formulas, use --model reference or --model trunkline. docs/capacity.md explains each line.\n"
             .to_owned(),
     ]
     .join("\n")
 }
 
 pub(crate) fn year(plan: &Plan) -> String {
-    let ((headings, rows), caption) = super::year(plan);
+    let ((headings, rows), caption) = tables::year(plan);
     let mut text = format!("{}{caption}\n", table(headings, rows, true));
-    if let Some(((headings, rows), caption)) = super::losses(plan) {
+    if let Some(((headings, rows), caption)) = tables::losses(plan) {
         text += &format!("\n{}{caption}\n", table(headings, rows, true));
     }
     text
 }
 
-const FORMULA_LEGEND: &str = "A name in a formula is another line, or a key of capacity/inputs.toml or capacity/measured.toml, with spaces.
-What else there is, and why each line is so: docs/capacity.md
+const FORMULA_LEGEND: &str =
+    "A name in a formula is another line, or a key of capacity/inputs.toml or capacity/measured.toml.
+docs/capacity.md lists the other names and explains each line.
 ";
 
 /// Renders one model with the formula and the note of each line.
@@ -46,7 +48,7 @@ pub(crate) fn formulas(sheet: &Worksheet) -> String {
     for section in sheet.sections.iter().filter(|section| !section.lines.is_empty()) {
         text += &format!("{}\n", section.question);
         for line in &section.lines {
-            let derivation = [line.formula.as_str(), &line.figures].join(" = ");
+            let derivation = [line.formula.as_str(), &line.substituted].join(" = ");
             let derivation = if line.is_plain() { &line.formula } else { &derivation };
             text += &format!("  {:width$}  {:shown$}  {derivation}\n", line.name, line.shown);
             if !line.note.is_empty() {

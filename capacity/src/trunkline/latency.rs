@@ -15,16 +15,16 @@ pub(super) fn compute(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>,
     // A write waits for the group commit in flight and then for its own. Stores write in parallel, and index
     // writes are off the critical path (docs/internals/adr/0003).
     let slower = Term::number(2.0) * (&stores.commit_interval - &measured.fsync);
-    let slower = sheet.step("added by the disks of stores", Unit::Time, slower);
-    sheet.note("the measured times have commits of a fast disk in them");
+    let slower = sheet.step("extra disk latency", Unit::Time, slower);
+    sheet.note("the measured latencies include only the commits of a fast disk");
     let cold =
         &measured.pop_time + &stores.commit_interval + Term::number(1.0) / &stores.machine.random_reads;
     sheet.at_most("pop from disk", Unit::Time, cold, latency);
-    sheet.note("of what is not recent, where the subscription is dispatched");
+    sheet.note("for an old message, in the dispatcher's datacenter");
     let upload = upload(inputs, stores, sheet);
     // Subtract the WAN delay that the measurements include.
-    let ordering = &measured.ordered_time - time("its WAN", WAN_IN_ORDERED_TIME);
-    let visibility = &measured.visible_time - time("its WAN", WAN_IN_VISIBLE_TIME);
+    let ordering = &measured.ordered_time - time("WAN delay of the measurement", WAN_IN_ORDERED_TIME);
+    let visibility = &measured.visible_time - time("WAN delay of the measurement", WAN_IN_VISIBLE_TIME);
     for (table, wan) in &inputs.wans {
         let mut at_most = |operation: &str, term: Term, bound: &Term, note: &str| {
             let term = sheet.at_most(&format!("{operation}, {table} round trips"), Unit::Time, term, bound);
@@ -34,20 +34,32 @@ pub(super) fn compute(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>,
         let order = wan_delay(wan.ordered());
         let everywhere = order.clone().max(time("slowest round trip", wan.slowest()));
         let (to_leader, commit) = wan.acquire();
-        let moved = &measured.pop_time + time("leader and back", to_leader) + time("Raft commit", commit);
+        let moved =
+            &measured.pop_time + time("round trip to the leader", to_leader) + time("Raft commit", commit);
         let push = &measured.push_time + &slower;
-        at_most("push", push, latency, "LOCAL, the default, and NONE: nothing crosses the WAN");
+        at_most("push", push, latency, "at LOCAL (the default) or NONE, which do not wait for the WAN");
         let ordered = &ordering + order + &slower;
-        at_most("push ORDERED", ordered, latency, "it has its ID, and two datacenters have it");
-        at_most("push EVERYWHERE", &ordering + everywhere + &slower, latency, "all datacenters have it");
-        at_most("pop", measured.pop_time.clone(), latency, "where the subscription is dispatched");
-        at_most("pop after a move", moved, latency, "the first one in another datacenter");
+        at_most(
+            "push ORDERED",
+            ordered,
+            latency,
+            "until the message has its ID and is stored in two datacenters",
+        );
+        at_most(
+            "push EVERYWHERE",
+            &ordering + everywhere + &slower,
+            latency,
+            "until all datacenters store the message",
+        );
+        at_most("pop", measured.pop_time.clone(), latency, "in the dispatcher's datacenter");
+        at_most("pop after a failover", moved, latency, "the first pop in another datacenter");
         let visible = &visibility + wan_delay(wan.visible()) + &slower;
-        let note = "from push until the last datacenter can pop it";
+        let note = "from the push until the last datacenter can pop the message";
         let visible = at_most("visible everywhere", visible, freshness, note);
         let largest = visible + &upload + fetch(inputs, stores, wan);
-        let note = "few chunks are on their way at a time, first to one store, then to the others: no more than 1 % may be so large";
-        at_most("the largest message visible", largest, freshness, note);
+        let note =
+            "few chunks are in flight at a time; the SLO holds if at most 1 % of messages are this large";
+        at_most("largest message visible", largest, freshness, note);
     }
 }
 
@@ -56,9 +68,9 @@ fn time(name: &str, seconds: f64) -> Term {
 }
 
 fn wan_delay(order: OrderingDelay) -> Term {
-    time("two datacenters have it", order.replication)
+    time("replication", order.replication)
         + time("Raft commit", order.commit)
-        + time("tell", order.notify)
+        + time("notification", order.notify)
 }
 
 /// Returns the time to upload the largest payload to its first store. Replication starts only afterwards.

@@ -37,7 +37,7 @@ pub(super) fn compute(
     (losses, repair(inputs, measured, demand, stores, sheet))
 }
 
-/// Checks the capacity at peak load after losing a datacenter (N+1) and one more machine (N+2).
+/// Checks the capacity at peak load after losing a datacenter (N-1) and one more machine (N-2).
 fn remaining_capacity(
     inputs: &Inputs,
     demand: &Demand,
@@ -48,16 +48,16 @@ fn remaining_capacity(
     let (design, datacenters) = (&inputs.trunkline, &inputs.datacenters.count);
     let one = Term::number(1.0);
     let others = datacenters - &one;
-    sheet.line("pops of a datacenter, one is gone", Unit::PerSecond, &demand.popped_peak / &others);
+    sheet.line("pop rate per datacenter at N-1", Unit::PerSecond, &demand.popped_peak / &others);
     let votes = &others * &design.voters - &one;
     let majority = Term::number((datacenters.value * design.voters.value / 2.0).floor() + 1.0);
-    sheet.at_least("voters, a datacenter and a machine are gone", Unit::Count, votes, &majority);
-    sheet.note("of each group; the bound is a majority");
+    sheet.at_least("voters left at N-2", Unit::Count, votes, &majority);
+    sheet.note("per group, after losing a datacenter and one more machine; a majority is required");
     let used = &frontends.cores / ((&frontends.count - &one) * &inputs.ssd.cores);
-    sheet.at_most("cores of a front in use, both are gone", Unit::Share, used, &design.busy);
+    sheet.at_most("frontend CPU usage at N-2", Unit::Share, used, &design.busy);
     let reads = &stores.reads / &stores.machine.random_reads;
-    sheet.at_most("disk time for reads, both are gone", Unit::Share, reads, &design.reads);
-    sheet.note("the rest is for commits");
+    sheet.at_most("disk time for reads at N-2", Unit::Share, reads, &design.reads);
+    sheet.note("commits need the rest");
 }
 
 /// Computes the message loss from single failures. A test compares it with the simulation in `year::losses`.
@@ -65,25 +65,25 @@ fn message_loss(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, sheet: &m
     let failures = &inputs.failures;
     let budget = sheet.line("loss budget", Unit::PerDay, &demand.pushed * &inputs.objectives.loss);
     let one_way = inputs.wans.iter().map(|(_, wan)| wan.slowest() / 2.0).fold(0.0, f64::max);
-    let lag =
-        Term::new("slowest way", one_way, Unit::Time) + &inputs.trunkline.tick + &stores.commit_interval;
-    let lag = sheet.step("until another datacenter has a push", Unit::Time, lag);
+    let lag = Term::new("slowest one-way delay", one_way, Unit::Time)
+        + &inputs.trunkline.tick
+        + &stores.commit_interval;
+    let lag = sheet.step("replication lag", Unit::Time, lag);
     let here = &demand.pushed_peak / &inputs.datacenters.count;
-    let at_once = sheet.line("lost with all disks of a datacenter", Unit::Factor, &here * &lag);
-    sheet.note("messages, at LOCAL; at ORDERED none, and with a single machine none");
-    let waiting =
-        sheet.line("the same if it was cut off before", Unit::Factor, here * &failures.cut.duration);
-    sheet.note("messages that waited on its disks for the WAN to come back");
+    let at_once = sheet.line("lost with a destroyed datacenter", Unit::Factor, &here * &lag);
+    sheet.note("messages at LOCAL; none are lost at ORDERED, or with a single machine");
+    let waiting = sheet.line("lost if it was partitioned first", Unit::Factor, here * &failures.cut.duration);
+    sheet.note("messages that were waiting on its disks for the partition to end");
     // On average, the disks are destroyed halfway through a partition.
     let cut_off = &failures.cut.frequency * &failures.cut.duration * waiting / Term::number(2.0);
     let local = &inputs.datacenters.count * &failures.destroyed.frequency * (at_once + cut_off);
     let local = sheet.at_most("lost at LOCAL", Unit::PerYear, local, &budget);
-    sheet.note("messages, if all are pushed so, and always as many as at the peak");
+    sheet.note("messages, if all are pushed at this level and at the peak rate");
     let frequency = &failures.machine.frequency + &failures.disk.frequency + &failures.datacenter.frequency;
     // A crash loses the group commit in flight and, on average, half of the next one.
     let none = &demand.pushed_peak * Term::number(1.5) * &stores.commit_interval * frequency + local;
     sheet.at_most("lost at NONE", Unit::PerYear, none, &budget);
-    sheet.note("and what was in the memory of a store");
+    sheet.note("also counts messages that were only in a store's memory");
     Losses { budget, lag }
 }
 
@@ -94,22 +94,22 @@ fn repair(
     stores: &Stores<'_>,
     sheet: &mut Worksheet,
 ) -> Repair {
-    let stored = sheet.line("data of a store", Unit::Bytes, &stores.stored / &stores.count);
+    let stored = sheet.line("data per store", Unit::Bytes, &stores.stored / &stores.count);
     let speed = &stores.write_rate * &inputs.trunkline.repair;
-    let speed = sheet.step("speed of refilling a store", Unit::BytesPerSecond, speed);
+    let speed = sheet.step("refill rate of a store", Unit::BytesPerSecond, speed);
     let refill = sheet.line("time to refill a store", Unit::Time, &stored / &speed);
     sheet.note("after its disk is lost");
     let traffic = speed * &stores.count / &inputs.datacenters.copies;
     sheet.at_most("traffic to refill a datacenter", Unit::BitsPerSecond, traffic, &inputs.datacenters.link);
-    sheet.note("in the same time: one copy comes over the WAN, the others from beside");
+    sheet.note("one copy crosses the WAN, and the others are copied locally");
     let missed = &demand.pushed_peak * &inputs.failures.datacenter.duration;
-    let missed = sheet.step("messages that a datacenter missed", Unit::Factor, missed);
-    sheet.note("when it was away and its disks survived");
+    let missed = sheet.step("messages missed in an outage", Unit::Factor, missed);
+    sheet.note("by a datacenter whose disks survive");
     // Assume that production is no faster than the benchmark machine.
     let spare = &measured.push_rate - &demand.pushed_peak;
     if spare.value > 0.0 {
         sheet.line("time to catch up after an outage", Unit::Time, missed / spare);
-        sheet.note("at the speed of the machine that was measured");
+        sheet.note("at the throughput of the benchmark machine");
     }
     Repair { stored, refill }
 }

@@ -44,10 +44,10 @@ pub(super) fn compute<'a>(
     let (load, datacenters) = (&inputs.load, &inputs.datacenters);
     let (one, others) = (Term::number(1.0), &datacenters.count - Term::number(1.0));
     let stored = &demand.retained * &datacenters.copies * &measured.disk_per_payload;
-    let stored = sheet.line("storage of a datacenter", Unit::Bytes, stored);
+    let stored = sheet.line("storage per datacenter", Unit::Bytes, stored);
     let old = &one - &load.recent_reads;
-    let reads = sheet.step("pops from disk", Unit::PerSecond, &demand.popped_peak * old / &others);
-    sheet.note("of a datacenter, when another is gone");
+    let reads = sheet.step("disk reads per datacenter", Unit::PerSecond, &demand.popped_peak * old / &others);
+    sheet.note("while one datacenter is down");
     let hdd = size_for(&inputs.hdd, inputs, measured, [&stored, &reads], sheet);
     let ssd = size_for(&inputs.ssd, inputs, measured, [&stored, &reads], sheet);
     let DiskOption { machine, count, price, commit } =
@@ -56,15 +56,15 @@ pub(super) fn compute<'a>(
     sheet.note(&format!("on {}, which costs less", machine.name));
     let remaining = (&count - &one).max(one.clone());
     let reads =
-        sheet.at_most("random reads of a disk", Unit::PerSecond, reads / &remaining, &machine.random_reads);
-    sheet.note("when a datacenter and a store are gone; each may be a seek");
+        sheet.at_most("random reads per disk", Unit::PerSecond, reads / &remaining, &machine.random_reads);
+    sheet.note("while a datacenter and a store are down; each read may need a seek");
     let all = &demand.popped_peak / others / &remaining;
-    sheet.line("the same if none were in memory", Unit::PerSecond, all);
+    sheet.line("random reads per disk without the cache", Unit::PerSecond, all);
     let commit_interval = commits(demand, &datacenters.copies, [&remaining, &reads, &commit], machine, sheet);
     let [memory, cache] = memory(inputs, measured, demand, &count, sheet);
     let write_rate =
         (&machine.throughput / &inputs.trunkline.writes_per_payload).min(machine.network.clone());
-    let write_rate = sheet.step("payload that a store can write", Unit::BytesPerSecond, write_rate);
+    let write_rate = sheet.step("write throughput per store", Unit::BytesPerSecond, write_rate);
     sheet.note("each byte goes to the write-ahead log and to a blob file");
     Stores { machine, count, price, stored, memory, cache, reads, commit_interval, write_rate }
 }
@@ -80,7 +80,7 @@ fn size_for<'a>(
     let Machine { name, disk, random_reads, price, .. } = machine;
     let design = &inputs.trunkline;
     let commit = (&design.seeks_per_commit / random_reads).max(measured.fsync.clone());
-    let commit = sheet.step(&format!("a commit on {name}"), Unit::Time, commit);
+    let commit = sheet.step(&format!("commit time on {name}"), Unit::Time, commit);
     let for_space = (stored / (disk * &design.full)).ceil();
     let for_reads = (reads / (random_reads * &design.reads)).ceil();
     let count = for_space.max(for_reads) + Term::number(1.0);
@@ -101,14 +101,14 @@ fn commits(
 ) -> Term {
     let one = Term::number(1.0);
     let records = &demand.pushed_peak * copies / remaining;
-    let records = sheet.step("records that a store writes", Unit::PerSecond, records);
-    sheet.note("each datacenter has all messages");
+    let records = sheet.step("records written per store", Unit::PerSecond, records);
+    sheet.note("each datacenter stores all messages");
     let commit_interval = commit / (&one - reads / &machine.random_reads);
-    let commit_interval = sheet.line("from commit to commit", Unit::Time, commit_interval);
-    sheet.note("at most: commits follow each other, with reads between them");
-    sheet.line("records of a commit", Unit::Factor, (&records * &commit_interval).max(one));
-    sheet.line("disk time if each had its own", Unit::Share, records * commit);
-    sheet.note("why commits are shared");
+    let commit_interval = sheet.line("group commit interval", Unit::Time, commit_interval);
+    sheet.note("an upper bound: commits run back to back, with reads between them");
+    sheet.line("records per commit", Unit::Factor, (&records * &commit_interval).max(one));
+    sheet.line("disk time without group commit", Unit::Share, records * commit);
+    sheet.note("above 100 %, the disk could not fsync each record separately");
     commit_interval
 }
 
@@ -123,13 +123,16 @@ fn memory(
     let (load, copies) = (&inputs.load, &inputs.datacenters.copies);
     // Each message has a record and an index row.
     let rows = Term::number(2.0) * &demand.retained * copies / &load.message_size / count;
-    let filters =
-        sheet.step("filters of a store", Unit::Bytes, rows * &inputs.trunkline.filter / Term::number(8.0));
-    let cache = sheet.step("cache of a store", Unit::Bytes, &filters + &inputs.trunkline.cache);
-    sheet.note("filters, and what is read often: the setting storage.block-cache, which --emit writes");
+    let filters = sheet.step(
+        "Bloom filters per store",
+        Unit::Bytes,
+        rows * &inputs.trunkline.filter / Term::number(8.0),
+    );
+    let cache = sheet.step("block cache per store", Unit::Bytes, &filters + &inputs.trunkline.cache);
+    sheet.note("the setting storage.block-cache, which --emit writes");
     let recent = &demand.pushed_peak * &load.message_size * &load.recent * copies / count;
     let memory = &measured.cluster_memory + &cache + recent;
-    let memory = sheet.at_most("memory of a store", Unit::Bytes, memory, &inputs.hdd.memory);
-    sheet.note("the process, its cache, and recent messages");
+    let memory = sheet.at_most("memory per store", Unit::Bytes, memory, &inputs.hdd.memory);
+    sheet.note("the process, its block cache, and recent messages");
     [memory, cache]
 }

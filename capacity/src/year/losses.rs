@@ -7,7 +7,7 @@
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use super::Estimate;
+use super::estimate::Estimate;
 use super::failures::YEAR;
 use crate::inputs::{FailureRate, Inputs};
 use crate::trunkline::Fleet;
@@ -200,12 +200,12 @@ mod tests {
     fn only_unreplicated_messages_are_lost() {
         let moment = |cut, behind, other_gone| model().lost(ClusterState { cut, behind, other_gone });
         for (case, lost, expected) in [
-            ("what was on its way", moment(0.0, Some(0.0), None), [5.0, 5.0, 0.0, 0.0]),
-            ("it was cut off", moment(60.0, Some(0.0), None), [605.0, 605.0, 0.0, 0.0]),
-            ("the others were", moment(0.0, Some(20.0), None), [205.0, 205.0, 0.0, 0.0]),
-            ("another one is gone", moment(0.0, Some(0.0), Some(9.0)), [5.0, 5.0, 0.0, 0.0]),
-            ("the last was away before", moment(0.0, Some(60.0), Some(20.0)), [605.0, 605.0, 1_200.0, 0.0]),
-            ("all are gone", moment(0.0, None, Some(9.0)), [1_000.0; 4]),
+            ("messages in flight", moment(0.0, Some(0.0), None), [5.0, 5.0, 0.0, 0.0]),
+            ("it was partitioned", moment(60.0, Some(0.0), None), [605.0, 605.0, 0.0, 0.0]),
+            ("the others were unavailable", moment(0.0, Some(20.0), None), [205.0, 205.0, 0.0, 0.0]),
+            ("another one is destroyed", moment(0.0, Some(0.0), Some(9.0)), [5.0, 5.0, 0.0, 0.0]),
+            ("the survivor was behind", moment(0.0, Some(60.0), Some(20.0)), [605.0, 605.0, 1_200.0, 0.0]),
+            ("all are destroyed", moment(0.0, None, Some(9.0)), [1_000.0; 4]),
         ] {
             assert_eq!(lost, expected, "{case}");
         }

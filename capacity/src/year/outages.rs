@@ -157,7 +157,7 @@ mod tests {
             ("nothing", vec![], [0.0, 0.0, 0.0]),
             ("a store: until others take over", vec![failure(Store, 0, 60.0)], [0.05, 0.05, 0.05]),
             ("a datacenter", vec![failure(Datacenter, 2, 60.0)], [0.05, 0.05, 10.0]),
-            ("a datacenter that is cut off goes on", vec![failure(Cut, 1, 60.0)], [0.0, 10.0, 10.0]),
+            ("a partitioned datacenter keeps serving", vec![failure(Cut, 1, 60.0)], [0.0, 10.0, 10.0]),
             (
                 "a datacenter and a machine",
                 vec![failure(Datacenter, 0, 0.0), failure(Frontend, 1, 0.0)],

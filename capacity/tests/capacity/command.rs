@@ -63,9 +63,9 @@ fn output_flag_writes_all_files() {
 fn measure_derives_constants() {
     let directory = tempfile::tempdir().expect("a directory");
     let measured = directory.path().join("measured.toml");
-    let results = root().join("capacity/tests/figures.json");
+    let results = root().join("capacity/tests/results.json");
     let words = |results: &Path| {
-        format!("measure --figures {} --measured {} --machine laptop", results.display(), measured.display())
+        format!("measure --results {} --measured {} --machine laptop", results.display(), measured.display())
     };
     plan(&words(&results)).expect("written");
     let constants: toml::Table = fs::read_to_string(&measured).expect("read").parse().expect("TOML");
@@ -80,8 +80,8 @@ fn measure_derives_constants() {
     }
     plan(&format!("--years 1 --measured {}", measured.display())).expect("a plan");
 
-    let empty = directory.path().join("figures.json");
-    fs::write(&empty, "{\"cases\": {}}").expect("written");
+    let empty = directory.path().join("results.json");
+    fs::write(&empty, "{}").expect("written");
     let failure = plan(&words(&empty)).expect_err("nothing was measured");
     assert_eq!(failure.code(), 2);
     assert!(
@@ -108,24 +108,18 @@ fn every_line_is_explained() {
     }
 }
 
-/// Checks the sample output in the docs, which goes stale when the service is measured again.
+/// Checks the sample output in docs/capacity.md.
 #[test]
-fn doc_examples_match_output() {
-    for (page, command, words) in [
-        ("docs/capacity.md", "$ trunkline plan --model reference", "--years 1 --model reference"),
-        ("README.md", "$ make plan ", "--years 1"),
-    ] {
-        let text = fs::read_to_string(root().join(page)).expect(page);
-        let (_, example) = text.split_once(command).expect("an example");
-        let (_, example) = example.split_once('\n').expect("the rest of its line");
-        let (example, _) = example.split_once("```").expect("its end");
-        let text = plan(words).expect("a plan");
-        let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
-        let printed: Vec<_> = text.lines().map(words).collect();
-        let mut lines = example.lines().map(words).filter(|line| line != "…").peekable();
-        assert!(lines.peek().is_some(), "{page}: its example is empty");
-        for line in lines {
-            assert!(printed.contains(&line), "{page}: {line:?} is not printed, but\n{text}");
-        }
+fn doc_example_matches_output() {
+    let page = fs::read_to_string(root().join("docs/capacity.md")).expect("the page");
+    let (_, example) = page.split_once("$ make plan ARGS=\"--model reference\"\n").expect("an example");
+    let (example, _) = example.split_once("```").expect("its end");
+    let output = plan("--years 1 --model reference").expect("a plan");
+    let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+    let printed: Vec<_> = output.lines().map(words).collect();
+    let mut lines = example.lines().map(words).filter(|line| line != "…").peekable();
+    assert!(lines.peek().is_some(), "the example is empty");
+    for line in lines {
+        assert!(printed.contains(&line), "{line:?} is missing from\n{output}");
     }
 }

@@ -32,7 +32,7 @@ fn file_error_names_key_and_expectation() {
         (
             "latency = ",
             "latenzy = ",
-            "objectives.latenzy is unknown, expected one of within, latency, freshness, loss".into(),
+            "objectives.latenzy is unknown, expected one of percentile, latency, freshness, loss".into(),
         ),
         (
             "[objectives]",
@@ -84,7 +84,7 @@ fn override_accepts_key_suffix() {
         "load.message-size=20 kB",
         "hdd.disk=8TB",
         "topics=1_000",
-        "cut=0/year",
+        "partition=0/year",
     ] {
         Inputs::read("ours.toml", TEXT, &[change.to_owned()]).expect(change);
     }
@@ -96,6 +96,6 @@ fn chunk_inputs_match_service_limits() {
     let of = |key: &str| inputs["trunkline"][key].to_string();
     assert_eq!(of("chunk"), format!("\"{} KiB\"", limits::PAYLOAD_CHUNK_BYTES / 1_024));
     assert_eq!(of("chunks-uploaded"), limits::UPLOAD_CHUNKS_AHEAD.to_string());
-    // Of what a store may ask for, one payload takes no more than half.
+    // One payload may use half of a store's chunks in flight.
     assert_eq!(of("chunks-fetched"), (limits::PAYLOAD_CHUNKS_IN_FLIGHT_MAX / 2).to_string());
 }

@@ -23,25 +23,25 @@ fn the_reference_answer_is_reproduced() {
     let plan = plan(&[]);
     for (name, expected) in [
         ("pushed", "50,000,000 /day"),
-        ("pushed at the peak", "723 /s"),
+        ("peak push rate", "723 /s"),
         ("popped", "500,000,000 /day"),
-        ("storage for a day", "250 GB/day"),
-        ("storage for the retention", "25 TB"),
+        ("storage per day", "250 GB/day"),
+        ("retained storage", "25 TB"),
         ("push traffic, in and out", "30 Mb/s"),
         ("pop traffic", "300 Mb/s"),
         ("push, exercise round trips", "360 ms ≤ 500 ms"),
         ("pop, exercise round trips", "500 ms ≤ 500 ms"),
-        ("machines to keep it in RAM", "1,176"),
-        ("machines to keep it on SSD", "78"),
-        ("machines to keep it on HDD", "42"),
+        ("machines to store it in RAM", "1,176"),
+        ("machines to store it on SSD", "78"),
+        ("machines to store it on HDD", "42"),
         ("push", "2"),
         ("pop", "2"),
         ("message ID", "3"),
         ("subscription position", "3"),
         ("message store", "14"),
-        ("machines of a datacenter", "24"),
+        ("machines per datacenter", "24"),
         ("machines", "90"),
-        ("random reads of a disk", "138 /s > 100 /s"),
+        ("random reads per disk", "138 /s > 100 /s"),
     ] {
         assert_eq!(shown(&plan.reference, name), expected, "{name}");
     }
@@ -61,10 +61,10 @@ fn reference_steps_sum_to_totals() {
 fn trunkline_model_checks_additional_limits() {
     let plan = plan(&[]);
     for (name, expected) in [
-        ("recent messages, in memory", "1.74 GB"),
+        ("recent messages in memory", "1.74 GB"),
         ("loss budget", "5,000 /day"),
-        ("voters, a datacenter and a machine are gone", "5 ≥ 5"),
-        ("ordering entries of a group", "11.3 /s"),
+        ("voters left at N-2", "5 ≥ 5"),
+        ("ordering entries per group", "11.3 /s"),
         // 55 TB ÷ 18 ÷ (150 MB/s ÷ 2 × 50 %)
         ("time to refill a store", "22.6 h"),
         // 3 × 0.001 × (27.3 + 2 × 30 min × 434,028 ÷ 2)
@@ -74,7 +74,7 @@ fn trunkline_model_checks_additional_limits() {
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
     }
-    for line in plan.trunkline.lines().filter(|line| !line.name.starts_with("the largest message")) {
+    for line in plan.trunkline.lines().filter(|line| !line.name.starts_with("largest message")) {
         assert_ne!(line.holds, Some(false), "{}: {}", line.name, line.shown);
     }
     let machines = |sheet: &Worksheet| sheet.get("machines").expect("a line").value;
@@ -88,7 +88,7 @@ fn simulated_loss_matches_formulas() {
     let measured = Measured::read("measured.toml", MEASURED).expect("constants");
     let plan = Plan::new(&inputs, &measured, 300, 1);
     let year = plan.year.expect("a year");
-    let lost = |level: &str| year.losses.iter().find(|loss| loss.what == level).expect(level).lost;
+    let lost = |level: &str| year.losses.iter().find(|loss| loss.operation == level).expect(level).lost;
     for (level, formula) in [("push NONE", "lost at NONE"), ("push LOCAL", "lost at LOCAL")] {
         let expected = plan.trunkline.get(formula).expect("a line").value * 365.0 * 86_400.0;
         let found = lost(level);
@@ -125,8 +125,8 @@ fn largest_message_exceeds_freshness_target() {
     let plan = plan(&[]);
     for (name, expected) in [
         ("upload of the largest message", "5.63 s"),
-        ("the largest message visible, measured round trips", "12.9 s > 1 s"),
-        ("the largest message visible, exercise round trips", "16.9 s > 1 s"),
+        ("largest message visible, measured round trips", "12.9 s > 1 s"),
+        ("largest message visible, exercise round trips", "16.9 s > 1 s"),
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
     }
@@ -135,16 +135,16 @@ fn largest_message_exceeds_freshness_target() {
 #[test]
 fn formula_matches_computation() {
     let plan = plan(&[]);
-    let line = plan.reference.get("machines to keep it in RAM").expect("a line");
-    assert_eq!(line.formula, "⌈storage for the retention ÷ memory⌉ × copies × datacenters");
-    assert_eq!(line.figures, "⌈25 TB ÷ 128 GB⌉ × 2 × 3");
+    let line = plan.reference.get("machines to store it in RAM").expect("a line");
+    assert_eq!(line.formula, "⌈retained storage ÷ memory⌉ × copies × datacenters");
+    assert_eq!(line.substituted, "⌈25 TB ÷ 128 GB⌉ × 2 × 3");
 }
 
 /// Returns the names in `formula`, without operators and numbers.
 fn names(formula: &str) -> impl Iterator<Item = &str> {
     let parts = formula.split(['×', '÷', '+', '−', '(', ')', '⌈', '⌉', ';']).map(str::trim);
     let is_name = |part: &&str| {
-        let is_operator = ["", "most of", "least of", "up to one digit"].contains(part);
+        let is_operator = ["", "max", "min", "round up to one digit"].contains(part);
         !is_operator && part.replace(',', "").parse::<f64>().is_err()
     };
     parts.filter(is_name)
@@ -167,11 +167,16 @@ fn formula_names_are_defined() {
             for name in names(&line.formula) {
                 let is_documented = page.contains(&format!("| {name} |"));
                 let is_known = sheet.get(name).is_some() || keys.iter().any(|key| key == name);
-                assert!(is_known || is_documented, "{}: what is {name:?} in {:?}?", line.name, line.formula);
+                assert!(
+                    is_known || is_documented,
+                    "{}: {name:?} in {:?} is undefined",
+                    line.name,
+                    line.formula
+                );
             }
         }
     }
-    assert_eq!(names("⌈a b ÷ 1,000⌉ × most of (c; 2.5)").collect::<Vec<_>>(), ["a b", "c"]);
+    assert_eq!(names("⌈a b ÷ 1,000⌉ × max (c; 2.5)").collect::<Vec<_>>(), ["a b", "c"]);
 }
 
 #[test]
