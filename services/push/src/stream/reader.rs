@@ -196,7 +196,7 @@ impl<'a> Reader<'a> {
         mut batch: StreamBatch<'a>,
     ) -> Result<(), PushError> {
         let options = &self.ctx.options;
-        validate::large(&large, options.inline_bytes_max.bytes()).map_err(PushError::Invalid)?;
+        validate::large(&large, options.inline_bytes_max.as_u64()).map_err(PushError::Invalid)?;
         validate::large_of_topic(large.payload_bytes, batch.topic.message_bytes_max)
             .map_err(PushError::Invalid)?;
         // Only a few chunks are in memory at a time, so only their size is reserved.
