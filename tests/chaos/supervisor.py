@@ -127,13 +127,15 @@ class Supervisor:
         """Describes a new store that has not copied all messages yet, or returns None."""
         for node, fewest in list(self.copying.items()):
             try:
-                stats = self.machines.node_call(node, "GetStatus").stats
+                status = self.machines.node_call(node, "GetStatus")
             except ApiError as error:
                 return f"{node} does not report its status: {error}"
-            groups, records = (stats.get(name, math.inf) for name in ("indexes_missing", "records_missing"))
+            if not status.HasField("store"):
+                return f"{node} has not started its store"
+            groups, records = status.store.indexes_missing, status.store.records_missing
             if not groups and records < fewest:
                 self.copying[node], self.copy_progressed_at = records, self.machines.recorder.now()
             if groups or records:
-                return f"{node} lacks {records:.0f} records and the index of {groups:.0f} groups"
+                return f"{node} lacks {records} records and the index of {groups} groups"
             del self.copying[node]
         return None

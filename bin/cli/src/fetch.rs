@@ -22,7 +22,7 @@ pub struct Args {
     /// The message ID, as printed by pop and tail
     message_id: u64,
     /// The file to write the payload to
-    #[arg(long, value_name = "F")]
+    #[arg(long, value_name = "FILE")]
     output: PathBuf,
     #[command(flatten)]
     connection: Connection,

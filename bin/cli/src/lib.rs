@@ -83,16 +83,16 @@ pub enum Command {
     /// Replace a node whose disk is lost
     #[command(subcommand, after_help = nodes::REPLACE_EXAMPLES)]
     Nodes(nodes::Command),
-    /// dev only: cut a datacenter's links to the others
+    /// Only in `trunkline dev`: cut a datacenter's links to the others
     #[command(after_help = admin::CUT_EXAMPLES)]
     Cut(admin::DatacenterArgs),
-    /// dev only: restore a datacenter's links to the others
+    /// Only in `trunkline dev`: restore a datacenter's links to the others
     #[command(after_help = admin::CUT_EXAMPLES)]
     Heal(admin::DatacenterArgs),
-    /// dev only: stop a node abruptly, like kill -9
+    /// Only in `trunkline dev`: stop a node abruptly, like kill -9
     #[command(after_help = admin::STOP_EXAMPLES)]
     Stop(admin::NodeArgs),
-    /// dev only: restart a stopped node from its data directory
+    /// Only in `trunkline dev`: restart a stopped node from its data directory
     #[command(after_help = admin::STOP_EXAMPLES)]
     Start(admin::NodeArgs),
     /// Handle a jump of the message-id nodes' clocks

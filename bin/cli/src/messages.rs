@@ -76,7 +76,7 @@ pub(crate) fn print(
         return output::json(context, &line);
     }
     let payload = match (&received.large, text) {
-        (Some(large), _) => format!("<{} bytes, by trunkline fetch>", large.bytes).into(),
+        (Some(large), _) => format!("<{} bytes; use trunkline fetch>", large.bytes).into(),
         (None, Some(text)) => output::escape(text),
         (None, None) => format!("<{} bytes>", message.payload.len()).into(),
     };
@@ -179,7 +179,7 @@ mod tests {
             text(&out),
             "{\"topic\":\"orders\",\"message_id\":7,\"large\":{\"bytes\":5000000,\"checksum\":\"00000000000000ff\"},\
              \"key\":\"order-1\",\"attributes\":{\"k\":\"v\"},\"push_time\":\"2027-01-15T08:00:00.25Z\"}\n       7  \
-             2027-01-15T08:00:00.25Z  <5000000 bytes, by trunkline fetch>  key=order-1  k=v\n"
+             2027-01-15T08:00:00.25Z  <5000000 bytes; use trunkline fetch>  key=order-1  k=v\n"
         );
     }
 

@@ -68,7 +68,7 @@ fn print_result(
     }
     writeln!(
         context.stdout,
-        "{} is replaced by node {new} since map version {version}; `trunkline status` shows how far it is behind",
+        "{} is replaced by node {new} since map version {version}; `trunkline status` shows its replication lag",
         args.old
     )?;
     Ok(())

@@ -42,7 +42,7 @@ pub struct Args {
     #[arg(long)]
     no_ack: bool,
     /// Write the payload of a single message to this file
-    #[arg(long, value_name = "F", conflicts_with = "max")]
+    #[arg(long, value_name = "FILE", conflicts_with = "max")]
     output: Option<PathBuf>,
     /// Print only the payloads, unchanged, each followed by a newline
     #[arg(long, conflicts_with_all = ["json", "output"])]

@@ -31,7 +31,7 @@ const FAILURES_PRINTED_MAX: u64 = 10;
 
 /// The arguments of `trunkline push`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(override_usage = "trunkline push <TOPIC> [MESSAGE] [--file F | --lines] [OPTIONS]")]
+#[command(override_usage = "trunkline push <TOPIC> [MESSAGE] [--file FILE | --lines] [OPTIONS]")]
 #[command(group = ArgGroup::new("what").required(true).args(["message", "file", "lines"]))]
 pub struct Args {
     /// The topic, [A-Za-z0-9._-]{1,255}
@@ -39,7 +39,7 @@ pub struct Args {
     /// The payload, as text
     message: Option<String>,
     /// Take the payload from a file
-    #[arg(long, value_name = "F")]
+    #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     /// Push each line of standard input, in order, over one stream
     #[arg(long)]

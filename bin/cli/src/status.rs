@@ -51,7 +51,19 @@ struct Node {
     incarnation: u32,
     map_version: u64,
     error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    store: Option<Store>,
     stats: BTreeMap<String, f64>,
+}
+
+/// The data that a store has and still has to copy. See `StoreStatus` in node.proto.
+#[derive(Debug, PartialEq, Serialize)]
+struct Store {
+    topics: u64,
+    indexes_copying: u64,
+    indexes_missing: u64,
+    logs_incomplete: u64,
+    records_missing: u64,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -263,6 +275,13 @@ fn node(node: &NodeStatus) -> Node {
         incarnation: status.incarnation_counter,
         map_version: status.map_version,
         error: Some(node.error.clone()).filter(|error| !error.is_empty()),
+        store: status.store.map(|store| Store {
+            topics: store.topics,
+            indexes_copying: store.indexes_copying,
+            indexes_missing: store.indexes_missing,
+            logs_incomplete: store.logs_incomplete,
+            records_missing: store.records_missing,
+        }),
         stats: status.stats,
     }
 }

@@ -187,7 +187,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             if connection.json {
                 output::json(context, &Deleted { topic: &topic, consumer: &consumer, deleted: true })?;
             } else {
-                writeln!(context.stdout, "{consumer} is not subscribed to {topic} any more")?;
+                writeln!(context.stdout, "{consumer} is no longer subscribed to {topic}")?;
             }
             Ok(())
         }

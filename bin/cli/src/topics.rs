@@ -191,7 +191,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             }
             retention.apply(&mut options, &mut paths);
             if paths.is_empty() {
-                return Err(Failure::Usage("name at least one option to change".to_owned()));
+                return Err(Failure::Usage("give at least one option to change".to_owned()));
             }
             let topic = context.client(&connection)?.update_topic(&topic, options, &paths).await?;
             describe(context, &connection, &topic, None)
@@ -266,12 +266,12 @@ fn describe(
         (days, 0) => format!("{days}days"),
         (days, rest) => format!("{days}days {}", humantime::format_duration(Duration::from_secs(rest))),
     };
-    rows.push(("kept for", time(line.retention_age_seconds)));
+    rows.push(("retention age", time(line.retention_age_seconds)));
     if line.retention_bytes > 0 {
-        rows.push(("kept at most", format!("{} bytes", line.retention_bytes)));
+        rows.push(("retention size", format!("{} bytes", line.retention_bytes)));
     }
     if line.retain_until_acknowledged_seconds > 0 {
-        rows.push(("unacknowledged kept for", time(line.retain_until_acknowledged_seconds)));
+        rows.push(("retention if unacknowledged", time(line.retain_until_acknowledged_seconds)));
     }
     if let Some(id) = line.declared_lost_below {
         rows.push(("declared lost", format!("corrupt messages below message {id}")));

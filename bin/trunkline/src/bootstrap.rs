@@ -32,7 +32,7 @@ pub(crate) async fn bootstrap(
     let local = cache.get();
     if local.version == 0 {
         if proposed.node(ctx.identity.node).is_none() {
-            return Err(rejected(format!("the map does not name this node, {}", ctx.identity.node)));
+            return Err(rejected(format!("the map does not list this node, {}", ctx.identity.node)));
         }
         let peers = newest_peer_map(ctx, &proposed, &context).await?;
         cache.offer(peers.unwrap_or(proposed.clone())).await.map_err(rejected)?;
@@ -73,5 +73,5 @@ async fn fetch_map(
 }
 
 fn rejected(why: impl std::fmt::Display) -> Status {
-    status::failed_precondition("CLUSTER", why.to_string())
+    status::failed_precondition(status::reason::REFUSED, why.to_string())
 }

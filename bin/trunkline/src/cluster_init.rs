@@ -54,7 +54,7 @@ impl Bootstrapper {
         if let Some(new) = file.datacenters.iter().find(|listed| map.datacenter(&listed.name).is_none()) {
             let name = &new.name;
             return Err(StartupError::new(format!(
-                "the cluster exists without {name}; use `trunkline cluster add`"
+                "the existing cluster does not include {name}; use `trunkline cluster add`"
             )));
         }
         differences::check(file, &map)?;

@@ -109,7 +109,7 @@ impl MapCache {
         if map.name != self.cluster_name {
             let expected = &self.cluster_name;
             return Err(StartupError::new(format!(
-                "this node is to join cluster {expected:?}, not {:?}",
+                "this node is configured for cluster {expected:?}, not {:?}",
                 map.name
             )));
         }

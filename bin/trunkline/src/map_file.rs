@@ -29,7 +29,8 @@ pub struct MapFile {
     /// Number of Raft groups that store subscription positions. Default: 64.
     #[serde(default = "groups")]
     pub position_groups: u16,
-    /// The datacenters and the round-trip times between them.
+    /// The datacenters. Each has a `name`, and `round-trip-ms`, a table of its round-trip times to other
+    /// datacenters in milliseconds. Each pair needs an entry on only one side.
     pub datacenters: Vec<Datacenter>,
     /// The stateful nodes of all datacenters.
     pub nodes: Vec<NodeEntry>,
@@ -41,7 +42,7 @@ pub struct MapFile {
 pub struct NodeEntry {
     /// The human-readable name, such as `nyc-store-1`.
     pub name: String,
-    /// The service that the node runs. It must be a stateful role.
+    /// The service that the node runs: `message-store`, `message-id` or `subscription-position`.
     pub role: Role,
     /// The datacenter that the node runs in.
     pub datacenter: DatacenterName,

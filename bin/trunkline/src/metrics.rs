@@ -27,6 +27,13 @@ impl Metrics {
         self.registries.lock().unwrap_or_else(PoisonError::into_inner).remove(node);
     }
 
+    /// Returns the current values of the metrics of `node`, for its status. Empty until its service has
+    /// started.
+    pub(crate) fn values(&self, node: &str) -> BTreeMap<String, f64> {
+        let registries = self.registries.lock().unwrap_or_else(PoisonError::into_inner);
+        registries.get(node).map(trunkline_runtime::metrics::values).unwrap_or_default()
+    }
+
     /// Encodes all registries, plus the process-wide metrics in `extra`, as OpenMetrics text.
     pub(crate) fn text(&self, extra: Registry) -> String {
         let registries = self.registries.lock().unwrap_or_else(PoisonError::into_inner);
@@ -90,6 +97,7 @@ mod tests {
             "# HELP trunkline_appends Records appended.\n# TYPE trunkline_appends counter\n\
              trunkline_appends_total{node=\"a\"} 1\ntrunkline_appends_total{node=\"b\"} 2\n# EOF\n"
         );
+        assert_eq!(metrics.values("b"), [("appends_total".to_owned(), 2.0)].into());
         metrics.remove("a");
         assert!(!metrics.text(Registry::default()).contains("node=\"a\""));
     }

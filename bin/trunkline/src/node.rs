@@ -184,7 +184,7 @@ async fn launch(
         &ctx,
         &cache,
         &env.cluster_name,
-        status_getter(&ctx, &hooks, &shutdown),
+        status_getter(&ctx, &hooks, &shutdown, &env.metrics),
         healthy.clone(),
     );
     let routes = Routes::starting(node_routes.clone());

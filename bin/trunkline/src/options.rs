@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use trunkline_transport::ClientOptions;
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, LISTENER_KEEPALIVE_TIMEOUT};
 use trunkline_types::{ByteSize, ByteSizeExt as _};
@@ -53,10 +53,11 @@ impl Options {
 }
 
 /// The section `[timeouts]`: failure detection between nodes.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Timeouts {
-    /// How long a peer may be silent before its connections and streams are closed. From 2 s, the default, to 20 s.
+    /// How long a peer may be silent before its connections and streams are closed. From 2 s to 20 s.
+    /// Default: 2 s.
     #[serde(with = "humantime_serde")]
     pub failure: Duration,
 }
@@ -79,16 +80,18 @@ impl Timeouts {
 }
 
 /// The section `[clients]`: the listener for clients.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Clients {
-    /// Concurrent calls, counted separately for Push, PushStream, health checks and the other short calls.
+    /// Maximum number of concurrent calls, counted separately for Push, PushStream, health checks and the other
+    /// short calls.
     pub calls_max: usize,
-    /// Concurrent calls that wait for messages: Pop, Read, Consume, Fetch and health watches.
+    /// Maximum number of concurrent calls that wait for messages: Pop, Read, Consume, Fetch and health watches.
     pub polls_max: usize,
-    /// Requests that are being received or processed, counted separately for Push, PushStream, polls and other calls.
+    /// Maximum total size of the requests that are being received or processed, counted separately for Push,
+    /// PushStream, polls and other calls. At least 32 MiB.
     pub request_bytes_max: ByteSize,
-    /// Responses that are not yet written to a socket.
+    /// Maximum total size of the responses that are not yet written to a socket. At least 32 MiB.
     pub response_bytes_max: ByteSize,
 }
 

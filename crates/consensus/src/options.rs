@@ -24,15 +24,15 @@ pub struct Options {
     pub log_cache_bytes: ByteSize,
     /// Maximum number of entries per append request. Default: 512.
     pub entries_per_append_max: u64,
-    /// Maximum bytes of uncommitted proposals per group. Further proposals are rejected. Default: 16 MiB,
-    /// minimum: 1 MiB.
+    /// Maximum bytes of uncommitted proposals per group. Further proposals are rejected. At least 1 MiB.
+    /// Default: 16 MiB.
     pub proposals_bytes_max: ByteSize,
     /// Interval at which leadership is moved back to each group's preferred voter. Zero disables balancing.
     /// Default: 3 s.
     #[serde(with = "humantime_serde")]
     pub balance_interval: Duration,
     /// The leader lease: voters wait at least this long for their leader before they elect another. Long
-    /// round trips raise it. From 380 ms (the default) to 10 s.
+    /// round trips raise it. From 380 ms to 10 s. Default: 380 ms.
     #[serde(with = "humantime_serde")]
     pub election_timeout: Duration,
 }

@@ -54,13 +54,13 @@ pub struct Options {
     /// Maximum number of concurrent disk reads per database. Defaults to 32.
     pub parallel_reads: u32,
     /// Maximum number of concurrent replays (bulk reads of old rows) per database, in addition to
-    /// `parallel_reads`. Defaults to 8.
+    /// `parallel-reads`. Defaults to 8.
     pub parallel_replays: u32,
-    /// Rate limit of replays while the database is being written to. Defaults to 64 MiB per second.
+    /// Bytes per second that replays may read while the database is being written to. Defaults to 64 MiB.
     pub replay_rate_limit: ByteSize,
     /// Maximum number of concurrent flushes and compactions per database. Defaults to 4.
     pub background_jobs: u32,
-    /// Rate limit of one database's flushes and compactions. If it is set, they write in small steps with
+    /// Bytes per second that one database's flushes and compactions may write. If set, they use small steps and
     /// `O_DIRECT`, so that no fsync waits behind a burst. It also caps the sustained write rate. Unlimited by
     /// default.
     pub flush_rate_limit: Option<ByteSize>,

@@ -15,7 +15,6 @@ mod tuning;
 mod write_queue;
 mod writer;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -130,13 +129,6 @@ impl RocksStorage {
     /// Adds this store's metrics, under the prefix `storage`.
     pub fn register(&self, registry: &mut Registry) {
         self.shared.metrics.register(registry);
-    }
-
-    /// Returns a function that reports the current disk stats for `trunkline status`. It does not keep the
-    /// database open.
-    pub fn stats(&self) -> impl Fn() -> BTreeMap<String, f64> + Send + Sync + use<> {
-        let metrics = self.shared.metrics.clone();
-        move || metrics.stats()
     }
 
     /// Returns the read counters since the database was opened.

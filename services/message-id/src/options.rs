@@ -11,14 +11,14 @@ use trunkline_types::limits::{EVENT_RUNS_KEPT, EVENT_RUNS_MAX, TOPICS_PER_GROUP_
 pub struct Options {
     /// Batch interval of assignments. All groups of a node propose at the same ticks, so that records share
     /// an assignment, and appends share packets and fsyncs. It adds at most this much to the time until a
-    /// message gets its ID. From 1 to 100 ms, default: 16 ms.
+    /// message gets its ID. From 1 ms to 100 ms. Default: 16 ms.
     #[serde(with = "humantime_serde")]
     pub assignment_interval: Duration,
-    /// Maximum number of topics per ordering group. Further creations are rejected. From 1 to 1,048,576 (the
-    /// default).
+    /// Maximum number of topics per ordering group. Further creations are rejected. From 1 to 1,048,576.
+    /// Default: 1,048,576.
     pub topics_per_group_max: usize,
-    /// Size of the event history that a group keeps for a disconnected store, in runs. A store that falls
-    /// further behind copies the index from another store. Must be below 4,194,304.
+    /// Size of the event history that a group keeps for a disconnected store, in runs of consecutive records.
+    /// A store that falls further behind copies the index from another store. Must be below 4,194,304.
     pub event_history_max: usize,
 }
 

@@ -73,14 +73,14 @@ async fn transfer(topic: &str, from: &Client, to: &Client, payload: GeneratedPay
     let (mut fetch, mut at) = (to.fetch(topic, id), 0);
     while let Some(chunk) = fetch.next().await? {
         if payload.range(at, chunk.len()) != chunk {
-            return Err(failed_precondition("ALTERED", "the payload differs from the pushed one"));
+            return Err(failed_precondition("CORRUPTED", "the payload differs from the pushed one"));
         }
         at += chunk.len() as u64;
     }
     if at == LARGEST {
         Ok(())
     } else {
-        Err(failed_precondition("ALTERED", "the payload has the wrong length"))
+        Err(failed_precondition("CORRUPTED", "the payload has the wrong length"))
     }
 }
 

@@ -8,6 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use trunkline_slo::{Indicator, LagTrend, Measurement, Outcome, PushStatus, Schedule, Violation};
+use trunkline_wire::status::reason;
 
 /// Histogram bounds in seconds. They include the targets: 0.5 for operations and 1 for freshness.
 const BUCKETS: [f64; 13] = [0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.7, 1.0, 2.0, 5.0, 30.0];
@@ -90,28 +91,36 @@ impl Metrics {
             subscriptions: Family::default(),
         };
         let registry = registry.sub_registry_with_prefix("probe");
-        registry.register("operations", "Operations by datacenter and outcome", metrics.operations.clone());
+        registry.register(
+            "operations",
+            "Timed operations. `at` is the datacenter that was called",
+            metrics.operations.clone(),
+        );
         registry.register(
             "operation_seconds",
-            "Successful operations, from the time at which they were to begin",
+            "Latency of successful operations, measured from their scheduled start",
             metrics.operation_seconds.clone(),
         );
-        registry.register("failures", "Failed operations by reason", metrics.failures.clone());
+        registry.register("failures", "Failed operations, by error reason", metrics.failures.clone());
         registry.register(
             "messages",
-            "Messages by where they were pushed and were to be read, and by whether that was in time",
+            "Messages pushed in `from`, by whether they became readable in `to` within 1 s",
             metrics.messages.clone(),
         );
         registry.register(
             "message_seconds",
-            "From the time at which a push was to begin until the message could be read",
+            "Time from the scheduled start of a push in `from` until the message is readable in `to`",
             metrics.message_seconds.clone(),
         );
-        registry.register("pushes", "Pushes by whether they were stored", metrics.pushes.clone());
-        registry.register("violations", "What must never happen, by kind", metrics.violations.clone());
+        registry.register("pushes", "Pushes, by whether the message was stored", metrics.pushes.clone());
+        registry.register(
+            "violations",
+            "Violations of the correctness guarantees",
+            metrics.violations.clone(),
+        );
         registry.register(
             "large_messages",
-            "Messages of 100 MB by whether they got whole from one datacenter to another",
+            "Transfers of a 100 MB message from one datacenter to another",
             metrics.large.clone(),
         );
         registry.register(
@@ -121,7 +130,7 @@ impl Metrics {
         );
         registry.register(
             "subscriptions",
-            "Subscriptions of all clients by how they got on between the last two looks at them",
+            "All subscriptions of the cluster, by the change in their lag between the last two samples",
             metrics.subscriptions.clone(),
         );
         metrics
@@ -131,6 +140,7 @@ impl Metrics {
     /// events. `clients` contains the names of the schedule's clients.
     pub(crate) fn init_series(&self, schedule: &Schedule, clients: &[String]) {
         let datacenters = &clients[..schedule.datacenters];
+        let pairs = || datacenters.iter().flat_map(|from| datacenters.iter().map(move |to| (from, to)));
         let outcomes = [Outcome::Good, Outcome::Late, Outcome::Failed, Outcome::NotMeasured];
         for outcome in outcomes.map(Outcome::as_str) {
             self.large.get_or_create(&OutcomeLabel { outcome }).inc_by(0);
@@ -141,11 +151,20 @@ impl Metrics {
                     self.operations.get_or_create(&label).inc_by(0);
                 }
             }
-            for (from, to) in datacenters.iter().flat_map(|from| datacenters.iter().map(move |to| (from, to)))
-            {
+            for (from, to) in pairs() {
                 let label = PairOutcomeLabels { from: from.clone(), to: to.clone(), outcome };
                 self.messages.get_or_create(&label).inc_by(0);
             }
+        }
+        for &client in &schedule.timed_clients {
+            for operation in trunkline_slo::Operation::ALL.map(trunkline_slo::Operation::as_str) {
+                let (at, reason) = (clients[client].clone(), reason::UNREACHABLE.to_owned());
+                drop(self.operation_seconds.get_or_create(&OperationLabels { at: at.clone(), operation }));
+                self.failures.get_or_create(&FailureLabels { at, operation, reason }).inc_by(0);
+            }
+        }
+        for (from, to) in pairs() {
+            drop(self.message_seconds.get_or_create(&PairLabels { from: from.clone(), to: to.clone() }));
         }
         for kind in Violation::ALL.map(Violation::as_str) {
             self.violations.get_or_create(&KindLabel { kind }).inc_by(0);

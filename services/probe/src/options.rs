@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use trunkline_client::{Endpoints, InvalidEndpoints};
 
 /// Settings of a probe: section `probe`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Options {
-    /// Client addresses of all datacenters: nyc=HOST:PORT,mci=HOST:PORT,… A probe needs them, other roles do not.
+    /// The client addresses of all datacenters, as `nyc=HOST:PORT,mci=HOST:PORT`. Required for the probe role.
     pub endpoints: String,
-    /// How often a message is pushed. At 1s the probes of three datacenters are less than 1 % of the planned load.
+    /// The time between two test messages, from 100 ms to 60 s. Default: 1 s.
     #[serde(with = "humantime_serde")]
     pub interval: Duration,
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use trunkline_types::limits::{
     BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, DEADLINE_DEFAULT, DEADLINE_MAX, PAYLOAD_CHUNK_BYTES,
     PAYLOAD_INLINE_BYTES_MAX,
@@ -10,7 +10,7 @@ use trunkline_types::limits::{
 use trunkline_types::{ByteSize, ByteSizeExt as _};
 
 /// Settings of a push server: section `push`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Options {
     /// Whether a push to a missing topic creates it with default options. Defaults to true.
@@ -19,7 +19,7 @@ pub struct Options {
     /// One topic may use three quarters. At the limit, a Push is rejected and a PushStream waits. Defaults to
     /// 64 MiB.
     pub inflight_bytes_max: ByteSize,
-    /// Maximum number of messages in flight, counted like `inflight_bytes_max`. Defaults to 65,536.
+    /// Maximum number of messages in flight, counted like `inflight-bytes-max`. Defaults to 65,536.
     pub inflight_messages_max: usize,
     /// Maximum number of messages in flight on one PushStream. Defaults to 8,192.
     pub stream_messages_max: usize,

@@ -15,6 +15,7 @@ use trunkline_testkit::{
     Client, MemoryStorage, Random, SimulatedNode, SimulatedProcess, eventually, fixture,
 };
 use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role, hash64};
+use trunkline_wire::internal::StoreStatus;
 
 use self::maps::StoredMap;
 use crate::services::{self, NoHooks, Options, PortHooks};
@@ -184,10 +185,10 @@ impl Cluster {
         self.disks[name].is_copy.subscribe()
     }
 
-    /// Returns a value from a node's status, or `None` if its service is not running or has no such value.
-    pub fn stat(&self, name: &str, stat: &str) -> Option<f64> {
+    /// Returns the status of a store, or `None` if it has not started.
+    pub fn store_status(&self, name: &str) -> Option<StoreStatus> {
         let service = self.running.get(name)?.service.lock().unwrap_or_else(PoisonError::into_inner);
-        (service.as_ref()?.status)().stats.get(stat).copied()
+        (service.as_ref()?.status)().store
     }
 
     /// Returns the names of all nodes, running or not.

@@ -157,7 +157,7 @@ async fn subscriptions_update_and_delete() {
     let text = "ack mode explicit, retry 1s..5m, dead letters to dead after 9 attempts\n";
     assert!(out.ends_with(text), "{out}");
     let (exit, out, _) = fixture.run("subscriptions delete orders billing").await;
-    assert_eq!((exit, out.as_str()), (Exit::Done, "billing is not subscribed to orders any more\n"));
+    assert_eq!((exit, out.as_str()), (Exit::Done, "billing is no longer subscribed to orders\n"));
     let (_, out, _) = fixture.run("subscriptions delete orders billing --json").await;
     assert_eq!(out, "{\"topic\":\"orders\",\"consumer\":\"billing\",\"deleted\":true}\n");
     assert_eq!(take(&requests), ["Some(120)", "None", "orders/billing", "orders/billing"]);

@@ -32,10 +32,11 @@ pub(super) async fn status(state: &AdminState, deadline: Instant) -> StatusRespo
     let latest = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline);
     let deadline = latest.min(Instant::now() + NODE_TIMEOUT);
     let mut nodes = join_all(nodes.into_iter().map(|node| query_node(&state.network, node, deadline))).await;
-    if let Some(wan) = &state.wan
+    // `trunkline dev` runs all nodes in this process, so its usage is reported once, with the first node.
+    if state.wan.is_some()
         && let Some(status) = nodes.first_mut().and_then(|first| first.status.as_mut())
     {
-        status.stats.extend(pages::usage_stats(wan));
+        status.stats.extend(trunkline_runtime::metrics::values(&pages::process_metrics(None)));
     }
     let cut_off = state.wan.iter().flat_map(|wan| wan.cut_off()).map(|datacenter| datacenter.0).collect();
     let wan = state.wan.iter().flat_map(|wan| wan.bytes()).map(wan_link).collect();

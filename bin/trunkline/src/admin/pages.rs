@@ -40,34 +40,25 @@ struct LinkLabels {
 }
 
 /// Returns the process-wide metrics: CPU time, memory and simulated WAN traffic.
-fn process_metrics(wan: Option<&Wan>) -> Registry {
+pub(super) fn process_metrics(wan: Option<&Wan>) -> Registry {
     let mut registry = Registry::default();
     let usage = usage().unwrap_or_default();
     let cpu = ConstCounter::new(usage.cpu_seconds);
-    registry.register("process_cpu_seconds", "User and system time of this process", cpu);
+    registry.register("process_cpu_seconds", "User and system CPU time of this process", cpu);
     let memory = ConstGauge::new(usage.resident_bytes);
-    registry.register("process_resident_memory_bytes", "Memory of this process", memory);
+    registry.register("process_resident_memory_bytes", "Resident memory of this process", memory);
     if let Some(wan) = wan {
         let bytes: Family<LinkLabels, Counter<u64, AtomicU64>> = Family::default();
         for link in wan.bytes() {
             bytes.get_or_create(&LinkLabels { from: link.from.0, to: link.to.0 }).inc_by(link.bytes);
         }
-        registry.register("trunkline_wan_bytes", "Bytes that arrived from one datacenter in another", bytes);
+        registry.register(
+            "trunkline_wan_bytes",
+            "Only in `trunkline dev`: bytes sent over a simulated WAN link",
+            bytes,
+        );
     }
     registry
-}
-
-/// Returns the resource usage of this process as named stats. In `trunkline dev` the process runs every node,
-/// so this is the usage of the whole cluster, which `trunkline bench` reports.
-#[allow(clippy::cast_precision_loss, reason = "informational value")]
-pub(super) fn usage_stats(wan: &Wan) -> [(String, f64); 3] {
-    let bytes: u64 = wan.bytes().into_iter().map(|link| link.bytes).sum();
-    let usage = usage().unwrap_or_default();
-    [
-        ("cpu_seconds".to_owned(), usage.cpu_seconds),
-        ("resident_bytes".to_owned(), usage.resident_bytes as f64),
-        ("wan_bytes".to_owned(), bytes as f64),
-    ]
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -34,7 +34,7 @@ pub(super) async fn replace(
     if old == NodeId(new.node) {
         if !map.replaced.iter().any(|replaced| replaced.by == old) {
             let remedy = "start the new node with an empty data directory";
-            return Err(rejected(format!("node {old} is in the map already: {remedy}")));
+            return Err(rejected(format!("node {old} is already in the cluster map: {remedy}")));
         }
         // The command was repeated, and the name already refers to the new node.
         return Ok(ReplaceResponse { old: 0, new: new.node, map_version: map.version, done: true });
@@ -67,8 +67,8 @@ fn resolve_old_node(map: &ClusterMap, named: &str, new: NodeId) -> Result<NodeId
     let by_name = || map.nodes.iter().find(|node| node.name == named).map(|node| node.id);
     by_id.or_else(by_name).ok_or_else(|| {
         let names: Vec<&str> = map.nodes.iter().map(|node| node.name.as_str()).collect();
-        let problem = format!("{named:?} is not a node of the map (and {new} is to replace it)");
-        status::invalid("old", format!("{problem}; there are {}", names.join(", ")))
+        let problem = format!("{named:?} is not in the cluster map, so {new} cannot replace it");
+        status::invalid("old", format!("{problem}; the nodes are {}", names.join(", ")))
     })
 }
 
@@ -100,7 +100,9 @@ async fn identify(
         })?;
     if identity.cluster_name != map.name {
         let (wanted, found) = (&map.name, &identity.cluster_name);
-        return Err(rejected(format!("the node at {address} is to join cluster {found:?}, not {wanted:?}")));
+        return Err(rejected(format!(
+            "the node at {address} is configured for cluster {found:?}, not {wanted:?}"
+        )));
     }
     Ok(identity)
 }

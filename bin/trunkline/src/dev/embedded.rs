@@ -96,7 +96,7 @@ impl EmbeddedNodes {
     fn plan(&self, name: &str) -> Result<NodeSpec, StartupError> {
         self.plans.get(name).cloned().ok_or_else(|| {
             let names: Vec<&str> = self.plans.keys().map(String::as_str).collect();
-            StartupError::new(format!("{name:?} is not a node; there are {}", names.join(", ")))
+            StartupError::new(format!("{name:?} is not a node; the nodes are {}", names.join(", ")))
         })
     }
 
@@ -104,7 +104,7 @@ impl EmbeddedNodes {
         self.plan(name)?;
         let mut nodes = self.nodes.lock().await;
         let node =
-            nodes.remove(name).ok_or_else(|| StartupError::new(format!("{name} is stopped already")))?;
+            nodes.remove(name).ok_or_else(|| StartupError::new(format!("{name} is already stopped")))?;
         node.kill().await;
         Ok(())
     }

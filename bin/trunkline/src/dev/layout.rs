@@ -154,7 +154,7 @@ impl Layout {
             if listed.address != plan.advertise {
                 let original_port = port(&listed.address) + i64::from(self.base_port) - port(&plan.advertise);
                 return Err(StartupError::new(format!(
-                    "the data in {data} was made with --base-port {original_port}: use that, or another --data"
+                    "the data in {data} was created with --base-port {original_port}: use that, or another --data"
                 )));
             }
         }
@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(made.check(&map), Ok(()));
         assert_eq!(made.check(&ClusterMap::default()), Ok(()));
         let error = Layout { base_port: 29_000, ..made }.check(&map).expect_err("refused").to_string();
-        assert_eq!(error, "the data in data was made with --base-port 7100: use that, or another --data");
+        assert_eq!(error, "the data in data was created with --base-port 7100: use that, or another --data");
     }
 
     #[test]

@@ -11,9 +11,6 @@ use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId}
 use trunkline_wire::Status;
 use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, IdentifyRequest, node_service};
 
-/// Stats that are nonzero while a store is still catching up.
-const CATCH_UP_STATS: [&str; 2] = ["logs_incomplete", "indexes_copying"];
-
 /// Checks the node whose internal listener is at `address`.
 ///
 /// # Errors
@@ -42,8 +39,8 @@ pub(super) async fn check(network: &Network, address: &str, options: CallOptions
 async fn healthy_id(network: &Network, node: &Node, options: CallOptions) -> Option<NodeId> {
     let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
     let status = network.call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, options).await.ok()?;
-    let lacks = CATCH_UP_STATS.iter().any(|stat| status.stats.get(*stat).is_some_and(|count| *count > 0.0));
-    (status.node == node.id.0 && status.ready && !lacks).then_some(node.id)
+    let is_copying = status.store.is_some_and(|store| store.indexes_copying > 0 || store.logs_incomplete > 0);
+    (status.node == node.id.0 && status.ready && !is_copying).then_some(node.id)
 }
 
 /// Describes the first group or bucket of `stopped` that the `healthy` nodes cannot sustain, if there is one.

@@ -1,12 +1,12 @@
 //! Starts the service for each role. This is the only place that plugs storage and consensus into the ports.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_consensus::RaftNode as Voter;
 use trunkline_ports::{NodeContext, Router};
+use trunkline_runtime::metrics::computed_counter;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_storage::{Directory, RocksStorage};
 use trunkline_types::{ClusterMap, Role};
@@ -37,18 +37,8 @@ pub(super) struct ServiceDeps<'a> {
 }
 
 impl ServiceDeps<'_> {
-    /// Starts the service for the node's role, and adds storage stats to its status if it has a database.
-    pub(super) async fn start(self) -> Result<StartedService, StartupError> {
-        let storage = self.storage.clone();
-        let started = self.start_service().await?;
-        let service = match storage {
-            Some(storage) => with_stats(started.service, storage.stats()),
-            None => started.service,
-        };
-        Ok(StartedService { service, ..started })
-    }
-
-    async fn start_service(mut self) -> Result<StartedService, StartupError> {
+    /// Starts the service for the node's role.
+    pub(super) async fn start(mut self) -> Result<StartedService, StartupError> {
         let (ctx, shutdown) = (self.ctx.clone(), self.shutdown.clone());
         let service = match self.ctx.identity.role {
             Role::Push => {
@@ -61,9 +51,8 @@ impl ServiceDeps<'_> {
             }
             Role::SubscriptionPosition => {
                 let (consensus, raft) = self.consensus().await?;
-                let voter = consensus.clone();
-                let started = trunkline_subscription_position::start(ctx, voter, self.registry);
-                with_raft(consensus, raft, started.await?)
+                let started = trunkline_subscription_position::start(ctx, consensus, self.registry);
+                with_raft(raft, started.await?)
             }
             Role::MessageId => return self.start_message_id().await,
             Role::Probe => return self.start_probe().await,
@@ -80,9 +69,8 @@ impl ServiceDeps<'_> {
     async fn start_message_id(mut self) -> Result<StartedService, StartupError> {
         let (ctx, shutdown) = (self.ctx.clone(), self.shutdown.clone());
         let ((consensus, raft), options) = (self.consensus().await?, self.options.message_id.clone());
-        let voter = consensus.clone();
-        let started = trunkline_message_id::start(ctx, voter, options, shutdown, self.registry).await?;
-        let service = with_raft(consensus, raft, started.service);
+        let started = trunkline_message_id::start(ctx, consensus, options, shutdown, self.registry).await?;
+        let service = with_raft(raft, started.service);
         Ok(StartedService { service, map_committed: Some(started.map), status_page: None })
     }
 
@@ -98,6 +86,10 @@ impl ServiceDeps<'_> {
         let (node, raft) =
             trunkline_consensus::open(self.ctx.clone(), self.storage()?, options, stopped).await?;
         node.register(self.registry);
+        let voter = node.clone();
+        let bytes = computed_counter(move || voter.stats().values().map(|group| group.raft_bytes).sum());
+        let help = "Bytes of the Raft entries that this node committed as leader, each counted once";
+        self.registry.register("raft_bytes", help, bytes);
         if let Some(directory) = self.directory.clone().filter(Directory::is_copy) {
             let (quarantine, name) = (node.quarantine(), self.ctx.identity.name.clone());
             self.ctx.process.spawn("quarantine", async move {
@@ -116,27 +108,7 @@ impl ServiceDeps<'_> {
     }
 }
 
-/// Adds the Raft routes and the `raft_bytes` stat to a service.
-fn with_raft(voter: Arc<Voter>, raft: Router, service: Service) -> Service {
-    let service = Service { internal: service.internal.merge(raft), ..service };
-    with_stats(service, move || {
-        let bytes: u64 = voter.stats().values().map(|group| group.raft_bytes).sum();
-        #[allow(clippy::cast_precision_loss, reason = "informational value")]
-        let bytes = bytes as f64;
-        BTreeMap::from([("raft_bytes".to_owned(), bytes)])
-    })
-}
-
-/// Adds `stats` to the status that the service reports.
-fn with_stats(
-    service: Service,
-    stats: impl Fn() -> BTreeMap<String, f64> + Send + Sync + 'static,
-) -> Service {
-    let base_status = service.status;
-    let status = move || {
-        let mut status = base_status();
-        status.stats.extend(stats());
-        status
-    };
-    Service { status: Arc::new(status), ..service }
+/// Adds the Raft routes to a service.
+fn with_raft(raft: Router, service: Service) -> Service {
+    Service { internal: service.internal.merge(raft), ..service }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_ports::{Identity, Network, NodeContext, Router, Traces};
+use trunkline_runtime::metrics::NODE_LABELS;
 use trunkline_runtime::{OsProcess, Shutdown};
 use trunkline_storage::RocksStorage;
 use trunkline_telemetry::MissingParent;
@@ -17,6 +18,7 @@ use super::services::{MapCommitted, ServiceDeps, StartedService};
 use crate::client_listener::{ClientRoutes, ReadyCheck};
 use crate::environment::{Environment, NodeSpec};
 use crate::map_cache::MapCache;
+use crate::metrics::Metrics;
 use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
 use crate::traced::traced;
 
@@ -41,14 +43,14 @@ pub(super) fn os_process(spec: &NodeSpec, env: &Environment) -> OsProcess {
 pub(super) fn ensure_not_replaced(name: &str, node: NodeId, map: &ClusterMap) -> Result<(), StartupError> {
     let NodeStatus::Replaced(replacement) = map.node_status(node) else { return Ok(()) };
     let (by, version) = (replacement.by, map.version);
-    let why = format!("node {node} was replaced by {by}, as the cluster map of version {version} says");
+    let why = format!("node {node} was replaced by {by} in cluster map version {version}");
     Err(StartupError::new(format!("{name}: {why}: empty its data directory to reuse it as a new node")))
 }
 
 /// Returns the handler for fatal errors, such as a failed fsync. It aborts the process.
 fn abort_handler(name: String) -> impl Fn(&str) + Send + Sync + 'static {
     move |why| {
-        tracing::error!(node = name, why, "the process must not go on");
+        tracing::error!(node = name, why, "fatal error; aborting the process");
         std::process::abort();
     }
 }
@@ -57,7 +59,7 @@ fn abort_handler(name: String) -> impl Fn(&str) + Send + Sync + 'static {
 /// aborting, because a core dump would not help.
 fn exit_handler(name: String) -> impl Fn(&str) + Send + Sync + 'static {
     move |why| {
-        tracing::error!(node = name, why, "the node is refused");
+        tracing::error!(node = name, why, "the node cannot continue with its data; exiting");
         // Skip the exit handlers: `std::process::exit` would destroy state that RocksDB's threads still use,
         // and they would abort.
         signal_hook::low_level::exit(STARTUP_ERROR_EXIT_CODE.into());
@@ -101,9 +103,13 @@ pub(super) fn status_getter(
     ctx: &NodeContext,
     hooks: &Arc<ServiceHooks>,
     shutdown: &Shutdown,
+    metrics: &Arc<Metrics>,
 ) -> Getter<GetStatusResponse> {
-    let (ctx, hooks, shutdown) = (ctx.clone(), hooks.clone(), shutdown.clone());
-    Arc::new(move || hooks.status(&ctx.identity, ctx.map().version, &shutdown))
+    let (ctx, hooks, shutdown, metrics) = (ctx.clone(), hooks.clone(), shutdown.clone(), metrics.clone());
+    Arc::new(move || GetStatusResponse {
+        stats: metrics.values(&ctx.identity.name),
+        ..hooks.status(&ctx.identity, ctx.map().version, &shutdown)
+    })
 }
 
 /// The background task that starts a node's service once the cluster map assigns the node a role.
@@ -149,12 +155,9 @@ impl ServiceStarter {
         stage_tx.send_replace(StartupStage::Starting);
         let name = self.ctx.identity.name.clone();
         let identity = &self.ctx.identity;
-        let labels = [
-            ("node".into(), name.clone().into()),
-            ("role".into(), identity.role.as_str().into()),
-            ("datacenter".into(), identity.datacenter.0.clone().into()),
-        ];
-        let mut registry = Registry::with_prefix_and_labels("trunkline", labels.into_iter());
+        let values = [name.clone(), identity.role.as_str().to_owned(), identity.datacenter.0.clone()];
+        let labels = NODE_LABELS.into_iter().zip(values).map(|(label, value)| (label.into(), value.into()));
+        let mut registry = Registry::with_prefix_and_labels("trunkline", labels);
         if let Some(storage) = &self.storage {
             storage.register(&mut registry);
         }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use figment::Figment;
 use figment::providers::{Env, Format as _, Toml};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use trunkline_types::{DatacenterName, Role};
 
 use crate::environment::NodeSpec;
@@ -16,48 +16,53 @@ use crate::startup_error::StartupError;
 const ENVIRONMENT: &str = "TRUNKLINE_";
 
 /// The contents of the configuration file.
-#[derive(Clone, Debug, Default, Deserialize)]
+///
+/// The doc comments of its fields, and of their fields, are published in docs/reference/configuration.md.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Config {
-    /// The `[cluster]` section.
+    /// The cluster that this process joins.
     pub cluster: Cluster,
-    /// The `[node]` section.
+    /// Settings that apply to all roles of this process.
     pub node: NodeSection,
-    /// The `[listen]` section.
+    /// The `HOST:PORT` to which each listener binds. A process opens only the listeners of its roles, and the
+    /// admin listener.
     pub listen: Listen,
     /// The `HOST:PORT` at which other nodes reach each role. Defaults to the role's listen address.
     pub advertise: PerRole<String>,
-    /// The data directory of each role. Defaults to `node.data-dir`/ROLE.
+    /// The data directory of each role. Defaults to a subdirectory of `node.data-dir`, named after the role.
+    /// The roles push, pop and probe store nothing.
     pub data: PerRole<PathBuf>,
-    /// The `[telemetry]` section.
+    /// Logs and traces.
     pub telemetry: trunkline_telemetry::Options,
-    /// The `[push]` section.
+    /// Settings of the push role.
     pub push: trunkline_push::Options,
-    /// The `[pop]` section.
+    /// Settings of the pop role.
     pub pop: trunkline_pop::Options,
-    /// The `[message-id]` section.
+    /// Settings of the message-id role.
     pub message_id: trunkline_message_id::Options,
-    /// The `[message-store]` section.
+    /// Settings of the message-store role.
     pub message_store: trunkline_message_store::Options,
-    /// The `[probe]` section.
+    /// Settings of the probe role.
     pub probe: trunkline_probe::Options,
-    /// The `[timeouts]` section.
+    /// Failure detection between nodes.
     pub timeouts: crate::options::Timeouts,
-    /// The `[storage]` section.
+    /// Settings of RocksDB, for the roles message-store, message-id and subscription-position.
     pub storage: trunkline_storage::Options,
-    /// The `[consensus]` section.
+    /// Settings of the Raft groups, for the roles message-id and subscription-position.
     pub consensus: trunkline_consensus::Options,
-    /// The `[clients]` section.
+    /// Limits of the client listener, for the roles push and pop.
     pub clients: Clients,
 }
 
 /// The section `[cluster]`: the cluster to join.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Cluster {
     /// The cluster's name. A node never joins a cluster with a different name.
     pub name: String,
-    /// Internal addresses of nodes that may know the cluster map, `HOST:PORT`. DNS names are resolved at each connection.
+    /// Internal addresses of nodes that may know the cluster map, as `HOST:PORT`. DNS names are resolved at
+    /// each connection. At least one is required.
     pub seeds: Vec<String>,
 }
 
@@ -68,7 +73,7 @@ impl Default for Cluster {
 }
 
 /// The section `[node]`: settings that all roles of this process share.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct NodeSection {
     /// The datacenter that this process runs in. Required.
@@ -97,7 +102,7 @@ impl Default for NodeSection {
 }
 
 /// The section `[listen]`: where to bind, `HOST:PORT`.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Listen {
     /// The public API of the push and pop roles.
@@ -114,7 +119,8 @@ pub struct Listen {
     pub message_store: String,
     /// The internal listener of the probe role.
     pub probe: String,
-    /// AdminService, metrics and HTTP health checks.
+    /// Operator commands such as `trunkline status`, Prometheus metrics at `/metrics`, and a health check at
+    /// `/health`.
     pub admin: String,
 }
 
@@ -148,7 +154,7 @@ impl Listen {
 }
 
 /// An optional setting for each role.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct PerRole<T> {
     /// The value for the push role.
@@ -208,11 +214,11 @@ impl Config {
             return Err(StartupError::new("cluster.seeds: at least one is needed"));
         }
         if roles.is_empty() {
-            return Err(StartupError::new("no role is named"));
+            return Err(StartupError::new("no role is given"));
         }
         for (index, role) in roles.iter().enumerate() {
             if roles[..index].contains(role) {
-                return Err(StartupError::new(format!("{role} is named twice")));
+                return Err(StartupError::new(format!("{role} is listed twice")));
             }
         }
         self.options().validate().map_err(StartupError::new)?;

@@ -1,6 +1,5 @@
-//! A database's Prometheus metrics, and its disk stats for `trunkline status`.
+//! A database's Prometheus metrics.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 
 use prometheus_client::metrics::counter::Counter;
@@ -98,53 +97,50 @@ impl Metrics {
         });
     }
 
-    /// Returns the disk gauges for `trunkline status`, without unknown and infinite values.
-    #[allow(clippy::cast_precision_loss, reason = "the values are informational")]
-    pub(super) fn stats(&self) -> BTreeMap<String, f64> {
-        let stats = [
-            ("storage_free_bytes", self.free.get() as f64),
-            ("storage_growth_bytes_per_day", self.growth.get()),
-            ("storage_days_left", self.days_left.get()),
-        ];
-        let finite = stats.into_iter().filter(|(_, value)| value.is_finite());
-        finite.map(|(name, value)| (name.to_owned(), value)).collect()
-    }
-
     pub(super) fn register(&self, registry: &mut Registry) {
         let registry = registry.sub_registry_with_prefix("storage");
-        registry.register("batches", "Batches on disk", self.batches.clone());
-        registry.register("written", "Bytes of keys and values on disk", self.bytes.clone());
+        registry.register("batches", "Write batches committed", self.batches.clone());
+        registry.register("written_bytes", "Bytes of keys and values committed", self.bytes.clone());
         registry.register_with_unit(
             "commit",
-            "Time of one group commit: write and fsync",
+            "Duration of one group commit, including its fsync",
             Unit::Seconds,
             self.commit.clone(),
         );
-        registry.register("batches_per_commit", "Batches that shared one fsync", self.group.clone());
+        registry.register(
+            "batches_per_commit",
+            "Number of write batches that share one fsync",
+            self.group.clone(),
+        );
         registry.register_with_unit(
             "write_queue",
-            "What waits for the writer",
+            "Bytes of write batches that are waiting to be committed",
             Unit::Bytes,
             self.waiting.clone(),
         );
-        registry.register_with_unit("free", "Free space of the disk", Unit::Bytes, self.free.clone());
+        registry.register_with_unit(
+            "free",
+            "Free space on the disk of the data directory",
+            Unit::Bytes,
+            self.free.clone(),
+        );
         registry.register(
             "growth_bytes_per_day",
-            "By how much more of the disk is used each day; NaN while that is not known",
+            "Daily growth of the used disk space. NaN until `storage.forecast-after` has passed",
             self.growth.clone(),
         );
         registry.register(
             "days_left",
-            "Until pushes are refused for lack of room, if it goes on so; +Inf: not within a year, NaN: not known yet",
+            "Days until the disk is full at the current growth rate. +Inf means more than a year, and NaN that there is no estimate yet",
             self.days_left.clone(),
         );
-        registry.register("disk_reads", "Reads that went to the disk", self.disk_reads.clone());
-        registry.register("memory_reads", "Reads answered from memory", self.memory_reads.clone());
-        registry.register("replays", "Reads of many old rows at once", self.replays.clone());
-        registry.register("file_reads", "Reads of files since the start", self.file_reads.clone());
+        registry.register("disk_reads", "Database reads that needed disk access", self.disk_reads.clone());
+        registry.register("memory_reads", "Database reads served from memory", self.memory_reads.clone());
+        registry.register("replays", "Bulk reads of old rows", self.replays.clone());
+        registry.register("file_reads", "File reads by RocksDB since startup", self.file_reads.clone());
         registry.register(
             "bloom_filter_skips",
-            "Tables that a filter has saved from being looked into since the start",
+            "Table lookups that a Bloom filter has avoided since startup",
             self.filtered.clone(),
         );
     }
@@ -160,37 +156,40 @@ mod tests {
 
     const DISK: DiskUsage = DiskUsage { used: 50, free: 70_000, above_reserve: 60_000 };
 
-    /// Returns the Prometheus text and the status stats after two hours of samples.
-    fn report(used: fn(u64) -> u64) -> (String, BTreeMap<String, f64>) {
-        let (metrics, mut history) = (Metrics::default(), UsageHistory::new(Duration::from_secs(3_600)));
-        (0..7_200).for_each(|second| history.record(Duration::from_secs(second), used(second)));
-        metrics.set_disk_usage(DISK, &history);
+    fn encoded(metrics: &Metrics) -> String {
         let (mut registry, mut text) = (Registry::default(), String::new());
         metrics.register(&mut registry);
         encode(&mut text, &registry).unwrap();
-        (text, metrics.stats())
+        text
+    }
+
+    /// Returns the Prometheus text after two hours of samples.
+    fn report(used: fn(u64) -> u64) -> String {
+        let (metrics, mut history) = (Metrics::default(), UsageHistory::new(Duration::from_secs(3_600)));
+        (0..7_200).for_each(|second| history.record(Duration::from_secs(second), used(second)));
+        metrics.set_disk_usage(DISK, &history);
+        encoded(&metrics)
     }
 
     #[test]
     fn days_left_is_exported() {
         // 24,000 bytes a day.
-        let (text, stats) = report(|second| second / 3 * 10 / 12);
+        let text = report(|second| second / 3 * 10 / 12);
         assert!(text.contains("\nstorage_days_left 2.5\n"), "{text}");
-        let names = ["storage_days_left", "storage_free_bytes", "storage_growth_bytes_per_day"];
-        assert_eq!(stats.keys().collect::<Vec<_>>(), names);
-        assert_eq!(stats["storage_days_left"], 2.5);
+        assert!(text.contains("\nstorage_free_bytes 70000\n"), "{text}");
     }
 
     #[test]
-    fn steady_disk_omits_days_left() {
-        let (text, stats) = report(|_| 50);
+    fn steady_disk_has_infinite_days_left() {
+        let text = report(|_| 50);
         assert!(text.contains("\nstorage_days_left inf\n"), "{text}");
-        assert_eq!(stats.get("storage_growth_bytes_per_day"), Some(&0.0));
-        assert_eq!(stats.get("storage_days_left"), None);
+        assert!(text.contains("\nstorage_growth_bytes_per_day 0.0\n"), "{text}");
     }
 
     #[test]
-    fn forecast_is_initially_absent() {
-        assert_eq!(Metrics::default().stats().keys().collect::<Vec<_>>(), ["storage_free_bytes"]);
+    fn forecast_is_initially_unknown() {
+        let text = encoded(&Metrics::default());
+        assert!(text.contains("\nstorage_days_left NaN\n"), "{text}");
+        assert!(text.contains("\nstorage_growth_bytes_per_day NaN\n"), "{text}");
     }
 }

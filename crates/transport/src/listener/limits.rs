@@ -121,7 +121,10 @@ impl ClientLimits {
 
     /// Adds the `client_*` metrics to `registry`.
     pub fn register(&self, registry: &mut Registry) {
-        let help = "Calls rejected by the listener for clients, by the limit that was reached";
+        let help = "Calls that the client listener rejected, by the `[clients]` limit that was reached";
+        for limit in ["calls-max", "polls-max", "request-bytes-max", "response-bytes-max"] {
+            self.rejections.get_or_create(&[("limit", limit)]).inc_by(0);
+        }
         registry.register("client_rejections", help, self.rejections.clone());
         let help = "Client connections closed because they held the most unread responses";
         registry.register("client_evictions", help, self.evictions.clone());

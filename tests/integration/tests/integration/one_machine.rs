@@ -114,7 +114,7 @@ impl Machines {
         let mut lines =
             stdout.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
         lines.any(|line| {
-            let is_zero = |stat: &str| line["stats"][stat] == 0.0;
+            let is_zero = |count: &str| line["store"][count] == 0;
             let is_copied = is_zero("indexes_missing") && is_zero("records_missing");
             line["name"] == store && line["error"].is_null() && is_copied
         })

@@ -91,9 +91,9 @@ async fn replacement_store_recovers_all_messages() {
     assert!(again.contains("nyc-store-1 is replaced by node"), "{again}");
     eventually(WAIT, "the new store to lack nothing", async || {
         let store = node(&dev, "nyc-store-1");
-        let stats = &store["stats"];
-        let copied = stats["logs_incomplete"] == 0.0 && stats["indexes_copying"] == 0.0;
-        (store["error"].is_null() && copied && stats["topics"].as_f64() > Some(1.0)).then_some(())
+        let counts = &store["store"];
+        let copied = counts["logs_incomplete"] == 0 && counts["indexes_copying"] == 0;
+        (store["error"].is_null() && copied && counts["topics"].as_u64() > Some(1)).then_some(())
     })
     .await;
     load.wait_for_pops(100).await;
@@ -165,10 +165,10 @@ async fn replaced_node_cannot_rejoin() {
     let output = String::from_utf8_lossy(&result.stderr);
     assert!(!result.status.success() && output.contains("was replaced by"), "{output}");
     for (name, old, new, expected) in [
-        ("no such node", "sea-store-9", "sea-store-1", "is not a node of the map"),
+        ("no such node", "sea-store-9", "sea-store-1", "is not in the cluster map"),
         ("no such address", "sea-store-1", "elsewhere", "is neither HOST:PORT"),
-        ("a node of the map", "sea-store-1", "nyc-store-1", "is in the map already"),
-        ("a node that was not emptied", "sea-store-1", "sea-store-1", "is in the map already"),
+        ("a node of the map", "sea-store-1", "nyc-store-1", "is already in the cluster map"),
+        ("a node that was not emptied", "sea-store-1", "sea-store-1", "is already in the cluster map"),
     ] {
         let result = dev.run(&["nodes", "replace", old, new]);
         let output = String::from_utf8_lossy(&result.stderr).into_owned();

@@ -89,7 +89,7 @@ async fn start_rejects_changed_base_port() {
     let was = std::mem::replace(&mut args[2], ports::free(300).to_string());
     let (code, lines) = run_to_exit(&args);
     assert_eq!((code, lines.len()), (Some(2), 1), "{lines:?}");
-    assert!(lines[0].contains(&format!("was made with --base-port {was}")), "{lines:?}");
+    assert!(lines[0].contains(&format!("was created with --base-port {was}")), "{lines:?}");
 }
 
 /// Copies the directory `from` to `to`.

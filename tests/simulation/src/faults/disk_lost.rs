@@ -10,7 +10,9 @@ use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, Node, NodeId, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::map_service::REPLACE_NODE;
-use trunkline_wire::internal::{GetMapRequest, ReplaceNodeRequest, ReplaceNodeResponse, node_service};
+use trunkline_wire::internal::{
+    GetMapRequest, ReplaceNodeRequest, ReplaceNodeResponse, StoreStatus, node_service,
+};
 
 use super::FaultKind;
 use super::inject::Injector;
@@ -187,11 +189,10 @@ impl Injector {
         if new.role != Role::MessageStore {
             return;
         }
-        let stat = |name: &str| self.cluster().stat(&new.name, name).unwrap_or(-1.0);
-        let topics = u32::try_from(self.plan.topics).unwrap_or(0).into();
-        let is_behind =
-            || stat("topics") < topics || stat("logs_incomplete") + stat("indexes_copying") != 0.0;
-        while is_behind() {
+        let is_complete = |store: StoreStatus| {
+            store.topics >= self.plan.topics as u64 && store.logs_incomplete + store.indexes_copying == 0
+        };
+        while !self.cluster().store_status(&new.name).is_some_and(is_complete) {
             sleep(RETRY_INTERVAL).await;
         }
     }

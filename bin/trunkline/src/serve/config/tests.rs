@@ -79,8 +79,8 @@ fn validation_errors_name_the_key() {
     );
     let insecure = elsewhere.replace("[node]", "[node]\ninsecure = true");
     assert!(rejection(&insecure, &[Role::MessageId]).starts_with("advertise.message-id: must be set"));
-    assert_eq!(rejection(&insecure, &[]), "no role is named");
-    assert_eq!(rejection(&insecure, &[Role::Pop, Role::Pop]), "pop is named twice");
+    assert_eq!(rejection(&insecure, &[]), "no role is given");
+    assert_eq!(rejection(&insecure, &[Role::Pop, Role::Pop]), "pop is listed twice");
     assert_eq!(rejection("", &[Role::Pop]), "node.datacenter: must be set");
     assert_eq!(
         rejection("[node]\ndatacenter = \"x\"", &[Role::Pop]),
