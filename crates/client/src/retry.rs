@@ -50,7 +50,7 @@ pub(crate) fn mark_maybe_stored(error: &Status) -> Status {
     }
 }
 
-/// Decides whether to retry after `error`, following the error rules of the API (docs/errors.md).
+/// Decides whether to retry after `error`, following the error rules of the API (docs/reference/errors.md).
 pub(crate) fn retry_decision(safety: RetrySafety, error: &Status) -> RetryDecision {
     if safety == RetrySafety::Push && !is_not_stored(error) {
         return RetryDecision::Final;

@@ -1,4 +1,4 @@
-"""The comments of push.proto and message.proto, and the deduplication rules of docs/errors.md."""
+"""The comments of push.proto and message.proto, and the deduplication rules of docs/reference/errors.md."""
 
 import os
 import time

@@ -1,0 +1,134 @@
+//! configuration.md. The keys and defaults come from `Config::default()`, and the types and descriptions from
+//! the source of the option structs.
+
+use serde_json::Value;
+use trunkline_node::serve::config::Config;
+
+use crate::markdown::{Markdown, code};
+use crate::page::{self, description};
+use crate::source::{Member, members, root};
+
+const NODE_CRATE: &str = "bin/trunkline";
+/// A longer default is written in the description, so that it does not widen the table.
+const DEFAULT_COLUMN_CHARS_MAX: usize = 24;
+
+/// The struct that defines a section of the file.
+struct Section {
+    /// The directory of the crate that declares the struct.
+    directory: String,
+    fields: Vec<Member>,
+    /// The struct's type argument, if it has one.
+    argument: String,
+}
+
+impl Section {
+    /// Finds the struct that the node crate names `rust_type`, such as `trunkline_pop::Options`.
+    fn find(rust_type: &str) -> Self {
+        let (path, argument) = rust_type.trim_end_matches('>').split_once('<').unwrap_or((rust_type, ""));
+        let directory = match path.strip_prefix("trunkline_").and_then(|rest| rest.split_once("::")) {
+            Some((name, _)) => {
+                let candidates = ["services", "crates"].map(|parent| format!("{parent}/{}", kebab_case(name)));
+                candidates.into_iter().find(|path| root().join(path).is_dir()).expect("a workspace crate")
+            }
+            None => NODE_CRATE.to_owned(),
+        };
+        let fields = members(&directory, &format!("struct {}", unqualified(path)));
+        let fields = fields.unwrap_or_else(|| panic!("{directory} does not declare {path}"));
+        Self { directory, fields, argument: argument.to_owned() }
+    }
+
+    /// Returns the name under which the page explains the type of `field`.
+    fn type_name(&self, field: &Member) -> String {
+        let rust_type = match field.rust_type.strip_prefix("Option<") {
+            Some("T>") => &self.argument,
+            Some(inner) => inner.trim_end_matches('>'),
+            None => &field.rust_type,
+        };
+        let name = match unqualified(rust_type) {
+            "bool" => "boolean",
+            "u16" | "u32" | "u64" | "usize" if field.name.contains("bytes") => "integer, in bytes",
+            "u16" | "u32" | "u64" | "usize" => "integer",
+            "f64" => "number",
+            "String" | "DatacenterName" | "Role" => "string",
+            "Vec<String>" => "list of strings",
+            "PathBuf" => "path",
+            "Duration" => "duration",
+            "ByteSize" => "size",
+            list if list.starts_with("Vec<") => "list of tables",
+            other => {
+                let variants = members(&self.directory, &format!("enum {other}"));
+                let variants = variants.unwrap_or_else(|| panic!("{}: unknown type {other}", field.name));
+                let names: Vec<_> = variants.iter().map(|variant| code(&variant.name.to_lowercase())).collect();
+                return names.join(" or ");
+            }
+        };
+        name.to_owned()
+    }
+
+    fn row(&self, section: &str, field: &Member, default: &Value) -> [String; 4] {
+        let key = kebab_case(&field.name);
+        let mut text = description(&format!("{section}.{key}"), &field.doc);
+        let mut default = match default {
+            Value::Null => String::new(),
+            Value::String(text) if text.is_empty() => String::new(),
+            value => {
+                text = without_default(&text);
+                code(&value.to_string())
+            }
+        };
+        if default.len() > DEFAULT_COLUMN_CHARS_MAX {
+            text += &format!(" Default: {}.", std::mem::take(&mut default));
+        }
+        let variable = format!("TRUNKLINE_{section}__{key}").replace('-', "_").to_uppercase();
+        [code(&key), self.type_name(field), default, format!("{text}<br>`{variable}`")]
+    }
+}
+
+fn kebab_case(name: &str) -> String {
+    name.replace('_', "-")
+}
+
+fn unqualified(path: &str) -> &str {
+    path.rsplit("::").next().unwrap_or(path)
+}
+
+/// Removes the sentence that states the default, because the table has a column with the actual value.
+fn without_default(doc: &str) -> String {
+    let sentences = doc.split_inclusive(". ").filter(|sentence| !sentence.starts_with("Default"));
+    sentences.collect::<String>().trim_end().to_owned()
+}
+
+fn node_configuration() -> Markdown {
+    let defaults = serde_json::to_value(Config::default()).expect("it has string keys only");
+    let sections = Section::find("Config").fields;
+    assert_eq!(defaults.as_object().map(|all| all.len()), Some(sections.len()), "a section was not parsed");
+    let mut page = Markdown::default();
+    for member in sections {
+        let (name, section) = (kebab_case(&member.name), Section::find(&member.rust_type));
+        let defaults = defaults[&name].as_object().unwrap_or_else(|| panic!("there is no section {name}"));
+        assert_eq!(defaults.len(), section.fields.len(), "a key of {name} was not parsed");
+        page.heading(3, &code(&format!("[{name}]")));
+        page.block(&description(&name, &member.doc));
+        let rows = section.fields.iter().map(|field| section.row(&name, field, &defaults[&kebab_case(&field.name)]));
+        page.table(["Key", "Type", "Default", "Description and environment variable"], rows);
+    }
+    page
+}
+
+fn map_file() -> Markdown {
+    let mut page = Markdown::default();
+    for (heading, rust_type) in [("Key", "MapFile"), ("Key of a node", "NodeEntry")] {
+        let section = Section::find(rust_type);
+        let row = |field: &Member| {
+            [code(&kebab_case(&field.name)), section.type_name(field), description(&field.name, &field.doc)]
+        };
+        page.table([heading, "Type", "Description"], section.fields.iter().map(row));
+    }
+    page
+}
+
+#[test]
+fn page_is_current() {
+    page::check("configuration.md", "`Config` and the option structs", node_configuration().as_str());
+    page::check("configuration.md", "`MapFile`", map_file().as_str());
+}
