@@ -73,5 +73,5 @@ async fn fetch_map(
 }
 
 fn rejected(why: impl std::fmt::Display) -> Status {
-    status::failed_precondition(status::reason::REFUSED, why.to_string())
+    status::failed_precondition(reason::REFUSED, why.to_string())
 }

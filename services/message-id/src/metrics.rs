@@ -51,63 +51,34 @@ impl Metrics {
     /// Creates the metrics and adds them to `registry`.
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        for (name, help, counter) in metrics.counters() {
-            registry.register(name, help, counter);
-        }
-        for (name, help, gauge) in metrics.gauges() {
-            registry.register(name, help, gauge);
-        }
-        metrics
-    }
-
-    /// Returns the current values by metric name, for `trunkline status`.
-    #[allow(clippy::cast_precision_loss, reason = "the values are only informational")]
-    pub(crate) fn values(&self) -> impl Iterator<Item = (String, f64)> {
-        let counters = self.counters().map(|(name, _, counter)| (name.to_owned(), counter.get() as f64));
-        counters
-            .into_iter()
-            .chain(self.gauges().map(|(name, _, gauge)| (name.to_owned(), gauge.get() as f64)))
-    }
-
-    fn counters(&self) -> [(&'static str, &'static str, Counter); 5] {
-        [
-            ("message_id_assignments", "Assignments proposed as leader", self.assignments.clone()),
-            ("message_id_entry_bytes", "Bytes of entries proposed as leader", self.entry_bytes.clone()),
+        let registry = registry.sub_registry_with_prefix("message_id");
+        for (name, help, counter) in [
+            ("assignments", "Assignments of message IDs proposed as leader", &metrics.assignments),
+            ("entry_bytes", "Bytes of entries proposed as leader", &metrics.entry_bytes),
             (
-                "message_id_records_ordered",
-                "Records sequenced by applied entries",
-                self.records_ordered.clone(),
+                "records_ordered",
+                "Records ordered by the entries that this node applied",
+                &metrics.records_ordered,
             ),
             (
-                "message_id_proposals_failed",
+                "proposals_failed",
                 "Proposals that failed or whose outcome is unknown",
-                self.proposals_failed.clone(),
+                &metrics.proposals_failed,
             ),
             (
-                "message_id_reports_dropped",
-                "Reports that could not be forwarded",
-                self.reports_dropped.clone(),
+                "reports_dropped",
+                "Reports of stores that could not be forwarded to a leader",
+                &metrics.reports_dropped,
             ),
-        ]
-    }
-
-    fn gauges(&self) -> [(&'static str, &'static str, Gauge); 3] {
-        [
-            (
-                "message_id_clock_offset_seconds",
-                "This node's wall clock minus the one that the voters agree on",
-                self.clock_offset_seconds.clone(),
-            ),
-            (
-                "message_id_commit_clock_stalled",
-                "Groups led here with a clock jump that is not accepted yet",
-                self.commit_clock_stalled.clone(),
-            ),
-            (
-                "message_id_logs_incomplete",
-                "Closed logs that are incomplete on a store, counted per store",
-                self.incomplete_logs.clone(),
-            ),
-        ]
+        ] {
+            registry.register(name, help, counter.clone());
+        }
+        let help = "This node's wall clock minus the one that the voters agree on";
+        registry.register("clock_offset_seconds", help, metrics.clock_offset_seconds.clone());
+        let help = "Groups led by this node that have a clock jump which is not accepted yet";
+        registry.register("commit_clock_stalled", help, metrics.commit_clock_stalled.clone());
+        let help = "Closed origin logs that are incomplete on a store, counted once per store";
+        registry.register("logs_incomplete", help, metrics.incomplete_logs.clone());
+        metrics
     }
 }

@@ -86,13 +86,14 @@ pub async fn start(
         clocks,
         stalled_groups: metrics.commit_clock_stalled.clone(),
     });
+    status::register_gauges(registry, &members, router);
     let status_members = members.clone();
     let service = Service {
         internal: OrderService::into_router(server.clone())
             .merge(MapService::into_router(server))
             .merge(feed.router(&ctx)),
         public: Router::new(),
-        status: Arc::new(move || status::status(&status_members, map_group.as_ref(), &router, &metrics)),
+        status: Arc::new(move || status::status(&status_members, map_group.as_ref())),
         ready: Arc::new(move || status::is_ready(&members, &shutdown)),
         drained: Box::pin(async move { consensus.transfer_all().await }),
     };

@@ -1,48 +1,52 @@
-//! The node's status report and readiness check.
+//! The node's status report, its readiness check, and the gauges that are computed from its groups.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use prometheus_client::registry::Registry;
 use trunkline_ordering::group::GroupState;
 use trunkline_ports::Group;
 use trunkline_runtime::Shutdown;
+use trunkline_runtime::metrics::computed_gauge;
 use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
 
 use crate::map::MapGroup;
 use crate::member::Members;
-use crate::metrics::Metrics;
 use crate::routing::ReportRouter;
 
-/// Returns the status of this voter's groups, and its metrics. The caller fills in the node's identity and
-/// the map version.
-pub(crate) fn status(
-    members: &Members,
-    map_group: Option<&MapGroup>,
-    router: &ReportRouter,
-    metrics: &Metrics,
-) -> GetStatusResponse {
+/// Adds the gauges that are computed whenever `registry` is read.
+pub(crate) fn register_gauges(registry: &mut Registry, members: &Arc<Members>, router: Arc<ReportRouter>) {
+    let registry = registry.sub_registry_with_prefix("message_id");
+    let links_up = computed_gauge(move || router.links_up() as u64);
+    registry.register("voter_links_up", "Connected streams for forwarding reports to other voters", links_up);
+    let mut register = |name: &str, help: &str, read: fn(&Members) -> u64| {
+        let members = members.clone();
+        registry.register(name, help, computed_gauge(move || read(&members)));
+    };
+    register("groups_led", "Ordering groups that this node leads", |members| {
+        members.iter().filter(|member| member.leadership().is_leader).count() as u64
+    });
+    register("topics", "Topics in this node's groups", |members| sum(members, |state| state.topics().len()));
+    register("logs_open", "Origin logs that are not closed, in this node's groups", |members| {
+        sum(members, |state| state.logs().open_count())
+    });
+    register(
+        "event_history_runs",
+        "Size of the event history that this node's groups keep for stores",
+        |members| sum(members, |state| state.history().runs()),
+    );
+    register("commit_time_ms", "The latest commit time of this node's groups, as Unix time", |members| {
+        members.iter().map(|member| member.read(GroupState::time).commit_ms).max().unwrap_or(0)
+    });
+}
+
+fn sum(members: &Members, count: fn(&GroupState) -> usize) -> u64 {
+    members.iter().map(|member| member.read(count) as u64).sum()
+}
+
+/// Returns the status of this voter's groups. The caller fills in the node's identity and the map version.
+pub(crate) fn status(members: &Members, map_group: Option<&MapGroup>) -> GetStatusResponse {
     let groups = map_group.map(MapGroup::raft).into_iter().chain(members.iter().map(|member| member.raft()));
-    let led = members.iter().filter(|member| member.leadership().is_leader).count();
-    let mut metrics: BTreeMap<String, f64> = metrics.values().collect();
-    let total =
-        |count: fn(&GroupState) -> usize| members.iter().map(|member| member.read(count)).sum::<usize>();
-    let counts = [
-        ("message_id_groups_led", led),
-        ("message_id_relay_streams_up", router.links_up()),
-        ("message_id_topics", total(|state| state.topics().len())),
-        ("message_id_logs_open", total(|state| state.logs().open_count())),
-        ("message_id_event_history_runs", total(|state| state.history().runs())),
-    ];
-    for (name, count) in counts {
-        metrics.insert(name.to_owned(), f64::from(u32::try_from(count).unwrap_or(u32::MAX)));
-    }
-    let commit_time_ms = members.iter().map(|member| member.read(GroupState::time).commit_ms).max();
-    #[allow(clippy::cast_precision_loss, reason = "exact for some 280,000 years")]
-    metrics.insert("message_id_commit_time_ms".to_owned(), commit_time_ms.unwrap_or(0) as f64);
-    GetStatusResponse {
-        groups: groups.map(group_status).collect(),
-        stats: metrics,
-        ..GetStatusResponse::default()
-    }
+    GetStatusResponse { groups: groups.map(group_status).collect(), ..GetStatusResponse::default() }
 }
 
 fn group_status(group: &dyn Group) -> GroupStatus {

@@ -35,6 +35,7 @@ pub(crate) struct Metrics {
     pub(crate) payloads_uploaded: Counter,
     pub(crate) payloads_replicated: Counter,
     pub(crate) payload_bytes: Counter,
+    pub(crate) pushes_waiting: Gauge,
     pub(crate) logs_open: Gauge,
     pub(crate) recent_bytes: Gauge,
     pub(crate) recent_seconds: Gauge,
@@ -55,7 +56,7 @@ impl Metrics {
             ("records_replicated", "Records replicated from other stores", &metrics.replicated_in),
             ("replication_bytes_sent", "Bytes of records sent to followers", &metrics.replicated_out_bytes),
             ("wan_bytes_sent", "Bytes of records sent to followers in other datacenters", &metrics.wan_bytes),
-            ("writes", "Batches written, each with one fsync at most", &metrics.writes),
+            ("writes", "Write batches, each with at most one fsync", &metrics.writes),
             ("written_bytes", "Bytes of records written", &metrics.written_bytes),
             ("cache_reads", "Reads served from memory", &metrics.reads),
             ("disk_reads", "Reads served from disk", &metrics.cold_reads),
@@ -71,8 +72,10 @@ impl Metrics {
         for (name, help, counter) in counters {
             registry.register(name, help, counter.clone());
         }
+        let help = "Appended records whose push is waiting for its ack level";
+        registry.register("pushes_waiting", help, metrics.pushes_waiting.clone());
         registry.register("logs_open", "Origin logs that are not closed", metrics.logs_open.clone());
-        registry.register("cache_bytes", "Bytes of recent records in memory", metrics.recent_bytes.clone());
+        registry.register("cache_bytes", "Bytes of records in the cache", metrics.recent_bytes.clone());
         registry.register(
             "cache_age_seconds",
             "Age of the oldest cached record; newer records are read without disk access",
@@ -85,7 +88,7 @@ impl Metrics {
         );
         registry.register(
             "replication_lag_seconds",
-            "Time since this store was last caught up with all stores of a datacenter",
+            "Time since this store was last caught up with all stores of the datacenter `from`",
             metrics.lag.clone(),
         );
         metrics
@@ -103,35 +106,5 @@ impl Metrics {
             let origin = OriginLabels { from: from.to_owned() };
             self.lag.get_or_create(&origin).set(ms as f64 / 1_000.0);
         }
-    }
-
-    /// Returns the counters by name, for `trunkline status`.
-    #[allow(clippy::cast_precision_loss, reason = "the values are informational")]
-    pub(crate) fn snapshot(&self) -> BTreeMap<String, f64> {
-        let counters = [
-            ("records_appended", &self.appended),
-            ("records_rejected", &self.rejected),
-            ("records_replicated", &self.replicated_in),
-            ("replication_bytes_sent", &self.replicated_out_bytes),
-            ("wan_bytes_sent", &self.wan_bytes),
-            ("writes", &self.writes),
-            ("written_bytes", &self.written_bytes),
-            ("cache_reads", &self.reads),
-            ("disk_reads", &self.cold_reads),
-            ("records_repaired", &self.repaired),
-            ("records_lost", &self.lost),
-            ("records_purged", &self.purged),
-            ("records_skipped", &self.skipped),
-            ("reclaimed_bytes", &self.reclaimed_bytes),
-            ("payloads_uploaded", &self.payloads_uploaded),
-            ("payloads_replicated", &self.payloads_replicated),
-            ("payload_bytes_sent", &self.payload_bytes),
-        ];
-        let unknown = ("records_of_unknown_topics".to_owned(), self.unknown_topics.get() as f64);
-        counters
-            .into_iter()
-            .map(|(name, counter)| (name.to_owned(), counter.get() as f64))
-            .chain([unknown])
-            .collect()
     }
 }

@@ -1,42 +1,28 @@
 //! The store's status, which the worker publishes once a second for other tasks to read.
 
-use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
 
-use trunkline_wire::internal::{GetStatusResponse, ReplicationStatus};
+use trunkline_wire::internal::{GetStatusResponse, ReplicationStatus, StoreStatus};
 
-use crate::metrics::Metrics;
-
-/// The latest replication status and counters, shared between the worker and the status endpoint.
+/// The latest status, shared between the worker and the status endpoint.
 #[derive(Debug, Default)]
 pub(crate) struct StoreStats {
-    status: Mutex<(Vec<ReplicationStatus>, BTreeMap<String, f64>)>,
+    status: Mutex<GetStatusResponse>,
     ready: AtomicBool,
     waiting: AtomicUsize,
 }
 
 impl StoreStats {
     /// Replaces the published status and marks the store as ready.
-    #[allow(clippy::cast_precision_loss, reason = "the values are informational")]
-    pub(crate) fn publish(
-        &self,
-        replication: Vec<ReplicationStatus>,
-        counts: [(&str, usize); 7],
-        metrics: &Metrics,
-    ) {
-        metrics.set_replication_lag(&replication);
-        let mut values = metrics.snapshot();
-        values.extend(counts.map(|(name, count)| (name.to_owned(), count as f64)));
-        values.insert("pushes_waiting".to_owned(), self.waiting() as f64);
-        *self.status.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = (replication, values);
+    pub(crate) fn publish(&self, replication: Vec<ReplicationStatus>, store: StoreStatus) {
+        *self.status.lock().unwrap_or_else(PoisonError::into_inner) =
+            GetStatusResponse { replication, store: Some(store), ..GetStatusResponse::default() };
         self.ready.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn status(&self) -> GetStatusResponse {
-        let (replication, values) =
-            self.status.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
-        GetStatusResponse { replication, stats: values, ..GetStatusResponse::default() }
+        self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns whether the worker has started.

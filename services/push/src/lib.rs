@@ -94,20 +94,12 @@ pub async fn start(
         topics,
         coordinators,
     });
-    let (ready, stats, drained) = (context.clone(), context.metrics.clone(), context.admission.clone());
+    let (ready, drained) = (context.clone(), context.admission.clone());
     Ok(Service {
         internal: Router::new(),
         public: Arc::new(PushHandlers(context)).into_router().merge(Arc::new(topic_handlers).into_router()),
-        status: Arc::new(move || GetStatusResponse {
-            stats: stats.stats().into_iter().map(|(name, value)| (name.to_owned(), as_f64(value))).collect(),
-            ..GetStatusResponse::default()
-        }),
+        status: Arc::new(GetStatusResponse::default),
         ready: Arc::new(move || !ready.admission.is_draining() && ready.coordinators.any_reachable()),
         drained: Box::pin(async move { drained.wait_for_calls().await }),
     })
-}
-
-#[allow(clippy::cast_precision_loss, reason = "the value is informational")]
-fn as_f64(value: u64) -> f64 {
-    value as f64
 }

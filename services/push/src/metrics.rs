@@ -1,8 +1,5 @@
 //! The push server's metrics.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -36,14 +33,6 @@ pub(crate) struct Metrics {
     seconds: Family<LevelLabels, Histogram>,
     bytes: Counter,
     streams: Gauge,
-    stats: Arc<Stats>,
-}
-
-/// Totals over all labels, for `trunkline status`.
-#[derive(Debug, Default)]
-struct Stats {
-    messages: AtomicU64,
-    failed: AtomicU64,
 }
 
 impl Metrics {
@@ -53,24 +42,31 @@ impl Metrics {
             seconds: Family::new_with_constructor(|| Histogram::new(BUCKETS)),
             bytes: Counter::default(),
             streams: Gauge::default(),
-            stats: Arc::default(),
         };
+        // Create the series, so that Prometheus can detect their first event.
+        for level in [AckLevel::None, AckLevel::Local, AckLevel::Ordered, AckLevel::Everywhere] {
+            let level = level_name(level);
+            drop(metrics.seconds.get_or_create(&LevelLabels { level }));
+            for outcome in ["ok", "not_stored", "level_not_reached", "unknown"] {
+                metrics.messages.get_or_create(&PushLabels { level, outcome }).inc_by(0);
+            }
+        }
         registry.register(
             "push_messages",
-            "Messages answered, by level and outcome",
+            "Pushed messages, by the requested ack level and the result",
             metrics.messages.clone(),
         );
         registry.register(
             "push_seconds",
-            "From a message's arrival to its answer, by level",
+            "Time from a message's arrival to its acknowledgement, for successful pushes",
             metrics.seconds.clone(),
         );
         registry.register(
             "push_bytes",
-            "Bytes of payloads, keys and attributes taken",
+            "Bytes of payloads, keys and attributes accepted",
             metrics.bytes.clone(),
         );
-        registry.register("push_streams", "PushStreams that are open", metrics.streams.clone());
+        registry.register("push_streams", "Open PushStream calls", metrics.streams.clone());
         metrics
     }
 
@@ -78,7 +74,6 @@ impl Metrics {
     pub(crate) fn record_result(&self, level: AckLevel, result: &MessageResult, since: Instant) {
         let outcome = outcome(result);
         self.messages.get_or_create(&PushLabels { level: level_name(level), outcome }).inc();
-        self.count(outcome == "ok", 1);
         if outcome == "ok" {
             let level = LevelLabels { level: level_name(level) };
             self.seconds.get_or_create(&level).observe(since.elapsed().as_secs_f64());
@@ -89,7 +84,6 @@ impl Metrics {
     pub(crate) fn record_rejected(&self, level: AckLevel, messages: usize) {
         let label = PushLabels { level: level_name(level), outcome: "not_stored" };
         self.messages.get_or_create(&label).inc_by(messages as u64);
-        self.count(false, messages as u64);
     }
 
     /// Counts the bytes of admitted messages.
@@ -101,21 +95,6 @@ impl Metrics {
     pub(crate) fn track_stream(&self) -> OpenStream {
         self.streams.inc();
         OpenStream(self.streams.clone())
-    }
-
-    /// Returns the totals for `trunkline status`, by metric name.
-    pub(crate) fn stats(&self) -> [(&'static str, u64); 3] {
-        let load = |counter: &AtomicU64| counter.load(std::sync::atomic::Ordering::Relaxed);
-        [
-            ("push_messages", load(&self.stats.messages)),
-            ("push_messages_failed", load(&self.stats.failed)),
-            ("push_bytes", self.bytes.get()),
-        ]
-    }
-
-    fn count(&self, ok: bool, messages: u64) {
-        let counter = if ok { &self.stats.messages } else { &self.stats.failed };
-        counter.fetch_add(messages, std::sync::atomic::Ordering::Relaxed);
     }
 }
 

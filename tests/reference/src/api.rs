@@ -29,7 +29,11 @@ struct Item<'a, T> {
 
 impl<'a, T> Item<'a, T> {
     /// Returns the top-level items that `select` finds in the descriptor field with the number `field`.
-    fn all(files: &'a [FileDescriptorProto], field: usize, select: fn(&FileDescriptorProto) -> &[T]) -> Vec<Self> {
+    fn all(
+        files: &'a [FileDescriptorProto],
+        field: usize,
+        select: fn(&FileDescriptorProto) -> &[T],
+    ) -> Vec<Self> {
         let of_file = |file| {
             let items = select(file).iter().enumerate();
             items.map(move |(index, descriptor)| Self { descriptor, file, path: vec![field, index] })
@@ -55,7 +59,8 @@ impl<'a, T> Item<'a, T> {
 /// Returns the Markdown for the type of `field`, which belongs to `message`.
 fn field_type(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     let name = unqualified(field.type_name());
-    let scalar = |field: &FieldDescriptorProto| field.r#type().as_str_name().replace("TYPE_", "").to_lowercase();
+    let scalar =
+        |field: &FieldDescriptorProto| field.r#type().as_str_name().replace("TYPE_", "").to_lowercase();
     if let Some(entry) = message.nested_type.iter().find(|nested| nested.name() == name) {
         return code(&format!("map<{}, {}>", scalar(&entry.field[0]), scalar(&entry.field[1])));
     }
@@ -91,7 +96,8 @@ fn write_method(
     messages: &mut Vec<Item<DescriptorProto>>,
 ) {
     let rpc = method.descriptor;
-    let (name, request, response) = (rpc.name(), unqualified(rpc.input_type()), unqualified(rpc.output_type()));
+    let (name, request, response) =
+        (rpc.name(), unqualified(rpc.input_type()), unqualified(rpc.output_type()));
     let stream = |is_stream| if is_stream { "stream " } else { "" };
     let (requests, responses) = (stream(rpc.client_streaming()), stream(rpc.server_streaming()));
     page.heading(3, name);
@@ -139,7 +145,8 @@ fn page_is_current() {
         page.heading(3, name);
         page.block(&item.comment(name));
         let values = item.members(&item.descriptor.value).into_iter();
-        let rows = values.map(|value| [code(value.descriptor.name()), value.comment(value.descriptor.name())]);
+        let rows =
+            values.map(|value| [code(value.descriptor.name()), value.comment(value.descriptor.name())]);
         page.table(["Value", "Description"], rows);
     }
     page::check("api.md", "proto/trunkline/v1", page.as_str());

@@ -18,7 +18,8 @@ fn leaves(command: &Command) -> Vec<Command> {
     if !command.has_subcommands() {
         return vec![command.clone()];
     }
-    let visible = command.get_subcommands().filter(|child| !child.is_hide_set() && child.get_name() != "help");
+    let visible =
+        command.get_subcommands().filter(|child| !child.is_hide_set() && child.get_name() != "help");
     visible.flat_map(leaves).collect()
 }
 
@@ -44,7 +45,9 @@ fn row(command: &Command, arg: &Arg) -> Row {
     let help = plain(arg.get_long_help().or(arg.get_help()));
     let (help, default) = match help.split_once(" [default: ") {
         Some((help, default)) => (help, default.trim_end_matches(']').to_owned()),
-        None if arg.is_hide_default_value_set() || !arg.get_action().takes_values() => (&*help, String::new()),
+        None if arg.is_hide_default_value_set() || !arg.get_action().takes_values() => {
+            (&*help, String::new())
+        }
         None => {
             let values = arg.get_default_values().iter().filter(|value| !value.is_empty());
             (&*help, values.map(|value| code(&value.to_string_lossy())).collect())
@@ -68,7 +71,8 @@ fn write_after_help(page: &mut Markdown, command: &Command) {
     let text = plain(command.get_after_help());
     let lines: Vec<_> = text.lines().collect();
     for block in lines.chunk_by(|a, b| a.starts_with("  ") == b.starts_with("  ")) {
-        let text = block.iter().map(|line| line.strip_prefix("  ").unwrap_or(line)).collect::<Vec<_>>().join("\n");
+        let text =
+            block.iter().map(|line| line.strip_prefix("  ").unwrap_or(line)).collect::<Vec<_>>().join("\n");
         if block[0].starts_with("  ") {
             page.code_block("sh", &text);
         } else if !text.trim().is_empty() {
@@ -93,7 +97,8 @@ fn page_is_current() {
     page.table(["Command", "Summary"], commands.iter().map(summary));
 
     page.heading(2, "Common options");
-    let common: std::collections::BTreeSet<Row> = all_rows.iter().filter(|row| is_common(row)).cloned().collect();
+    let common: std::collections::BTreeSet<Row> =
+        all_rows.iter().filter(|row| is_common(row)).cloned().collect();
     page.table(HEADINGS, common);
 
     page.heading(2, "Commands");

@@ -2,7 +2,7 @@
 //! the source of the option structs.
 
 use serde_json::Value;
-use trunkline_node::serve::config::Config;
+use trunkline_node::serve::Config;
 
 use crate::markdown::{Markdown, code};
 use crate::page::{self, description};
@@ -27,7 +27,8 @@ impl Section {
         let (path, argument) = rust_type.trim_end_matches('>').split_once('<').unwrap_or((rust_type, ""));
         let directory = match path.strip_prefix("trunkline_").and_then(|rest| rest.split_once("::")) {
             Some((name, _)) => {
-                let candidates = ["services", "crates"].map(|parent| format!("{parent}/{}", kebab_case(name)));
+                let candidates =
+                    ["services", "crates"].map(|parent| format!("{parent}/{}", kebab_case(name)));
                 candidates.into_iter().find(|path| root().join(path).is_dir()).expect("a workspace crate")
             }
             None => NODE_CRATE.to_owned(),
@@ -58,7 +59,8 @@ impl Section {
             other => {
                 let variants = members(&self.directory, &format!("enum {other}"));
                 let variants = variants.unwrap_or_else(|| panic!("{}: unknown type {other}", field.name));
-                let names: Vec<_> = variants.iter().map(|variant| code(&variant.name.to_lowercase())).collect();
+                let names: Vec<_> =
+                    variants.iter().map(|variant| code(&variant.name.to_lowercase())).collect();
                 return names.join(" or ");
             }
         };
@@ -109,7 +111,8 @@ fn node_configuration() -> Markdown {
         assert_eq!(defaults.len(), section.fields.len(), "a key of {name} was not parsed");
         page.heading(3, &code(&format!("[{name}]")));
         page.block(&description(&name, &member.doc));
-        let rows = section.fields.iter().map(|field| section.row(&name, field, &defaults[&kebab_case(&field.name)]));
+        let rows =
+            section.fields.iter().map(|field| section.row(&name, field, &defaults[&kebab_case(&field.name)]));
         page.table(["Key", "Type", "Default", "Description and environment variable"], rows);
     }
     page

@@ -29,7 +29,8 @@ impl Markdown {
         if rows.is_empty() {
             return;
         }
-        let columns: Vec<_> = (0..N).filter(|&column| rows.iter().any(|row| !row[column].is_empty())).collect();
+        let columns: Vec<_> =
+            (0..N).filter(|&column| rows.iter().any(|row| !row[column].is_empty())).collect();
         let line = |cells: [&str; N]| {
             let cells: Vec<_> = columns.iter().map(|&column| cell(cells[column])).collect();
             format!("| {} |\n", cells.join(" | "))

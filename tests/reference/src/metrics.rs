@@ -56,7 +56,8 @@ fn parse(text: &str) -> BTreeMap<&str, Metric<'_>> {
     let mut metrics = BTreeMap::new();
     for family in text.split("# HELP ").skip(1) {
         let mut lines = family.lines();
-        let (name, help) = lines.next().and_then(|line| line.split_once(' ')).expect("a name and a help text");
+        let (name, help) =
+            lines.next().and_then(|line| line.split_once(' ')).expect("a name and a help text");
         let mut metric = Metric { help, ..Metric::default() };
         for line in lines {
             if line.starts_with("# TYPE ") {
@@ -90,7 +91,10 @@ async fn page_is_current() {
         let rows: Vec<_> = metrics.extract_if(.., |name, _| name.starts_with(prefix)).collect();
         assert!(!rows.is_empty(), "no metric starts with {prefix}");
         page.heading(2, title);
-        page.table(["Metric", "Type", "Labels", "Description"], rows.iter().map(|(name, metric)| metric.row(name)));
+        page.table(
+            ["Metric", "Type", "Labels", "Description"],
+            rows.iter().map(|(name, metric)| metric.row(name)),
+        );
     }
     page::check("metrics.md", "the help texts in the registries", page.as_str());
 }

@@ -45,6 +45,8 @@ impl ClusterUsage {
     }
 
     pub(super) fn from_status(response: StatusResponse) -> Self {
+        #[allow(clippy::cast_precision_loss, reason = "informational value")]
+        let link_bytes = response.wan.iter().map(|link| link.bytes as f64).reduce(|sum, bytes| sum + bytes);
         let links = response.wan.into_iter();
         let distances =
             WanDelays::new(links.map(|link| (link.from, link.to, Duration::from_micros(link.delay_us))));
@@ -60,11 +62,11 @@ impl ClusterUsage {
             statuses.iter().flat_map(|status| &status.replication).map(|stream| stream.records_behind);
         Self {
             // Only `trunkline dev` counts link traffic. Elsewhere, use the bytes that stores sent.
-            wan_bytes: sum("wan_bytes").or_else(|| sum("wan_bytes_sent")),
-            raft_bytes: sum("raft_bytes"),
-            position_bytes: sum_of("raft_bytes", Some(Role::SubscriptionPosition)),
-            cpu_seconds: sum("cpu_seconds"),
-            resident_bytes: sum("resident_bytes"),
+            wan_bytes: link_bytes.or_else(|| sum("message_store_wan_bytes_sent_total")),
+            raft_bytes: sum("raft_bytes_total"),
+            position_bytes: sum_of("raft_bytes_total", Some(Role::SubscriptionPosition)),
+            cpu_seconds: sum("process_cpu_seconds_total"),
+            resident_bytes: sum("process_resident_memory_bytes"),
             distances,
             records_behind: behind.reduce(|sum, behind| sum + behind),
         }
@@ -102,9 +104,8 @@ mod tests {
     #[test]
     fn usage_is_summed_over_nodes() {
         let link = WanLinkStatus { from: "a".into(), to: "b".into(), delay_us: 5_000, bytes: 1 };
-        let back = WanLinkStatus { from: "b".into(), to: "a".into(), delay_us: 5_000, bytes: 1 };
-        let nodes =
-            vec![node(&[("raft_bytes", 3.0), ("wan_bytes", 7.0)], 2), node(&[("raft_bytes", 4.0)], 0)];
+        let back = WanLinkStatus { from: "b".into(), to: "a".into(), delay_us: 5_000, bytes: 6 };
+        let nodes = vec![node(&[("raft_bytes_total", 3.0)], 2), node(&[("raft_bytes_total", 4.0)], 0)];
         let response = StatusResponse { nodes, wan: vec![link, back], ..StatusResponse::default() };
         let stats = ClusterUsage::from_status(response);
         assert_eq!((stats.raft_bytes, stats.wan_bytes, stats.cpu_seconds), (Some(7.0), Some(7.0), None));
@@ -115,7 +116,7 @@ mod tests {
     #[test]
     fn position_bytes_are_counted_separately() {
         let of = |role: Role, bytes| {
-            let stats = [("raft_bytes".to_owned(), bytes)].into();
+            let stats = [("raft_bytes_total".to_owned(), bytes)].into();
             let status = GetStatusResponse { role: role.to_string(), stats, ..GetStatusResponse::default() };
             NodeStatus { status: Some(status), ..NodeStatus::default() }
         };

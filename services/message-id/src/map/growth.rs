@@ -16,7 +16,7 @@ use crate::error::{InvalidField, MapError};
 
 /// Maximum number of records that a new store may lack and still count as caught up. Ordering waits for these
 /// records once.
-const LAG_RECORDS_MAX: f64 = 10_000.0;
+const LAG_RECORDS_MAX: u64 = 10_000;
 
 /// Handles `AddDatacenters`: starts the expansion unless it has already started, and reports whether it is
 /// complete.
@@ -36,7 +36,7 @@ pub(crate) async fn add(
     if started {
         tracing::info!(version = map.version, "started adding datacenters");
     }
-    let done = !map.is_growing() && have_copied(ctx, &map, map.grown_since().unwrap_or(0), 0.0).await;
+    let done = !map.is_growing() && have_copied(ctx, &map, map.grown_since().unwrap_or(0), 0).await;
     Ok(AddDatacentersResponse { map_version: map.version, done })
 }
 
@@ -52,7 +52,7 @@ pub(super) async fn is_prepared(ctx: &NodeContext, map: &ClusterMap) -> bool {
 }
 
 /// Returns whether every store of an added datacenter has caught up, as defined by [`has_copied`].
-async fn have_copied(ctx: &NodeContext, map: &ClusterMap, fence_version: u64, lag_max: f64) -> bool {
+async fn have_copied(ctx: &NodeContext, map: &ClusterMap, fence_version: u64, lag_max: u64) -> bool {
     let is_added = |node: &&Node| {
         map.datacenter(&node.datacenter).is_some_and(|datacenter| datacenter.join_stage.is_some())
     };
@@ -63,15 +63,13 @@ async fn have_copied(ctx: &NodeContext, map: &ClusterMap, fence_version: u64, la
 
 /// Returns whether `store` has the complete index, has seen the fence of map version `fence_version`, and
 /// lacks at most `lag_max` ordered records. Returns `false` if it does not respond.
-#[allow(clippy::cast_precision_loss, reason = "versions of a map fit a double")]
-async fn has_copied(ctx: &NodeContext, store: &Node, fence_version: u64, lag_max: f64) -> bool {
+async fn has_copied(ctx: &NodeContext, store: &Node, fence_version: u64, lag_max: u64) -> bool {
     let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
     let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
     let response = ctx.network.call(&peer, GET_STATUS, &GetStatusRequest {}, options).await;
-    response.is_ok_and(|status| {
-        let metric = |name: &str| status.stats.get(name).copied();
-        let has_index = metric("indexes_missing") == Some(0.0)
-            && metric("expansion_version") >= Some(fence_version as f64);
-        has_index && metric("records_missing").is_some_and(|records| records <= lag_max)
+    response.ok().and_then(|status| status.store).is_some_and(|store| {
+        store.indexes_missing == 0
+            && store.expansion_version >= fence_version
+            && store.records_missing <= lag_max
     })
 }

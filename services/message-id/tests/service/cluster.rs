@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_message_id::{Options, start};
 use trunkline_ports::{CallOptions, Peer, TrafficClass};
-use trunkline_runtime::{Service, Shutdown};
+use trunkline_runtime::{Service, Shutdown, metrics};
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{MapBuilder, MemoryCluster, Random, SimulatedNetwork};
@@ -21,6 +21,7 @@ pub const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 pub struct Voter {
     pub node: SimulatedNode,
     pub service: Service,
+    pub registry: Registry,
     pub shutdown: Shutdown,
     pub map: watch::Receiver<Option<Arc<ClusterMap>>>,
 }
@@ -51,7 +52,7 @@ impl Cluster {
         for voter in &cluster.voters {
             voter.map.clone().wait_for(Option::is_some).await.unwrap();
             until("every group has a leader", || (voter.service.ready)()).await;
-            let streams = || (voter.service.status)().stats["message_id_relay_streams_up"];
+            let streams = || metrics::values(&voter.registry)["message_id_voter_links_up"];
             until("voters reach each other", || streams() > 1.0).await;
         }
         cluster
@@ -76,7 +77,13 @@ impl Cluster {
                 .await
                 .unwrap();
         simulated.listen(started.service.internal.clone());
-        self.voters.push(Voter { node: simulated, service: started.service, shutdown, map: started.map });
+        self.voters.push(Voter {
+            node: simulated,
+            service: started.service,
+            registry,
+            shutdown,
+            map: started.map,
+        });
     }
 
     /// Returns the group under test, which owns the topic "orders".
@@ -106,9 +113,9 @@ impl Cluster {
         node(Role::MessageId, &datacenter.into(), 1).address
     }
 
-    /// Returns a metric from the status of the voter in `datacenter`.
+    /// Returns a metric of the voter in `datacenter`.
     pub fn metric(&self, datacenter: &str, name: &str) -> f64 {
-        (self.voter(datacenter).service.status)().stats[name]
+        metrics::values(&self.voter(datacenter).registry)[name]
     }
 
     /// Returns the datacenter of the leader of the group under test.

@@ -18,7 +18,7 @@ async fn ordering_costs_four_bytes_per_message() {
     }
     let origins: Vec<_> = stores.iter().map(|store| store.log(&cluster)).collect();
     let leader = cluster.leader();
-    let bytes = || cluster.metric(&leader, "message_id_entry_bytes");
+    let bytes = || cluster.metric(&leader, "message_id_entry_bytes_total");
     let before = bytes();
     for sequence in 1..=SECOND_MS {
         for store in &mut stores {

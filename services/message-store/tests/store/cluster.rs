@@ -8,7 +8,7 @@ use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_message_store::{Options, start};
 use trunkline_ports::{CallOptions, Network, NodeContext, Peer, Receiver, Sender, TrafficClass};
-use trunkline_runtime::{Service, Shutdown};
+use trunkline_runtime::{Service, Shutdown, metrics};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{
     MapBuilder, MemoryStorage, Random, RecordedTraces, SimulatedNetwork, SimulatedNode, eventually,
@@ -19,7 +19,7 @@ use trunkline_wire::convert::from_producer_seq;
 use trunkline_wire::internal::store_service::{APPEND, FIND_TIME, READ, RESOLVE};
 use trunkline_wire::internal::{
     AppendRecord, AppendRequest, AppendResponse, Barrier, Envelope, ReadRequest, ReadResponse, Record,
-    ReplicationStatus, ResolveRequest, ResolveResponse, StoreFindTimeRequest, append_result,
+    ReplicationStatus, ResolveRequest, ResolveResponse, StoreFindTimeRequest, StoreStatus, append_result,
 };
 use trunkline_wire::v1::AckLevel;
 
@@ -31,6 +31,7 @@ pub(crate) const LONG: Duration = Duration::from_secs(30);
 struct Running {
     node: SimulatedNode,
     service: Service,
+    registry: Registry,
     _shutdown: Shutdown,
 }
 
@@ -142,7 +143,7 @@ impl Cluster {
         let service = start(node.ctx.clone(), Arc::new(disk), options, shutdown.clone(), &mut registry);
         let service = service.await.unwrap();
         node.listen(service.internal.clone());
-        self.running.insert(name.to_owned(), Running { node, service, _shutdown: shutdown });
+        self.running.insert(name.to_owned(), Running { node, service, registry, _shutdown: shutdown });
     }
 
     /// Replaces a store, which may be running, with a new node that has an empty disk.
@@ -186,8 +187,15 @@ impl Cluster {
         self.network.cut(&Side::datacenter(datacenter), &Side::Others);
     }
 
-    pub(crate) fn stat(&self, name: &str, stat: &str) -> f64 {
-        (self.running[name].service.status)().stats[stat]
+    /// Returns the value of a store's counter or gauge `message_store_{metric}`.
+    pub(crate) fn stat(&self, name: &str, metric: &str) -> f64 {
+        let (values, metric) =
+            (metrics::values(&self.running[name].registry), format!("message_store_{metric}"));
+        *values.get(&format!("{metric}_total")).unwrap_or_else(|| &values[&metric])
+    }
+
+    pub(crate) fn store_status(&self, name: &str) -> Option<StoreStatus> {
+        (self.running[name].service.status)().store
     }
 
     /// Returns a store's replication status for its sources in the datacenter `from`.

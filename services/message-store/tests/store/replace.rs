@@ -39,8 +39,8 @@ async fn cluster_with_history(builder: MapBuilder) -> (Cluster, trunkline_types:
 
 async fn wait_until_copied(cluster: &Cluster, store: &str) {
     let done = async || {
-        let left = ["logs_incomplete", "indexes_copying"].map(|stat| cluster.stat(store, stat));
-        (left == [0.0, 0.0]).then_some(())
+        let status = cluster.store_status(store)?;
+        (status.logs_incomplete == 0 && status.indexes_copying == 0).then_some(())
     };
     eventually(LONG, "the new store to lack nothing", done).await;
 }

@@ -66,8 +66,11 @@ async fn fresh_reads_use_the_cache() {
 async fn periodic_work_runs_under_load() {
     let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
+    let other = cluster.orderer.create_topic("u");
+    cluster.pusher(ONE).await.push(other, &bodies("a", 0..1)).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let before = cluster.stat(ONE, "cache_reads");
+    // Only the periodic work updates this gauge.
+    let before = cluster.stat(ONE, "cache_age_seconds");
     let read_forever = async || loop {
         cluster.read(ONE, topic, 1, Duration::ZERO).await;
     };
@@ -85,5 +88,5 @@ async fn periodic_work_runs_under_load() {
         () = time => {}
         _ = readers => {}
     }
-    assert!(cluster.stat(ONE, "cache_reads") > before, "nothing was published in more than a second");
+    assert!(cluster.stat(ONE, "cache_age_seconds") > before, "nothing was published in more than a second");
 }
