@@ -172,9 +172,9 @@ tests:
         values: 0+5x120
       - series: trunkline_probe_operations_total{datacenter="nyc",at="nyc",operation="push_local",outcome="late"}
         values: 0+0x120
-      - series: trunkline_push_messages_total{datacenter="nyc",level="local",outcome="ok"}
+      - series: trunkline_push_messages_total{datacenter="nyc",level="LOCAL",outcome="ok"}
         values: 0+100x120
-      - series: trunkline_push_seconds_bucket{datacenter="nyc",level="local",le="0.5"}
+      - series: trunkline_push_seconds_bucket{datacenter="nyc",level="LOCAL",le="0.5"}
         values: 0+60x120
     alert_rule_test:
       - eval_time: 100m

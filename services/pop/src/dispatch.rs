@@ -208,7 +208,7 @@ impl DispatchRouter {
         if let Some(to) = route.dispatcher.as_ref().filter(|dispatcher| !self.is_this_server(dispatcher)) {
             match self.forward(key, to, route.token, call).await {
                 ForwardOutcome::Done(response) => {
-                    self.context.metrics.record_forward("responded");
+                    self.context.metrics.record_forward("ok");
                     self.routes.put(key, &route);
                     return Ok(RouteOutcome::Done(response));
                 }
@@ -217,7 +217,7 @@ impl DispatchRouter {
                     return Ok(RouteOutcome::Retry(Some(newer)));
                 }
                 ForwardOutcome::NotDispatcher(_) => self.context.metrics.record_forward("released"),
-                ForwardOutcome::Dead => self.context.metrics.record_forward("dead"),
+                ForwardOutcome::Dead => self.context.metrics.record_forward("unreachable"),
                 ForwardOutcome::Failed => {
                     self.context.metrics.record_forward("failed");
                     // The caller checks the deadline.

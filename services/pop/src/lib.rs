@@ -161,18 +161,11 @@ pub async fn start(
     Ok(Service {
         internal: Arc::new(internal).into_router(),
         public: Arc::new(public).into_router(),
-        status: Arc::new(move || status(&table)),
+        status: Arc::new(GetStatusResponse::default),
         ready: Arc::new(move || !ready.is_draining()),
         drained: Box::pin(async move {
             shutdown.draining().await;
             dispatch.release_all().await;
         }),
     })
-}
-
-fn status(table: &DispatcherTable) -> GetStatusResponse {
-    #[allow(clippy::cast_precision_loss, reason = "the value is informational")]
-    let dispatched = *table.count().borrow() as f64;
-    let stats = [("dispatched".to_owned(), dispatched)].into();
-    GetStatusResponse { stats, ..GetStatusResponse::default() }
 }

@@ -14,6 +14,15 @@ pub(crate) struct Outcome {
     pub(crate) outcome: &'static str,
 }
 
+/// Returns a counter with a series for each of `outcomes`, so that Prometheus can detect their first event.
+fn by_outcome(outcomes: &[&'static str]) -> Family<Outcome, Counter> {
+    let family = Family::<Outcome, Counter>::default();
+    for &outcome in outcomes {
+        family.get_or_create(&Outcome { outcome }).inc_by(0);
+    }
+    family
+}
+
 /// The pop service's metrics. [`Metrics::new`] has the description of each.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
@@ -47,10 +56,10 @@ impl Metrics {
             dispatched: Gauge::default(),
             corrupt_records: Counter::default(),
             remote_reads: Counter::default(),
-            forwards: Family::default(),
-            acquires: Family::default(),
-            commits: Family::default(),
-            dead_letters: Family::default(),
+            forwards: by_outcome(&["ok", "redirected", "released", "unreachable", "failed"]),
+            acquires: by_outcome(&["acquired", "conflict", "failed"]),
+            commits: by_outcome(&["committed", "rejected", "failed"]),
+            dead_letters: by_outcome(&["moved", "failed"]),
             commit_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 14)),
         };
         let to = registry.sub_registry_with_prefix("pop");
@@ -67,7 +76,7 @@ impl Metrics {
         to.register("streams", "Open Consume streams", metrics.streams.clone());
         to.register(
             "dead_letters",
-            "Messages moved to dead letter topics, by outcome",
+            "Attempts to move a message to a dead-letter topic",
             metrics.dead_letters.clone(),
         );
         to.register("subscriptions", "Subscriptions dispatched by this server", metrics.dispatched.clone());
@@ -83,11 +92,15 @@ impl Metrics {
         );
         to.register(
             "forwards",
-            "Calls forwarded to another dispatcher, by outcome",
+            "Calls forwarded to a subscription's dispatcher on another server",
             metrics.forwards.clone(),
         );
-        to.register("acquires", "Subscriptions acquired, by outcome", metrics.acquires.clone());
-        to.register("commits", "Commits of acknowledgements, by outcome", metrics.commits.clone());
+        to.register("acquires", "Attempts to become a subscription's dispatcher", metrics.acquires.clone());
+        to.register(
+            "commits",
+            "Commits of acknowledgements to the subscription-position service",
+            metrics.commits.clone(),
+        );
         to.register("commit_seconds", "Latency of acknowledgement commits", metrics.commit_seconds.clone());
         metrics
     }

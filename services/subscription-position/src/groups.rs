@@ -137,9 +137,6 @@ impl PositionGroups {
                 voters: u32::try_from(member.group.voters().len()).unwrap_or(u32::MAX),
             }
         };
-        let subscriptions: usize = self.iter().map(|member| member.state.read().len()).sum();
-        #[allow(clippy::cast_precision_loss, reason = "the value is informational")]
-        let stats = [("subscriptions".to_owned(), subscriptions as f64)].into();
-        GetStatusResponse { groups: self.iter().map(group).collect(), stats, ..GetStatusResponse::default() }
+        GetStatusResponse { groups: self.iter().map(group).collect(), ..GetStatusResponse::default() }
     }
 }

@@ -23,8 +23,18 @@ pub(crate) struct Metrics {
 impl Metrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
+        // Create the series, so that Prometheus can detect their first event.
+        for call in ["create", "acquire", "commit", "seek", "update", "delete", "end"] {
+            for outcome in ["applied", "existing", "conflict", "rejected", "failed"] {
+                metrics.proposals.get_or_create(&ProposalLabels { call, outcome }).inc_by(0);
+            }
+        }
         let registry = registry.sub_registry_with_prefix("position");
-        registry.register("proposals", "Proposals by call and outcome", metrics.proposals.clone());
+        registry.register(
+            "proposals",
+            "Raft proposals. `conflict` means that another change to the subscription came first",
+            metrics.proposals.clone(),
+        );
         registry.register(
             "subscriptions",
             "Subscriptions in this node's groups",

@@ -65,7 +65,7 @@ impl PositionService for PositionServer {
             ApplyResult::Full => return Err(self.reject("create", PositionError::Full(member.group.id()))),
             other => return Err(PositionError::Unexpected(Box::new(other))),
         };
-        self.groups.metrics.record_proposal("create", if created { "created" } else { "existing" });
+        self.groups.metrics.record_proposal("create", if created { "applied" } else { "existing" });
         Ok(CreateSubscriptionResponse {
             subscription: Some(convert::encode_full(&subscription)),
             created,
@@ -106,7 +106,7 @@ impl PositionService for PositionServer {
             ApplyResult::NotFound => return Err(self.reject("acquire", PositionError::NotFound)),
             other => return Err(PositionError::Unexpected(Box::new(other))),
         };
-        self.groups.metrics.record_proposal("acquire", if acquired { "acquired" } else { "conflict" });
+        self.groups.metrics.record_proposal("acquire", if acquired { "applied" } else { "conflict" });
         Ok(AcquireResponse { acquired, subscription: Some(convert::encode_full(&subscription)) })
     }
 
@@ -191,7 +191,7 @@ impl PositionService for PositionServer {
             ApplyResult::NotFound => return Err(self.reject("update", PositionError::NotFound)),
             other => return Err(PositionError::Unexpected(Box::new(other))),
         };
-        self.groups.metrics.record_proposal("update", if updated { "updated" } else { "conflict" });
+        self.groups.metrics.record_proposal("update", if updated { "applied" } else { "conflict" });
         Ok(UpdateSubscriptionResponse {
             updated,
             index,
@@ -214,7 +214,7 @@ impl PositionService for PositionServer {
             ApplyResult::NotFound => return Err(self.reject("delete", PositionError::NotFound)),
             other => return Err(PositionError::Unexpected(Box::new(other))),
         };
-        self.groups.metrics.record_proposal("delete", "deleted");
+        self.groups.metrics.record_proposal("delete", "applied");
         Ok(DeleteSubscriptionResponse {
             index,
             previous_dispatcher: previous_dispatcher.as_ref().map(convert::to_dispatcher),
@@ -306,7 +306,7 @@ impl PositionServer {
         };
         self.groups
             .metrics
-            .record_proposal("commit", if subscription.is_none() { "committed" } else { "rejected" });
+            .record_proposal("commit", if subscription.is_none() { "applied" } else { "rejected" });
         // The revision is read from the current state and not from this entry, so it is as recent as this
         // voter.
         let revision = member.state.read().find(topic_id, &consumer).map_or(0, |current| current.revision);

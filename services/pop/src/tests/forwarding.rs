@@ -27,7 +27,10 @@ async fn eight_remote_pops_move_dispatcher() {
     assert_eq!(cluster.describe("mci").await.unwrap().1.dispatching_datacenter, "sea");
     assert_eq!(got, (1..=10).collect::<Vec<_>>(), "no message is redelivered");
     let count = |name| cluster.metric("sea", name);
-    assert_eq!((count("pop_forwards_total{outcome=\"responded\"}"), count("pop_acquires")), (8, 1));
+    assert_eq!(
+        (count("pop_forwards_total{outcome=\"ok\"}"), count("pop_acquires_total{outcome=\"acquired\"}")),
+        (8, 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]
