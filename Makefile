@@ -26,7 +26,7 @@ MINUTES ?= 2
 .DEFAULT_GOAL := help
 .PHONY: help setup build build-optimized run install dist clean image up smoke drill down test test-api test-slow \
 	test-all chaos sim mutants fuzz verify format lint clippy doc tidy manifests deny alerts build-bench bench \
-	bench-full-load profile plan verify-plan proto-baseline rules faults picture
+	bench-full-load profile plan verify-plan reference proto-baseline rules faults picture
 
 help:
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -162,6 +162,9 @@ verify-plan: build-bench ## Compare the plan with a run of its load, scaled to t
 	$(BENCH) verify-plan $(if $(DURATION),--duration $(DURATION),--page docs/capacity.md)
 
 ##@ Generated files
+
+reference: build ## Write docs/reference from the protos, the help texts, the option structs and the metrics
+	TRUNKLINE_WRITE_REFERENCE=1 $(TEST) -p trunkline-reference
 
 proto-baseline: ## Accept proto/ as the baseline of the compatibility check: at a release, or after an intended break
 	tests/lint/run buf build --exclude-source-info --output $(PROTO_BASELINE)

@@ -68,7 +68,7 @@ impl RaftLog {
         };
         let metadata = match row(keys::StateKey::LogMetadata).await? {
             Some(bytes) => {
-                wire::RaftLogMetadata::decode(bytes).map_err(|_| corrupt(Malformed("log shape")))?
+                wire::RaftLogMetadata::decode(bytes).map_err(|_| corrupt(Malformed("log metadata")))?
             }
             None => wire::RaftLogMetadata::default(),
         };

@@ -47,7 +47,6 @@ impl Section {
         };
         let name = match unqualified(rust_type) {
             "bool" => "boolean",
-            "u16" | "u32" | "u64" | "usize" if field.name.contains("bytes") => "integer, in bytes",
             "u16" | "u32" | "u64" | "usize" => "integer",
             "f64" => "number",
             "String" | "DatacenterName" | "Role" => "string",
@@ -73,11 +72,12 @@ impl Section {
         let mut default = match default {
             Value::Null => String::new(),
             Value::String(text) if text.is_empty() => String::new(),
-            value => {
-                text = without_default(&text);
-                code(&value.to_string())
-            }
+            _ if field.rust_type == "ByteSize" => code(&default_size(section, &field.name)),
+            value => code(&value.to_string()),
         };
+        if !default.is_empty() {
+            text = without_default(&text);
+        }
         if default.len() > DEFAULT_COLUMN_CHARS_MAX {
             text += &format!(" Default: {}.", std::mem::take(&mut default));
         }
@@ -92,6 +92,18 @@ fn kebab_case(name: &str) -> String {
 
 fn unqualified(path: &str) -> &str {
     path.rsplit("::").next().unwrap_or(path)
+}
+
+/// Returns the default of a `ByteSize` as TOML. It is taken from the debug output, `2.3 GiB (2415919104 bytes)`,
+/// because the serialized form is rounded.
+fn default_size(section: &str, field: &str) -> String {
+    let debug = format!("{:#?}", Config::default());
+    let markers = [format!("\n    {}: ", section.replace('-', "_")), format!(" {field}: "), "(".to_owned()];
+    let rest = markers.iter().try_fold(&debug[..], |rest, marker| Some(rest.split_once(marker)?.1));
+    let bytes: u64 = rest.and_then(|rest| rest.split(' ').next()?.parse().ok()).expect("a size in bytes");
+    let mut units = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)].into_iter();
+    let unit = units.find(|(_, size)| bytes.is_multiple_of(*size));
+    unit.map_or_else(|| bytes.to_string(), |(unit, size)| format!("\"{}{unit}\"", bytes / size))
 }
 
 /// Removes the sentence that states the default, because the table has a column with the actual value.

@@ -114,14 +114,14 @@ impl LogMetadata {
     ) -> Result<Self, Malformed> {
         let mut runs = VecDeque::new();
         for run in &message.runs {
-            let leader = run.leader.as_ref().ok_or(Malformed("shape.leader"))?;
+            let leader = run.leader.as_ref().ok_or(Malformed("metadata.runs.leader"))?;
             runs.push_back((run.first, convert::to_leader(leader)?));
         }
         let purged = message.purged.as_ref().map(convert::to_log_id).transpose()?;
         let last = last.filter(|&last| purged.is_none_or(|purged| last > purged.index()));
         let metadata = Self { purged, runs, last };
         match metadata.last {
-            Some(last) if metadata.leader_of(last).is_none() => Err(Malformed("shape.runs")),
+            Some(last) if metadata.leader_of(last).is_none() => Err(Malformed("metadata.runs")),
             _ => Ok(metadata),
         }
     }
@@ -192,6 +192,6 @@ mod tests {
         full.purge(id(1, 0));
         assert_eq!(LogMetadata::from_message(&full.to_message(), Some(2)), Ok(full));
         let message = wire::RaftLogMetadata::default();
-        assert_eq!(LogMetadata::from_message(&message, Some(2)), Err(Malformed("shape.runs")));
+        assert_eq!(LogMetadata::from_message(&message, Some(2)), Err(Malformed("metadata.runs")));
     }
 }
