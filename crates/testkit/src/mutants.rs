@@ -4,12 +4,12 @@
 //! The simulator must catch every mutant, which shows that it would also catch the real mistake. None of this
 //! code is in the shipped binary.
 //!
-//! - [`tamper`]: intercepts and modifies a node's requests and responses.
-//! - [`lying_disk`], [`full_disk`]: storage bugs.
-//! - [`sessions`], [`destroyed_disks`]: bugs in handling the stores' reports.
-//! - [`entries`], [`duplicates`]: bugs in proposing and applying Raft entries.
-//! - [`streams`]: bugs in appending, replicating and forwarding.
-//! - [`delivery`]: bugs in delivery and acknowledgement.
+//! - `tamper`: intercepts and modifies a node's requests and responses.
+//! - `lying_disk`, `full_disk`: storage bugs.
+//! - `sessions`, `destroyed_disks`: bugs in handling the stores' reports.
+//! - `entries`, `duplicates`: bugs in proposing and applying Raft entries.
+//! - `streams`: bugs in appending, replicating and forwarding.
+//! - `delivery`: bugs in delivery and acknowledgement.
 
 mod delivery;
 mod destroyed_disks;

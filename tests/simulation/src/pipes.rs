@@ -11,9 +11,9 @@
 //! A host that loses power sends no FIN. Its peers notice nothing until it returns and resets their
 //! connections.
 //!
-//! - [`connect`]: connection setup.
-//! - [`half`]: one direction of a connection.
-//! - [`end`]: one end of a connection, as a socket.
+//! - `connect`: connection setup.
+//! - `half`: one direction of a connection.
+//! - `end`: one end of a connection, as a socket.
 
 mod connect;
 mod end;

@@ -18,7 +18,8 @@ pub enum CatalogEffect {
         /// The first message ID that is needed.
         from: MessageId,
     },
-    /// Read the topics and producers of the log's records from disk and pass them to [`Catalog::runs_loaded`](super::Catalog::runs_loaded).
+    /// Read the topics and producers of the log's records from disk and pass them to
+    /// [`LogCatalog::runs_loaded`](super::LogCatalog::runs_loaded).
     LoadRuns {
         /// The log to read.
         log: LogNo,
