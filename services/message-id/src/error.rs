@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use thiserror::Error;
+use trunkline_cluster::stream::StreamError;
 use trunkline_ports::{ConsensusError, ProposeError};
 use trunkline_types::limits::OVERLOAD_RETRY;
-use trunkline_types::{ClusterId, GroupId};
+use trunkline_types::{ClusterId, GroupId, NodeId, Role};
 use trunkline_wire::Status;
+use trunkline_wire::convert::Malformed;
 use trunkline_wire::status::{self, reason};
 
 /// The delay after which a client may retry a creation that exceeded the topic limit.
@@ -142,6 +144,48 @@ impl From<MapError> for Status {
             MapError::NotAllowed(message) => status::failed_precondition("REFUSED", message),
             MapError::Raft(error) => raft_status(&error),
         }
+    }
+}
+
+/// The reason why a store's session, or another voter's forwarding stream, has ended.
+#[derive(Debug, Error)]
+pub(crate) enum PeerError {
+    #[error(transparent)]
+    Stream(#[from] StreamError),
+    /// The hello has failed the check of the cluster and the map version that all services share.
+    #[error(transparent)]
+    Envelope(Status),
+    #[error("node {node} is not a {role} node in cluster map {map_version}")]
+    WrongRole { node: NodeId, role: Role, map_version: u64 },
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    #[error(transparent)]
+    Invalid(#[from] InvalidField),
+    #[error(transparent)]
+    Group(#[from] GroupError),
+    #[error("the store knows a newer cluster map")]
+    StoreHasNewerMap,
+    #[error("the cluster map has changed")]
+    MapChanged,
+    #[error("the voter is shutting down")]
+    ShuttingDown,
+}
+
+impl PeerError {
+    /// Returns the result of the stream's handler, which is `Ok` if the peer has closed the stream.
+    pub(crate) fn into_response(self) -> Result<(), Status> {
+        let message = self.to_string();
+        Err(match self {
+            Self::Stream(error) => return error.into_response(),
+            Self::Envelope(status) => status,
+            Self::WrongRole { .. } => Status::permission_denied(message),
+            Self::Malformed(malformed) => malformed.into(),
+            Self::Invalid(invalid) => invalid.into(),
+            Self::Group(error) => error.into(),
+            Self::StoreHasNewerMap => status::unavailable(reason::STALE, message),
+            Self::MapChanged => status::failed_precondition(reason::STALE, message),
+            Self::ShuttingDown => status::unavailable(reason::DRAINING, message),
+        })
     }
 }
 

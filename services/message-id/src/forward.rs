@@ -4,21 +4,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
-use trunkline_ports::process::failure_timeout;
+use tokio::sync::{mpsc, watch};
+use trunkline_cluster::stream::{self, Inbound, Outbound};
 use trunkline_ports::{NodeContext, Receiver, Responder};
 use trunkline_runtime::Shutdown;
-use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{GroupId, Incarnation, NodeId, Role};
-use trunkline_wire::Status;
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::{
-    ForwardReportsRequest, ForwardReportsResponse, ForwardedReport, ForwardedRestart, forwarded_report::Kind,
+    Envelope, ForwardReportsRequest, ForwardReportsResponse, ForwardedReport, ForwardedRestart,
+    forwarded_report::Kind,
 };
-use trunkline_wire::status::{self, reason};
 
 use crate::clocks::Clocks;
+use crate::error::PeerError;
 use crate::member::Members;
 use crate::routing::{
     ReportRouter, RestartRequest, ReturnPath, Route, RoutedReport, Routes, group_of, session_ended_frame,
@@ -48,27 +46,28 @@ impl ForwardServer {
     /// Serves the stream of one voter until it ends.
     pub(crate) async fn serve(
         &self,
-        mut requests: Receiver<ForwardReportsRequest>,
+        requests: Receiver<ForwardReportsRequest>,
         responses: Responder<ForwardReportsResponse>,
-    ) -> Result<(), Status> {
-        let first = timeout_at(Instant::now() + failure_timeout(), requests.next())
-            .await
-            .map_err(|_| timed_out())??;
-        let ForwardReportsRequest { hello, clock_ms, .. } = first.unwrap_or_default();
-        self.ctx.check_envelope(hello.as_ref())?;
-        let peer = NodeId(hello.unwrap_or_default().node);
+    ) -> Result<(), PeerError> {
+        let (mut outbound, inbound, first) = stream::accept(requests, responses).await?;
+        self.ctx.check_envelope(first.hello.as_ref()).map_err(PeerError::Envelope)?;
+        let peer = NodeId(first.hello.unwrap_or_default().node);
         check_role(&self.ctx.map(), peer, Role::MessageId)?;
-        self.clocks.record(peer, clock_ms);
-        let hello = ForwardReportsResponse {
-            hello: Some(self.ctx.envelope()),
-            restarts: Vec::new(),
-            reachable_groups: self.router.reachable_groups(),
-        };
-        responses.send(&hello).await.map_err(|_| timed_out())?;
+        self.clocks.record(peer, first.clock_ms);
+        // Subscribe before the hello is built, so that the peer learns of every later change.
+        let route_changes = self.router.routes();
+        let routes = route_changes.borrow().clone();
+        outbound.send(&self.response(Some(self.ctx.envelope()), Vec::new())).await?;
         let (path, restarts) = self.router.new_path();
         let upstream = UpstreamStores { server: self, path, stores: BTreeMap::new() };
-        let routes = self.router.routes().borrow().clone();
-        InboundStream { server: self, peer, upstream, restarts, responses, routes }.run(requests).await
+        InboundStream { server: self, peer, upstream, restarts, outbound, routes }
+            .run(inbound, route_changes)
+            .await
+    }
+
+    /// Builds a response. Every response lists the groups whose reports this voter can deliver.
+    fn response(&self, hello: Option<Envelope>, restarts: Vec<ForwardedRestart>) -> ForwardReportsResponse {
+        ForwardReportsResponse { hello, restarts, reachable_groups: self.router.reachable_groups() }
     }
 }
 
@@ -78,31 +77,30 @@ struct InboundStream<'a> {
     peer: NodeId,
     upstream: UpstreamStores<'a>,
     restarts: mpsc::Receiver<RestartRequest>,
-    responses: Responder<ForwardReportsResponse>,
+    outbound: Outbound<ForwardReportsResponse>,
     routes: Routes,
 }
 
 impl InboundStream<'_> {
-    async fn run(mut self, mut requests: Receiver<ForwardReportsRequest>) -> Result<(), Status> {
-        let mut changes = self.server.router.routes();
-        let mut heartbeat = interval(HEARTBEAT_INTERVAL);
-        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut idle_deadline = Instant::now() + failure_timeout();
+    async fn run(
+        mut self,
+        mut inbound: Inbound<ForwardReportsRequest>,
+        mut route_changes: watch::Receiver<Routes>,
+    ) -> Result<(), PeerError> {
         let mut aliases = AliasDecoder::default();
         loop {
             let mut restarts = Vec::new();
             tokio::select! {
                 biased;
-                () = self.server.shutdown.stopped() => return Err(status::unavailable(reason::DRAINING, "the voter is shutting down")),
-                _ = changes.changed() => {
-                    restarts = self.routes_changed(&changes.borrow_and_update().clone());
+                () = self.server.shutdown.stopped() => return Err(PeerError::ShuttingDown),
+                _ = route_changes.changed() => {
+                    restarts = self.routes_changed(&route_changes.borrow_and_update().clone());
                 }
                 Some(restart) = self.restarts.recv() => restarts.push(encode_restart(restart)),
-                _ = heartbeat.tick() => {}
-                // This branch comes last, except for the timeout, because it may always be ready.
-                request = requests.next() => {
-                    let Some(request) = request? else { return Ok(()) };
-                    idle_deadline = Instant::now() + failure_timeout();
+                () = self.outbound.heartbeat_due() => {}
+                // This branch comes last, because it may always be ready.
+                request = inbound.next() => {
+                    let request = request?;
                     self.server.clocks.record(self.peer, request.clock_ms);
                     for mut frame in request.reports {
                         aliases.decode_frame(&mut frame)?;
@@ -110,15 +108,8 @@ impl InboundStream<'_> {
                     }
                     continue;
                 }
-                () = tokio::time::sleep_until(idle_deadline) => return Err(timed_out()),
             }
-            let response = ForwardReportsResponse {
-                hello: None,
-                restarts,
-                reachable_groups: self.server.router.reachable_groups(),
-            };
-            let sent = timeout_at(Instant::now() + failure_timeout(), self.responses.send(&response)).await;
-            sent.map_err(|_| timed_out())?.map_err(|_| timed_out())?;
+            self.outbound.send(&self.server.response(None, restarts)).await?;
         }
     }
 
@@ -140,10 +131,6 @@ impl InboundStream<'_> {
 
 fn encode_restart(RestartRequest { group, store }: RestartRequest) -> ForwardedRestart {
     ForwardedRestart { group: GroupId::ordering(group).to_u32(), store: store.0 }
-}
-
-fn timed_out() -> Status {
-    status::unavailable(reason::UNREACHABLE, "the report forwarding stream timed out")
 }
 
 /// The stores whose reports arrive over one stream. Dropping it notifies the leaders that these report

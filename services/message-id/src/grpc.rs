@@ -20,7 +20,7 @@ use trunkline_wire::internal::{
 };
 
 use crate::clocks::Clocks;
-use crate::error::MapError;
+use crate::error::{MapError, PeerError};
 use crate::forward::ForwardServer;
 use crate::map::{MapGroup, growth, lost, replacement};
 use crate::member::Members;
@@ -56,7 +56,7 @@ impl OrderService for Server {
         requests: Receiver<SessionRequests>,
         responses: Responder<SessionResponses>,
     ) -> Result<(), Status> {
-        self.sessions.serve(requests, responses).await
+        self.sessions.serve(requests, responses).await.or_else(PeerError::into_response)
     }
 
     async fn forward_reports(
@@ -65,7 +65,7 @@ impl OrderService for Server {
         requests: Receiver<ForwardReportsRequest>,
         responses: Responder<ForwardReportsResponse>,
     ) -> Result<(), Status> {
-        self.forwards.serve(requests, responses).await
+        self.forwards.serve(requests, responses).await.or_else(PeerError::into_response)
     }
 
     async fn create_topic(

@@ -3,16 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, TrafficClass};
-use trunkline_runtime::{Backoff, Shutdown};
-use trunkline_types::limits::{
-    HEARTBEAT_INTERVAL, RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, SESSION_BATCH_BYTES_MAX,
-};
+use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError};
+use trunkline_ports::{Backoff, NodeContext, Peer, TrafficClass};
+use trunkline_runtime::Shutdown;
+use trunkline_types::limits::{RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, SESSION_BATCH_BYTES_MAX};
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::Message as _;
 use trunkline_wire::alias::AliasEncoder;
@@ -24,9 +20,6 @@ use trunkline_wire::internal::{
 
 use crate::routing::{OutgoingReport, ReportRouter, RestartRequest, ReturnPath};
 use crate::topology::current_and_future_voters;
-
-/// A stream that has lasted this long resets the reconnection backoff.
-const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// Maintains a link to every voter that shares one of `groups` with this node, in the current cluster map or
 /// once the pending map change completes. Runs until shutdown.
@@ -43,7 +36,7 @@ pub(crate) async fn maintain_all(
         let peers = voters.filter(|node| *node != ctx.identity.node).collect();
         router.set_peers(&peers, |peer, queue| {
             let link = Link { ctx: ctx.clone(), router: router.clone(), peer };
-            ctx.process.spawn("relay", link.maintain(queue, shutdown.clone()));
+            ctx.process.spawn("link", link.maintain(queue, shutdown.clone()));
         });
         tokio::select! {
             biased;
@@ -63,43 +56,40 @@ struct Link {
 impl Link {
     /// Keeps the link connected until shutdown, or until the sender of `outgoing` is dropped.
     async fn maintain(self, mut outgoing: mpsc::Receiver<OutgoingReport>, shutdown: Shutdown) {
-        let mut backoff = Backoff::new(RECONNECT_BACKOFF_MIN, RECONNECT_BACKOFF_MAX);
+        let mut dialer = Dialer::new(&self.ctx, Backoff::new(RECONNECT_BACKOFF_MIN, RECONNECT_BACKOFF_MAX));
         while !outgoing.is_closed() {
-            let started_at = Instant::now();
             tokio::select! {
                 biased;
                 () = shutdown.stopped() => return,
-                () = self.run_connection(&mut outgoing) => {}
+                ended = self.run_connection(&mut dialer, &mut outgoing) => if let Err(error) = ended {
+                    tracing::debug!(peer = %self.peer, %error, "the link to a voter is down");
+                },
             }
             self.router.link_disconnected(self.peer, &mut outgoing);
-            if started_at.elapsed() > STABLE_AFTER {
-                backoff.reset();
-            }
             tokio::select! {
                 biased;
                 () = shutdown.stopped() => return,
-                () = backoff.wait(&self.ctx.process) => {}
+                () = dialer.back_off() => {}
             }
         }
         self.router.link_removed(self.peer);
     }
 
-    /// Connects to the peer and runs the stream until it fails.
-    async fn run_connection(&self, outgoing: &mut mpsc::Receiver<OutgoingReport>) {
-        let Some(address) = self.ctx.map().member(self.peer).map(|node| node.address.clone()) else { return };
-        let deadline = Instant::now() + failure_timeout();
-        let to = Peer::new(address, TrafficClass::Calls);
-        let opening = self.ctx.network.open(&to, FORWARD_REPORTS, CallOptions::default());
-        let Ok(Ok((sender, mut receiver))) = timeout_at(deadline, opening).await else { return };
-        let hello = self.request(Some(self.ctx.envelope()), Vec::new());
-        let welcomed = async {
-            sender.send(&hello).await.ok()?;
-            receiver.next().await.ok()?
+    /// Connects to the peer and runs the stream until it fails. Returns `Ok` if the peer has left the map.
+    async fn run_connection(
+        &self,
+        dialer: &mut Dialer,
+        outgoing: &mut mpsc::Receiver<OutgoingReport>,
+    ) -> Result<(), StreamError> {
+        let Some(address) = self.ctx.map().member(self.peer).map(|node| node.address.clone()) else {
+            return Ok(());
         };
-        let Ok(Some(welcome)) = timeout_at(deadline, welcomed).await else { return };
+        let (to, hello) =
+            (Peer::new(address, TrafficClass::Calls), self.request(Some(self.ctx.envelope()), Vec::new()));
+        let (outbound, inbound, welcome) = dialer.connect(&to, FORWARD_REPORTS, &hello).await?;
         self.router.link_connected(self.peer, welcome.reachable_groups.into_iter().collect());
         let (aliases, return_paths) = (AliasEncoder::default(), BTreeMap::new());
-        ForwardingStream { link: self, sender, aliases, return_paths }.run(receiver, outgoing).await;
+        ForwardingStream { link: self, outbound, aliases, return_paths }.run(inbound, outgoing).await
     }
 
     /// Builds a request. Every request carries this node's wall clock, and at least one is sent per heartbeat
@@ -112,7 +102,7 @@ impl Link {
 /// An established forwarding stream.
 struct ForwardingStream<'a> {
     link: &'a Link,
-    sender: Sender<ForwardReportsRequest>,
+    outbound: Outbound<ForwardReportsRequest>,
     aliases: AliasEncoder,
     /// The return path for restart requests, by (group, store).
     return_paths: BTreeMap<(u16, NodeId), ReturnPath>,
@@ -121,38 +111,27 @@ struct ForwardingStream<'a> {
 impl ForwardingStream<'_> {
     async fn run(
         mut self,
-        mut receiver: Receiver<ForwardReportsResponse>,
+        mut inbound: Inbound<ForwardReportsResponse>,
         outgoing: &mut mpsc::Receiver<OutgoingReport>,
-    ) {
-        let mut heartbeat = interval(HEARTBEAT_INTERVAL);
-        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut idle_deadline = Instant::now() + failure_timeout();
+    ) -> Result<(), StreamError> {
         loop {
             let mut frames = Vec::new();
             tokio::select! {
                 biased;
-                // The heartbeat comes first, because the other branches may always be ready and would starve
-                // it.
-                _ = heartbeat.tick() => {}
-                response = receiver.next() => {
-                    let Ok(Some(response)) = response else { return };
-                    idle_deadline = Instant::now() + failure_timeout();
-                    self.on_response(response);
+                // The heartbeat comes first, because a peer that always has a response ready would starve it.
+                () = self.outbound.heartbeat_due() => {}
+                response = inbound.next() => {
+                    self.on_response(response?);
                     continue;
                 }
                 first = outgoing.recv() => {
-                    let Some(first) = first else { return };
+                    let Some(first) = first else { return Ok(()) };
                     // Yield, so that other ready tasks can add their reports to this message.
                     tokio::task::yield_now().await;
                     self.fill_batch(first, outgoing, &mut frames);
                 }
-                () = tokio::time::sleep_until(idle_deadline) => return,
             }
-            let request = self.link.request(None, frames);
-            let sent = timeout_at(Instant::now() + failure_timeout(), self.sender.send(&request)).await;
-            if !matches!(sent, Ok(Ok(()))) {
-                return;
-            }
+            self.outbound.send(&self.link.request(None, frames)).await?;
         }
     }
 

@@ -10,23 +10,22 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
-use trunkline_ports::process::failure_timeout;
+use tokio::time::{MissedTickBehavior, interval};
+use trunkline_cluster::stream::{self, Inbound, StreamError};
 use trunkline_ports::{NodeContext, Receiver, Responder};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{GroupId, Incarnation, NodeId, Role};
-use trunkline_wire::Status;
 use trunkline_wire::alias::AliasDecoder;
+use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
     Digest, ForwardedReport, GroupCursor, Heartbeat, Report, RestartReports, SessionHello, SessionRequest,
     SessionRequests, SessionResponses, SessionWelcome, StoreProgress, forwarded_report, session_request,
     session_response,
 };
-use trunkline_wire::status::{self, reason};
 
-use self::responses::{ResponseBatcher, timed_out};
-use crate::error::{GroupError, InvalidField};
+use self::responses::ResponseBatcher;
+use crate::error::{GroupError, InvalidField, PeerError};
 use crate::member::{Member, Members, unpack};
 use crate::routing::{
     ReportRouter, RestartRequest, ReturnPath, Route, RoutedReport, Routes, session_ended_frame,
@@ -54,28 +53,26 @@ impl SessionServer {
     /// Serves one store's session, and returns the reason why it has ended. The store then opens a new one.
     pub(crate) async fn serve(
         &self,
-        mut requests: Receiver<SessionRequests>,
+        requests: Receiver<SessionRequests>,
         responses: Responder<SessionResponses>,
-    ) -> Result<(), Status> {
-        let first = timeout_at(Instant::now() + failure_timeout(), requests.next())
-            .await
-            .map_err(|_| timed_out())??;
-        let mut first = first.unwrap_or_default().requests.into_iter();
+    ) -> Result<(), PeerError> {
+        let (outbound, inbound, first) = stream::accept(requests, responses).await?;
+        let mut first = first.requests.into_iter();
         let Some(session_request::Kind::Hello(hello)) = first.next().and_then(|request| request.kind) else {
-            return Err(Status::invalid_argument("malformed message: the first message must be a hello"));
+            return Err(Malformed("the first message must be a hello").into());
         };
-        self.ctx.check_envelope(hello.envelope.as_ref())?;
+        self.ctx.check_envelope(hello.envelope.as_ref()).map_err(PeerError::Envelope)?;
         let map = self.ctx.map();
         if hello.envelope.as_ref().is_some_and(|envelope| envelope.map_version != map.version) {
             // This voter would filter events by an older map than the one that the store uses.
-            return Err(status::unavailable(reason::STALE, "the store knows a newer cluster map"));
+            return Err(PeerError::StoreHasNewerMap);
         }
         let envelope = hello.envelope.unwrap_or_default();
         let store = NodeId(envelope.node);
         check_role(&map, store, Role::MessageStore)?;
         let requested = requested_groups(&self.members, &hello)?;
         let welcome = SessionWelcome { envelope: Some(self.ctx.envelope()) };
-        let (sender, sending) = ResponseBatcher::new(responses);
+        let (sender, sending) = ResponseBatcher::new(outbound);
         sender.send(session_response::Kind::Welcome(welcome)).await?;
         let (path, restarts) = self.router.new_path();
         let groups =
@@ -96,12 +93,12 @@ impl SessionServer {
         let changed = map_changes.wait_for(|current| current.version != map.version);
         tokio::select! {
             biased;
-            () = self.shutdown.draining() => Err(status::unavailable(reason::DRAINING, "the voter is shutting down")),
-            Ok(_) = changed => Err(status::failed_precondition(reason::STALE, "the cluster map has changed")),
-            ended = reports.run(first, requests, restarts) => ended,
-            ended = first_stream_error(streams) => ended,
+            () = self.shutdown.draining() => Err(PeerError::ShuttingDown),
+            Ok(_) = changed => Err(PeerError::MapChanged),
+            ended = reports.run(first, inbound, restarts) => ended,
+            ended = first_stream_error(streams) => Ok(ended?),
             // Polled last, so that one batch includes all output of the other branches.
-            ended = sending => ended,
+            ended = sending => Ok(ended?),
         }
     }
 }
@@ -124,9 +121,9 @@ fn requested_groups(
 }
 
 /// Waits for the first event stream to fail. Never completes if there are none.
-async fn first_stream_error<F: Future<Output = Result<(), Status>>>(
+async fn first_stream_error<F: Future<Output = Result<(), StreamError>>>(
     mut streams: FuturesUnordered<F>,
-) -> Result<(), Status> {
+) -> Result<(), StreamError> {
     match streams.next().await {
         Some(ended) => ended,
         None => std::future::pending().await,
@@ -159,14 +156,14 @@ impl ReportReceiver<'_> {
     async fn run(
         mut self,
         first: impl Iterator<Item = SessionRequest>,
-        mut requests: Receiver<SessionRequests>,
+        mut inbound: Inbound<SessionRequests>,
         mut restarts: mpsc::Receiver<RestartRequest>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), PeerError> {
         let mut routes = self.server.router.routes();
         self.update_routes(&routes.borrow_and_update().clone());
+        // Heartbeats are sent even between other responses, because they report whether this voter is stalled.
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut idle_deadline = Instant::now() + failure_timeout();
         let mut was_stalled = false;
         let mut aliases = AliasDecoder::default();
         self.handle_requests(first, &mut aliases)?;
@@ -192,13 +189,8 @@ impl ReportReceiver<'_> {
                     };
                     self.sender.send(kind).await?;
                 }
-                // This branch comes last, except for the timeout, because it may always be ready.
-                request = requests.next() => {
-                    let Some(message) = request? else { return Ok(()) };
-                    idle_deadline = Instant::now() + failure_timeout();
-                    self.handle_requests(message.requests.into_iter(), &mut aliases)?;
-                }
-                () = tokio::time::sleep_until(idle_deadline) => return Err(timed_out()),
+                // This branch comes last, because it may always be ready.
+                message = inbound.next() => self.handle_requests(message?.requests.into_iter(), &mut aliases)?,
             }
         }
     }
@@ -217,7 +209,7 @@ impl ReportReceiver<'_> {
     }
 
     /// Asks the store to restart the reports of a group, unless it has not reported yet or was already asked.
-    async fn request_restart(&mut self, number: u16) -> Result<(), Status> {
+    async fn request_restart(&mut self, number: u16) -> Result<(), StreamError> {
         let Some(group) =
             self.groups.get_mut(&number).filter(|group| group.session > 0 && !group.restart_requested)
         else {
@@ -232,7 +224,7 @@ impl ReportReceiver<'_> {
         &mut self,
         requests: impl Iterator<Item = SessionRequest>,
         aliases: &mut AliasDecoder,
-    ) -> Result<(), Status> {
+    ) -> Result<(), PeerError> {
         for mut request in requests {
             aliases.decode(&mut request)?;
             self.handle_request(request)?;
@@ -240,19 +232,19 @@ impl ReportReceiver<'_> {
         Ok(())
     }
 
-    fn handle_request(&mut self, request: SessionRequest) -> Result<(), Status> {
+    fn handle_request(&mut self, request: SessionRequest) -> Result<(), PeerError> {
         match request.kind {
             Some(session_request::Kind::Report(report)) => self.report(report),
             Some(session_request::Kind::Progress(progress)) => self.progress(progress),
             Some(session_request::Kind::Digest(digest)) => self.digest(digest),
             Some(session_request::Kind::Heartbeat(Heartbeat {})) => Ok(()),
             Some(session_request::Kind::Hello(_)) | None => {
-                Err(Status::invalid_argument("malformed message: an empty request or a second hello"))
+                Err(Malformed("an empty request or a second hello").into())
             }
         }
     }
 
-    fn report(&mut self, report: Report) -> Result<(), Status> {
+    fn report(&mut self, report: Report) -> Result<(), PeerError> {
         let (group, packed) = (self.group(report.group)?, report.group);
         if report.first {
             group.restart_requested = false;
@@ -264,13 +256,13 @@ impl ReportReceiver<'_> {
         Ok(())
     }
 
-    fn progress(&mut self, progress: StoreProgress) -> Result<(), Status> {
+    fn progress(&mut self, progress: StoreProgress) -> Result<(), PeerError> {
         self.group(progress.group)?;
         self.forward(progress.group, forwarded_report::Kind::Progress(progress));
         Ok(())
     }
 
-    fn digest(&mut self, digest: Digest) -> Result<(), Status> {
+    fn digest(&mut self, digest: Digest) -> Result<(), PeerError> {
         let group = self.group(digest.group)?;
         if !group.restart_requested && group.session == digest.session {
             self.forward(digest.group, forwarded_report::Kind::Digest(digest));
@@ -278,10 +270,10 @@ impl ReportReceiver<'_> {
         Ok(())
     }
 
-    fn group(&mut self, packed: u32) -> Result<&mut GroupReporting, Status> {
+    fn group(&mut self, packed: u32) -> Result<&mut GroupReporting, InvalidField> {
         let number = GroupId::from_u32(packed).map_or(u16::MAX, |group| group.number);
         let group = self.groups.get_mut(&number).filter(|_| packed == GroupId::ordering(number).to_u32());
-        group.ok_or_else(|| status::invalid("group", "was not listed in the session's hello"))
+        group.ok_or_else(|| InvalidField::new("group", "was not listed in the session's hello"))
     }
 
     fn forward(&self, packed: u32, kind: forwarded_report::Kind) {

@@ -145,7 +145,7 @@ fn spawn_ordering_tasks(
     let queues: Vec<_> = members.iter().map(|member| router.add_group(member.number())).collect();
     let router = Arc::new(router);
     let groups = members.iter().map(|member| member.id()).collect();
-    ctx.process.spawn("relays", link::maintain_all(ctx.clone(), router.clone(), groups, shutdown.clone()));
+    ctx.process.spawn("links", link::maintain_all(ctx.clone(), router.clone(), groups, shutdown.clone()));
     let settings = LeaderSettings::new(options);
     for (member, reports) in members.iter().zip(queues) {
         let leadership = member.raft().leadership();

@@ -6,7 +6,8 @@ use trunkline_ordering::group::{GroupLayout, Replica, Replicas};
 use trunkline_placement::{voters, voters_by_distance};
 use trunkline_ports::NodeContext;
 use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId, Role};
-use trunkline_wire::Status;
+
+use crate::error::PeerError;
 
 /// Returns the layout of ordering group `group` according to `map`.
 pub(crate) fn layout(map: &ClusterMap, group: u16) -> GroupLayout {
@@ -51,9 +52,9 @@ pub(crate) fn other_voters(ctx: &NodeContext, group: GroupId) -> Vec<NodeId> {
 
 /// Checks that the cluster map lists `peer` with this role. A node that has just joined retries until this
 /// voter has the new map.
-pub(crate) fn check_role(map: &ClusterMap, peer: NodeId, role: Role) -> Result<(), Status> {
+pub(crate) fn check_role(map: &ClusterMap, peer: NodeId, role: Role) -> Result<(), PeerError> {
     if map.member(peer).is_some_and(|node| node.role == role) {
         return Ok(());
     }
-    Err(Status::permission_denied(format!("node {peer} is not a {role} node in cluster map {}", map.version)))
+    Err(PeerError::WrongRole { node: peer, role, map_version: map.version })
 }

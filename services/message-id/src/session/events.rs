@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_cluster::stream::StreamError;
 use trunkline_ordering::group::{GroupState, HistoryRead, OrderEvent};
 use trunkline_ports::process::failure_timeout;
 use trunkline_types::limits::{EVENTS_MESSAGE_RUNS_MAX, HEARTBEAT_INTERVAL};
 use trunkline_types::{Bucket, ClusterMap, NodeId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{
     self, AppliedHash, CheckpointCompared, EventsUnavailable, GroupCursor, OrderEvents,
     session_response::Kind,
@@ -25,7 +25,7 @@ pub(super) async fn stream(
     store: NodeId,
     cursor: GroupCursor,
     sender: ResponseBatcher,
-) -> Result<(), Status> {
+) -> Result<(), StreamError> {
     let layout = member.read(GroupState::layout);
     let buckets =
         layout.own_buckets().filter(|bucket| trunkline_placement::is_replica(&map, store, *bucket)).collect();
@@ -54,7 +54,7 @@ struct EventStream {
 }
 
 impl EventStream {
-    async fn run(mut self, store: NodeId, checkpoint: Option<AppliedHash>) -> Result<(), Status> {
+    async fn run(mut self, store: NodeId, checkpoint: Option<AppliedHash>) -> Result<(), StreamError> {
         if let Some(checkpoint) = checkpoint
             && let Some(matches) = self.compare(checkpoint).await
         {
@@ -119,7 +119,7 @@ impl EventStream {
     }
 
     /// Sends the mapping from log numbers to log IDs, which must precede the events that use those numbers.
-    async fn send_log_numbers(&mut self) -> Result<(), Status> {
+    async fn send_log_numbers(&mut self) -> Result<(), StreamError> {
         let numbers = self.member.read(|state| state.log_opened_events(self.next_index));
         let relevant: Vec<OrderEvent> = numbers
             .into_iter()
@@ -134,7 +134,7 @@ impl EventStream {
     }
 
     /// Sends `entries` with the applied index and its hash. Never completes if this voter has diverged.
-    async fn send(&mut self, entries: Vec<internal::EntryEvents>, applied: u64) -> Result<(), Status> {
+    async fn send(&mut self, entries: Vec<internal::EntryEvents>, applied: u64) -> Result<(), StreamError> {
         if self.member.raft().has_diverged() {
             return std::future::pending().await;
         }
@@ -145,7 +145,7 @@ impl EventStream {
 
     /// Notifies the store that the events it needs were dropped from the history, and never completes. The
     /// store must copy the index from another store and then open a new session.
-    async fn send_behind(&self, events_from: u64) -> Result<(), Status> {
+    async fn send_behind(&self, events_from: u64) -> Result<(), StreamError> {
         self.sender
             .send(Kind::EventsUnavailable(EventsUnavailable { group: self.group, events_from }))
             .await?;

@@ -7,13 +7,12 @@ use std::future::Future;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until, timeout_at};
-use trunkline_ports::Responder;
+use tokio::time::{Instant, sleep_until, timeout};
+use trunkline_cluster::stream::{Outbound, StreamError};
 use trunkline_ports::process::failure_timeout;
 use trunkline_types::limits::{SESSION_BATCH_BYTES_MAX, STREAM_QUEUE_MAX};
+use trunkline_wire::Message as _;
 use trunkline_wire::internal::{SessionResponse, SessionResponses, session_response::Kind};
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::{Message as _, Status};
 
 /// Minimum interval between two messages. The first response after an idle period is sent immediately.
 const LINGER: Duration = Duration::from_millis(16);
@@ -25,29 +24,24 @@ pub(super) struct ResponseBatcher(mpsc::Sender<SessionResponse>);
 impl ResponseBatcher {
     /// Returns the batcher, and the future that sends its batches. The future completes only with an error.
     pub(super) fn new(
-        responses: Responder<SessionResponses>,
-    ) -> (Self, impl Future<Output = Result<(), Status>>) {
+        outbound: Outbound<SessionResponses>,
+    ) -> (Self, impl Future<Output = Result<(), StreamError>>) {
         let (sender, queue) = mpsc::channel(STREAM_QUEUE_MAX);
-        (Self(sender), send_all(queue, responses))
+        (Self(sender), send_all(queue, outbound))
     }
 
     /// Queues a response. Fails if the queue stays full for a failure timeout, which means that the store has
     /// stopped reading.
-    pub(super) async fn send(&self, kind: Kind) -> Result<(), Status> {
-        let sent =
-            timeout_at(Instant::now() + failure_timeout(), self.0.send(SessionResponse { kind: Some(kind) }));
-        sent.await.map_err(|_| timed_out())?.map_err(|_| timed_out())
+    pub(super) async fn send(&self, kind: Kind) -> Result<(), StreamError> {
+        let queued = timeout(failure_timeout(), self.0.send(SessionResponse { kind: Some(kind) })).await;
+        queued.map_err(|_| StreamError::Unresponsive)?.map_err(|_| StreamError::Closed)
     }
-}
-
-pub(super) fn timed_out() -> Status {
-    status::unavailable(reason::UNREACHABLE, "the session timed out")
 }
 
 async fn send_all(
     mut queue: mpsc::Receiver<SessionResponse>,
-    responses: Responder<SessionResponses>,
-) -> Result<(), Status> {
+    mut outbound: Outbound<SessionResponses>,
+) -> Result<(), StreamError> {
     let mut next_at = Instant::now();
     while let Some(first) = queue.recv().await {
         if Instant::now() < next_at {
@@ -63,8 +57,7 @@ async fn send_all(
             message.responses.push(response);
             next = if bytes < SESSION_BATCH_BYTES_MAX { queue.try_recv().ok() } else { None };
         }
-        let sent = timeout_at(Instant::now() + failure_timeout(), responses.send(&message)).await;
-        sent.map_err(|_| timed_out())?.map_err(|_| timed_out())?;
+        outbound.send(&message).await?;
     }
-    Err(timed_out())
+    Err(StreamError::Closed)
 }

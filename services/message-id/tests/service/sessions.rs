@@ -4,6 +4,7 @@ use tokio::time::{Instant, timeout};
 use trunkline_message_id::Options;
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_types::Role;
+use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_wire::Code;
 use trunkline_wire::internal::session_response::Kind;
 use trunkline_wire::internal::{self, EventsUnavailable, LogReport, RestartReports, order_event};
@@ -302,4 +303,35 @@ async fn streams_reject_unknown_nodes() {
         sender.send(&internal::ForwardReportsRequest { hello, ..Default::default() }).await.unwrap();
         assert_eq!(receiver.next().await.unwrap_err().code(), Code::PermissionDenied);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn forwarding_stream_sends_heartbeats_until_it_times_out() {
+    let (cluster, ..) = with_stores().await;
+    tokio::time::sleep(DEFAULT_FAILURE_TIMEOUT).await; // Let the routes settle.
+    let client = node(Role::MessageId, &"mci".into(), 9);
+    let ctx = SimulatedNode::start(&cluster.network, &cluster.map, &client, 1).ctx;
+    let peer = trunkline_ports::Peer::new(cluster.address("nyc"), trunkline_ports::TrafficClass::Calls);
+    let opening = ctx.network.open(&peer, internal::order_service::FORWARD_REPORTS, Default::default());
+    let (sender, mut receiver) = opening.await.unwrap();
+    let voter = node(Role::MessageId, &"mci".into(), 1);
+    let hello = Some(internal::Envelope { node: voter.id.0, ..ctx.envelope() });
+    sender.send(&internal::ForwardReportsRequest { hello, ..Default::default() }).await.unwrap();
+    assert!(receiver.next().await.unwrap().unwrap().hello.is_some());
+
+    let (connected_at, mut heartbeats) = (Instant::now(), 0);
+    let ended = loop {
+        match receiver.next().await {
+            Ok(response) => assert!(response.is_some(), "a silent client must get an error"),
+            Err(status) => break status,
+        }
+        heartbeats += 1;
+        assert_eq!(
+            connected_at.elapsed().div_duration_f64(HEARTBEAT_INTERVAL).round(),
+            f64::from(heartbeats)
+        );
+    };
+    assert!(heartbeats > 0);
+    assert_eq!(reason_of(&ended).as_deref(), Some(reason::UNREACHABLE));
+    assert!(connected_at.elapsed().abs_diff(DEFAULT_FAILURE_TIMEOUT) < HEARTBEAT_INTERVAL);
 }
