@@ -30,7 +30,7 @@ pub struct Assignment {
     /// The group's new time, or `None` to keep the time of the previous entry.
     pub time: Option<EntryTime>,
     /// Events up to and including this Raft index are durable in two datacenters and are dropped from the
-    /// history. 0 drops nothing.
+    /// group's event history. 0 drops nothing.
     pub events_trim: u64,
     /// The records to order, grouped by origin log.
     pub logs: Vec<LogPart>,

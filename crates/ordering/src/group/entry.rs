@@ -70,8 +70,8 @@ pub enum Entry {
     },
     /// Removes expired messages and advances the group's time.
     Trim(Trim),
-    /// Fences a replaced store. Assignments proposed under an older map are rejected from now on, because
-    /// they may rely on that store's reports.
+    /// Fences a store that an operator has replaced. Assignments proposed under an older version of the cluster
+    /// map are rejected from now on, because they may count copies on that store's lost disk.
     Fence {
         /// The replaced store, or `EXPANSION_FENCE` if datacenters were added.
         #[serde(with = "node_id")]

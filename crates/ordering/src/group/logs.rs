@@ -31,8 +31,8 @@ pub struct OpenLog {
     pub ordered: Sequence,
     /// The predecessor that must be ordered first.
     pub dependency: LogDependency,
-    /// Once a successor has been opened: the exclusive end that it declared for this log, and the Raft index
-    /// at which that was recorded.
+    /// The exclusive end that the writer's next log names in its [`Predecessor`], and the Raft index at which
+    /// that was recorded. `None` until that next log has been opened.
     pub declared_end: Option<(Sequence, u64)>,
     /// The last ordered record, as a run of length 1. A later `Continuation` run refers to it.
     pub last: Option<Run>,

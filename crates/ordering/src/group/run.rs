@@ -34,10 +34,10 @@ impl Run {
         self.topic == other.topic && self.next_producer_seq() == other.producer_seq
     }
 
-    /// Returns the run without its `first` leading records. `first` must be less than the run's count.
+    /// Returns the run without its first `count` records. `count` must be less than the run's count.
     #[must_use]
-    pub fn skip(self, first: u64) -> Self {
-        let producer_seq = self.producer_seq.map(|producer_seq| producer_seq.plus(first));
-        Self { count: self.count - first, producer_seq, ..self }
+    pub fn skip(self, count: u64) -> Self {
+        let producer_seq = self.producer_seq.map(|producer_seq| producer_seq.plus(count));
+        Self { count: self.count - count, producer_seq, ..self }
     }
 }

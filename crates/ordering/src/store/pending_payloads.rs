@@ -33,7 +33,8 @@ struct PendingRecord<T> {
     complete: bool,
 }
 
-/// The records in one store that are waiting for their large payloads. `T` is the record type.
+/// The replicated records in one store that are waiting for their large payloads, which travel separately.
+/// Decides which payload to fetch next, and which records may then be written. `T` is the record type.
 #[derive(Clone, Debug)]
 pub struct PendingPayloads<T> {
     /// The waiting records of each log, in sequence order. No queue is empty.

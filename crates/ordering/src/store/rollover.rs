@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use trunkline_types::limits::{OVERTAKE_AFTER, OVERTAKE_INTERVAL};
 
-/// Detects the end of an outage for the log that this store currently writes for one bucket.
+/// Decides when this store starts a new origin log for one bucket. It does so after an outage of the other
+/// datacenters, and the new log *overtakes* the old one: its records are ordered without waiting for the backlog.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogRollover {
     /// The time since which unreplicated records have made no progress toward another datacenter.

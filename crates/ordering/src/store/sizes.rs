@@ -11,7 +11,7 @@ const CHUNKS_PER_LIMIT: u64 = 64;
 const CHUNK_BYTES_MIN: u64 = 16 << 10;
 const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
-/// The total size of a range of consecutive messages.
+/// The total size of a range of consecutive messages. A [`SizeTracker`] keeps these instead of each size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SizeChunk {
     /// The first message ID.

@@ -125,8 +125,8 @@ impl LogCatalog {
             .unwrap_or(0)
     }
 
-    /// Returns the map version of the group's latest expansion fence, since which the newest datacenters
-    /// count toward durability. Returns 0 if the store has seen no such fence.
+    /// Returns the cluster map version from which the group counts the most recently added datacenters toward
+    /// durability. Returns 0 if this store has seen no event that adds datacenters.
     pub fn expansion_version(&self, group: u16) -> u32 {
         let fence = self.groups.get(&group).and_then(|group| group.incarnations_ended.get(&EXPANSION_FENCE));
         fence.copied().unwrap_or(0)
