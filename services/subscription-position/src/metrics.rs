@@ -24,7 +24,7 @@ impl Metrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         // Create the series, so that Prometheus can detect their first event.
-        for call in ["create", "acquire", "commit", "seek", "update", "delete", "end"] {
+        for call in ["create", "acquire", "commit", "seek", "update", "delete", "topic_deleted"] {
             for outcome in ["applied", "existing", "conflict", "rejected", "failed"] {
                 metrics.proposals.get_or_create(&ProposalLabels { call, outcome }).inc_by(0);
             }
