@@ -53,7 +53,7 @@ impl EventHistory {
     }
 
     /// Returns the lowest index from which the history is complete.
-    pub(super) fn first_index(&self) -> u64 {
+    pub fn first_index(&self) -> u64 {
         self.first_index
     }
 
