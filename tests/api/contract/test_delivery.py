@@ -7,7 +7,7 @@ from trunkline.v1.pop_pb2 import ACK_MODE_IMMEDIATE, ACK_MODE_ON_NEXT_POP
 from xxhash import xxh3_64_intdigest
 
 
-def test_bare_pop_acks_the_previous_response(client):
+def test_anonymous_pop_acks_the_previous_response(client):
     client.Subscribe()
     client.push(b"a", b"b")
     client.read(2)

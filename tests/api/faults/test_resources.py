@@ -18,7 +18,7 @@ HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0
 
 
 def test_unread_streams_hold_bounded_memory(processes):
-    client = processes.launch(["nyc"], '[pop]\nheld-bytes-max = "64MiB"\n').client()
+    client = processes.launch(["nyc"], '[pop]\nbuffer-bytes-max = "64MiB"\n').client()
     client.push(*[b"x" * 100_000] * 600, batch=30)
     processes.restart("nyc-front")
     before = processes.peak_memory("nyc-front")
@@ -78,7 +78,7 @@ def test_fan_out_does_not_close_a_reading_connection(processes, method):
 
 
 def test_attributes_count_against_held_bytes(processes):
-    client = processes.launch(["nyc"], '[pop]\nheld-bytes-max = "16MiB"\n').client()
+    client = processes.launch(["nyc"], '[pop]\nbuffer-bytes-max = "16MiB"\n').client()
     readers = [client.using(consumer=f"c{n}") for n in range(40)]
     for reader in readers:
         reader.subscribe()
