@@ -14,17 +14,10 @@
 //! Leases use the monotonic clock and affect only freshness. No invariant depends on them.
 
 mod feed;
+mod lease;
 mod log;
 mod watcher;
-
-use std::time::Duration;
 
 pub use feed::Feed;
 pub use log::ChangeLog;
 pub use watcher::{Invalidated, Watcher};
-
-/// Duration of a lease. The server counts from sending its poll and the voter from receiving it, so the server's lease
-/// ends first.
-const LEASE: Duration = Duration::from_secs(1);
-/// Maximum wait of a long poll. Two consecutive polls must fit into one lease.
-const POLL_WAIT: Duration = Duration::from_millis(400);

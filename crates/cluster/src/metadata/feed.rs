@@ -15,7 +15,8 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::status::{self, reason};
 
-use super::{ChangeLog, LEASE, POLL_WAIT};
+use super::lease::{LEASE, POLL_WAIT};
+use super::log::ChangeLog;
 
 /// The recent metadata changes of a node's groups, and the servers that hold leases on them. Cheap to clone.
 #[derive(Clone, Debug)]

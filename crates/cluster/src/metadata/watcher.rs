@@ -17,7 +17,8 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::status::{self, reason};
 
-use super::{ChangeLog, LEASE, POLL_WAIT};
+use super::lease::{LEASE, POLL_WAIT};
+use super::log::ChangeLog;
 
 /// After a lease expires, calls wait this long for a new one. Then they use the last known metadata without waiting.
 const RENEWAL_WAIT: Duration = Duration::from_millis(200);

@@ -217,6 +217,35 @@ async fn lookup_falls_back_to_replicas() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unresponsive_replica_does_not_delay_lookup() {
+    let cluster = Cluster::start().await;
+    let [first, second] = cluster.ranked("orders");
+    second.add_topic("orders", cluster.topics.create("orders"));
+    first.node.process.pause();
+    cluster.voters.iter().for_each(|voter| voter.process.pause());
+    tokio::time::sleep(3 * SECOND).await;
+    let started = Instant::now();
+    let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("stored");
+    assert_eq!(code(&response), None);
+    assert!(started.elapsed() < Duration::from_millis(60), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_topic_is_used_if_it_cannot_be_refreshed() {
+    let cluster = Cluster::start().await;
+    cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("stored");
+    cluster.topics.install_snapshot(200);
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    cluster.voters.iter().for_each(|voter| voter.process.pause());
+    cluster.stores.iter().for_each(|store| store.forget_topics());
+    let started = Instant::now();
+    let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("stored");
+    assert_eq!(code(&response), None);
+    let waited = started.elapsed();
+    assert!((Duration::from_millis(300)..Duration::from_millis(350)).contains(&waited), "{waited:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn stalled_creations_do_not_block_lookups() {
     let cluster = Cluster::start().await;
     let id = cluster.topics.create("orders");
