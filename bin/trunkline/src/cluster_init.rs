@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep_until};
-use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
-use trunkline_runtime::Backoff;
+use trunkline_ports::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_runtime::map_sync::{decode, encode};
 use trunkline_types::{ClusterId, ClusterMap, Node, NodeId, Role};
 use trunkline_wire::internal::map_service::ADD_DATACENTERS;

@@ -2,7 +2,6 @@
 //!
 //! - [`service`]: the handle that a started service returns to its node.
 //! - [`shutdown`]: graceful shutdown in two phases, drain and stop.
-//! - [`Backoff`]: delays between retries, re-exported from `trunkline_rpc`.
 //! - [`deadline`]: the time by which a server must respond.
 //! - [`replaced`]: stops a node that has been replaced.
 //! - [`ticks`]: shared timer ticks, which let several senders batch their messages.
@@ -23,4 +22,3 @@ pub use os_process::{KillOnDrop, OsProcess};
 pub use service::Service;
 pub use shutdown::Shutdown;
 pub use ticks::Ticks;
-pub use trunkline_rpc::Backoff;

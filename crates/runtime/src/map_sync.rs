@@ -10,13 +10,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use trunkline_placement::voters_by_distance;
-use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
+use trunkline_ports::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, DatacenterName, GroupId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{GetMapRequest, GetMapResponse, node_service};
-
-use crate::Backoff;
 
 /// How long a poll waits for a newer map. A node without a map uses a shorter wait, so that it soon tries
 /// another source.

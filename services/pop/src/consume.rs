@@ -19,8 +19,8 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
-use trunkline_ports::{Process, Receiver, Responder, ResponseMeter};
-use trunkline_runtime::{Backoff, Shutdown};
+use trunkline_ports::{Backoff, Process, Receiver, Responder, ResponseMeter};
+use trunkline_runtime::Shutdown;
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_wire::{Code, v1};
 

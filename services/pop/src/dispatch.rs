@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
+use trunkline_ports::Backoff;
 use trunkline_ports::trace;
-use trunkline_runtime::Backoff;
 use trunkline_types::TopicName;
 use trunkline_wire::Code;
 use trunkline_wire::internal::pop_peer_service::SUBSCRIPTION_CHANGED;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use thiserror::Error;
 use tokio::sync::watch;
-use trunkline_ports::{NodeContext, Router};
-use trunkline_runtime::{Backoff, Service, Shutdown};
+use trunkline_ports::{Backoff, NodeContext, Router};
+use trunkline_runtime::{Service, Shutdown};
 use trunkline_types::ClusterMap;
 use trunkline_wire::internal::GetStatusResponse;
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::consensus::EntryValidator;
-use trunkline_ports::{Group, NodeContext, Process, StateMachine};
-use trunkline_runtime::{Backoff, Shutdown};
+use trunkline_ports::{Backoff, Group, NodeContext, Process, StateMachine};
+use trunkline_runtime::Shutdown;
 use trunkline_types::ClusterMap;
 
 use crate::error::MapError;
