@@ -43,7 +43,7 @@ impl Outcome {
     }
 
     pub(crate) fn record_report(&mut self, report: &Report, sizes: PayloadSizes) {
-        self.values.extend(values(report, sizes.mean()));
+        self.values.extend(values(report, sizes.mean()).map(|(name, value)| (name, round(value))));
         let mut problems = report.problems();
         if report.replicated_rate.is_none() {
             problems.push("not every store reported that it has all messages on disk".to_owned());
@@ -61,8 +61,13 @@ impl Outcome {
     }
 
     pub(crate) fn put(&mut self, name: &str, value: f64) {
-        self.values.insert(name.to_owned(), value);
+        self.values.insert(name.to_owned(), round(value));
     }
+}
+
+/// Rounds to three decimal places, so that a value is unchanged after it is saved and read again.
+pub(crate) fn round(value: f64) -> f64 {
+    (value * 1_000.0).round() / 1_000.0
 }
 
 /// Derives the named values from a report, omitting those that are not finite.

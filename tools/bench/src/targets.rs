@@ -1,7 +1,7 @@
 //! The metrics that the suite reports, and the target of each.
 
 use self::Target::{AtLeast, AtMost, Within};
-use crate::outcome::Outcomes;
+use crate::outcome::{Outcomes, round};
 
 /// Inclusive bounds that a metric must meet.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -51,11 +51,6 @@ pub(crate) struct Row {
     /// The formatted target. Empty if there is none.
     pub(crate) target: String,
     pub(crate) missed_by: Option<f64>,
-}
-
-/// Rounds to three decimal places.
-fn round(value: f64) -> f64 {
-    (value * 1_000.0).round() / 1_000.0
 }
 
 /// How a metric is computed from the outcomes.
