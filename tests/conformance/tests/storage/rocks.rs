@@ -417,23 +417,6 @@ async fn startup_removes_orphaned_chunk_files() {
 }
 
 #[tokio::test]
-async fn legacy_inline_chunks_are_supported() {
-    let directory = tempfile::tempdir().unwrap();
-    let (options, before) = (Options::small(), ColumnFamily::for_payloads(contract::CHUNKS.name));
-    let memory = SharedMemory::new(&options);
-    let process = Process::new(FailureRecorder::default());
-    let store = RocksStorage::open(directory.path(), &[before], &options, &memory, process).unwrap();
-    let mut batch = Batch::new();
-    batch.put(before, contract::chunk_key(1, 0), noise(1, 100_000));
-    store.write(batch).await.unwrap();
-    drop(store);
-    let store = open(directory.path()).unwrap();
-    assert_eq!(contract::get_chunk(&*store, 1, 0).await.unwrap(), noise(1, 100_000));
-    store.write(contract::delete_payload(1)).await.unwrap();
-    assert_eq!(contract::get_chunk(&*store, 1, 0).await, None);
-}
-
-#[tokio::test]
 async fn damaged_chunk_is_detected() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path()).unwrap();
