@@ -349,7 +349,7 @@ mod tests {
             (|pop| pop.client_id = "x".repeat(256), "client_id is 256, at most 255 bytes are allowed"),
             (
                 |pop| pop.ack_tokens = vec![Default::default(); 2_001],
-                "previous is 2001, at most 2000 tokens are allowed",
+                "ack_tokens is 2001, at most 2000 tokens are allowed",
             ),
             (|pop| pop.max_messages = 1_001, "max_messages is 1001, at most 1000 messages are allowed"),
             (|pop| pop.max_bytes = 1 << 23, "max_bytes is 8388608, at most 4194304 bytes are allowed"),
