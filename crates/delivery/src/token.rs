@@ -35,8 +35,8 @@ pub struct DeliveryToken {
     pub signature: u64,
 }
 
-/// Identifies a range of IDs that will never be delivered. The range is reported until a client acknowledges
-/// this token. Any dispatcher of the same generation accepts it.
+/// Identifies a range of IDs that will never be delivered. The range is reported until a client acknowledges this
+/// token. The token stays valid when another pop server becomes the dispatcher, but a seek invalidates it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpiredRangeToken {
     /// The [`subscription_check`] of the subscription.

@@ -135,7 +135,8 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Adds a source, replacing its earlier stream, and queues the cursors of the logs that it shares.
+    /// Adds `peer` as a source, and drops the state of its earlier stream, if any. Queues a cursor (this store's
+    /// position) for each open log that both stores replicate.
     pub fn connect(&mut self, store: &impl StoreView<L>, peer: &PeerStore) {
         if !peer.is_local {
             self.down.remove(&peer.node);

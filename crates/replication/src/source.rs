@@ -64,13 +64,17 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Adds a follower, replacing its earlier stream. It gets no records until [`Self::on_cursors_done`].
+    /// Adds `peer` as a follower, and drops the state of its earlier stream, if any. `incarnation` identifies the
+    /// peer's current start.
+    ///
+    /// The follower is sent no records until it has reported its position in each log, which the driver signals with
+    /// [`Self::on_cursors_done`].
     pub fn connect(&mut self, peer: &PeerStore, incarnation: Incarnation) {
         self.followers.insert(peer.node, FollowerLink::new(peer.clone(), incarnation));
     }
 
-    /// Removes a follower and returns it. If it is in another datacenter, announces this store's own logs to
-    /// its siblings so that they can request them.
+    /// Removes a follower and returns it. If the follower is in another datacenter, announces this store's own logs
+    /// to the other followers in that datacenter, so that they can request the records directly.
     pub fn disconnect(&mut self, store: &impl StoreView<L>, node: NodeId) -> Option<PeerStore> {
         let peer = self.followers.remove(&node)?.peer;
         if !peer.is_local {
@@ -133,7 +137,8 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Releases the window of the records below `end`, which the follower has acknowledged.
+    /// Handles a follower's acknowledgement of the records below `end`. They no longer count against the limit on
+    /// unacknowledged bytes.
     pub fn on_ack(&mut self, node: NodeId, log: L, end: Sequence, now: Duration) {
         if let Some(follower) = self.followers.get_mut(&node) {
             follower.window.release(log, end, now);
@@ -171,8 +176,11 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Handles a follower's status, which may make it a relay. Announces the logs of the origins that it can
-    /// no longer reach.
+    /// Records a follower's new status. The status can make the follower a relay, the replica that receives a
+    /// bucket's records on behalf of its datacenter.
+    ///
+    /// If the follower can no longer reach the store that writes a log, this source announces how much of that log it
+    /// has, so that the follower can request the records here instead.
     pub fn on_status(&mut self, store: &impl StoreView<L>, node: NodeId, status: FollowerStatus) {
         let Some(follower) = self.followers.get_mut(&node) else { return };
         let before = std::mem::replace(&mut follower.status, status);
@@ -258,8 +266,8 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         })
     }
 
-    /// Schedules the pending announcements. If a remote follower has stalled, announces its unacknowledged
-    /// logs to its siblings.
+    /// Schedules the pending announcements. If a follower in another datacenter has stalled, announces the logs that
+    /// it has not acknowledged to the other followers in that datacenter, so that they can request them.
     pub fn check_progress(&mut self, store: &impl StoreView<L>, now: Duration) {
         let stalled = self.followers.values().filter(|follower| follower.is_stalled(now));
         let stalled: Vec<(NodeId, u16, Vec<L>)> = stalled

@@ -106,9 +106,11 @@ impl Watcher {
         watcher
     }
 
-    /// Returns when cached metadata of `group` may be checked against [`Watcher::read`] and used.
+    /// Waits until this server's view of the metadata changes of `group` is current. Call it before validating a
+    /// cache entry with [`Watcher::read`].
     ///
-    /// Returns at once while the lease is valid, and within 200 ms otherwise.
+    /// Returns at once while this server holds a lease from a voter of the group. Otherwise it waits at most 200 ms
+    /// for a new lease, and the caller then continues with the last known metadata.
     pub async fn fresh(&self, group: GroupId) {
         if self.view(group, GroupView::has_lease) {
             return;
@@ -128,7 +130,8 @@ impl Watcher {
         }
     }
 
-    /// Reads the known changes of `group`.
+    /// Calls `read` with the recent topic or subscription changes that this server has received from the Raft group
+    /// `group`, and returns its result.
     pub fn read<R>(&self, group: GroupId, read: impl FnOnce(&ChangeLog) -> R) -> R {
         self.view(group, |view| read(&view.log))
     }

@@ -96,7 +96,9 @@ impl TopicClient {
             || self.find_by_id(topic, reach, deadline).await.is_ok_and(|found| found.deleted)
     }
 
-    /// Returns the current commit time of the topic's group in Unix milliseconds, or `None` if no voter has one.
+    /// Asks a voter of the topic's ordering group for the current *commit time*, the clock that timestamps messages
+    /// when they get their IDs. Returns Unix milliseconds, or `None` if the request fails or the voter has no time
+    /// yet.
     pub async fn commit_time(&self, topic: TopicId, deadline: Instant) -> Option<u64> {
         let response = self.find_by_id(topic, Reach::Cluster, deadline).await.ok()?;
         (response.commit_time_ms > 0).then_some(response.commit_time_ms)

@@ -108,8 +108,9 @@ pub struct Commit {
     pub dead_letter_keys: DeadLetterDedupKeys,
 }
 
-/// Starts a new generation at `start_id`, if the generation has not changed since the proposer read it.
-/// Idempotent through `seek_id`.
+/// Moves a subscription to `start_id` and starts a new *generation*, in which earlier acknowledgements and tokens do
+/// not count. Applies only if no other seek has happened since the proposer read the subscription. Idempotent through
+/// `seek_id`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seek {
     /// The subscription's topic.

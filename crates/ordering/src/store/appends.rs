@@ -1,4 +1,5 @@
-//! Tracks the pushes to one origin log that are still waiting for a response.
+//! Tracks the pushes to one origin log that are still waiting for a response, and decides when to
+//! acknowledge each. `LogState::stored_end` computes how much of the log is durable on two stores.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,11 +11,11 @@ use crate::group::OrderedRun;
 /// The acknowledgement level of a push: the last stage for which it wants a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AppendStage {
-    /// The record is durable on two stores.
+    /// Ack level `LOCAL`: the record is durable on two stores.
     Stored,
-    /// The record has been sequenced.
+    /// Ack level `ORDERED`: the ordering group has *sequenced* the record, that is, given it an ID or discarded it.
     Ordered,
-    /// The record has been sequenced and is durable in every datacenter.
+    /// Ack level `EVERYWHERE`: the record has been sequenced and is durable in every datacenter.
     Everywhere,
 }
 

@@ -16,7 +16,8 @@ pub struct PushCounts {
     pub unknown: u64,
 }
 
-/// The number of transfers of [`crate::schedule::LARGEST`] bytes by result.
+/// Counts the probe's successful and failed large transfers. Each sends one message of the largest allowed size
+/// ([`crate::schedule::LARGEST`]) from one datacenter to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LargeTransferCounts {
     /// Transfers that arrived intact in the other datacenter.

@@ -95,18 +95,19 @@ impl LogCatalog {
         self.next_log
     }
 
-    /// Returns the group's logs that are open, or closed but incomplete in this store.
+    /// Returns the origin logs of the ordering group `group` that this store still tracks: those that the group has
+    /// not closed, and closed ones whose records are not all durable in this store yet.
     pub fn open_in(&self, group: u16) -> impl Iterator<Item = LogNo> + '_ {
         self.groups.get(&group).into_iter().flat_map(|group| group.open.iter().copied())
     }
 
-    /// Returns the logs of all groups that are open, or closed but incomplete in this store.
+    /// Like [`Self::open_in`], but returns the origin logs of all ordering groups.
     pub fn all_open(&self) -> impl Iterator<Item = LogNo> + '_ {
         self.groups.values().flat_map(|group| group.open.iter().copied())
     }
 
-    /// Returns (node, counter) pairs from the group's events. A node's incarnations below its counter have
-    /// ended.
+    /// Returns (node, counter) pairs from the ordering group's events. Each pair means that the node's incarnations
+    /// (starts) with a lower counter have ended, so their logs can be closed.
     pub fn incarnations_ended(&self, group: u16) -> impl Iterator<Item = (NodeId, u32)> + '_ {
         self.groups
             .get(&group)
