@@ -34,7 +34,7 @@ pub(super) async fn replace(
     if old == NodeId(new.node) {
         if !map.replaced.iter().any(|replaced| replaced.by == old) {
             let remedy = "start the new node with an empty data directory";
-            return Err(rejected(format!("node {old} is already in the cluster map: {remedy}")));
+            return Err(rejected(format!("node {old} is in the map already: {remedy}")));
         }
         // The command was repeated, and the name already refers to the new node.
         return Ok(ReplaceResponse { old: 0, new: new.node, map_version: map.version, done: true });

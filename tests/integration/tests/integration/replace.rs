@@ -167,8 +167,8 @@ async fn replaced_node_cannot_rejoin() {
     for (name, old, new, expected) in [
         ("no such node", "sea-store-9", "sea-store-1", "is not in the cluster map"),
         ("no such address", "sea-store-1", "elsewhere", "is neither HOST:PORT"),
-        ("a node of the map", "sea-store-1", "nyc-store-1", "is already in the cluster map"),
-        ("a node that was not emptied", "sea-store-1", "sea-store-1", "is already in the cluster map"),
+        ("a node of the map", "sea-store-1", "nyc-store-1", "is in the map already"),
+        ("a node that was not emptied", "sea-store-1", "sea-store-1", "is in the map already"),
     ] {
         let result = dev.run(&["nodes", "replace", old, new]);
         let output = String::from_utf8_lossy(&result.stderr).into_owned();
