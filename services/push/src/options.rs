@@ -62,10 +62,7 @@ impl Options {
     pub fn validate(&self) -> Result<(), String> {
         let bytes = self.inflight_bytes_max.as_usize();
         if bytes < BATCH_BYTES_MAX || u32::try_from(bytes).is_err() {
-            return Err(format!(
-                "inflight-bytes-max: {} is not between 4MiB and 4GiB",
-                self.inflight_bytes_max
-            ));
+            return Err(format!("inflight-bytes-max: {bytes} is not between 4MiB and 4GiB"));
         }
         for (field, value) in [
             ("inflight-messages-max", self.inflight_messages_max),
@@ -80,7 +77,8 @@ impl Options {
             ("inline-bytes-max", self.inline_bytes_max, PAYLOAD_INLINE_BYTES_MAX as u64),
             ("chunk-bytes", self.chunk_bytes, PAYLOAD_CHUNK_BYTES.into()),
         ] {
-            if !(1..=max).contains(&value.as_u64()) {
+            let value = value.as_u64();
+            if !(1..=max).contains(&value) {
                 return Err(format!("{field}: {value} is not between 1 and {max} bytes"));
             }
         }
