@@ -88,6 +88,10 @@ impl ReadSession {
             tokio::select! {
                 biased;
                 ready = outbound.ready(), if must_send => {
+                    // The transport's keepalive may have closed the stream. Reconnecting would cost a second timeout.
+                    if ready.is_err() && !inbound.is_responsive() {
+                        return Err(StreamError::Unresponsive);
+                    }
                     ready?;
                     outbound.send(&self.pending.next_message()).await?;
                     (must_send, tick_at) = (false, None);
