@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::future::select;
+use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use lru::LruCache;
 use thiserror::Error;
@@ -29,6 +29,8 @@ use crate::peers::local;
 const LOCAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for a local voter before the local replicas are queried in parallel.
 const VOTER_HEDGE_DELAY: Duration = Duration::from_millis(50);
+/// How long a slow voter gets to check a replica's response. After that the response is used unchecked (I7).
+const SLOW_VOTER_CHECK_WAIT: Duration = Duration::from_millis(150);
 /// How long a push waits for the refresh of a cache entry that may be stale.
 const REFRESH_WAIT: Duration = Duration::from_millis(300);
 /// Maximum number of deleted topic IDs that are remembered while the deletion propagates.
@@ -377,17 +379,24 @@ impl TopicResolver {
         let mut at_voter = pin!(self.find_at_voter(name, until));
         match timeout(VOTER_HEDGE_DELAY, &mut at_voter).await {
             Ok(Some(entry)) => Some(entry),
-            // Either the voter is behind, or the replica has missed a deletion that is too old for the change log.
-            Ok(None) => {
-                let entry = self.find_at_replicas(name, until).await?;
-                (entry.index == 0 || !self.client.is_deleted(entry.topic.id, reach, until).await)
-                    .then_some(entry)
-            }
-            Err(_) => match select(at_voter, pin!(self.find_at_replicas(name, until))).await.factor_first() {
-                (Some(entry), _) => Some(entry),
-                (None, other) => other.await,
+            Ok(None) => self.unless_deleted(self.find_at_replicas(name, until).await?, reach, until).await,
+            Err(_) => match select(at_voter, pin!(self.find_at_replicas(name, until))).await {
+                Either::Left((Some(entry), _)) => Some(entry),
+                Either::Left((None, at_replicas)) => {
+                    self.unless_deleted(at_replicas.await?, reach, until).await
+                }
+                Either::Right((Some(entry), _)) => {
+                    self.unless_deleted(entry, reach, until.min(Instant::now() + SLOW_VOTER_CHECK_WAIT)).await
+                }
+                Either::Right((None, at_voter)) => at_voter.await,
             },
         }
+    }
+
+    /// Returns a replica's `entry`, unless a voter reports by `until` that its topic is deleted. The replica may have
+    /// missed a deletion that is too old for the change log. Index 0 means that the change log is complete.
+    async fn unless_deleted(&self, entry: CachedTopic, reach: Reach, until: Instant) -> Option<CachedTopic> {
+        (entry.index == 0 || !self.client.is_deleted(entry.topic.id, reach, until).await).then_some(entry)
     }
 
     async fn find_at_voter(&self, name: &TopicName, until: Instant) -> Option<CachedTopic> {

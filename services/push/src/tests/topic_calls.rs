@@ -146,3 +146,33 @@ async fn missed_deletion_is_not_served_from_the_cache() {
     tokio::time::sleep(Duration::from_millis(5)).await;
     assert_eq!(push().await.expect_err("the topic is deleted").code(), Code::NotFound);
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_voter_does_not_revive_a_deleted_topic() {
+    let cluster = Cluster::with(crate::Options { auto_create_topics: false, ..Default::default() }).await;
+    let topic = cluster.topics.create("orders");
+    cluster.ranked("orders").into_iter().for_each(|store| store.add_topic("orders", topic));
+    cluster.topics.delete_unreported("orders");
+    cluster.topics.install_snapshot(200);
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    // The stores, which are behind, respond before the voter.
+    cluster.voters.iter().for_each(|voter| voter.process.pause());
+    let resume = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        cluster.voters.iter().for_each(|voter| voter.process.resume());
+    };
+    let (pushed, ()) = tokio::join!(cluster.push("orders", AckLevel::Local, Duration::from_secs(5)), resume);
+    assert_eq!(pushed.expect_err("the topic is deleted").code(), Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_voter_does_not_block_a_known_topic() {
+    let cluster = Cluster::start().await;
+    let topic = cluster.topics.create("orders");
+    cluster.ranked("orders").into_iter().for_each(|store| store.add_topic("orders", topic));
+    cluster.topics.install_snapshot(200);
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    cluster.voters.iter().for_each(|voter| voter.process.pause());
+    let pushed = cluster.push("orders", AckLevel::Local, Duration::from_millis(450)).await;
+    assert_eq!(single_result(&pushed.expect("pushed")).0.reached(), AckLevel::Local);
+}
