@@ -15,9 +15,7 @@ const IDENTITY_FILE: &str = "identity.json";
 const INCARNATION_FILE: &str = "incarnation.json";
 /// The version of everything in the directory. Raise it with every incompatible change of stored data.
 /// `deploy/earlier` looks for the last commit that changed this line.
-const FORMAT: u64 = 2;
-/// The only format whose files have no checksum.
-const FORMAT_WITHOUT_CHECKSUMS: u64 = 1;
+const FORMAT: u64 = 3;
 
 /// The part of `identity.json` that every version can read.
 #[derive(Deserialize)]
@@ -37,18 +35,10 @@ struct Identity {
 /// Returns the ID of the directory's node, creating a new identity if there is none.
 pub(super) fn open(directory: &Path, role: Role) -> Result<NodeId, DirectoryError> {
     let path = directory.join(IDENTITY_FILE);
-    let outdated = |found| DirectoryError::Outdated { path: directory.to_owned(), found, known: FORMAT };
-    let bytes = match document::load(&path) {
-        Ok(Some(bytes)) => bytes,
-        Ok(None) => return create(directory, &path, role),
-        Err(DirectoryError::Checksum { .. }) if predates_checksums(&path) => {
-            return Err(outdated(FORMAT_WITHOUT_CHECKSUMS));
-        }
-        Err(error) => return Err(error),
-    };
+    let Some(bytes) = document::load(&path)? else { return create(directory, &path, role) };
     let Format { format } = parse(&path, &bytes)?;
     if format < FORMAT {
-        return Err(outdated(format));
+        return Err(DirectoryError::Outdated { path: directory.to_owned(), found: format, known: FORMAT });
     }
     if format > FORMAT {
         return Err(DirectoryError::NewerFormat { path: directory.to_owned(), found: format, known: FORMAT });
@@ -62,11 +52,6 @@ pub(super) fn open(directory: &Path, role: Role) -> Result<NodeId, DirectoryErro
         return Err(DirectoryError::Unreadable { path, why: "a node's id is not 0".into() });
     }
     Ok(identity.node)
-}
-
-fn predates_checksums(identity: &Path) -> bool {
-    let bytes = std::fs::read(identity).unwrap_or_default();
-    parse::<Format>(identity, &bytes).is_ok_and(|found| found.format == FORMAT_WITHOUT_CHECKSUMS)
 }
 
 fn create(directory: &Path, path: &Path, role: Role) -> Result<NodeId, DirectoryError> {
