@@ -18,6 +18,8 @@ use trunkline_wire::{Message, Status};
 const VOTER_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 /// How long an unreachable node is ranked last.
 const AVOIDED_FOR: Duration = Duration::from_secs(2);
+/// A call that had less time than this is no evidence that the node is unreachable, because clients choose deadlines.
+const AVOID_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// Maximum number of tracked unreachable nodes. Far above the size of a cluster.
 const AVOIDED_MAX: usize = 4_096;
 
@@ -182,11 +184,14 @@ impl PeerSelector {
         for (index, candidate) in candidates.iter().enumerate() {
             let timeout = attempt_timeout(candidate, index + 1 == candidates.len());
             let until = timeout.map_or(deadline, |timeout| deadline.min(Instant::now() + timeout));
+            let is_conclusive = until >= Instant::now() + AVOID_TIMEOUT_MIN;
             match self.ctx.network.call(&candidate.peer, method, request, trace::call_options(until)).await {
                 Err(error) if is_retryable_elsewhere(&error) => {
                     is_not_stored &= status::is_not_stored(&error);
                     if is_unreachable(&error) {
-                        self.avoid(candidate.node);
+                        if is_conclusive {
+                            self.avoid(candidate.node);
+                        }
                     } else if let Some(reason) = status::reason_of(&error) {
                         // A node's own error is more informative than a timeout.
                         reported = Some(status::unavailable(&reason, error.message()));
