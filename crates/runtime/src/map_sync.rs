@@ -65,7 +65,7 @@ impl MapPoller {
                     .is_ok(),
                 // After a full wait, return to the nearest voter. After a shorter one, the source is not ready.
                 Ok(None) => {
-                    source_index = if sent.elapsed() >= WAIT { 0 } else { source_index + 1 };
+                    source_index = if sent.elapsed() + MARGIN >= WAIT { 0 } else { source_index + 1 };
                     true
                 }
                 Err(error) => {
