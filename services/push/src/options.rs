@@ -97,7 +97,7 @@ mod tests {
     fn validation_errors_name_the_key() {
         assert_eq!(Options::default().validate(), Ok(()));
         let small = Options { inflight_bytes_max: ByteSize(1), ..Options::default() };
-        assert_eq!(small.validate(), Err("inflight-bytes-max: 1 B is not between 4MiB and 4GiB".to_owned()));
+        assert_eq!(small.validate(), Err("inflight-bytes-max: 1 is not between 4MiB and 4GiB".to_owned()));
         let none = Options { stream_messages_max: 0, ..Options::default() };
         assert_eq!(
             none.validate(),
