@@ -86,8 +86,8 @@ pub struct Args {
     /// Fail over to another datacenter when one is unreachable, as applications do
     #[arg(long)]
     failover: bool,
-    /// Directory for the raw disk measurement, on the cluster's file system [default: ./data if it exists,
-    /// otherwise .]
+    /// Directory in which the benchmark measures the disk itself, for comparison. It should be on the same
+    /// file system as the cluster's data [default: ./data if it exists, otherwise .]
     #[arg(long, value_name = "DIR")]
     probe_dir: Option<PathBuf>,
     /// Client addresses of the datacenters [default: those of `trunkline dev`]

@@ -32,7 +32,7 @@ pub struct Args {
     /// Exit after this many messages
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
-    /// Receive only key shard I of N, counted from 0
+    /// Split the message keys by hash into N shards, and receive only shard I, from 0 to N-1
     #[arg(long, value_name = "I/N", value_parser = parse_shard)]
     shard: Option<KeyShard>,
     #[command(flatten)]

@@ -29,7 +29,8 @@ pub enum Command {
 pub struct ReplaceArgs {
     /// The node to replace: its name, as shown by `trunkline status`, or its ID
     old: String,
-    /// The new node's internal address: HOST:PORT, or the name of the node whose address it reuses
+    /// The new node's internal address, as HOST:PORT. If the new node reuses the address of a node in the
+    /// cluster map, you can give that node's name instead
     new: String,
     /// How long to wait for completion. The replacement continues after a timeout
     #[arg(long, default_value = "120s", value_parser = duration)]

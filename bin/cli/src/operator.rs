@@ -10,7 +10,9 @@ use crate::failure::Failure;
 /// The subcommands of `trunkline commit-time`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum CommitTimeCommand {
-    /// Confirm that the clocks are correct after a jump, so that commit timestamps follow them again
+    /// Accept a jump in the clocks of the message-id nodes as correct. The cluster timestamps messages by
+    /// these clocks, for seeks and lag. After a jump of more than a minute, it distrusts the new time for an
+    /// hour, or until you run this command
     #[command(
         after_help = "Examples:\n  trunkline commit-time confirm      # once `date` is right on every message-id machine"
     )]
@@ -26,13 +28,14 @@ pub struct ConfirmArgs {
 /// The subcommands of `trunkline datacenters`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum DatacentersCommand {
-    /// Declare that a datacenter's disks are destroyed or unavailable for a long time, so that retention
-    /// stops waiting for it
+    /// Declare that a datacenter's disks are destroyed or unavailable for a long time. Normally, old messages
+    /// are deleted only after every datacenter has received them. After this command, deletion no longer
+    /// waits for this datacenter
     #[command(
         after_help = "Examples:\n  trunkline datacenters declare-lost sea\n  trunkline datacenters declare-recovered sea"
     )]
     DeclareLost(DatacenterArgs),
-    /// Declare that a datacenter is back, so that messages are again kept until it has received them
+    /// Undo `declare-lost`, so that old messages are again kept until this datacenter has received them
     #[command(after_help = "Examples:\n  trunkline datacenters declare-recovered sea")]
     DeclareRecovered(DatacenterArgs),
 }

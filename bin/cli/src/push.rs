@@ -55,7 +55,8 @@ pub struct Args {
     /// of at most 16 bytes [default: random]
     #[arg(long, value_name = "ID", requires = "sequence", value_parser = producer)]
     producer: Option<ProducerId>,
-    /// The message's sequence number, from 1; with --lines, that of the first line
+    /// The producer's sequence number for this message, from 1, for deduplication. With --lines, it is the
+    /// number of the first line
     #[arg(long, value_name = "N", requires = "producer", value_parser = clap::value_parser!(u64).range(1..))]
     sequence: Option<u64>,
     #[command(flatten)]

@@ -48,9 +48,9 @@ pub struct Args {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum AckModeArg {
-    /// Each pop acknowledges the messages that the previous pop returned
+    /// A client acknowledges one pop's messages with its next pop, which redelivers any that it leaves out
     OnNextPop,
-    /// Only an explicit Ack call acknowledges messages
+    /// A client acknowledges each message by its token, and can pop more messages in the meantime
     Explicit,
     /// Messages are acknowledged before delivery (at most once)
     Immediate,

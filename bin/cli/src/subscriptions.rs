@@ -32,7 +32,7 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Show a subscription's position, lag, options and dispatching datacenter
+    /// Show a subscription's position, lag and options, and the datacenter of its dispatcher
     #[command(after_help = "Examples:\n  trunkline subscriptions describe orders billing")]
     Describe {
         /// The topic's name
@@ -42,7 +42,8 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Change a subscription's options, without affecting deliveries in flight
+    /// Change a subscription's options. Options that are not given keep their values. Deliveries in flight
+    /// stay valid, unless the ack mode changes; then unacknowledged messages are redelivered
     #[command(after_help = "Examples:\n  trunkline subscriptions update orders billing --ack-deadline 2m")]
     Update {
         /// The topic's name
@@ -54,7 +55,8 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete a subscription and its position. A later one with the same name starts afresh
+    /// Delete a subscription and its position. A subscription created later with the same name is independent
+    /// of the deleted one
     #[command(after_help = "Examples:\n  trunkline subscriptions delete orders billing")]
     Delete {
         /// The topic's name

@@ -30,7 +30,8 @@ pub enum Command {
     },
     /// Create a topic. Succeeds if it already exists with the same options
     #[command(
-        after_help = "Examples:\n  trunkline topics create orders\n  trunkline topics create orders --ack ordered --label team=billing"
+        after_help = "Examples:\n  trunkline topics create orders\n  trunkline topics create orders --ack ordered --label team=billing",
+        mut_arg("ack", |arg| arg.help("The ack level of pushes that do not specify one [default: local]"))
     )]
     Create {
         /// The topic's name, [A-Za-z0-9._-]{1,255}
@@ -50,7 +51,8 @@ pub enum Command {
     },
     /// Change a topic's options. Options that are not given keep their values
     #[command(
-        after_help = "Examples:\n  trunkline topics update orders --retention-age 7d\n  trunkline topics update orders --retention-bytes 0 --ack ordered"
+        after_help = "Examples:\n  trunkline topics update orders --retention-age 7d\n  trunkline topics update orders --retention-bytes 0 --ack ordered",
+        mut_arg("ack", |arg| arg.help("The ack level of pushes that do not specify one"))
     )]
     Update {
         /// The topic's name
@@ -82,7 +84,7 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete a topic. A later topic with the same name starts afresh
+    /// Delete a topic. A topic created later with the same name starts empty, at message ID 1
     #[command(after_help = "Examples:\n  trunkline topics delete orders")]
     Delete {
         /// The topic's name
@@ -95,13 +97,16 @@ pub enum Command {
 /// The retention flags.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RetentionArgs {
-    /// How long to keep messages, such as 12h or 30d [default: 100d]
+    /// How long to keep messages, such as 12h or 30d. A topic that is created without this option keeps them
+    /// for 100 days
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retention_age: Option<Duration>,
-    /// Delete the oldest messages beyond about this many bytes; at least this much is kept. 0 means no limit
+    /// Delete the oldest messages when the topic exceeds this size. The limit is approximate, but size-based
+    /// deletion always leaves at least this many bytes. 0 means no limit
     #[arg(long, value_name = "BYTES")]
     retention_bytes: Option<u64>,
-    /// Keep unacknowledged messages past the other retention limits, up to this age. 0 turns this off
+    /// Keep a message up to this age while any subscription has not acknowledged it, even if --retention-age
+    /// or --retention-bytes would delete it. 0 turns this off
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retain_until_acknowledged: Option<Duration>,
 }

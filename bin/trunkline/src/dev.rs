@@ -53,18 +53,19 @@ const EXAMPLES: &str = "Examples:
 #[derive(Clone, Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Dev {
-    /// Base port of nyc; mci adds 100 and sea 200. Clients connect to base + 1, and the admin port is base +
-    /// 20.
+    /// The base port of the datacenter nyc. The base ports of mci and sea are 100 and 200 higher. In each
+    /// datacenter, the client port is the base port + 1, and the admin port is the base port + 20.
     #[arg(long, default_value_t = BASE_PORT)]
     base_port: u16,
     /// The data directory.
     #[arg(long, default_value = "./data")]
     data: PathBuf,
-    /// Simulated round-trip time between datacenters: real (33, 70 and 72 ms), none, or one value for all,
-    /// such as 150ms.
+    /// Simulated round-trip time between datacenters: `real` (33, 70 and 72 ms for the three pairs), `none`,
+    /// or one duration for all pairs, such as 150ms.
     #[arg(long, default_value = "real")]
     wan: WanLatency,
-    /// Also run a probe in each datacenter. It shows the SLO status at / on the admin address.
+    /// Also run a probe in each datacenter. A probe measures the SLOs, and shows the result on the web page
+    /// at the admin address.
     #[arg(long)]
     probe: bool,
     /// Use small caches and direct I/O, to simulate data that is far larger than memory. For benchmarks.

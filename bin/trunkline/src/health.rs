@@ -38,8 +38,9 @@ pub struct Health {
     /// responds. By default the whole node is checked.
     #[arg(long, default_value = "")]
     service: String,
-    /// Check instead whether the node can be stopped safely (exit code 0): its Raft groups keep a majority
-    /// and its buckets keep enough replicas. --address must be the node's internal listener.
+    /// Check whether the node can be stopped safely, instead of whether it is serving. Exits with 0 if,
+    /// without this node, its Raft groups keep a majority and its buckets keep enough replicas. --address
+    /// must be the node's internal listener.
     #[arg(long, conflicts_with = "service")]
     can_drain: bool,
     /// How long to wait for a response.

@@ -29,8 +29,9 @@ pub struct MapFile {
     /// Number of Raft groups that store subscription positions. Default: 64.
     #[serde(default = "groups")]
     pub position_groups: u16,
-    /// The datacenters. Each has a `name`, and `round-trip-ms`, a table of its round-trip times to other
-    /// datacenters in milliseconds. Each pair needs an entry on only one side.
+    /// The datacenters. Each has a `name` and a table `round-trip-ms`, which maps the names of other
+    /// datacenters to round-trip times in milliseconds. The time between two datacenters needs to be listed
+    /// under only one of them.
     pub datacenters: Vec<Datacenter>,
     /// The stateful nodes of all datacenters.
     pub nodes: Vec<NodeEntry>,
@@ -46,7 +47,7 @@ pub struct NodeEntry {
     pub role: Role,
     /// The datacenter that the node runs in.
     pub datacenter: DatacenterName,
-    /// `HOST:PORT` of its internal listener.
+    /// The `HOST:PORT` of the node's internal listener.
     pub address: String,
 }
 

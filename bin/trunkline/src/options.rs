@@ -83,13 +83,13 @@ impl Timeouts {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Clients {
-    /// Maximum number of concurrent calls, counted separately for Push, PushStream, health checks and the other
-    /// short calls.
+    /// Maximum number of concurrent calls. The limit applies separately to Push, PushStream, health checks,
+    /// and all other calls that do not wait for messages.
     pub calls_max: usize,
     /// Maximum number of concurrent calls that wait for messages: Pop, Read, Consume, Fetch and health watches.
     pub polls_max: usize,
     /// Maximum total size of the requests that are being received or processed, counted separately for Push,
-    /// PushStream, polls and other calls. At least 32 MiB.
+    /// PushStream, calls that wait for messages, and all other calls. At least 32 MiB.
     pub request_bytes_max: ByteSize,
     /// Maximum total size of the responses that are not yet written to a socket. At least 32 MiB.
     pub response_bytes_max: ByteSize,

@@ -21,14 +21,18 @@ pub const DOMAIN: &str = "trunkline";
 pub mod reason {
     /// `INVALID_ARGUMENT`: A field is invalid.
     pub const INVALID: &str = "INVALID";
-    /// `NOT_FOUND`: The requested resource does not exist.
+    /// `NOT_FOUND`: The topic or message does not exist, or the subscription in a `GetSubscription`, `Seek`
+    /// or `UpdateSubscription` call does not exist. Calls that consume messages report a missing subscription
+    /// as `NOT_SUBSCRIBED` instead.
     pub const NOT_FOUND: &str = "NOT_FOUND";
-    /// `FAILED_PRECONDITION`: The subscription does not exist. Call `Subscribe` before `Pop`.
+    /// `FAILED_PRECONDITION`: `Pop`, `Consume`, `Ack` or another call on deliveries names a subscription that
+    /// does not exist. Call `Subscribe` first.
     pub const NOT_SUBSCRIBED: &str = "NOT_SUBSCRIBED";
     /// `FAILED_PRECONDITION`: A delivery token is no longer valid, for example because the message was
     /// redelivered to another client.
     pub const DELIVERY_EXPIRED: &str = "DELIVERY_EXPIRED";
-    /// `FAILED_PRECONDITION`: `Fetch` was called for a message whose payload is delivered inline.
+    /// `FAILED_PRECONDITION`: `Fetch` was called for a message that is not large. Its payload is part of the
+    /// message that `Pop`, `Consume` and `Read` return.
     pub const NOT_LARGE: &str = "NOT_LARGE";
     /// `FAILED_PRECONDITION`: A newer `Pop` with the same client ID replaced this one. A client can have only
     /// one `Pop` in flight.
@@ -46,20 +50,20 @@ pub mod reason {
     /// `RESOURCE_EXHAUSTED`: The producer has too many gaps in its sequence numbers, or the topic has too
     /// many producers. Waiting does not help.
     pub const PRODUCER_LIMIT: &str = "PRODUCER_LIMIT";
-    /// `RESOURCE_EXHAUSTED`: A store's free disk space is below its reserve. Another datacenter may accept
-    /// the push.
+    /// `RESOURCE_EXHAUSTED`: A store's free disk space is below `storage.disk-reserve`. Another datacenter
+    /// may accept the push.
     pub const DISK_FULL: &str = "DISK_FULL";
-    /// `UNAVAILABLE`: A node does not respond, or the connection to it was lost. If several nodes were tried,
-    /// none returned a more specific error.
+    /// `UNAVAILABLE`: A node does not respond, or the connection to it was lost. If the server tried several
+    /// nodes, it uses this reason only if none of them returned a more specific error.
     pub const UNREACHABLE: &str = "UNREACHABLE";
-    /// `UNAVAILABLE`: A Raft group has no reachable quorum. In a datacenter that is cut off, this affects
-    /// creations, commits and ORDERED pushes.
+    /// `UNAVAILABLE`: A Raft group has no reachable quorum. In a datacenter that is cut off, this affects the
+    /// creation of topics and subscriptions, commits of acknowledgements, and ORDERED pushes.
     pub const NO_QUORUM: &str = "NO_QUORUM";
     /// `UNAVAILABLE`: The push did not reach its ack level before the deadline. `PushResult` has the level
     /// that it reached, and a receipt if the message is stored.
     pub const LEVEL_NOT_REACHED: &str = "LEVEL_NOT_REACHED";
     /// `UNAVAILABLE`: A `PushStream` ended because its coordinator failed or rejects pushes, and another
-    /// store is taking over.
+    /// store is taking over. Message order cannot be guaranteed across that change. Open a new stream.
     pub const ORDER_NOT_KEPT: &str = "ORDER_NOT_KEPT";
     /// `UNAVAILABLE`: The server is shutting down. Use another one.
     pub const DRAINING: &str = "DRAINING";

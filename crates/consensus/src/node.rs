@@ -134,9 +134,11 @@ impl RaftNode {
 
     /// Registers the gauges `groups_diverged` and `voter_quarantined`.
     pub fn register(&self, registry: &mut Registry) {
-        let help = "Groups that this node no longer serves because its history differs from another node's";
+        let help =
+            "Raft groups that this node no longer serves, because its history conflicts with another node's";
         registry.register("groups_diverged", help, self.shared.0.groups_diverged.clone());
-        let help = "1 while this voter's data directory is a copy that not all peers have confirmed";
+        let help = "1 while this voter is inactive because its data directory was restored or moved, until \
+                    all other voters confirm that the data is current";
         registry.register("voter_quarantined", help, self.guard.quarantined.clone());
     }
 

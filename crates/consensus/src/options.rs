@@ -27,12 +27,14 @@ pub struct Options {
     /// Maximum bytes of uncommitted proposals per group. Further proposals are rejected. At least 1 MiB.
     /// Default: 16 MiB.
     pub proposals_bytes_max: ByteSize,
-    /// Interval at which leadership is moved back to each group's preferred voter. Zero disables balancing.
-    /// Default: 3 s.
+    /// Interval at which each group's leadership is moved back to its preferred voter, the one that placement
+    /// selects as the group's leader. Zero disables balancing. Default: 3 s.
     #[serde(with = "humantime_serde")]
     pub balance_interval: Duration,
-    /// The leader lease: voters wait at least this long for their leader before they elect another. Long
-    /// round trips raise it. From 380 ms to 10 s. Default: 380 ms.
+    /// How long voters wait without a message from their leader before they may elect another. A leader that
+    /// no quorum has responded to for this long stops acting as leader. A longer timeout is used
+    /// automatically if the round-trip times in the cluster map require it. From 380 ms to 10 s. Default: 380
+    /// ms.
     #[serde(with = "humantime_serde")]
     pub election_timeout: Duration,
 }

@@ -39,14 +39,16 @@ pub struct Options {
     pub write_buffer: ByteSize,
     /// Maximum size of one database's write-ahead log, which bounds the restart time. Defaults to 512 MiB.
     pub write_ahead_log: ByteSize,
-    /// Size of one blob file of payloads. Defaults to 256 MiB.
+    /// Size of one RocksDB blob file. Blob files hold message payloads separately from the table files.
+    /// Defaults to 256 MiB.
     pub blob_file: ByteSize,
     /// The compression of table files. Defaults to LZ4.
     pub compression: Compression,
     /// Free space below which new pushes are rejected. Defaults to 5% of the disk, at most 20 GiB.
     pub disk_reserve: Option<ByteSize>,
-    /// Time after startup before the days until the disk is full are reported. Over a shorter time,
-    /// fluctuations such as those of the write-ahead log would look like growth. Defaults to 1 hour.
+    /// How long a node observes its disk usage after startup before it first estimates the days until the
+    /// disk is full. Over a shorter time, fluctuations in the size of the write-ahead log, for example, would
+    /// look like growth. Defaults to 1 hour.
     #[serde(with = "humantime_serde")]
     pub forecast_after: Duration,
     /// Maximum number of table files that one database keeps open. Defaults to 4,096.
@@ -56,13 +58,14 @@ pub struct Options {
     /// Maximum number of concurrent replays (bulk reads of old rows) per database, in addition to
     /// `parallel-reads`. Defaults to 8.
     pub parallel_replays: u32,
-    /// Bytes per second that replays may read while the database is being written to. Defaults to 64 MiB.
+    /// Bytes per second that replays (bulk reads of old rows) may read while the database is being written
+    /// to. The limit keeps replays from slowing down writes. Defaults to 64 MiB.
     pub replay_rate_limit: ByteSize,
     /// Maximum number of concurrent flushes and compactions per database. Defaults to 4.
     pub background_jobs: u32,
-    /// Bytes per second that one database's flushes and compactions may write. If set, they use small steps and
-    /// `O_DIRECT`, so that no fsync waits behind a burst. It also caps the sustained write rate. Unlimited by
-    /// default.
+    /// Bytes per second that one database's flushes and compactions may write. If set, they write in small
+    /// steps with `O_DIRECT`, so that an fsync never waits behind a burst of their writes. The limit also
+    /// caps the rate at which the database can accept writes in the long run. Unlimited by default.
     pub flush_rate_limit: Option<ByteSize>,
     /// Whether reads bypass the page cache. Benchmarks use this to emulate data that is much larger than
     /// memory.

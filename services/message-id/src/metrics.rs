@@ -67,17 +67,19 @@ impl Metrics {
             ),
             (
                 "reports_dropped",
-                "Reports of stores that could not be forwarded to a leader",
+                "Stores' reports of durable records that this voter could not forward to a leader",
                 &metrics.reports_dropped,
             ),
         ] {
             registry.register(name, help, counter.clone());
         }
-        let help = "This node's wall clock minus the one that the voters agree on";
+        let help = "This node's wall clock minus the median of the voters' clocks";
         registry.register("clock_offset_seconds", help, metrics.clock_offset_seconds.clone());
-        let help = "Groups led by this node that have a clock jump which is not accepted yet";
+        let help = "Groups led by this node whose voters' clocks have jumped by more than a minute. A \
+                    group accepts the new time after an hour, or after `trunkline commit-time confirm`";
         registry.register("commit_clock_stalled", help, metrics.commit_clock_stalled.clone());
-        let help = "Closed origin logs that are incomplete on a store, counted once per store";
+        let help =
+            "Origin logs that have ended and of which a store still lacks records, counted once per store";
         registry.register("logs_incomplete", help, metrics.incomplete_logs.clone());
         metrics
     }

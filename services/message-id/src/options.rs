@@ -9,16 +9,19 @@ use trunkline_types::limits::{EVENT_RUNS_KEPT, EVENT_RUNS_MAX, TOPICS_PER_GROUP_
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
 pub struct Options {
-    /// Batch interval of assignments. All groups of a node propose at the same ticks, so that records share
-    /// an assignment, and appends share packets and fsyncs. It adds at most this much to the time until a
-    /// message gets its ID. From 1 ms to 100 ms. Default: 16 ms.
+    /// The interval at which an ordering group's leader proposes assignments, the Raft entries that give
+    /// messages their IDs. A message waits at most this long for the next proposal. A longer interval batches
+    /// more messages into each entry. All groups of a node propose at the same moment, so that they share
+    /// network packets and fsyncs. From 1 ms to 100 ms. Default: 16 ms.
     #[serde(with = "humantime_serde")]
     pub assignment_interval: Duration,
     /// Maximum number of topics per ordering group. Further creations are rejected. From 1 to 1,048,576.
     /// Default: 1,048,576.
     pub topics_per_group_max: usize,
-    /// Size of the event history that a group keeps for a disconnected store, in runs of consecutive records.
-    /// A store that falls further behind copies the index from another store. Must be below 4,194,304.
+    /// Maximum size of the history of order events that an ordering group keeps, so that a store can catch up
+    /// after a disconnection. The unit is a run: consecutive records of one topic in one origin log. A store
+    /// that has missed more than this copies the index of message IDs from another store. Must be below
+    /// 4,194,304.
     pub event_history_max: usize,
 }
 

@@ -17,7 +17,11 @@ use crate::routing::ReportRouter;
 pub(crate) fn register_gauges(registry: &mut Registry, members: &Arc<Members>, router: Arc<ReportRouter>) {
     let registry = registry.sub_registry_with_prefix("message_id");
     let links_up = computed_gauge(move || router.links_up() as u64);
-    registry.register("voter_links_up", "Connected streams for forwarding reports to other voters", links_up);
+    registry.register(
+        "voter_links_up",
+        "Connected streams on which this voter forwards stores' reports to other voters",
+        links_up,
+    );
     let mut register = |name: &str, help: &str, read: fn(&Members) -> u64| {
         let members = members.clone();
         registry.register(name, help, computed_gauge(move || read(&members)));
@@ -26,17 +30,21 @@ pub(crate) fn register_gauges(registry: &mut Registry, members: &Arc<Members>, r
         members.iter().filter(|member| member.leadership().is_leader).count() as u64
     });
     register("topics", "Topics in this node's groups", |members| sum(members, |state| state.topics().len()));
-    register("logs_open", "Origin logs that are not closed, in this node's groups", |members| {
+    register("logs_open", "Origin logs whose end is not final yet, in this node's groups", |members| {
         sum(members, |state| state.logs().open_count())
     });
     register(
         "event_history_runs",
-        "Size of the event history that this node's groups keep for stores",
+        "Size of the order event history from which disconnected stores catch up, in runs of consecutive \
+         records",
         |members| sum(members, |state| state.history().runs()),
     );
-    register("commit_time_ms", "The latest commit time of this node's groups, as Unix time", |members| {
-        members.iter().map(|member| member.read(GroupState::time).commit_ms).max().unwrap_or(0)
-    });
+    register(
+        "commit_time_ms",
+        "The latest commit time (the timestamp given to messages with their IDs) of this node's groups, in \
+         Unix milliseconds",
+        |members| members.iter().map(|member| member.read(GroupState::time).commit_ms).max().unwrap_or(0),
+    );
 }
 
 fn sum(members: &Members, count: fn(&GroupState) -> usize) -> u64 {

@@ -47,7 +47,8 @@ pub(crate) struct Metrics {
 impl Metrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        let help = "Groups that this node no longer serves because its history differs from another node's";
+        let help =
+            "Raft groups that this node no longer serves, because its history conflicts with another node's";
         registry.register("groups_diverged", help, metrics.groups_diverged.clone());
         let registry = registry.sub_registry_with_prefix("message_store");
         let counters = [
@@ -56,17 +57,30 @@ impl Metrics {
             ("records_replicated", "Records replicated from other stores", &metrics.replicated_in),
             ("replication_bytes_sent", "Bytes of records sent to followers", &metrics.replicated_out_bytes),
             ("wan_bytes_sent", "Bytes of records sent to followers in other datacenters", &metrics.wan_bytes),
-            ("writes", "Write batches, each with at most one fsync", &metrics.writes),
+            ("writes", "Batches written to disk, each with at most one fsync", &metrics.writes),
             ("written_bytes", "Bytes of records written", &metrics.written_bytes),
             ("cache_reads", "Reads served from memory", &metrics.reads),
             ("disk_reads", "Reads served from disk", &metrics.cold_reads),
             ("records_repaired", "Unreadable records restored from a replica", &metrics.repaired),
             ("records_lost", "Records found corrupt on every replica", &metrics.lost),
-            ("records_purged", "Trimmed or discarded records deleted from disk", &metrics.purged),
-            ("records_skipped", "Records trimmed before they were replicated", &metrics.skipped),
+            (
+                "records_purged",
+                "Records deleted from disk because they expired, were duplicates, or belonged to a deleted \
+                 topic",
+                &metrics.purged,
+            ),
+            (
+                "records_skipped",
+                "Records that this store did not copy, because they had already expired",
+                &metrics.skipped,
+            ),
             ("reclaimed_bytes", "Bytes of disk space reclaimed", &metrics.reclaimed_bytes),
             ("payloads_uploaded", "Large payloads uploaded to this store", &metrics.payloads_uploaded),
-            ("payloads_replicated", "Large payloads fetched as follower", &metrics.payloads_replicated),
+            (
+                "payloads_replicated",
+                "Large payloads that this store copied from other stores",
+                &metrics.payloads_replicated,
+            ),
             ("payload_bytes_sent", "Bytes of large payloads served", &metrics.payload_bytes),
         ];
         for (name, help, counter) in counters {
@@ -74,7 +88,11 @@ impl Metrics {
         }
         let help = "Appended records whose push is waiting for its ack level";
         registry.register("pushes_waiting", help, metrics.pushes_waiting.clone());
-        registry.register("logs_open", "Origin logs that are not closed", metrics.logs_open.clone());
+        registry.register(
+            "logs_open",
+            "Origin logs on this store whose end is not final yet",
+            metrics.logs_open.clone(),
+        );
         registry.register("cache_bytes", "Bytes of records in the cache", metrics.recent_bytes.clone());
         registry.register(
             "cache_age_seconds",
@@ -83,7 +101,8 @@ impl Metrics {
         );
         registry.register(
             "records_of_unknown_topics",
-            "Records that block their log because their topic is unknown",
+            "Records of topics that this store does not know. Each blocks the later records of its origin \
+             log",
             metrics.unknown_topics.clone(),
         );
         registry.register(

@@ -13,13 +13,13 @@ pub struct Options {
     /// The size of the cache of recent records, shared by all logs. Readers and followers are served
     /// from it without disk access. Default: 2,304 MiB.
     pub record_cache_bytes: ByteSize,
-    /// The maximum number of catch-up bytes in flight to one follower, so that catch-up does not delay new
-    /// records. Default: 4 MiB. Minimum: 64 KiB.
+    /// The maximum bytes of old records in flight to one replica that is catching up. The limit keeps old
+    /// records from delaying the replication of new ones. Default: 4 MiB. Minimum: 64 KiB.
     pub catch_up_bytes: ByteSize,
     /// The maximum number of concurrent disk reads of records that have left the cache. Default: 32. Minimum:
     /// 1.
     pub disk_reads_max: usize,
-    /// The minimum interval between reclaiming the disk space of purged records. Default: 10 minutes.
+    /// The minimum time between two passes that free the disk space of deleted records. Default: 10 minutes.
     /// Minimum: 1 second.
     #[serde(with = "humantime_serde")]
     pub reclaim_interval: Duration,

@@ -66,13 +66,18 @@ impl Metrics {
         to.register("pops", "Pops handled by dispatchers on this server", metrics.pops.clone());
         to.register(
             "anonymous_pops",
-            "Pops with neither a client ID nor tokens; messages are lost if such a response is lost",
+            "Pops with neither a client ID nor tokens. Each acknowledges the previous response, even one \
+             that the client never received",
             metrics.anonymous_pops.clone(),
         );
         to.register("deliveries", "Messages delivered", metrics.deliveries.clone());
         to.register("redeliveries", "Messages redelivered", metrics.redeliveries.clone());
         to.register("nacks", "Deliveries nacked by clients", metrics.nacks.clone());
-        to.register("releases", "Deliveries that clients released by token", metrics.releases.clone());
+        to.register(
+            "releases",
+            "Deliveries that clients returned unprocessed, by releasing their tokens",
+            metrics.releases.clone(),
+        );
         to.register("streams", "Open Consume streams", metrics.streams.clone());
         to.register(
             "dead_letters",
@@ -92,10 +97,16 @@ impl Metrics {
         );
         to.register(
             "forwards",
-            "Calls forwarded to a subscription's dispatcher on another server",
+            "Calls forwarded to a subscription's dispatcher on another server. If that server is no longer \
+             the dispatcher, the outcome is `redirected` if it names a newer one, and `released` otherwise",
             metrics.forwards.clone(),
         );
-        to.register("acquires", "Attempts to become a subscription's dispatcher", metrics.acquires.clone());
+        to.register(
+            "acquires",
+            "Attempts to become a subscription's dispatcher. `conflict` means that a concurrent change \
+             came first",
+            metrics.acquires.clone(),
+        );
         to.register(
             "commits",
             "Commits of acknowledgements to the subscription-position service",

@@ -14,9 +14,10 @@ pub struct Options {
     /// Whether a missing topic is created with default options when a subscription needs it, including a dead
     /// letter topic. Default: `true`.
     pub auto_create_topics: bool,
-    /// Maximum number of subscriptions that this server dispatches at once. Beyond it, a call that would
-    /// acquire another one fails with `UNAVAILABLE`. The default, 100,000, is twice the planned total, so
-    /// that one server can take over all subscriptions.
+    /// Maximum number of subscriptions that this server dispatches at once. At the limit, a call that would
+    /// make this server the dispatcher of one more subscription fails with `UNAVAILABLE`. The default,
+    /// 100,000, is twice the number of subscriptions that a cluster is designed for, so that one server can
+    /// take over all subscriptions.
     pub subscriptions_max: usize,
     /// Soft limit on the memory for cached messages of all dispatched subscriptions. Above it, dispatchers
     /// read in small batches and evict messages that no Pop is waiting for. Default: 512 MiB.

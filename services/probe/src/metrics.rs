@@ -93,7 +93,8 @@ impl Metrics {
         let registry = registry.sub_registry_with_prefix("probe");
         registry.register(
             "operations",
-            "Timed operations. `at` is the datacenter that was called",
+            "Operations of the probe, by whether they succeeded within 500 ms. `at` is the datacenter that \
+             was called",
             metrics.operations.clone(),
         );
         registry.register(
@@ -101,15 +102,21 @@ impl Metrics {
             "Latency of successful operations, measured from their scheduled start",
             metrics.operation_seconds.clone(),
         );
-        registry.register("failures", "Failed operations, by error reason", metrics.failures.clone());
+        registry.register(
+            "failures",
+            "Failed operations of the probe, by error reason. `at` is the datacenter that was called",
+            metrics.failures.clone(),
+        );
         registry.register(
             "messages",
-            "Messages pushed in `from`, by whether they became readable in `to` within 1 s",
+            "Test messages pushed in the datacenter `from`, by whether they became readable in the \
+             datacenter `to` within 1 s",
             metrics.messages.clone(),
         );
         registry.register(
             "message_seconds",
-            "Time from the scheduled start of a push in `from` until the message is readable in `to`",
+            "Time from the scheduled start of a push in the datacenter `from` until the message is \
+             readable in the datacenter `to`",
             metrics.message_seconds.clone(),
         );
         registry.register("pushes", "Pushes, by whether the message was stored", metrics.pushes.clone());
@@ -130,7 +137,10 @@ impl Metrics {
         );
         registry.register(
             "subscriptions",
-            "All subscriptions of the cluster, by the change in their lag between the last two samples",
+            "All subscriptions of the cluster, by the trend of their lag. `current` means less than 10 \
+             minutes of lag. With more lag, a subscription is `stale` if its position has not moved since \
+             the previous sample, `falling_behind` if it has moved but the lag has grown, and \
+             `catching_up` otherwise",
             metrics.subscriptions.clone(),
         );
         metrics

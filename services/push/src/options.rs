@@ -15,19 +15,20 @@ use trunkline_types::{ByteSize, ByteSizeExt as _};
 pub struct Options {
     /// Whether a push to a missing topic creates it with default options. Defaults to true.
     pub auto_create_topics: bool,
-    /// Maximum bytes of messages in flight, counted separately for LOCAL (with NONE), ORDERED and EVERYWHERE.
-    /// One topic may use three quarters. At the limit, a Push is rejected and a PushStream waits. Defaults to
-    /// 64 MiB.
+    /// Maximum total size of the messages that are waiting to reach their ack level. ORDERED, EVERYWHERE and
+    /// LOCAL each have a budget of this size, and NONE shares that of LOCAL. One topic may use three quarters
+    /// of a budget. At the limit, a Push is rejected and a PushStream waits. Defaults to 64 MiB.
     pub inflight_bytes_max: ByteSize,
-    /// Maximum number of messages in flight, counted like `inflight-bytes-max`. Defaults to 65,536.
+    /// Maximum number of messages that are waiting to reach their ack level. Like `inflight-bytes-max`, it
+    /// applies separately to LOCAL, ORDERED and EVERYWHERE. Defaults to 65,536.
     pub inflight_messages_max: usize,
     /// Maximum number of messages in flight on one PushStream. Defaults to 8,192.
     pub stream_messages_max: usize,
     /// Maximum time for a message of a PushStream to reach its ack level, from 1 s to 60 s.
     #[serde(with = "humantime_serde")]
     pub stream_deadline: Duration,
-    /// Maximum size of an inline payload. Only larger payloads may be sent in chunks. Must be the same on all
-    /// servers.
+    /// Maximum size of a payload that is pushed in one piece. Larger payloads must be sent in chunks, and
+    /// only those may be. Must be the same on all servers.
     pub inline_bytes_max: ByteSize,
     /// Size of every chunk of a large payload except the last. Must be the same on all servers.
     pub chunk_bytes: ByteSize,

@@ -68,7 +68,8 @@ impl Section {
 
     fn row(&self, section: &str, field: &Member, default: &Value) -> [String; 4] {
         let key = kebab_case(&field.name);
-        let mut text = description(&format!("{section}.{key}"), &field.doc);
+        let mut text = per_role_description(section, &key)
+            .unwrap_or_else(|| description(&format!("{section}.{key}"), &field.doc));
         let mut default = match default {
             Value::Null => String::new(),
             Value::String(text) if text.is_empty() => String::new(),
@@ -83,6 +84,23 @@ impl Section {
         }
         let variable = format!("TRUNKLINE_{section}__{key}").replace('-', "_").to_uppercase();
         [code(&key), self.type_name(field), default, format!("{text}<br>`{variable}`")]
+    }
+}
+
+/// Describes a key of `[advertise]` or `[data]`. These sections share one struct, so its doc comments cannot
+/// be specific to either. Returns `None` for other sections.
+fn per_role_description(section: &str, role: &str) -> Option<String> {
+    match (section, role) {
+        ("advertise", _) => Some(format!(
+            "The address at which other nodes reach the {role} role. Defaults to `listen.{role}`."
+        )),
+        ("data", "push" | "pop" | "probe") => {
+            Some(format!("Unused, because the {role} role stores nothing."))
+        }
+        ("data", _) => {
+            Some(format!("The data directory of the {role} role. Defaults to `{role}` in `node.data-dir`."))
+        }
+        _ => None,
     }
 }
 

@@ -61,8 +61,8 @@ pub struct Config {
 pub struct Cluster {
     /// The cluster's name. A node never joins a cluster with a different name.
     pub name: String,
-    /// Internal addresses of nodes that may know the cluster map, as `HOST:PORT`. DNS names are resolved at
-    /// each connection. At least one is required.
+    /// The nodes from which this process requests the cluster map at startup, as the `HOST:PORT` of their
+    /// internal listeners. DNS names are resolved at each connection. At least one is required.
     pub seeds: Vec<String>,
 }
 
@@ -78,7 +78,8 @@ impl Default for Cluster {
 pub struct NodeSection {
     /// The datacenter that this process runs in. Required.
     pub datacenter: String,
-    /// The node's name. With several roles, each node is named NAME-ROLE. Defaults to DATACENTER-ROLE.
+    /// The node's name. A process with several roles runs one node per role, and names each NAME-ROLE.
+    /// Defaults to DATACENTER-ROLE.
     pub name: Option<String>,
     /// The parent of the roles' data directories. Default: `data`.
     pub data_dir: PathBuf,
@@ -105,7 +106,7 @@ impl Default for NodeSection {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Listen {
-    /// The public API of the push and pop roles.
+    /// The listener for clients. It serves the public API of the push and pop roles.
     pub clients: String,
     /// The internal listener of the push role.
     pub push: String,
@@ -119,8 +120,8 @@ pub struct Listen {
     pub message_store: String,
     /// The internal listener of the probe role.
     pub probe: String,
-    /// Operator commands such as `trunkline status`, Prometheus metrics at `/metrics`, and a health check at
-    /// `/health`.
+    /// The admin listener. It serves operator commands such as `trunkline status`, Prometheus metrics at
+    /// `/metrics`, and a health check at `/health`.
     pub admin: String,
 }
 
@@ -157,17 +158,17 @@ impl Listen {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct PerRole<T> {
-    /// The value for the push role.
+    /// The address or directory of the push role. `None` selects the default.
     pub push: Option<T>,
-    /// The value for the pop role.
+    /// The address or directory of the pop role. `None` selects the default.
     pub pop: Option<T>,
-    /// The value for the message-id role.
+    /// The address or directory of the message-id role. `None` selects the default.
     pub message_id: Option<T>,
-    /// The value for the subscription-position role.
+    /// The address or directory of the subscription-position role. `None` selects the default.
     pub subscription_position: Option<T>,
-    /// The value for the message-store role.
+    /// The address or directory of the message-store role. `None` selects the default.
     pub message_store: Option<T>,
-    /// The value for the probe role.
+    /// The address or directory of the probe role. `None` selects the default.
     pub probe: Option<T>,
 }
 

@@ -126,7 +126,7 @@ impl ClientLimits {
             self.rejections.get_or_create(&[("limit", limit)]).inc_by(0);
         }
         registry.register("client_rejections", help, self.rejections.clone());
-        let help = "Client connections closed because they held the most unread responses";
+        let help = "Client connections closed to free memory, because unread responses exceeded their budget";
         registry.register("client_evictions", help, self.evictions.clone());
         registry.register_collector(Box::new(self.clone()));
     }
@@ -163,11 +163,16 @@ impl Collector for ClientLimits {
         let unread = self.classes.iter().map(|class| class.unread.used()).sum();
         let polls = self.budgets(CallClass::Poll).calls.used();
         for (name, help, used) in [
-            ("client_polls", "Client calls that wait for messages.", polls),
+            (
+                "client_polls",
+                "Client calls in progress that wait for messages, such as Pop, Read and Consume.",
+                polls,
+            ),
             ("client_request_bytes", "Bytes of client requests being received or processed.", requests),
             (
                 "client_unread_bytes",
-                "Bytes reserved for stream data that the server has not read yet.",
+                "Memory reserved for data that clients send on streams that the server has paused for \
+                 backpressure.",
                 unread,
             ),
             (
