@@ -92,7 +92,8 @@ pub(crate) async fn call<Q: Message, A: Message + Default>(
     call_first(&context.network, &connection.addresses()?, method, request).await
 }
 
-/// Calls `method` on each address in turn until one is reachable.
+/// Calls the admin RPC `method` on each address in turn, and returns the response of the first node that is
+/// reachable.
 ///
 /// # Errors
 /// Fails if no address is reachable, or with the error that the first reachable one returns.

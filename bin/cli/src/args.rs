@@ -74,8 +74,8 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Returns the admin addresses of the cluster that `connection` selects, or an empty list if they are
-    /// unknown.
+    /// Returns the admin addresses given with `--admin`. Without that flag, returns those of `trunkline dev` if
+    /// `connection` has the default endpoints, and an empty list otherwise.
     pub fn addresses_for(&self, connection: &Connection) -> Vec<String> {
         self.addresses(connection.endpoints != Endpoints::dev()).unwrap_or_default()
     }

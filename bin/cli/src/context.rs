@@ -12,7 +12,7 @@ use trunkline_ports::{Network, Process};
 use crate::args::Connection;
 use crate::failure::Failure;
 
-/// How the process should exit.
+/// The outcome of a command, which determines the exit code of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
     /// Exit code 0: the command succeeded, or its standard output was closed.

@@ -60,8 +60,8 @@ impl Bootstrapper {
         Ok(map)
     }
 
-    /// Adds the datacenters in `file` that the cluster lacks. Returns the map version in which all of them
-    /// are active.
+    /// Adds the datacenters that `file` lists and the cluster does not have yet. Waits until they have copied the
+    /// existing data and are active, and returns the version of the cluster map at that point.
     ///
     /// # Errors
     /// Fails if no cluster exists, `file` conflicts with it, a node is unreachable, or the deadline passes.
@@ -93,7 +93,8 @@ impl Bootstrapper {
         }
     }
 
-    /// Creates the cluster unless it exists, and returns its map once group 0 has committed one.
+    /// Creates the cluster that `file` describes, unless it already exists. Returns the cluster map once it is
+    /// committed.
     ///
     /// # Errors
     /// Fails if a node does not match `file`, belongs to another cluster, or is unreachable until the

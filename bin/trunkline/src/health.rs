@@ -49,7 +49,8 @@ pub struct Health {
 }
 
 impl Health {
-    /// Runs the check.
+    /// Runs `trunkline health`: checks that the node is serving or, with `--can-drain`, that it can be stopped
+    /// safely.
     ///
     /// # Errors
     /// Fails if the node is unreachable, is not serving or, with `--can-drain`, cannot be stopped safely.

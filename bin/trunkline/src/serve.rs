@@ -41,7 +41,8 @@ pub struct Serve {
 }
 
 impl Serve {
-    /// Runs until SIGINT or SIGTERM, then drains the work in flight and stops.
+    /// Runs `trunkline serve`: starts the configured services and runs them until SIGINT or SIGTERM. Then finishes
+    /// the work in flight and stops.
     ///
     /// # Errors
     /// Fails if the configuration is invalid or a node cannot start.

@@ -12,13 +12,14 @@ use crate::map_cache::MapCache;
 use crate::node_service;
 use crate::startup_error::StartupError;
 
-/// Returns the handlers of both services for a node of the cluster `cluster_name`.
+/// Returns the RPC handlers of `NodeService` and `AdminService` for a simulated node, which has no listener or data
+/// directory.
 ///
-/// NodeService starts with the context's map, or without a map if its version is 0. `StopNode` and
-/// `StartNode` are rejected, as they are outside `trunkline dev`.
+/// The node starts with the cluster map in `ctx`. A map of version 0 means that it has not joined a cluster yet.
+/// The RPCs `StopNode` and `StartNode` are rejected, because only `trunkline dev` supports them.
 ///
 /// # Errors
-/// Fails if the context's map is invalid or has another cluster name.
+/// Fails if the map in `ctx` is invalid or belongs to a cluster other than `cluster_name`.
 pub async fn router(ctx: &NodeContext, cluster_name: &str) -> Result<Router, StartupError> {
     let map = ctx.map();
     let cache = Arc::new(MapCache::open(&ctx.identity.name, None, cluster_name, None)?);

@@ -35,7 +35,8 @@ pub(crate) enum Kind {
 }
 
 impl StartupError {
-    /// Creates a permanent error, and collapses the message to a single line.
+    /// Creates an error that a restart cannot fix, such as an invalid configuration. `why` becomes its message,
+    /// collapsed to a single line.
     pub fn new(why: impl fmt::Display) -> Self {
         let message = why.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
         Self { message, kind: Kind::Permanent }

@@ -60,7 +60,8 @@ impl Client {
         Self::builder(endpoints.parse()?).connect().await
     }
 
-    /// Returns a builder for a client with other than the default options.
+    /// Returns a builder for a client of `endpoints`. Use it instead of [`Client::connect`] to change the default
+    /// options.
     pub fn builder(endpoints: Endpoints) -> ClientBuilder {
         ClientBuilder { endpoints, options: Options::default() }
     }
@@ -73,20 +74,22 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the interval between latency measurements. See [`Options::ping_interval`].
+    /// Sets how often the client measures its latency to each datacenter, in order to choose the nearest one. See
+    /// [`Options::ping_interval`].
     pub fn ping_interval(mut self, interval: Duration) -> Self {
         self.options.ping_interval = interval;
         self
     }
 
-    /// Prefers endpoints in configuration order instead of by latency. See [`Options::prefer_configured_order`].
+    /// Sets whether the client prefers datacenters in the order in which their endpoints are listed, instead of by
+    /// lowest latency. See [`Options::prefer_configured_order`].
     pub fn prefer_configured_order(mut self, enabled: bool) -> Self {
         self.options.prefer_configured_order = enabled;
         self
     }
 
-    /// Sets whether the client assigns producer IDs, which make every push safe to retry. See
-    /// [`Options::producers`].
+    /// Sets whether the client gives each message a producer ID and a sequence number. The cluster deduplicates by
+    /// these, which makes every push safe to retry. Enabled by default. See [`Options::producers`].
     pub fn assign_producer_ids(mut self, enabled: bool) -> Self {
         self.options.producers = enabled;
         self

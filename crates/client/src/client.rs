@@ -98,8 +98,8 @@ impl Client {
         Self { trace: Some(traceparent.into()), ..self.clone() }
     }
 
-    /// Returns a client that does not assign producer IDs to messages, and therefore does not retry a push
-    /// whose outcome is unknown. See [`Options::producers`].
+    /// Returns a client that does not assign producer IDs to messages. The cluster cannot deduplicate such
+    /// messages, so this client does not retry a push whose outcome is unknown. See [`Options::producers`].
     #[must_use]
     pub fn without_producer_ids(&self) -> Self {
         Self { assigns_producer_ids: false, ..self.clone() }
@@ -116,8 +116,8 @@ impl Client {
         (0..self.inner.endpoint_count()).map(|endpoint| self.inner.datacenter(endpoint).to_owned()).collect()
     }
 
-    /// Returns how often a unary call was served by a different datacenter than the previous one. Always 0 for a client
-    /// that is bound to one datacenter.
+    /// Returns the number of failovers so far: how often a unary call was served by a different datacenter than the
+    /// call before it. Always 0 for a client that is pinned to one datacenter.
     pub fn failovers(&self) -> u64 {
         if self.can_fail_over() { self.inner.failovers() } else { 0 }
     }

@@ -21,7 +21,7 @@ use worker::Worker;
 const MESSAGES_MAX: u32 = 100_000;
 const _: () = assert!(MESSAGES_MAX as u64 == CREDIT_MESSAGES_MAX);
 
-/// An item returned by [`Consumer::next`].
+/// An item returned by [`Consumer::next`]: a delivered message, or a notice that messages have expired.
 #[derive(Debug)]
 pub enum Event {
     /// A delivered message.
@@ -38,12 +38,12 @@ pub enum Event {
 
 /// A stream of messages from one subscription.
 ///
-/// A background task extends the ack deadlines of unsettled messages. If the underlying stream ends, the task
-/// opens a new one, in another datacenter if necessary. Deliveries from the old stream remain valid where
-/// possible.
+/// A background task extends each message's ack deadline until the application acks, nacks or releases it. If the
+/// gRPC stream ends, the task opens a new one, in another datacenter if necessary. Deliveries from the old stream
+/// remain valid where possible.
 ///
-/// Dropping the consumer releases the prefetched messages in the background; deliveries that the application
-/// holds stay valid. Call [`Consumer::close`] before the process exits.
+/// Dropping the consumer returns its prefetched messages to the server in the background. Deliveries that the
+/// application holds stay valid. Call [`Consumer::close`] before the process exits.
 #[derive(Debug)]
 pub struct Consumer {
     events: mpsc::Receiver<Result<worker::QueuedEvent, Status>>,
@@ -53,7 +53,8 @@ pub struct Consumer {
 }
 
 impl Client {
-    /// Starts consuming an existing subscription. Errors are reported by [`Consumer::next`].
+    /// Starts streaming messages from the existing subscription named `consumer` on `topic`. Errors are reported by
+    /// [`Consumer::next`].
     pub fn consume(&self, topic: &str, consumer: &str, options: ConsumeOptions) -> Consumer {
         let options = ConsumeOptions {
             messages_max: options.messages_max.clamp(1, MESSAGES_MAX),
@@ -93,11 +94,12 @@ impl Consumer {
         }))
     }
 
-    /// Stops consuming and releases the prefetched messages, so that they do not count as failed attempts.
+    /// Stops consuming, and returns the prefetched messages to the server so that they do not count as failed
+    /// attempts.
     ///
-    /// Resolves when the application has settled or dropped every [`Delivery`] and a server has been
-    /// informed. If no server is reachable, it gives up about 10 s after the last delivery was settled. The
-    /// messages are then redelivered when their ack deadlines pass.
+    /// Resolves when the application has acked, nacked, released or dropped every [`Delivery`], and those results
+    /// have reached a server. If no server is reachable, it gives up about 10 s after the last result. The messages
+    /// are then redelivered when their ack deadlines pass.
     pub async fn close(self) {
         drop(self.events);
         self.worker.closed().await;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-/// One datacenter's client address.
+/// The name of one datacenter and the address at which clients reach it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// The name of the datacenter, for example `nyc`.

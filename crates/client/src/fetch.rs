@@ -42,8 +42,8 @@ impl std::fmt::Debug for Fetch {
 }
 
 impl Client {
-    /// Returns a download of the payload of a large message, which is delivered without its payload. No
-    /// request is sent until the first chunk is requested.
+    /// Prepares to download the payload of a large message. Consumers receive such a message without its payload,
+    /// and use this method to get it. No request is sent until the first chunk is requested.
     pub fn fetch(&self, topic: &str, message_id: u64) -> Fetch {
         Fetch {
             client: self.clone(),

@@ -76,20 +76,20 @@ impl Default for StreamOptions {
 /// The flow control and deadline settings of a [`Consumer`](crate::Consumer).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsumeOptions {
-    /// The maximum number of unsettled messages, counting those that the application holds and those that are
-    /// prefetched. Clamped to 1 to 100,000; defaults to 100. In IMMEDIATE mode, prefetched messages are lost
-    /// when the application exits.
+    /// The maximum number of messages that are not yet acked, nacked or released, including prefetched ones.
+    /// Clamped to 1 to 100,000; defaults to 100. In IMMEDIATE mode, prefetched messages are lost when the
+    /// application exits.
     pub messages_max: u32,
-    /// The maximum total size of unsettled messages, in bytes. One message may exceed it. Clamped to at most
-    /// 1 GiB; defaults to 8 MiB.
+    /// The maximum total size in bytes of the messages that are not yet acked, nacked or released. One message may
+    /// exceed it. Clamped to at most 1 GiB; defaults to 8 MiB.
     pub bytes_max: u64,
     /// The total number of deliveries after which the consumer requests no more. Redeliveries count. `None`,
     /// the default, means no limit.
     pub total_max: Option<u64>,
     /// If set, only messages with keys in this key shard are delivered.
     pub key_shard: Option<KeyShard>,
-    /// The time for which the consumer keeps extending the ack deadline of an unsettled message. Defaults to
-    /// one hour.
+    /// The time for which the consumer keeps extending the ack deadline of a message that the application has not
+    /// finished. Defaults to one hour.
     pub processing_time_max: Duration,
 }
 

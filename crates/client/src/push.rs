@@ -16,7 +16,7 @@ use crate::payload::PayloadSource;
 use crate::producer::clear_dedup_key;
 use crate::retry::{RetryDecision, RetrySafety, mark_maybe_stored, retry_decision};
 
-/// The result of a message that reached the requested ack level.
+/// The result of a successful push: the message has reached the requested ack level (durability).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pushed {
     /// An opaque handle for [`Client::receipt`]. Empty at level `NONE`.
@@ -32,7 +32,8 @@ pub struct Pushed {
     pub duplicate: bool,
 }
 
-/// The error of a message that did not reach the requested ack level.
+/// The error of a push whose message did not reach the requested ack level (durability). The message may still have
+/// been stored.
 #[derive(Clone, Debug)]
 pub struct PushError {
     /// The cause. Unless [`is_not_stored`] returns true for it, the message may have
@@ -153,10 +154,10 @@ impl Client {
         }
     }
 
-    /// Pushes one message of any size.
+    /// Pushes one message of any size, and waits until it reaches the ack level `level`.
     ///
-    /// A payload above 1 MiB is sent on its own stream. Its order relative to earlier and later pushes is
-    /// therefore not preserved, unless the level is at least ORDERED or the caller sets the producer ID.
+    /// A payload above 1 MiB is sent on a separate stream, so the message may be ordered out of sequence with the
+    /// caller's other pushes. To keep the order, use level `ORDERED` or above, or set the message's producer ID.
     ///
     /// # Errors
     /// Fails like [`Client::push`], or with the error of the message itself.
@@ -185,7 +186,8 @@ impl Client {
         stream.send_large(message, payload).await?.outcome().await
     }
 
-    /// Returns the current state of a pushed message. The receipt may come from any datacenter.
+    /// Looks up a pushed message by the receipt that its push returned, and returns the message's current state,
+    /// including its ID if it has one. The receipt may come from a push in any datacenter.
     ///
     /// # Errors
     /// Returns the status of the failed call.

@@ -30,7 +30,8 @@ pub struct Subscriber {
 }
 
 impl Client {
-    /// Creates a subscriber for an existing subscription, with a random client ID.
+    /// Creates a polling client for the existing subscription named `consumer` on `topic`. It gets a random client
+    /// ID, which distinguishes it from other clients of that subscription.
     pub fn subscriber(&self, topic: &str, consumer: &str) -> Subscriber {
         let random = || self.inner.process.random();
         Subscriber {
@@ -45,26 +46,28 @@ impl Client {
 }
 
 impl Subscriber {
-    /// Sets the traceparent for all later calls. See [`Client::traced`].
+    /// Sets the W3C `traceparent` header for all later calls, so that they become part of that trace. See
+    /// [`Client::traced`].
     pub fn trace(&mut self, traceparent: &str) {
         self.client = self.client.traced(traceparent);
     }
 
-    /// Returns the client ID that this subscriber sends with each pop.
+    /// Returns the random ID that this subscriber sends with each pop. The server uses it to distinguish the
+    /// clients that share a subscription.
     pub fn client_id(&self) -> &str {
         &self.client_id
     }
 
-    /// Acknowledges the previous pop and returns the next messages in order. Waits up to `wait` for the first
-    /// message.
+    /// Acknowledges the messages of the previous pop, and returns up to `max_messages` further messages in order.
+    /// Waits up to `wait` for the first message.
     ///
-    /// A failed call loses nothing, because the next call sends the same acknowledgements. If the topic was
-    /// deleted and created again, the old tokens are dropped and the call continues with the current
-    /// subscription.
+    /// A failed call loses nothing, because the next call sends the same acknowledgements. If the topic was deleted
+    /// and created again, the acknowledgements for the old topic are dropped, and the call continues with the
+    /// current subscription.
     ///
     /// # Errors
-    /// Returns the status of the failed call. `NOT_SUBSCRIBED` can also mean that the topic was deleted;
-    /// subscribe again and then continue to pop.
+    /// Returns the status of the failed call. `NOT_SUBSCRIBED` can also mean that the topic was deleted; subscribe
+    /// again and then continue to pop.
     pub async fn pop(&mut self, max_messages: u32, wait: Duration) -> Result<PopResponse, Status> {
         match self.pop_once(max_messages, wait).await {
             Err(error)
@@ -103,9 +106,10 @@ impl Subscriber {
     /// Acknowledges the messages of the last pop, and returns when the acknowledgement is committed.
     ///
     /// # Errors
-    /// Returns the status of the failed call and keeps the tokens for the next ack or pop. The exception is
-    /// `DELIVERY_EXPIRED`: some messages now belong to another client, the rest are acknowledged, and no
-    /// tokens are kept.
+    /// Returns the status of the failed call. The next ack or pop then sends the acknowledgements again.
+    ///
+    /// The exception is `DELIVERY_EXPIRED`, which means that some messages now belong to another client. The other
+    /// messages are acknowledged, and nothing is sent again.
     pub async fn ack(&mut self) -> Result<(), Status> {
         let all = self.previous.len();
         self.ack_first(all).await
@@ -129,10 +133,11 @@ impl Subscriber {
         expired.map_or(Ok(()), Err)
     }
 
-    /// Releases the deliveries of the last pop except the first `count`. They do not count as attempts.
+    /// Keeps the first `count` messages of the last pop, and gives the rest back to the server unprocessed. They
+    /// can be delivered again at once, and do not count toward the subscription's limit on delivery attempts.
     ///
     /// # Errors
-    /// The call's status. The deliveries are then redelivered after their ack deadline.
+    /// Returns the status of the failed call. The messages are then redelivered after their ack deadline.
     pub async fn release_after(&mut self, count: usize) -> Result<(), Status> {
         if count >= self.previous.len() {
             return Ok(());
@@ -141,7 +146,7 @@ impl Subscriber {
         self.client.release(&self.topic, &self.consumer, tokens).await
     }
 
-    /// Forgets the tokens of the last pop without acknowledging them, so that the messages are delivered
+    /// Prevents the next pop or ack from acknowledging the messages of the last pop, so that they are delivered
     /// again.
     pub fn forget_previous(&mut self) {
         self.previous.clear();

@@ -34,8 +34,8 @@ impl Client {
         response.subscription.ok_or_else(missing_subscription)
     }
 
-    /// Moves a subscription backward or forward in its topic. Internal retries share a seek ID, so the seek
-    /// is applied only once.
+    /// Moves a subscription backward or forward in its topic, and returns the updated subscription. The seek is
+    /// applied only once, even if the client retries the call internally.
     ///
     /// # Errors
     /// Returns the status of the failed call.
@@ -105,8 +105,8 @@ impl Client {
         self.call_idempotent(pop_service::NACK, &request).await.map(drop)
     }
 
-    /// Releases up to 1,000 unprocessed deliveries. They are available again immediately and do not count as
-    /// attempts.
+    /// Gives up to 1,000 unprocessed deliveries, identified by their ack tokens, back to the server. They can be
+    /// delivered again at once, and do not count toward the subscription's limit on delivery attempts.
     ///
     /// # Errors
     /// Returns the status of the failed call: `DELIVERY_EXPIRED` if the caller no longer holds some of the
@@ -121,8 +121,8 @@ impl Client {
         self.call_idempotent(pop_service::RELEASE, &request).await.map(drop)
     }
 
-    /// Sets the ack deadline of up to 1,000 deliveries to `by` from now. `None` uses the subscription's ack
-    /// deadline.
+    /// Gives the caller more time to process up to 1,000 deliveries: their ack deadline becomes the current time
+    /// plus `by`. If `by` is `None`, the subscription's configured ack deadline is used.
     ///
     /// # Errors
     /// Returns the status of the failed call: `DELIVERY_EXPIRED` if the caller no longer holds some of the

@@ -15,7 +15,8 @@ pub(crate) const STATE: ColumnFamily = ColumnFamily::new("raft-state");
 /// Snapshot chunks: (group, snapshot number, chunk index) → bytes.
 pub(crate) const SNAPSHOTS: ColumnFamily = ColumnFamily::new("raft-snapshots");
 
-/// The column families that the storage passed to [`open`](crate::open) must have.
+/// The RocksDB column families for the Raft log, state and snapshots. The storage that is passed to
+/// [`open`](crate::open) must have them.
 pub const COLUMN_FAMILIES: [ColumnFamily; 3] = [LOG, STATE, SNAPSHOTS];
 
 /// Identifies one of a group's rows in [`STATE`].

@@ -123,16 +123,21 @@ async fn check_format(storage: &dyn Storage) -> Result<(), ConsensusError> {
 }
 
 impl RaftNode {
-    /// Keeps this voter out of Raft until every other voter has confirmed that its state is current.
+    /// Keeps this voter from taking part in Raft until every other voter has confirmed that this voter has lost no
+    /// state.
     ///
-    /// Call it if the data directory is a copy, before starting a group or serving the router. The returned future must
-    /// be polled, and resolves when the quarantine ends. If a peer has seen a later state, the process stops instead.
+    /// Call it if the data directory was restored or moved, because a voter that has forgotten votes or entries
+    /// would make Raft unsafe. Call it before starting a group or serving Raft RPCs.
+    ///
+    /// The returned future must be polled, and resolves when all peers have confirmed. If a peer has seen a newer
+    /// state of this voter, the process stops instead.
     pub fn quarantine(&self) -> impl Future<Output = ()> + Send + use<> {
         let peers = self.shared.0.peers.clone();
         self.guard.clone().quarantine(move |peer| drop(peers.link(peer)))
     }
 
-    /// Registers the gauges `groups_diverged` and `voter_quarantined`.
+    /// Adds two gauges to `registry`. `groups_diverged` counts the Raft groups whose history on this node differs
+    /// from another node's. `voter_quarantined` is 1 while [`RaftNode::quarantine`] waits for peers.
     pub fn register(&self, registry: &mut Registry) {
         let help =
             "Raft groups that this node no longer serves, because its history conflicts with another node's";

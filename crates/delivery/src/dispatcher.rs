@@ -85,7 +85,8 @@ use waiting::{Blocked, WaitingPops};
 /// The delay of a dead letter while the maximum number of others are in flight.
 const DEAD_LETTER_DELAY_MS: u64 = 1_000;
 
-/// The committed state of a subscription that a pop server has acquired. A [`Dispatcher`] starts from it.
+/// The committed state of a subscription, as a pop server receives it when it becomes that subscription's
+/// dispatcher. It is the input of [`Dispatcher::new`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ownership {
     /// The [`subscription_check`](crate::token::subscription_check) of the subscription.
@@ -94,11 +95,11 @@ pub struct Ownership {
     pub token_key: TokenKey,
     /// Distinguishes subscriptions that were created under the same name.
     pub instance: u64,
-    /// The number of seeks so far.
+    /// The number of seeks so far. Ack tokens that were issued before the latest seek are invalid.
     pub generation: Generation,
     /// The fencing token that this dispatcher acquired.
     pub fencing_token: FencingToken,
-    /// The first message ID of this generation.
+    /// The first message ID to deliver, as set by the subscription's creation or latest seek.
     pub start_id: MessageId,
     /// The IDs whose acknowledgement is committed.
     pub acknowledged: IntervalSet,
@@ -168,7 +169,8 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// Handles one event at time `now_ms`, and appends the resulting effects to `effects`.
+    /// Handles one event, and appends the resulting effects to `effects`. `now_ms` is the current time in
+    /// milliseconds.
     pub fn step(&mut self, now_ms: u64, event: Event<M>, effects: &mut Vec<Effect<M>>) {
         let counts = self.redelivery.expire(&mut self.outstanding, now_ms, &self.policy);
         self.acks.record_counts(counts, now_ms);
@@ -220,8 +222,10 @@ impl<M: Payload> Dispatcher<M> {
         self.advance(now_ms, effects);
     }
 
-    /// Applies changed subscription options. Returns `false` and changes nothing if the ack mode differs. In
-    /// that case the caller must release this dispatcher and start a new one.
+    /// Applies changed subscription options, and returns whether they were applied.
+    ///
+    /// The ack mode of a running dispatcher cannot change. If `policy` has another ack mode, nothing is applied,
+    /// and the caller must end this dispatcher with [`Event::Release`] and start a new one.
     pub fn configure(&mut self, policy: Policy) -> bool {
         let same_mode = policy.ack_mode == self.policy.ack_mode;
         if same_mode {
@@ -230,8 +234,8 @@ impl<M: Payload> Dispatcher<M> {
         same_mode
     }
 
-    /// Returns the time at which the dispatcher needs an [`Event::Time`], or `None` if it has no timer
-    /// running.
+    /// Returns the time at which the caller must next pass [`Event::Time`] to [`Dispatcher::step`], or `None` if no
+    /// timer is running. The time is in milliseconds, on the same clock as `now_ms`.
     pub fn wake_at(&self) -> Option<u64> {
         [
             self.outstanding.next_due(),
@@ -252,7 +256,9 @@ impl<M: Payload> Dispatcher<M> {
         self.acks.lowest() - 1
     }
 
-    /// Returns the IDs of the messages whose [`Effect::DeadLetter`] is waiting for a commit.
+    /// Returns the IDs of the messages that have used up their delivery attempts and wait to be pushed to the
+    /// dead-letter topic. The dispatcher emits their [`Effect::DeadLetter`] only after a commit to the position
+    /// group.
     pub fn pending_dead_letters(&self) -> impl Iterator<Item = MessageId> {
         self.dead_letters.iter().map(|(_, dead)| dead.id)
     }
@@ -267,8 +273,8 @@ impl<M: Payload> Dispatcher<M> {
         self.signer.fencing_token
     }
 
-    /// Returns whether the dispatcher can be released without losing an acknowledgement or redelivering a
-    /// message early.
+    /// Returns whether the dispatcher has no work in progress, so that stopping it would neither lose an
+    /// acknowledgement nor cause an early redelivery.
     pub fn is_idle(&self) -> bool {
         self.waiting.is_empty()
             && self.outstanding.is_empty()
@@ -282,14 +288,16 @@ impl<M: Payload> Dispatcher<M> {
         !self.waiting.is_empty()
     }
 
-    /// Returns whether a message is waiting for a retry delay, for its key or for the client of another key
-    /// shard. Such a message holds the delivery window open. A full window causes no reads, so the driver
-    /// must send [`Event::Trimmed`] regularly while clients pop.
+    /// Returns whether any message is held back: by a retry delay, by an earlier message with the same key, or
+    /// because its key is assigned to a client that has not asked for it yet.
+    ///
+    /// While this is true and clients pop, the caller must send [`Event::Trimmed`] regularly. The dispatcher
+    /// normally learns from its reads that messages have expired, but it stops reading when too many are held back.
     pub fn has_pending(&self) -> bool {
         self.outstanding.pending_len() > 0
     }
 
-    /// Returns whether messages have been prefetched and not delivered yet.
+    /// Returns whether the dispatcher has read messages ahead from a store and not delivered them yet.
     pub fn has_prefetched(&self) -> bool {
         self.buffer.ahead() > self.buffer.next()
     }

@@ -32,8 +32,8 @@ pub use subscription::{
     Subscription,
 };
 
-/// Identifies a subscription. It uses the topic's ID, because a topic that is deleted and created again is a
-/// different topic.
+/// Identifies a subscription by its topic ID and consumer name. The key uses the topic's ID and not its name, so
+/// that a topic that is deleted and created again does not inherit the old subscriptions.
 pub type SubscriptionKey = (TopicId, ConsumerName);
 
 /// The maximum number of subscriptions that one [`Positions::page`] call examines.
@@ -66,8 +66,8 @@ pub struct Page<'a> {
 }
 
 impl Positions {
-    /// Creates an empty state that accepts up to `subscriptions_max` subscriptions. All voters must use the
-    /// same limit.
+    /// Creates the state of an empty position group that accepts up to `subscriptions_max` subscriptions. All
+    /// voters must use the same limit, or their states would diverge.
     pub fn new(subscriptions_max: usize) -> Self {
         Self { subscriptions: BTreeMap::new(), by_name: BTreeSet::new(), subscriptions_max }
     }
@@ -120,7 +120,8 @@ impl Positions {
         Page { subscriptions, next_after: None }
     }
 
-    /// Returns the lowest position of the topic's subscriptions in this group, or `None` if it has none.
+    /// Returns the position of the slowest subscription to `topic` in this group, or `None` if there is no
+    /// subscription. A position is the highest ID up to which all messages are acknowledged.
     pub fn lowest_position(&self, topic: TopicId) -> Option<MessageId> {
         self.of_topic(topic).map(|(_, subscription)| subscription.position()).min()
     }
@@ -271,7 +272,8 @@ impl Positions {
         from.take_while(move |((id, _), _)| *id == topic)
     }
 
-    /// Returns the IDs above `after` of the topics that have subscriptions, in ascending order.
+    /// Returns the IDs of the topics that have subscriptions in this group, in ascending order. Only IDs greater
+    /// than `after` are returned, so that a caller can resume a scan.
     pub fn topics(&self, after: TopicId) -> impl Iterator<Item = TopicId> + '_ {
         let mut next = TopicId(after.0.saturating_add(1));
         std::iter::from_fn(move || {

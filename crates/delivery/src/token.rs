@@ -13,17 +13,18 @@ use trunkline_types::{ConsumerName, FencingToken, Generation, MessageId, TopicId
 
 const DELIVERY_FORMAT: u8 = 1;
 const EXPIRED_RANGE_FORMAT: u8 = 2;
-/// Maximum length of an encoded token: the format and seven varints.
+/// The maximum length of an encoded ack token, in bytes. A token consists of a format byte and up to seven varints.
 pub const BYTES_MAX: usize = 64;
 
-/// Identifies one delivery attempt of one message in one subscription.
+/// The contents of an ack token. It identifies one delivery attempt of one message in one subscription. A client
+/// sends it back to acknowledge that delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryToken {
     /// The [`subscription_check`] of the subscription, used to detect a token that is sent to the wrong one.
     pub check: u32,
     /// Distinguishes subscriptions that were created under the same name.
     pub instance: u64,
-    /// The subscription's generation. A seek invalidates the tokens of earlier generations.
+    /// The number of seeks that the subscription had when the token was issued. A later seek invalidates the token.
     pub generation: Generation,
     /// The fencing token of the dispatcher that made the delivery.
     pub fencing_token: FencingToken,
@@ -35,15 +36,18 @@ pub struct DeliveryToken {
     pub signature: u64,
 }
 
-/// Identifies a range of IDs that will never be delivered. The range is reported until a client acknowledges this
-/// token. The token stays valid when another pop server becomes the dispatcher, but a seek invalidates it.
+/// The ack token for a range of message IDs that will never be delivered, for example because retention removed
+/// them.
+///
+/// The dispatcher keeps reporting the range until a client acknowledges this token. The token stays valid when
+/// another pop server becomes the dispatcher, but a seek invalidates it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpiredRangeToken {
     /// The [`subscription_check`] of the subscription.
     pub check: u32,
     /// Distinguishes subscriptions that were created under the same name.
     pub instance: u64,
-    /// The subscription's generation.
+    /// The number of seeks that the subscription had when the token was issued.
     pub generation: Generation,
     /// The first expired ID.
     pub from: MessageId,
@@ -53,16 +57,17 @@ pub struct ExpiredRangeToken {
     pub signature: u64,
 }
 
-/// The secret with which the dispatchers of one subscription sign its tokens (SipHash-2-4).
+/// The secret 128-bit key that signs the ack tokens of one subscription, using SipHash-2-4.
 ///
-/// A dispatcher does not know which messages its predecessors delivered. The signature proves that one of
-/// them issued the token, so a client cannot acknowledge an ID by inventing or editing a token (I5). The key
-/// is generated at random when the subscription is created, and is never sent to clients.
+/// The signature prevents a client from acknowledging a message with an invented or edited token. It also lets a
+/// new dispatcher verify tokens that an earlier dispatcher issued.
+///
+/// The key is generated at random when the subscription is created, and is never sent to clients.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenKey(pub u64, pub u64);
 
 impl TokenKey {
-    /// Returns `token` with the signature of its other fields.
+    /// Returns `token` with its `signature` field set to the signature of all its other fields.
     pub fn sign_delivery(self, token: DeliveryToken) -> DeliveryToken {
         let DeliveryToken {
             check,
@@ -85,7 +90,7 @@ impl TokenKey {
         DeliveryToken { signature: self.signature(&fields), ..token }
     }
 
-    /// Returns `token` with the signature of its other fields.
+    /// Returns `token` with its `signature` field set to the signature of all its other fields.
     pub fn sign_range(self, token: ExpiredRangeToken) -> ExpiredRangeToken {
         let ExpiredRangeToken { check, instance, generation, from, to, signature: _ } = token;
         let fields = [EXPIRED_RANGE_FORMAT.into(), check.into(), instance, generation.0, from.0, to.0];
@@ -150,7 +155,7 @@ impl TokenSigner {
     }
 }
 
-/// A token of either kind.
+/// An ack token that a client sends back: either for one delivered message or for a range of expired IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Token {
     /// The token of a delivered message.
@@ -159,7 +164,8 @@ pub enum Token {
     ExpiredRange(ExpiredRangeToken),
 }
 
-/// The error for bytes that are not a token of this format version.
+/// The error returned when bytes cannot be decoded as an ack token, because they are malformed or have an unknown
+/// format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("is not a delivery token")]
 pub struct InvalidToken;
@@ -177,14 +183,15 @@ impl ExpiredRangeToken {
         encode(EXPIRED_RANGE_FORMAT, self)
     }
 
-    /// Returns the expired IDs.
+    /// Returns the range of expired message IDs that this token acknowledges.
     pub fn range(&self) -> Range<MessageId> {
         self.from..self.to
     }
 }
 
 impl Token {
-    /// Returns the [`subscription_check`] of the token's subscription.
+    /// Returns the hash of the topic and consumer name for which the token was issued (see [`subscription_check`]).
+    /// Used to detect a token that is sent to the wrong subscription.
     pub fn check(&self) -> u32 {
         match self {
             Self::Delivery(token) => token.check,
@@ -240,7 +247,8 @@ fn decode_exact<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, InvalidToke
     }
 }
 
-/// Returns a 32-bit hash of a subscription's topic and consumer name. Tokens carry it as `check`.
+/// Returns a 32-bit hash of a subscription's topic ID and consumer name. Every ack token contains this hash, so
+/// that a server can detect a token that is sent to the wrong subscription.
 pub fn subscription_check(topic: TopicId, consumer: &ConsumerName) -> u32 {
     let mut key = topic.0.to_be_bytes().to_vec();
     key.extend_from_slice(consumer.as_str().as_bytes());

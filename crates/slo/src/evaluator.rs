@@ -40,7 +40,7 @@ pub enum Event {
     LargeTransfer(LargeTransfer),
 }
 
-/// The result of a timed call.
+/// The result of a client call whose latency the probe measures.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallResult {
     /// The index of the client that made the call.
@@ -97,7 +97,7 @@ pub enum Effect {
     },
 }
 
-/// One classified event of an indicator.
+/// One measured operation or message, with the service level indicator that it counts toward and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Measurement {
     /// The indicator to which the event belongs.
@@ -110,7 +110,7 @@ pub struct Measurement {
     pub reason: Option<String>,
 }
 
-/// The classification of one event.
+/// How one measured operation or message counts toward its SLO: as good, late, failed or not measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Outcome {
     /// The event succeeded within its target.
@@ -162,8 +162,10 @@ pub struct SloEvaluator {
 }
 
 impl SloEvaluator {
-    /// Creates an evaluator. `datacenters` and `topics` are the names for the client and topic indexes of
-    /// `schedule`.
+    /// Creates an evaluator for a probe that follows `schedule`.
+    ///
+    /// Events identify clients and topics by index. `datacenters` gives the name of each client, and `topics` the
+    /// name of each topic.
     pub fn new(
         schedule: &Schedule,
         codec: PayloadCodec,
@@ -189,7 +191,8 @@ impl SloEvaluator {
         }
     }
 
-    /// Processes an event that occurred at `now`, and appends the resulting effects to `effects`.
+    /// Processes an event, and appends the resulting effects to `effects`. `now` is the time of the event, measured
+    /// from the start of the probe.
     pub fn step(&mut self, now: Duration, event: Event, effects: &mut Vec<Effect>) {
         match event {
             Event::Heartbeat => self.stalls.on_heartbeat(now),
@@ -215,7 +218,8 @@ impl SloEvaluator {
         }
     }
 
-    /// Returns the status over the last `window`.
+    /// Returns the status of all SLOs and correctness guarantees over the period of length `window` that ends at
+    /// `now`.
     pub fn report(&self, now: Duration, window: Duration) -> Report {
         let indicators: Vec<IndicatorReport> = self
             .stats
@@ -254,17 +258,21 @@ impl SloEvaluator {
         }
     }
 
-    /// Returns the number of acknowledged messages that are more than a minute old and have no ID.
+    /// Returns the number of messages whose push was acknowledged more than a minute ago, but which still have no
+    /// ID.
     pub fn overdue(&self, now: Duration) -> usize {
         self.checkers.iter().map(|checker| checker.overdue(now, OVERDUE_AFTER)).sum()
     }
 
-    /// Returns the ID of a message in `topic` that is old enough to be read from disk but has not expired.
+    /// Returns the ID of a message with which the probe can test disk reads, or `None` if there is none. The
+    /// message is old enough to have left the stores' caches, but has not expired. `topic` is an index into the
+    /// probe's topics.
     pub fn old_message_id(&self, now: Duration, topic: usize) -> Option<u64> {
         self.checkers[topic].old_message_id(now)
     }
 
-    /// Returns whether any push still awaits its response, or any stored message still awaits a reader.
+    /// Returns whether the probe still expects results: a push has no response yet, or a stored message has not
+    /// been seen by all readers.
     pub fn is_waiting(&self) -> bool {
         self.checkers.iter().any(TopicChecker::is_waiting)
     }

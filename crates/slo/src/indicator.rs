@@ -4,12 +4,11 @@
 use std::fmt;
 use std::time::Duration;
 
-/// The error budget: one in this many operations or freshness measurements may be bad.
+/// The error budget of every SLO: one in this many measurements may fail or miss its latency target.
 pub const BAD_ONE_IN: u64 = 100;
 /// The latency target. An operation is good if it succeeds within this time.
 pub const OPERATION_MAX: Duration = Duration::from_millis(500);
-/// The freshness target. A message is fresh in a datacenter if it can be read there within this time after
-/// its push began.
+/// The target for freshness, the time from the start of a push until the message can be read in a given datacenter.
 pub const FRESH_MAX: Duration = Duration::from_secs(1);
 
 /// A client operation whose latency and success the probe measures.
@@ -52,11 +51,11 @@ impl Operation {
         Self::ListTopics,
         Self::ReadOld,
     ];
-    /// The push operations, by increasing ack level.
+    /// The four push operations, one per ack level, from the weakest level to the strongest.
     pub const PUSHES: [Self; 4] = [Self::PushNone, Self::PushLocal, Self::PushOrdered, Self::PushEverywhere];
 
-    /// Returns whether the operation has a precondition that may never be met: a second datacenter, or an old
-    /// message. Such an operation is left out of reports until it has been measured.
+    /// Returns whether the probe can run this operation only under some conditions: `PopAfterMove` needs a second
+    /// datacenter, and `ReadOld` needs an old message. Reports omit such an operation until it has been measured.
     pub const fn is_occasional(self) -> bool {
         matches!(self, Self::PopAfterMove | Self::ReadOld)
     }
@@ -84,8 +83,8 @@ impl fmt::Display for Operation {
     }
 }
 
-/// A service level indicator, which classifies events as good or bad. Datacenters are indexes into the
-/// probe's client list.
+/// A service level indicator (SLI): one quantity that the probe measures and compares with a latency target. Its
+/// fields identify datacenters by their index in the probe's list of clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Indicator {
     /// An operation succeeds within [`OPERATION_MAX`].
@@ -105,7 +104,8 @@ pub enum Indicator {
 }
 
 impl Indicator {
-    /// Returns the longest time that a good event may take.
+    /// Returns the latency target of this indicator. A measurement that takes longer counts against the error
+    /// budget.
     pub const fn target(self) -> Duration {
         match self {
             Self::Operation { .. } => OPERATION_MAX,
@@ -118,15 +118,16 @@ impl Indicator {
     }
 }
 
-/// A violation of a correctness guarantee. Unlike bad events, violations have no error budget.
+/// A kind of correctness failure that the probe can detect, such as a lost or duplicated message. There is no error
+/// budget for these: a single occurrence violates the guarantee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Violation {
     /// An acknowledged message will never be readable.
     Lost,
     /// One message has two IDs.
     Duplicated,
-    /// Two datacenters have different messages at one ID, or a message is ordered before one that had its ID
-    /// before it was pushed.
+    /// Two datacenters have different messages at one ID, or a message got a lower ID than one that was already
+    /// ordered when its push began.
     Reordered,
     /// A payload differs from the one that was pushed.
     Corrupted,

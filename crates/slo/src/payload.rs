@@ -7,13 +7,15 @@ const WORD: usize = size_of::<u64>();
 /// before the checksum.
 const BYTES_MIN: usize = 4 * WORD;
 
-/// Encodes and verifies the payloads of one probe run.
+/// Generates the payloads of the probe's test messages, and verifies them when they are read back. Each payload
+/// identifies the probe run (one start of the probe) that pushed it.
 #[derive(Clone, Copy, Debug)]
 pub struct PayloadCodec {
     run: u64,
 }
 
-/// The classification of a payload that was read from a topic.
+/// What the probe found in a payload that it read back: one of its own messages, a message that was pushed by an
+/// earlier run or to another topic, or corrupt data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PayloadKind {
     /// This run's message with the given number.
@@ -34,19 +36,23 @@ impl PayloadKind {
 }
 
 impl PayloadCodec {
-    /// Creates a codec. `run` identifies the run and must be chosen at random on each start.
+    /// Creates a codec. `run` must be chosen at random each time the probe starts, so that the probe can
+    /// distinguish its messages from those of earlier runs.
     pub fn new(run: u64) -> Self {
         Self { run }
     }
 
-    /// Returns the trace ID for a trace number, as 32 hexadecimal digits (see
-    /// <https://www.w3.org/TR/trace-context/>). A push uses its message number as the trace number.
+    /// Returns the [W3C trace ID](https://www.w3.org/TR/trace-context/) for one of the probe's calls, as 32
+    /// hexadecimal digits. `number` identifies the call within this run. For a push, it is the number of the
+    /// message.
     pub fn trace_id(&self, number: u64) -> String {
         format!("{:016x}{number:016x}", self.run)
     }
 
-    /// Returns the payload for message `number` of `topic`. It is `bytes` long, but at least 32 bytes. The
-    /// filler is incompressible, like the expected production payloads.
+    /// Returns the payload of the probe's test message `number` for the topic with index `topic`.
+    ///
+    /// The payload is `bytes` long, with a minimum of 32. It is padded with incompressible data, because production
+    /// payloads are expected to be incompressible too.
     pub fn encode(&self, topic: usize, number: u64, bytes: usize) -> Vec<u8> {
         let bytes = bytes.max(BYTES_MIN);
         let mut payload = Vec::with_capacity(bytes + WORD);
@@ -65,7 +71,8 @@ impl PayloadCodec {
         payload
     }
 
-    /// Classifies a payload that was read from `topic`.
+    /// Verifies a payload that was read from the topic with index `topic`, and returns which test message it is, or
+    /// that it is corrupt or misplaced.
     pub fn classify(&self, topic: usize, payload: &[u8]) -> PayloadKind {
         let Some((body, checksum)) = payload.split_last_chunk::<WORD>() else {
             return PayloadKind::Corrupted;

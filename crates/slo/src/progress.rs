@@ -5,7 +5,8 @@ use std::time::Duration;
 /// A subscription with less lag than this counts as current.
 const CURRENT_LAG_MAX: Duration = Duration::from_secs(600);
 
-/// The position and lag of a subscription at one time.
+/// A sample of a subscription's progress: how far it has acknowledged, and how old its oldest unacknowledged
+/// message is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LagSample {
     /// The ID up to which all messages are acknowledged.
@@ -14,7 +15,8 @@ pub struct LagSample {
     pub lag: Duration,
 }
 
-/// The trend of a subscription's lag.
+/// Whether a subscription's consumers keep up with its topic. It is based on the lag, the age of the oldest
+/// unacknowledged message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LagTrend {
     /// The lag is less than ten minutes.
@@ -28,7 +30,7 @@ pub enum LagTrend {
 }
 
 impl LagTrend {
-    /// All values.
+    /// All variants of this enum.
     pub const ALL: [Self; 4] = [Self::Current, Self::CatchingUp, Self::FallingBehind, Self::Stale];
 
     /// Returns the name used in metrics.
@@ -43,8 +45,8 @@ impl LagTrend {
 }
 
 impl LagSample {
-    /// Classifies the subscription by comparing this sample with the previous one. Without a previous sample,
-    /// the result is `Current` or `CatchingUp`.
+    /// Returns whether the subscription is keeping up, by comparing this sample with the `previous` one. If
+    /// `previous` is `None`, the result is `Current` for a low lag and `CatchingUp` for a high one.
     pub fn trend(self, previous: Option<Self>) -> LagTrend {
         match previous {
             _ if self.lag < CURRENT_LAG_MAX => LagTrend::Current,

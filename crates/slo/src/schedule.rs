@@ -16,24 +16,29 @@ const SMALL_BYTES: usize = 100;
 const MEAN_BYTES: usize = 5_000;
 const LARGE_BYTES: usize = 1_000_000;
 const LARGE_ONE_IN: u64 = 300;
-/// The size in bytes of the occasional large transfer, which is the largest allowed payload.
+/// The size in bytes of the message that the probe occasionally sends between datacenters to test large payloads.
+/// It is the largest allowed payload.
 pub const LARGEST: u64 = PAYLOAD_BYTES_MAX;
-/// The interval between large transfers. It is long because even a few per day add noticeable load.
+/// The interval at which the probe sends a maximum-size message between datacenters. It is long because even a few
+/// such messages per day add noticeable load.
 pub const LARGEST_EVERY: Duration = Duration::from_secs(8 * 3_600);
 /// The calls that accompany the pushes, in rotation.
 const CALLS: [Operation; 4] =
     [Operation::ListTopics, Operation::Subscribe, Operation::PopAfterMove, Operation::ReadOld];
-/// A tick that would start later than this is skipped, because it would measure the probe's own delay.
+/// The longest delay with which the probe still starts a scheduled call. A later call is skipped, because its
+/// latency would reflect the probe's own delay and not that of the cluster.
 pub const LATE_MAX: Duration = Duration::from_millis(50);
-/// The retention age of the probe's topics.
+/// How long the probe's topics keep their messages.
 pub const RETENTION: Duration = Duration::from_secs(3_600);
-/// The age from which a message is read from disk. Stores keep younger messages in memory.
+/// The age at which the probe assumes that a message has left the stores' memory, so that reading it tests the
+/// disk.
 pub const OLD_MESSAGE_AGE: Duration = Duration::from_secs(600);
 
-/// The endless, deterministic plan of a probe.
+/// Determines which calls the probe makes, and when. At every interval (a *tick*), the probe makes one push and one
+/// other call. The schedule is deterministic and never ends.
 ///
-/// Clients and topics are identified by index. There is one pinned client per datacenter. A client that can
-/// fail over, if there is one, has the last index.
+/// Clients and topics are identified by index. Each datacenter has one client that calls only that datacenter. An
+/// optional last client can fail over between datacenters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
     /// The interval between ticks.
@@ -50,7 +55,7 @@ pub struct Schedule {
     pub topics: usize,
 }
 
-/// The work of one tick of the schedule.
+/// The two calls that the probe starts at one scheduled time: a push and one other call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tick {
     /// The message to push.
@@ -59,7 +64,7 @@ pub struct Tick {
     pub call: PlannedCall,
 }
 
-/// A scheduled push.
+/// A push that the probe is scheduled to make: its time, client, topic, ack level and size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlannedPush {
     /// The number of the tick, which also identifies the message.
@@ -78,7 +83,7 @@ pub struct PlannedPush {
     pub has_producer_id: bool,
 }
 
-/// A scheduled call other than a push.
+/// A call other than a push that the probe is scheduled to make, such as listing topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlannedCall {
     /// The index of the client that makes the call.
@@ -88,11 +93,10 @@ pub struct PlannedCall {
 }
 
 impl Schedule {
-    /// Returns the work for tick `number`.
+    /// Returns the calls that the probe makes in interval `number` of its schedule, counted from 0.
     ///
-    /// In one round, every client pushes once to the same topic. In one pass, every topic has one round. Each
-    /// pass moves a topic to the next ack level, and each full cycle of levels toggles the use of producer
-    /// IDs.
+    /// Successive pushes rotate through all combinations of client, topic, ack level, and with or without a
+    /// producer ID. The client changes most often, and the use of producer IDs least often.
     pub fn tick(&self, number: u64) -> Tick {
         let round = number / self.clients as u64;
         let (pass, topic) = (round / self.topics as u64, round_robin(round, self.topics));

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The interval at which a probe sends heartbeats to the evaluator.
+/// The interval at which the probe sends heartbeats to its SLO evaluator. A gap in the heartbeats shows that the
+/// probe itself was stalled, so that the delay is not blamed on the cluster.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// A longer gap between heartbeats counts as a stall of the process or its machine.
 const STALL_THRESHOLD: Duration = Duration::from_millis(150);

@@ -9,7 +9,7 @@ use crate::indicator::BAD_ONE_IN;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
-/// The period that the error budget covers.
+/// The rolling period over which an SLO's error budget is calculated: 28 days.
 pub const BUDGET_PERIOD: Duration = Duration::from_secs(28 * 24 * 3_600);
 /// Windows up to this length have a resolution of one minute; longer ones of one hour.
 const MINUTE_WINDOW_MAX: Duration = Duration::from_secs(6 * 3_600);
@@ -18,7 +18,7 @@ const EVENTS_MIN: u64 = 10;
 /// If more than one in this many events could not be measured, the rest are not representative.
 const MISSED_ONE_IN: u64 = 10;
 
-/// The number of events of one indicator, by outcome.
+/// The number of good, bad and missed measurements of one service level indicator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EventCounts {
     /// Events that succeeded within the target.
@@ -60,21 +60,22 @@ impl Verdict {
 }
 
 impl EventCounts {
-    /// Returns the number of good and bad events.
+    /// Returns the number of events that were measured: the good plus the bad ones, without the missed ones.
     pub fn measured(self) -> u64 {
         self.good + self.bad
     }
 
-    /// Returns the rate at which these events use the error budget, or `None` if none was measured. At a rate
-    /// of 1, the budget lasts exactly its period.
+    /// Returns the burn rate: the fraction of bad events divided by the fraction that the SLO allows. At a rate of
+    /// 1, the error budget lasts exactly 28 days. Returns `None` if no event was measured.
     #[allow(clippy::cast_precision_loss, reason = "the rate is informational")]
     pub fn burn_rate(self) -> Option<f64> {
         let all = self.measured();
         (all > 0).then(|| self.bad as f64 * BAD_ONE_IN as f64 / all as f64)
     }
 
-    /// Returns whether these events meet the SLO. A single bad event never violates it, because in a small
-    /// sample it does not prove a rate above 1%.
+    /// Returns whether these events meet the SLO of at most 1% bad events, or `NotMeasured` if there are too few
+    /// measurements to decide. A single bad event never violates the SLO, because it proves little in a small
+    /// sample.
     pub fn verdict(self) -> Verdict {
         let all = self.measured();
         if self.bad > (all / BAD_ONE_IN).max(1) {
@@ -87,7 +88,8 @@ impl EventCounts {
     }
 }
 
-/// A multiwindow burn-rate alert. It fires while the burn rate reaches the threshold in both windows.
+/// An alert for an error budget that is being spent too fast. It fires while the burn rate (the observed error rate
+/// divided by the allowed one) is at or above a threshold over both a long and a short time window.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Alert {
     /// The long window, which shows that a significant part of the budget was used.
@@ -99,8 +101,8 @@ pub struct Alert {
 }
 
 impl Alert {
-    /// The alerts for using 2% of the budget in an hour, 5% in 6 hours, and 10% in 3 days. The Prometheus
-    /// rules in deploy/alerts use the same values.
+    /// The three standard alerts. They fire when 2% of the error budget is spent in an hour, 5% in 6 hours, or 10%
+    /// in 3 days. The Prometheus rules in deploy/alerts use the same values.
     pub const ALL: [Self; 3] =
         [Self::for_budget(0.02, 1), Self::for_budget(0.05, 6), Self::for_budget(0.10, 72)];
 
@@ -116,7 +118,8 @@ impl Alert {
     }
 }
 
-/// The event counts of one indicator: per minute for the last six hours, and per hour for the last 28 days.
+/// A history of the good and bad measurements of one service level indicator. It keeps counts per minute for the
+/// last six hours, and per hour for the last 28 days.
 #[derive(Clone, Debug)]
 pub struct WindowedCounts {
     minutes: Slots,
@@ -140,14 +143,15 @@ impl WindowedCounts {
         self.hours.slots.is_empty()
     }
 
-    /// Returns the counts for the last `window`. Its start is rounded down to a minute, or to an hour if it
-    /// is longer than six hours.
+    /// Returns the event counts for the period of length `window` that ends at `now`. The period's start is rounded
+    /// down to a whole minute, or to a whole hour if `window` is longer than six hours.
     pub fn over(&self, now: Duration, window: Duration) -> EventCounts {
         let slots = if window <= MINUTE_WINDOW_MAX { &self.minutes } else { &self.hours };
         slots.over(now, window)
     }
 
-    /// Returns the first alert of [`Alert::ALL`] that is firing.
+    /// Returns the first alert of [`Alert::ALL`] that is firing at `now`, or `None` if the error budget is not
+    /// being spent fast enough for any of them.
     pub fn alert(&self, now: Duration) -> Option<Alert> {
         let burns =
             |window, rate| self.over(now, window).burn_rate().is_some_and(|burn_rate| burn_rate >= rate);
@@ -156,8 +160,8 @@ impl WindowedCounts {
             .find(|alert| burns(alert.long, alert.burn_rate) && burns(alert.short, alert.burn_rate))
     }
 
-    /// Returns the remaining fraction of the error budget. If the probe has run for less than 28 days, the
-    /// remaining time is assumed to be good.
+    /// Returns the fraction of the 28-day error budget that is left: 1 if none is spent, and negative if it is
+    /// overspent. If the probe has run for less than 28 days, the rest of the period is assumed to have no errors.
     pub fn budget_left(&self, now: Duration) -> f64 {
         let burn_rate = self.over(now, BUDGET_PERIOD).burn_rate().unwrap_or_default();
         1.0 - burn_rate * now.min(BUDGET_PERIOD).as_secs_f64() / BUDGET_PERIOD.as_secs_f64()

@@ -30,7 +30,8 @@ use crate::error::REMEDY;
 const CORRUPT_MARKER: &str = "corrupt.json";
 const DAMAGE_MARKER: &str = "damage.json";
 
-/// An error of a data directory. Each message is a single line for the operator.
+/// An error from opening, reading or writing a node's data directory. Each variant displays as a single line for
+/// the operator.
 #[derive(Debug, Error)]
 pub enum DirectoryError {
     /// Another process holds the directory's lock.
@@ -122,8 +123,10 @@ struct Inner {
 }
 
 impl Directory {
-    /// Opens a node's data directory, or creates it with a new node ID. Every call starts a new incarnation,
-    /// which is durable before this returns. Blocks for a few fsyncs.
+    /// Opens a node's data directory, or creates it with a new node ID.
+    ///
+    /// Every call increments the node's incarnation, a number that identifies each start, and fsyncs it before
+    /// returning. Blocks for a few fsyncs.
     ///
     /// # Errors
     /// Returns a [`DirectoryError`] if the directory is locked, belongs to another role or format, is
@@ -146,8 +149,10 @@ impl Directory {
         Ok(Self(Arc::new(Inner { path, node, incarnation, is_copy, saving: Mutex::default(), _lock: lock })))
     }
 
-    /// Records that a start has failed because files in `path` are damaged. Returns whether the previous start has failed
-    /// with the same `error`. Unlike `corrupt.json`, the record does not prevent a start after a repair.
+    /// Records in the data directory `path` that the node failed to start because of damaged files. Returns `true`
+    /// if the previous start failed with the same `error`, which shows that restarting does not help.
+    ///
+    /// The record does not prevent the node from starting once the files are repaired.
     pub fn record_damage(path: &Path, error: &str) -> bool {
         let (path, content) = (path.join(DAMAGE_MARKER), serde_json::json!({ "error": error }).to_string());
         if document::load(&path).is_ok_and(|previous| previous.as_deref() == Some(content.as_bytes())) {
@@ -159,7 +164,8 @@ impl Directory {
         false
     }
 
-    /// Removes the record of [`Directory::record_damage`], if there is one.
+    /// Removes the marker file that [`Directory::record_damage`] wrote after an earlier failed start, if there is
+    /// one.
     pub fn forget_damage(&self) {
         // A record that remains only makes a start with the same error wait instead of exit.
         let _ = fs::remove_file(self.0.path.join(DAMAGE_MARKER));
@@ -170,18 +176,21 @@ impl Directory {
         self.0.node
     }
 
-    /// Returns the incarnation that [`Directory::open`] started.
+    /// Returns the node's incarnation: the number that identifies this start of the node. Every [`Directory::open`]
+    /// increases it.
     pub fn incarnation(&self) -> Incarnation {
         self.0.incarnation
     }
 
-    /// Returns whether this is a voter's directory that was restored or moved from another file system. It stays so at
-    /// every start until [`Directory::accept_copy`] is called.
+    /// Returns whether this is a Raft voter's data directory that was restored from a backup or moved from another
+    /// file system, and may therefore be out of date. The result stays `true` across restarts until
+    /// [`Directory::accept_copy`] is called.
     pub fn is_copy(&self) -> bool {
         self.0.is_copy
     }
 
-    /// Makes later starts treat this directory as the original. Blocks for two fsyncs.
+    /// Accepts a restored or moved data directory as the node's real one, so that [`Directory::is_copy`] returns
+    /// `false` from the next start on. Blocks for two fsyncs.
     ///
     /// # Errors
     /// An I/O error.
@@ -199,7 +208,8 @@ impl Directory {
         self.0.path.join("store")
     }
 
-    /// Returns the document that was last saved under `name`, or `None` if there is none.
+    /// Returns the small JSON document, such as the cluster map, that [`Directory::save`] last saved under `name`.
+    /// Returns `None` if there is none.
     ///
     /// # Errors
     /// Returns [`DirectoryError::Checksum`] if the file is corrupt, or [`DirectoryError::Disk`] for an I/O
@@ -208,8 +218,9 @@ impl Directory {
         document::load(&document::path(&self.0.path, name))
     }
 
-    /// Replaces a document atomically and durably. `bytes` must be a non-empty JSON object, and `name` may
-    /// contain only letters, digits and `-`.
+    /// Saves a small JSON document, such as the cluster map, under `name`. It replaces the previous version
+    /// atomically and durably. `bytes` must be a non-empty JSON object, and `name` may contain only letters, digits
+    /// and `-`.
     ///
     /// Blocks for two fsyncs. Async code should use [`Directory::save_in_background`].
     ///

@@ -26,7 +26,8 @@ impl fmt::Debug for SharedMemory {
 }
 
 impl SharedMemory {
-    /// Creates the cache and the budget with the sizes `block-cache` and `write-buffers`.
+    /// Creates the block cache and the write buffer budget, with the sizes `options.block_cache` and
+    /// `options.write_buffers`.
     pub fn new(options: &Options) -> Self {
         Self {
             cache: Cache::new_lru_cache(options.block_cache.as_usize()),

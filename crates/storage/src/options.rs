@@ -95,7 +95,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns options for many databases in one process, as in `trunkline dev`.
+    /// Returns options with small caches and buffers, for running many databases in one process as `trunkline dev`
+    /// does.
     pub fn small() -> Self {
         Self {
             block_cache: ByteSize::mib(64),

@@ -126,7 +126,7 @@ impl RocksStorage {
         Ok(Arc::new(Self { shared, writers: Mutex::new(writers) }))
     }
 
-    /// Adds this store's metrics, under the prefix `storage`.
+    /// Adds this database's metrics to `registry`, under the prefix `storage`.
     pub fn register(&self, registry: &mut Registry) {
         self.shared.metrics.register(registry);
     }
@@ -136,8 +136,8 @@ impl RocksStorage {
         ReadStats::from_options(&self.shared.tuning)
     }
 
-    /// Closes the database even if other handles exist. Their calls return `Failed` from then on. Blocks
-    /// until the queued batches are durable. Calling it again has no effect.
+    /// Closes the database, even if other handles to it exist. Calls on those handles then return
+    /// `StorageError::Failed`. Blocks until the queued writes are durable. Calling it again has no effect.
     pub fn close(&self) {
         let Writers { chunks, rows } =
             std::mem::take(&mut *self.writers.lock().unwrap_or_else(PoisonError::into_inner));

@@ -5,10 +5,13 @@ use tracing_subscriber::filter::EnvFilter;
 
 /// A log filter that shows only warnings and errors.
 ///
-/// It hides openraft messages about conditions that are normal for Trunkline: a peer that does not respond,
-/// messages that arrive after a clean stop (`raft_inner`, `heartbeat`), and a membership change that a new
-/// leader has superseded (`raft::api`). The remaining openraft errors are storage or internal failures that
-/// stop a group.
+/// It also hides openraft's messages about conditions that are normal for Trunkline:
+///
+/// - a peer that does not respond;
+/// - messages that arrive after a clean stop (`raft_inner`, `heartbeat`);
+/// - a membership change that a new leader has superseded (`raft::api`).
+///
+/// The openraft errors that remain are storage or internal failures that stop a Raft group.
 pub const WARNINGS_FILTER: &str = "warn,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api=off,\
                             openraft::core::heartbeat=off";
 

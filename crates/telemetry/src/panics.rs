@@ -3,7 +3,8 @@
 use std::backtrace::Backtrace;
 use std::panic::{self, PanicHookInfo};
 
-/// Restores the default panic hook when it is dropped.
+/// The guard returned by [`abort_on_panic`]. While it exists, a panic aborts the process. Dropping it restores the
+/// default panic hook.
 #[must_use = "panics abort the process only while the guard exists"]
 #[derive(Debug)]
 pub struct AbortOnPanic(());

@@ -64,7 +64,7 @@ pub fn server_span(
     span
 }
 
-/// Returns the tracing port for the services of the node named `node`.
+/// Returns the handle with which services create trace spans. Each span is labeled with the node name `node`.
 pub fn traces(node: &str) -> Traces {
     Traces::new(NodeTraces { name: node.to_owned() })
 }

@@ -31,8 +31,8 @@ const SLOTS: u32 = STREAMS_PER_CONNECTION_MAX;
 
 type NodeRegistry = Arc<RwLock<BTreeMap<Arc<str>, LocalNode>>>;
 
-/// The nodes of this OS process that can be called in memory, by the address of their internal listener.
-/// Clones share the registry.
+/// A registry of the nodes that run in this OS process, so that they can call each other in memory instead of over
+/// TCP. Nodes are looked up by the address of their internal listener. Clones share the registry.
 #[derive(Clone, Debug, Default)]
 pub struct InProcessTransport(NodeRegistry);
 
@@ -45,7 +45,8 @@ struct LocalNode {
     slots: Arc<Semaphore>,
 }
 
-/// Keeps a node reachable through [`InProcessTransport`] until it is dropped.
+/// A guard for a node's entry in [`InProcessTransport`]. Dropping it removes the entry, so that the node can no
+/// longer be called in memory.
 #[derive(Debug)]
 pub struct InProcessRegistration {
     registry: NodeRegistry,
@@ -54,7 +55,9 @@ pub struct InProcessRegistration {
 }
 
 impl InProcessTransport {
-    /// Registers a node under `address`. Calls to `routes` run as tasks of `process`.
+    /// Registers a node under `address`, so that other nodes of `datacenter` in this OS process can call it in
+    /// memory. Its handlers, `routes`, run as tasks of `process`. The node stays registered until the returned
+    /// guard is dropped.
     pub fn join(
         &self,
         datacenter: DatacenterName,
@@ -81,7 +84,8 @@ impl InProcessTransport {
 }
 
 impl InProcessRegistration {
-    /// Stops accepting calls, and waits until `deadline` for those in flight.
+    /// Unregisters the node, so that it receives no more in-memory calls. Then waits for the calls in flight to
+    /// finish, at most until `deadline`.
     pub async fn leave(self, deadline: Instant) {
         let slots = self.slots.clone();
         drop(self);

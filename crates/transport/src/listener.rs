@@ -37,7 +37,7 @@ pub use limits::{ClientLimits, ClientOptions};
 /// Pause after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Accepts incoming connections.
+/// A source of incoming connections for a [`Listener`], such as a bound TCP socket.
 pub trait Accept: Send + 'static {
     /// Waits for the next connection.
     ///
@@ -61,7 +61,7 @@ pub struct BindError {
     pub source: io::Error,
 }
 
-/// A running gRPC server. It accepts connections until it is dropped or drained.
+/// A running gRPC server. It accepts connections until it is dropped or shut down with [`Listener::drain`].
 #[derive(Debug)]
 pub struct Listener {
     draining: watch::Sender<bool>,
@@ -117,8 +117,8 @@ pub fn raise_open_files_limit() -> io::Result<u64> {
 }
 
 impl Listener {
-    /// Starts serving `routes`. `healthy` provides the status for grpc.health.v1. Connections and handlers
-    /// run as tasks of `process`.
+    /// Starts a gRPC server that accepts connections from `bound` and serves the methods in `routes`. The standard
+    /// gRPC health service reports the result of `healthy`. Connections and handlers run as tasks of `process`.
     pub fn serve(
         bound: impl Accept,
         kind: ListenerKind,

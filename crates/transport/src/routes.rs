@@ -6,8 +6,8 @@ use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
 use trunkline_rpc::{Handler, Router};
 
-/// The methods that a listener currently serves. They can be replaced while it runs, and clones share the
-/// table.
+/// The table of gRPC methods that a listener serves. It can be replaced while the listener runs, for example when
+/// the node has finished starting. Clones share the table.
 #[derive(Clone, Debug, Default)]
 pub struct Routes(Arc<RwLock<RouteTable>>);
 
@@ -20,17 +20,20 @@ struct RouteTable {
 }
 
 impl Routes {
-    /// Creates routes for a node that is still starting. Methods outside `router` fail with `UNAVAILABLE`.
+    /// Creates the method table of a node that is still starting. It serves the gRPC methods in `router`. Calls to
+    /// other methods fail with `UNAVAILABLE`, so that callers retry.
     pub fn starting(router: Router) -> Self {
         Self(Arc::new(RwLock::new(RouteTable { router: Arc::new(router), complete: false })))
     }
 
-    /// Installs the final set of methods. All others fail with `UNIMPLEMENTED`.
+    /// Replaces the served gRPC methods with `router`, once the node has fully started. Calls to other methods then
+    /// fail with `UNIMPLEMENTED`.
     pub fn replace(&self, router: Router) {
         self.set(RouteTable { router: Arc::new(router), complete: true });
     }
 
-    /// Installs an incomplete set of methods. All others fail with `UNAVAILABLE`.
+    /// Replaces the served gRPC methods with `router`, while some of the node's services are not running. Calls to
+    /// other methods fail with `UNAVAILABLE`, so that callers retry.
     pub fn replace_partial(&self, router: Router) {
         self.set(RouteTable { router: Arc::new(router), complete: false });
     }

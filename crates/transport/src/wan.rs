@@ -62,7 +62,7 @@ impl WanLink {
 /// The outbound and the inbound direction.
 pub(crate) type WanLinkPair = (Arc<WanLink>, Arc<WanLink>);
 
-/// The traffic from one datacenter to another since the start.
+/// The traffic that the emulated WAN has carried from one datacenter to another, and the delay of that link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WanBytes {
     /// The sending datacenter.
@@ -84,8 +84,8 @@ pub struct Wan {
 }
 
 impl Wan {
-    /// Creates a WAN. `round_trips` lists each pair of datacenters once. `bytes_per_second` limits each
-    /// direction of each connection.
+    /// Creates an emulated WAN. `round_trips` gives the round-trip time of each pair of datacenters, listed once
+    /// per pair. `bytes_per_second` limits each direction of each connection; `None` means no limit.
     pub fn new(
         round_trips: impl IntoIterator<Item = (DatacenterName, DatacenterName, Duration)>,
         bytes_per_second: Option<u64>,
@@ -99,7 +99,7 @@ impl Wan {
         Self { links, datacenter_of: RwLock::default(), cut: Mutex::default() }
     }
 
-    /// Records that `address` is in `datacenter`.
+    /// Records that `address` is in `datacenter`, so that connections to it from other datacenters are delayed.
     pub fn add_address(&self, address: impl Into<String>, datacenter: DatacenterName) {
         self.datacenter_of.write().unwrap_or_else(PoisonError::into_inner).insert(address.into(), datacenter);
     }
@@ -144,12 +144,13 @@ impl Wan {
         true
     }
 
-    /// Returns the partitioned datacenters.
+    /// Returns the datacenters that [`Wan::cut`] has partitioned from the others and that are not healed yet.
     pub fn cut_off(&self) -> BTreeSet<DatacenterName> {
         self.cut.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the traffic of each direction, sorted by sending and receiving datacenter.
+    /// Returns the bytes carried so far by each one-way link between datacenters, sorted by sender and then by
+    /// receiver.
     pub fn bytes(&self) -> Vec<WanBytes> {
         let row = |((from, to), link): (&(DatacenterName, DatacenterName), &Arc<WanLink>)| WanBytes {
             from: from.clone(),

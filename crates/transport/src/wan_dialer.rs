@@ -11,7 +11,8 @@ use trunkline_types::DatacenterName;
 use crate::delay_line::DelayLine;
 use crate::wan::Wan;
 
-/// Dials TCP sockets from one datacenter. Connections to other datacenters pass through a delay line.
+/// Opens TCP connections for the nodes of one datacenter. It delays the traffic to other datacenters to emulate a
+/// WAN.
 #[derive(Debug)]
 pub struct WanDialer {
     wan: Arc<Wan>,
@@ -20,7 +21,8 @@ pub struct WanDialer {
 }
 
 impl WanDialer {
-    /// Creates a dialer for a caller in `datacenter`. The tasks of the delay lines belong to `process`.
+    /// Creates a dialer for a caller in `datacenter`. The background tasks that delay traffic to other datacenters
+    /// are spawned on `process`.
     pub fn new(wan: Arc<Wan>, datacenter: DatacenterName, process: Process) -> Self {
         Self { wan, datacenter, process }
     }

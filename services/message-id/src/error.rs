@@ -14,7 +14,7 @@ use trunkline_wire::status::{self, reason};
 /// The delay after which a client may retry a creation that exceeded the topic limit.
 const TOO_MANY_TOPICS_RETRY: Duration = Duration::from_secs(60);
 
-/// The reason why `start` failed.
+/// The reason why the message-id service failed to start.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// An option is invalid. The message names the key and its allowed range.

@@ -26,7 +26,7 @@ use crate::topics::Topics;
 use crate::topology::{current_and_future_voters, layout};
 use crate::{link, map, status};
 
-/// A running message-id service.
+/// A running message-id service: its RPC handlers, and a watch on the cluster map that it has committed.
 #[derive(Debug)]
 pub struct RunningService {
     /// The routers and lifecycle hooks that the node must serve.
@@ -36,8 +36,8 @@ pub struct RunningService {
     pub map: watch::Receiver<Option<Arc<ClusterMap>>>,
 }
 
-/// Starts this node's members of group 0 and of the ordering groups from their state on disk, and spawns
-/// their tasks. Returns without waiting for leader elections.
+/// Starts the message-id service: recovers each Raft group of which this node is a voter from disk, and spawns the
+/// service's tasks. Returns without waiting for leader elections.
 ///
 /// # Errors
 /// - [`StartError::Options`] if `options` is invalid.

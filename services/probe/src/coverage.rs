@@ -24,7 +24,8 @@ enum Component {
     Coordinator(NodeId),
 }
 
-/// The number of components of one kind that the probe's traffic covers.
+/// How many of the cluster's components of one kind, such as ordering groups, the probe's test messages pass
+/// through. The probe cannot detect failures of the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Coverage {
     /// The kind of component, for example "ordering groups".

@@ -23,7 +23,7 @@ use crate::probe::Probe;
 /// on every start.
 const FIRST_LARGE_TRANSFER_DELAY: Duration = Duration::from_secs(3_600);
 
-/// The error returned by [`start`].
+/// The reason why the probe service failed to start.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum StartError {
     /// The configuration is invalid. The message names the key.
@@ -31,7 +31,7 @@ pub enum StartError {
     Options(String),
 }
 
-/// The handles of a started probe service.
+/// A running probe service: its lifecycle hooks, and a function that renders its status page.
 pub struct StartedProbe {
     /// The hooks through which the node monitors and drains the service.
     pub service: Service,
@@ -45,14 +45,14 @@ impl fmt::Debug for StartedProbe {
     }
 }
 
-/// Starts the probe service. The cluster map must have version 1 or higher.
+/// Starts the probe service. The node must already have joined a cluster, so that `ctx` has a cluster map.
 ///
-/// Measuring starts as soon as the probe has created its topics in any datacenter. Until then, its page shows
-/// that nothing is measured.
+/// Measuring starts as soon as the probe has created its topics in any datacenter. Until then, its status page
+/// shows that nothing is measured.
 ///
 /// # Errors
-/// Returns [`StartError`], before any task is started, if the options are invalid or have no endpoint for
-/// this datacenter.
+/// Returns [`StartError`], before any task is started, if the options are invalid or have no endpoint for this
+/// datacenter.
 #[allow(clippy::unused_async, reason = "every service starts alike")]
 pub async fn start(
     ctx: NodeContext,

@@ -70,7 +70,7 @@ impl<'a> From<&'a Incident> for JsonIncident<'a> {
 }
 
 impl Summary {
-    /// Returns the worst verdict of the run.
+    /// Returns the overall result of the probe run: the worst verdict among all SLOs and guarantees.
     pub fn verdict(&self) -> Verdict {
         self.report.verdict
     }

@@ -66,7 +66,7 @@ pub enum StartError {
     Options(String),
 }
 
-/// Starts a push server. The cluster map must have version 1 or above.
+/// Starts a push server. The node must already have joined a cluster, so that `ctx` has a cluster map.
 ///
 /// # Errors
 /// Returns [`StartError::Options`] if `options` is invalid. No task has been started in that case.

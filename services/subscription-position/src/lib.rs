@@ -31,7 +31,7 @@ use groups::PositionGroups;
 use metrics::Metrics;
 use service::PositionServer;
 
-/// Starts this node's member of every position group that it is a voter of.
+/// Starts the subscription-position service, which runs each position group of which this node is a voter.
 ///
 /// # Errors
 /// Returns [`StartError`] if a group cannot be started from its state on disk.

@@ -15,7 +15,7 @@ pub(super) struct CpuTicks {
     total: u64,
 }
 
-/// Percentages of CPU time over an interval.
+/// The machine's CPU load during a benchmark, as percentages of the total CPU time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct CpuLoad {
     /// The time spent running programs or the kernel.

@@ -40,7 +40,8 @@ pub(super) struct DiskProbe {
     bytes_per_second: Vec<f64>,
 }
 
-/// The results of the disk measurements.
+/// The fsync latency and write throughput of the local disk, measured without Trunkline as a baseline for a
+/// benchmark.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct DiskStats {
     /// Median time to append one payload and fsync it.

@@ -34,10 +34,10 @@ const TOPIC_CALLS_MAX: usize = 64;
 /// Maximum number of concurrent Subscribe calls. It is higher because each takes several WAN round trips.
 const SUBSCRIBE_CALLS_MAX: usize = 512;
 
-/// The parameters of a run.
+/// The parameters of one benchmark run: the load to generate and the cluster to send it to.
 #[derive(Clone, Debug)]
 pub struct LoadSpec {
-    /// Messages per second across all datacenters. `None` selects a closed loop.
+    /// Messages per second across all datacenters. `None` pushes as fast as the cluster acknowledges.
     pub rate: Option<u64>,
     /// The distribution of payload sizes.
     pub sizes: PayloadSizes,
@@ -68,7 +68,7 @@ pub struct LoadSpec {
 /// A future that resolves on Ctrl-C.
 pub type Interrupted = BoxFuture<'static, ()>;
 
-/// Runs `load` and returns its report.
+/// Runs one benchmark: generates the load that `load` describes, and returns the measurements.
 ///
 /// # Errors
 /// Fails if the setup fails or the run is interrupted. The topics are deleted even then, unless `keep_topics`
@@ -81,7 +81,8 @@ pub async fn run_load(
     run_load_with(load, context, interrupted, ready(Ok(()))).await
 }
 
-/// Like [`run_load`], but also runs `meanwhile`, starting with the first push.
+/// Like [`run_load`], but runs the future `meanwhile` concurrently with the load, for example to inject a failure.
+/// `meanwhile` starts with the first push.
 ///
 /// # Errors
 /// Fails as `run_load` does, or if `meanwhile` fails.

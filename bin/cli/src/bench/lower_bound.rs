@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// One-way delays between datacenters, by (from, to).
+/// The one-way network delay between each pair of datacenters, keyed by the names of the sender and the receiver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WanDelays(BTreeMap<(String, String), Duration>);
 

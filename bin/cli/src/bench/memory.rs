@@ -14,7 +14,7 @@ const WARM_UP: f64 = 1.0 / 3.0;
 /// Minimum number of samples for a meaningful slope.
 const SAMPLES_MIN: usize = 6;
 
-/// Samples of (seconds since the start, resident bytes).
+/// The cluster's memory usage over a benchmark run. Each sample is (seconds since the start, resident bytes).
 #[derive(Clone, Debug, Default)]
 pub struct MemorySamples(Vec<(f64, f64)>);
 
@@ -32,14 +32,15 @@ impl MemorySamples {
         }
     }
 
-    /// Returns the peak resident bytes of each minute.
+    /// Returns the cluster's peak resident memory in each minute of the run, in bytes.
     pub fn by_minute(&self) -> Vec<f64> {
         let minutes =
             self.0.chunk_by(|(previous, _), (next, _)| (previous / 60.0).floor() == (next / 60.0).floor());
         minutes.map(|samples| samples.iter().map(|(_, bytes)| *bytes).fold(0.0, f64::max)).collect()
     }
 
-    /// Returns the growth after the warm-up in bytes per minute, from a least-squares fit.
+    /// Returns how fast the cluster's memory grew, in bytes per minute, or `None` if there are too few samples. It
+    /// is a least-squares fit that ignores the first third of the run, when caches are still filling.
     #[allow(clippy::cast_precision_loss, reason = "few samples")]
     pub fn slope(&self) -> Option<f64> {
         let end = self.0.last()?.0;

@@ -38,7 +38,7 @@ pub struct PairLatency {
     pub latency: Latency,
 }
 
-/// The environment of a run and the resources that it used.
+/// The conditions of a benchmark run (build, disk speed and CPU load), and the resources that the cluster used.
 #[derive(Clone, Debug, Default)]
 pub struct RunEnvironment {
     /// The git commit of the binary that was measured.
@@ -53,7 +53,7 @@ pub struct RunEnvironment {
     pub memory: MemorySamples,
 }
 
-/// All results of a run.
+/// The results of one benchmark run: latencies, message counts, failures and resource usage.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// The time from the intended send time until the push was acknowledged.
@@ -158,7 +158,8 @@ pub fn cores() -> usize {
 }
 
 impl Report {
-    /// Returns the reasons why the run failed: violated guarantees and implausible measurements.
+    /// Returns a description of each problem that makes the benchmark run a failure: a violated guarantee or an
+    /// implausible measurement. The list is empty if the run passed.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = self.inconsistencies.clone();
         if self.lost > 0 {

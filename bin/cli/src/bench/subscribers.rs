@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The number and behavior of the subscribers in a run.
+/// The number of subscribers in a benchmark run, and how often they pop.
 #[derive(Clone, Copy, Debug)]
 pub enum Subscribers {
     /// This many subscribers per datacenter, each subscribed to every topic. They pop as soon as messages are

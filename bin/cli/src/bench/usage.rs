@@ -38,7 +38,8 @@ pub struct ClusterUsage {
 }
 
 impl ClusterUsage {
-    /// Fetches the current usage. All fields are empty if no admin address is reachable.
+    /// Fetches the cluster's current resource usage from the admin addresses `admin`. All fields are empty if none
+    /// of them is reachable.
     pub async fn read(network: &Network, admin: &[String]) -> Self {
         let response = admin::call_first(network, admin, admin_service::STATUS, &StatusRequest {}).await;
         response.map(Self::from_status).unwrap_or_default()
@@ -72,7 +73,8 @@ impl ClusterUsage {
         }
     }
 
-    /// Returns the usage between two snapshots. Gauges such as memory are taken from `after`.
+    /// Returns the resources used between two snapshots. Counters such as CPU time are the difference between
+    /// `after` and `before`. Gauges such as memory are taken from `after`.
     pub fn between(before: Self, after: Self) -> Self {
         // A decrease means that a node restarted and reset its counter, so the usage is unknown.
         let used = |before: Option<f64>, after: Option<f64>| {

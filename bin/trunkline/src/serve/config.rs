@@ -186,8 +186,11 @@ impl<T> PerRole<T> {
 }
 
 impl Config {
-    /// Reads `file`, then applies the environment (`TRUNKLINE_SECTION__KEY`, with `_` for `-`) and the
-    /// `section.key=value` overrides in `set`.
+    /// Reads the configuration from three sources. Later ones override earlier ones:
+    ///
+    /// 1. The TOML file `file`.
+    /// 2. Environment variables of the form `TRUNKLINE_SECTION__KEY`, in which `_` stands for `-`.
+    /// 3. The `section.key=value` strings in `set`.
     ///
     /// # Errors
     /// Fails if the file is missing, an override is malformed, or a key is unknown or has the wrong type.

@@ -12,8 +12,8 @@ use trunkline_api::{Status, status};
 
 use super::command::Command;
 
-/// A delivered message. Settle it with [`Delivery::ack`], [`Delivery::nack`] or [`Delivery::release`].
-/// Dropping it without settling it nacks it.
+/// A message that was delivered to a consumer. Finish it with [`Delivery::ack`], [`Delivery::nack`] or
+/// [`Delivery::release`]. Dropping it without one of these calls counts as a nack.
 #[derive(Debug)]
 pub struct Delivery {
     received: Box<ReceivedMessage>,
@@ -50,14 +50,15 @@ impl Delivery {
         self.received.message_id
     }
 
-    /// Returns the message. If `large` is set in [`Delivery::received`], the payload is empty and must be
-    /// downloaded with [`Client::fetch`](crate::Client::fetch).
+    /// Returns the message. A large message arrives with an empty payload, which must be downloaded with
+    /// [`Client::fetch`](crate::Client::fetch). The field `large` of [`Delivery::received`] is set in that case.
     pub fn message(&self) -> &Message {
         static EMPTY: std::sync::LazyLock<Message> = std::sync::LazyLock::new(Message::default);
         self.received.message.as_ref().unwrap_or(&EMPTY)
     }
 
-    /// Returns the message together with its ID, push time and large-payload reference.
+    /// Returns the message together with its metadata: its ID, its push time and, for a large payload that must be
+    /// downloaded separately, a reference to that payload.
     pub fn received(&self) -> &ReceivedMessage {
         &self.received
     }
@@ -72,8 +73,10 @@ impl Delivery {
         self.nacks
     }
 
-    /// Acknowledges the message. Await the result to know that the acknowledgement is committed. After that, only a pop
-    /// server that has been replaced and does not know it yet can deliver the message again.
+    /// Acknowledges the message. Await the result to know that the acknowledgement is committed.
+    ///
+    /// After that, the message is normally not delivered again. The exception is a failover, during which the old
+    /// pop server may deliver it until that server learns that it has been replaced.
     pub fn ack(mut self) -> Acked {
         let (reply, receiver) = oneshot::channel();
         if let Some(token) = self.token.take() {
@@ -96,7 +99,8 @@ impl Delivery {
         self.nack_or_release(Some(delay));
     }
 
-    /// Returns the message unprocessed. It is available again at once, and this delivery does not count as an attempt.
+    /// Gives the message back to the server unprocessed. It can be delivered again at once. Unlike a nack, this
+    /// does not count toward the subscription's limit on delivery attempts.
     pub fn release(mut self) {
         self.is_started = false;
         self.nack_or_release(None);

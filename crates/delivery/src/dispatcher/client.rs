@@ -13,16 +13,17 @@ pub enum Client {
     TokensOnly,
     /// A Pop with this client ID.
     Named(Arc<str>),
-    /// The Consume stream with this ID. It keeps a message until it settles it, the ack deadline passes, or
-    /// the stream ends.
+    /// The Consume stream with this ID. The stream holds a message until it acks, nacks or releases the message,
+    /// the ack deadline passes, or the stream ends.
     Stream(Arc<str>),
 }
 
-/// The 64-bit hash of a message's key. Keys with the same hash are treated as one key, which only causes
-/// extra waiting.
+/// The 64-bit hash of a message's key. Messages with the same key are delivered in order, to one client at a time.
+/// A hash collision is harmless: it only makes the messages of two keys wait for each other.
 pub type Key = u64;
 
-/// A static partition of a subscription's keys: those whose hash modulo `count` equals `index`.
+/// A fixed subset of message keys: those whose hash modulo `count` equals `index`. Clients that share a
+/// subscription can each request one shard to divide the keys among themselves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyShard {
     /// The index of this shard. Less than `count`.

@@ -11,7 +11,7 @@ use crate::token::{DeliveryToken, ExpiredRangeToken, Token};
 /// A request for messages: a Pop call, or one poll on behalf of a Consume stream.
 #[derive(Clone, Debug)]
 pub struct Pop {
-    /// A unique number chosen by the driver. The response carries it.
+    /// A unique number that the caller of the dispatcher chooses. The response carries it.
     pub number: u64,
     /// The client that receives the messages.
     pub client: Client,
@@ -27,7 +27,7 @@ pub struct Pop {
     /// The maximum size of the messages in the response. The first message is delivered regardless of its
     /// size.
     pub bytes_max: u64,
-    /// The time at which to respond without messages if there are none.
+    /// The time at which to return an empty response if no message is available.
     pub wait_until_ms: u64,
     /// The time at which to respond with an error if no response is possible. Not before `wait_until_ms`.
     pub deadline_ms: u64,
@@ -44,7 +44,7 @@ pub enum Event<M> {
     /// A client acknowledges deliveries. Answered by [`Effect::Acked`] after the commit, or by
     /// [`Effect::AckRejected`].
     Ack {
-        /// A unique number chosen by the driver. The response carries it.
+        /// A unique number that the caller of the dispatcher chooses. The response carries it.
         ack: u64,
         /// The tokens to acknowledge.
         tokens: Vec<Token>,
@@ -54,7 +54,7 @@ pub enum Event<M> {
     /// A client has failed to process deliveries. Answered like [`Event::Ack`], but without waiting for a
     /// commit.
     Nack {
-        /// A unique number chosen by the driver.
+        /// A unique number that the caller of the dispatcher chooses. The response carries it.
         ack: u64,
         /// Each token with its redelivery delay in milliseconds. `None` uses the subscription's retry policy.
         tokens: Vec<(Token, Option<u64>)>,
@@ -62,16 +62,16 @@ pub enum Event<M> {
     /// A client returns deliveries that it has not processed. They are available again at once and do not
     /// count as attempts. Answered like [`Event::Nack`].
     ReleaseDeliveries {
-        /// A unique number chosen by the driver.
+        /// A unique number that the caller of the dispatcher chooses. The response carries it.
         ack: u64,
         /// The tokens to release.
         tokens: Vec<Token>,
     },
     /// A client extends ack deadlines. Answered like [`Event::Nack`].
     Extend {
-        /// A unique number chosen by the driver.
+        /// A unique number that the caller of the dispatcher chooses. The response carries it.
         ack: u64,
-        /// Each token with its new ack deadline.
+        /// Each token with its new ack deadline, in milliseconds on the same clock as `now_ms`.
         tokens: Vec<(Token, u64)>,
     },
     /// A client has disconnected. Its deliveries count as failed attempts and are redelivered.
@@ -170,7 +170,7 @@ pub enum Event<M> {
 /// A message in an [`Effect::Deliver`], with the metadata of this delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeliveredMessage<M> {
-    /// The token with which the client settles this delivery.
+    /// The token with which the client acks, nacks or releases this delivery.
     pub token: DeliveryToken,
     /// The attempt number shown to the client, from 1. Includes the committed attempts of earlier
     /// dispatchers.
@@ -181,7 +181,7 @@ pub struct DeliveredMessage<M> {
     pub message: M,
 }
 
-/// A message that is out of attempts and must be pushed to the dead-letter topic.
+/// A message that has used up its delivery attempts and must be pushed to the dead-letter topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExhaustedMessage<M> {
     /// Its ID in the original topic.
@@ -192,7 +192,8 @@ pub struct ExhaustedMessage<M> {
     pub message: M,
 }
 
-/// An output of [`Dispatcher::step`](super::Dispatcher::step), which the driver must carry out.
+/// An action that [`Dispatcher::step`](super::Dispatcher::step) asks the pop server to perform, such as sending a
+/// response or reading from a store. `M` is the message type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect<M> {
     /// Respond to a Pop. The response may be empty. If it cannot be sent, report [`Event::Undelivered`].
@@ -234,13 +235,14 @@ pub enum Effect<M> {
         acknowledged: IntervalSet,
         /// The changed counts of failed attempts, by message ID.
         counts: BTreeMap<MessageId, AttemptCounts>,
-        /// IDs that were reserved for ack mode IMMEDIATE but not delivered. They become unacknowledged again.
+        /// IDs that become unacknowledged again. Ack mode IMMEDIATE acknowledges messages before it delivers them,
+        /// and these were never delivered.
         released: IntervalSet,
     },
     /// Push a message to the dead-letter topic exactly once, and then report [`Event::DeadLettered`] or
     /// [`Event::DeadLetterFailed`].
     DeadLetter(ExhaustedMessage<M>),
-    /// The dispatcher has ended, and the driver can drop it.
+    /// The dispatcher has ended, and the pop server can drop it.
     Ended,
 }
 
@@ -276,8 +278,8 @@ pub enum PopRejection {
     NotDispatcher,
 }
 
-/// The tokens of a request that are no longer valid, for example because the message was redelivered to
-/// another client.
+/// The ack tokens in one request that were rejected because they are no longer valid, for example because their
+/// message was redelivered to another client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpiredTokens {
     /// Their indexes in the request, in ascending order. Never empty.

@@ -4,15 +4,18 @@ use std::collections::VecDeque;
 
 use trunkline_types::limits::DISPATCH_MOVES_AFTER;
 
-/// Records whether each recent Pop of a subscription came from the dispatcher's own datacenter.
+/// Tracks whether a subscription's recent Pops came from the dispatcher's own datacenter. Used to decide when a pop
+/// server closer to the clients should become the dispatcher.
 #[derive(Debug, Default)]
 pub struct Locality {
     recent: VecDeque<bool>,
 }
 
 impl Locality {
-    /// Records a Pop. Returns `true` if the dispatcher should move, because the last [`DISPATCH_MOVES_AFTER`]
-    /// Pops all came from other datacenters.
+    /// Records a Pop. `is_local` is whether it came from the dispatcher's own datacenter.
+    ///
+    /// Returns `true` if the last [`DISPATCH_MOVES_AFTER`] Pops all came from other datacenters. A pop server
+    /// closer to the clients should then become the dispatcher.
     pub fn record_pop(&mut self, is_local: bool) -> bool {
         if self.recent.len() == DISPATCH_MOVES_AFTER {
             self.recent.pop_front();

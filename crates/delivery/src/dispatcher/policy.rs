@@ -11,7 +11,7 @@ const DOUBLINGS_MAX: u32 = 31;
 pub struct Policy {
     /// Determines how deliveries are acknowledged.
     pub ack_mode: AckMode,
-    /// The time that a client has to settle a delivery.
+    /// The time that a client has to acknowledge a delivery before the message is redelivered.
     pub ack_deadline_ms: u64,
     /// The delay before a redelivery.
     pub retry: Retry,

@@ -16,7 +16,8 @@ pub trait Payload: Clone {
     /// Returns the size that counts against a Pop's `bytes_max` and against the dispatcher's memory.
     fn bytes(&self) -> u64;
 
-    /// Returns the further bytes of memory that the message needs, for example for a map of attributes.
+    /// Returns the bytes of memory that the message needs in addition to [`Payload::bytes`], for example for its
+    /// attributes.
     fn overhead(&self) -> u64 {
         0
     }

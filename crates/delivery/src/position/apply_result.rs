@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::format::{self, DecodeError};
 use super::subscription::{DispatcherNode, Subscription};
 
-/// The result of applying an [`Entry`](super::Entry), which is returned to its proposer. A variant that
-/// contains a subscription has its state after the entry.
+/// The result of applying a position group's Raft [`Entry`](super::Entry). It is returned to the proposer. If a
+/// variant contains a subscription, that is the subscription's state after the entry was applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyResult {
     /// The subscription was created.
@@ -23,7 +23,8 @@ pub enum ApplyResult {
     AcquireConflict(Box<Subscription>),
     /// The commit was applied.
     Committed,
-    /// The commit was rejected, because its instance, generation or fencing token is outdated.
+    /// The commit was rejected, because the subscription has since been recreated, moved by a seek, or acquired by
+    /// another dispatcher.
     Fenced(Box<Subscription>),
     /// The commit was rejected, because the acknowledged IDs would have too many ranges.
     TooManyRanges,
@@ -50,8 +51,7 @@ pub enum ApplyResult {
 }
 
 impl ApplyResult {
-    /// Encodes the result. Dead-letter deduplication keys are included only in the results of an acquisition,
-    /// because only dispatchers need them.
+    /// Encodes the result for the response to the proposer.
     pub fn encode(&self) -> Vec<u8> {
         format::encode(self)
     }

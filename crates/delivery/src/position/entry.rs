@@ -9,7 +9,8 @@ use super::format::{self, DecodeError};
 use super::subscription::{AttemptCounts, DeadLetterDedupKeys, DispatcherNode, Options, Subscription};
 use crate::token::TokenKey;
 
-/// One command in the Raft log. New variants must be added at the end, because the encoding uses their index.
+/// One command in the Raft log of a position group. New variants must be added at the end, because the encoding
+/// stores a variant's index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
     /// Creates a subscription.
@@ -28,7 +29,7 @@ pub enum Entry {
     TopicDeleted(TopicId),
 }
 
-/// Creates a subscription unless it exists. Idempotent.
+/// A Raft command that creates a subscription unless it already exists. Idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Create {
     /// The ID of the topic.
@@ -68,8 +69,9 @@ impl Create {
     }
 }
 
-/// Makes a pop server the dispatcher and increments the fencing token, if the token has not changed since the
-/// server read it.
+/// A Raft command that makes a pop server the dispatcher of a subscription and increments the fencing token.
+///
+/// It is a compare-and-swap: it applies only if the fencing token still has the value that the server read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
     /// The subscription's topic.
@@ -82,8 +84,9 @@ pub struct Acquire {
     pub dispatcher: DispatcherNode,
 }
 
-/// Adds acknowledged IDs to a subscription. An empty commit only confirms that the fencing token is still
-/// current. Idempotent.
+/// A Raft command with which a dispatcher adds acknowledged IDs to a subscription. Idempotent.
+///
+/// A commit without IDs only confirms that the sender is still the dispatcher.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
     /// The subscription's topic.
@@ -101,16 +104,19 @@ pub struct Commit {
     /// The failed attempts of unacknowledged messages, by ID. They replace the stored counts of those
     /// messages.
     pub counts: BTreeMap<MessageId, AttemptCounts>,
-    /// IDs that were reserved for ack mode IMMEDIATE but not delivered. They become unacknowledged again.
-    /// Only a dispatcher's last commit has any.
+    /// IDs that become unacknowledged again. Ack mode IMMEDIATE acknowledges messages before it delivers them, and
+    /// these were never delivered. Empty except in a dispatcher's last commit.
     pub released: IntervalSet,
-    /// The deduplication keys of messages that are out of attempts.
+    /// The producer ID and sequence number with which each message that has used up its attempts will be pushed to
+    /// the dead-letter topic.
     pub dead_letter_keys: DeadLetterDedupKeys,
 }
 
-/// Moves a subscription to `start_id` and starts a new *generation*, in which earlier acknowledgements and tokens do
-/// not count. Applies only if no other seek has happened since the proposer read the subscription. Idempotent through
-/// `seek_id`.
+/// A Raft command that moves a subscription, so that delivery continues at `start_id`. Earlier acknowledgements are
+/// discarded, and earlier ack tokens become invalid.
+///
+/// It applies only if no other seek has happened since the proposer read the subscription. A retry with the same
+/// `seek_id` is not applied twice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seek {
     /// The subscription's topic.
@@ -127,7 +133,8 @@ pub struct Seek {
     pub start_id: MessageId,
 }
 
-/// Replaces a subscription's options, if they have not changed since the proposer read them. Idempotent.
+/// A Raft command that replaces a subscription's options, provided that they have not changed since the proposer
+/// read them. Idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
     /// The subscription's topic.
@@ -142,8 +149,8 @@ pub struct Update {
     pub options: Options,
 }
 
-/// Deletes one instance of a subscription. A later subscription with the same name is not affected.
-/// Idempotent.
+/// A Raft command that deletes a subscription. If the subscription has meanwhile been deleted and created again
+/// under the same name, the new one is kept. Idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delete {
     /// The subscription's topic.

@@ -62,11 +62,12 @@ pub struct AttemptCounts {
     pub nacks: u32,
 }
 
-/// The producer ID and sequence number with which each message is pushed to the dead-letter topic, by message
-/// ID. Every dispatcher uses the same ones, so a repeated push is deduplicated.
+/// Maps the ID of each message that is being moved to the dead-letter topic to the producer ID and sequence number
+/// for that push. If a new dispatcher repeats the push, it uses the same values, so the topic gets no duplicate.
 pub type DeadLetterDedupKeys = BTreeMap<MessageId, ProducerSeq>;
 
-/// The options of a subscription.
+/// The settings that a client chooses for a subscription: where it starts, and how messages are acknowledged and
+/// retried.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Options {
     /// The starting point requested at creation. It never changes.
@@ -108,7 +109,7 @@ pub struct Subscription {
     pub options: Options,
     /// The number of seeks so far.
     pub generation: Generation,
-    /// The first ID to deliver in this generation.
+    /// The first ID to deliver, as set by the subscription's creation or latest seek.
     pub start_id: MessageId,
     /// The acknowledged IDs at or above `start_id`.
     pub acknowledged: IntervalSet,
@@ -120,7 +121,7 @@ pub struct Subscription {
     pub counts: BTreeMap<MessageId, AttemptCounts>,
     /// The number of changes to the options so far.
     pub revision: u64,
-    /// The ID of the seek that started this generation, or 0.
+    /// The ID of the latest seek, or 0. Used to recognize a retry of that seek.
     pub last_seek: u64,
     /// Signs the subscription's ack tokens.
     pub token_key: TokenKey,
@@ -140,7 +141,7 @@ impl Subscription {
         self.dispatcher.take()
     }
 
-    /// Returns the highest ID up to which all IDs are acknowledged.
+    /// Returns the subscription's position: the highest message ID up to which all messages are acknowledged.
     pub fn position(&self) -> MessageId {
         MessageId(self.acknowledged.first_missing(self.start_id.0)).saturating_sub(1)
     }

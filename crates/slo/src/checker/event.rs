@@ -7,7 +7,9 @@ use crate::indicator::Violation;
 use crate::payload::PayloadKind;
 use crate::schedule::PlannedPush;
 
-/// An observation about one topic. Reader and consumer fields are indexes into the probe's client list.
+/// Something that the probe did or observed on one topic, such as a push, a read or a pop. These events are the
+/// input of the correctness checks. The `reader` and `consumer` fields are indexes into the probe's list of
+/// clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TopicEvent {
     /// A push is starting.
@@ -82,7 +84,8 @@ pub enum TopicEvent {
     Tick,
 }
 
-/// The result of a push, as far as it affects the checks.
+/// The result of one of the probe's pushes: whether the message was stored. It determines whether readers must, may
+/// or must not see the message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PushStatus {
     /// The message is stored.
@@ -98,7 +101,8 @@ pub enum PushStatus {
     Unknown,
 }
 
-/// The result of a receipt lookup.
+/// The state of a pushed message, as the probe learns it by calling `GetReceipt` with the receipt that the push
+/// returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReceiptStatus {
     /// The message has no known ID yet.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::indicator::{Indicator, Violation};
 use crate::windows::{Alert, EventCounts, Verdict};
 
-/// The number of pushes by result.
+/// The number of the probe's pushes that were stored, were rejected, or have an unknown outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PushCounts {
     /// Pushes that were acknowledged, or that failed but returned a receipt.
@@ -28,14 +28,16 @@ pub struct LargeTransferCounts {
 }
 
 impl LargeTransferCounts {
-    /// Returns the verdict of the most recent transfer, or `None` if there was none yet.
+    /// Returns `Met` if the probe's most recent transfer of a maximum-size message succeeded, `Violated` if it
+    /// failed, or `None` if there was none yet.
     pub fn verdict(self) -> Option<Verdict> {
         let verdict = if self.last_failed { Verdict::Violated } else { Verdict::Met };
         (self.succeeded + self.failed > 0).then_some(verdict)
     }
 }
 
-/// The status of one indicator.
+/// The part of a [`Report`] that covers one service level indicator: its event counts, latency and remaining error
+/// budget.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IndicatorReport {
     /// The indicator that this entry describes.
@@ -56,7 +58,8 @@ pub struct IndicatorReport {
     pub burn_rate: f64,
 }
 
-/// The status of one kind of violation.
+/// The part of a [`Report`] that shows how often one correctness guarantee was violated, for example by a lost
+/// message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ViolationReport {
     /// The kind of violation.
@@ -98,7 +101,8 @@ impl Report {
     }
 }
 
-/// A human-readable record of a bad event or violation.
+/// A human-readable record of one problem that the probe observed: a failed or slow operation, or a violated
+/// guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incident {
     /// The time at which it was observed.

@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 use super::limits::ClientLimits;
 
-/// The kind of traffic that a listener accepts. Selects reflection, the limits and the HTTP pages.
+/// The kind of traffic that a listener accepts: from other nodes, from clients or from operators. It determines
+/// whether the listener offers gRPC reflection, enforces client limits or serves HTTP pages.
 #[derive(Clone, Debug)]
 pub enum ListenerKind {
     /// Calls from other nodes.
@@ -36,7 +37,8 @@ type FindPage = Arc<dyn Fn(&str) -> Option<Page> + Send + Sync>;
 pub struct Pages(FindPage);
 
 impl Pages {
-    /// Wraps `find`, which returns the page for a path, or `None` for a 404.
+    /// Creates the pages from a lookup function. `find` takes a URL path and returns its page, or `None` for a 404
+    /// response.
     pub fn new(find: impl Fn(&str) -> Option<Page> + Send + Sync + 'static) -> Self {
         Self(Arc::new(find))
     }

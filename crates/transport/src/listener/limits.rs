@@ -18,7 +18,8 @@ const REFLECTION_CALLS_MAX: usize = 256;
 /// The request budget of health checks and of reflection, whose requests are small.
 const SMALL_BUDGET_BYTES: usize = 16 << 20;
 
-/// The settings of a listener for clients. `docs/operations/limits.md` describes their effects.
+/// The limits on concurrent calls and memory for the listener that serves clients. `docs/operations/limits.md`
+/// describes their effects.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientOptions {
     /// Concurrent calls, counted separately for Push, PushStream, health checks and the other short calls.
@@ -86,7 +87,8 @@ pub(crate) struct ClassBudgets {
     pub(crate) unread: Budget,
 }
 
-/// The limits of one listener for clients, and how much of each is in use. Clones share the state.
+/// Enforces a client listener's limits on concurrent calls and memory, and tracks the current usage. Clones share
+/// the state.
 #[derive(Clone, Debug)]
 pub struct ClientLimits {
     classes: [ClassBudgets; CallClass::COUNT],
@@ -96,7 +98,7 @@ pub struct ClientLimits {
 }
 
 impl ClientLimits {
-    /// Creates the state for one listener.
+    /// Creates the limits for one listener from `options`, with no calls or memory in use.
     pub fn new(options: ClientOptions) -> Self {
         let classes = std::array::from_fn(|class| {
             let (calls, bytes) = match class {
@@ -119,7 +121,7 @@ impl ClientLimits {
         }
     }
 
-    /// Adds the `client_*` metrics to `registry`.
+    /// Adds the metrics of these limits, whose names start with `client_`, to `registry`.
     pub fn register(&self, registry: &mut Registry) {
         let help = "Calls that the client listener rejected, by the `[clients]` limit that was reached";
         for limit in ["calls-max", "polls-max", "request-bytes-max", "response-bytes-max"] {
