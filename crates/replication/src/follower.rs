@@ -18,7 +18,8 @@ use crate::view::{LogInfo, StoreView};
 /// The maximum number of cursors, acknowledgements or requests of each kind in one message.
 const ENTRIES_MAX: usize = 1_000;
 
-/// The writer of a log that a source refers to, relative to this process.
+/// Whether an origin log was written by this store process, by another one, or by a conflicting copy of this store.
+/// It decides whether this store may replicate the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogOwner {
     /// Another store, or an earlier incarnation of this one. The log can be replicated.
@@ -30,19 +31,22 @@ pub enum LogOwner {
     Conflicting,
 }
 
-/// A source's claim that the records `from..until` of a log are trimmed. The driver verifies it against the
-/// local index, skips the confirmed part, and calls [`Follower::on_skipped`].
+/// Another store's claim that it cannot send the records `from..until` of an origin log, because they have been
+/// deleted.
+///
+/// The caller must verify the claim against the local index, skip the confirmed records, and call
+/// [`Follower::on_skipped`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SkipClaim<L> {
     /// The log to skip in.
     pub log: L,
-    /// The log's accepted end.
+    /// The first sequence that this store has not received.
     pub from: Sequence,
     /// The end of the trimmed range.
     pub until: Sequence,
 }
 
-/// Reports that a log's new records came from a different source than the previous ones.
+/// Indicates that an origin log's new records came from a different store than its previous records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SourceChange {
     /// The previous source, or `None` if these are the first records since the start.
@@ -96,9 +100,10 @@ struct PendingSkip {
     sources: BTreeSet<NodeId>,
 }
 
-/// A store's state as a follower of its peers.
+/// The receiving side of replication in one store. It decides when to acknowledge records, and which origin logs to
+/// request from which *source* (a store that sends records to this one).
 ///
-/// Events from a source that is not connected queue no messages.
+/// Input from a source that is not connected queues no messages. `L` is the caller's key for a log.
 #[derive(Debug)]
 pub struct Follower<L> {
     incarnation: Incarnation,
@@ -120,7 +125,7 @@ pub struct Follower<L> {
 
 /// Connections and status.
 impl<L: Copy + Ord> Follower<L> {
-    /// Creates the follower state of the store's current `incarnation`.
+    /// Creates the state without any connections. `incarnation` identifies the current start of this store.
     pub fn new(incarnation: Incarnation) -> Self {
         Self {
             incarnation,
@@ -135,8 +140,8 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Adds `peer` as a source, and drops the state of its earlier stream, if any. Queues a cursor (this store's
-    /// position) for each open log that both stores replicate.
+    /// Starts to replicate from `peer` on a new stream, and drops the state of any earlier stream from it. Queues
+    /// messages that give the peer this store's position in each unfinished origin log that both replicate.
     pub fn connect(&mut self, store: &impl StoreView<L>, peer: &PeerStore) {
         if !peer.is_local {
             self.down.remove(&peer.node);
@@ -164,7 +169,8 @@ impl<L: Copy + Ord> Follower<L> {
         self.sources.insert(peer.node, source);
     }
 
-    /// Stops using a stream that the driver is closing. [`Self::disconnect`] follows once it has ended.
+    /// Stops using the replication stream from `node`, because the caller is closing it. Call [`Self::disconnect`]
+    /// once the stream has ended.
     pub fn close(&mut self, node: NodeId) {
         self.sources.remove(&node);
     }
@@ -179,8 +185,12 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Recomputes this follower's status, and queues it for all sources if it has changed. `relays` are the
-    /// peers that report that they can act as relay. Call this after they or the connections have changed.
+    /// Recomputes this store's status, and queues it for all connected peers if it has changed. The status lists
+    /// the unreachable peers, and says whether this store can be a *relay*, the replica that receives a bucket's
+    /// records from other datacenters.
+    ///
+    /// `relays` are the peers that report that they can be relays. Call this method after those peers or the
+    /// connections have changed.
     pub fn update_status(&mut self, relays: impl Iterator<Item = NodeId>) {
         for node in relays.filter(|node| self.sources.contains_key(node)) {
             self.down.remove(&node);
@@ -193,8 +203,11 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Allows this store to act as relay once no reachable sibling is ahead of it. Returns `true` when that
-    /// happens. The driver must then call [`Self::update_status`].
+    /// Checks whether this store has caught up with its reachable siblings since it started. From then on it can be
+    /// a *relay*, the replica that receives a bucket's records from other datacenters.
+    ///
+    /// Returns `true` only the first time that the check succeeds. The caller must then call
+    /// [`Self::update_status`].
     pub fn try_become_relay(&mut self, store: &impl StoreView<L>) -> bool {
         if self.can_relay {
             return false;
@@ -209,7 +222,8 @@ impl<L: Copy + Ord> Follower<L> {
         self.can_relay
     }
 
-    /// Returns the lag behind each peer, in the order of [`Topology::peers`].
+    /// Returns how far this store is behind in replicating each peer's origin logs, in the order of
+    /// [`Topology::peers`].
     pub fn lag(&mut self, store: &impl StoreView<L>, now: Duration) -> Vec<PeerLag> {
         let mut behind: BTreeMap<NodeId, u64> = BTreeMap::new();
         for log in store.open_logs() {
@@ -235,7 +249,8 @@ impl<L: Copy + Ord> Follower<L> {
 
 /// Messages from sources.
 impl<L: Copy + Ord> Follower<L> {
-    /// Classifies a log that a source refers to by its writer.
+    /// Determines from a log's ID whether the log was written by this store process, by another one, or by a
+    /// conflicting copy of this store.
     pub fn owner_of(&self, topology: &Topology, log: LogId) -> LogOwner {
         if log.node != topology.me() || log.incarnation.counter < self.incarnation.counter {
             LogOwner::Other
@@ -246,8 +261,10 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Handles an announcement that a source has `log` on disk up to `end`, and starts to pull the log if
-    /// this store is behind. [`StoreView::acknowledged_by`] must already reflect the announcement.
+    /// Handles a peer's announcement that it has the records of `log` before sequence `end` on disk. If this store
+    /// lacks some of them, starts to fetch the log from a peer that has them.
+    ///
+    /// The caller must first record the announcement, so that [`StoreView::acknowledged_by`] reflects it.
     pub fn on_announced(&mut self, store: &impl StoreView<L>, log: L, end: Sequence, now: Duration) {
         let LogInfo { accepted_end, closed, .. } = store.log(log);
         if end > accepted_end && closed.is_none_or(|closed| accepted_end < closed) {
@@ -256,8 +273,11 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Handles the end of a source's initial announcements. Where this store is the relay, that source now
-    /// sends its own logs without a request, so they are no longer pulled from other sources.
+    /// Handles the notice that the newly connected peer `node` has finished listing the origin logs in which it is
+    /// ahead of this store.
+    ///
+    /// The peer now sends its own logs unasked for the buckets that this store receives on behalf of its
+    /// datacenter. This store therefore cancels its requests to other peers for those logs.
     pub fn on_announcements_done(&mut self, store: &impl StoreView<L>, node: NodeId, now: Duration) {
         let Some(source) = self.sources.get_mut(&node) else { return };
         source.has_announced = true;
@@ -274,8 +294,11 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Handles records that continue or repeat `log`, after the driver has accepted them. `is_repeat` is true
-    /// if none of them were new.
+    /// Handles records of `log` from the peer `node`, after the caller has accepted them. `is_repeat` is `true` if
+    /// this store already had all of them.
+    ///
+    /// Returns `Some` if the records are new, and are the log's first since startup or come from a different peer
+    /// than the previous ones.
     pub fn on_records(
         &mut self,
         store: &impl StoreView<L>,
@@ -306,8 +329,11 @@ impl<L: Copy + Ord> Follower<L> {
         (previous != Some(node)).then_some(SourceChange { previous })
     }
 
-    /// Handles records that were rejected because they start beyond the accepted end of `log`. Requests the
-    /// gap, unless it is reported as trimmed. In that case the rest is requested after the skip.
+    /// Handles records from the peer `node` that were rejected because earlier records of `log` are missing.
+    /// Requests the log again from the first missing record.
+    ///
+    /// If a peer has claimed that the missing records are deleted, the request waits until this store has skipped
+    /// them.
     pub fn on_gap(&mut self, store: &impl StoreView<L>, node: NodeId, log: L) {
         match self.skips.get_mut(&log) {
             Some(skip) => drop(skip.sources.insert(node)),
@@ -315,16 +341,19 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Handles records or a skip up to `end` for a log that is closed and complete here. Acknowledges them, so
-    /// that the source stops sending the log.
+    /// Handles a peer that still sends an origin log that this store already has in full. Acknowledges the log up
+    /// to sequence `end` (exclusive), so that the peer stops sending it.
     pub fn on_closed_log(&mut self, node: NodeId, log: LogId, end: Sequence) {
         if let Some(source) = self.sources.get_mut(&node) {
             source.closed_acks.insert(log, end);
         }
     }
 
-    /// Handles a source's skip of the records `from..to`. Returns the claim to verify if the range covers the
-    /// accepted end. Otherwise requests the log again, because the source has paused it.
+    /// Handles a peer's notice that it cannot send the records `from..to` of `log`, because they have been deleted.
+    ///
+    /// If this store needs one of those records next, returns a claim that the caller must verify before it skips
+    /// them. Otherwise returns `None` and requests the log again, because the peer pauses the log after such a
+    /// notice.
     pub fn on_skip(
         &mut self,
         store: &impl StoreView<L>,
@@ -347,12 +376,14 @@ impl<L: Copy + Ord> Follower<L> {
 
 /// Local events.
 impl<L: Copy + Ord> Follower<L> {
-    /// Requests `log` from the source `node`, starting at its accepted end.
+    /// Queues a request for the peer `node` to send `log`, starting at the first record that this store has not
+    /// received.
     pub fn request(&mut self, store: &impl StoreView<L>, node: NodeId, log: L) {
         self.send_request(store, log, SourceRequest::Start(node));
     }
 
-    /// Queues an acknowledgement of the log's new durable end for every source that sends the log.
+    /// Notes that more records of `log` have been fsynced in this store. Queues an acknowledgement for every peer
+    /// that has sent records of that log.
     pub fn on_durable(&mut self, store: &impl StoreView<L>, log: L) {
         let (topology, id) = (store.topology(), store.log(log).id);
         let is_local = topology.is_local(id.node);
@@ -368,16 +399,16 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Queues an acknowledgement for the log's latest source, to pass on the progress of another datacenter
-    /// toward the log's origin.
+    /// Notes that more of `log` is known to be durable in another datacenter. Queues an acknowledgement for the
+    /// peer that last sent new records of the log, so that this news travels back to the log's writer.
     pub fn on_remote_progress(&mut self, log: L) {
         if let Some(source) = self.last_source.get(&log).and_then(|node| self.sources.get_mut(node)) {
             source.acks.insert(log);
         }
     }
 
-    /// Requests the rest of `log` from the sources that have paused it, if the whole claimed range has been
-    /// skipped.
+    /// Notes that the caller has skipped deleted records of `log`, after verifying a [`SkipClaim`]. If all claimed
+    /// records have been skipped, requests the rest of the log from the peers that were waiting for that.
     pub fn on_skipped(&mut self, store: &impl StoreView<L>, log: L) {
         if let Entry::Occupied(skip) = self.skips.entry(log)
             && store.log(log).accepted_end >= skip.get().until
@@ -386,8 +417,10 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Returns the claims that are still unconfirmed, so that the driver verifies them again. Resumes the logs
-    /// that have passed their claimed range by other means.
+    /// Returns the peers' claims of deleted records that this store has not been able to confirm yet, so that the
+    /// caller can verify them again.
+    ///
+    /// If a log has meanwhile advanced past the claimed records, drops the claim and requests the rest of the log.
     pub fn retry_skips(&mut self, store: &impl StoreView<L>) -> Vec<SkipClaim<L>> {
         let claim = |(&log, skip): (&L, &PendingSkip)| SkipClaim {
             log,
@@ -400,7 +433,8 @@ impl<L: Copy + Ord> Follower<L> {
         unconfirmed
     }
 
-    /// Removes the state of a log that is closed and complete.
+    /// Drops the replication state of an origin log whose length is final and whose records are all durable in this
+    /// store.
     pub fn forget(&mut self, log: L) {
         self.last_source.remove(&log);
         self.pulls.remove(&log);
@@ -412,13 +446,16 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Returns whether [`Self::try_become_relay`] or [`Self::check_progress`] has anything to check.
+    /// Returns `true` if the caller must keep calling [`Self::try_become_relay`] and [`Self::check_progress`]. That
+    /// is the case while this store is catching up with its siblings after a start, or is behind on a log that it
+    /// has to request.
     pub fn needs_progress_check(&self, store: &impl StoreView<L>) -> bool {
         let is_behind = |&log: &L| self.sources.keys().any(|&node| is_ahead(store, node, log));
         !self.can_relay || self.pulls.keys().any(is_behind)
     }
 
-    /// Switches the source of each pulled log that has stalled.
+    /// Checks the origin logs that this store has to request from peers, and switches to another peer for each log
+    /// that has stopped making progress.
     pub fn check_progress(&mut self, store: &impl StoreView<L>, now: Duration) {
         let logs: Vec<L> = self.pulls.keys().copied().collect();
         logs.into_iter().for_each(|log| self.step_pull(store, log, now));
@@ -461,13 +498,15 @@ impl<L: Copy + Ord> Follower<L> {
 
 /// Messages to sources.
 impl<L: Copy + Ord> Follower<L> {
-    /// Returns the sources with acknowledgements that wait for a tick of the driver's batch timer.
+    /// Returns the peers for which acknowledgements are queued. Acknowledgements that are not urgent are batched
+    /// until the caller's batch timer fires.
     pub fn lingering(&self) -> impl Iterator<Item = NodeId> {
         self.sources.iter().filter(|(_, source)| source.has_acks()).map(|(&node, _)| node)
     }
 
-    /// Returns whether the driver should call [`Self::poll`] for this source. `is_tick` is true at a tick of
-    /// the driver's batch timer.
+    /// Returns `true` if a message to the peer `node` is due, so that the caller should call [`Self::poll`].
+    /// `is_tick` is `true` if the caller's batch timer has just fired, which also makes batched acknowledgements
+    /// due.
     pub fn is_due(&self, node: NodeId, now: Duration, is_tick: bool) -> bool {
         let Some(source) = self.sources.get(&node) else { return false };
         let may_ack =
@@ -478,7 +517,8 @@ impl<L: Copy + Ord> Follower<L> {
             || (source.has_acks() && may_ack)
     }
 
-    /// Appends the parts of the next message to `out`. The driver must send that message.
+    /// Appends the contents of the next message for the peer `node`, such as acknowledgements and requests, to
+    /// `out`. The caller must send them, because they are no longer queued.
     pub fn poll(&mut self, node: NodeId, now: Duration, out: &mut Vec<FollowerOutput<L>>) {
         let Some(source) = self.sources.get_mut(&node) else { return };
         source.sent_at = now;

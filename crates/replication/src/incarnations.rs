@@ -13,14 +13,15 @@ use std::collections::BTreeMap;
 
 use trunkline_types::{Incarnation, NodeId};
 
-/// The newest incarnation seen of each peer store.
+/// Remembers the newest incarnation (process start) seen of each other store, in order to detect a store whose data
+/// directory was rolled back or copied.
 #[derive(Clone, Debug, Default)]
 pub struct IncarnationTracker {
     newest: BTreeMap<NodeId, Incarnation>,
 }
 
 impl IncarnationTracker {
-    /// Records that this incarnation of `node` exists or has existed.
+    /// Records that this incarnation (process start) of the store `node` exists or has existed.
     pub fn observe(&mut self, node: NodeId, incarnation: Incarnation) {
         let newest = self.newest.entry(node).or_insert(incarnation);
         if incarnation.counter > newest.counter {
@@ -28,16 +29,17 @@ impl IncarnationTracker {
         }
     }
 
-    /// Returns the newest incarnation seen of `node`.
+    /// Returns the newest incarnation (process start) seen of the store `node`, or `None` if none has been seen.
     pub fn newest(&self, node: NodeId) -> Option<Incarnation> {
         self.newest.get(&node).copied()
     }
 
-    /// Records the incarnation under which a peer has connected, and checks that it is the newest.
+    /// Records the incarnation (process start) with which the store `node` has connected, and checks that it is
+    /// that store's newest.
     ///
     /// # Errors
-    /// Returns the conflicting incarnation if a newer one, or a different one with the same counter, has been
-    /// seen. The peer must not continue under its node ID.
+    /// Returns the conflicting incarnation if a newer one, or a different one with the same start counter, has been
+    /// seen. The store's data directory was then rolled back or copied, and it must not continue under its node ID.
     pub fn admit(&mut self, node: NodeId, incarnation: Incarnation) -> Result<(), Incarnation> {
         self.observe(node, incarnation);
         match self.newest.get(&node) {

@@ -14,7 +14,8 @@ pub(crate) fn is_linger_over(now: Duration, sent_at: Duration) -> bool {
     now.saturating_sub(sent_at) >= LINGER_MAX
 }
 
-/// The facts about a follower from which its sources compute the relays of its datacenter.
+/// The status that a store sends to the peers from which it replicates. The peers use it to choose the *relay* in
+/// that store's datacenter: the replica to which they send a bucket's records across the WAN.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FollowerStatus {
     /// Whether the follower has caught up with its siblings since it started, and can act as relay.
@@ -23,7 +24,7 @@ pub struct FollowerStatus {
     pub unreachable: Vec<NodeId>,
 }
 
-/// A follower's request to start or stop sending a log.
+/// A store's request that a peer start or stop sending it the records of an origin log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRequest {
     /// The requested log.
@@ -34,7 +35,8 @@ pub struct LogRequest {
     pub stop: bool,
 }
 
-/// One part of a message from a follower to a source.
+/// One part of a replication message that the receiving store (the follower) must send to the store from which it
+/// gets records. `L` is the caller's key for a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FollowerOutput<L> {
     /// Send the follower's status.
@@ -56,7 +58,10 @@ pub enum FollowerOutput<L> {
     Ack(L),
 }
 
-/// One part of a message from a source to a follower, or a disk read for a later message.
+/// An action that the sending side of replication requires of its caller: add a part to the next message for a
+/// follower, or read records from disk for a later message.
+///
+/// `L` is the caller's key for a log, and `R` is its record type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceOutput<L, R> {
     /// Send the durable end of this log.

@@ -29,7 +29,8 @@ const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of announcements per message.
 const ANNOUNCEMENTS_MAX: usize = 1_000;
 
-/// Evidence that a follower has less on disk than it once acknowledged.
+/// Evidence that another store has lost data: it has fewer records of an origin log on disk than it once
+/// acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rollback {
     /// The log that has lost records.
@@ -40,9 +41,11 @@ pub struct Rollback {
     pub current_end: Sequence,
 }
 
-/// A store's state as the source of its followers. `R` is the driver's record type.
+/// The sending side of replication in one store. It tracks which records each *follower* (a store that replicates
+/// from this one) has, and decides what to send next.
 ///
-/// Events for a follower that is not connected are ignored.
+/// Input about a follower that is not connected is ignored. `L` is the caller's key for a log, and `R` is its
+/// record type.
 #[derive(Debug)]
 pub struct Source<L, R> {
     followers: BTreeMap<NodeId, FollowerLink<L, R>>,
@@ -54,7 +57,8 @@ pub struct Source<L, R> {
 
 /// Connections.
 impl<L: Copy + Ord, R: Clone> Source<L, R> {
-    /// Creates a source that pauses a follower's catch-up at `catch_up_bytes_max` unacknowledged bytes.
+    /// Creates the state without any followers. Sending old records to a follower that is catching up pauses while
+    /// `catch_up_bytes_max` bytes of them are unacknowledged.
     pub fn new(catch_up_bytes_max: usize) -> Self {
         Self {
             followers: BTreeMap::new(),
@@ -73,8 +77,10 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         self.followers.insert(peer.node, FollowerLink::new(peer.clone(), incarnation));
     }
 
-    /// Removes a follower and returns it. If the follower is in another datacenter, announces this store's own logs
-    /// to the other followers in that datacenter, so that they can request the records directly.
+    /// Removes the follower `node` and returns it, or `None` if it was not connected.
+    ///
+    /// If it is in another datacenter, the other followers there may have received this store's records through it.
+    /// They are notified of how far this store's own logs reach, so that they can request the records directly.
     pub fn disconnect(&mut self, store: &impl StoreView<L>, node: NodeId) -> Option<PeerStore> {
         let peer = self.followers.remove(&node)?.peer;
         if !peer.is_local {
@@ -84,21 +90,24 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         Some(peer)
     }
 
-    /// Returns the followers that can act as relay.
+    /// Returns the followers that report that they can be a *relay*, the replica that receives a bucket's records
+    /// on behalf of its datacenter.
     pub fn relays(&self) -> impl Iterator<Item = NodeId> {
         self.followers.iter().filter(|(_, follower)| follower.status.can_relay).map(|(&node, _)| node)
     }
 
-    /// Returns the evidence against `node`, if [`Self::check_durable_end`] has ever rejected it. All later
-    /// incarnations of that store must be rejected too, because it may have lost other data.
+    /// Returns the evidence that the store `node` has lost acknowledged records, if [`Self::check_durable_end`] has
+    /// ever found any. The caller must then reject that store even after it restarts, because it may have lost
+    /// other data too.
     pub fn rollback_of(&self, node: NodeId) -> Option<Rollback> {
         self.rollbacks.get(&node).copied()
     }
 
-    /// Checks a follower's durable end of `log` against what its earlier incarnations acknowledged.
+    /// Checks that the follower `node` has not lost records of `log` that it acknowledged before its last restart.
+    /// `end` is the sequence after the last record that it now has on disk.
     ///
     /// # Errors
-    /// Returns the evidence if `end` is lower. The driver must reject and disconnect the follower.
+    /// Returns a [`Rollback`] if records were lost. The caller must reject and disconnect the follower.
     pub fn check_durable_end(
         &mut self,
         store: &impl StoreView<L>,
@@ -119,14 +128,16 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
 
 /// Messages from followers.
 impl<L: Copy + Ord, R: Clone> Source<L, R> {
-    /// Handles a follower's cursor: `next` is the first sequence of `log` that it lacks.
+    /// Records the position that a newly connected follower reports for `log`. `next` is the first sequence that it
+    /// lacks, and sending will start there.
     pub fn on_cursor(&mut self, node: NodeId, log: L, next: Sequence) {
         if let Some(follower) = self.followers.get_mut(&node) {
             follower.cursors.insert(log, Cursor { next: next.max(Sequence::FIRST), ..Cursor::default() });
         }
     }
 
-    /// Starts sending to a follower that has sent all its cursors.
+    /// Starts sending records to a newly connected follower, which has now reported its position in every origin
+    /// log.
     pub fn on_cursors_done(&mut self, store: &impl StoreView<L>, node: NodeId) {
         let Some(follower) = self.followers.get_mut(&node) else { return };
         follower.is_ready = true;
@@ -145,8 +156,11 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Avoids sending the records below `end` to the incarnation `counter` of a follower, because it has them
-    /// or does not need them.
+    /// Moves the follower's send position in `log` forward to sequence `end`, because it has the earlier records or
+    /// does not need them.
+    ///
+    /// `counter` identifies the start (incarnation) of the follower for which that is known. The call has no effect
+    /// if the connected follower has another counter.
     pub fn advance_cursor(&mut self, node: NodeId, counter: u32, log: L, end: Sequence) {
         if let Some(follower) = self.followers.get_mut(&node)
             && follower.incarnation.counter == counter
@@ -156,8 +170,10 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Handles a request to start or stop sending `log`. A start moves the cursor, backward if necessary, and
-    /// treats the log's unacknowledged records as lost.
+    /// Handles a follower's request to start or stop sending `log`.
+    ///
+    /// After a start request, sending continues at the requested sequence, even if that repeats records. Records of
+    /// the log that were sent but not acknowledged are treated as lost.
     pub fn on_request(
         &mut self,
         store: &impl StoreView<L>,
@@ -196,7 +212,8 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
 
 /// Local events.
 impl<L: Copy + Ord, R: Clone> Source<L, R> {
-    /// Notes that this store has started to append to `log`, in place of `replaced`.
+    /// Notes that this store has started to append pushes to the origin log `log`. `replaced` is the log that it
+    /// used before, if any, whose remaining records are now sent with lower priority.
     pub fn on_origin_log_opened(&mut self, log: L, replaced: Option<L>) {
         if let Some(replaced) = replaced {
             self.current_logs.remove(&replaced);
@@ -204,14 +221,15 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         self.current_logs.insert(log);
     }
 
-    /// Queues a log that has new records for the followers that are sent it.
+    /// Notes that `log` has new records, and queues them for each follower that gets this log from this store.
     pub fn on_grown(&mut self, store: &impl StoreView<L>, log: L) {
         for follower in self.followers.values_mut() {
             follower.offer(store, &self.current_logs, log);
         }
     }
 
-    /// Announces a log's new durable end to the remote followers that may have no other source.
+    /// Notes that more records of `log` have been fsynced in this store. Announces that to the followers in other
+    /// datacenters that may not get the records by the usual route, so that they can request them here.
     pub fn on_durable(&mut self, store: &impl StoreView<L>, log: L) {
         let (topology, LogInfo { id, ended, .. }) = (store.topology(), store.log(log));
         let lacks_source = |follower: &&FollowerLink<L, R>| {
@@ -226,7 +244,8 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Handles the result of a [`SourceOutput::Load`]. `records` is empty if the first one is unreadable.
+    /// Passes in the records that the caller has read from disk for a [`SourceOutput::Load`], to be sent to the
+    /// follower `node`. They start at sequence `from`. `records` is empty if the first one could not be read.
     pub fn on_loaded(&mut self, node: NodeId, log: L, from: Sequence, records: Vec<R>) {
         let Some(follower) = self.followers.get_mut(&node) else { return };
         follower.is_loading = false;
@@ -238,10 +257,11 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Handles the trimmed records `from..to`, which a follower needs. Returns whether the driver must send a
-    /// skip. The log then pauses until the follower requests the rest.
+    /// Handles the case that a follower needs the records `from..to` of `log`, but they have been deleted.
     ///
-    /// Returns `false` if earlier records must be sent first. The trimmed range is then detected again.
+    /// Returns `true` if the caller must notify the follower to skip them. Sending of the log then pauses until the
+    /// follower requests the rest. Returns `false` if they are not the next records to send. The caller will find
+    /// them missing again when they are.
     pub fn on_trimmed(&mut self, node: NodeId, log: L, from: Sequence, to: Sequence) -> bool {
         let cursor = self.followers.get_mut(&node).and_then(|follower| follower.cursors.get_mut(&log));
         let Some(cursor) = cursor.filter(|cursor| cursor.next == from) else { return false };
@@ -249,7 +269,8 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         true
     }
 
-    /// Removes the state of a log that is closed and complete.
+    /// Drops the replication state of an origin log whose length is final and whose records are all durable in this
+    /// store.
     pub fn forget(&mut self, log: L, now: Duration) {
         self.current_logs.remove(&log);
         for follower in self.followers.values_mut() {
@@ -259,15 +280,21 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Returns whether [`Self::check_progress`] has anything to check.
+    /// Returns `true` if the caller must keep calling [`Self::check_progress`]. That is the case while
+    /// announcements of new records are waiting to be sent, or a follower in another datacenter has unacknowledged
+    /// records.
     pub fn needs_progress_check(&self) -> bool {
         self.followers.values().any(|follower| {
             !follower.announcements.is_empty() || (!follower.peer.is_local && !follower.window.is_empty())
         })
     }
 
-    /// Schedules the pending announcements. If a follower in another datacenter has stalled, announces the logs that
-    /// it has not acknowledged to the other followers in that datacenter, so that they can request them.
+    /// Does the periodic work for announcements, the messages that notify a follower of how much of a log this
+    /// store has.
+    ///
+    /// Makes the waiting announcements due. Also detects followers in other datacenters that have stopped
+    /// acknowledging records, and announces the affected logs to their siblings, which can then request the records
+    /// directly.
     pub fn check_progress(&mut self, store: &impl StoreView<L>, now: Duration) {
         let stalled = self.followers.values().filter(|follower| follower.is_stalled(now));
         let stalled: Vec<(NodeId, u16, Vec<L>)> = stalled
@@ -301,15 +328,16 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
 
 /// Messages to followers.
 impl<L: Copy + Ord, R: Clone> Source<L, R> {
-    /// Returns the followers with records that wait for a tick of the driver's batch timer.
+    /// Returns the followers whose new records are not urgent, and are being batched until the caller's batch timer
+    /// fires.
     pub fn lingering(&self) -> impl Iterator<Item = NodeId> {
         let waiting =
             self.followers.values().filter(|follower| !follower.fresh.is_empty() && !follower.is_urgent);
         waiting.map(|follower| follower.peer.node)
     }
 
-    /// Returns whether the driver should call [`Self::poll`] for this follower. `is_tick` is true at a tick of
-    /// the driver's batch timer.
+    /// Returns `true` if a message to the follower `node` is due, so that the caller should call [`Self::poll`].
+    /// `is_tick` is `true` if the caller's batch timer has just fired, which can also make batched records due.
     pub fn is_due(&self, node: NodeId, now: Duration, is_tick: bool) -> bool {
         let Some(follower) = self.followers.get(&node).filter(|follower| follower.is_ready) else {
             return false;
@@ -321,8 +349,11 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
             || follower.loaded.is_some()
     }
 
-    /// Appends the parts of the next message to `out`: announcements, new records, and then catch-up. Appends
-    /// nothing if the follower's window is full.
+    /// Appends the contents of the next message for the follower `node` to `out`. Announcements of how far logs
+    /// reach come first, then new records, then old records on which the follower is catching up.
+    ///
+    /// Appends no records while the follower has too many unacknowledged bytes. For records that are not in
+    /// `cache`, appends a request to read them from disk.
     pub fn poll<C: RecordCache<L, Record = R>>(
         &mut self,
         store: &impl StoreView<L>,
@@ -364,7 +395,8 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         follower.is_urgent = !follower.fresh.is_empty();
     }
 
-    /// Notes that the driver has sent a message to this follower.
+    /// Notes that the caller has sent a message to the follower `node`. Records that are not urgent are batched
+    /// until some time after the last message.
     pub fn on_sent(&mut self, node: NodeId, now: Duration) {
         if let Some(follower) = self.followers.get_mut(&node) {
             follower.sent_at = now;

@@ -31,8 +31,9 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// Creates the topology of the store `me`. `replicas` lists, by bucket number, the datacenter index and
-    /// the node of each replica, in rank order.
+    /// Creates the topology as the store `me` sees it. `replicas` is indexed by bucket number, and lists each
+    /// bucket's replicas as (datacenter index, store) pairs. Within a datacenter, the preferred replica comes
+    /// first.
     pub fn new(
         me: NodeId,
         local_datacenter: u16,
@@ -74,7 +75,8 @@ impl Topology {
         node == self.me || self.peer(node).is_some_and(|peer| peer.is_local)
     }
 
-    /// Returns the datacenter index and the node of each replica of `bucket`, in rank order.
+    /// Returns the replicas of `bucket` as (datacenter index, store) pairs. Within a datacenter, the preferred
+    /// replica comes first.
     pub fn replicas(&self, bucket: Bucket) -> &[(u16, NodeId)] {
         self.replicas.get(usize::from(bucket.0)).map_or(&[], Vec::as_slice)
     }

@@ -4,7 +4,7 @@ use trunkline_types::{LogId, NodeId, Sequence};
 
 use crate::topology::Topology;
 
-/// The progress of one origin log in this store.
+/// How much of one origin log this store has received and fsynced, and whether the log can still grow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogInfo {
     /// The log's cluster-wide ID.
@@ -19,27 +19,30 @@ pub struct LogInfo {
     pub ended: bool,
 }
 
-/// The state of the local store that the protocol's decisions depend on.
+/// Read-only access to the local store's origin logs and replica placement, which the replication state machines
+/// need for their decisions. `L` is the caller's key for a log.
 ///
-/// The state machines query only logs that the driver has passed to them and has not asked them to forget.
+/// The state machines query only logs that the caller has passed to them and has not asked them to forget.
 pub trait StoreView<L> {
     /// Returns the current placement of replicas.
     fn topology(&self) -> &Topology;
 
-    /// Returns the logs that take part in replication: all except those that are closed and complete here.
+    /// Returns the logs that take part in replication. That excludes a log once its length is final and all its
+    /// records are durable in this store.
     fn open_logs(&self) -> impl Iterator<Item = L>;
 
     /// Returns the local progress of `log`.
     fn log(&self, log: L) -> LogInfo;
 
-    /// Returns the highest durable end of `log` that `peer` has acknowledged or announced.
+    /// Returns the sequence after the last record of `log` that `peer` has acknowledged or announced as durable.
     fn acknowledged_by(&self, log: L, peer: NodeId) -> Sequence;
 
-    /// Returns the highest durable end of `log` that `peer` reported in its incarnations before `counter`.
+    /// Returns the sequence after the last record of `log` that `peer` reported as durable before its start
+    /// (incarnation) number `counter`.
     fn acknowledged_before(&self, log: L, peer: NodeId, counter: u32) -> Sequence;
 }
 
-/// The records that a source can send without reading from disk.
+/// The in-memory cache of records, which a store can send to other replicas without reading from disk.
 pub trait RecordCache<L> {
     /// The driver's record type, which the protocol treats as opaque.
     type Record: Clone;

@@ -24,8 +24,8 @@ use super::predecessor::Predecessor;
 /// Lists records that are durable in two datacenters, in the order in which they get message IDs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Assignment {
-    /// The map version under which the leader counted the reports. The whole assignment is rejected if this
-    /// is below the group's fence.
+    /// The version of the cluster map under which the leader counted the reports. The whole assignment is rejected
+    /// if an [`Entry::Fence`](super::Entry::Fence) requires a newer version.
     pub map_version: u64,
     /// The group's new time, or `None` to keep the time of the previous entry.
     pub time: Option<EntryTime>,
@@ -48,7 +48,8 @@ pub struct LogPart {
     pub runs: Vec<PartRun>,
 }
 
-/// Refers to an origin log in an entry.
+/// Identifies an origin log in an assignment: by the short number that the group gave it, or by its full ID if it
+/// has no number yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogReference {
     /// The number that the group assigned when it opened the log, starting at 1.
@@ -57,13 +58,14 @@ pub enum LogReference {
     Id {
         /// The log's ID.
         log_id: LogId,
-        /// The preceding log. It is `None` exactly if this is the incarnation's first log for the bucket and
-        /// lane.
+        /// The log that the writer used before this one. It is `None` exactly if this is the first log that the
+        /// store has written for the bucket and lane since it started.
         predecessor: Option<Predecessor>,
     },
 }
 
-/// A run of consecutive records in the compact form that entries use.
+/// Consecutive records of one origin log that have the same topic and producer, in the compact form that an
+/// assignment uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartRun {
     /// The topic and producer of the records.
@@ -72,7 +74,9 @@ pub struct PartRun {
     pub count: u64,
 }
 
-/// The topic and producer of a [`PartRun`]. Topics are identified by their counter alone, because the log
+/// The topic and producer of the records in a [`PartRun`].
+///
+/// A topic ID consists of a bucket and a counter. Only the counter is stored here, because the origin log
 /// determines the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunKind {
@@ -92,7 +96,8 @@ pub enum RunKind {
     },
 }
 
-/// Refers to a producer in an entry.
+/// Identifies a producer in an assignment: by the short number that the group gave it, or by its full ID if it has
+/// no number yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProducerReference {
     /// The number that the group assigned to the producer within the topic, starting at 1.

@@ -19,10 +19,11 @@ use trunkline_types::limits::{
     TIME_CHECKPOINT_INTERVAL,
 };
 
-/// The two times that an entry carries: *commit time*, the wall-clock time that dates messages, and *retention
-/// time*, a count of elapsed time that no wall clock affects and that decides when messages expire.
+/// The timestamps that the leader of an ordering group puts into a Raft entry.
 ///
-/// The state keeps the most recent ones.
+/// There are two:
+/// - *Commit time* is wall-clock time. It dates the messages that get their IDs.
+/// - *Retention time* counts elapsed time, so no wall clock affects it. It decides when messages expire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryTime {
     /// Commit time, in milliseconds since the Unix epoch. It goes back when clocks that were ahead are
@@ -30,7 +31,8 @@ pub struct EntryTime {
     pub commit_ms: u64,
     /// Retention time, in milliseconds since an arbitrary start. It never goes back.
     pub retention_ms: u64,
-    /// The part of `commit_ms` that is due to a forward jump of the clocks that has not been accepted yet.
+    /// How many milliseconds of `commit_ms` are due to a forward jump of the voters' wall clocks that the leader
+    /// has not yet accepted as correct.
     pub ahead_ms: u64,
 }
 
@@ -72,31 +74,36 @@ impl Reading {
     }
 }
 
-/// The latest wall-clock readings received from the other voters. Every `at` parameter is the caller's monotonic
-/// time, measured from any fixed instant.
+/// The latest wall-clock readings that this voter has received from the other voters. They let the leader choose
+/// message timestamps without trusting a single clock.
+///
+/// Every `at` parameter is the caller's monotonic time, measured from any fixed instant.
 #[derive(Clone, Debug, Default)]
 pub struct VoterClocks {
     readings: BTreeMap<NodeId, Reading>,
 }
 
 impl VoterClocks {
-    /// Records a voter's wall clock, in milliseconds since the Unix epoch.
+    /// Records a voter's wall clock, in milliseconds since the Unix epoch. `at` is the caller's monotonic time when
+    /// it received the reading.
     pub fn record(&mut self, voter: NodeId, clock_ms: u64, at: Duration) {
         self.readings.retain(|_, reading| reading.is_recent(at));
         self.readings.insert(voter, Reading { ms: clock_ms, at });
     }
 
-    /// Returns the estimated current clock of each voter that has sent a reading within the default failure
-    /// timeout.
+    /// Estimates each voter's wall clock at the monotonic time `at`, in milliseconds since the Unix epoch. Omits
+    /// voters whose last reading is older than [`DEFAULT_FAILURE_TIMEOUT`].
     pub fn now(&self, at: Duration) -> Vec<u64> {
         let recent = self.readings.values().filter(|reading| reading.is_recent(at));
         recent.map(|reading| reading.extrapolate(at)).collect()
     }
 }
 
-/// One voter's estimate of its group's commit time and retention time. Followers keep it too, so that a new
-/// leader continues from the old one. Every `at` parameter is the caller's monotonic time, measured from any
-/// fixed instant.
+/// Computes the timestamps that an ordering group's leader puts into Raft entries (see [`EntryTime`]), and detects
+/// jumps of the wall clocks.
+///
+/// Every voter keeps one, so that a new leader can continue from the timestamps of the old one. Every `at`
+/// parameter is the caller's monotonic time, measured from any fixed instant.
 #[derive(Clone, Debug, Default)]
 pub struct CommitClock {
     applied: EntryTime,
@@ -121,7 +128,8 @@ struct LeaderClock {
 }
 
 impl CommitClock {
-    /// Records the time of the group's state after an entry was applied.
+    /// Updates this clock after a Raft entry was applied. `time` holds the group's timestamps after that entry, and
+    /// `at` is the caller's monotonic time.
     pub fn applied(&mut self, time: EntryTime, at: Duration) {
         let is_new = std::mem::replace(&mut self.applied, time) != time;
         // A leader does not restart from its own entries, because it would lose the commit latency each time.
@@ -131,17 +139,21 @@ impl CommitClock {
         }
     }
 
-    /// Makes the next assignment carry a time. Call it when a proposal may have been lost.
+    /// Makes the next call of [`Self::propose`] return timestamps, even if it has just returned some. Call it when
+    /// the proposal that carried those may have been lost.
     pub fn forget_proposed(&mut self) {
         self.leading.proposed = None;
     }
 
-    /// Ends this voter's leadership, if it had one.
+    /// Resets the part of this clock that only a leader uses. Call it when this voter is no longer the Raft leader.
     pub fn resign(&mut self) {
         self.leading = LeaderClock::default();
     }
 
-    /// Returns the current times. Only the leader calls it. `clock_ms` is the result of [`agreed_clock`].
+    /// Returns the timestamps for a Raft entry that is proposed now. Only the leader calls it.
+    ///
+    /// `clock_ms` is the wall-clock time on which the voters agree (see [`agreed_clock`]). `at` is the caller's
+    /// monotonic time.
     pub fn now(&mut self, clock_ms: u64, at: Duration) -> EntryTime {
         let mut reference_ms = self.reference.map_or(clock_ms, |reference| reference.extrapolate(at));
         let jump_ms = clock_ms.abs_diff(reference_ms);
@@ -161,8 +173,8 @@ impl CommitClock {
         EntryTime { commit_ms, retention_ms, ahead_ms: commit_ms - reference_ms }
     }
 
-    /// Returns the times for an assignment, or `None` if it is within [`COMMIT_TIME_STEP`] of the last one
-    /// that had them.
+    /// Like [`Self::now`], but returns `None` if the timestamps are within [`COMMIT_TIME_STEP`] of those that this
+    /// method last returned. The assignment then omits its timestamps, which saves space in the Raft log.
     pub fn propose(&mut self, clock_ms: u64, at: Duration) -> Option<EntryTime> {
         let (now, step_ms) = (self.now(clock_ms, at), ms(COMMIT_TIME_STEP));
         let is_same_step = |last: EntryTime| {
@@ -176,22 +188,26 @@ impl CommitClock {
         Some(now)
     }
 
-    /// Accepts the current jump, because an operator has confirmed the clocks. Returns whether there was one.
+    /// Accepts a detected jump of the voters' wall clocks as correct, without the usual waiting period. Call it
+    /// when an operator has confirmed that the clocks are right. Returns `false` if no jump is waiting to be
+    /// accepted.
     pub fn confirm(&mut self) -> bool {
         self.leading.is_confirmed = self.leading.jump.is_some();
         self.leading.is_confirmed
     }
 
-    /// Returns `true` if the clocks have jumped by more than [`CLOCK_JUMP_MAX`] and the jump has not been
-    /// accepted.
+    /// Returns `true` if the voters' wall clocks have jumped by more than [`CLOCK_JUMP_MAX`], and the leader does
+    /// not trust the new time yet. It does so after a waiting period, or after [`Self::confirm`].
     pub fn is_stalled(&self) -> bool {
         self.leading.jump.is_some_and(|(_, jump_ms)| jump_ms > ms(CLOCK_JUMP_MAX))
     }
 }
 
-/// Returns the highest clock within [`CLOCK_SKEW_MAX`] of the lower median, or 0 if there are no clocks.
+/// Combines the voters' wall clocks, in milliseconds since the Unix epoch, into one time. Returns 0 if `clocks` is
+/// empty.
 ///
-/// The median outvotes a wrong clock. It is not used directly, because network delay makes remote clocks appear late.
+/// Clocks that are more than [`CLOCK_SKEW_MAX`] from the median are ignored as wrong. Of the others, the highest is
+/// returned, because network delay makes remote clocks appear late. Of two middle values, the lower is the median.
 pub fn agreed_clock(mut clocks: Vec<u64>) -> u64 {
     clocks.sort_unstable();
     let Some(&median) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return 0 };

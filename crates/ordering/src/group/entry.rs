@@ -35,7 +35,7 @@ pub enum Entry {
     },
     /// Assigns message IDs to records.
     Assign(#[serde(with = "assignment")] Assignment),
-    /// Records that a node's older incarnations have ended, so that their logs can be closed.
+    /// Records that a store has restarted, so that the origin logs that it wrote before can be closed.
     EndIncarnations {
         /// The node that has restarted.
         #[serde(with = "node_id")]
@@ -81,7 +81,8 @@ pub enum Entry {
     },
 }
 
-/// An entry that removes expired messages, and allows stores to delete discarded records.
+/// A Raft entry that removes expired messages from topics. It also lets stores delete the records that got no
+/// message ID, such as duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
     /// The time at which the leader evaluated the ages of the messages.

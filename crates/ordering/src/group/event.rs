@@ -104,7 +104,8 @@ pub enum OrderEvent {
     },
 }
 
-/// Consecutive records of one topic that got consecutive message IDs or were all discarded.
+/// The result of ordering consecutive records of one origin log and one topic. Either they got consecutive message
+/// IDs, or all were discarded (as duplicates, or because the topic is deleted).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedRun {
     /// The topic of the records.
@@ -119,7 +120,8 @@ pub struct OrderedRun {
 }
 
 impl OrderedRun {
-    /// The `first_id` of records that got no message IDs.
+    /// The value of `first_id` for records that got no message IDs, because they are duplicates or their topic is
+    /// deleted.
     pub const DISCARDED: MessageId = MessageId(0);
 
     /// Returns `true` if the records got no message IDs.
@@ -127,8 +129,8 @@ impl OrderedRun {
         self.first_id == Self::DISCARDED
     }
 
-    /// Returns `true` if the records were discarded because earlier messages have the same deduplication
-    /// keys.
+    /// Returns `true` if the records got no message IDs because they are duplicates: earlier messages have the same
+    /// producer ID and sequence numbers.
     pub fn is_duplicate(&self) -> bool {
         self.is_discarded() && self.producer_seq.is_some()
     }
@@ -176,7 +178,7 @@ impl OrderEvent {
     }
 }
 
-/// The events that one applied Raft entry produced.
+/// The order events that one applied Raft entry produced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryEvents {
     /// The entry's Raft log index.

@@ -6,7 +6,8 @@ use trunkline_types::limits::{EVENTS_MESSAGE_BYTES_MAX, EVENTS_MESSAGE_RUNS_MAX}
 
 use super::event::{EntryEvents, OrderEvent};
 
-/// The retained order events of a group, in Raft index order.
+/// The recent order events of an ordering group, in Raft index order. The group retains them so that stores that
+/// are behind can catch up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventHistory {
     entries: VecDeque<EntryEvents>,
@@ -16,7 +17,7 @@ pub struct EventHistory {
     runs: usize,
 }
 
-/// The result of reading the event history from a given index.
+/// The result of reading an ordering group's retained order events from a given Raft index on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HistoryRead {
     /// The next batch of events.
@@ -52,12 +53,13 @@ impl EventHistory {
         }
     }
 
-    /// Returns the lowest index from which the history is complete.
+    /// Returns the lowest Raft index from which on all order events are still retained.
     pub fn first_index(&self) -> u64 {
         self.first_index
     }
 
-    /// Returns the total size of the retained events, in runs.
+    /// Returns the size of the retained order events, in the unit that limits it. An event counts 1 for each run of
+    /// consecutive records or each producer that it lists. Any other event counts 1.
     pub fn runs(&self) -> usize {
         self.runs
     }
@@ -67,7 +69,7 @@ impl EventHistory {
         self.entries.front().map(|oldest| oldest.index)
     }
 
-    /// Returns the retained entries, oldest first.
+    /// Returns the retained order events, grouped by the Raft entry that produced them, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &EntryEvents> + '_ {
         self.entries.iter()
     }

@@ -45,7 +45,7 @@ use super::state::GroupState;
 /// Maximum number of logs that one entry closes.
 const LOGS_CLOSED_MAX: usize = 1_024;
 
-/// The leader's decision on a report, progress report or digest from a store.
+/// What the leader did with a report from a store, and whether the store must send its state again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReportOutcome {
     /// The leader has recorded the message.
@@ -86,21 +86,22 @@ impl Leader {
         }
     }
 
-    /// Sets the number of event runs to retain for lagging stores after the events are durable in two
-    /// datacenters.
+    /// Sets how much order event history the group keeps for lagging stores, even though the events are already
+    /// durable in two datacenters. The unit is that of [`EventHistory::runs`](super::EventHistory::runs).
     #[must_use]
     pub fn with_event_runs_kept(self, event_runs_kept: usize) -> Self {
         Self { history_trim: HistoryTrimmer::new(event_runs_kept), ..self }
     }
 
-    /// Updates the replicas after a map change. Rejected assignments are retried, because the old map may
-    /// have caused the rejection.
+    /// Replaces the list of each bucket's replicas after the cluster map has changed. Assignments that were
+    /// rejected are proposed again, because the old map may have caused the rejection.
     pub fn set_replicas(&mut self, replicas: Replicas) {
         self.replicas = replicas;
         self.assigner.retry_all();
     }
 
-    /// Returns `true` if [`Leader::assign`] has logs to examine.
+    /// Returns `true` if some origin logs may have records that are ready for message IDs, so that the caller
+    /// should call [`Leader::assign`].
     pub fn has_queued_logs(&self) -> bool {
         self.assigner.has_queued_logs()
     }
@@ -110,7 +111,7 @@ impl Leader {
         self.in_flight.len()
     }
 
-    /// Records a store's report and queues its logs for assignment.
+    /// Records a store's report of its durable records, and queues the reported origin logs for [`Leader::assign`].
     pub fn report(&mut self, state: &GroupState, source: ReportSource, report: Report) -> ReportOutcome {
         if !self.replicas.contains(source.store) {
             return ReportOutcome::Ignored;
@@ -127,7 +128,8 @@ impl Leader {
         ReportOutcome::Accepted
     }
 
-    /// Records a store's once-per-second progress report.
+    /// Records a store's once-per-second progress report, which the leader uses to decide when messages can be
+    /// removed and origin logs closed.
     pub fn progress(&mut self, source: ReportSource, progress: StoreProgress) -> ReportOutcome {
         let is_replica = self.replicas.contains(source.store);
         if is_replica && self.sessions.record_progress(source, progress) {
@@ -137,16 +139,19 @@ impl Leader {
         }
     }
 
-    /// Returns the number of (store, closed log) pairs for which the store reports missing records.
+    /// Returns the number of incomplete copies of closed origin logs (logs whose final length is committed). A log
+    /// counts once for each store that reports that it lacks some of the log's records.
     pub fn incomplete_logs(&self) -> usize {
         self.sessions.incomplete_logs()
     }
 
-    /// Compares a store's once-per-second digest with the leader's view of the session, and requeues the
-    /// session's unordered logs.
+    /// Checks that no report from a store was lost. Once per second, the store sends `digest`, a checksum of all
+    /// that it has reported in the stream of reports numbered `session`. The store's origin logs that still have
+    /// records without IDs are queued for [`Leader::assign`] again.
     ///
-    /// Returns `Restart` if the digests differ, or if the runs for the same next record are missing at two
-    /// digests in a row.
+    /// Returns [`ReportOutcome::Restart`] if the store must report everything again:
+    /// - The leader's own checksum differs.
+    /// - At two checks in a row, the leader lacks the topic and producer of the same next record to order.
     pub fn digest(
         &mut self,
         state: &GroupState,
@@ -170,7 +175,8 @@ impl Leader {
         ReportOutcome::Accepted
     }
 
-    /// Drops a store's session after the store has disconnected from the voter that forwarded its reports.
+    /// Forgets what a store has reported in its stream of reports numbered `session`. Call it when the store has
+    /// disconnected from the voter that forwarded those reports.
     pub fn disconnected(&mut self, source: ReportSource, session: u64) {
         self.sessions.disconnected(source, session);
     }
@@ -183,16 +189,17 @@ impl Leader {
         }
     }
 
-    /// Requeues the logs that were waiting for a topic or a predecessor. Call it after entries have been
-    /// applied.
+    /// Queues the blocked origin logs for [`Leader::assign`] again. Call it after Raft entries have been applied,
+    /// because a log may have been waiting for a topic to be created or for an earlier log to be ordered.
     pub fn state_advanced(&mut self) {
         self.assigner.unblock();
     }
 
-    /// Returns the next assignment, or `None` if no record can be ordered or the event history is full.
+    /// Returns the next assignment to propose. Returns `None` if no record is ready for an ID, or if the group
+    /// already retains the maximum amount of order events.
     ///
-    /// `map_version` is the version of the cluster map from which the replicas were computed. `time` is called
-    /// only if there is an assignment.
+    /// `map_version` is the version of the cluster map from which the replicas were computed. `time` supplies the
+    /// entry's timestamps, and is called only if there is an assignment.
     pub fn assign(
         &mut self,
         state: &GroupState,
@@ -230,8 +237,15 @@ impl Leader {
         }
     }
 
-    /// Expires idle sessions and returns the maintenance proposals that are due: they fence replaced stores,
-    /// end incarnations, close logs, forget producers and drop old events. Call it once per second.
+    /// Drops the reports of stores that have gone silent, and returns the maintenance proposals that are due. Call
+    /// it once per second.
+    ///
+    /// The proposals do the following:
+    /// - Stop counting the copies on stores that an operator has replaced.
+    /// - Record that stores have restarted.
+    /// - Close origin logs that are finished and fully replicated.
+    /// - Drop the deduplication state of expired producers.
+    /// - Drop old order events.
     ///
     /// `map_version` and `time` are as for [`Leader::assign`].
     pub fn periodic_tasks(
@@ -313,19 +327,24 @@ impl Leader {
         Some(self.in_flight.start(Entry::Trim(trim), ProposalKind::Trim))
     }
 
-    /// Returns a proposal that only commits `time`, if the committed time is stale. Without it, a restart
-    /// would lose the retention time that has passed in an idle group.
+    /// Returns a proposal that only commits the timestamps `time`, or `None` if the group's last timestamps are
+    /// recent enough.
+    ///
+    /// Messages age by the elapsed time that Raft entries record. Without this proposal, an idle group would lose
+    /// the time since its last entry when it restarts.
     pub fn checkpoint_time(&mut self, state: &GroupState, time: EntryTime) -> Option<Proposal> {
         let is_due = !state.topics().is_empty() && time.needs_checkpoint(state.time());
         (is_due && !self.in_flight.contains(&ProposalKind::Trim))
             .then(|| self.in_flight.start(Entry::Trim(Trim { time, ..Trim::default() }), ProposalKind::Trim))
     }
 
-    /// Returns the topics whose subscription positions the caller must query: they exceed their retention age
-    /// or size, but retain unacknowledged messages. If there are many, successive calls rotate through them.
+    /// Returns the topics whose expired messages can be removed only once all subscriptions have acknowledged them.
+    /// If there are many such topics, successive calls rotate through them. `retention_ms` is the current
+    /// [`EntryTime::retention_ms`].
     ///
-    /// Each topic comes with its next message ID. The caller must cap the queried position at that ID,
-    /// because a new subscription may be created before later IDs are assigned.
+    /// The caller must query the subscriptions' positions and pass them to [`Leader::record_acknowledged`]. It must
+    /// cap each position at the ID that comes with the topic, which is the topic's next message ID. Otherwise a
+    /// subscription that is created after the query could lose later messages.
     pub fn topics_awaiting_acks(
         &mut self,
         state: &GroupState,

@@ -22,7 +22,8 @@ pub enum LogDependency {
     After(Predecessor),
 }
 
-/// The group's state for an origin log that may still have records to order.
+/// An ordering group's state for an open origin log, that is, one that may still have records that need message
+/// IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenLog {
     /// The log's ID.
@@ -38,8 +39,10 @@ pub struct OpenLog {
     pub last: Option<Run>,
 }
 
-/// The group's origin logs. Open logs are indexed by number and ID. Closed logs are remembered permanently in
-/// a compact set.
+/// The origin logs that an ordering group knows.
+///
+/// An *open* log may still have records that need message IDs, and can be looked up by its ID or by a short number
+/// that the group assigns. A *closed* log is finished and fully ordered, and only its ID is remembered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogTable {
     /// The last log number assigned. Numbers are never reused.
@@ -66,38 +69,43 @@ pub(super) enum PartRejection {
 }
 
 impl LogTable {
-    /// Returns the open log with this number.
+    /// Returns the origin log to which the group gave this number, or `None` if there is none or the log is closed
+    /// (finished and fully ordered).
     pub fn get(&self, number: u32) -> Option<&OpenLog> {
         self.open.get(&number)
     }
 
-    /// Returns the log's number if it is open.
+    /// Returns the short number by which Raft entries refer to an origin log. Returns `None` if the group does not
+    /// know the log yet, or has closed it as finished.
     pub fn number(&self, log: &LogId) -> Option<u32> {
         self.numbers.get(log).copied()
     }
 
-    /// Returns the open log with this ID.
+    /// Returns the state of the origin log with this ID. Returns `None` if the group does not know the log yet, or
+    /// has closed it as finished.
     pub fn find(&self, log: &LogId) -> Option<&OpenLog> {
         self.open.get(self.numbers.get(log)?)
     }
 
-    /// Returns the open logs with their numbers, in ascending order.
+    /// Returns the origin logs that may still have records to order, each with the number that the group gave it,
+    /// in ascending order of that number.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &OpenLog)> + '_ {
         self.open.iter().map(|(&number, log)| (number, log))
     }
 
-    /// Returns the number of open logs.
+    /// Returns the number of origin logs that may still have records to order.
     pub fn open_count(&self) -> usize {
         self.open.len()
     }
 
-    /// Returns `true` if the log has been closed.
+    /// Returns `true` if the group has closed the origin log: its writer has stopped appending, and all its records
+    /// are ordered.
     pub fn is_closed(&self, log: &LogId) -> bool {
         self.closed.contains(log)
     }
 
-    /// Returns the log's first unordered sequence. It is 1 for a log that has not been opened, and `None` for
-    /// a closed log.
+    /// Returns the sequence of the origin log's first record that is not ordered yet. That is 1 for a log that the
+    /// group does not know. Returns `None` if the log is closed (finished and fully ordered).
     pub fn ordered(&self, log: &LogId) -> Option<Sequence> {
         match self.find(log) {
             Some(open) => Some(open.ordered),

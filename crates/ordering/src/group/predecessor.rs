@@ -3,11 +3,14 @@
 use serde::{Deserialize, Serialize};
 use trunkline_types::Sequence;
 
-/// The origin log that the same store process wrote, for the same bucket and lane, before it started this
-/// one. The group orders the predecessor first, which keeps a producer's messages in order across the two.
+/// A link from an origin log to the log that its writer used just before, for the same bucket and lane (size class
+/// of records).
+///
+/// The ordering group normally orders the earlier log first. That keeps a producer's messages in order when the
+/// writer switches logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Predecessor {
-    /// The predecessor's ordinal.
+    /// The earlier log's ordinal, which numbers the writer's logs for this bucket and lane, starting at 1.
     pub ordinal: u32,
     /// The predecessor's exclusive end. Unless `overtaking` is set, no record of the new log gets an ID until
     /// the predecessor is ordered up to here.

@@ -24,7 +24,8 @@ pub struct Producer {
     pub last: LastPush,
 }
 
-/// The entry that last sequenced a record of a producer, including duplicates.
+/// The time at which the ordering group last processed a record of a producer, even a duplicate. The producer's
+/// deduplication state expires relative to this time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastPush {
     /// The entry's Raft index.
@@ -66,17 +67,20 @@ pub struct ProducerTable {
 }
 
 impl ProducerTable {
-    /// Returns the number by which entries refer to the producer in this topic.
+    /// Returns the short number that stands for `producer` in Raft entries about `topic`, or `None` if the group
+    /// has no state for that producer.
     pub fn number(&self, topic: TopicId, producer: &ProducerId) -> Option<u32> {
         self.topics.get(&topic)?.numbers.get(producer).copied()
     }
 
-    /// Returns the producer with this number in `topic`.
+    /// Returns the deduplication state of the producer to which the group gave this number in `topic`, or `None` if
+    /// there is no such producer.
     pub fn get(&self, topic: TopicId, number: u32) -> Option<&Producer> {
         self.topics.get(&topic)?.by_number.get(&number)
     }
 
-    /// Returns a topic's producers with their numbers, in ascending order.
+    /// Returns a topic's producers, each with the short number that stands for it in Raft entries, in ascending
+    /// order of that number.
     pub fn in_topic(&self, topic: TopicId) -> impl Iterator<Item = (u32, &Producer)> + '_ {
         self.topics
             .get(&topic)
@@ -97,7 +101,8 @@ impl ProducerTable {
         })
     }
 
-    /// Returns `true` if a message with this deduplication key has an ID.
+    /// Returns `true` if a message with the producer ID and sequence number in `key` already has a message ID in
+    /// `topic`.
     pub fn has_id(&self, topic: TopicId, key: &ProducerSeq) -> bool {
         let producer = self.number(topic, &key.producer).and_then(|number| self.get(topic, number));
         producer.is_some_and(|state| state.sequences.contains(key.sequence))

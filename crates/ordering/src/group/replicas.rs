@@ -46,21 +46,24 @@ impl Replicas {
         }
     }
 
-    /// Marks the datacenters with these indexes as lost, so that trims do not wait for them.
+    /// Marks the datacenters with these indexes as declared lost by an operator. Expired messages are then removed
+    /// without waiting for those datacenters to have them.
     #[must_use]
     pub fn with_lost_datacenters(self, lost: BTreeSet<usize>) -> Self {
         Self { lost, ..self }
     }
 
-    /// Sets whether stores that are not replicas yet are copying the group's data. If so, the group keeps
-    /// recent events even after all replicas have them, because those stores still need them.
+    /// Sets whether new stores are copying the group's data in order to become replicas. While they are, the group
+    /// keeps recent order events even if all current replicas have them, because the new stores need them too.
     #[must_use]
     pub fn with_copying_stores(self, others_are_copying: bool) -> Self {
         Self { others_are_copying, ..self }
     }
 
-    /// Marks stores as replaced, each with the map version that announced it. Their progress counts as 0.
-    /// They stay in the replica lists until their replacements take over, so that the required number of
+    /// Marks stores that an operator has replaced, so that their copies of records no longer count. Each store
+    /// comes with the version of the cluster map that announced its replacement.
+    ///
+    /// The stores stay in the replica lists until their replacements take over, so that the required number of
     /// copies does not drop.
     #[must_use]
     pub fn without_stores(self, retired: impl IntoIterator<Item = (NodeId, u64)>) -> Self {

@@ -12,7 +12,7 @@ use trunkline_types::{Incarnation, LogId, MessageId, NodeId, Sequence, TopicId};
 use super::predecessor::Predecessor;
 use super::run::Run;
 
-/// The store and incarnation that sent a report.
+/// The sender of a report: a store, and which start (incarnation) of that store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReportSource {
     /// The store's node ID.
@@ -48,7 +48,8 @@ pub struct LogReport {
     pub runs: Vec<Run>,
 }
 
-/// A store's once-per-second progress report for one group.
+/// The summary that a store sends to an ordering group once per second. The leader uses it to decide when messages
+/// can be removed and origin logs closed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreProgress {
     /// The events up to and including this Raft index are durable in the store. The other fields are as of
@@ -62,7 +63,8 @@ pub struct StoreProgress {
     pub topics: Vec<(TopicId, TopicProgress)>,
 }
 
-/// A store's progress for one topic, which the leader uses for retention.
+/// A store's report on one topic: how far it can read the topic, and which messages exceed the topic's size limit.
+/// The leader uses it to decide which messages to remove.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopicProgress {
     /// The store can read all IDs below this one, except trimmed ones.

@@ -22,7 +22,8 @@ const THINNED_EVERY: usize = 32;
 /// Enough for ten years of a topic that is never idle. The oldest samples are dropped beyond it.
 const SAMPLES_MAX: usize = 1_024;
 
-/// A topic's retention settings. A message is trimmed once it exceeds either `age_ms` or `bytes`.
+/// A topic's retention settings. The oldest messages are removed once they are older than `age_ms`, or once the
+/// topic is larger than `bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
     /// The maximum age of a message, in milliseconds of retention time.
@@ -35,7 +36,8 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// Returns the age in milliseconds at which a message is trimmed even if it is unacknowledged.
+    /// Returns the age in milliseconds at which a message is removed even if a subscription has not acknowledged
+    /// it.
     pub fn max_age_ms(&self) -> u64 {
         self.age_ms.max(self.until_acknowledged_ms)
     }

@@ -20,13 +20,14 @@ use super::run::Run;
 use super::snapshot::{InvalidSnapshot, Snapshot};
 use super::topics::{Topic, TopicStatus, TopicTable};
 
-/// The replicated state of an ordering group.
+/// The state of an ordering group that Raft replicates: its topics, origin logs, deduplication state and recent
+/// order events.
 ///
-/// **Invariant** (I3): only this type assigns message IDs. Within a topic they have no gaps and are assigned
-/// once. Each log's records are sequenced once, in log order.
+/// **Invariant** (I3): only this type assigns message IDs. Within a topic they have no gaps and are assigned once.
+/// Each log's records are processed once, in log order.
 ///
-/// **Invariant** (I6): of all records with the same (topic, producer, sequence), only the first to be
-/// sequenced gets an ID.
+/// **Invariant** (I6): of all records with the same topic, producer ID and sequence number, only the first to be
+/// processed gets an ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupState {
     layout: GroupLayout,
@@ -111,7 +112,8 @@ impl GroupState {
         self.applied
     }
 
-    /// Returns the latest commit time and retention time. Both are zero until an entry has carried them.
+    /// Returns the latest timestamps that an applied Raft entry carried. They are zero until there is such an
+    /// entry.
     pub fn time(&self) -> EntryTime {
         self.time
     }
@@ -136,7 +138,9 @@ impl GroupState {
         &self.history
     }
 
-    /// Returns the stores that an [`Entry::Fence`] has fenced, each with the map version of its fence.
+    /// Returns the stores whose copies no longer count because an operator has replaced them (see
+    /// [`Entry::Fence`]). Each comes with the cluster map version of its replacement. Assignments that were
+    /// proposed under an older version are rejected.
     pub fn fences(&self) -> &BTreeMap<NodeId, u64> {
         &self.fences
     }
@@ -152,14 +156,17 @@ impl GroupState {
         &self.discards
     }
 
-    /// Returns the events from Raft index `from` on: as many as fit in one message to a store, but at least
-    /// those of one entry.
+    /// Returns the order events from Raft index `from` on: as many as fit in one message to a store, but at least
+    /// those of one Raft entry.
     pub fn events_since(&self, from: u64) -> HistoryRead {
         self.history.since(from, self.applied)
     }
 
-    /// Returns a `LogOpened` event, sorted by log number, for each log that is open or was closed at or after
-    /// index `from`. A store needs them to resolve the log numbers in the events from that index on.
+    /// Returns the `LogOpened` events that a store needs before it can read the order events from Raft index `from`
+    /// on. Those events refer to origin logs by number, and `LogOpened` maps a number to a log ID.
+    ///
+    /// The result covers the logs that are still open and those that were closed at or after `from`. It is sorted
+    /// by number.
     pub fn log_opened_events(&self, from: u64) -> Vec<OrderEvent> {
         let closed = self
             .history
@@ -178,7 +185,8 @@ impl GroupState {
         all.into_iter().map(|(_, event)| event).collect()
     }
 
-    /// Applies the entry committed at `index`, and appends the resulting events to the history.
+    /// Applies the entry committed at Raft index `index`, and retains the resulting order events for the stores.
+    /// Returns the result for the entry's proposer.
     pub fn apply(&mut self, index: u64, entry: &Entry) -> ApplyResult {
         self.applied = self.applied.max(index);
         let mut events = Vec::new();

@@ -10,7 +10,7 @@ use trunkline_types::{Bucket, MessageId, TopicId};
 use super::entry::TrimPart;
 use super::retention::{AgeIndex, Retention};
 
-/// The group's state for a topic that exists.
+/// An ordering group's state for one existing topic: its name, its options and its range of message IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topic {
     /// The topic's ID.
@@ -35,7 +35,8 @@ pub struct Topic {
 }
 
 impl Topic {
-    /// Returns an ID below which all messages are at least `age_ms` old at retention time `retention_ms`.
+    /// Returns an ID below which all messages are at least `age_ms` milliseconds old. `retention_ms` is the current
+    /// time on the group's clock for message ages, [`EntryTime::retention_ms`](super::EntryTime::retention_ms).
     pub fn older_than(&self, age_ms: u64, retention_ms: u64) -> MessageId {
         match retention_ms.checked_sub(age_ms) {
             Some(cutoff_ms) if cutoff_ms >= self.last_assigned_ms => self.next_id,
@@ -76,10 +77,10 @@ impl Topic {
     }
 }
 
-/// The group's topics, indexed by ID and name.
+/// An ordering group's existing topics, indexed by ID and name.
 ///
-/// Deleted topics need no tombstone: an ID is deleted if its counter has been assigned and it is not in the
-/// table.
+/// Deleted topics need no tombstone, because topic IDs contain an increasing counter. An ID that is not in the
+/// table is deleted if the group's counter has already reached the ID's.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicTable {
     /// The counter of the most recently created topic.
@@ -88,7 +89,8 @@ pub struct TopicTable {
     by_name: BTreeMap<Arc<str>, TopicId>,
 }
 
-/// The status of a topic ID, which determines how its records are sequenced.
+/// Whether a topic exists, was deleted or has not been created yet. That decides whether its records get message
+/// IDs, are discarded or wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicStatus {
     /// The topic exists, and its records get IDs.
@@ -145,10 +147,11 @@ impl TopicTable {
         }
     }
 
-    /// Returns `true` if a topic with this ID has existed and was deleted, as far as that can be determined
-    /// without tombstones. Unlike [`TopicTable::status`], this
-    /// excludes IDs that cannot have existed: those with counter 0, or with the counter of a live topic in
-    /// another bucket.
+    /// Returns `true` if a topic with this ID appears to have existed and been deleted. The table keeps no
+    /// tombstones, so this is inferred from the creation counter in the ID.
+    ///
+    /// Unlike [`TopicTable::status`], it returns `false` for IDs that cannot have existed: those with counter 0, or
+    /// with the counter of an existing topic in another bucket.
     pub fn was_deleted(&self, id: TopicId) -> bool {
         let (first, last) =
             (TopicId::new(id.counter(), Bucket(0)), TopicId::new(id.counter(), Bucket(u16::MAX)));

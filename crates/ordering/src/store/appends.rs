@@ -19,8 +19,8 @@ pub enum AppendStage {
     Everywhere,
 }
 
-/// A response to send for a push. `T` is the driver's handle for the push. A push gets one response for each
-/// stage up to its [`AppendStage`].
+/// A response that the store must send for a push. A push gets one response for each stage (stored, ordered,
+/// durable everywhere) up to its ack level. `T` is the caller's handle for the push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendUpdate<T> {
     /// The record is durable on two stores.
@@ -81,7 +81,7 @@ impl<T> Default for PendingAppends<T> {
 }
 
 impl<T: Copy> PendingAppends<T> {
-    /// Returns the number of tracked pushes.
+    /// Returns the number of pushes that are being tracked until their last response.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }
@@ -91,13 +91,17 @@ impl<T: Copy> PendingAppends<T> {
         self.waiting.is_empty()
     }
 
-    /// Returns `true` if a push with a sequence below `end` is waiting.
+    /// Returns `true` if a push whose record lies before sequence `end` in the origin log is still waiting for a
+    /// response.
     pub fn has_pending_below(&self, end: Sequence) -> bool {
         self.waiting.front().is_some_and(|first| first.seq < end)
     }
 
-    /// Tracks the push of record `seq` until `deadline`. `seq` must be higher than all earlier ones.
-    /// `duplicate` is set if the record is already known to be a duplicate.
+    /// Starts to track a push whose record was appended at sequence `seq`, which must be higher than all earlier
+    /// ones.
+    ///
+    /// `push` is the caller's handle, and `level` is the requested ack level. [`Self::expire`] drops the push after
+    /// `deadline`. `duplicate` is `true` if the record is already known to be a duplicate.
     pub fn push(&mut self, seq: Sequence, push: T, level: AppendStage, deadline: Duration, duplicate: bool) {
         self.waiting.push_back(PendingAppend {
             seq,
@@ -111,7 +115,8 @@ impl<T: Copy> PendingAppends<T> {
         });
     }
 
-    /// Records that the log is durable on two stores below `end`, and appends the responses that are now due.
+    /// Notes that the records before sequence `end` are durable on two stores. Appends the push responses that are
+    /// now due to `responses`.
     pub fn stored(&mut self, end: Sequence, responses: &mut Vec<AppendUpdate<T>>) {
         if end <= self.stored {
             return;
@@ -124,8 +129,8 @@ impl<T: Copy> PendingAppends<T> {
         self.drop_done();
     }
 
-    /// Records that `runs`, starting at sequence `from`, have been sequenced, and appends the responses that
-    /// are now due.
+    /// Notes that the ordering group has given message IDs to some records, or discarded them. `runs` holds the
+    /// results for the records from sequence `from` on. Appends the push responses that are now due to `responses`.
     pub fn ordered(&mut self, from: Sequence, runs: &[OrderedRun], responses: &mut Vec<AppendUpdate<T>>) {
         let mut seq = from;
         for run in runs {
@@ -148,8 +153,8 @@ impl<T: Copy> PendingAppends<T> {
         self.drop_done();
     }
 
-    /// Records that the log is durable in every datacenter below `end`, and appends the responses that are
-    /// now due.
+    /// Notes that the records before sequence `end` are durable in every datacenter. Appends the push responses
+    /// that are now due to `responses`.
     pub fn everywhere(&mut self, end: Sequence, responses: &mut Vec<AppendUpdate<T>>) {
         if end <= self.everywhere {
             return;

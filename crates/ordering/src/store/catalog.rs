@@ -32,14 +32,18 @@ struct EntryInfo {
     commit_time_ms: u64,
 }
 
-/// A store's in-memory state of all its logs, topics and ordering groups.
+/// A store's in-memory state of all its origin logs, topics and ordering groups.
 ///
-/// The driver passes in records, order events and completed writes. The catalog returns the rows to write
-/// ([`RowWrite`]) and the actions to take ([`CatalogEffect`]), by appending them to vectors of the caller.
+/// The catalog does no I/O. The message-store service passes in records, order events and completed disk writes.
+/// The catalog appends the database rows to write ([`RowWrite`]) and the actions to take ([`CatalogEffect`]) to
+/// vectors that the caller supplies.
 ///
-/// Order events are applied in two steps. [`Catalog::stage`] validates events when they arrive and returns the
-/// rows to write. [`Catalog::publish`] makes their effects visible to readers and reports. Message IDs may be
-/// published at once, but the event index only after the rows are durable.
+/// Order events are applied in two steps:
+/// - [`Catalog::stage`] validates the events when they arrive, and produces the rows to write.
+/// - [`Catalog::publish`] makes their effects visible to readers and to reports.
+///
+/// New message IDs may be published at once. The Raft index up to which the store has the events may be published
+/// only after the rows are durable.
 #[derive(Clone, Debug)]
 pub struct Catalog {
     logs: LogCatalog,
@@ -64,8 +68,9 @@ impl Catalog {
         }
     }
 
-    /// Finishes recovery, after the parts' `recover` methods have been called for all rows on disk. Appends
-    /// the reads and purges that the driver must start.
+    /// Finishes loading the catalog at startup. Call it after all rows on disk have been passed to the `recover_*`
+    /// methods of its logs, topics and groups. Appends the disk reads and deletions that the caller must start to
+    /// `effects`.
     pub fn recovered(&mut self, effects: &mut Vec<CatalogEffect>) {
         let topics: Vec<TopicId> = self.topics.iter().map(|(id, _)| id).collect();
         for id in topics {
@@ -87,12 +92,13 @@ impl Catalog {
         &mut self.logs
     }
 
-    /// Shorthand for [`LogCatalog::log`].
+    /// Returns the state of the origin log with the store-local number `no`. Shorthand for [`LogCatalog::log`].
     pub fn log(&self, no: LogNo) -> &LogState {
         self.logs.log(no)
     }
 
-    /// Shorthand for [`LogCatalog::log_mut`].
+    /// Returns the state of the origin log with the store-local number `no`, for modification. Shorthand for
+    /// [`LogCatalog::log_mut`].
     pub fn log_mut(&mut self, no: LogNo) -> &mut LogState {
         self.logs.log_mut(no)
     }
@@ -107,17 +113,17 @@ impl Catalog {
         &mut self.topics
     }
 
-    /// Shorthand for [`TopicCatalog::get`].
+    /// Returns the store's state for a topic, if it has any. Shorthand for [`TopicCatalog::get`].
     pub fn topic(&self, id: TopicId) -> Option<&TopicIndex> {
         self.topics.get(id)
     }
 
-    /// Returns the store's progress in the events of each ordering group.
+    /// Returns how far the store has processed the order events of each ordering group.
     pub fn groups(&self) -> &GroupCatalog {
         &self.groups
     }
 
-    /// Returns the store's progress in the events of each ordering group, for modification.
+    /// Returns how far the store has processed the order events of each ordering group, for modification.
     pub fn groups_mut(&mut self) -> &mut GroupCatalog {
         &mut self.groups
     }
@@ -132,7 +138,8 @@ impl Catalog {
         &mut self.producers
     }
 
-    /// Replaces the set of replicated buckets after a map change.
+    /// Sets the buckets of which this store is a replica, after the cluster map has changed. `replicated` has one
+    /// flag per bucket, indexed by bucket number.
     pub fn set_replicated(&mut self, replicated: Vec<bool>) {
         self.replicated = replicated;
     }
@@ -142,12 +149,14 @@ impl Catalog {
         self.replicated.get(usize::from(bucket.0)).copied().unwrap_or(false)
     }
 
-    /// Returns the current progress report for a group.
+    /// Builds the progress report that this store sends to the ordering group `group` once per second.
     pub fn progress(&self, group: u16) -> StoreProgress {
         self.logs.progress(group, self.groups.event_index(group))
     }
 
-    /// Records that the log is durable below `end`, and advances the watermarks that were waiting for it.
+    /// Notes that a disk write has made the records of origin log `no` durable up to, but excluding, sequence
+    /// `end`. Messages that were waiting for those records become readable. Appends the actions that the caller
+    /// must take to `effects`.
     pub fn written(&mut self, no: LogNo, end: Sequence, effects: &mut Vec<CatalogEffect>) {
         let Some(waiting) = self.logs.written(no, end) else { return };
         for topic in waiting {
@@ -157,8 +166,9 @@ impl Catalog {
         effects.push(CatalogEffect::Reportable(no));
     }
 
-    /// Completes [`CatalogEffect::LoadIndex`]. `runs` are consecutive and start with the run that contains
-    /// the requested ID.
+    /// Passes in the part of a topic's index that the caller has read from disk for a [`CatalogEffect::LoadIndex`].
+    /// `runs` must be consecutive and start with the one that contains the requested message ID. Appends the
+    /// actions that the caller must take next to `effects`.
     pub fn index_loaded(&mut self, id: TopicId, runs: Vec<IndexRun>, effects: &mut Vec<CatalogEffect>) {
         self.topics.index_loaded(id, runs, &mut self.logs, effects);
     }
@@ -166,12 +176,15 @@ impl Catalog {
 
 /// Order events.
 impl Catalog {
-    /// Stages the events of one entry, and appends the rows to write and the changes to pass to
-    /// [`Catalog::publish`]. An entry that has already been staged is ignored.
+    /// Validates and records the order events of one Raft entry, without making them visible to readers yet. An
+    /// entry that was passed in before is ignored.
+    ///
+    /// Appends the database rows to write to `rows`, and the changes to pass to [`Catalog::publish`] to `changes`.
     ///
     /// # Errors
-    /// Returns [`InconsistentEvent`] if an event does not continue the store's state. The driver must still
-    /// write `rows`, and must restart the session from [`GroupCatalog::events_from`].
+    /// Returns [`InconsistentEvent`] if an event does not follow from the earlier ones, for example because of a
+    /// gap in the IDs. The caller must still write `rows`, and must request the events again from
+    /// [`GroupCatalog::events_from`].
     pub fn stage(
         &mut self,
         group: u16,
@@ -309,8 +322,8 @@ impl Catalog {
         }
     }
 
-    /// Makes staged changes visible to readers and reports, and appends the actions that the driver must
-    /// take.
+    /// Makes the changes that [`Catalog::stage`] has prepared visible to readers and to reports. Appends the
+    /// actions that the caller must take to `effects`.
     pub fn publish(&mut self, changes: &[StagedChange], effects: &mut Vec<CatalogEffect>) {
         for change in changes {
             match change {
@@ -346,8 +359,11 @@ impl Catalog {
 
 /// Index copies, which replace the order events that a group no longer retains.
 impl Catalog {
-    /// Stages a copy of some of a group's buckets, and appends the rows to write and the changes to publish.
-    /// Events that the copy already reflects may arrive again later and are skipped.
+    /// Records the state of some of a group's buckets that was copied from another store. A store needs such a copy
+    /// if it has missed order events that the group no longer retains.
+    ///
+    /// Appends the database rows to write to `rows`, and the changes to pass to [`Catalog::publish`] to `changes`.
+    /// Events that the copy already reflects are skipped if they arrive later.
     pub fn stage_copy(
         &mut self,
         group: u16,
@@ -387,8 +403,11 @@ impl Catalog {
         changes.push(StagedChange::Copied { logs, topics });
     }
 
-    /// Finishes the copy after all of the group's buckets have been staged. Each bucket's copy must reflect
-    /// at least the events up to `index`.
+    /// Finishes copying an ordering group's index from other stores. Call it after [`Catalog::stage_copy`] has been
+    /// called for all of the group's buckets.
+    ///
+    /// The store then continues with the order events after Raft index `index`, so each bucket's copy must reflect
+    /// at least the events up to there.
     pub fn end_copy(
         &mut self,
         group: u16,
@@ -426,18 +445,22 @@ impl Catalog {
         self.topics.get(id).is_some_and(|topic| topic.may_purge(self.groups.durable_everywhere_of(id)))
     }
 
-    /// Starts a purge of the topic. Returns `None` if there is nothing to purge, or if the triggering events
-    /// are not durable yet. In the second case, [`CatalogEffect::Purge`] follows when they are.
+    /// Starts to delete the expired records of a topic from disk, or all its records if the topic is deleted. Pass
+    /// the result to [`Catalog::purge`].
+    ///
+    /// Returns `None` if there is nothing to delete, or if the order events that allow the deletion are not durable
+    /// yet. In the second case, the catalog emits [`CatalogEffect::Purge`] once they are.
     pub fn begin_purge(&self, id: TopicId) -> Option<PurgePlan> {
         let topic = self.topics.get(id).filter(|_| self.groups.may_begin_purge(id))?;
         PurgePlan::new(id, topic, self.groups.durable_everywhere_of(id), || self.logs.snapshot_durable_ends())
     }
 
-    /// Returns the next page to delete, and advances the topic's purge position. Returns `None` if `plan` is
-    /// stale.
+    /// Returns the next batch of a topic's records that the caller must delete from disk, and counts them as
+    /// deleted. Returns `None` if the deletion has advanced or finished since [`Catalog::begin_purge`] returned
+    /// `plan`.
     ///
-    /// `runs` are the topic's consecutive index runs from [`PurgePlan::from`] on. `all` is set if the index
-    /// has no further runs.
+    /// `runs` are consecutive entries of the topic's index, which the caller has read from [`PurgePlan::from`] on.
+    /// `all` is `true` if they reach the end of the index.
     pub fn purge(&mut self, plan: &PurgePlan, runs: &[IndexRun], all: bool) -> Option<PurgeBatch> {
         self.topics.get(plan.topic).filter(|topic| topic.purged_below == plan.from)?;
         let (page, purged_below) =
@@ -446,11 +469,14 @@ impl Catalog {
         Some(page)
     }
 
-    /// Returns the exclusive end of the contiguous records, starting at sequence `from`, that committed
-    /// events have removed. Returns `from` if there are none.
+    /// Finds how many records of an origin log, from sequence `from` on, order events have removed (for example
+    /// because they expired). Returns the sequence after the last one in that unbroken range, or `from` if there
+    /// are none.
     ///
-    /// `orders` are the log's ordered runs from disk, starting with the one that contains `from`. `markers`
-    /// are its discard markers. Both are keyed by first sequence.
+    /// The caller reads both other arguments from disk, keyed by first sequence:
+    /// - `orders` holds the topics and message IDs of the log's records, starting with the run that contains
+    ///   `from`.
+    /// - `markers` holds the ranges of records that got no ID and have not been deleted from disk yet.
     pub fn trimmed_until(
         &self,
         from: Sequence,

@@ -7,8 +7,7 @@ use trunkline_types::{IntervalSet, MessageId, NodeId, ProducerId, Sequence, Topi
 
 use super::log::LogNo;
 
-/// The part of a [`CopiedIndex`] that says how far one origin log is ordered. Only logs that are not yet closed
-/// in this store are listed.
+/// How far one origin log is ordered, according to the store from which a [`CopiedIndex`] was copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopiedLog {
     /// The log's local number in this store.
@@ -19,7 +18,7 @@ pub struct CopiedLog {
     pub ordered: Sequence,
 }
 
-/// The part of a [`CopiedIndex`] that describes one topic.
+/// One topic's metadata and range of message IDs, according to the store from which a [`CopiedIndex`] was copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopiedTopic {
     /// The topic's ID.
@@ -36,11 +35,13 @@ pub struct CopiedTopic {
     pub trimmed: MessageId,
 }
 
-/// The state of some buckets, copied from another store. It excludes the index rows, which the driver has
-/// already written.
+/// The ordering state of some buckets, copied from another store. A store needs such a copy if it has missed order
+/// events that the ordering group no longer retains.
+///
+/// The rows that map message IDs to records are not included, because the caller writes those directly to disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CopiedIndex {
-    /// The logs of those buckets.
+    /// The origin logs of those buckets that are not yet closed in this store.
     pub logs: Vec<CopiedLog>,
     /// The topics of those buckets.
     pub topics: Vec<CopiedTopic>,

@@ -6,7 +6,8 @@ use super::log::LogNo;
 use super::topic::IndexRun;
 use crate::group::OrderedRun;
 
-/// An action that the driver must take after a change to the [`Catalog`](super::Catalog).
+/// An action, such as a disk read or waking readers, that the message-store service must take after a change to the
+/// [`Catalog`](super::Catalog).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CatalogEffect {
     /// The topic's watermark has advanced, so waiting reads may proceed.
@@ -36,7 +37,8 @@ pub enum CatalogEffect {
     PurgeDiscarded(u16),
 }
 
-/// A change that the driver must write to disk, in one batch with all other changes from the same events.
+/// A change to the store's database that the message-store service must write. All changes that result from the
+/// same order events must be written in one batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RowWrite {
     /// Write the log's current ID, predecessor and end from the catalog.
@@ -164,10 +166,11 @@ pub enum RowWrite {
     },
 }
 
-/// A change that has been staged and must be passed, in order, to [`Catalog::publish`](super::Catalog::publish).
+/// A change that the catalog has recorded but that readers cannot see yet. Pass these changes, in order, to
+/// [`Catalog::publish`](super::Catalog::publish) to make them visible.
 ///
-/// Some changes must wait until their rows are durable (see [`StagedChange::needs_disk`]). The others may be
-/// published at once, because they are committed and would be received again after a crash.
+/// Some changes must first be durable on disk (see [`StagedChange::needs_disk`]). The others may be published at
+/// once, because Raft has committed them and the store would receive them again after a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StagedChange {
     /// Records were sequenced.
@@ -201,7 +204,8 @@ pub enum StagedChange {
 }
 
 impl StagedChange {
-    /// Returns `true` if the change may be published only after its rows are durable.
+    /// Returns `true` if the change must be durable on disk before [`Catalog::publish`](super::Catalog::publish)
+    /// makes it visible.
     pub fn needs_disk(&self) -> bool {
         match self {
             Self::Ordered { .. } | Self::Trimmed { .. } => false,

@@ -82,7 +82,7 @@ pub enum OrderEvent {
     },
 }
 
-/// The events that one applied Raft entry produced.
+/// The order events that one applied Raft entry produced, as a store receives them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryEvents {
     /// The entry's Raft index, or 0 for the `LogOpened` events that start a session.
@@ -94,8 +94,8 @@ pub struct EntryEvents {
     pub events: Vec<OrderEvent>,
 }
 
-/// An order event that does not continue the store's state. The event was not applied, but the events before
-/// it were.
+/// The error for an order event that does not follow from those that the store has applied, for example because it
+/// leaves a gap in a topic's IDs. The event was not applied, but the events before it were.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InconsistentEvent {
     /// The event refers to a log number that no `LogOpened` event has defined.

@@ -11,12 +11,13 @@ use trunkline_types::{LogId, NodeId, Sequence, TopicId};
 use super::runs::RunWindow;
 use crate::group::{Predecessor, Run};
 
-/// A store's local number for an origin log. It is never reused, and is unrelated to the number that the
-/// ordering group assigns.
+/// A short number that identifies an origin log within one store. It is never reused. The ordering group also
+/// numbers logs, but its numbers are unrelated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogNo(pub u32);
 
-/// The result of offering records to a log.
+/// The result of adding received records to a store's copy of an origin log: either they were accepted, or they
+/// would leave a gap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AcceptResult {
     /// The records start beyond the log's end and were rejected.
@@ -46,11 +47,13 @@ impl PeerAcks {
     }
 }
 
-/// A store's state for one origin log.
+/// A store's state for one origin log: how far its records are stored, ordered and replicated.
 ///
-/// A record is *accepted* when the store receives it, and *durable* after the fsync. Independently of that, it
-/// is *staged* when the order event that sequences it arrives, and *ordered* when that event is published. The
-/// state has the exclusive end of the records in each of these stages.
+/// It tracks how many records have reached each of these stages:
+/// - *Accepted*: the store has received the record.
+/// - *Durable*: the store has fsynced it.
+/// - *Staged*: the order event for the record has arrived. That may happen before the record itself arrives.
+/// - *Ordered*: that event has been made visible to readers.
 #[derive(Clone, Debug)]
 pub struct LogState {
     /// The log's ID.
@@ -102,33 +105,36 @@ impl LogState {
         self.runs.drop_below(ordered_end);
     }
 
-    /// Returns `true` if the ordering group knows the log, because an order event has opened or closed it.
+    /// Returns `true` if an order event has shown that the ordering group knows this origin log.
     pub fn is_registered(&self) -> bool {
         self.number.is_some() || self.closed.is_some()
     }
 
-    /// Returns the group's number for the log, while it is open.
+    /// Returns the number by which order events refer to this origin log. Returns `None` before the ordering group
+    /// has assigned one, and after it has closed the log as finished.
     pub fn number(&self) -> Option<u32> {
         self.number
     }
 
-    /// Returns the exclusive end of the records that this store has received, whether or not they are
+    /// Returns the sequence after the last record that this store has received, whether or not that record is
     /// durable.
     pub fn accepted_end(&self) -> Sequence {
         self.accepted_end
     }
 
-    /// Returns the exclusive end of the records that are durable in this store.
+    /// Returns the sequence after the last record that is durable in this store.
     pub fn durable_end(&self) -> Sequence {
         self.durable_end
     }
 
-    /// Returns the first sequence that no staged event has ordered. Those events may not be durable yet.
+    /// Returns the first sequence for which no order event has arrived. Unlike [`Self::ordered_end`], this counts
+    /// events that are not visible to readers yet.
     pub fn staged_end(&self) -> Sequence {
         self.staged_end
     }
 
-    /// Returns the exclusive end of the records that published events have sequenced.
+    /// Returns the first sequence that is not ordered yet, counting only the order events that are already visible
+    /// to readers.
     pub fn ordered_end(&self) -> Sequence {
         self.ordered_end
     }
@@ -197,13 +203,16 @@ impl LogState {
         beyond
     }
 
-    /// Returns `true` if the log is closed and all its records are durable in this store.
+    /// Returns `true` if the ordering group has committed the log's final length, and all its records are durable
+    /// in this store.
     pub fn is_complete(&self) -> bool {
         self.closed.is_some_and(|end| self.durable_end >= end)
     }
 
-    /// Records a peer's acknowledgement that the log is durable there below `end`. `counter` identifies the
-    /// peer's incarnation. Returns `true` if the durable end of the peer's datacenter has advanced.
+    /// Records the acknowledgement of another store, in `datacenter`, that it has fsynced the records before
+    /// sequence `end`. `counter` identifies the start (incarnation) of that store that sent it.
+    ///
+    /// Returns `true` if more of the log is now known to be durable in that datacenter.
     pub fn record_store_ack(&mut self, store: NodeId, counter: u32, datacenter: u16, end: Sequence) -> bool {
         let acks = self.stores.entry(store).or_insert(PeerAcks {
             counter,
@@ -218,8 +227,10 @@ impl LogState {
         self.record_datacenter_ack(datacenter, end)
     }
 
-    /// Returns the highest end that `store` acknowledged in incarnations before `counter`, capped at the
-    /// log's end if it is closed. If the store now has less, it has lost acknowledged records.
+    /// Returns the sequence up to which (exclusive) `store` acknowledged this log before its start (incarnation)
+    /// number `counter`. If that store now has fewer records, it has lost acknowledged data.
+    ///
+    /// The result never exceeds the log's final length, if that is committed.
     pub fn acknowledged_before(&self, store: NodeId, counter: u32) -> Sequence {
         let acks = self.stores.get(&store).map_or(Sequence::FIRST, |acks| match counter.cmp(&acks.counter) {
             Ordering::Greater => acks.highest(),
@@ -229,16 +240,16 @@ impl LogState {
         acks.min(self.closed.unwrap_or(Sequence::MAX))
     }
 
-    /// Drops the acknowledgements of a replaced store, and recomputes its datacenter's durable end from the
-    /// `remaining` stores there.
+    /// Drops the acknowledgements of a store that an operator has replaced. Recomputes how much of the log is
+    /// durable in its `datacenter` from the `remaining` stores there.
     pub fn forget_store(&mut self, store: NodeId, datacenter: u16, remaining: impl Iterator<Item = NodeId>) {
         self.stores.remove(&store);
         let end = remaining.map(|other| self.acknowledged_by(other)).max().unwrap_or(Sequence::FIRST);
         self.datacenters.insert(datacenter, end);
     }
 
-    /// Records that the log is durable in `datacenter` below `end`. Returns `true` if that datacenter's end
-    /// has advanced.
+    /// Notes that the records before sequence `end` are durable in `datacenter`. Returns `true` if that is more
+    /// than was known before.
     pub fn record_datacenter_ack(&mut self, datacenter: u16, end: Sequence) -> bool {
         let current = self.datacenters.entry(datacenter).or_insert(Sequence::FIRST);
         let moved = end > *current;
@@ -246,19 +257,20 @@ impl LogState {
         moved
     }
 
-    /// Returns the highest durable end that `store` has acknowledged.
+    /// Returns the sequence after the last record that `store` has acknowledged as durable, or 1 if it has
+    /// acknowledged none.
     pub fn acknowledged_by(&self, store: NodeId) -> Sequence {
         self.stores.get(&store).map_or(Sequence::FIRST, PeerAcks::highest)
     }
 
-    /// Returns the known durable end in each datacenter, whether it was acknowledged directly or passed on by
-    /// another store.
+    /// Returns pairs of a datacenter's index and the sequence after the last record that is known to be durable
+    /// there. That knowledge comes from acknowledgements, received directly or passed on by another store.
     pub fn datacenter_ends(&self) -> impl Iterator<Item = (u16, Sequence)> + '_ {
         self.datacenters.iter().map(|(&datacenter, &end)| (datacenter, end))
     }
 
-    /// Returns the end below which records are durable in this store and one other. If `alone` is set, the
-    /// deployment has no other store, and this one is enough.
+    /// Returns the sequence below which all records are durable in this store and in one other, as a `LOCAL` push
+    /// requires. If `alone` is `true`, the cluster has no other store, and this one is enough.
     pub fn stored_end(&self, alone: bool) -> Sequence {
         let other = if alone {
             Sequence::MAX
@@ -268,8 +280,8 @@ impl LogState {
         self.durable_end.min(other)
     }
 
-    /// Returns the end below which records are durable in every datacenter. `here` is the index of this
-    /// store's datacenter, and `datacenters` is their number.
+    /// Returns the sequence below which all records are durable in every datacenter. `here` is the index of this
+    /// store's datacenter, and `datacenters` is the number of datacenters.
     pub fn everywhere_end(&self, here: u16, datacenters: u16) -> Sequence {
         let end = |datacenter| {
             let acks = self.datacenters.get(&datacenter).copied().unwrap_or(Sequence::FIRST);
@@ -278,7 +290,8 @@ impl LogState {
         (0..datacenters).map(end).min().unwrap_or(Sequence::FIRST)
     }
 
-    /// Returns the end below which records are durable in at least one datacenter other than `here`.
+    /// Returns the sequence below which all records are durable in at least one other datacenter. `here` is the
+    /// index of this store's datacenter.
     pub fn remote_end(&self, here: u16) -> Sequence {
         let ends = self.datacenters.iter().filter(|&(&datacenter, _)| datacenter != here);
         ends.map(|(_, &end)| end).max().unwrap_or(Sequence::FIRST)

@@ -16,8 +16,10 @@ use super::log::LogNo;
 /// One origin may use at most the total capacity divided by this number.
 const QUOTA_DIVISOR: usize = 4;
 
-/// The quota that a waiting record counts against: its origin store, or `None` for closed logs that are being
-/// copied.
+/// Selects the quota that a record uses while it waits for its large payload. Each store that writes origin logs
+/// has its own quota, so that a failed store cannot block the others.
+///
+/// `None` is the shared quota for finished (closed) logs that are being copied.
 pub type QuotaKey = Option<NodeId>;
 
 /// Indexes into [`PendingPayloads::queues`], in order of priority.
@@ -61,14 +63,16 @@ impl<T> PendingPayloads<T> {
         }
     }
 
-    /// Returns the number of additional records that may wait under `quota`.
+    /// Returns how many more records with the quota key `quota` may be added. Both that key's share and the total
+    /// limit apply.
     pub fn capacity(&self, quota: QuotaKey) -> usize {
         let taken = self.quota_usage.get(&quota).copied().unwrap_or(0);
         let total_free = self.count_max.saturating_sub(self.quota_usage.values().sum());
         total_free.min((self.count_max / QUOTA_DIVISOR).saturating_sub(taken))
     }
 
-    /// Adds the next record of `log` and queues its payload for fetching.
+    /// Adds the next record of `log`, which waits until its large payload has been fetched, and queues that fetch.
+    /// The record counts against `quota` while it waits.
     pub fn push(&mut self, log: LogNo, seq: Sequence, record: T, quota: QuotaKey) {
         self.logs.entry(log).or_default().push_back(PendingRecord { seq, record, quota, complete: false });
         self.queues[if quota.is_none() { COPIED } else { NEW }].push_back((log, seq));
@@ -81,19 +85,19 @@ impl<T> PendingPayloads<T> {
         }
     }
 
-    /// Returns `true` if any record of `log` is waiting.
+    /// Returns `true` if any record of `log` is waiting for a large payload.
     pub fn has_pending(&self, log: LogNo) -> bool {
         self.logs.contains_key(&log)
     }
 
-    /// Returns the waiting record at `seq` in `log`.
+    /// Returns the record at sequence `seq` of `log`, if it is waiting for a large payload.
     pub fn get(&self, log: LogNo, seq: Sequence) -> Option<&T> {
         let waiting = self.logs.get(&log)?;
         waiting.get(position(waiting, seq)?).map(|waiting| &waiting.record)
     }
 
-    /// Starts the next fetch and returns its log and sequence. Returns `None` if none is queued or the
-    /// concurrency limit is reached.
+    /// Returns the log and sequence of the record whose large payload the caller must fetch next, and counts that
+    /// fetch as started. Returns `None` if none is queued or the concurrency limit is reached.
     pub fn next_fetch(&mut self) -> Option<(LogNo, Sequence)> {
         if self.fetching.len() >= self.fetching_max {
             return None;
@@ -112,8 +116,9 @@ impl<T> PendingPayloads<T> {
         None
     }
 
-    /// Marks a payload as durable. Returns the records that may now be written, with their sequences, in
-    /// order.
+    /// Notes that the large payload of the record at `seq` has been fetched and is durable. Returns the records of
+    /// `log` that may now be written, with their sequences. A log is written in order, so the result is empty while
+    /// an earlier record is still waiting.
     pub fn completed(&mut self, log: LogNo, seq: Sequence) -> Vec<(Sequence, T)> {
         self.fetching.remove(&(log, seq));
         let Some(waiting) = self.logs.get_mut(&log) else { return Vec::new() };
@@ -131,14 +136,15 @@ impl<T> PendingPayloads<T> {
         ready.into_iter().map(|first| (first.seq, first.record)).collect()
     }
 
-    /// Records that a fetch has failed, and queues it for a retry after all others.
+    /// Notes that the large payload of the record at `seq` could not be fetched, and queues a retry. Retries have
+    /// lower priority than the payloads of new records.
     pub fn failed(&mut self, log: LogNo, seq: Sequence) {
         if self.fetching.remove(&(log, seq)).is_some() && self.get(log, seq).is_some() {
             self.queues[RETRY].push_back((log, seq));
         }
     }
 
-    /// Drops the log's waiting records at or above `end`, and stops tracking their fetches.
+    /// Drops the waiting records of `log` from sequence `end` on, and stops tracking the fetches of their payloads.
     pub fn drop_from(&mut self, log: LogNo, end: Sequence) {
         let Some(waiting) = self.logs.get_mut(&log) else { return };
         let keep = waiting.partition_point(|waiting| waiting.seq < end);

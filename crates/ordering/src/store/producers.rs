@@ -19,7 +19,9 @@ struct ProducerSequences {
     appended: IntervalSet,
 }
 
-/// The sequence numbers of all producers that this store tracks.
+/// A store's view of the sequence numbers that each producer has used in each topic. The store uses it to enforce
+/// the limits on producers and to recognize duplicates early. The ordering group makes the final decision on
+/// duplicates.
 #[derive(Clone, Debug, Default)]
 pub struct ProducerTracker {
     topics: BTreeMap<TopicId, BTreeMap<ProducerId, ProducerSequences>>,
@@ -62,7 +64,8 @@ impl ProducerTracker {
         self.count
     }
 
-    /// Checks that a record with this deduplication key stays within the producer limits.
+    /// Checks that a push with the producer ID and sequence number in `key` stays within the limits on
+    /// deduplication state: producers per topic, producers per store, and gaps in one producer's sequence numbers.
     ///
     /// # Errors
     /// Returns the [`ProducerLimitError`] for the limit that the record would exceed.
@@ -86,8 +89,8 @@ impl ProducerTracker {
         if ranges < PRODUCER_RANGES_MAX || touches_a_range { Ok(()) } else { Err(ProducerLimitError::Ranges) }
     }
 
-    /// Records that this coordinator has appended a record. Returns `true` if the events already show it to
-    /// be a duplicate.
+    /// Notes that this store has appended a record with the producer ID and sequence number in `key`. Returns
+    /// `true` if order events already show that the record is a duplicate.
     pub fn record_appended(&mut self, topic: TopicId, key: &ProducerSeq) -> bool {
         let state = self.get_or_insert(topic, key.producer);
         let is_sequenced = state.sequenced.contains(key.sequence);
@@ -97,7 +100,8 @@ impl ProducerTracker {
         is_sequenced
     }
 
-    /// Returns `true` if this coordinator has appended records from `producer` that are not sequenced yet.
+    /// Returns `true` if this store has appended records from `producer` that the ordering group has not yet given
+    /// an ID or discarded.
     pub fn has_unsequenced(&self, topic: TopicId, producer: &ProducerId) -> bool {
         self.get(topic, producer).is_some_and(|state| !state.appended.is_empty())
     }
@@ -111,7 +115,8 @@ impl ProducerTracker {
         state.sequenced.insert(range);
     }
 
-    /// Returns the producer's sequence numbers that have message IDs.
+    /// Returns the producer's sequence numbers that have message IDs in `topic`, or `None` if the producer is not
+    /// tracked.
     pub fn sequences(&self, topic: TopicId, producer: &ProducerId) -> Option<&IntervalSet> {
         self.get(topic, producer).map(|state| &state.sequenced)
     }
@@ -144,8 +149,8 @@ impl ProducerTracker {
         self.count -= self.topics.remove(&topic).map_or(0, |producers| producers.len());
     }
 
-    /// Replaces a producer's sequenced numbers with a set from disk or from an index copy, and removes them
-    /// from the appended ones.
+    /// Sets the producer's sequence numbers that have message IDs, as read from disk or copied from another store.
+    /// Those numbers no longer count as waiting for an ID.
     pub fn recover(&mut self, topic: TopicId, producer: ProducerId, sequences: IntervalSet) {
         let state = self.get_or_insert(topic, producer);
         sequences.iter().for_each(|range| state.appended.remove(range));

@@ -2,7 +2,7 @@
 
 use trunkline_types::{LogId, Sequence};
 
-/// The extent of one log's durable records in this store.
+/// How much of one origin log is durable in this store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogProgress {
     /// The log's ID.
@@ -11,7 +11,8 @@ pub struct LogProgress {
     pub durable_end: Sequence,
 }
 
-/// A store's progress report for one ordering group.
+/// The summary that a store sends to an ordering group once per second: how far it has the group's order events,
+/// and how much it has of the origin logs that get no more records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreProgress {
     /// The events up to and including this Raft index are durable in the store.

@@ -12,11 +12,14 @@ use trunkline_types::{MessageId, Sequence, TopicId};
 use super::log::LogNo;
 use super::topic::{IndexRun, TopicIndex};
 
-/// The placeholder topic of an ordered run whose records have been deleted for any reason.
+/// A placeholder that takes the place of the topic ID in the ordering information of records that have been
+/// deleted.
 pub const TRIMMED_TOPIC: TopicId = TopicId(0);
 
-/// A snapshot of the durable ends of the large-payload logs, taken before a purge reads from disk. Records
-/// written later must not be purged yet, because that read did not see their payloads.
+/// A snapshot of how far each origin log of large payloads is durable.
+///
+/// It is taken before the store reads from disk which records to delete. Records that are written later must not be
+/// deleted yet, because that read did not see their payloads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DurableEnds(BTreeMap<LogNo, Sequence>);
 
@@ -30,7 +33,8 @@ impl DurableEnds {
     }
 }
 
-/// A purge of one topic that has been started by [`Catalog::begin_purge`](super::Catalog::begin_purge).
+/// A planned deletion of one topic's expired records from disk, or of all its records if the topic is deleted.
+/// [`Catalog::begin_purge`](super::Catalog::begin_purge) creates it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PurgePlan {
     /// The topic to purge.
@@ -42,7 +46,8 @@ pub struct PurgePlan {
     snapshot: DurableEnds,
 }
 
-/// One page of records and index rows that the driver must delete from disk.
+/// One batch of a topic's records and index rows that the message-store service must delete from disk, because the
+/// messages have expired or the topic is deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PurgeBatch {
     /// The records to delete, as non-overlapping sequence ranges of each log.

@@ -22,7 +22,11 @@ struct ReportedEnds {
     runs_end: Sequence,
 }
 
-/// Produces the reports of one store incarnation for one ordering group.
+/// Builds the reports in which a store lists its durable records for one ordering group, so that they get message
+/// IDs.
+///
+/// Reports form a *session*. A session first lists all durable records that are not ordered yet, and then only
+/// changes.
 #[derive(Clone, Debug)]
 pub struct Reporter {
     group: u16,
@@ -35,13 +39,15 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// Creates a reporter without a session. It produces no reports until [`Reporter::restart`] is called.
+    /// Creates a reporter for the ordering group with this number. It produces no reports until
+    /// [`Reporter::restart`] is called.
     pub fn new(group: u16) -> Self {
         let (reported, touched, closed) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
         Self { group, session: 0, first_due: false, reported, touched, closed }
     }
 
-    /// Starts a new session, in which all open logs are reported again.
+    /// Starts reporting from scratch, under a new session number. The next reports list all durable records that
+    /// are not ordered yet, including those that were reported before.
     pub fn restart(&mut self, catalog: &Catalog) {
         self.session += 1;
         self.first_due = true;
@@ -57,8 +63,8 @@ impl Reporter {
         }
     }
 
-    /// Removes a closed and complete log from the session with the next report, if the session has reported
-    /// it.
+    /// Notes that this store is finished with an origin log: its length is final, and all its records are durable
+    /// here. If the log was reported to the leader, the next report withdraws it.
     pub fn closed(&mut self, log: LogId) {
         if self.reported.contains_key(&log) {
             self.closed.insert(log);
@@ -118,13 +124,15 @@ impl Reporter {
         Some(LogReport { log: log.log_id, from, durable_end, runs, predecessor: log.predecessor })
     }
 
-    /// Returns the session number, the digest of the reported logs, and the number of those logs.
+    /// Returns the values with which the leader checks that it has missed no report: the current session number, a
+    /// checksum of the logs reported in that session, and the number of those logs.
     pub fn digest(&self) -> (u64, u64, usize) {
         let digest = group::digest(self.reported.iter().map(|(&log_id, ends)| (log_id, ends.durable_end)));
         (self.session, digest, self.reported.len())
     }
 
-    /// Returns `true` if all changes have been reported. A digest is meaningful only then.
+    /// Returns `true` if all changes have been reported. Only then is the checksum from [`Self::digest`]
+    /// meaningful.
     pub fn is_up_to_date(&self) -> bool {
         self.touched.is_empty() && self.closed.is_empty() && !self.first_due
     }

@@ -9,8 +9,11 @@ use std::time::Duration;
 
 use trunkline_types::limits::{OVERTAKE_AFTER, OVERTAKE_INTERVAL};
 
-/// Decides when this store starts a new origin log for one bucket. It does so after an outage of the other
-/// datacenters, and the new log *overtakes* the old one: its records are ordered without waiting for the backlog.
+/// Decides when a coordinator starts a new origin log for a bucket, after it was cut off from the other
+/// datacenters.
+///
+/// Records in the new log are ordered without waiting for the old log's backlog to be replicated, so new pushes are
+/// not delayed by it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogRollover {
     /// The time since which unreplicated records have made no progress toward another datacenter.
@@ -20,26 +23,28 @@ pub struct LogRollover {
 }
 
 impl LogRollover {
-    /// Records that the current log has grown.
+    /// Notes that a record was appended to the coordinator's current origin log. Starts to measure the time until
+    /// another datacenter acknowledges records, unless that is already being measured.
     pub fn appended(&mut self, now: Duration) {
         self.stuck_since.get_or_insert(now);
     }
 
-    /// Records that another datacenter has acknowledged more of the current log. `all` is set if it now has
-    /// the whole log.
+    /// Notes that another datacenter has acknowledged more of the coordinator's current origin log. `all` is `true`
+    /// if it now has the whole log.
     pub fn progressed(&mut self, now: Duration, all: bool) {
         self.stuck_since = if all { None } else { Some(now) };
     }
 
-    /// Records that a follower in another datacenter has connected or reconnected.
+    /// Notes that a store in another datacenter has connected to replicate from this one. If replication had been
+    /// stuck for longer than [`OVERTAKE_AFTER`], a new origin log becomes due, unless one was started recently.
     pub fn follower_connected(&mut self, now: Duration) {
         let stuck = self.stuck_since.is_some_and(|since| now.saturating_sub(since) > OVERTAKE_AFTER);
         let recent = self.rolled_over_at.is_some_and(|at| now.saturating_sub(at) < OVERTAKE_INTERVAL);
         self.due |= stuck && !recent;
     }
 
-    /// Returns `true` if the next record must go to a new, overtaking log. Call it before each append. It
-    /// returns `true` once per outage.
+    /// Returns `true` if the coordinator must start a new origin log for the next record, so that the record does
+    /// not wait behind the backlog of an outage. Call it before each append. It returns `true` once per outage.
     pub fn take_due(&mut self, now: Duration) -> bool {
         if !std::mem::take(&mut self.due) {
             return false;

@@ -11,7 +11,8 @@ const CHUNKS_PER_LIMIT: u64 = 64;
 const CHUNK_BYTES_MIN: u64 = 16 << 10;
 const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
-/// The total size of a range of consecutive messages. A [`SizeTracker`] keeps these instead of each size.
+/// The total size of a range of consecutive messages. To save memory, a [`SizeTracker`] keeps these totals instead
+/// of the size of each message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SizeChunk {
     /// The first message ID.
@@ -39,8 +40,10 @@ impl SizeTracker {
         Self { limit, chunks: VecDeque::new(), bytes: 0, next: first }
     }
 
-    /// Restores the count from stored `full` chunks, in ID order. If they have a gap, only the chunks after
-    /// the last gap are kept.
+    /// Restores a tracker at startup from `full`, the chunks (size totals of consecutive messages) that were saved
+    /// to disk, in ID order. If they have a gap, only the chunks after the last gap are kept.
+    ///
+    /// `limit` and `first` are as for [`Self::new`].
     pub fn recover(limit: u64, first: MessageId, full: impl IntoIterator<Item = SizeChunk>) -> Self {
         let mut sizes = Self::new(limit, first);
         for chunk in full {
@@ -64,18 +67,18 @@ impl SizeTracker {
         self.limit = limit;
     }
 
-    /// Returns the first ID of the oldest chunk.
+    /// Returns the first message ID that the tracked sizes cover, or `None` if they cover no message.
     pub fn first(&self) -> Option<MessageId> {
         self.chunks.front().map(|chunk| chunk.first)
     }
 
-    /// Returns the first ID that has not been counted.
+    /// Returns the ID of the next message whose size must be passed to [`Self::add`].
     pub fn next(&self) -> MessageId {
         self.next
     }
 
-    /// Counts the next message, whose size is `bytes`. Returns the current chunk if it is now full, so that
-    /// the driver can store it.
+    /// Adds the size of the topic's next message. Sizes are summed in chunks of consecutive messages. If this
+    /// message fills its chunk, returns the chunk, which the caller must save to disk.
     pub fn add(&mut self, bytes: u64) -> Option<SizeChunk> {
         let full = (self.limit / CHUNKS_PER_LIMIT).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
         let id = self.next;
@@ -91,7 +94,8 @@ impl SizeTracker {
         self.chunks.back().copied().filter(|last| last.bytes >= full)
     }
 
-    /// Drops the chunks that lie entirely below the ID `below`, and skips any uncounted IDs below it.
+    /// Stops tracking the messages with IDs below `below`, because they have expired. Sizes are summed in chunks of
+    /// consecutive messages, and a chunk is dropped only once all its messages have expired.
     pub fn trim(&mut self, below: MessageId) {
         while self.chunks.front().is_some_and(|first| first.end <= below) {
             self.bytes -= self.chunks.pop_front().map_or(0, |dropped| dropped.bytes);
@@ -99,8 +103,8 @@ impl SizeTracker {
         self.next = self.next.max(below);
     }
 
-    /// Returns the ID below which messages exceed the retention size. Trimming there never leaves less than
-    /// the limit.
+    /// Returns the ID below which messages can be removed because the topic exceeds its retention size. Removing
+    /// them never leaves fewer bytes than that size.
     pub fn excess_below(&self) -> MessageId {
         let mut left = self.bytes;
         let mut below = self.chunks.front().map_or(MessageId::FIRST, |first| first.first);

@@ -114,7 +114,7 @@ impl TopicIndex {
         self.earliest_id = self.earliest_id.max(below);
     }
 
-    /// Returns the first ID that has not been trimmed.
+    /// Returns the first message ID that retention has not removed.
     pub fn earliest(&self) -> MessageId {
         self.earliest_id
     }
@@ -146,8 +146,9 @@ impl TopicIndex {
         changed
     }
 
-    /// Returns the commit time of `id` if it is among the IDs with the latest time. Otherwise returns `None`,
-    /// and the time must be read from disk.
+    /// Returns the time at which message `id` got its ID, in milliseconds since the Unix epoch. Only the topic's
+    /// latest such time is kept in memory. For other messages, returns `None`, and the caller must read the time
+    /// from disk.
     pub fn recent_commit_time(&self, id: MessageId) -> Option<u64> {
         self.last_commit_time.filter(|&(first, _)| (first..self.staged_next).contains(&id)).map(|(_, ms)| ms)
     }
@@ -157,13 +158,14 @@ impl TopicIndex {
         self.last_commit_time = None;
     }
 
-    /// Returns the next message ID according to published events.
+    /// Returns the ID that the topic's next message will get, counting only the order events that are already
+    /// visible to readers.
     pub fn next_id(&self) -> MessageId {
         self.next_id
     }
 
-    /// Returns the highest ID up to which all untrimmed messages are readable in this store, or 0 if there is
-    /// none.
+    /// Returns the highest ID up to which this store can serve all of the topic's unexpired messages, or 0 if there
+    /// is none.
     pub fn watermark(&self) -> MessageId {
         self.readable_end - 1
     }
@@ -222,7 +224,8 @@ impl TopicIndex {
         self.ahead = runs.into_iter().collect();
     }
 
-    /// Returns the run that contains `id`, if it is in memory.
+    /// Returns the index entry that gives the origin log and sequence of message `id`, or `None` if that entry is
+    /// not in memory.
     pub fn find(&self, id: MessageId) -> Option<IndexRun> {
         let in_runs = |runs: &VecDeque<IndexRun>| {
             let at = runs.partition_point(|run| run.end() <= id);
@@ -231,8 +234,8 @@ impl TopicIndex {
         in_runs(&self.recent).or_else(|| in_runs(&self.ahead))
     }
 
-    /// Returns at most `max` consecutive runs, starting with the one that contains `id`. The result is empty
-    /// if that is not among the recent runs.
+    /// Returns at most `max` consecutive index entries, starting with the one that contains message `id`. The
+    /// result is empty if that entry is not among the recent ones in memory.
     pub fn runs_from(&self, id: MessageId, max: usize) -> Vec<IndexRun> {
         let at = self.recent.partition_point(|run| run.end() <= id);
         let is_cached = self.recent.get(at).is_some_and(|run| run.first <= id);

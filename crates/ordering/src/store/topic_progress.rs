@@ -10,7 +10,8 @@ use super::catalog::Catalog;
 use super::topic::TopicIndex;
 use crate::group::TopicProgress;
 
-/// Selects the topics to include in the progress reports for one ordering group.
+/// Selects the topics for the progress report that a store sends to an ordering group once per second. Each report
+/// has topics that changed, and some others in rotation in case a report was lost.
 #[derive(Clone, Debug)]
 pub struct TopicProgressReporter {
     group: u16,
@@ -24,7 +25,8 @@ impl TopicProgressReporter {
         Self { group, changed: BTreeSet::new(), next: TopicId(0) }
     }
 
-    /// Marks all of the group's topics as changed. Call it when the leader has lost the store's state.
+    /// Marks all of the group's topics as changed, so that they are reported again. Call it when the group's leader
+    /// has lost what this store reported before.
     pub fn restart(&mut self, catalog: &Catalog) {
         let group = self.group;
         let own = catalog
@@ -35,16 +37,16 @@ impl TopicProgressReporter {
         self.changed = own.collect();
     }
 
-    /// Marks a topic's progress as changed.
+    /// Marks a topic as changed, so that an upcoming progress report includes it.
     pub fn touch(&mut self, topic: TopicId) {
         self.changed.insert(topic);
     }
 
-    /// Returns the topics for the next progress report. Deleted topics and those without readable messages
-    /// are omitted.
+    /// Returns the topics for the store's next progress report to the ordering group. Deleted topics and those
+    /// without readable messages are omitted.
     ///
-    /// `excess` returns the ID below which a topic's messages exceed its retention size, and that size in
-    /// bytes.
+    /// `excess` returns two values for a topic: the ID below which its messages exceed its retention size, and that
+    /// retention size in bytes.
     pub fn next(
         &mut self,
         catalog: &Catalog,

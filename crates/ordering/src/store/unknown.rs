@@ -17,15 +17,20 @@ struct BlockedLog {
     reported: bool,
 }
 
-/// Tracks how long each log has been blocked by records of an unknown topic.
+/// Detects origin logs that cannot be ordered further, because their next record belongs to a topic whose creation
+/// this store has not seen. A short wait is normal, but a long one needs an operator.
 #[derive(Clone, Debug, Default)]
 pub struct UnknownTopics {
     blocked: BTreeMap<LogNo, BlockedLog>,
 }
 
 impl UnknownTopics {
-    /// Checks all open logs. Returns the number of blocking records, and each log and topic that has now been
-    /// blocked long enough to alert the operator. Each is returned only once.
+    /// Finds the origin logs whose next record to order belongs to a topic that this store does not know.
+    ///
+    /// Returns two values:
+    /// - The number of records that block their logs in this way.
+    /// - The logs that have now been blocked long enough to alert the operator, each with the unknown topic. Each
+    ///   is returned only once.
     pub fn check(&mut self, catalog: &Catalog, now: Duration) -> (u64, Vec<(LogId, TopicId)>) {
         let before = std::mem::take(&mut self.blocked);
         let (mut records, mut due) = (0, Vec::new());

@@ -6,7 +6,7 @@ use trunkline_types::{LogId, NodeId, Sequence};
 
 use crate::group::entry::Entry;
 
-/// Identifies a proposal within one leadership.
+/// Identifies a proposal among those that one leader makes during its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProposalId(u64);
 

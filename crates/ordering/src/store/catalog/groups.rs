@@ -32,7 +32,8 @@ struct GroupProgress {
     pending_discard_purge: Option<u64>,
 }
 
-/// A store's progress in the order events of each ordering group. Methods identify a group by its number.
+/// Tracks how far a store has processed the order events of each ordering group. Methods identify a group by its
+/// number.
 #[derive(Clone, Debug)]
 pub struct GroupCatalog {
     count: GroupCount,
@@ -49,22 +50,25 @@ impl GroupCatalog {
         self.count.group_of(bucket)
     }
 
-    /// Returns the first Raft index whose events have not been staged yet.
+    /// Returns the Raft index from which this store needs the group's order events. It has received all earlier
+    /// ones.
     pub fn events_from(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.staged_index) + 1
     }
 
-    /// Returns the Raft index up to which the group's events are durable in this store, or 0 if none are.
+    /// Returns the Raft index up to which the group's order events are durable in this store, or 0 if none are.
     pub fn event_index(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.durable_index)
     }
 
-    /// Returns the Raft index up to which the group's events are durable in every datacenter.
+    /// Returns the Raft index up to which the group's order events are known to be durable in every datacenter.
     pub fn durable_everywhere(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.durable_everywhere)
     }
 
-    /// Advances the group's staged event index to `index`. All events up to there must have been staged.
+    /// Notes that this store has received all of the group's order events up to Raft index `index`. If that is new,
+    /// appends a database row to write to `rows`, and a change to `changes`. The caller must publish the change
+    /// once the row is durable.
     pub fn stage_index(
         &mut self,
         group: u16,
@@ -80,13 +84,13 @@ impl GroupCatalog {
         }
     }
 
-    /// Restores the Raft index up to which a group's events are durable.
+    /// Restores, at startup, the Raft index up to which a group's order events are durable in this store.
     pub fn recover_event_index(&mut self, group: u16, event_index: u64) {
         let group = self.group_mut(group);
         (group.staged_index, group.durable_index) = (event_index, event_index);
     }
 
-    /// Restores the Raft index up to which a group's events are durable in every datacenter.
+    /// Restores, at startup, the Raft index up to which a group's order events are durable in every datacenter.
     pub fn recover_durable_everywhere(&mut self, group: u16, index: u64) {
         self.group_mut(group).durable_everywhere = index;
     }

@@ -32,8 +32,9 @@ struct GroupLogs {
 
 /// The origin logs that a store writes or replicates.
 ///
-/// A log has a [`LogState`] until it is closed and *complete*, which means that all its records are durable in
-/// this store. The driver then *forgets* it, and only its ID is remembered.
+/// A log is *closed* once its ordering group has committed its final length. It is *complete* once it is closed and
+/// all its records are durable in this store. The caller then drops its [`LogState`] with [`LogCatalog::forget`],
+/// and only its ID is remembered.
 #[derive(Clone, Debug)]
 pub struct LogCatalog {
     group_count: GroupCount,
@@ -53,61 +54,64 @@ pub struct LogCatalog {
 
 /// Queries.
 impl LogCatalog {
-    /// Returns the state of a log.
+    /// Returns the state of the origin log with the store-local number `no`.
     ///
     /// # Panics
-    /// Panics if this catalog did not assign `no`, or has forgotten the log.
+    /// Panics if this catalog did not assign `no`, or if [`LogCatalog::forget`] has dropped the log.
     pub fn log(&self, no: LogNo) -> &LogState {
         self.get(no).expect("a log is not referenced after it is forgotten")
     }
 
-    /// Returns the state of a log, or `None` if it has been forgotten. Use this after an asynchronous
-    /// operation, during which the log may have been closed.
+    /// Returns the state of the origin log with the store-local number `no`, or `None` if [`LogCatalog::forget`]
+    /// has dropped it. Use this after an asynchronous operation, during which the log may have been dropped.
     pub fn get(&self, no: LogNo) -> Option<&LogState> {
         self.logs.get(&no)
     }
 
-    /// Returns the local number of a log, unless the log is unknown or has been forgotten.
+    /// Returns this store's local number for an origin log. Returns `None` if the log is unknown, or if
+    /// [`LogCatalog::forget`] has dropped it.
     pub fn find(&self, log_id: &LogId) -> Option<LogNo> {
         self.log_numbers.get(log_id).copied()
     }
 
-    /// Returns `true` if an order event has closed the log. This store may still be missing some of its
-    /// records.
+    /// Returns `true` if the ordering group has closed the origin log, that is, committed its final length. This
+    /// store may still be missing some of its records.
     pub fn is_closed(&self, log_id: &LogId) -> bool {
         let closed = |no| self.log(no).closed.is_some();
         self.find(log_id).map_or_else(|| self.closed.contains(log_id), closed)
     }
 
-    /// Returns `true` if the log is closed, is complete in this store and has been forgotten.
+    /// Returns `true` if this store is finished with the origin log: the log's length is final, all its records are
+    /// durable here, and [`LogCatalog::forget`] has dropped its state.
     pub fn is_closed_and_complete(&self, log_id: &LogId) -> bool {
         self.closed.contains(log_id)
     }
 
-    /// Returns the exclusive end of the log's durable records, or `Sequence::MAX` for a forgotten log, which is
-    /// complete.
+    /// Returns the first sequence of an origin log that is not durable in this store. Returns `Sequence::MAX` if
+    /// [`LogCatalog::forget`] has dropped the log, because all its records are then durable.
     pub fn durable_end(&self, no: LogNo) -> Sequence {
         self.get(no).map_or(Sequence::MAX, LogState::durable_end)
     }
 
-    /// Returns the next local log number. All assigned numbers are below it.
+    /// Returns the store-local number that the next new origin log will get. All assigned numbers are below it.
     pub fn next_log(&self) -> LogNo {
         self.next_log
     }
 
-    /// Returns the origin logs of the ordering group `group` that this store still tracks: those that the group has
-    /// not closed, and closed ones whose records are not all durable in this store yet.
+    /// Returns the origin logs of the ordering group `group` that this store is not finished with. Either the log's
+    /// final length is not committed yet, or some of its records are not durable in this store.
     pub fn open_in(&self, group: u16) -> impl Iterator<Item = LogNo> + '_ {
         self.groups.get(&group).into_iter().flat_map(|group| group.open.iter().copied())
     }
 
-    /// Like [`Self::open_in`], but returns the origin logs of all ordering groups.
+    /// Returns the origin logs, of all ordering groups, that this store is not finished with. Either the log's
+    /// final length is not committed yet, or some of its records are not durable in this store.
     pub fn all_open(&self) -> impl Iterator<Item = LogNo> + '_ {
         self.groups.values().flat_map(|group| group.open.iter().copied())
     }
 
-    /// Returns (node, counter) pairs from the ordering group's events. Each pair means that the node's incarnations
-    /// (starts) with a lower counter have ended, so their logs can be closed.
+    /// Returns the store restarts that the ordering group has recorded, as (store, counter) pairs. Each start of a
+    /// store has an increasing counter. The origin logs from starts with a lower counter get no more records.
     pub fn incarnations_ended(&self, group: u16) -> impl Iterator<Item = (NodeId, u32)> + '_ {
         self.groups
             .get(&group)
@@ -115,8 +119,9 @@ impl LogCatalog {
             .flat_map(|group| group.incarnations_ended.iter().map(|(&node, &end)| (node, end)))
     }
 
-    /// Returns the counter below which the incarnations of `node` have ended, according to any group. Returns
-    /// 0 if none have.
+    /// Returns the highest start counter of the store `node` that any ordering group has recorded, or 0 if there is
+    /// none. The store's starts (incarnations) with a lower counter have ended, so their origin logs get no more
+    /// records.
     pub fn incarnations_ended_below(&self, node: NodeId) -> u32 {
         self.groups
             .values()
@@ -126,21 +131,23 @@ impl LogCatalog {
             .unwrap_or(0)
     }
 
-    /// Returns the cluster map version from which the group counts the most recently added datacenters toward
-    /// durability. Returns 0 if this store has seen no event that adds datacenters.
+    /// Returns the version of the cluster map that last added datacenters, according to the order events of
+    /// `group`. From that version on, the group counts copies in the new datacenters toward durability. Returns 0
+    /// if this store has seen no such event.
     pub fn expansion_version(&self, group: u16) -> u32 {
         let fence = self.groups.get(&group).and_then(|group| group.incarnations_ended.get(&EXPANSION_FENCE));
         fence.copied().unwrap_or(0)
     }
 
-    /// Returns the number of closed logs that are not yet fully durable in this store, even if the remaining
-    /// records have been received.
+    /// Returns the number of origin logs whose final length is committed, but whose records are not all durable in
+    /// this store. Records that have been received but not fsynced count as missing.
     pub fn incomplete_count(&self) -> usize {
         let is_incomplete = |log: &LogState| log.closed.is_some_and(|end| log.durable_end() < end);
         self.all_open().filter(|no| is_incomplete(self.log(*no))).count()
     }
 
-    /// Returns the closed logs of which this store has not received all records.
+    /// Returns the origin logs whose final length is committed, but of which this store has not received all
+    /// records.
     pub fn missing_records(&self) -> impl Iterator<Item = LogNo> + '_ {
         let is_short = |log: &LogState| log.closed.is_some_and(|end| log.accepted_end() < end);
         self.all_open().filter(move |no| is_short(self.log(*no)))
@@ -153,14 +160,17 @@ impl LogCatalog {
         self.open_in(group).map(|no| lacks(self.log(no))).sum()
     }
 
-    /// Returns a snapshot of the current durable ends of the large-payload logs.
+    /// Captures how far each origin log of large payloads is durable right now. Call it before reading from disk
+    /// which records to delete, and pass the result to [`Self::was_durable`].
     pub fn snapshot_durable_ends(&self) -> DurableEnds {
         let large = self.all_open().filter(|log| self.log(*log).log_id.lane == Lane::LARGE);
         DurableEnds::new(large.map(|log| (log, self.durable_end(log))).collect())
     }
 
-    /// Returns `true` if `log` is durable below `end`. For a large-payload log, that must already have been
-    /// true when `snapshot` was taken.
+    /// Returns `true` if the records of `log` before sequence `end` are durable, and so can be deleted safely.
+    ///
+    /// For a log of large payloads, they must already have been durable when `snapshot` was taken. Otherwise the
+    /// disk read that prepared the deletion may have missed their payloads.
     pub fn was_durable(&self, snapshot: &DurableEnds, log: LogNo, end: Sequence) -> bool {
         let is_large = self.get(log).is_some_and(|log| log.log_id.lane == Lane::LARGE);
         let snapshot_end =
@@ -210,7 +220,7 @@ impl LogCatalog {
         }
     }
 
-    /// Returns the mutable state of a log.
+    /// Returns the state of the origin log with the store-local number `no`, for modification.
     ///
     /// # Panics
     /// Panics in the same cases as [`LogCatalog::log`].
@@ -218,7 +228,8 @@ impl LogCatalog {
         self.logs.get_mut(&no).expect("a log is not referenced after it is forgotten")
     }
 
-    /// Returns the local number of a log, adding the log if it is new. Appends any resulting write to `rows`.
+    /// Returns this store's local number for an origin log, and adds the log if it is new. `predecessor` is the log
+    /// that its writer used before, if known. Appends the database row to write, if any, to `rows`.
     pub fn open(
         &mut self,
         log_id: LogId,
@@ -238,8 +249,10 @@ impl LogCatalog {
         no
     }
 
-    /// Accepts the records that continue the log. `records` has one run of length 1 for each record, starting
-    /// at sequence `from`.
+    /// Registers records that this store has received for origin log `no`, starting at sequence `from`. Records
+    /// that it already has are skipped, and all are rejected if they would leave a gap.
+    ///
+    /// `records` has one element per record, which gives its topic and producer.
     pub fn accept(&mut self, no: LogNo, from: Sequence, records: &[Run]) -> AcceptResult {
         let log = self.log_mut(no);
         let accepted = log.accept(from, records.len() as u64);
@@ -252,10 +265,11 @@ impl LogCatalog {
         accepted
     }
 
-    /// Skips the log's records below `end`, which the source has deleted, but never beyond the ordered end.
-    /// Returns the skipped sequences for the driver to write, or `None` if there are none.
+    /// Advances origin log `no` to sequence `end` without receiving the records in between, because they were
+    /// deleted before this store could replicate them. Only records that are already ordered are skipped.
     ///
-    /// The caller must have confirmed the deletion with [`Catalog::trimmed_until`](crate::store::Catalog::trimmed_until).
+    /// Returns the skipped sequences, which the caller must note on disk, or `None` if there are none. The caller
+    /// must first confirm the deletion with [`Catalog::trimmed_until`](crate::store::Catalog::trimmed_until).
     pub fn skip(&mut self, no: LogNo, end: Sequence) -> Option<Range<Sequence>> {
         let log = self.logs.get_mut(&no)?;
         let (from, end) = (log.accepted_end(), end.min(log.ordered_end()));
@@ -265,7 +279,9 @@ impl LogCatalog {
         })
     }
 
-    /// Completes [`CatalogEffect::LoadRuns`]. `runs` are consecutive, and each comes with its first sequence.
+    /// Passes in the topics and producers of an origin log's records, which the caller has read from disk for a
+    /// [`CatalogEffect::LoadRuns`]. `runs` must be consecutive, and each comes with the sequence of its first
+    /// record. Appends the actions that the caller must take next to `effects`.
     pub fn runs_loaded(&mut self, no: LogNo, runs: &[(Sequence, Run)], effects: &mut Vec<CatalogEffect>) {
         self.runs_loading.remove(&no);
         let Some(log) = self.logs.get_mut(&no) else { return };
@@ -279,14 +295,17 @@ impl LogCatalog {
         }
     }
 
-    /// Returns the logs that have become closed and complete since the last call. The driver must call
-    /// [`LogCatalog::forget`] for each, after it has submitted the log's row and dropped all references to the
-    /// log.
+    /// Returns the origin logs that this store has finished since the last call: their length is final, and all
+    /// their records are durable here.
+    ///
+    /// For each log, the caller must submit the write of the log's database row, drop its own references to the
+    /// log, and then call [`LogCatalog::forget`].
     pub fn take_complete(&mut self) -> Vec<LogNo> {
         std::mem::take(&mut self.complete)
     }
 
-    /// Drops the state of a closed and complete log. The catalog remembers only that it is closed.
+    /// Drops the in-memory state of an origin log whose length is final and whose records are all durable in this
+    /// store. Only the log's ID is remembered.
     pub fn forget(&mut self, no: LogNo) {
         if let Some(log) = self.logs.remove(&no) {
             self.log_numbers.remove(&log.log_id);
@@ -493,11 +512,13 @@ impl LogCatalog {
 
 /// Recovery from the rows on disk. Restore the logs first, and then their numbers and ended incarnations.
 impl LogCatalog {
-    /// Restores a log and returns its local number. `closed` is its final end if it is closed. All ends are
-    /// exclusive.
+    /// Restores an origin log from disk at startup, and returns its store-local number.
     ///
-    /// Every log must be restored, by this method or [`LogCatalog::recover_closed`], in the order of the local
-    /// numbers, because each call assigns the next one.
+    /// `durable` is the first sequence that is not on disk, and `ordered` is the first that is not ordered.
+    /// `closed` is the sequence after the log's last record, if its length is final.
+    ///
+    /// Each call of this method or of [`LogCatalog::recover_closed`] assigns the next local number, so all logs
+    /// must be restored in the order of their numbers.
     pub fn recover_log(
         &mut self,
         log_id: LogId,
@@ -514,18 +535,21 @@ impl LogCatalog {
         self.add(log)
     }
 
-    /// Restores a log that is closed and complete in this store.
+    /// Restores, at startup, an origin log whose length is final and whose records are all durable in this store.
+    /// Only its ID is kept, but it uses up the next store-local log number.
     pub fn recover_closed(&mut self, log_id: &LogId) {
         self.closed.insert(log_id);
         self.take_number();
     }
 
-    /// Restores the group's number for an open log. `log` is `None` if this store does not track the log.
+    /// Restores, at startup, the mapping from `number`, by which the group's order events refer to an origin log,
+    /// to the store-local number `log`. `log` is `None` if this store does not track that log.
     pub fn recover_number(&mut self, group: u16, number: u32, log: Option<LogNo>) {
         self.set_number(group, number, log);
     }
 
-    /// Restores the counter below which the incarnations of `node` have ended.
+    /// Restores, at startup, a restart of the store `node` that the ordering group has recorded. The origin logs
+    /// from that store's starts (incarnations) with a counter below `counter` get no more records.
     pub fn recover_ended_incarnations(&mut self, group: u16, node: NodeId, counter: u32) {
         self.group_mut(group).incarnations_ended.insert(node, counter);
         self.end_incarnations(group, node, counter);

@@ -12,10 +12,10 @@ use crate::store::events::InconsistentEvent;
 use crate::store::log::LogNo;
 use crate::store::topic::{IndexRun, TopicIndex, WatermarkStop};
 
-/// The topics of the buckets that a store replicates.
+/// A store's state for the topics in the buckets that it replicates.
 ///
-/// A deleted topic keeps its [`TopicIndex`] until its records have been purged from disk. After that, only its
-/// ID is remembered.
+/// A deleted topic keeps its [`TopicIndex`] until its records have been removed from disk. After that, only its ID
+/// is remembered.
 #[derive(Clone, Debug, Default)]
 pub struct TopicCatalog {
     topics: BTreeMap<TopicId, TopicIndex>,
@@ -33,7 +33,8 @@ pub struct TopicCatalog {
 
 /// Queries.
 impl TopicCatalog {
-    /// Returns the state of a topic. A deleted topic is returned until it has been purged.
+    /// Returns the state of a topic. A deleted topic is still returned until its records have been removed from
+    /// disk.
     pub fn get(&self, id: TopicId) -> Option<&TopicIndex> {
         self.topics.get(&id)
     }
@@ -43,7 +44,7 @@ impl TopicCatalog {
         self.topic_names.get(name).copied()
     }
 
-    /// Returns all topics in ID order, including deleted ones that have not been purged.
+    /// Returns all topics in ID order, including deleted ones whose records are still on disk.
     pub fn iter(&self) -> impl Iterator<Item = (TopicId, &TopicIndex)> + '_ {
         self.topics.iter().map(|(&id, topic)| (id, topic))
     }
@@ -58,7 +59,7 @@ impl TopicCatalog {
         self.purged_topics.contains(&id) || self.topics.get(&id).is_some_and(|topic| topic.deleted)
     }
 
-    /// Returns the deleted topics that have been purged completely.
+    /// Returns the deleted topics whose records have all been removed from disk.
     pub fn purged(&self) -> impl Iterator<Item = TopicId> + '_ {
         self.purged_topics.iter().copied()
     }
@@ -254,8 +255,10 @@ impl TopicCatalog {
 
 /// Release of memory and disk space.
 impl TopicCatalog {
-    /// Evicts the topic's index runs whose records are no longer cached. `is_in_memory` returns whether the
-    /// record at a log and sequence is cached.
+    /// Frees memory by dropping the oldest entries of a topic's in-memory index whose records are no longer cached.
+    /// Reading those messages needs the disk anyway.
+    ///
+    /// `is_in_memory` returns whether the record at a log and sequence is cached.
     pub fn evict_cold_runs(&mut self, id: TopicId, is_in_memory: impl Fn(LogNo, Sequence) -> bool) {
         if let Some(topic) = self.topics.get_mut(&id) {
             topic.evict_cold_runs(is_in_memory);
@@ -276,7 +279,8 @@ impl TopicCatalog {
 
 /// Recovery from the rows on disk. Call these methods in the order in which they are listed.
 impl TopicCatalog {
-    /// Restores a topic. `deleted_at` is the event index of its deletion, if it is deleted.
+    /// Restores a topic from disk at startup. If the topic is deleted, `deleted_at` is the Raft index of its
+    /// deletion.
     pub fn recover_topic(&mut self, id: TopicId, name: String, options: Vec<u8>, deleted_at: Option<u64>) {
         let mut topic = TopicIndex::new(name.clone(), options);
         let deleted = deleted_at.is_some();
@@ -287,17 +291,19 @@ impl TopicCatalog {
         self.topics.insert(id, topic);
     }
 
-    /// Restores a deleted topic that has been purged completely.
+    /// Restores, at startup, the ID of a deleted topic whose records have all been removed from disk.
     pub fn recover_purged_topic(&mut self, id: TopicId) {
         self.purged_topics.insert(id);
     }
 
-    /// Restores a topic's next message ID and its first unreadable ID.
+    /// Restores a topic's progress from disk at startup. `next` is the first message ID that is not in the index,
+    /// and `readable` is the first that this store cannot serve yet.
     pub fn recover_watermark(&mut self, id: TopicId, next: MessageId, readable: MessageId) {
         self.get_or_insert(id).recover(next, readable);
     }
 
-    /// Restores a topic's first untrimmed ID, and the ID below which its records have been deleted from disk.
+    /// Restores, at startup, how much of a topic has expired. The messages below `trimmed` have expired, and those
+    /// below `purged` have also been deleted from disk.
     pub fn recover_trim(&mut self, id: TopicId, trimmed: MessageId, purged: MessageId) {
         if let Some(topic) = self.topics.get_mut(&id) {
             topic.trim(trimmed);
