@@ -47,7 +47,8 @@ pub fn messages(messages: &[Message]) -> Result<(), Status> {
     messages.iter().enumerate().try_for_each(|(index, entry)| message(index, entry))
 }
 
-/// Checks one message. `index` is its position in the request, for the error message.
+/// Checks the payload size, key, attributes and producer fields of one pushed message. `index` is the message's
+/// position in the request, and appears in the error.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
@@ -86,8 +87,8 @@ fn producer(message: &Message, path: impl std::fmt::Display) -> Result<(), Statu
     }
 }
 
-/// Checks the header of a large message, whose payload follows in chunks. The payload must be larger than
-/// `inline_max` bytes.
+/// Checks the header of a large message, whose payload is sent afterwards in chunks. The announced payload size
+/// must exceed `inline_max`, the size in bytes up to which a payload must be sent inside its message.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
@@ -104,8 +105,9 @@ pub fn large(large: &LargeMessage, inline_max: u64) -> Result<(), Status> {
     fields(message, "large.message")
 }
 
-/// Checks that the announced size of a large payload is at most `max`. `suffix` completes the error message
-/// "at most N ...".
+/// Checks that `bytes`, the announced size of a payload that is sent in chunks, is at most `max`.
+///
+/// `suffix` is the end of the error message. For example, "are allowed" gives "is 12, at most 10 are allowed".
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
@@ -120,8 +122,10 @@ fn inline(index: usize, message: &Message) -> Result<(), Status> {
     payload(index, message, PAYLOAD_INLINE_BYTES_MAX as u64, "are allowed")
 }
 
-/// Checks that the payload of the message at `index` has at most `max` bytes. `suffix` completes the error
-/// message "at most N ...".
+/// Checks that the payload of `message` has at most `max` bytes.
+///
+/// The other arguments are for the error message. `index` is the message's position in the request, and `suffix` is
+/// the end of the text. For example, "are allowed" gives "is 12 bytes long, at most 10 are allowed".
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
@@ -163,7 +167,8 @@ pub fn pairs(
     Ok(())
 }
 
-/// Checks the options of a topic.
+/// Checks that a topic's default ack level, maximum message size, labels and retention settings are within their
+/// limits.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.

@@ -39,10 +39,13 @@ struct Schema {
     messages: BTreeMap<String, DescriptorProto>,
 }
 
-/// Checks one encoded request of the method at `path` without allocating. Accepts all requests of unknown methods.
+/// Checks that an encoded request does not have too many list and map entries, before it is decoded. This protects
+/// the server's memory, because an entry can be far larger when decoded.
 ///
-/// Returns an estimate of the bytes that decoding allocates. Fields of type `bytes` share the request's buffer, so their
-/// content is not included.
+/// `path` is the gRPC method's path. Requests of unknown methods always pass. The check does not allocate.
+///
+/// Returns an estimate of the bytes that decoding will allocate. The content of `bytes` fields is not included,
+/// because it stays in the request's buffer.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if the repeated and map fields have more than [`REQUEST_ENTRIES_MAX`] entries together, or if the

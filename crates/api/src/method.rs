@@ -13,7 +13,8 @@ macro_rules! method {
         }
 
         impl<Q, A> $name<Q, A> {
-            /// Creates the name of the method at `path`. The generated code calls this.
+            /// Creates a typed name for the gRPC method at `path`, which has the form `/package.Service/Method`.
+            /// Called by the code that is generated from proto/.
             pub const fn new(path: &'static str) -> Self {
                 Self { path, types: PhantomData }
             }

@@ -22,7 +22,8 @@ use tonic::{Code, Status};
 
 use crate::status::{reason, reason_of, retry_after};
 
-/// What an error means for a retry. The [module documentation](self) lists the errors of each class.
+/// A classification of gRPC errors that tells the caller whether to try another server, wait, or give up. The
+/// [module documentation](self) lists the errors of each class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorClass {
     /// There is no connection to the server, or to a node that it needs.
@@ -43,7 +44,7 @@ pub enum ErrorClass {
     Permanent,
 }
 
-/// Returns the class of `error`.
+/// Classifies `error` by its status code and details, so that the caller can decide whether and where to retry.
 pub fn classify(error: &Status) -> ErrorClass {
     match (error.code(), reason_of(error).as_deref()) {
         (Code::Unavailable, None | Some(reason::UNREACHABLE)) => ErrorClass::Unreachable,
@@ -59,13 +60,14 @@ pub fn classify(error: &Status) -> ErrorClass {
     }
 }
 
-/// Returns whether a node should try the next node, because `error` concerns the connection or the called node and not
-/// the request.
+/// Returns whether a node whose call failed with `error` should try another node. This is the case if the
+/// connection or the called node is at fault. It is not the case for an invalid request, overload or a full disk.
 pub fn is_retryable_elsewhere(error: &Status) -> bool {
     !matches!(classify(error), ErrorClass::DiskFull | ErrorClass::Overloaded(_) | ErrorClass::Permanent)
 }
 
-/// Returns whether `error` gives no evidence that the called node is running.
+/// Returns whether `error` means that the call got no response, for example because the connection failed or the
+/// call timed out. The called node may then be down.
 pub fn is_unreachable(error: &Status) -> bool {
     matches!(classify(error), ErrorClass::Unreachable | ErrorClass::NoResponse)
 }

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 use trunkline_types::limits::{DISK_FULL_RETRY, STATUS_BYTES_MAX};
 
-/// The domain of every `ErrorInfo`.
+/// The value of the `domain` field in the `google.rpc.ErrorInfo` detail of Trunkline's errors.
 pub const DOMAIN: &str = "trunkline";
 
 /// The values of `ErrorInfo.reason`.
@@ -79,8 +79,10 @@ fn with_info(code: Code, message: impl Into<String>, reason: &str) -> Status {
     Status::with_error_details(code, message, details)
 }
 
-/// Returns `INVALID_ARGUMENT` with the message "`field` `problem`", a `BadRequest` detail and `stored =
-/// "no"`.
+/// Returns an `INVALID_ARGUMENT` error for one field of a request. Its message is `field` followed by `problem`,
+/// such as "messages must not be empty".
+///
+/// The error has a `BadRequest` detail, and is marked `stored = "no"` because the request had no effect.
 pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Status {
     let (field, problem) = (field.into(), problem.into());
     let message = format!("{field} {problem}");
@@ -99,12 +101,16 @@ pub fn unavailable(reason: &str, message: impl Into<String>) -> Status {
     with_info(Code::Unavailable, message, reason)
 }
 
-/// `UNAVAILABLE`, reason `STALE`: this node's history of `group` differs from another node's. Nothing was done.
+/// Returns the error for a call that this node rejects because it has applied different Raft entries of `group`
+/// than another node has.
+///
+/// The error is `UNAVAILABLE` with reason `STALE`. It is marked `stored = "no"` because the call had no effect.
 pub fn diverged(group: trunkline_types::GroupId) -> Status {
     not_stored(&unavailable(reason::STALE, format!("{group} has diverged on this node; use another node")))
 }
 
-/// Returns `ALREADY_EXISTS` with reason `OPTIONS_DIFFER`.
+/// Returns `ALREADY_EXISTS` with reason `OPTIONS_DIFFER`, for an attempt to create a resource that exists with
+/// different options.
 pub fn already_exists(message: impl Into<String>) -> Status {
     with_info(Code::AlreadyExists, message, reason::OPTIONS_DIFFER)
 }
@@ -114,7 +120,7 @@ pub fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("no response before the deadline")
 }
 
-/// Returns `NOT_FOUND`.
+/// Returns a `NOT_FOUND` error with `message`, for a resource that does not exist.
 pub fn not_found(message: impl Into<String>) -> Status {
     with_info(Code::NotFound, message, reason::NOT_FOUND)
 }
@@ -134,13 +140,17 @@ pub fn disk_full(message: impl Into<String>) -> Status {
     Status::with_error_details(Code::ResourceExhausted, message, details)
 }
 
-/// Returns `RESOURCE_EXHAUSTED` with reason `PRODUCER_LIMIT`. It has no retry delay, because waiting does not
-/// help.
+/// Returns `RESOURCE_EXHAUSTED` with reason `PRODUCER_LIMIT`, for a push that would exceed a limit on deduplication
+/// state, such as the number of producers per topic. It has no retry delay, because waiting does not help.
 pub fn producer_limit(message: impl Into<String>) -> Status {
     with_info(Code::ResourceExhausted, message, reason::PRODUCER_LIMIT)
 }
 
-/// Returns a copy of the error with `stored = "no"`. An error without a reason gets the reason `REFUSED`.
+/// Returns a copy of the error that is marked `stored = "no"`. The mark guarantees to the caller that the request
+/// stored nothing, so a retry cannot create a duplicate.
+///
+/// The mark is part of the `ErrorInfo` detail. If the error has no such detail, one is added with the reason
+/// `REFUSED`.
 pub fn not_stored(status: &Status) -> Status {
     let mut details = status.get_error_details();
     let mut metadata = details.error_info().map(|info| info.metadata.clone()).unwrap_or_default();
@@ -150,7 +160,8 @@ pub fn not_stored(status: &Status) -> Status {
     Status::with_error_details(status.code(), status.message(), details)
 }
 
-/// Returns the same error without the claim that nothing was stored.
+/// Returns a copy of the error without the mark `stored = "no"`, so that the caller must assume that its message
+/// may have been stored.
 pub fn maybe_stored(status: &Status) -> Status {
     let mut details = status.get_error_details();
     let Some(mut info) = details.error_info().cloned() else { return status.clone() };
@@ -159,10 +170,11 @@ pub fn maybe_stored(status: &Status) -> Status {
     Status::with_error_details(status.code(), status.message(), details)
 }
 
-/// Shortens an error whose trailers would exceed [`STATUS_BYTES_MAX`], because clients and proxies reset the call or the
-/// whole connection when trailers are too large.
+/// Shortens an error whose gRPC trailers would exceed [`STATUS_BYTES_MAX`]. Clients and proxies reset the call or
+/// the whole connection when trailers are too large.
 ///
-/// A shortened error keeps its code, the start of its message, its `RetryInfo`, its reason and its short metadata.
+/// A shortened error keeps its code, its reason, its retry delay, the first 512 bytes of its message, and metadata
+/// values of up to 256 bytes.
 pub fn fit_in_trailers(status: Status) -> Status {
     const MESSAGE_BYTES: usize = 512;
     const METADATA_BYTES: usize = 256;
@@ -243,7 +255,7 @@ pub fn to_message(status: &Status) -> tonic_types::Status {
         .with_code(status)
 }
 
-/// The reverse of [`to_message`].
+/// Converts a `google.rpc.Status` message, such as `PushResult.error`, to an error. The reverse of [`to_message`].
 pub fn from_message(message: &tonic_types::Status) -> Status {
     use prost::Message as _;
     Status::with_details(Code::from(message.code), message.message.clone(), message.encode_to_vec().into())

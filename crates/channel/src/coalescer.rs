@@ -18,12 +18,13 @@ use crate::socket::Socket;
 /// Maximum size of the buffer. A larger write is not copied, but sent directly after the buffered bytes.
 const BUFFER_BYTES_MAX: usize = 16 * 1024;
 
-/// The buffering socket that the connection writes to. Its lock is never contended, because only the
-/// connection's task uses it.
+/// A socket wrapper that buffers small writes and ignores flushes. Its [`WriteCoalescer`] later sends the buffered
+/// bytes together, which saves system calls and TCP segments.
 #[derive(Debug)]
 pub struct CoalescingSocket<S>(Arc<Mutex<WriteBuffer<S>>>);
 
-/// Drives a connection and sends its buffered writes after each poll.
+/// Polls an HTTP/2 connection that writes to a [`CoalescingSocket`], and sends the socket's buffered bytes after
+/// each poll. Many small writes thus become one system call.
 #[derive(Debug)]
 pub struct WriteCoalescer<S>(Arc<Mutex<WriteBuffer<S>>>);
 
@@ -36,7 +37,10 @@ struct WriteBuffer<S> {
     failed: Option<io::Error>,
 }
 
-/// Wraps `socket`. The connection uses the first half and must be driven by the second.
+/// Wraps `socket` so that everything that an HTTP/2 connection writes during one poll is sent together.
+///
+/// Build the connection on the returned [`CoalescingSocket`]. Then run the connection's future with the returned
+/// [`WriteCoalescer`], which sends the buffered bytes.
 pub fn coalesce_writes<S: Socket>(socket: S) -> (CoalescingSocket<S>, WriteCoalescer<S>) {
     let shared = WriteBuffer { socket, bytes: BytesMut::new(), failed: None };
     let shared = Arc::new(Mutex::new(shared));
@@ -48,7 +52,7 @@ fn lock<S>(shared: &Mutex<WriteBuffer<S>>) -> MutexGuard<'_, WriteBuffer<S>> {
 }
 
 impl<S: Socket> WriteCoalescer<S> {
-    /// Drives `connection` to completion.
+    /// Runs the future `connection` to completion, and sends the bytes that it has buffered after each poll.
     pub async fn run<F: Future>(&self, connection: Pin<&mut F>) -> F::Output {
         self.run_expecting(connection, || false).await
     }

@@ -27,8 +27,8 @@ use crate::dial::Dialer;
 use crate::link::Link;
 use crate::socket::{Dial, Tcp};
 
-/// A [`Transport`] over gRPC. It keeps one connection per address and traffic class, opened on first
-/// use.
+/// A [`Transport`] over gRPC. It keeps one connection per address and class of traffic (such as Raft or
+/// replication), and opens each on first use.
 #[derive(Clone, Debug)]
 pub struct GrpcTransport {
     dialer: Dialer,

@@ -32,7 +32,7 @@ pub struct PeerSelector {
     avoided: Arc<Mutex<FxHashMap<NodeId, Instant>>>,
 }
 
-/// A node that can serve a request.
+/// A store or voter to which a request can be sent, as selected by a [`PeerSelector`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The node's ID.
@@ -70,12 +70,14 @@ impl PeerSelector {
         &self.ctx
     }
 
-    /// Returns the stores of a bucket: local replicas by rank, then the others by round-trip time.
+    /// Returns the replicas of `bucket` in the order in which to try them: the local ones, starting with the
+    /// preferred coordinator, then the others by round-trip time. Recently unreachable stores come last.
     pub fn stores(&self, bucket: Bucket) -> Arc<[Candidate]> {
         self.ranked(Target::Stores(bucket))
     }
 
-    /// Returns the voters of a group, ordered by round-trip time.
+    /// Returns the voters of `group` in the order in which to try them: by round-trip time, with recently
+    /// unreachable voters last.
     pub fn voters(&self, group: GroupId) -> Arc<[Candidate]> {
         self.ranked(Target::Voters(group))
     }
@@ -121,7 +123,8 @@ impl PeerSelector {
         nodes.into_iter().map(candidate).collect()
     }
 
-    /// Ranks `node` last for the next two seconds.
+    /// Moves `node` to the end of all candidate lists for the next two seconds. Call it when the node was
+    /// unreachable.
     pub fn avoid(&self, node: NodeId) {
         let mut avoided = self.avoided.lock().expect("the lock is not poisoned");
         if avoided.len() < AVOIDED_MAX {
@@ -131,12 +134,12 @@ impl PeerSelector {
 
     /// Calls the candidates in order until one responds. Use it only for idempotent requests.
     ///
-    /// Every candidate but the last gets at most the default failure timeout, so an unresponsive node does not use up the
-    /// deadline.
+    /// Every candidate but the last gets at most 2 s, so that an unresponsive node does not use up the deadline.
     ///
     /// # Errors
-    /// The first error that another node would also return. If there is none, `UNAVAILABLE`, which is marked "not stored"
-    /// only if the error of every attempt was (I9).
+    /// - An error that trying another node would not fix, such as an invalid request, is returned at once.
+    /// - `UNAVAILABLE` if all attempts fail. It is marked `stored = "no"` only if the error of every attempt was
+    ///   (I9).
     pub async fn call<Q: Message, A: Message + Default>(
         &self,
         candidates: &[Candidate],
@@ -149,8 +152,10 @@ impl PeerSelector {
         self.fail_over(candidates, method, request, deadline, attempt_timeout, unreachable).await
     }
 
-    /// Like [`Self::call`] for the voters of `group`, but every attempt has a timeout that depends on the round-trip times.
-    /// In a datacenter that is cut off, the call therefore fails within seconds, however long the deadline is.
+    /// Calls the voters of `group`, nearest first, until one responds. Use it only for idempotent requests.
+    ///
+    /// Every attempt has a timeout that is derived from the round-trip times between datacenters. In a partitioned
+    /// datacenter, the call therefore fails within seconds, however long the deadline is.
     ///
     /// # Errors
     /// The same as [`Self::call`].

@@ -54,7 +54,8 @@ pub enum StreamError {
 }
 
 impl StreamError {
-    /// Returns the result of a handler whose stream has ended for this reason.
+    /// Converts the reason why a stream ended to the result of its gRPC handler. A regular close by the peer
+    /// becomes `Ok`.
     ///
     /// # Errors
     /// Every variant but [`StreamError::Closed`], as a status.
@@ -81,7 +82,8 @@ impl From<StreamError> for Status {
     }
 }
 
-/// Opens the successive streams of one reconnection loop, and paces the attempts.
+/// Opens a long-lived stream to another node, and reopens it with backoff after each failure. The caller runs the
+/// reconnection loop.
 #[derive(Debug)]
 pub struct Dialer {
     ctx: NodeContext,
@@ -96,7 +98,8 @@ impl Dialer {
         Self { ctx: ctx.clone(), backoff, connected_at: None }
     }
 
-    /// Opens a stream, sends `hello`, and returns both halves and the peer's first response.
+    /// Opens a stream to `peer`, sends the handshake message `hello`, and waits for the response. Returns the
+    /// sending half, the receiving half and that first response.
     ///
     /// # Errors
     /// [`StreamError::Unresponsive`] after [`CONNECT_TIMEOUT`], or the reason why the peer has ended the stream.
@@ -132,21 +135,21 @@ impl Dialer {
         Ok((Outbound::new(sender), Inbound::new(receiver)))
     }
 
-    /// Records the end of the current stream, if there is one. Returns whether the stream was stable, which resets the
-    /// backoff.
+    /// Records that the current stream, if any, has ended. If it had lasted for at least a second, resets the
+    /// backoff and returns `true`.
     pub fn disconnected(&mut self) -> bool {
         self.connected_at.take().is_some_and(|since| self.backoff.reset_if_stable(since.elapsed()))
     }
 
-    /// Calls [`Dialer::disconnected`], and returns the pause before the next attempt.
+    /// Records that the current stream, if any, has ended, and returns a timer to await before reconnecting.
     pub fn back_off(&mut self) -> Sleep {
         self.disconnected();
         sleep(self.backoff.next(&self.ctx.process))
     }
 }
 
-/// The server's side of [`Dialer::connect`]. Returns both halves and the client's hello, which the caller must check and
-/// respond to.
+/// Accepts a stream that another node opened with [`Dialer::connect`], and waits for its handshake message. Returns
+/// the sending half, the receiving half and that message, which the caller must check and respond to.
 ///
 /// # Errors
 /// [`StreamError::Unresponsive`] after [`CONNECT_TIMEOUT`], or the reason why the client has ended the stream.
@@ -172,10 +175,11 @@ async fn within_connect_timeout<T>(
     timeout(CONNECT_TIMEOUT, step).await.unwrap_or(Err(StreamError::Unresponsive))
 }
 
-/// Checks that `hello` comes from `node`, and returns that node's incarnation.
+/// Checks that `hello`, the header of a stream's handshake message, comes from `node`. Returns the node's
+/// incarnation, which changes each time that it restarts.
 ///
-/// **Invariant** (I1, I2): a replacement node may have the same address and an empty disk. Its responses must not be
-/// attributed to the node that it replaced.
+/// **Invariant** (I1, I2): a replacement node may have the same address and an empty disk. Its responses must not
+/// be attributed to the node that it replaced.
 ///
 /// # Errors
 /// [`StreamError::WrongNode`].
@@ -183,8 +187,10 @@ pub fn expect_node(hello: Option<&Envelope>, node: NodeId) -> Result<Incarnation
     hello.filter(|hello| hello.node == node.0).map(Envelope::incarnation).ok_or(StreamError::WrongNode)
 }
 
-/// Runs `work`, and passes everything that arrives in `queue` meanwhile to `reject`. While a stream is down, this lets
-/// callers fail over at once.
+/// Runs `work` and returns its result. Until then, passes every item that arrives in `queue` to `reject`.
+///
+/// Use it while a stream is reconnecting, so that queued requests fail at once and their callers can try another
+/// node.
 pub async fn reject_during<T, R>(
     queue: &mut mpsc::Receiver<T>,
     work: impl Future<Output = R>,
@@ -218,19 +224,22 @@ impl<T: Message + Default> Inbound<T> {
         Self { receiver, received_at: None, waiting_since: None, timer: Box::pin(sleep(failure_timeout())) }
     }
 
-    /// Returns the next message. Cancel safe: a cancelled call does not restart the timeout.
+    /// Waits for the next message. Cancel safe: a cancelled call does not restart the timeout.
     ///
     /// # Errors
     /// - [`StreamError::Closed`] at the end of the stream.
-    /// - [`StreamError::Unresponsive`] after the [`failure_timeout`]. Also if the stream fails after [`SUSPECT_AFTER`]
-    ///   without a message, because then the transport's keepalive has detected the same failure first.
+    /// - [`StreamError::Unresponsive`] if nothing arrives within the [`failure_timeout`].
+    /// - [`StreamError::Unresponsive`] also if the stream fails after a silence of at least [`SUSPECT_AFTER`]. In
+    ///   that case the transport's keepalive has noticed the silent peer first.
     /// - [`StreamError::Failed`] with any other final status.
     pub async fn next(&mut self) -> Result<T, StreamError> {
         self.next_until(|since| since + failure_timeout()).await
     }
 
-    /// Like [`Inbound::next`], for a protocol whose timeout varies. `deadline` receives the start of the wait, and is
-    /// evaluated at least once per [`failure_timeout`].
+    /// Waits for the next message like [`Inbound::next`], but with a timeout that the caller computes.
+    ///
+    /// `deadline` takes the time at which the wait began, and returns the time at which to give up. It is called at
+    /// least once per [`failure_timeout`], so its result may change during the wait.
     ///
     /// # Errors
     /// The same as [`Inbound::next`].
@@ -310,7 +319,8 @@ impl<T: Message> Outbound<T> {
         sleep_until(self.sent_at + HEARTBEAT_INTERVAL)
     }
 
-    /// Sends `messages` until they end, and a `heartbeat` whenever one is due.
+    /// Sends every item of `messages` until that stream ends. Whenever nothing has been sent for
+    /// [`HEARTBEAT_INTERVAL`], sends the message that `heartbeat` returns.
     ///
     /// # Errors
     /// The same as [`Outbound::send`].

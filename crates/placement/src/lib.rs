@@ -6,8 +6,10 @@
 
 use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, GroupKind, Node, NodeId, Role, hash64};
 
-/// Returns the replicas of `bucket` in `datacenter`, in rank order. The first reachable one is the
-/// coordinator, and the first one is the relay.
+/// Returns the stores in `datacenter` that replicate `bucket`, in order of preference.
+///
+/// The first reachable store is the coordinator. The first store of the list is also the *relay*, which fetches the
+/// bucket's records from other datacenters.
 pub fn replicas_in<'a>(map: &'a ClusterMap, bucket: Bucket, datacenter: &DatacenterName) -> Vec<&'a Node> {
     let stores = map.nodes_of(Role::MessageStore).filter(|node| node.datacenter == *datacenter);
     ranked(stores, b"bucket", u64::from(bucket.0), map.replicas_per_datacenter)
@@ -25,7 +27,7 @@ pub fn is_replica(map: &ClusterMap, store: NodeId, bucket: Bucket) -> bool {
     })
 }
 
-/// Returns the voters of `group` in `datacenter`, in rank order.
+/// Returns the voters of `group` in `datacenter`, ordered by their rendezvous hash score, highest first.
 pub fn voters_in<'a>(map: &'a ClusterMap, group: GroupId, datacenter: &DatacenterName) -> Vec<&'a Node> {
     let role = match group.kind {
         GroupKind::Map | GroupKind::Ordering => Role::MessageId,
@@ -35,7 +37,7 @@ pub fn voters_in<'a>(map: &'a ClusterMap, group: GroupId, datacenter: &Datacente
     ranked(nodes, b"group", u64::from(group.to_u32()), map.voters_per_datacenter)
 }
 
-/// Returns the voters of `group` in all active datacenters.
+/// Returns the voters of `group` in all datacenters, except datacenters that are still joining the cluster.
 ///
 /// The first voter initializes the group and is its preferred leader. Preferred leaders are spread over the
 /// datacenters with the shortest round trip to a quorum.

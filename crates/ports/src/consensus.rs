@@ -8,7 +8,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_types::{GroupId, NodeId};
 
-/// Checks that an entry can be decoded, independently of any state. The error describes the defect.
+/// A function that checks whether a proposed Raft entry can be decoded, without using any state. The error
+/// describes the defect.
 pub type EntryValidator = fn(&[u8]) -> Result<(), String>;
 
 /// The replicated state of a Raft group.
@@ -38,7 +39,7 @@ pub trait StateMachine: Send + 'static {
     fn restore(&mut self, index: u64, snapshot: &[u8]) -> Result<(), String>;
 }
 
-/// The result of a successful proposal.
+/// The result of a Raft proposal that was committed and applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     /// The Raft log index of the entry.
@@ -47,7 +48,7 @@ pub struct Committed {
     pub result: Bytes,
 }
 
-/// The error of [`Group::propose`] and [`Group::confirm`].
+/// The reason why a Raft proposal ([`Group::propose`]) or a linearizable read ([`Group::confirm`]) failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ProposeError {
     /// No leader with a quorum was reachable. The entry was not proposed.
@@ -68,7 +69,7 @@ pub enum ProposeError {
     ShuttingDown,
 }
 
-/// The error of [`Consensus::start`].
+/// The reason why [`Consensus::start`] could not start this node's member of a Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ConsensusError {
     /// The group's log or snapshot could not be read.
@@ -138,10 +139,11 @@ pub trait Group: Send + Sync + 'static {
     fn voters(&self) -> Vec<NodeId>;
 }
 
-/// The Raft groups of one node, which share one log.
+/// Runs the Raft groups of one node. The groups share one log on disk.
 ///
-/// The implementation also manages each group. The first-ranked voter initializes a group after making sure
-/// that it is new, and leadership returns to that voter whenever it is healthy.
+/// The implementation also initializes groups and places their leaders. Placement names one preferred voter per
+/// group. That voter initializes the group after making sure that it is new, and takes the leadership back whenever
+/// it is healthy.
 pub trait Consensus: Send + Sync + 'static {
     /// Starts this node's member of `group` from its state on disk. Call it once per group and process.
     fn start(

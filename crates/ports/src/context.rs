@@ -11,7 +11,7 @@ use trunkline_wire::status::{self, reason};
 
 use crate::traces::Traces;
 
-/// Identifies a node and its current incarnation.
+/// Describes a running node: its ID, role, datacenter, address and name, and which start of the node this is.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// The node's ID.
@@ -28,8 +28,8 @@ pub struct Identity {
     pub name: String,
 }
 
-/// The identity of a node, its ports and its cluster map. Services use it for all tasks, clocks and network
-/// access. Cheap to clone.
+/// Everything that a service needs from the node that it runs on: the node's identity, the cluster map, and access
+/// to tasks, clocks and the network. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct NodeContext {
     /// The identity of this node.
@@ -51,14 +51,17 @@ impl NodeContext {
         self.map.borrow().clone()
     }
 
-    /// Returns the envelope to send with requests. It identifies this node, its cluster and its map version.
+    /// Returns the header (*envelope*) to put in requests to other nodes. It identifies this node, its cluster and
+    /// its map version.
     pub fn envelope(&self) -> Envelope {
         let map = self.map.borrow();
         Envelope::new(map.cluster, map.version, self.identity.node, self.identity.incarnation)
     }
 
-    /// Validates the envelope of an incoming request. A newer map version is accepted, because this node will
-    /// soon receive that map.
+    /// Validates the envelope of a request from another node: the header that names the sender, its cluster and its
+    /// cluster map version.
+    ///
+    /// A sender with a newer map is accepted, because this node will soon receive that map.
     ///
     /// # Errors
     /// - `INVALID_ARGUMENT` if the envelope is missing.
@@ -73,10 +76,14 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Like [`Self::check_envelope`], but accepts an older map. For requests that do not depend on the map.
+    /// Checks that a request's header (`envelope`) names a sender of this cluster that has not been replaced, and
+    /// returns the header.
+    ///
+    /// Unlike [`Self::check_envelope`], it accepts a sender with an older cluster map. Use it for requests that do
+    /// not depend on the map.
     ///
     /// # Errors
-    /// The other errors of [`Self::check_envelope`].
+    /// The same as [`Self::check_envelope`], except for an older map.
     pub fn check_sender<'a>(&self, envelope: Option<&'a Envelope>) -> Result<&'a Envelope, Status> {
         let map = self.map.borrow();
         let envelope = envelope.ok_or_else(|| Status::invalid_argument("malformed message: envelope"))?;
@@ -87,7 +94,7 @@ impl NodeContext {
         Ok(envelope)
     }
 
-    /// Checks that `node` has not been replaced.
+    /// Checks that the cluster map does not list `node` as replaced by another node.
     ///
     /// # Errors
     /// `FAILED_PRECONDITION` with reason `NODE_REPLACED`.

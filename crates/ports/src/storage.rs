@@ -6,8 +6,8 @@ use thiserror::Error;
 
 /// A named keyspace, which is a column family in RocksDB.
 ///
-/// Each role declares its own column families, and all of them exist from the first open. Equality compares
-/// only the name. The other fields select how the data is stored.
+/// Each service declares its own column families, and all of them are created when the database is first opened.
+/// Two values are equal if their names are. The other fields select how the data is stored.
 #[derive(Clone, Copy, Debug)]
 pub struct ColumnFamily {
     /// The name on disk.
@@ -49,17 +49,19 @@ impl ColumnFamily {
         Self { name, blobs: false, prefix: 0, chunks: false, access: AccessPattern::Any }
     }
 
-    /// Returns a column family whose values are payloads. See the field `blobs`.
+    /// Returns a column family for message payloads. Its values are written once to blob files and are not cached.
     pub const fn for_payloads(name: &'static str) -> Self {
         Self { blobs: true, ..Self::new(name) }
     }
 
-    /// Returns a column family whose values are chunks of large payloads. See the field `chunks`.
+    /// Returns a column family for the chunks of large payloads, which are stored in files outside the database.
+    /// The field `chunks` describes the key format.
     pub const fn for_chunks(name: &'static str) -> Self {
         Self { chunks: true, ..Self::for_payloads(name) }
     }
 
-    /// Sets the length of the key prefix that groups related rows.
+    /// Declares that related rows share the first `bytes` bytes of their key. A scan within one such prefix can
+    /// then skip the files that do not contain it.
     #[must_use]
     pub const fn with_prefix(self, bytes: u8) -> Self {
         Self { prefix: bytes, ..self }
@@ -141,7 +143,7 @@ impl ScanLimit {
     }
 }
 
-/// One key range of a [`Storage::replay`].
+/// A range of keys, with a limit on its rows, for the bulk read [`Storage::replay`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
     /// The first key, inclusive.
@@ -172,13 +174,14 @@ pub type Row = (Bytes, Bytes);
 /// The persistent key-value store of one node.
 ///
 /// - Batches are atomic, and are applied in the order of the calls to `write`.
-/// - The future of `write` resolves when the batch and all earlier batches are fsynced. Concurrent batches
-///   share one fsync. Dropping the future does not cancel the write.
+/// - The future of `write` resolves when the batch and all earlier batches are fsynced. Concurrent batches share
+///   one fsync. Dropping the future does not cancel the write.
 /// - A read sees every batch whose `write` has resolved, and possibly later ones.
 /// - After a crash, the store contains a prefix of the batches that includes all resolved ones.
-/// - A batch that writes chunks is an exception, so that small writes need not wait for it. It is ordered
-///   only relative to the batches that delete those chunks. It may contain only chunks, and rows that no
-///   concurrent batch writes.
+///
+/// A batch that writes chunks of large payloads is exempt from this order, so that small writes need not wait for
+/// it. It is ordered only relative to the batches that delete those chunks. Besides chunks, it may contain only
+/// rows that no concurrent batch writes.
 pub trait Storage: Send + Sync + 'static {
     /// Writes a batch, and resolves when it is fsynced.
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>>;

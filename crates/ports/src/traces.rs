@@ -3,13 +3,13 @@
 use std::fmt;
 use std::sync::Arc;
 
-/// The implementation of [`Traces`], provided by the process's telemetry.
+/// The backend that creates trace spans for [`Traces`]. The process's telemetry implements it.
 pub trait TracesPort: Send + Sync + 'static {
     /// Starts a child span of a W3C `traceparent`. Returns `None` if that trace is not sampled.
     fn child_span(&self, traceparent: &str, name: &'static str) -> Option<Span>;
 }
 
-/// The implementation of a [`Span`].
+/// The operations on a trace [`Span`]. The process's telemetry implements them.
 pub trait SpanPort: fmt::Debug + Send + Sync + 'static {
     /// Returns the W3C `traceparent` for children of this span.
     fn traceparent(&self) -> String;
@@ -19,7 +19,7 @@ pub trait SpanPort: fmt::Debug + Send + Sync + 'static {
     fn event(&self, name: &'static str);
 }
 
-/// A sampled span. It ends when its last clone is dropped.
+/// A span of a distributed trace that is being recorded. It ends when its last clone is dropped.
 pub type Span = Arc<dyn SpanPort>;
 
 /// Creates trace spans. Cheap to clone. The default value records nothing.
@@ -27,7 +27,7 @@ pub type Span = Arc<dyn SpanPort>;
 pub struct Traces(Option<Arc<dyn TracesPort>>);
 
 impl Traces {
-    /// Wraps an implementation.
+    /// Creates a handle that records its spans through `port`.
     pub fn new(port: impl TracesPort) -> Self {
         Self(Some(Arc::new(port)))
     }

@@ -16,19 +16,21 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Creates a backoff whose first step is `first`, and whose steps never exceed `max`.
+    /// Creates an exponential backoff whose delay starts at `first` and doubles up to `max`. Jitter shortens each
+    /// delay by up to half.
     pub const fn new(first: Duration, max: Duration) -> Self {
         Self { first, max, attempts: 0 }
     }
 
-    /// Returns to the first step. Call it after a success.
+    /// Resets the delay to its initial value. Call it after a success.
     pub fn reset(&mut self) {
         self.attempts = 0;
     }
 
-    /// Resets the delay if a connection that has ended had `lasted` for a second, and returns whether it had.
+    /// Call this when a connection ends, with the time that it `lasted`. If that is at least a second, resets the
+    /// delay and returns `true`.
     ///
-    /// A handshake alone is no success, because a broken peer may fail right after each one.
+    /// A shorter connection does not count as a success, because a broken peer may fail right after each handshake.
     pub fn reset_if_stable(&mut self, lasted: Duration) -> bool {
         let is_stable = lasted >= STABLE_AFTER;
         if is_stable {
@@ -37,15 +39,19 @@ impl Backoff {
         is_stable
     }
 
-    /// Returns the next delay, and doubles the step.
+    /// Returns the delay before the next retry, and counts the attempt so that the following delay doubles, up to
+    /// the maximum. `process` provides the random jitter.
     pub fn next(&mut self, process: &Process) -> Duration {
         let delay = self.delay(self.attempts, process);
         self.attempts = self.attempts.saturating_add(1);
         delay
     }
 
-    /// Returns the delay that follows `earlier_delays` others, for callers that count their attempts themselves. It is a
-    /// random duration between half of the step and the whole step.
+    /// Returns the delay before a retry, for callers that count their attempts themselves. `earlier_delays` is the
+    /// number of times that the caller has already waited.
+    ///
+    /// The initial delay is doubled that many times, up to the maximum. Random jitter then shortens it by up to
+    /// half.
     pub fn delay(&self, earlier_delays: u32, process: &Process) -> Duration {
         let step = self.first.saturating_mul(1 << earlier_delays.min(16)).min(self.max);
         let half = step / 2;
@@ -53,7 +59,7 @@ impl Backoff {
         half + Duration::from_nanos(process.random() % nanos)
     }
 
-    /// Waits for the next delay.
+    /// Sleeps for the delay that [`Backoff::next`] returns.
     pub async fn wait(&mut self, process: &Process) {
         tokio::time::sleep(self.next(process)).await;
     }

@@ -11,11 +11,12 @@ use tokio::time::Instant;
 /// An owner may hold at most this multiple of what stays free.
 const SHARE_FACTOR: usize = 3;
 
-/// A limited amount (of bytes or messages) that many owners share, such as topics or connections. Clones share it.
+/// A limited amount of bytes or messages that is shared among many owners, such as topics or connections. Clones
+/// refer to the same budget.
 ///
-/// An owner may hold at most three times as much as stays free. A single owner can therefore use 3/4 of the budget and
-/// two can use 6/7, so a backlog of a few owners leaves room for the others. This is the dynamic threshold rule of
-/// Choudhury and Hahne for shared switch buffers.
+/// A reservation is granted only if its owner then holds at most three times the amount that remains free. A single
+/// owner can therefore use 3/4 of the budget, and a few busy owners always leave room for the others. This is the
+/// dynamic threshold rule of Choudhury and Hahne for shared switch buffers.
 #[derive(Clone, Debug)]
 pub struct Budget(Arc<Shared>);
 
@@ -34,7 +35,7 @@ struct Usage {
     owners: BTreeMap<u64, (usize, Instant)>,
 }
 
-/// A part of a [`Budget`]. It is released when dropped.
+/// An amount that one owner has reserved from a [`Budget`]. Dropping it returns the amount to the budget.
 #[derive(Debug)]
 pub struct Reservation {
     budget: Budget,
@@ -48,8 +49,10 @@ impl Budget {
         Self(Arc::new(Shared { max, usage: Mutex::default(), released: Notify::new() }))
     }
 
-    /// Reserves `amount` for `owner`, or returns `None` if that exceeds the owner's share. An unused budget grants any
-    /// amount up to its maximum.
+    /// Reserves `amount` for `owner`, a caller-chosen ID such as that of a topic or connection.
+    ///
+    /// Returns `None` if the owner would then hold more than three times the amount that remains free. As an
+    /// exception, a completely unused budget grants any amount up to its maximum.
     pub fn try_reserve(&self, owner: u64, amount: usize) -> Option<Reservation> {
         let mut usage = self.usage();
         let free = self.0.max.checked_sub(usage.total.saturating_add(amount))?;
@@ -68,16 +71,18 @@ impl Budget {
         }
     }
 
-    /// Counts memory that is already allocated, even if it exceeds the budget. Follow it with [`Budget::evict`].
+    /// Reserves `amount` for `owner` even if that exceeds the budget. Use it for memory that is already allocated,
+    /// and then call [`Budget::evict`] to get back under the limit.
     pub fn force_reserve(&self, owner: u64, amount: usize) -> Reservation {
         self.record(&mut self.usage(), owner, amount)
     }
 
-    /// If the budget is exceeded, stops counting the owner that holds the most, and returns it. The caller must free
-    /// that owner's memory.
+    /// If the budget is exceeded, chooses an owner to evict, stops counting its reservations, and returns it. The
+    /// caller must free that owner's memory.
     ///
-    /// An amount counts up to ten times as its owner goes on holding something for a second. Otherwise a healthy owner
-    /// with one large, new reservation would be chosen before many stalled owners that each hold a little less.
+    /// The owner with the highest product of amount and weight is chosen. The weight grows with the time since the
+    /// owner last held nothing, from 1 at first to 10 after one second. Without it, a healthy owner with one large,
+    /// new reservation would be evicted before many stalled owners that each hold a little less.
     pub fn evict(&self) -> Option<u64> {
         let mut usage = self.usage();
         if usage.total <= self.0.max {
@@ -90,7 +95,8 @@ impl Budget {
         Some(owner)
     }
 
-    /// Returns the free amount minus the amount that `owner` holds, or 0. A single owner reaches 0 at half the budget.
+    /// Returns a hint of how much more `owner` should reserve: the free amount minus the amount that the owner
+    /// already holds, but at least 0. An owner that is alone reaches 0 when it holds half the budget.
     pub fn headroom(&self, owner: u64) -> usize {
         let usage = self.usage();
         self.0.max.saturating_sub(usage.total + usage.held_by(owner))

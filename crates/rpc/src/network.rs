@@ -64,8 +64,8 @@ impl CallOptions {
     }
 }
 
-/// The caller's end of a stream of encoded messages. Dropping `sender` half-closes the stream. Dropping both
-/// fields resets it.
+/// The caller's end of a gRPC stream of encoded messages. Dropping `sender` ends the requests, while responses can
+/// still arrive. Dropping both fields cancels the stream.
 pub struct RawStream {
     /// Requests to the peer.
     pub sender: mpsc::Sender<Bytes>,
@@ -81,10 +81,10 @@ impl fmt::Debug for RawStream {
 
 /// Carries encoded messages between nodes: over gRPC in production, and in memory in the simulator.
 ///
-/// The messages of a stream arrive in order, or the stream ends. The transport connects on demand. An
-/// unreachable peer yields `UNAVAILABLE` with reason `UNREACHABLE`. After an error the peer may or may not
-/// have received the request, unless the error has `stored = "no"`, which the transport sets if it had no
-/// connection to send the request on.
+/// - The transport connects on demand. An unreachable peer yields `UNAVAILABLE` with reason `UNREACHABLE`.
+/// - The messages of a stream arrive in order, or the stream ends.
+/// - After an error, the peer may or may not have received the request. If the transport had no connection to send
+///   it on, it marks the error `stored = "no"`, which guarantees that the peer did not.
 pub trait Transport: Send + Sync + 'static {
     /// Makes a unary call to the method at `path`, and returns the encoded response.
     fn call(

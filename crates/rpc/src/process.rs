@@ -13,9 +13,9 @@ tokio::task_local! {
     static CURRENT: Process;
 }
 
-/// How long a peer may be silent before its streams are closed, as configured for the calling task's process.
+/// Returns how long a peer may be silent before it counts as failed and its streams are closed.
 ///
-/// Returns the default of 2 s outside a task that was spawned through a [`Process`].
+/// The value comes from the [`Process`] that spawned the calling task. In any other task, it is the default of 2 s.
 pub fn failure_timeout() -> Duration {
     CURRENT.try_with(Process::failure_timeout).unwrap_or(DEFAULT_FAILURE_TIMEOUT)
 }
@@ -46,7 +46,7 @@ pub trait ProcessPort: Send + Sync + 'static {
 pub struct Process(Arc<dyn ProcessPort>);
 
 impl Process {
-    /// Wraps an implementation.
+    /// Creates a handle from `port`, which is backed by the operating system or by the simulator.
     pub fn new(port: impl ProcessPort) -> Self {
         Self(Arc::new(port))
     }
@@ -67,7 +67,7 @@ impl Process {
         self.0.wall_clock_ms()
     }
 
-    /// See [`failure_timeout`].
+    /// Returns how long a peer may be silent before it counts as failed and its streams are closed.
     pub fn failure_timeout(&self) -> Duration {
         self.0.failure_timeout()
     }
@@ -77,7 +77,7 @@ impl Process {
         self.0.random()
     }
 
-    /// Stops the process like a crash. See [`ProcessPort::fail`].
+    /// Stops the process like a crash, after a fatal error such as a failed fsync. See [`ProcessPort::fail`].
     pub fn fail(&self, reason: &str) {
         self.0.fail(reason);
     }
@@ -120,7 +120,7 @@ impl Task {
     }
 }
 
-/// Aborts its task when dropped.
+/// A handle to a spawned task that aborts the task when it is dropped.
 #[derive(Debug)]
 pub struct TaskGuard(Task);
 

@@ -38,7 +38,7 @@ impl CallContext {
     }
 }
 
-/// The sending half of an incoming stream, for encoded responses.
+/// The channel through which a server sends the encoded responses of a streaming call.
 pub type RawResponder = mpsc::Sender<Bytes>;
 type UnaryHandler =
     Arc<dyn Fn(CallContext, Bytes) -> BoxFuture<'static, Result<Bytes, Status>> + Send + Sync>;
@@ -66,7 +66,7 @@ impl fmt::Debug for Handler {
     }
 }
 
-/// The sending half of an incoming stream. Its buffer is bounded, so a caller that does not read causes
+/// Sends a server's responses on a streaming call. Its buffer is bounded, so a caller that does not read causes
 /// backpressure.
 pub struct Responder<A> {
     raw: RawResponder,
@@ -95,8 +95,10 @@ impl<A: Message> Responder<A> {
         self.send_encoded(self.encode(message)).await
     }
 
-    /// Encodes `message` for [`Responder::send_encoded`]. The result counts against the caller's response budget, so a
-    /// handler that queues responses should queue them in this form.
+    /// Encodes `message` for a later [`Responder::send_encoded`].
+    ///
+    /// The returned bytes count toward the server's limit on memory for unsent responses. A handler that keeps its
+    /// own queue of responses should therefore queue them in this form.
     pub fn encode(&self, message: &A) -> Bytes {
         let encoded = Bytes::from(message.encode_to_vec());
         match &self.meter {
@@ -105,7 +107,7 @@ impl<A: Message> Responder<A> {
         }
     }
 
-    /// Sends the result of [`Responder::encode`].
+    /// Queues a response that [`Responder::encode`] has encoded, waiting while the buffer is full.
     ///
     /// # Errors
     /// [`StreamClosed`] if the caller has closed the stream.
@@ -113,7 +115,8 @@ impl<A: Message> Responder<A> {
         self.raw.send(encoded).await.map_err(|_| StreamClosed)
     }
 
-    /// Returns how many more bytes of unread responses the caller's connection should hold; `usize::MAX` if unlimited.
+    /// Returns how many more bytes of responses the handler should queue for this caller's connection, given the
+    /// server's limit on memory for unsent responses. Returns `usize::MAX` if no limit applies.
     pub fn headroom(&self) -> usize {
         self.meter.as_ref().map_or(usize::MAX, |meter| meter.headroom())
     }
@@ -127,8 +130,8 @@ impl<A: Message> Responder<A> {
         self.raw.reserve_many(self.raw.max_capacity()).await.map(drop).map_err(|_| StreamClosed)
     }
 
-    /// Converts the responder to a plain sender, which ignores the response budget. Only clients have such a budget, so
-    /// use this for streams between nodes.
+    /// Converts the responder to a plain sender, whose messages do not count toward the limit on memory for unsent
+    /// responses. That limit applies only to clients, so use this for streams between nodes.
     pub fn into_sender(self) -> Sender<A> {
         Sender::new(self.raw)
     }

@@ -18,7 +18,9 @@ pub fn scope<F: Future>(traceparent: Option<String>, future: F) -> impl Future<O
     TRACEPARENT.scope(traceparent, future)
 }
 
-/// Runs `step` with `traceparent` as the current trace context. For a task that takes calls from a queue.
+/// Runs `step` with `traceparent` as the current trace context. This is the synchronous form of [`scope`].
+///
+/// A task that takes calls from a queue uses it to handle each call in the trace of its caller.
 pub fn sync_scope<A>(traceparent: Option<String>, step: impl FnOnce() -> A) -> A {
     TRACEPARENT.sync_scope(traceparent, step)
 }

@@ -3,10 +3,12 @@
 use tokio::time::Instant;
 use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
 
-/// Returns when to stop waiting, so that the response arrives before the caller's `deadline`.
+/// Returns the time at which a handler must stop waiting and respond, so that its response arrives before the
+/// caller's `deadline`.
 ///
-/// The deadline is first limited to [`DEADLINE_MAX`]. The margin is [`DEADLINE_MARGIN`], but at most half of the time that
-/// is left, so that a call with a short deadline can still succeed.
+/// The result is [`DEADLINE_MARGIN`] before the deadline. For a short deadline, the margin shrinks to half of the
+/// remaining time, so that the call can still succeed. A deadline more than [`DEADLINE_MAX`] away is first reduced
+/// to that limit.
 pub fn respond_by(deadline: Instant) -> Instant {
     let now = Instant::now();
     let left = deadline.saturating_duration_since(now).min(DEADLINE_MAX);

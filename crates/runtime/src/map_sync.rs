@@ -42,7 +42,9 @@ pub struct MapPoller {
 }
 
 impl MapPoller {
-    /// Polls until the process ends. `offer` receives each newer map, and must publish it to [`Self::map`] or fail.
+    /// Polls other nodes for newer cluster maps until the process ends.
+    ///
+    /// Calls `offer` with each newer map. `offer` must either publish the map to the channel [`Self::map`] or fail. After a failure, the poller tries another node.
     pub async fn run<F, E>(self, offer: impl Fn(ClusterMap) -> F)
     where
         F: Future<Output = Result<(), E>>,
@@ -101,8 +103,11 @@ impl MapPoller {
     }
 }
 
-/// Serves one poll. Responds with the current map when it is newer than the caller's, when the requested wait or
-/// `deadline` ends, or when this node turns out not to be ready.
+/// Serves another node's long poll for the cluster map. Responds with this node's current map as soon as:
+///
+/// - the map is newer than the caller's,
+/// - the wait in `request` is over, or `deadline` is near, or
+/// - `is_ready`, which is checked once per second, returns `false`. The caller then polls another node.
 pub async fn serve_poll(
     mut map: watch::Receiver<Arc<ClusterMap>>,
     is_ready: impl Fn() -> bool,
@@ -121,7 +126,8 @@ pub async fn serve_poll(
     }
 }
 
-/// Decodes the JSON map field of an RPC message. Returns `None` if it is empty.
+/// Decodes a cluster map from the JSON in an RPC message. Returns `None` if `json` is empty, which means that the
+/// sender has no map yet.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if the bytes are not a map.

@@ -50,7 +50,10 @@ impl fmt::Debug for OsProcess {
 }
 
 impl OsProcess {
-    /// `on_failure` receives the reason for a fatal failure and must end the process. A panic in any task is such a failure.
+    /// Creates the process handle of one node, without any tasks yet.
+    ///
+    /// `on_failure` is called with the reason for a fatal error, such as a panic in any task. It must end the
+    /// process.
     pub fn new(on_failure: impl Fn(&str) + Send + Sync + 'static) -> Self {
         let on_failure = Arc::new(on_failure);
         let on_refusal = on_failure.clone();
@@ -63,8 +66,10 @@ impl OsProcess {
         }
     }
 
-    /// Sets a separate handler for [`ProcessPort::refuse`]. All tasks are cancelled before it is called. By
-    /// default, `on_failure` handles both cases.
+    /// Sets the handler for problems that an operator must fix, such as a copied data directory (see
+    /// [`ProcessPort::refuse`]). All tasks are cancelled before it is called.
+    ///
+    /// By default, these problems go to the `on_failure` handler of [`OsProcess::new`].
     #[must_use]
     pub fn with_refusal_handler(self, on_refusal: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self { on_refusal: Arc::new(on_refusal), ..self }
@@ -76,15 +81,16 @@ impl OsProcess {
         Self { failure_timeout, ..self }
     }
 
-    /// Returns a handle for services.
+    /// Returns the [`Process`] handle through which services spawn tasks on this node, read the clock and get
+    /// random numbers.
     pub fn process(&self) -> Process {
         Process::new(self.clone())
     }
 
-    /// Returns a guard that cancels all tasks when it is dropped.
+    /// Returns a guard that cancels all of this node's tasks when it is dropped.
     ///
-    /// This covers an owner that is dropped without calling [`OsProcess::kill`]. A Tokio runtime that shuts
-    /// down drops some tasks while others are still running.
+    /// The guard covers the case that the node's owner is dropped without calling [`OsProcess::kill`], as happens
+    /// when the Tokio runtime shuts down. Without it, some tasks would keep running after others have been dropped.
     pub fn kill_on_drop(&self) -> KillOnDrop {
         KillOnDrop(self.killed.clone())
     }

@@ -18,23 +18,24 @@ impl Shutdown {
         Self::default()
     }
 
-    /// Starts draining.
+    /// Starts draining, the first phase of a graceful shutdown: tasks reject new work and finish the work in
+    /// flight.
     pub fn drain(&self) {
         self.drain.cancel();
     }
 
-    /// Signals all tasks to stop. This also starts draining.
+    /// Signals all tasks to return at once. Tasks that wait for [`Shutdown::draining`] are woken too.
     pub fn stop(&self) {
         self.drain.cancel();
         self.stop.cancel();
     }
 
-    /// Returns whether draining has started.
+    /// Returns whether shutdown has begun, so that new work must be rejected.
     pub fn is_draining(&self) -> bool {
         self.drain.is_cancelled()
     }
 
-    /// Waits until draining starts.
+    /// Waits until shutdown begins, through either [`Shutdown::drain`] or [`Shutdown::stop`].
     pub async fn draining(&self) {
         self.drain.cancelled().await;
     }

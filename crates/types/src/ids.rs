@@ -37,7 +37,8 @@ number! {
     Lane(u8)
 }
 number! {
-    /// Numbers the successive origin logs that one incarnation writes for a bucket and lane, starting at 1.
+    /// Numbers the successive origin logs that a store writes for one bucket and payload size class ([`Lane`]).
+    /// It starts at 1 after each restart of the store.
     Ordinal(u32)
 }
 number! {
@@ -54,7 +55,8 @@ number! {
     FencingToken(u64)
 }
 number! {
-    /// Increases with each seek of a subscription. Delivery tokens of an older generation are rejected.
+    /// A counter that increases each time a subscription is moved by a seek. Ack tokens from before the seek carry
+    /// an older value, and are rejected.
     Generation(u64)
 }
 
@@ -63,39 +65,41 @@ number! {
 macro_rules! position {
     ($name:ident) => {
         impl $name {
-            /// The first position, 1. The default value, 0, precedes every valid position.
+            /// The first valid message ID or record sequence number, 1. The default value, 0, precedes all valid
+            /// ones.
             pub const FIRST: Self = Self(1);
             /// The largest value. Serves as the end of an unbounded range.
             pub const MAX: Self = Self(u64::MAX);
 
-            /// Returns the position `count` later, or `None` on overflow.
+            /// Adds `count` to this number. Returns `None` on overflow.
             pub fn checked_add(self, count: u64) -> Option<Self> {
                 self.0.checked_add(count).map(Self)
             }
 
-            /// Returns the position `count` later, or [`Self::MAX`] on overflow.
+            /// Adds `count` to this number. Returns [`Self::MAX`] on overflow.
             #[must_use]
             pub fn saturating_add(self, count: u64) -> Self {
                 Self(self.0.saturating_add(count))
             }
 
-            /// Returns the position `count` earlier, or 0 on underflow.
+            /// Subtracts `count` from this number. Returns 0 on underflow.
             #[must_use]
             pub fn saturating_sub(self, count: u64) -> Self {
                 Self(self.0.saturating_sub(count))
             }
 
-            /// Returns the number of positions in `earlier..self`, which is 0 if `earlier` is not earlier.
+            /// Returns `self - earlier` as a count, or 0 if `earlier` is greater than `self`.
             pub fn saturating_since(self, earlier: Self) -> u64 {
                 self.0.saturating_sub(earlier.0)
             }
 
-            /// Iterates over the positions in `self..end`.
+            /// Iterates from `self` up to, but not including, `end`.
             pub fn up_to(self, end: Self) -> impl DoubleEndedIterator<Item = Self> + Clone {
                 (self.0..end.0).map(Self)
             }
 
-            /// Converts a range of plain integers, such as one from an `IntervalSet` or a protobuf message.
+            /// Converts a range of plain `u64` values, such as one from an `IntervalSet` or a protobuf message, to
+            /// a range of this type.
             pub fn range(raw: Range<u64>) -> Range<Self> {
                 Self(raw.start)..Self(raw.end)
             }
@@ -187,7 +191,8 @@ hexadecimal! {
     NodeId
 }
 
-/// Identifies one start of a node.
+/// Identifies one run of a node, from its start until it stops. A node keeps its ID across restarts, but gets a new
+/// incarnation each time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation {
     /// Increases with each start and is fsynced before use, so it shows which of two incarnations is newer.
@@ -202,19 +207,22 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// Identifies a topic. The upper 48 bits hold a per-group counter and the lower 16 the bucket. IDs are never
-/// reused, and 0 means no topic.
+/// Identifies a topic. IDs are never reused, and 0 means no topic.
+///
+/// The upper 48 bits hold a counter that the topic's ordering group increments for each new topic. The lower 16
+/// bits hold the topic's bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TopicId(pub u64);
 
 impl TopicId {
-    /// Combines the ordering group's topic counter and the topic's bucket into an ID.
+    /// Builds a topic ID from the topic's bucket and `counter`, the serial number that the ordering group gave the
+    /// topic when it was created.
     pub fn new(counter: u64, bucket: Bucket) -> Self {
         Self((counter << 16) | u64::from(bucket.0))
     }
 
-    /// Returns the value of the ordering group's topic counter for this topic.
+    /// Returns the serial number that the ordering group gave this topic when it was created.
     pub fn counter(self) -> u64 {
         self.0 >> 16
     }
@@ -233,15 +241,16 @@ impl fmt::Display for TopicId {
 }
 
 impl Lane {
-    /// The lane of records whose payload is inline.
+    /// The lane (class of origin logs) for records that contain their payload.
     pub const SMALL: Self = Self(0);
-    /// The lane of records whose payload is stored in chunks outside the log.
+    /// The lane (class of origin logs) for records with a large payload, which is stored in chunks outside the log.
     pub const LARGE: Self = Self(1);
 }
 
-/// Identifies an origin log: the records that one incarnation of a store accepted for one bucket and lane.
+/// Identifies an origin log: a sequence of records that one store accepted for one bucket.
 ///
-/// The log has a single writer. It never grows after that process has ended or has started the next ordinal.
+/// A store writes separate logs for small and large payloads, and starts new logs after every restart. A log never
+/// grows again once its store has stopped or has started the log's successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogId {
     /// The bucket of all records in the log.
@@ -331,7 +340,8 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// The name that a consumer process chooses for itself. It is empty for an anonymous pop.
+/// The name that a consumer process chooses for itself, to distinguish it from other processes that share the
+/// subscription. It is empty if the client gave no name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClientId(pub String);
@@ -342,11 +352,12 @@ pub struct ClientId(pub String);
 pub struct ProducerId(pub [u8; 16]);
 
 impl ProducerId {
-    /// The prefix of the IDs that client libraries generate automatically.
+    /// The first bytes of every producer ID that a client library generates, as opposed to one that the application
+    /// chooses.
     pub const GENERATED_PREFIX: [u8; 4] = [0xff; 4];
 
-    /// Returns `true` if a client library generated this ID to make its retries idempotent. Such producers
-    /// expire sooner.
+    /// Returns `true` if a client library generated this ID to make its retries idempotent. The cluster keeps the
+    /// deduplication state of such a producer for a shorter time.
     pub fn is_generated(&self) -> bool {
         self.0.starts_with(&Self::GENERATED_PREFIX)
     }
@@ -364,8 +375,10 @@ impl fmt::Debug for ProducerId {
     }
 }
 
-/// A message's deduplication key: a producer ID and a sequence number. A later message with the same key in
-/// the same topic is a duplicate. For a run of messages, this is the key of the first.
+/// A message's deduplication key: a producer ID and a sequence number. A later message with the same key in the
+/// same topic is a duplicate.
+///
+/// Where one value describes several consecutive messages, it is the key of the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProducerSeq {
     /// The producer that pushed the message.
@@ -375,7 +388,7 @@ pub struct ProducerSeq {
 }
 
 impl ProducerSeq {
-    /// Returns the key that is `count` sequence numbers later.
+    /// Returns the deduplication key with the same producer and a sequence number that is higher by `count`.
     #[must_use]
     pub fn plus(self, count: u64) -> Self {
         Self { sequence: self.sequence + count, ..self }

@@ -29,7 +29,7 @@ pub use map::{
 pub use names::{ConsumerName, InvalidName, TopicName};
 pub use receipt::Receipt;
 
-/// Converts a configured [`ByteSize`] to the type of in-memory lengths.
+/// Converts a [`ByteSize`] from the configuration to `usize`, for comparison with the lengths of buffers.
 pub trait ByteSizeExt {
     /// Returns the size in bytes, saturating at `usize::MAX`.
     fn as_usize(&self) -> usize;

@@ -14,7 +14,7 @@ const MIB: usize = 1 << 20;
 pub const NAME_BYTES_MAX: usize = 255;
 /// Maximum length of a client ID.
 pub const CLIENT_ID_BYTES_MAX: usize = 255;
-/// The largest payload that travels inline; larger ones go in chunks.
+/// Maximum size of a payload that is sent inside its message. A larger payload is sent separately, in chunks.
 pub const PAYLOAD_INLINE_BYTES_MAX: usize = MIB;
 /// Maximum size of a message's payload.
 pub const PAYLOAD_BYTES_MAX: u64 = 100_000_000;
@@ -42,21 +42,24 @@ pub const POP_BYTES_MAX: usize = 4 * MIB;
 pub const READ_MESSAGES_MAX: usize = 1_000;
 /// Maximum number of bytes that one Read may request.
 pub const READ_BYTES_MAX: usize = 4 * MIB;
-/// Maximum bytes of payloads, keys and attributes in one Pop, Consume or Read response, whatever the request allows.
-/// gRPC clients reject responses above 4 MiB by default. The last MiB is for IDs, tokens, expired ranges and framing.
+/// Maximum bytes of payloads, keys and attributes in one Pop, Consume or Read response, even if the request allows
+/// more.
+///
+/// gRPC clients reject responses above 4 MiB by default. This limit leaves 1 MiB for the response's other fields.
 pub const RESPONSE_CONTENT_BYTES_MAX: u64 = 3 * MIB as u64;
 /// Maximum number of items on one page of a list call.
 pub const PAGE_SIZE_MAX: usize = 1_000;
-/// Maximum number of subscriptions on a page that includes their backlog.
+/// Maximum number of subscriptions on one page of a listing, if the client also requests each subscription's
+/// backlog.
 pub const PAGE_SIZE_WITH_STATUS_MAX: usize = 100;
-/// Maximum length of the ID that a client gives to a seek.
+/// Maximum length of `seek_id`, the idempotency key that a client can attach to a seek request.
 pub const SEEK_ID_BYTES_MAX: usize = 64;
-/// Maximum number of delivery tokens in one request.
+/// Maximum number of ack tokens in one request. Each token identifies one delivery of a message.
 pub const TOKENS_MAX: usize = 1_000;
 /// Maximum total number of entries in the repeated and map fields of one request. It is checked before decoding.
 pub const REQUEST_ENTRIES_MAX: usize = 100_000;
-/// Maximum number of tokens in a Pop's `ack_tokens` field. It is the most that the preceding response can
-/// contain.
+/// Maximum number of tokens in a Pop's `ack_tokens` field. It lets a client acknowledge everything in the previous
+/// response, which has one token per message and one per range of expired IDs.
 pub const POP_ACK_TOKENS_MAX: usize = POP_MESSAGES_MAX + EXPIRED_RANGES_MAX;
 /// Length of a producer ID.
 pub const PRODUCER_ID_BYTES: usize = 16;
@@ -70,14 +73,15 @@ pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
 pub const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 /// Default time that a client has to acknowledge a delivery before it is redelivered.
 pub const ACK_DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
-/// Maximum ack deadline.
+/// Maximum ack deadline, the time that a client has to acknowledge a delivery before it is redelivered.
 pub const ACK_DEADLINE_MAX: Duration = Duration::from_secs(600);
-/// Minimum ack deadline.
+/// Minimum ack deadline, the time that a client has to acknowledge a delivery before it is redelivered.
 pub const ACK_DEADLINE_MIN: Duration = Duration::from_secs(1);
 
 // Messages between processes.
 
-/// Maximum size of a gRPC message, sent or received. A full batch and its envelope fit.
+/// Maximum size of a gRPC message, sent or received. It leaves room for the largest batch of pushed messages and
+/// its metadata.
 pub const FRAME_BYTES_MAX: usize = 8 * MIB;
 /// HTTP/2 flow control window of one stream.
 pub const STREAM_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
@@ -87,49 +91,55 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 pub const STREAM_QUEUE_MAX: usize = 64;
 /// A stream between nodes sends a heartbeat after being idle for this long.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum count, position or term accepted from a peer. It leaves headroom so that arithmetic cannot
-/// overflow.
+/// The highest number that a node accepts from another node in fields such as counts, log positions and Raft terms.
+/// It is far below `u64::MAX`, so that arithmetic on these numbers cannot overflow.
 pub const PEER_NUMBER_MAX: u64 = 1 << 48;
-/// A stream that receives nothing for this long is closed. This is the default and the minimum of
-/// `timeouts.failure`.
+/// A stream between nodes is closed if it receives nothing for this long. This is the default and the minimum of
+/// the setting `timeouts.failure`.
 pub const DEFAULT_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
-/// If a stream breaks after being idle for this long, its peer is probably paused or unreachable, and another
-/// one is tried first.
+/// A peer that has sent nothing on a stream for this long (two heartbeat intervals) is probably paused or
+/// unreachable. If the stream then breaks, the node tries a different peer first.
 pub const SUSPECT_AFTER: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
-/// Maximum number of aliases in one direction of a stream. Beyond it, the oldest alias is reassigned.
+/// Maximum number of aliases in one direction of a stream between nodes. An alias is a small number that is sent in
+/// place of a long, repeated ID. At the limit, the oldest alias is reassigned.
 pub const ALIASES_MAX: u32 = 1 << 16;
 /// Timeout for connecting to another node.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 // Connections.
-/// The interval between pings on a connection to another node. The connection is closed if a ping is still unanswered
-/// after the failure timeout minus this interval.
+/// The interval between HTTP/2 pings on a connection to another node. The connection is closed if a ping is not
+/// answered within the setting `timeouts.failure` minus this interval.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval between a listener's pings. They only remove dead connections, because streams have their own
-/// heartbeats.
+/// The interval between the HTTP/2 pings that a server sends on the connections that it has accepted. The pings
+/// only clean up dead connections. Streams detect failures sooner with their own heartbeats.
 pub const LISTENER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// A listener closes a connection whose ping is unanswered for this long.
 pub const LISTENER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// A new connection must send its first bytes within this time, because pings cannot start before that.
+/// A server closes a new connection that sends nothing for this long. HTTP/2 pings cannot detect such a connection,
+/// because they start only after its first bytes.
 pub const LISTENER_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial backoff before reconnecting to a node.
 pub const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff before reconnecting to a node.
 pub const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Maximum concurrent HTTP/2 streams on one connection. It exceeds the sum of the listener's call limits, so that long
-/// polls cannot block the acks and pushes that share their connection.
+/// Maximum concurrent HTTP/2 streams on one connection. It is higher than the total number of calls that a server
+/// admits by default, so that long polls cannot use up the streams and block acks and pushes.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1 << 18;
 /// Maximum number of cancelled HTTP/2 streams that one connection tracks. A connection that exceeds it is closed.
 pub const STREAM_RESETS_MAX: usize = 16_384;
 /// Maximum open connections of one listener. The file descriptor limit is usually reached first.
 pub const CONNECTIONS_PER_LISTENER_MAX: u32 = 1 << 17;
-/// Default of `clients.calls-max`: short calls of one kind in flight at one listener.
+/// Default of `clients.calls-max`: the maximum number of concurrent client calls on one listener. It applies
+/// separately to Push, PushStream, health checks and the other short calls.
 pub const CLIENT_CALLS_MAX: usize = 20_000;
-/// Default of `clients.polls-max`: calls that wait for messages at one listener. The planned load is 50,000.
+/// Default of `clients.polls-max`: the maximum number of concurrent client calls that wait for messages, such as
+/// Pop and Read, on one listener. It is twice the planned load of 50,000.
 pub const CLIENT_POLLS_MAX: usize = 100_000;
-/// Default of `clients.request-bytes-max`.
+/// Default of `clients.request-bytes-max`: the maximum total size of the client requests of one kind that a server
+/// is receiving or processing.
 pub const CLIENT_REQUEST_BYTES_MAX: usize = 256 * MIB;
-/// Default of `clients.response-bytes-max`.
+/// Default of `clients.response-bytes-max`: the maximum total size of the responses to clients that a server has
+/// not yet written to a socket.
 pub const CLIENT_RESPONSE_BYTES_MAX: usize = 256 * MIB;
 /// Maximum encoded size of an error's message and details. gRPC clients reject more than 8 KiB of metadata by default.
 pub const STATUS_BYTES_MAX: usize = 7 * KIB;
@@ -149,104 +159,129 @@ pub const REPLACED_NODES_MAX: usize = 4_096;
 
 // Ordering.
 
-/// The resolution of commit time. Entries within one step share a timestamp, which only the first of them carries.
+/// The resolution of *commit time*, the timestamp that a message gets with its ID. Assignments that are proposed
+/// within this interval share one timestamp, so only the first of their Raft entries has to carry it.
 pub const COMMIT_TIME_STEP: Duration = Duration::from_millis(100);
-/// Clocks that differ by no more than this are considered to agree.
+/// The largest deviation of the wall clock from its expected value that an ordering group treats as normal skew. A
+/// larger deviation counts as a clock jump.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
-/// A larger jump of the voters' clocks is reported to the operator.
+/// If the wall clocks of an ordering group's voters jump by more than this, the jump is reported to the operator.
 pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(60);
-/// A jump of the voters' clocks that lasts this long is accepted without an operator's confirmation.
+/// If the wall clocks of an ordering group's voters jump and keep the new time for this long, the group accepts the
+/// new time without an operator's confirmation.
 pub const CLOCK_JUMP_ACCEPTED_AFTER: Duration = Duration::from_secs(3_600);
-/// How often an idle group commits its time. A restart of its voters loses this much retention time, plus the downtime.
+/// How often an idle ordering group commits the elapsed time that it uses to expire messages.
+///
+/// If all its voters restart, the group resumes from the committed value. Messages then expire later by up to this
+/// interval, plus the downtime.
 pub const TIME_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a dispatcher delivers from memory before it checks with a store which messages have expired.
 pub const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of runs per log in one report. The rest is reported once those are ordered.
+/// Maximum number of runs (consecutive records of one topic) per origin log in a store's report of durable records.
+/// The store reports further records once these have been ordered.
 pub const REPORT_RUNS_PER_LOG_MAX: usize = 4_096;
-/// Maximum number of runs in one assignment entry.
+/// Maximum number of runs (consecutive records of one origin log and topic) in one assignment.
 pub const ASSIGNMENT_RUNS_MAX: usize = 16_384;
 /// Maximum number of proposals that a group's leader has in flight.
 pub const ASSIGNMENTS_IN_FLIGHT_MAX: usize = 256;
-/// Maximum number of open origin logs in one group. A report or assignment that would exceed it is rejected.
+/// Maximum number of origin logs that one ordering group tracks as open, which means that they may still get more
+/// records. A report or assignment that would exceed the limit is rejected.
 pub const OPEN_LOGS_PER_GROUP_MAX: usize = 1 << 20;
-/// Number of event runs that a group retains after they are durable in stores, so that a lagging store can
-/// catch up.
+/// The amount of order events that an ordering group keeps after stores have made them durable, so that a lagging
+/// store can catch up. The unit is runs: consecutive records of one origin log and topic count as one.
 pub const EVENT_RUNS_KEPT: usize = 1 << 14;
-/// Maximum number of event runs that a group retains. At this limit, the leader stops ordering until stores
-/// have made them durable.
+/// Maximum amount of order events that an ordering group keeps. At this limit, the leader stops assigning IDs until
+/// stores have made the events durable. The unit is runs: consecutive records of one origin log and topic count as
+/// one.
 pub const EVENT_RUNS_MAX: usize = 1 << 22;
-/// Maximum number of event runs in one message to a store. A message always holds at least one entry's
-/// events.
+/// Maximum number of runs (consecutive records of one origin log and topic) in one batch of order events that a
+/// voter sends to a store. The events of one Raft entry are never split, even if they exceed the limit.
 pub const EVENTS_MESSAGE_RUNS_MAX: usize = 4_096;
-/// Maximum size of the events in one message to a store. A message always holds at least one entry's events.
+/// Maximum size of one batch of order events that a voter sends to a store. The events of one Raft entry are never
+/// split, even if they exceed the limit.
 pub const EVENTS_MESSAGE_BYTES_MAX: usize = MIB;
-/// A batch on a session or forwarding stream is full once it reaches this size.
+/// The size at which a batch is full on the streams that carry reports and order events: between a store and a
+/// voter, and between two voters.
 pub const SESSION_BATCH_BYTES_MAX: usize = MIB;
-/// Maximum size of one message of a topic listing or an index copy. A message always holds at least one item.
+/// Maximum size of one page when a node sends a list of topics, or a copy of a store's index, to another node. An
+/// item that is larger gets a page of its own.
 pub const PAGE_BYTES_MAX: usize = MIB;
-/// Maximum number of reports queued for one group's leader or on one forwarding stream. Further reports are
-/// dropped, and the next digest detects the loss.
+/// Maximum number of store reports that a voter queues for one group's leader, or for forwarding to one other
+/// voter.
+///
+/// Further reports are dropped. The leader detects the loss from a checksum that the store sends later, and the
+/// store then reports again.
 pub const FORWARD_QUEUE_MAX: usize = 1_024;
-/// Maximum number of times that a report is forwarded from voter to voter.
+/// Maximum number of times that a store's report is forwarded from voter to voter on its way to the leader.
 pub const FORWARD_HOPS_MAX: u32 = 2;
-/// The interval between a store's progress reports.
+/// The interval at which a store sends a summary of its state, the *progress report*, to each ordering group.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// A coordinator assumes an outage if replication of its records to other datacenters makes no progress for
-/// this long. After the outage, new records may overtake the backlog.
+/// A coordinator assumes an outage if replication of its records to other datacenters makes no progress for this
+/// long. After an outage, new records may get their IDs before the older ones that are still waiting to be
+/// replicated.
 pub const OVERTAKE_AFTER: Duration = Duration::from_secs(5);
-/// Minimum time between two overtaking logs of a bucket. It exists because the end of one outage causes
-/// several reconnections.
+/// Minimum time between two *overtaking logs* of a bucket. A coordinator starts such an origin log after an outage,
+/// so that new records get IDs without waiting for the backlog.
+///
+/// The end of one outage causes several reconnections. Without this interval, each could start another log.
 pub const OVERTAKE_INTERVAL: Duration = Duration::from_secs(30);
 
 // Retention.
 
 /// Default age at which a topic's messages expire.
 pub const RETENTION_AGE_DEFAULT: Duration = Duration::from_secs(100 * 24 * 3_600);
-/// Minimum retention age of a topic.
+/// The lowest age at which a topic can be configured to expire its messages.
 pub const RETENTION_AGE_MIN: Duration = Duration::from_secs(1);
-/// Maximum retention age of a topic.
+/// The highest age at which a topic can be configured to expire its messages.
 pub const RETENTION_AGE_MAX: Duration = Duration::from_secs(3_650 * 24 * 3_600);
-/// Minimum retention size of a topic.
+/// The lowest value of a topic's `retention_bytes`, the size above which its oldest messages expire.
 pub const RETENTION_BYTES_MIN: u64 = MIB as u64;
-/// Maximum retention size of a topic.
+/// The highest value of a topic's `retention_bytes`, the size above which its oldest messages expire.
 pub const RETENTION_BYTES_MAX: u64 = 1 << 50;
-/// Maximum factor by which a topic may extend its retention for unacknowledged messages.
+/// A topic may be configured to keep unacknowledged messages for at most this multiple of its normal retention age.
 pub const RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX: u32 = 1_000;
-/// Maximum number of topics in one trim entry.
+/// Maximum number of topics in one *trim*, the Raft entry that expires old messages.
 pub const TRIM_TOPICS_MAX: usize = 1_024;
-/// Maximum number of topics that a leader checks for trimming per second.
+/// Maximum number of topics per second that an ordering group's leader checks for messages to expire.
 pub const TRIM_TOPICS_CHECKED_MAX: usize = 1 << 14;
-/// Maximum number of topics for which a leader requests subscription positions at once.
+/// Maximum number of topics for which an ordering group's leader asks at once how far their subscriptions have
+/// acknowledged. The leader needs this for topics that keep messages until they are acknowledged.
 pub const POSITION_QUERIES_MAX: usize = 256;
 /// Maximum number of subscriptions whose acknowledgements are committed in one call.
 pub const COMMITS_PER_CALL_MAX: usize = 256;
 /// Maximum number of changed topics in a store's once-per-second progress report.
 pub const PROGRESS_TOPICS_MAX: usize = 512;
-/// Number of unchanged topics that each progress report repeats, in rotation.
+/// Number of unchanged topics that a store includes in its once-per-second progress report to an ordering group.
+/// The topics take turns, so the state of each is eventually sent again.
 pub const PROGRESS_TOPICS_REPEATED: usize = 16;
 
 // Producers.
 
-/// Maximum number of disjoint sequence ranges of one producer in one topic. Stores reject a push that would exceed it.
-/// The ordering group does not enforce it, because it must accept every stored record.
+/// Maximum number of disjoint ranges of sequence numbers that one producer may have used in one topic. Each gap in
+/// its numbering adds a range to the deduplication state.
+///
+/// Stores reject a push that would exceed the limit. The ordering group does not enforce it, because it must accept
+/// every stored record.
 pub const PRODUCER_RANGES_MAX: usize = 1_024;
-/// Maximum number of producers in one topic, enforced by stores. Generated producer IDs may use at most half
-/// of it.
+/// Maximum number of producer IDs in one topic, enforced by stores. At most half of this number may be IDs that
+/// client libraries generated automatically.
 pub const PRODUCERS_PER_TOPIC_MAX: usize = 10_000;
 /// Maximum number of producers that one store tracks across all topics.
 pub const PRODUCERS_PER_STORE_MAX: usize = 1 << 20;
-/// Minimum retention time for which a producer is remembered after its last push: 14 days, plus an hour for
+/// How long a producer's deduplication state is kept, at least, after its last push: 14 days, plus an hour for
 /// pushes that are still in flight then.
 pub const PRODUCER_KEPT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600 + 3_600);
-/// Like [`PRODUCER_KEPT_MIN`], for generated producer IDs. It is longer than any client retries a push.
-/// Kafka's `producer.id.expiration.ms` is also one day.
+/// How long the deduplication state of a producer is kept, at least, if a client library generated its ID. This is
+/// longer than any client retries a push. Kafka's `producer.id.expiration.ms` is also one day.
 pub const GENERATED_PRODUCER_KEPT_MIN: Duration = Duration::from_secs(24 * 3_600);
-/// Maximum number of producers that a leader checks for expiry per second.
+/// Maximum number of producers per second that an ordering group's leader checks for expired deduplication state.
 pub const PRODUCERS_CHECKED_MAX: usize = 4_096;
-/// Maximum number of producers that one entry forgets.
+/// Maximum number of producers whose expired deduplication state one Raft entry deletes.
 pub const PRODUCERS_FORGOTTEN_MAX: usize = 256;
-/// Maximum number of event runs that one entry produces. Duplicates split runs, so it exceeds
-/// [`ASSIGNMENT_RUNS_MAX`]. The remaining records are left for a later entry.
+/// Maximum number of runs (consecutive records of one origin log and topic) in the order events of one Raft entry.
+/// Records beyond the limit are left for a later entry.
+///
+/// The limit is higher than [`ASSIGNMENT_RUNS_MAX`] because a duplicate in the middle of a run splits that run.
 pub const ENTRY_EVENT_RUNS_MAX: usize = 2 * ASSIGNMENT_RUNS_MAX;
 
 // Push.
@@ -268,25 +303,28 @@ pub const UNKNOWN_TOPIC_REPORTED_AFTER: Duration = Duration::from_secs(30);
 pub const APPEND_QUEUE_BYTES_MAX: usize = 64 * MIB;
 /// Maximum size of one write batch of a store.
 pub const GROUP_COMMIT_BYTES_MAX: usize = 8 * MIB;
-/// Default of `message-store.record-cache-bytes`. `docs/internals/storage.md` explains how to choose a size.
+/// Default of `message-store.record-cache-bytes`, the size of a store's in-memory cache of recent records.
+/// `docs/internals/storage.md` explains how to choose a size.
 pub const RECENT_RECORDS_BYTES_DEFAULT: usize = 2_304 * MIB;
-/// Maximum reads that wait for a message, in one store and on one pop server's stream to a store. Reads that can be
-/// answered at once have a separate limit of the same size.
+/// Maximum number of reads that are waiting for a new message. The limit applies to each store, and to each stream
+/// from a pop server to a store. Reads that can be answered at once have a separate limit of the same size.
 pub const READ_WAITERS_MAX: usize = 100_000;
-/// Maximum number of closed logs that a store copies concurrently.
+/// Maximum number of closed origin logs (logs that get no more records) whose missing records a store copies from
+/// other replicas at the same time.
 pub const LOGS_COPIED_AT_ONCE: usize = 8;
-/// Maximum number of incomplete closed logs that a store lists in one round of copying.
+/// Maximum number of origin logs that a store selects for one round of catching up. In each round, it copies the
+/// records that it lacks of closed logs (logs that get no more records) from other replicas.
 pub const LOGS_COPIED_LISTED: usize = 1_024;
-/// How long the copy of a closed log waits for the payloads of earlier records before it skips a trimmed
-/// range.
+/// A timeout for a store that copies an origin log from another replica and reaches a range of expired records.
+/// Before it skips the range, it waits at most this long for the large payloads of earlier records to arrive.
 pub const COPIED_PAYLOADS_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Maximum size of one response on a Reads stream, unless a single message is larger.
+/// Maximum size of one response from a store to a pop server's read, unless a single message is larger.
 pub const READ_RESPONSE_BYTES_MAX: u64 = MIB as u64;
 /// Maximum bytes of read responses in flight to one pop server. At this limit, the store pauses that server's
 /// reads.
 pub const READS_IN_FLIGHT_BYTES_MAX: u64 = 8 * MIB as u64;
-/// Maximum concurrent disk reads of one Reads stream. The rest of the stream's window stays free for recent
-/// messages.
+/// Maximum number of disk reads that a store runs concurrently for one pop server's stream. Reads of old messages
+/// thus cannot use up [`READS_IN_FLIGHT_BYTES_MAX`] and delay reads of recent ones.
 pub const DISK_READS_MAX: usize = 4;
 /// Maximum number of reads that wait for a corrupt record to be fetched from another store. Records are
 /// repaired one at a time.
@@ -307,13 +345,13 @@ pub const PAYLOADS_REPLICATING_MAX: usize = 4;
 /// Maximum number of requested chunks that are not yet durable, across all payloads that a store replicates.
 /// It bounds their use of memory and bandwidth.
 pub const PAYLOAD_CHUNKS_IN_FLIGHT_MAX: usize = 16;
-/// Maximum number of records that wait for their payload in one store. Further records are requested again
-/// later.
+/// Maximum number of replicated records that wait in one store for their large payload, which is transferred
+/// separately. The store drops further such records and requests them again later.
 pub const RECORDS_AWAITING_MAX: usize = 1_024;
-/// Maximum number of producers that a push server tracks because their last large message may not have an ID
-/// yet.
+/// Maximum number of producers for which a push server remembers a large message that may not have an ID yet. The
+/// server needs this to keep a producer's later small messages from being ordered before the large one.
 pub const LARGE_PRODUCERS_MAX: usize = 4_096;
-/// Number of chunks that a pop server prefetches for a client.
+/// Number of chunks of a large payload that a pop server prefetches while a client downloads the payload.
 pub const FETCH_CHUNKS_AHEAD: u32 = 4;
 /// HTTP/2 flow control window of a client's stream. It bounds how much of a payload a push server buffers
 /// under backpressure.
@@ -321,13 +359,15 @@ pub const CLIENT_STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
 // Delivery.
 
-/// A dispatcher starts a commit after this many deliveries since its last successful commit.
+/// A dispatcher starts a commit to its position group once it has delivered this many messages since its last
+/// successful commit.
 pub const UNCOMMITTED_DELIVERIES_COMMIT_AT: u64 = 500;
-/// Maximum number of deliveries since the last successful commit. At this limit, a Pop waits for the commit.
+/// Maximum number of messages that a dispatcher delivers after its last successful commit to its position group. At
+/// this limit, a Pop waits for the next commit.
 pub const UNCOMMITTED_DELIVERIES_MAX: u64 = 1_000;
-/// Maximum distance between the lowest unacknowledged ID and the highest delivered ID.
+/// Maximum distance between a subscription's lowest unacknowledged message ID and its highest delivered one.
 pub const DELIVERY_WINDOW_MAX: u64 = 20_000;
-/// A committed message that is still unreadable locally after this long is read from another store.
+/// If a message has an ID but the local store still cannot serve it after this long, it is read from another store.
 pub const READ_THROUGH_AFTER: Duration = Duration::from_millis(200);
 /// Maximum number of subscriptions in one position group.
 pub const SUBSCRIPTIONS_PER_GROUP_MAX: usize = 1 << 20;
@@ -343,14 +383,15 @@ pub const READ_AHEAD_BYTES_MAX: u64 = 4 << 20;
 /// Maximum bytes that a dispatcher caches per subscription: prefetched messages, and delivered ones that may
 /// need redelivery.
 pub const CACHED_BYTES_MAX: u64 = 8 << 20;
-/// Maximum number of pops that wait on one subscription.
+/// Maximum number of Pop calls that wait for messages of one subscription.
 pub const WAITING_POPS_MAX: usize = 1_000;
-/// Maximum number of acks that wait on one subscription.
+/// Maximum number of ack requests of one subscription that wait for their acknowledgements to be committed.
 pub const WAITING_ACKS_MAX: usize = 1_000;
-/// Maximum number of IDs that a subscription in ack mode IMMEDIATE reserves at once. A dispatcher crash loses
-/// at most this many messages.
+/// Maximum number of messages that a dispatcher commits as acknowledged before it delivers them. It does so in the
+/// at-most-once ack mode IMMEDIATE. A dispatcher crash loses at most this many messages.
 pub const RESERVED_MAX: u64 = 500;
-/// Maximum number of delivery counts stored for one subscription.
+/// Maximum number of unacknowledged messages per subscription for which the count of failed delivery attempts is
+/// stored.
 pub const DELIVERY_COUNTS_MAX: usize = 20_000;
 /// Maximum redelivery delay of a nacked message.
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
@@ -358,22 +399,26 @@ pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 pub const DEAD_LETTER_ATTEMPTS_MAX: u32 = 1_000;
 /// Maximum number of messages that one subscription moves to its dead letter topic concurrently.
 pub const DEAD_LETTERS_AT_ONCE: usize = 16;
-/// Maximum number of expired ranges in one response.
+/// Maximum number of expired ranges in one response. An expired range tells a consumer which message IDs it will
+/// never receive, for example because they are beyond retention.
 pub const EXPIRED_RANGES_MAX: usize = 1_000;
-/// Maximum number of key shards into which consumers can split a subscription.
+/// Maximum number of key shards of a subscription. A key shard is a fixed subset of the message keys that one
+/// client asks to receive.
 pub const KEY_SHARDS_MAX: u32 = 1_024;
-/// Maximum unused credit of one Consume stream, in messages.
+/// Maximum number of messages that a client can allow a Consume stream to send ahead (its flow control credit).
 pub const CREDIT_MESSAGES_MAX: u64 = 100_000;
-/// Maximum unused credit of one Consume stream, in bytes.
+/// Maximum number of bytes that a client can allow a Consume stream to send ahead (its flow control credit).
 pub const CREDIT_BYTES_MAX: u64 = 1 << 30;
-/// Dispatch moves to a caller's datacenter after this many consecutive pops from outside the dispatcher's
-/// datacenter.
+/// After this many consecutive pops from other datacenters, a subscription's dispatcher moves to a pop server in
+/// the caller's datacenter.
 pub const DISPATCH_MOVES_AFTER: usize = 8;
 
 // Storage.
 
-/// Maximum bytes queued for one store's disk. Writers apply backpressure far below it. Beyond it the disk counts as
-/// failed, because rejecting one batch and accepting the next would leave a gap in a log.
+/// Maximum bytes of writes that are queued for one store's disk. Writers apply backpressure long before this limit.
+///
+/// If it is exceeded anyway, the disk is treated as failed. Rejecting just one batch is not possible, because
+/// accepting the next would leave a gap in a log.
 pub const STORAGE_QUEUE_BYTES_MAX: usize = 1024 * MIB;
 
 const _: () = assert!(BATCH_BYTES_MAX > PAYLOAD_INLINE_BYTES_MAX + KEY_BYTES_MAX + ATTRIBUTES_BYTES_MAX);

@@ -139,7 +139,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the ID by which placement ranks this node. A replacement inherits it, and so gets exactly the
+    /// Returns the node's *slot*: the ID that is hashed to decide which buckets and Raft groups the node gets.
+    ///
+    /// This is normally the node's own ID. A node that replaces another inherits its slot, and so gets exactly the
     /// old node's buckets and groups.
     pub fn slot(&self) -> NodeId {
         self.inherited_slot.unwrap_or(self.id)
@@ -178,7 +180,8 @@ pub struct ClusterMap {
     pub replaced: Vec<Replaced>,
 }
 
-/// The reason why a cluster map is invalid. Messages start with the key in the cluster file.
+/// The reason why a cluster map is invalid. Each error message starts with the name of the offending setting in the
+/// cluster's configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidMap {
     /// The map has no datacenter.
@@ -277,7 +280,8 @@ impl ClusterMap {
         Ok(())
     }
 
-    /// Returns the node with this ID, if it is a full member.
+    /// Returns the node with this ID. Returns `None` for an unknown node, and for a new node that has not yet
+    /// finished replacing another.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.iter().find(|node| node.id == id)
     }
@@ -324,14 +328,14 @@ impl ClusterMap {
         GroupId::position((crate::hash64(&key) % u64::from(self.position_groups)) as u16)
     }
 
-    /// Returns the number of datacenters in which a record must be durable before it gets an ID: two, or one
-    /// if only one is active.
+    /// Returns the number of datacenters in which a record must be durable before it gets an ID. This is two, or
+    /// one if the cluster has only one datacenter. Datacenters that are still joining do not count.
     pub fn datacenters_needed(&self) -> usize {
         self.active_datacenters().count().min(2)
     }
 
-    /// Returns the number of stores on which a record must be durable before it gets an ID, given its
-    /// bucket's number of `replicas`.
+    /// Returns the number of stores on which a record must be durable before it gets an ID: two, or one if its
+    /// bucket has only one replica. `replicas` is the bucket's number of replicas.
     pub fn stores_needed(&self, replicas: usize) -> usize {
         replicas.min(2)
     }

@@ -8,8 +8,8 @@ use thiserror::Error;
 use crate::ids::Bucket;
 use crate::limits::NAME_BYTES_MAX;
 
-/// The reason why a name does not match `[A-Za-z0-9._-]{1,255}`. The message is meant to follow the field's
-/// name.
+/// The reason why a topic or consumer name does not match `[A-Za-z0-9._-]{1,255}`. The error message has no
+/// subject, such as "must not be empty", so that the caller can put the field's name before it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidName {
     /// The name is empty.
@@ -44,7 +44,7 @@ macro_rules! name {
         pub struct $name(String);
 
         impl $name {
-            /// Validates `name`.
+            /// Creates a topic or consumer name from a string, after validating it.
             ///
             /// # Errors
             /// Returns [`InvalidName`] unless `name` matches `[A-Za-z0-9._-]{1,255}`.

@@ -10,8 +10,8 @@ use crate::ids::{ClusterId, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence,
 const FORMAT: u8 = 1;
 const BYTES: usize = 1 + 8 + 8 + 8 + 4 + 8 + 1 + 4 + 8 + 8;
 
-/// Identifies a stored record before it has a message ID. A client can resolve it to the record's status in
-/// any datacenter.
+/// A token that a push returns to identify the stored record, which may not have a message ID yet. A client can
+/// pass it to `GetReceipt` in any datacenter to learn the message's state and ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Receipt {
     /// The cluster that stored the record.
@@ -26,7 +26,7 @@ pub struct Receipt {
     pub checksum: u64,
 }
 
-/// The text is not a receipt in a format that this version supports.
+/// The error of [`Receipt::from_text`]: the text is not a receipt in a format that this version supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("is not a receipt")]
 pub struct InvalidReceipt;

@@ -70,7 +70,8 @@ impl<K: Copy> KnownAliases<K> {
 /// One incarnation of a store.
 type Source = (NodeId, Incarnation);
 
-/// Replaces repeated IDs with aliases, on the sending side of one stream.
+/// Saves bytes on the sending side of one stream between nodes. It replaces origin log IDs and store IDs that the
+/// stream has already carried with small numbers, called aliases.
 #[derive(Debug)]
 pub struct AliasEncoder {
     logs: AssignedAliases<LogId>,
@@ -88,7 +89,8 @@ impl AliasEncoder {
         Self { logs: AssignedAliases::new(max), sources: AssignedAliases::new(max) }
     }
 
-    /// Replaces the log IDs in `message` with aliases. Call it for every message of the stream, in sending
+    /// Replaces each origin log ID in `message` with its alias, a small number. The first use of an alias also
+    /// keeps the full ID, so that the receiver learns it. Call this for every message of the stream, in sending
     /// order.
     pub fn encode(&mut self, message: &mut impl ContainsLogIds) {
         let replace = |log: &mut internal::LogId| {
@@ -103,7 +105,8 @@ impl AliasEncoder {
         let _ = message.for_each_log(replace);
     }
 
-    /// Like [`AliasEncoder::encode`], and also replaces the store and incarnation of a forwarded report.
+    /// Shortens a store's report that one voter forwards to another. Like [`AliasEncoder::encode`], it replaces log
+    /// IDs with aliases (small numbers). It does the same for the fields that identify the reporting store.
     pub fn encode_frame(&mut self, frame: &mut ForwardedReport) {
         if let Some(incarnation) = frame.incarnation {
             let (alias, is_new) = self.sources.alias((NodeId(frame.store), incarnation.into()));
@@ -116,7 +119,8 @@ impl AliasEncoder {
     }
 }
 
-/// Resolves aliases on the receiving side of one stream.
+/// Restores full origin log IDs and store IDs on the receiving side of one stream, where an [`AliasEncoder`] has
+/// replaced them with small numbers, called aliases.
 #[derive(Debug)]
 pub struct AliasDecoder {
     logs: KnownAliases<LogId>,
@@ -130,8 +134,8 @@ impl Default for AliasDecoder {
 }
 
 impl AliasDecoder {
-    /// Replaces the aliases in `message` with full log IDs. Call it for every message of the stream, in
-    /// order.
+    /// Replaces the aliases (small numbers) in `message` with the origin log IDs that they stand for. Call it for
+    /// every message of the stream, in order.
     ///
     /// # Errors
     /// [`Malformed`] for an unknown alias or an invalid log ID. The caller must end the stream.
@@ -147,7 +151,9 @@ impl AliasDecoder {
         })
     }
 
-    /// Like [`AliasDecoder::decode`], and also restores the store and incarnation of a forwarded report.
+    /// Restores a store's report that another voter has forwarded. Like [`AliasDecoder::decode`], it replaces
+    /// aliases (small numbers) with full log IDs. It does the same for the fields that identify the reporting
+    /// store.
     ///
     /// # Errors
     /// The same as [`AliasDecoder::decode`].
@@ -162,7 +168,7 @@ impl AliasDecoder {
                 (frame.store, frame.incarnation) = (store, Some(incarnation.into()));
             }
             Some(_) => {}
-            None => return Err(Malformed("frame.boot")),
+            None => return Err(Malformed("frame.incarnation")),
         }
         self.decode(frame)
     }

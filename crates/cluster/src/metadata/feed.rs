@@ -18,7 +18,11 @@ use trunkline_wire::status::{self, reason};
 use super::lease::{LEASE, POLL_WAIT};
 use super::log::ChangeLog;
 
-/// The recent metadata changes of a node's groups, and the servers that hold leases on them. Cheap to clone.
+/// A voter's log of recent changes to topics or subscriptions, which push and pop servers poll to keep their caches
+/// current. Cheap to clone.
+///
+/// The feed also tracks which changes each polling server has seen, so that a writer can wait until its change is
+/// visible on all of them.
 #[derive(Clone, Debug)]
 pub struct Feed {
     /// By packed group ID.
@@ -49,28 +53,33 @@ impl Default for Feed {
 }
 
 impl Feed {
-    /// Records a change. A state machine calls this after it has updated its state and before `apply` returns.
+    /// Adds a change of a topic or subscription in `group` to the feed, for push and pop servers to poll. The
+    /// group's state machine calls this after it has updated its state and before its `apply` returns.
     pub fn record(&self, group: GroupId, change: MetadataChange) {
         self.update(group, |feed| feed.log.push(change));
     }
 
-    /// Records that the group's state was replaced by a snapshot at `index`, which may contain any change.
+    /// Records that the state of `group` was replaced by a Raft snapshot at `index`. The individual changes up to
+    /// that index are unknown, so servers that have not seen them must treat all their cached metadata of the group
+    /// as stale.
     pub fn restored(&self, group: GroupId, index: u64) {
         self.update(group, |feed| feed.log.discard_until(index));
     }
 
-    /// Starts to serve a group.
+    /// Starts serving the topic or subscription changes of a Raft group. Call it once this node's member of the
+    /// group has started.
     pub fn attach(&self, group: &Arc<dyn Group>) {
         let (applied, member) = (Some(group.applied()), Some(Arc::downgrade(group)));
         self.update(group.id(), |feed| (feed.applied, feed.member) = (applied, member));
     }
 
-    /// Starts to serve a group that has no Raft member and is always current. For tests with fake voters.
+    /// Like [`Feed::attach`], for tests that run no Raft group. `applied` supplies the last applied Raft index, and
+    /// the fake voter is never reported as lagging.
     pub fn attach_fake(&self, group: GroupId, applied: watch::Receiver<u64>) {
         self.update(group, |feed| feed.applied = Some(applied));
     }
 
-    /// The handlers of `MetadataService`.
+    /// Returns the handlers of `MetadataService`, through which push and pop servers poll this feed.
     pub fn router(&self, ctx: &NodeContext) -> Router {
         Arc::new(FeedServer { feed: self.clone(), ctx: ctx.clone() }).into_router()
     }

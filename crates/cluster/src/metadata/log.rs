@@ -8,7 +8,10 @@ use trunkline_wire::internal::MetadataChange;
 /// Changes kept per group. With 64 groups and the longest names, a response with all of them is below 3 MiB.
 const CHANGES_MAX: usize = 128;
 
-/// All metadata changes of one group after the Raft index [`floor`](Self::floor), as far as they have been received.
+/// The recent changes to the topics or subscriptions of one Raft group, used to validate cache entries.
+///
+/// The log is bounded. It holds every received change after the Raft index [`floor`](Self::floor), and has
+/// discarded the older ones.
 #[derive(Debug, Default)]
 pub struct ChangeLog {
     floor: u64,
@@ -16,17 +19,23 @@ pub struct ChangeLog {
 }
 
 impl ChangeLog {
-    /// The index up to which changes have been discarded. A cache entry that was read at a lower index may be stale.
+    /// Returns the Raft index up to which old changes have been discarded from this log. A cache entry that was
+    /// read at a lower index may have missed a change.
     pub fn floor(&self) -> u64 {
         self.floor
     }
 
-    /// The latest change of a subscription, or of the topic itself if `consumer` is empty.
+    /// Returns the latest change of the subscription (`topic`, `consumer`), or of the topic itself if `consumer` is
+    /// empty. Returns `None` if this log has no such change.
     pub fn latest(&self, topic: TopicId, consumer: &str) -> Option<&MetadataChange> {
         self.changes.iter().rev().find(|change| change.topic_id == topic.0 && change.consumer == consumer)
     }
 
-    /// The lowest index at which a read of this topic or subscription is known to be up to date.
+    /// Returns the Raft index that a read of the subscription (`topic`, `consumer`) must reflect to be up to date.
+    /// An empty `consumer` means the topic itself.
+    ///
+    /// This is the index of its latest change. If this log has none, it is the index up to which changes were
+    /// discarded.
     pub fn required_index(&self, topic: TopicId, consumer: &str) -> u64 {
         self.latest(topic, consumer).map_or(self.floor, |change| change.index)
     }

@@ -25,7 +25,7 @@ const RENEWAL_WAIT: Duration = Duration::from_millis(200);
 const RETRY_FIRST: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(250);
 
-/// The cached metadata that has become stale.
+/// Tells a push or pop server which of its cached topics or subscriptions have become stale.
 #[derive(Clone, Copy, Debug)]
 pub enum Invalidated<'a> {
     /// One topic or subscription.
@@ -34,7 +34,8 @@ pub enum Invalidated<'a> {
     Group(GroupId),
 }
 
-/// A server's view of the recent metadata changes of a set of groups. Cheap to clone.
+/// Polls voters for changes to topics or subscriptions, so that a push or pop server can keep its caches current.
+/// Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Watcher {
     ctx: NodeContext,
@@ -82,9 +83,11 @@ impl GroupView {
 type Memberships = Vec<(GroupId, Vec<NodeId>)>;
 
 impl Watcher {
-    /// Starts to watch `groups` for the life of the process.
+    /// Starts a task that polls the voters of `groups` for changes to topics or subscriptions, for the life of the
+    /// process.
     ///
-    /// `invalidate` is called for each change before the change is acknowledged. It must not block or call the watcher.
+    /// `invalidate` is called for each change, so that the server can drop stale cache entries before it confirms
+    /// the change to the voter. It must not block or call the watcher.
     pub fn start(
         ctx: &NodeContext,
         groups: impl Iterator<Item = GroupId>,
@@ -106,11 +109,12 @@ impl Watcher {
         watcher
     }
 
-    /// Waits until this server's view of the metadata changes of `group` is current. Call it before validating a
-    /// cache entry with [`Watcher::read`].
+    /// Waits until this server has recently received the topic or subscription changes of `group`. Call it before
+    /// validating a cache entry with [`Watcher::read`].
     ///
-    /// Returns at once while this server holds a lease from a voter of the group. Otherwise it waits at most 200 ms
-    /// for a new lease, and the caller then continues with the last known metadata.
+    /// Returns at once while the server's *lease* is valid: the period of about a second that each successful poll
+    /// of a voter starts. Otherwise it waits at most 200 ms for such a poll, and the caller then continues with the
+    /// last known metadata.
     pub async fn fresh(&self, group: GroupId) {
         if self.view(group, GroupView::has_lease) {
             return;
@@ -136,8 +140,11 @@ impl Watcher {
         self.view(group, |view| read(&view.log))
     }
 
-    /// The index that a voter must have applied for a listing to be up to date. Zero if no current voter is reachable,
-    /// so that a datacenter that is cut off can list its last known metadata.
+    /// Returns the Raft index of `group` that a voter must have applied before it lists topics or subscriptions, so
+    /// that the list includes every change that this server has seen.
+    ///
+    /// Returns 0 if no up-to-date voter is reachable, so that a partitioned datacenter can still list its last
+    /// known metadata.
     pub fn listing_index(&self, group: GroupId) -> u64 {
         self.view(group, |view| {
             let is_connected = view.current_until.values().any(|until| *until > Instant::now());
@@ -145,7 +152,8 @@ impl Watcher {
         })
     }
 
-    /// Returns when the change committed at `index` is visible through every server of this datacenter.
+    /// Waits until every push or pop server of this datacenter sees the topic or subscription change that `group`
+    /// committed at Raft `index`.
     ///
     /// This normally takes a few milliseconds. It takes about a second if a server has just failed, or while the
     /// nearest voter is down, because the other servers need that long to switch to the next voter.

@@ -20,7 +20,7 @@ use trunkline_wire::v1::TopicOptions;
 use crate::metadata::{ChangeLog, Watcher};
 use crate::peers::{PeerSelector, local};
 
-/// Selects the voters that a lookup may call.
+/// Selects whether a topic lookup may call voters in other datacenters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
     /// Only those of this datacenter, so that the lookup never waits for the WAN.
@@ -29,7 +29,8 @@ pub enum Reach {
     Cluster,
 }
 
-/// Sends topic requests to the nearest voter that responds. All of them are idempotent.
+/// Finds, creates, updates, deletes and lists topics by calling the nearest responsive voter of their ordering
+/// group. All these requests are idempotent.
 ///
 /// Unless noted otherwise, a method fails with the voter's error, or with `UNAVAILABLE` if no voter can serve it.
 #[derive(Debug)]
@@ -41,7 +42,8 @@ pub struct TopicClient {
 }
 
 impl TopicClient {
-    /// Creates a client. `changes` must watch all ordering groups.
+    /// Creates a client that selects voters through `peers`. `changes` supplies the recent changes to topics, and
+    /// must watch all ordering groups.
     pub fn new(peers: PeerSelector, changes: Watcher) -> Self {
         Self { peers, changes, last_written: Mutex::default() }
     }
@@ -68,7 +70,8 @@ impl TopicClient {
         self.changes.fresh(self.group_of_id(topic)).await;
     }
 
-    /// Reads the recent changes of the topic's group. Makes no call.
+    /// Calls `read` with the recent topic changes that this server has received from the ordering group of `topic`,
+    /// and returns its result. Makes no network call.
     pub fn recent_changes<R>(&self, topic: TopicId, read: impl FnOnce(&ChangeLog) -> R) -> R {
         self.changes.read(self.group_of_id(topic), read)
     }
@@ -83,7 +86,10 @@ impl TopicClient {
         self.recent_changes(topic, |log| log.is_deleted(topic))
     }
 
-    /// Returns whether the topic is deleted, which is final. Returns `false` if the voter lags or none responds.
+    /// Returns `true` if the topic is known to be deleted, asking a voter within `reach` if necessary.
+    ///
+    /// `true` is final, because topic IDs are never reused. `false` is not certain: it is also returned if the
+    /// voter has not yet applied the deletion, or if no voter responds.
     pub async fn is_deleted(&self, topic: TopicId, reach: Reach, deadline: Instant) -> bool {
         if reach == Reach::Datacenter {
             self.fresh(topic).await;
@@ -114,7 +120,8 @@ impl TopicClient {
         self.query(self.group_of_id(topic), request, reach, deadline).await
     }
 
-    /// Looks a name up at one voter, which may be behind its leader.
+    /// Looks up a topic by name at one voter within `reach`. The result may be stale, because that voter may be
+    /// behind its leader.
     ///
     /// # Errors
     /// See [`TopicClient`].
@@ -128,7 +135,7 @@ impl TopicClient {
         self.query(self.group(name), request, reach, deadline).await
     }
 
-    /// Looks a name up with a linearizable read.
+    /// Looks up a topic by name with a linearizable read, which needs a quorum of its ordering group.
     ///
     /// # Errors
     /// See [`TopicClient`].
@@ -158,8 +165,10 @@ impl TopicClient {
         }
     }
 
-    /// Creates a topic unless it exists. `None` requests an automatic creation, which uses the default options and accepts
-    /// an existing topic with any options.
+    /// Creates a topic unless it exists.
+    ///
+    /// If `options` is `None`, as for a topic that is created on first use, a new topic gets the default options,
+    /// and an existing topic is accepted whatever its options are.
     ///
     /// # Errors
     /// `ALREADY_EXISTS` if the topic exists with other options.
@@ -177,7 +186,8 @@ impl TopicClient {
         Ok(response)
     }
 
-    /// Commits the options that `update_mask` names, or all options if it is empty.
+    /// Changes a topic's options to the values in `options`. Changes only the fields that `update_mask` names, or
+    /// all fields if the mask is empty.
     ///
     /// # Errors
     /// `NOT_FOUND` if the topic does not exist, or `INVALID_ARGUMENT`.
@@ -212,7 +222,8 @@ impl TopicClient {
         Ok(response)
     }
 
-    /// Returns when the change of `name` at `index` is visible through every server of this datacenter.
+    /// Waits until every push or pop server of this datacenter sees the change to the topic `name` that was
+    /// committed at Raft `index`.
     ///
     /// # Errors
     /// The same as [`Watcher::await_visible`].

@@ -60,13 +60,14 @@ impl TopicInfo {
         Self { id, default_level, message_bytes_max }
     }
 
-    /// Returns the ack level of a push that requests `level`.
+    /// Returns the ack level that applies to a push to this topic: `level`, or the topic's default if `level` is
+    /// unspecified.
     pub fn effective_level(&self, level: AckLevel) -> AckLevel {
         if level == AckLevel::Unspecified { self.default_level } else { level }
     }
 }
 
-/// The reason why [`TopicResolver::for_push`] has no topic.
+/// The reason why [`TopicResolver::for_push`] could not find or create a topic.
 #[derive(Clone, Debug, Error)]
 pub enum LookupError {
     /// The topic does not exist, and automatic creation is off.
@@ -127,10 +128,11 @@ struct State {
     tombstones: LruCache<TopicId, ()>,
 }
 
-/// Resolves topic names, with a cache.
+/// Resolves topic names to IDs and options. It tries its cache first, then the nodes of this datacenter, and
+/// finally a quorum of the topic's ordering group.
 ///
-/// Methods that return a [`Status`] fail as those of [`TopicClient`] do. They fail only if the topic is not known in this
-/// datacenter.
+/// A lookup can therefore fail only if this datacenter does not know the topic. Methods that return a [`Status`]
+/// then fail with the voter's error, or with `UNAVAILABLE` if no voter can serve the request.
 #[derive(Debug)]
 pub struct TopicResolver {
     client: TopicClient,
@@ -143,7 +145,8 @@ pub struct TopicResolver {
 }
 
 impl TopicResolver {
-    /// Creates a resolver that caches up to `cached_max` topics. With `auto_create`, it creates missing topics where noted.
+    /// Creates a resolver that caches up to `cached_max` topics. If `auto_create` is set, [`Self::for_push`] and
+    /// [`Self::find_or_create`] create topics that do not exist.
     pub fn new(client: TopicClient, cached_max: usize, auto_create: bool) -> Arc<Self> {
         let cache = LruCache::sparse(NonZeroUsize::new(cached_max).unwrap_or(NonZeroUsize::MIN));
         let state = State { cache, lookups: BTreeMap::new(), tombstones: LruCache::sparse(TOMBSTONES_MAX) };
@@ -169,7 +172,8 @@ impl TopicResolver {
         }
     }
 
-    /// Returns the cached ID, or else the result of [`Self::find`].
+    /// Returns the ID of the topic `name` from the cache, or else looks it up with [`Self::find`]. Returns `None`
+    /// if the topic does not exist.
     ///
     /// # Errors
     /// See [`TopicResolver`].
@@ -180,7 +184,8 @@ impl TopicResolver {
         }
     }
 
-    /// Looks up a topic's ID, bypassing the cache. `None` is always confirmed by a linearizable read.
+    /// Looks up a topic's ID, bypassing the cache. Returns `None` only after a linearizable read has confirmed that
+    /// the topic does not exist.
     ///
     /// # Errors
     /// See [`TopicResolver`].
@@ -191,7 +196,7 @@ impl TopicResolver {
         }
     }
 
-    /// Looks up a topic's ID with a linearizable read.
+    /// Looks up a topic's ID with a linearizable read. Returns `None` if the topic does not exist.
     ///
     /// # Errors
     /// `UNAVAILABLE` without a quorum.
@@ -199,7 +204,8 @@ impl TopicResolver {
         Ok(self.find_confirmed(name, deadline).await?.map(|topic| topic.id))
     }
 
-    /// Like [`Self::find`], but creates a missing topic. Also returns whether it was just created.
+    /// Looks up a topic's ID, bypassing the cache, and creates the topic if it is missing and automatic creation is
+    /// on. Returns the ID, and whether this call created the topic.
     ///
     /// # Errors
     /// `NOT_FOUND` if the topic is missing and automatic creation is off.
@@ -217,10 +223,11 @@ impl TopicResolver {
         }
     }
 
-    /// Returns the topic to push to, and creates it if it is missing.
+    /// Returns the ID and options of the topic `name` for a push. Creates the topic if it is missing and automatic
+    /// creation is on. Concurrent calls for one name share a lookup.
     ///
-    /// Concurrent calls for one name share a lookup. A topic that this datacenter knows needs no call to another
-    /// datacenter, and a cached topic that cannot be refreshed in time is used as it is (I7).
+    /// Pushes to existing topics must work during a partition (I7). A topic that this datacenter knows therefore
+    /// needs no call to another datacenter, and a cache entry that cannot be refreshed in time is used as it is.
     ///
     /// # Errors
     /// See [`LookupError`].
@@ -249,7 +256,8 @@ impl TopicResolver {
         }
     }
 
-    /// Caches a topic that another call has returned, as of its group's Raft `index`.
+    /// Caches a topic that the caller has obtained in another way, for example by creating it. `index` is the Raft
+    /// index of its ordering group at which `topic` was read.
     pub fn remember(&self, name: &TopicName, topic: &Topic, index: u64) {
         self.insert(name, CachedTopic::new(topic, index));
     }
@@ -259,7 +267,10 @@ impl TopicResolver {
         self.state().cache.pop(name);
     }
 
-    /// Records that a store has reported the topic as deleted. From now on, only a quorum can resolve a name to this ID.
+    /// Records that a store has reported the topic `id` as deleted, and removes it from the cache.
+    ///
+    /// A lagging voter or replica may still return this ID for `name`. Later lookups ignore such a response and ask
+    /// a quorum instead.
     pub fn mark_deleted(&self, name: &TopicName, id: TopicId) {
         let mut state = self.state();
         if state.cache.peek(name).is_some_and(|cached| cached.topic.id == id) {

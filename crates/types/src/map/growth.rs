@@ -27,10 +27,11 @@ pub enum JoinStage {
     Since(u64),
 }
 
-/// The pseudo node ID under which each ordering group commits a fence when new datacenters become active. No
-/// real node has this ID.
+/// A reserved node ID that stands for the event "datacenters were added". No real node has this ID.
 ///
-/// The fence rejects assignments proposed under an older map, which required fewer durable copies.
+/// When a store is replaced, each ordering group commits a *fence* under that store's ID: a Raft entry after which
+/// it rejects assignments proposed under an older cluster map. Adding datacenters needs a fence too, because the
+/// older map may have required fewer durable copies. That fence uses this ID.
 pub const EXPANSION_FENCE: NodeId = NodeId(0);
 
 /// The reason why datacenters cannot be added. The map is unchanged.
@@ -67,19 +68,19 @@ impl Datacenter {
 }
 
 impl ClusterMap {
-    /// Returns the datacenters that have finished joining. In the map, they precede those that are still
-    /// joining.
+    /// Returns all datacenters except those that are still being added to the cluster. In the map's list, the
+    /// active datacenters come first.
     pub fn active_datacenters(&self) -> impl Iterator<Item = &Datacenter> + Clone + '_ {
         self.datacenters.iter().filter(|datacenter| datacenter.is_active())
     }
 
-    /// Returns `true` if any datacenter is still joining.
+    /// Returns `true` if a datacenter is being added to the cluster and has not finished joining.
     pub fn is_growing(&self) -> bool {
         self.datacenters.iter().any(|datacenter| !datacenter.is_active())
     }
 
-    /// Returns the map version at which the newest datacenters became active, or `None` if no added
-    /// datacenter has.
+    /// Returns the map version at which the most recently added datacenters finished joining the cluster. Returns
+    /// `None` if no datacenter has joined since the cluster was created.
     pub fn grown_since(&self) -> Option<u64> {
         let since = |datacenter: &Datacenter| match datacenter.join_stage {
             Some(JoinStage::Since(version)) => Some(version),
@@ -88,11 +89,16 @@ impl ClusterMap {
         self.datacenters.iter().filter_map(since).max()
     }
 
-    /// Returns the next map version, which adds the new datacenters of `wanted` and their nodes. Returns
-    /// `None` if nothing would change.
+    /// Starts adding datacenters to the cluster. `wanted` is the map that the operator asks for.
     ///
-    /// Existing datacenters keep their current nodes, because some may have been replaced. The exception is a
-    /// datacenter that is still copying: its nodes are updated if they were recreated with new IDs.
+    /// Returns the next version of this map, or `None` if nothing would change:
+    ///
+    /// - If `wanted` has new datacenters, they are added with their nodes. They begin in the stage
+    ///   [`JoinStage::Copying`], in which their stores copy the existing data.
+    /// - Otherwise, only datacenters that are still in that stage can change. If one of their nodes has a new ID in
+    ///   `wanted`, because it was recreated, the map takes over the new node.
+    ///
+    /// The nodes of all other datacenters stay as they are, because `wanted` may predate a node replacement.
     ///
     /// # Errors
     /// Returns a [`GrowError`] if `wanted` conflicts with this map or another change is in progress.
@@ -175,8 +181,9 @@ impl ClusterMap {
         Ok(Some(next))
     }
 
-    /// Returns the next map version, which moves the joining datacenters to their next stage. Returns `None`
-    /// if no datacenter is joining.
+    /// Returns the next map version, in which the datacenters that are being added move one [`JoinStage`] ahead:
+    /// from copying data to joining the Raft groups, or from there to active. Returns `None` if no datacenter is
+    /// being added.
     pub fn advance_growth(&self) -> Option<Self> {
         let version = self.version + 1;
         let copies =

@@ -26,7 +26,7 @@ pub struct Replacement {
     pub since: u64,
 }
 
-/// The permanent record of a node that has been replaced.
+/// An entry in the cluster map's permanent list of nodes that have been replaced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Replaced {
@@ -89,7 +89,7 @@ impl ClusterMap {
         self.node(id).or_else(|| self.joining().filter(|node| node.id == id))
     }
 
-    /// Returns the new node of the replacement in progress.
+    /// Returns the node that is currently replacing another one, or `None` if no replacement is in progress.
     pub fn joining(&self) -> Option<&Node> {
         self.replacing.as_ref().map(|replacement| &replacement.new)
     }
@@ -107,9 +107,13 @@ impl ClusterMap {
         }
     }
 
-    /// Returns `true` if `node` should run its service under this map. A new voter runs as soon as it is
-    /// joining, and a new store once it is a full member. Stateless roles run as soon as the cluster is
-    /// initialized.
+    /// Returns `true` if `node` should run its service under this map. No node runs before the cluster is
+    /// initialized. After that:
+    ///
+    /// - A stateless node always runs.
+    /// - A stateful node runs while it is a member of the map.
+    /// - A node that replaces a voter also runs during the replacement, so that it can join its Raft groups. A node
+    ///   that replaces a store waits until the replacement has finished.
     pub fn should_run(&self, node: NodeId, role: Role) -> bool {
         let is_active = match self.node_status(node) {
             NodeStatus::Member => true,
@@ -119,10 +123,12 @@ impl ClusterMap {
         self.version > 0 && (is_active || !role.is_stateful())
     }
 
-    /// Returns the nodes with `role` that have been or are being replaced, each with the map version that
-    /// first announced it.
+    /// Returns the nodes with `role` that have been or are being replaced, as pairs of the node's ID and the map
+    /// version that first announced its replacement.
     ///
-    /// For stores, the result also includes [`EXPANSION_FENCE`] if added datacenters have become active.
+    /// For stores, there is one more pair if datacenters have been added to the cluster: the reserved ID
+    /// [`EXPANSION_FENCE`], and the version at which the latest of them finished joining. Ordering groups handle
+    /// both events alike, by rejecting assignments that were proposed under an older map.
     pub fn retired_nodes(&self, role: Role) -> impl Iterator<Item = (NodeId, u64)> + '_ {
         let replacing = self.replacing.iter().filter(move |replacement| replacement.new.role == role);
         let replaced = self.replaced.iter().filter(move |replaced| replaced.role == role);
@@ -132,14 +138,17 @@ impl ClusterMap {
         replacing.map(|replacement| (replacement.old, replacement.since)).chain(replaced).chain(grown)
     }
 
-    /// Returns the map as it will be when the replacement and growth in progress have finished. The version
-    /// is unchanged.
+    /// Returns the map as it will be once any node replacement and any addition of datacenters in progress have
+    /// finished. The result keeps this map's version number.
     pub fn target(&self) -> Self {
         self.with_new_node().with_join_stage(JoinStage::Since(self.version + 1))
     }
 
-    /// Returns the map from which Raft membership is derived now. It includes the new node of a replacement,
-    /// and treats joining datacenters as active once they have finished copying.
+    /// Returns a variant of this map from which to compute the voters of the Raft groups.
+    ///
+    /// New voters join their groups before a change of the map is complete. In the result, a node replacement in
+    /// progress therefore counts as finished. So does the addition of datacenters, once their stores have copied
+    /// the existing data.
     pub fn voting_map(&self) -> Self {
         let is_copied =
             self.datacenters.iter().all(|datacenter| datacenter.join_stage != Some(JoinStage::Copying));
@@ -155,10 +164,10 @@ impl ClusterMap {
         target
     }
 
-    /// Returns the next map version, which announces that `new` replaces `old`. Returns `None` if that is
-    /// already announced or done.
+    /// Starts a node replacement. Returns the next map version, which announces that `new` replaces `old`, or
+    /// `None` if that replacement is already announced or finished.
     ///
-    /// A different new node may be chosen until the replacement has finished.
+    /// Until the replacement has finished, another call may choose a different `new` node.
     ///
     /// # Errors
     /// Returns a [`ReplaceError`] if `new` cannot replace `old` or another replacement is in progress.
@@ -211,8 +220,8 @@ impl ClusterMap {
         Ok(())
     }
 
-    /// Returns the next map version, in which the new node has the old node's slot. Returns `None` if no
-    /// replacement is in progress.
+    /// Completes the node replacement in progress. Returns the next map version, in which the new node takes over
+    /// the old node's buckets and groups. Returns `None` if no replacement is in progress.
     pub fn finish_replacement(&self) -> Option<Self> {
         self.replacing.is_some().then(|| Self { version: self.version + 1, ..self.with_new_node() })
     }

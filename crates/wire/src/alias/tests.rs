@@ -92,7 +92,7 @@ fn rejects_unknown_aliases() {
     too_large.alias = ALIASES_MAX + 1;
     assert_eq!(decoder.decode_frame(&mut too_large), Err(Malformed("number")));
     let mut anonymous = ForwardedReport { incarnation: None, ..frame(0, &[]) };
-    assert_eq!(decoder.decode_frame(&mut anonymous.clone()), Err(Malformed("frame.boot")));
+    assert_eq!(decoder.decode_frame(&mut anonymous.clone()), Err(Malformed("frame.incarnation")));
     anonymous.alias = 1;
     assert_eq!(decoder.decode_frame(&mut anonymous), Err(Malformed("number")));
 }

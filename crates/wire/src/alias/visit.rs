@@ -8,7 +8,8 @@ use crate::internal::{
 
 type VisitResult = Result<(), Malformed>;
 
-/// A message that contains log IDs which can be replaced with aliases.
+/// A message between nodes that contains origin log IDs. The trait lets a stream replace these IDs with small
+/// numbers (aliases) to save bytes.
 pub trait ContainsLogIds {
     /// Calls `visit` for each log ID, always in the same order.
     ///

@@ -8,7 +8,8 @@ use super::malformed::Malformed;
 use crate::internal::{ChunkedPayload, RecordBody};
 
 impl ChunkedPayload {
-    /// Decodes and validates the description of the large payload in an encoded `RecordBody`.
+    /// Extracts and validates the description of a large payload (its size, chunk size and checksums) from an
+    /// encoded `RecordBody`. The chunks themselves are stored outside the record.
     ///
     /// # Errors
     /// [`Malformed`] if the body cannot be decoded, has no large payload, or fails [`ChunkedPayload::check`].
@@ -19,7 +20,8 @@ impl ChunkedPayload {
         Ok(payload)
     }
 
-    /// Checks that the sizes are within their limits and that there is one checksum per chunk.
+    /// Checks that the payload size and the chunk size are within their limits, and that there is one checksum per
+    /// chunk.
     ///
     /// # Errors
     /// [`Malformed`] with the invalid field.
@@ -43,7 +45,7 @@ impl ChunkedPayload {
             && expected == Some(&checksum(bytes))
     }
 
-    /// Converts the description to the form that the public API returns.
+    /// Returns the payload's size and checksum, as the public API reports them to clients.
     pub fn to_public(&self) -> LargePayload {
         LargePayload { bytes: self.bytes, checksum: self.checksum }
     }

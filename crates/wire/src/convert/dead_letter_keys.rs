@@ -10,7 +10,10 @@ use super::malformed::Malformed;
 use super::producer_seq::{from_producer_seq, producer_seq};
 use crate::internal::DeadLetterDedupKey;
 
-/// Converts deduplication keys from their wire form to a map by message ID.
+/// Converts the deduplication keys of dead letters from protobuf to a map by message ID.
+///
+/// A dead letter is a message that ran out of delivery attempts. Its key is the producer ID and sequence number
+/// with which it is pushed to the dead-letter topic.
 ///
 /// # Errors
 /// [`Malformed`] if there are more than [`DELIVERY_COUNTS_MAX`] keys, or one has no valid producer ID and
@@ -29,7 +32,8 @@ pub fn dead_letter_keys(keys: &[DeadLetterDedupKey]) -> Result<BTreeMap<MessageI
     keys.iter().map(decode).collect()
 }
 
-/// Converts deduplication keys to their wire form, in message ID order.
+/// Converts the deduplication keys of dead letters (messages that ran out of delivery attempts) to protobuf, in
+/// message ID order. The reverse of [`dead_letter_keys`].
 pub fn from_dead_letter_keys(keys: &BTreeMap<MessageId, ProducerSeq>) -> Vec<DeadLetterDedupKey> {
     let encode = |(&MessageId(message_id), &key)| {
         let (producer_id, producer_sequence) = from_producer_seq(Some(key));

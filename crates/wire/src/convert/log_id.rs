@@ -35,7 +35,7 @@ impl TryFrom<internal::LogId> for LogId {
         Ok(Self {
             bucket: Bucket(u16::try_from(log.bucket).map_err(|_| Malformed("log.bucket"))?),
             node: NodeId(log.node),
-            incarnation: log.incarnation.ok_or(Malformed("log.boot"))?.into(),
+            incarnation: log.incarnation.ok_or(Malformed("log.incarnation"))?.into(),
             lane: Lane(u8::try_from(log.lane).map_err(|_| Malformed("log.lane"))?),
             ordinal: Ordinal(log.ordinal),
         })

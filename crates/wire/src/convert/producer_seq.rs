@@ -6,7 +6,8 @@ use trunkline_types::{ProducerId, ProducerSeq};
 
 use super::malformed::Malformed;
 
-/// Converts a producer ID and a sequence number. Returns `None` if both are empty.
+/// Converts the protobuf fields `producer_id` and `producer_sequence` to a deduplication key. Returns `None` if the
+/// ID is empty and the sequence number is 0, which means that the message has no producer.
 ///
 /// # Errors
 /// [`Malformed`] if the ID does not have 16 bytes, or the sequence number is not between 1 and
@@ -22,10 +23,11 @@ pub fn producer_seq(id: &[u8], sequence: u64) -> Result<Option<ProducerSeq>, Mal
     }
 }
 
-/// Like [`producer_seq`], for the first of `count` consecutive sequence numbers.
+/// Returns the deduplication key of the first of `count` messages that one producer numbered consecutively from
+/// `first`. Returns `None` if `id` is empty and `first` is 0, which means that they have no producer.
 ///
 /// # Errors
-/// Also returns [`Malformed`] if the last sequence number of the run is out of range.
+/// [`Malformed`] if the ID does not have 16 bytes, or the first or last sequence number is out of range.
 pub fn producer_seq_run(id: &[u8], first: u64, count: u64) -> Result<Option<ProducerSeq>, Malformed> {
     let producer_seq = producer_seq(id, first)?;
     let fits = |first: &ProducerSeq| first.sequence.saturating_add(count) <= PRODUCER_SEQUENCE_MAX + 1;
@@ -36,7 +38,7 @@ pub fn producer_seq_run(id: &[u8], first: u64, count: u64) -> Result<Option<Prod
     }
 }
 
-/// Converts a producer ID.
+/// Converts the bytes of a protobuf `producer_id` field to a [`ProducerId`].
 ///
 /// # Errors
 /// [`Malformed`] if the ID does not have 16 bytes.
@@ -44,7 +46,8 @@ pub fn producer(id: &[u8]) -> Result<ProducerId, Malformed> {
     id.try_into().map(ProducerId).map_err(|_| Malformed("producer_id"))
 }
 
-/// Returns the values of the fields `producer_id` and `producer_sequence`.
+/// Converts a deduplication key to the values of the protobuf fields `producer_id` and `producer_sequence`. `None`
+/// becomes an empty ID and 0.
 pub fn from_producer_seq(producer_seq: Option<ProducerSeq>) -> (Bytes, u64) {
     producer_seq.map_or((Bytes::new(), 0), |seq| (Bytes::copy_from_slice(&seq.producer.0), seq.sequence))
 }
