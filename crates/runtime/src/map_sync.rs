@@ -44,7 +44,8 @@ pub struct MapPoller {
 impl MapPoller {
     /// Polls other nodes for newer cluster maps until the process ends.
     ///
-    /// Calls `offer` with each newer map. `offer` must either publish the map to the channel [`Self::map`] or fail. After a failure, the poller tries another node.
+    /// Calls `offer` with each newer map. `offer` must either publish the map to the channel [`Self::map`] or fail.
+    /// After a failure, the poller tries another node.
     pub async fn run<F, E>(self, offer: impl Fn(ClusterMap) -> F)
     where
         F: Future<Output = Result<(), E>>,
