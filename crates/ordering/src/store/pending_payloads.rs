@@ -3,7 +3,7 @@
 //! A record may be written only after its payload is durable, and a log is written in order. This module
 //! decides which payload to fetch next, and which records may be written when one arrives.
 //!
-//! A failed fetch is retried after all others, while its record and the later ones in its log keep waiting.
+//! A failed fetch is retried after the other queued fetches, while its record and the later ones in its log keep waiting.
 //! Retries and copied logs each get one fetch at a time, so that they cannot starve new records. Each origin
 //! has a quota, so that the unfinished payloads of a failed store cannot block other origins.
 
