@@ -10,9 +10,9 @@ use crate::failure::Failure;
 /// The subcommands of `trunkline commit-time`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum CommitTimeCommand {
-    /// Accept a jump in the clocks of the message-id nodes as correct. The cluster timestamps messages by
-    /// these clocks, for seeks and lag. After a jump of more than a minute, it distrusts the new time for an
-    /// hour, or until you run this command
+    /// Accept a jump in the clocks of the message-id nodes as correct. These clocks give messages the
+    /// timestamps that seeks and lag use. After a jump, the cluster waits an hour before it accepts the new
+    /// time, and ignores a backward jump until then. This command ends the wait
     #[command(
         after_help = "Examples:\n  trunkline commit-time confirm      # once `date` is right on every message-id machine"
     )]

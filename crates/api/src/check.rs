@@ -124,8 +124,8 @@ fn inline(index: usize, message: &Message) -> Result<(), Status> {
 
 /// Checks that the payload of `message` has at most `max` bytes.
 ///
-/// The other arguments are for the error message. `index` is the message's position in the request, and `suffix` is
-/// the end of the text. For example, "are allowed" gives "is 12 bytes long, at most 10 are allowed".
+/// The other arguments appear only in the error, which reports that the field `messages[{index}].payload` "is
+/// 12 bytes long, at most {max} {suffix}". A typical `suffix` is "are allowed".
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.

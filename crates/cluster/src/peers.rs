@@ -138,8 +138,8 @@ impl PeerSelector {
     ///
     /// # Errors
     /// - An error that trying another node would not fix, such as an invalid request, is returned at once.
-    /// - `UNAVAILABLE` if all attempts fail. It is marked `stored = "no"` only if the error of every attempt was
-    ///   (I9).
+    /// - `UNAVAILABLE` if all attempts fail. The error has `stored = "no"` (the request certainly had no
+    ///   effect) only if every attempt failed with `stored = "no"`. See invariant I9.
     pub async fn call<Q: Message, A: Message + Default>(
         &self,
         candidates: &[Candidate],

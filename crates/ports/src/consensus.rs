@@ -141,9 +141,9 @@ pub trait Group: Send + Sync + 'static {
 
 /// Runs the Raft groups of one node. The groups share one log on disk.
 ///
-/// The implementation also initializes groups and places their leaders. Placement names one preferred voter per
-/// group. That voter initializes the group after making sure that it is new, and takes the leadership back whenever
-/// it is healthy.
+/// Each group has one preferred leader, which the `placement` crate chooses among its voters. That voter
+/// initializes the group if the group does not exist yet, and takes the leadership back whenever the voter is
+/// healthy.
 pub trait Consensus: Send + Sync + 'static {
     /// Starts this node's member of `group` from its state on disk. Call it once per group and process.
     fn start(

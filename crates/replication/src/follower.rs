@@ -140,8 +140,10 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Starts to replicate from `peer` on a new stream, and drops the state of any earlier stream from it. Queues
-    /// messages that give the peer this store's position in each unfinished origin log that both replicate.
+    /// Starts to replicate from `peer` on a new stream, and drops the state of any earlier stream from it.
+    ///
+    /// Queues a cursor for each [open log](StoreView::open_logs) that both stores replicate. A cursor reports
+    /// how much of the log this store has, so that the peer knows where to start sending.
     pub fn connect(&mut self, store: &impl StoreView<L>, peer: &PeerStore) {
         if !peer.is_local {
             self.down.remove(&peer.node);

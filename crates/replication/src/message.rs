@@ -58,8 +58,8 @@ pub enum FollowerOutput<L> {
     Ack(L),
 }
 
-/// An action that the sending side of replication requires of its caller: add a part to the next message for a
-/// follower, or read records from disk for a later message.
+/// An action that a [`Source`](crate::Source) asks its caller to perform: send records or an announcement to
+/// a follower, or load records from disk so that they can be sent later.
 ///
 /// `L` is the caller's key for a log, and `R` is its record type.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -263,8 +263,8 @@ pub const PROGRESS_TOPICS_REPEATED: usize = 16;
 /// Stores reject a push that would exceed the limit. The ordering group does not enforce it, because it must accept
 /// every stored record.
 pub const PRODUCER_RANGES_MAX: usize = 1_024;
-/// Maximum number of producer IDs in one topic, enforced by stores. At most half of this number may be IDs that
-/// client libraries generated automatically.
+/// Maximum number of producer IDs in one topic, enforced by stores. A new ID that a client library generated
+/// is rejected once the topic has half this number of producers, of any kind.
 pub const PRODUCERS_PER_TOPIC_MAX: usize = 10_000;
 /// Maximum number of producers that one store tracks across all topics.
 pub const PRODUCERS_PER_STORE_MAX: usize = 1 << 20;

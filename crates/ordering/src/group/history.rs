@@ -58,8 +58,10 @@ impl EventHistory {
         self.first_index
     }
 
-    /// Returns the size of the retained order events, in the unit that limits it. An event counts 1 for each run of
-    /// consecutive records or each producer that it lists. Any other event counts 1.
+    /// Returns the size of the retained order events, measured in runs.
+    ///
+    /// An `Ordered` event counts 1 for each run of consecutive records, and a `ProducersForgotten` event
+    /// counts 1 for each producer. Every other event counts 1.
     pub fn runs(&self) -> usize {
         self.runs
     }

@@ -86,8 +86,11 @@ impl Leader {
         }
     }
 
-    /// Sets how much order event history the group keeps for lagging stores, even though the events are already
-    /// durable in two datacenters. The unit is that of [`EventHistory::runs`](super::EventHistory::runs).
+    /// Sets how many recent order events the group keeps for lagging stores, measured in
+    /// [runs](super::EventHistory::runs).
+    ///
+    /// Events beyond this amount are dropped once they are durable in two datacenters. Events that are
+    /// durable on every replica are dropped regardless of this setting.
     #[must_use]
     pub fn with_event_runs_kept(self, event_runs_kept: usize) -> Self {
         Self { history_trim: HistoryTrimmer::new(event_runs_kept), ..self }

@@ -42,8 +42,9 @@ struct EntryInfo {
 /// - [`Catalog::stage`] validates the events when they arrive, and produces the rows to write.
 /// - [`Catalog::publish`] makes their effects visible to readers and to reports.
 ///
-/// New message IDs may be published at once. The Raft index up to which the store has the events may be published
-/// only after the rows are durable.
+/// The caller may publish new message IDs before their rows are durable, because Raft has committed them and
+/// the store would receive them again after a crash. It must wait for the rows before it publishes the *event
+/// index*, the Raft index up to which this store has the order events on disk.
 #[derive(Clone, Debug)]
 pub struct Catalog {
     logs: LogCatalog,

@@ -144,11 +144,12 @@ impl ClusterMap {
         self.with_new_node().with_join_stage(JoinStage::Since(self.version + 1))
     }
 
-    /// Returns a variant of this map from which to compute the voters of the Raft groups.
+    /// Returns the map that determines the voters of the Raft groups.
     ///
-    /// New voters join their groups before a change of the map is complete. In the result, a node replacement in
-    /// progress therefore counts as finished. So does the addition of datacenters, once their stores have copied
-    /// the existing data.
+    /// New voters must join their groups before a change to the map completes, so the returned map shows
+    /// these changes as already complete:
+    /// - A node replacement that is in progress.
+    /// - The addition of datacenters, if their stores have copied the existing data.
     pub fn voting_map(&self) -> Self {
         let is_copied =
             self.datacenters.iter().all(|datacenter| datacenter.join_stage != Some(JoinStage::Copying));
