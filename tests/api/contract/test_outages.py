@@ -48,7 +48,7 @@ def test_lost_coordinator_ends_a_push_stream(processes):
         stream.send(messages=messages(b"rejected"))
         with fails("UNAVAILABLE", "ORDER_NOT_KEPT") as raised:
             stream.wait_for_end()
-    # The rejected message has a result, or its index is at least `taken`.
+    # The rejected message has a result, or its index is at least `accepted`.
     assert int(raised.value.metadata["accepted"]) == 2 + len(stream.unread["results"])
     assert client.push(b"d") == [4]
 
