@@ -107,7 +107,8 @@ pub fn large(large: &LargeMessage, inline_max: u64) -> Result<(), Status> {
 
 /// Checks that `bytes`, the announced size of a payload that is sent in chunks, is at most `max`.
 ///
-/// `suffix` is the end of the error message. For example, "are allowed" gives "is 12, at most 10 are allowed".
+/// `suffix` is used only in the error message. With `bytes` 12, `max` 10 and `suffix` "are allowed", it reads
+/// "large.payload_bytes is 12, at most 10 are allowed".
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
@@ -124,8 +125,8 @@ fn inline(index: usize, message: &Message) -> Result<(), Status> {
 
 /// Checks that the payload of `message` has at most `max` bytes.
 ///
-/// The other arguments appear only in the error, which reports that the field `messages[{index}].payload` "is
-/// 12 bytes long, at most {max} {suffix}". A typical `suffix` is "are allowed".
+/// `index` and `suffix` are used only in the error message. With `index` 3, `max` 10 and `suffix` "are allowed", it
+/// reads "messages\[3\].payload is 12 bytes long, at most 10 are allowed".
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.

@@ -52,7 +52,8 @@ fn lock<S>(shared: &Mutex<WriteBuffer<S>>) -> MutexGuard<'_, WriteBuffer<S>> {
 }
 
 impl<S: Socket> WriteCoalescer<S> {
-    /// Runs the future `connection` to completion, and sends the bytes that it has buffered after each poll.
+    /// Runs the future `connection` to completion. After each poll of the future, sends the bytes that the future
+    /// wrote to the [`CoalescingSocket`] during that poll.
     pub async fn run<F: Future>(&self, connection: Pin<&mut F>) -> F::Output {
         self.run_expecting(connection, || false).await
     }

@@ -97,9 +97,9 @@ impl Consumer {
     /// Stops consuming, and returns the prefetched messages to the server so that they do not count as failed
     /// attempts.
     ///
-    /// Resolves when the application has acked, nacked, released or dropped every [`Delivery`], and those results
-    /// have reached a server. If no server is reachable, it gives up about 10 s after the last result. The messages
-    /// are then redelivered when their ack deadlines pass.
+    /// Then waits until the application has acked, nacked, released or dropped every [`Delivery`] that it holds,
+    /// and a server has received these outcomes. If no server is reachable, it gives up about 10 s after the
+    /// application finished its last delivery. The messages are then redelivered when their ack deadlines pass.
     pub async fn close(self) {
         drop(self.events);
         self.worker.closed().await;

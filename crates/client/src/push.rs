@@ -63,12 +63,12 @@ impl std::fmt::Display for PushError {
 impl std::error::Error for PushError {}
 
 impl Client {
-    /// Pushes messages to a topic, in order, and returns one result per message. The server creates a missing
-    /// topic if it is configured to.
+    /// Pushes messages to a topic, in order, and returns one result per message. The server creates a missing topic
+    /// if automatic creation is on.
     ///
-    /// Failed calls are retried, in any datacenter. By default every message gets a producer ID, so retries
-    /// create no duplicates. Messages without a producer ID are retried only if they were certainly not
-    /// stored.
+    /// Failed calls are retried, in any datacenter. By default the client gives every message a producer ID, so
+    /// retries create no duplicates. If the topic has reached its limit on producers, the client pushes without
+    /// such IDs. A message without a producer ID is retried only if it was certainly not stored.
     ///
     /// # Errors
     /// Returns `INVALID_ARGUMENT` without sending anything if a limit is exceeded. Returns the call's status

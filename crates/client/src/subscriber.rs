@@ -61,9 +61,10 @@ impl Subscriber {
     /// Acknowledges the messages of the previous pop, and returns up to `max_messages` further messages in order.
     /// Waits up to `wait` for the first message.
     ///
-    /// A failed call loses nothing, because the next call sends the same acknowledgements. If the topic was deleted
-    /// and created again, the acknowledgements for the old topic are dropped, and the call continues with the
-    /// current subscription.
+    /// If the call fails, the next call sends the same acknowledgements again, so none is lost.
+    ///
+    /// If the server rejects the acknowledgements as no longer valid, this method drops them and pops without them.
+    /// This happens, for example, if the topic was deleted and created again.
     ///
     /// # Errors
     /// Returns the status of the failed call. `NOT_SUBSCRIBED` can also mean that the topic was deleted; subscribe

@@ -105,8 +105,9 @@ impl Client {
         self.call_idempotent(pop_service::NACK, &request).await.map(drop)
     }
 
-    /// Gives up to 1,000 unprocessed deliveries, identified by their ack tokens, back to the server. They can be
-    /// delivered again at once, and do not count toward the subscription's limit on delivery attempts.
+    /// Returns unprocessed deliveries to the server. `tokens` holds their ack tokens, at most 1,000. The messages
+    /// can be delivered again at once, and the released deliveries do not count toward the subscription's limit on
+    /// delivery attempts.
     ///
     /// # Errors
     /// Returns the status of the failed call: `DELIVERY_EXPIRED` if the caller no longer holds some of the

@@ -135,8 +135,10 @@ impl Dialer {
         Ok((Outbound::new(sender), Inbound::new(receiver)))
     }
 
-    /// Records that the current stream, if any, has ended. If it had lasted for at least a second, resets the
-    /// backoff and returns `true`.
+    /// Records that the current stream, if any, has ended.
+    ///
+    /// Returns `true` if the stream was stable, which means that it lasted for at least a second. The reconnection
+    /// backoff is then reset.
     pub fn disconnected(&mut self) -> bool {
         self.connected_at.take().is_some_and(|since| self.backoff.reset_if_stable(since.elapsed()))
     }
@@ -238,8 +240,9 @@ impl<T: Message + Default> Inbound<T> {
 
     /// Waits for the next message like [`Inbound::next`], but with a timeout that the caller computes.
     ///
-    /// `deadline` takes the time at which the wait began, and returns the time at which to give up. It is called at
-    /// least once per [`failure_timeout`], so its result may change during the wait.
+    /// The function `deadline` receives the time at which the wait began, and returns the time at which to give up.
+    /// This method calls the function again at least once per [`failure_timeout`], so the function can move the
+    /// deadline during the wait.
     ///
     /// # Errors
     /// The same as [`Inbound::next`].

@@ -27,7 +27,8 @@ pub fn is_replica(map: &ClusterMap, store: NodeId, bucket: Bucket) -> bool {
     })
 }
 
-/// Returns the voters of `group` in `datacenter`, ordered by their rendezvous hash score, highest first.
+/// Returns the voters of `group` in `datacenter`, in order of preference. Rendezvous hashing determines the nodes
+/// and their order, so every caller with the same map gets the same list.
 pub fn voters_in<'a>(map: &'a ClusterMap, group: GroupId, datacenter: &DatacenterName) -> Vec<&'a Node> {
     let role = match group.kind {
         GroupKind::Map | GroupKind::Ordering => Role::MessageId,
@@ -39,8 +40,9 @@ pub fn voters_in<'a>(map: &'a ClusterMap, group: GroupId, datacenter: &Datacente
 
 /// Returns the voters of `group` in all datacenters, except datacenters that are still joining the cluster.
 ///
-/// The first voter initializes the group and is its preferred leader. Preferred leaders are spread over the
-/// datacenters with the shortest round trip to a quorum.
+/// The first voter in the result initializes the group and is its preferred leader. It is in a datacenter with the
+/// shortest round trip to a quorum. If several datacenters qualify, the groups' preferred leaders are spread over
+/// them.
 pub fn voters(map: &ClusterMap, group: GroupId) -> Vec<&Node> {
     let mut datacenters: Vec<&DatacenterName> =
         map.active_datacenters().map(|datacenter| &datacenter.name).collect();

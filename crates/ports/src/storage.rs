@@ -179,9 +179,9 @@ pub type Row = (Bytes, Bytes);
 /// - A read sees every batch whose `write` has resolved, and possibly later ones.
 /// - After a crash, the store contains a prefix of the batches that includes all resolved ones.
 ///
-/// A batch that writes chunks of large payloads is exempt from this order, so that small writes need not wait for
-/// it. It is ordered only relative to the batches that delete those chunks. Besides chunks, it may contain only
-/// rows that no concurrent batch writes.
+/// Batches that write chunks of large payloads are an exception. Later batches may be applied before them, so that
+/// small writes do not wait for large ones. Only a batch that deletes those chunks stays in order with them. If a
+/// batch writes both chunks and ordinary rows, the caller must not write the same rows in a concurrent batch.
 pub trait Storage: Send + Sync + 'static {
     /// Writes a batch, and resolves when it is fsynced.
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>>;

@@ -14,8 +14,8 @@ const SHARE_FACTOR: usize = 3;
 /// A limited amount of bytes or messages that is shared among many owners, such as topics or connections. Clones
 /// refer to the same budget.
 ///
-/// A reservation is granted only if its owner then holds at most three times the amount that remains free. A single
-/// owner can therefore use 3/4 of the budget, and a few busy owners always leave room for the others. This is the
+/// To leave room for other owners, an owner may hold at most three times the amount that remains free after its
+/// reservation. For example, with a budget of 100, a single owner can reserve 75, which leaves 25 free. This is the
 /// dynamic threshold rule of Choudhury and Hahne for shared switch buffers.
 #[derive(Clone, Debug)]
 pub struct Budget(Arc<Shared>);
@@ -80,9 +80,9 @@ impl Budget {
     /// If the budget is exceeded, chooses an owner to evict, stops counting its reservations, and returns it. The
     /// caller must free that owner's memory.
     ///
-    /// The owner with the highest product of amount and weight is chosen. The weight grows with the time since the
-    /// owner last held nothing, from 1 at first to 10 after one second. Without it, a healthy owner with one large,
-    /// new reservation would be evicted before many stalled owners that each hold a little less.
+    /// The owner with the highest score is chosen. The score is the amount that the owner holds, multiplied by a
+    /// weight for how long it has held memory without a break: 1 at first, rising to 10 after one second. Stalled
+    /// owners are thus evicted before a healthy owner that has just made a somewhat larger reservation.
     pub fn evict(&self) -> Option<u64> {
         let mut usage = self.usage();
         if usage.total <= self.0.max {
@@ -95,8 +95,11 @@ impl Budget {
         Some(owner)
     }
 
-    /// Returns a hint of how much more `owner` should reserve: the free amount minus the amount that the owner
-    /// already holds, but at least 0. An owner that is alone reaches 0 when it holds half the budget.
+    /// Returns how much more `owner` should reserve if it can choose its own pace. This is advice, and is not
+    /// enforced.
+    ///
+    /// The result is the free amount minus the amount that the owner already holds, or 0 if that is negative. For
+    /// example, with a budget of 100, a single owner that holds 30 gets 70 - 30 = 40, and one that holds 50 gets 0.
     pub fn headroom(&self, owner: u64) -> usize {
         let usage = self.usage();
         self.0.max.saturating_sub(usage.total + usage.held_by(owner))
@@ -142,7 +145,8 @@ impl Drop for Reservation {
     }
 }
 
-/// Counts the encoded responses of one client connection until they are written to the socket.
+/// Tracks the memory that one client connection uses for responses, from when they are encoded until they are
+/// written to the socket.
 pub trait ResponseMeter: fmt::Debug + Send + Sync + 'static {
     /// Returns the same bytes, counted until their last clone is dropped.
     fn count(&self, response: Bytes) -> Bytes;

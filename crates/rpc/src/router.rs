@@ -115,8 +115,10 @@ impl<A: Message> Responder<A> {
         self.raw.send(encoded).await.map_err(|_| StreamClosed)
     }
 
-    /// Returns how many more bytes of responses the handler should queue for this caller's connection, given the
-    /// server's limit on memory for unsent responses. Returns `usize::MAX` if no limit applies.
+    /// Returns how many more bytes of responses the handler should produce for now.
+    ///
+    /// The server limits the memory for unsent responses, and the result is what remains of this connection's
+    /// share. Returns `usize::MAX` if no limit applies.
     pub fn headroom(&self) -> usize {
         self.meter.as_ref().map_or(usize::MAX, |meter| meter.headroom())
     }

@@ -89,8 +89,9 @@ impl OsProcess {
 
     /// Returns a guard that cancels all of this node's tasks when it is dropped.
     ///
-    /// The guard covers the case that the node's owner is dropped without calling [`OsProcess::kill`], as happens
-    /// when the Tokio runtime shuts down. Without it, some tasks would keep running after others have been dropped.
+    /// Keep the guard for as long as the node should run. It stops the tasks together even if [`OsProcess::kill`]
+    /// is never called, for example when the Tokio runtime shuts down. Otherwise the runtime would drop the tasks
+    /// one by one, and some would keep running without the tasks that they depend on.
     pub fn kill_on_drop(&self) -> KillOnDrop {
         KillOnDrop(self.killed.clone())
     }

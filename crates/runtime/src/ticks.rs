@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A sequence of instants at a fixed interval. All copies produce the same instants.
+/// A schedule of instants (ticks) at a fixed interval. Tasks that hold copies of one value wake at the same
+/// instants, so that their sends and writes can be batched.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticks {
     origin: Instant,

@@ -87,10 +87,10 @@ impl RocksStorage {
 
     /// Opens or creates the database of a node, like [`RocksStorage::open`], with two additions:
     ///
-    /// - A database that was deleted, truncated or replaced by an older copy fails with
-    ///   [`OpenError::LostWrites`].
-    /// - Corruption stops the process and marks the directory. The exception is a read from a column family
-    ///   of payloads, because the caller repairs those from another replica.
+    /// - Opening fails with [`OpenError::LostWrites`] if the database was deleted, truncated or replaced by an
+    ///   older copy.
+    /// - If corruption is found later, the data directory is marked as corrupt and the process stops. A read of a
+    ///   corrupt payload only returns an error, because the caller can fetch the payload from another replica.
     ///
     /// # Errors
     /// See [`OpenError`].

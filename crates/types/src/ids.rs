@@ -241,16 +241,18 @@ impl fmt::Display for TopicId {
 }
 
 impl Lane {
-    /// The lane (class of origin logs) for records that contain their payload.
+    /// The lane for records that contain their payload. A store writes a separate origin log for each lane of a
+    /// bucket.
     pub const SMALL: Self = Self(0);
-    /// The lane (class of origin logs) for records with a large payload, which is stored in chunks outside the log.
+    /// The lane for records with a large payload, which is stored in chunks outside the origin log. A store writes
+    /// a separate origin log for each lane of a bucket.
     pub const LARGE: Self = Self(1);
 }
 
 /// Identifies an origin log: a sequence of records that one store accepted for one bucket.
 ///
-/// A store writes separate logs for small and large payloads, and starts new logs after every restart. A log never
-/// grows again once its store has stopped or has started the log's successor.
+/// A store writes separate logs for small and large payloads, and starts new logs after every restart. Once the
+/// store has stopped, or has replaced a log with a new one, it never appends to the old log again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogId {
     /// The bucket of all records in the log.
@@ -378,7 +380,7 @@ impl fmt::Debug for ProducerId {
 /// A message's deduplication key: a producer ID and a sequence number. A later message with the same key in the
 /// same topic is a duplicate.
 ///
-/// Where one value describes several consecutive messages, it is the key of the first.
+/// A batch of consecutively numbered messages is described by the key of its first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProducerSeq {
     /// The producer that pushed the message.

@@ -107,8 +107,10 @@ pub const ALIASES_MAX: u32 = 1 << 16;
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 // Connections.
-/// The interval between HTTP/2 pings on a connection to another node. The connection is closed if a ping is not
-/// answered within the setting `timeouts.failure` minus this interval.
+/// The interval between HTTP/2 pings on a connection to another node.
+///
+/// A ping times out after the setting `timeouts.failure` minus this interval. The connection to a silent peer is
+/// therefore closed after `timeouts.failure` in total.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between the HTTP/2 pings that a server sends on the connections that it has accepted. The pings
 /// only clean up dead connections. Streams detect failures sooner with their own heartbeats.
@@ -122,21 +124,23 @@ pub const LISTENER_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 pub const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff before reconnecting to a node.
 pub const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Maximum concurrent HTTP/2 streams on one connection. It is higher than the total number of calls that a server
-/// admits by default, so that long polls cannot use up the streams and block acks and pushes.
+/// Maximum concurrent HTTP/2 streams on one connection. The limit is higher than the number of calls that a server
+/// admits by default. Calls that wait for messages therefore cannot occupy all streams of a connection and block
+/// acks and pushes.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1 << 18;
 /// Maximum number of cancelled HTTP/2 streams that one connection tracks. A connection that exceeds it is closed.
 pub const STREAM_RESETS_MAX: usize = 16_384;
 /// Maximum open connections of one listener. The file descriptor limit is usually reached first.
 pub const CONNECTIONS_PER_LISTENER_MAX: u32 = 1 << 17;
-/// Default of `clients.calls-max`: the maximum number of concurrent client calls on one listener. It applies
-/// separately to Push, PushStream, health checks and the other short calls.
+/// Default of `clients.calls-max`: the maximum number of concurrent client calls on one listener. The limit applies
+/// separately to Push, to PushStream, to health checks, and to all other calls that do not wait for messages.
 pub const CLIENT_CALLS_MAX: usize = 20_000;
 /// Default of `clients.polls-max`: the maximum number of concurrent client calls that wait for messages, such as
 /// Pop and Read, on one listener. It is twice the planned load of 50,000.
 pub const CLIENT_POLLS_MAX: usize = 100_000;
-/// Default of `clients.request-bytes-max`: the maximum total size of the client requests of one kind that a server
-/// is receiving or processing.
+/// Default of `clients.request-bytes-max`: the maximum total size of the client requests that a server is receiving
+/// or processing. The limit applies separately to Push, to PushStream, to calls that wait for messages, and to
+/// other calls.
 pub const CLIENT_REQUEST_BYTES_MAX: usize = 256 * MIB;
 /// Default of `clients.response-bytes-max`: the maximum total size of the responses to clients that a server has
 /// not yet written to a socket.
@@ -162,37 +166,45 @@ pub const REPLACED_NODES_MAX: usize = 4_096;
 /// The resolution of *commit time*, the timestamp that a message gets with its ID. Assignments that are proposed
 /// within this interval share one timestamp, so only the first of their Raft entries has to carry it.
 pub const COMMIT_TIME_STEP: Duration = Duration::from_millis(100);
-/// The largest deviation of the wall clock from its expected value that an ordering group treats as normal skew. A
-/// larger deviation counts as a clock jump.
+/// The largest clock difference that an ordering group treats as normal skew.
+///
+/// The leader compares the voters' wall-clock time with the time that it expects from the last accepted reading and
+/// its monotonic clock. A larger difference counts as a clock jump.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
 /// If the wall clocks of an ordering group's voters jump by more than this, the jump is reported to the operator.
 pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(60);
 /// If the wall clocks of an ordering group's voters jump and keep the new time for this long, the group accepts the
 /// new time without an operator's confirmation.
 pub const CLOCK_JUMP_ACCEPTED_AFTER: Duration = Duration::from_secs(3_600);
-/// How often an idle ordering group commits the elapsed time that it uses to expire messages.
+/// How often an idle ordering group commits the reading of its retention clock, which measures the age of messages
+/// for expiry.
 ///
-/// If all its voters restart, the group resumes from the committed value. Messages then expire later by up to this
-/// interval, plus the downtime.
+/// If all voters of the group restart, the clock resumes from the last committed reading. It thus loses the
+/// downtime and up to one interval, and messages expire that much later.
 pub const TIME_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a dispatcher delivers from memory before it checks with a store which messages have expired.
+/// How often a dispatcher asks a store which messages have expired. Between two checks, it may still deliver an
+/// expired message that it has cached.
 pub const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of runs (consecutive records of one topic) per origin log in a store's report of durable records.
 /// The store reports further records once these have been ordered.
 pub const REPORT_RUNS_PER_LOG_MAX: usize = 4_096;
 /// Maximum number of runs (consecutive records of one origin log and topic) in one assignment.
 pub const ASSIGNMENT_RUNS_MAX: usize = 16_384;
-/// Maximum number of proposals that a group's leader has in flight.
+/// Maximum number of Raft entries that an ordering group's leader has proposed and whose results it is still
+/// waiting for.
 pub const ASSIGNMENTS_IN_FLIGHT_MAX: usize = 256;
 /// Maximum number of origin logs that one ordering group tracks as open, which means that they may still get more
 /// records. A report or assignment that would exceed the limit is rejected.
 pub const OPEN_LOGS_PER_GROUP_MAX: usize = 1 << 20;
-/// The amount of order events that an ordering group keeps after stores have made them durable, so that a lagging
-/// store can catch up. The unit is runs: consecutive records of one origin log and topic count as one.
+/// Default size of the history of order events that an ordering group keeps so that a lagging store can catch up.
+/// Older events are dropped once they are durable in two datacenters.
+///
+/// The size is measured in runs. A run is a range of consecutive records of one origin log and topic.
 pub const EVENT_RUNS_KEPT: usize = 1 << 14;
-/// Maximum amount of order events that an ordering group keeps. At this limit, the leader stops assigning IDs until
-/// stores have made the events durable. The unit is runs: consecutive records of one origin log and topic count as
-/// one.
+/// Maximum size of the history of order events that an ordering group keeps. At this limit, the leader stops
+/// assigning IDs until stores have written enough events to disk for the group to drop them.
+///
+/// The size is measured in runs. A run is a range of consecutive records of one origin log and topic.
 pub const EVENT_RUNS_MAX: usize = 1 << 22;
 /// Maximum number of runs (consecutive records of one origin log and topic) in one batch of order events that a
 /// voter sends to a store. The events of one Raft entry are never split, even if they exceed the limit.
@@ -209,8 +221,8 @@ pub const PAGE_BYTES_MAX: usize = MIB;
 /// Maximum number of store reports that a voter queues for one group's leader, or for forwarding to one other
 /// voter.
 ///
-/// Further reports are dropped. The leader detects the loss from a checksum that the store sends later, and the
-/// store then reports again.
+/// Further reports are dropped. This is safe because each store later sends a checksum of what it has reported. If
+/// that does not match what the leader has received, the store reports again.
 pub const FORWARD_QUEUE_MAX: usize = 1_024;
 /// Maximum number of times that a store's report is forwarded from voter to voter on its way to the leader.
 pub const FORWARD_HOPS_MAX: u32 = 2;
@@ -220,10 +232,11 @@ pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// long. After an outage, new records may get their IDs before the older ones that are still waiting to be
 /// replicated.
 pub const OVERTAKE_AFTER: Duration = Duration::from_secs(5);
-/// Minimum time between two *overtaking logs* of a bucket. A coordinator starts such an origin log after an outage,
-/// so that new records get IDs without waiting for the backlog.
+/// Minimum time between two *overtaking logs* of a bucket.
 ///
-/// The end of one outage causes several reconnections. Without this interval, each could start another log.
+/// After an outage, a coordinator has a backlog of records to replicate. It then starts a new origin log, the
+/// overtaking log, so that new records can get IDs before that backlog. Several replicas reconnect when one outage
+/// ends, and without this interval each reconnection could start another log.
 pub const OVERTAKE_INTERVAL: Duration = Duration::from_secs(30);
 
 // Retention.
@@ -257,14 +270,16 @@ pub const PROGRESS_TOPICS_REPEATED: usize = 16;
 
 // Producers.
 
-/// Maximum number of disjoint ranges of sequence numbers that one producer may have used in one topic. Each gap in
-/// its numbering adds a range to the deduplication state.
+/// Maximum number of separate ranges of sequence numbers that one producer may have used in one topic. Each gap in
+/// the numbering adds a range to the deduplication state: 1, 2, 3, 7, 8 is two ranges.
 ///
-/// Stores reject a push that would exceed the limit. The ordering group does not enforce it, because it must accept
-/// every stored record.
+/// A store rejects a push that would exceed the limit. The ordering group does not check the limit again, because
+/// it cannot reject a record that is already stored.
 pub const PRODUCER_RANGES_MAX: usize = 1_024;
-/// Maximum number of producer IDs in one topic, enforced by stores. A new ID that a client library generated
-/// is rejected once the topic has half this number of producers, of any kind.
+/// Maximum number of producer IDs in one topic, enforced by stores.
+///
+/// Once a topic has half this number, stores reject new IDs that a client library generated. The remaining capacity
+/// is kept for IDs that applications choose.
 pub const PRODUCERS_PER_TOPIC_MAX: usize = 10_000;
 /// Maximum number of producers that one store tracks across all topics.
 pub const PRODUCERS_PER_STORE_MAX: usize = 1 << 20;
@@ -281,23 +296,26 @@ pub const PRODUCERS_FORGOTTEN_MAX: usize = 256;
 /// Maximum number of runs (consecutive records of one origin log and topic) in the order events of one Raft entry.
 /// Records beyond the limit are left for a later entry.
 ///
-/// The limit is higher than [`ASSIGNMENT_RUNS_MAX`] because a duplicate in the middle of a run splits that run.
+/// The limit is higher than [`ASSIGNMENT_RUNS_MAX`] because one run of an assignment can become several runs in the
+/// events. A duplicate record gets no new ID, so it splits the run that contains it.
 pub const ENTRY_EVENT_RUNS_MAX: usize = 2 * ASSIGNMENT_RUNS_MAX;
 
 // Push.
 
 /// Maximum concurrent topic lookups of one push server in its own datacenter.
 pub const TOPIC_LOOKUPS_MAX: usize = 1_024;
-/// Maximum concurrent remote lookups and creations of topics on one push server. They have their own limit
-/// because they can hang for as long as a datacenter is partitioned.
+/// Maximum number of concurrent topic lookups and creations of one push server that need a Raft quorum.
+///
+/// These calls can hang for as long as the datacenter is partitioned. They are limited separately from
+/// [`TOPIC_LOOKUPS_MAX`], so that they cannot block the lookups that this datacenter can answer alone.
 pub const TOPIC_CREATIONS_MAX: usize = 1_024;
 
 // Message store.
 
 /// The retry delay for a push that was rejected because the disk is full. It is long because space must be freed first.
 pub const DISK_FULL_RETRY: Duration = Duration::from_secs(5);
-/// Records whose topic is still unknown after this long are reported to the operator, because the topic's
-/// creation may have failed.
+/// Records cannot get IDs while the ordering group does not know their topic. If they wait this long, the operator
+/// is warned, because the creation of the topic may have failed.
 pub const UNKNOWN_TOPIC_REPORTED_AFTER: Duration = Duration::from_secs(30);
 /// Maximum bytes of pushed records that are queued in one store.
 pub const APPEND_QUEUE_BYTES_MAX: usize = 64 * MIB;
@@ -312,19 +330,25 @@ pub const READ_WAITERS_MAX: usize = 100_000;
 /// Maximum number of closed origin logs (logs that get no more records) whose missing records a store copies from
 /// other replicas at the same time.
 pub const LOGS_COPIED_AT_ONCE: usize = 8;
-/// Maximum number of origin logs that a store selects for one round of catching up. In each round, it copies the
-/// records that it lacks of closed logs (logs that get no more records) from other replicas.
+/// Maximum number of origin logs that a store selects for one round of catching up. The store selects closed logs
+/// (logs that get no more records) of which it has an incomplete copy, and fetches the missing records from other
+/// replicas.
 pub const LOGS_COPIED_LISTED: usize = 1_024;
-/// A timeout for a store that copies an origin log from another replica and reaches a range of expired records.
-/// Before it skips the range, it waits at most this long for the large payloads of earlier records to arrive.
+/// How long a store that copies an origin log waits for large payloads before it can skip expired records.
+///
+/// Large payloads are transferred separately from their records. The store cannot skip a range of expired records
+/// while earlier records still lack their payloads. If the payloads do not arrive in this time, the attempt to copy
+/// the log fails.
 pub const COPIED_PAYLOADS_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum size of one response from a store to a pop server's read, unless a single message is larger.
 pub const READ_RESPONSE_BYTES_MAX: u64 = MIB as u64;
 /// Maximum bytes of read responses in flight to one pop server. At this limit, the store pauses that server's
 /// reads.
 pub const READS_IN_FLIGHT_BYTES_MAX: u64 = 8 * MIB as u64;
-/// Maximum number of disk reads that a store runs concurrently for one pop server's stream. Reads of old messages
-/// thus cannot use up [`READS_IN_FLIGHT_BYTES_MAX`] and delay reads of recent ones.
+/// Maximum number of disk reads that a store runs concurrently for one pop server's stream.
+///
+/// Old messages are read from disk, and recent ones from memory. Without this limit, reads of old messages could
+/// use up [`READS_IN_FLIGHT_BYTES_MAX`] and delay reads of recent ones.
 pub const DISK_READS_MAX: usize = 4;
 /// Maximum number of reads that wait for a corrupt record to be fetched from another store. Records are
 /// repaired one at a time.
@@ -365,16 +389,18 @@ pub const UNCOMMITTED_DELIVERIES_COMMIT_AT: u64 = 500;
 /// Maximum number of messages that a dispatcher delivers after its last successful commit to its position group. At
 /// this limit, a Pop waits for the next commit.
 pub const UNCOMMITTED_DELIVERIES_MAX: u64 = 1_000;
-/// Maximum distance between a subscription's lowest unacknowledged message ID and its highest delivered one.
+/// How far a dispatcher may deliver ahead of a subscription's lowest unacknowledged message, in message IDs. At
+/// this limit, it delivers no new messages until that message is acknowledged.
 pub const DELIVERY_WINDOW_MAX: u64 = 20_000;
-/// If a message has an ID but the local store still cannot serve it after this long, it is read from another store.
+/// How long a read waits for the local store to receive a message that already has an ID. After this time, the pop
+/// server reads the message from another store.
 pub const READ_THROUGH_AFTER: Duration = Duration::from_millis(200);
 /// Maximum number of subscriptions in one position group.
 pub const SUBSCRIPTIONS_PER_GROUP_MAX: usize = 1 << 20;
 /// Maximum number of disjoint ranges of acknowledged IDs in one subscription.
 pub const ACKNOWLEDGED_RANGES_MAX: usize = 20_000;
-/// The interval at which the acknowledgements of all subscriptions are committed together, if no caller is
-/// waiting for them.
+/// The interval at which a pop server commits the acknowledgements of all its subscriptions together. An
+/// acknowledgement is committed sooner if a client is waiting for the commit.
 pub const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of messages that a dispatcher prefetches per subscription.
 pub const READ_AHEAD_MESSAGES_MAX: u64 = 1_000;
@@ -387,8 +413,10 @@ pub const CACHED_BYTES_MAX: u64 = 8 << 20;
 pub const WAITING_POPS_MAX: usize = 1_000;
 /// Maximum number of ack requests of one subscription that wait for their acknowledgements to be committed.
 pub const WAITING_ACKS_MAX: usize = 1_000;
-/// Maximum number of messages that a dispatcher commits as acknowledged before it delivers them. It does so in the
-/// at-most-once ack mode IMMEDIATE. A dispatcher crash loses at most this many messages.
+/// Maximum number of messages that a dispatcher has committed as acknowledged but has not delivered yet.
+///
+/// This applies to the at-most-once ack mode IMMEDIATE, in which messages are acknowledged before they are
+/// delivered. If the dispatcher crashes, at most this many messages are never delivered.
 pub const RESERVED_MAX: u64 = 500;
 /// Maximum number of unacknowledged messages per subscription for which the count of failed delivery attempts is
 /// stored.
@@ -417,8 +445,8 @@ pub const DISPATCH_MOVES_AFTER: usize = 8;
 
 /// Maximum bytes of writes that are queued for one store's disk. Writers apply backpressure long before this limit.
 ///
-/// If it is exceeded anyway, the disk is treated as failed. Rejecting just one batch is not possible, because
-/// accepting the next would leave a gap in a log.
+/// If the queue exceeds the limit anyway, the store treats its disk as failed. It cannot just reject the one write
+/// that does not fit, because a later write would then leave a gap in an origin log.
 pub const STORAGE_QUEUE_BYTES_MAX: usize = 1024 * MIB;
 
 const _: () = assert!(BATCH_BYTES_MAX > PAYLOAD_INLINE_BYTES_MAX + KEY_BYTES_MAX + ATTRIBUTES_BYTES_MAX);

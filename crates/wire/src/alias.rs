@@ -105,8 +105,8 @@ impl AliasEncoder {
         let _ = message.for_each_log(replace);
     }
 
-    /// Shortens a store's report that one voter forwards to another. Like [`AliasEncoder::encode`], it replaces log
-    /// IDs with aliases (small numbers). It does the same for the fields that identify the reporting store.
+    /// Shortens a store's report before one voter forwards it to another. Aliases (small numbers) replace
+    /// the identity of the reporting store and, as in [`AliasEncoder::encode`], the origin log IDs.
     pub fn encode_frame(&mut self, frame: &mut ForwardedReport) {
         if let Some(incarnation) = frame.incarnation {
             let (alias, is_new) = self.sources.alias((NodeId(frame.store), incarnation.into()));
@@ -151,9 +151,8 @@ impl AliasDecoder {
         })
     }
 
-    /// Restores a store's report that another voter has forwarded. Like [`AliasDecoder::decode`], it replaces
-    /// aliases (small numbers) with full log IDs. It does the same for the fields that identify the reporting
-    /// store.
+    /// Restores a store's report that another voter has forwarded. Replaces the aliases (small numbers) in it with
+    /// the origin log IDs and the identity of the reporting store that they stand for.
     ///
     /// # Errors
     /// The same as [`AliasDecoder::decode`].

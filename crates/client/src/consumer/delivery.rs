@@ -85,11 +85,11 @@ impl Delivery {
         Acked(receiver)
     }
 
-    /// Reports that processing failed. The message is delivered again, to any client, after the
-    /// subscription's retry delay.
+    /// Reports that processing failed. The message is delivered again, to any client, after the subscription's
+    /// retry delay.
     ///
-    /// Later messages with the same key wait for it, unless they have already been delivered. If order
-    /// matters, nack those too.
+    /// The server holds back later messages with the same key in the meantime. It cannot hold back messages that it
+    /// has already delivered, so nack those too if their order matters.
     pub fn nack(mut self) {
         self.nack_or_release(None);
     }

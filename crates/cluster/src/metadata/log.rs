@@ -31,11 +31,11 @@ impl ChangeLog {
         self.changes.iter().rev().find(|change| change.topic_id == topic.0 && change.consumer == consumer)
     }
 
-    /// Returns the Raft index that a read of the subscription (`topic`, `consumer`) must reflect to be up to date.
-    /// An empty `consumer` means the topic itself.
+    /// Returns the lowest Raft index at which a cached copy of the subscription (`topic`, `consumer`) is up to
+    /// date. If `consumer` is empty, returns that index for the topic itself.
     ///
-    /// This is the index of its latest change. If this log has none, it is the index up to which changes were
-    /// discarded.
+    /// This is the index of the latest change to the subscription or topic. If this log has no such change, the
+    /// result is [`floor`](Self::floor), because the log may have discarded a change up to that index.
     pub fn required_index(&self, topic: TopicId, consumer: &str) -> u64 {
         self.latest(topic, consumer).map_or(self.floor, |change| change.index)
     }

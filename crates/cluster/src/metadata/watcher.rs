@@ -86,8 +86,8 @@ impl Watcher {
     /// Starts a task that polls the voters of `groups` for changes to topics or subscriptions, for the life of the
     /// process.
     ///
-    /// `invalidate` is called for each change, so that the server can drop stale cache entries before it confirms
-    /// the change to the voter. It must not block or call the watcher.
+    /// The task calls `invalidate` for each change, and only afterwards tells the voter that this server has seen
+    /// the change. `invalidate` must drop the stale cache entries. It must not block or call the watcher.
     pub fn start(
         ctx: &NodeContext,
         groups: impl Iterator<Item = GroupId>,
@@ -109,12 +109,12 @@ impl Watcher {
         watcher
     }
 
-    /// Waits until this server has recently received the topic or subscription changes of `group`. Call it before
+    /// Waits until this server's view of the topic or subscription changes in `group` is recent. Call it before
     /// validating a cache entry with [`Watcher::read`].
     ///
-    /// Returns at once while the server's *lease* is valid: the period of about a second that each successful poll
-    /// of a voter starts. Otherwise it waits at most 200 ms for such a poll, and the caller then continues with the
-    /// last known metadata.
+    /// Each successful poll of a voter gives the server a *lease*: it may trust its view for about a second. This
+    /// method returns at once while the lease is valid. Otherwise it waits up to 200 ms for a new lease, and then
+    /// returns even without one, so the caller may see stale metadata.
     pub async fn fresh(&self, group: GroupId) {
         if self.view(group, GroupView::has_lease) {
             return;
@@ -140,11 +140,11 @@ impl Watcher {
         self.view(group, |view| read(&view.log))
     }
 
-    /// Returns the Raft index of `group` that a voter must have applied before it lists topics or subscriptions, so
-    /// that the list includes every change that this server has seen.
+    /// Returns the Raft index that a voter of `group` must have applied before it answers this server's request to
+    /// list topics or subscriptions. The list then includes every change that this server has seen.
     ///
-    /// Returns 0 if no up-to-date voter is reachable, so that a partitioned datacenter can still list its last
-    /// known metadata.
+    /// Returns 0 if no up-to-date voter is reachable. Any voter may then answer, so that listing still works in a
+    /// partitioned datacenter, although the list may be stale.
     pub fn listing_index(&self, group: GroupId) -> u64 {
         self.view(group, |view| {
             let is_connected = view.current_until.values().any(|until| *until > Instant::now());

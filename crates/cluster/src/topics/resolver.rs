@@ -131,8 +131,8 @@ struct State {
 /// Resolves topic names to IDs and options. It tries its cache first, then the nodes of this datacenter, and
 /// finally a quorum of the topic's ordering group.
 ///
-/// A lookup can therefore fail only if this datacenter does not know the topic. Methods that return a [`Status`]
-/// then fail with the voter's error, or with `UNAVAILABLE` if no voter can serve the request.
+/// The quorum is needed only for a topic that this datacenter does not know. If that last step fails, methods that
+/// return a [`Status`] fail with the voter's error, or with `UNAVAILABLE` if no voter can serve the request.
 #[derive(Debug)]
 pub struct TopicResolver {
     client: TopicClient,
@@ -226,8 +226,9 @@ impl TopicResolver {
     /// Returns the ID and options of the topic `name` for a push. Creates the topic if it is missing and automatic
     /// creation is on. Concurrent calls for one name share a lookup.
     ///
-    /// Pushes to existing topics must work during a partition (I7). A topic that this datacenter knows therefore
-    /// needs no call to another datacenter, and a cache entry that cannot be refreshed in time is used as it is.
+    /// Pushes to existing topics must work during a partition (invariant I7). This method therefore calls no other
+    /// datacenter for a topic that this datacenter knows. If a cache entry is stale and cannot be refreshed in
+    /// time, it returns the stale entry.
     ///
     /// # Errors
     /// See [`LookupError`].

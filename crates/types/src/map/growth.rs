@@ -29,9 +29,10 @@ pub enum JoinStage {
 
 /// A reserved node ID that stands for the event "datacenters were added". No real node has this ID.
 ///
-/// When a store is replaced, each ordering group commits a *fence* under that store's ID: a Raft entry after which
-/// it rejects assignments proposed under an older cluster map. Adding datacenters needs a fence too, because the
-/// older map may have required fewer durable copies. That fence uses this ID.
+/// A *fence* is a Raft entry after which an ordering group rejects assignments that were proposed under an older
+/// cluster map. Each fence names a node, normally a store that is being replaced. Adding datacenters also needs a
+/// fence, because the older map may have required fewer durable copies of a record. No store is replaced in that
+/// case, so the fence names this ID.
 pub const EXPANSION_FENCE: NodeId = NodeId(0);
 
 /// The reason why datacenters cannot be added. The map is unchanged.
@@ -95,10 +96,11 @@ impl ClusterMap {
     ///
     /// - If `wanted` has new datacenters, they are added with their nodes. They begin in the stage
     ///   [`JoinStage::Copying`], in which their stores copy the existing data.
-    /// - Otherwise, only datacenters that are still in that stage can change. If one of their nodes has a new ID in
-    ///   `wanted`, because it was recreated, the map takes over the new node.
+    /// - If `wanted` has no new datacenter, the call only updates datacenters that are still copying. A node that
+    ///   was recreated there has a new ID in `wanted`, and replaces its old entry in the map.
     ///
-    /// The nodes of all other datacenters stay as they are, because `wanted` may predate a node replacement.
+    /// The nodes of all other datacenters stay as they are. `wanted` may have been written before one of them was
+    /// replaced, and must not undo that replacement.
     ///
     /// # Errors
     /// Returns a [`GrowError`] if `wanted` conflicts with this map or another change is in progress.

@@ -126,9 +126,10 @@ impl ClusterMap {
     /// Returns the nodes with `role` that have been or are being replaced, as pairs of the node's ID and the map
     /// version that first announced its replacement.
     ///
-    /// For stores, there is one more pair if datacenters have been added to the cluster: the reserved ID
-    /// [`EXPANSION_FENCE`], and the version at which the latest of them finished joining. Ordering groups handle
-    /// both events alike, by rejecting assignments that were proposed under an older map.
+    /// If `role` is the message store and datacenters have been added to the cluster, the result has one more pair.
+    /// It holds the reserved ID [`EXPANSION_FENCE`] and the map version at which the latest datacenter finished
+    /// joining. The pair is included because ordering groups react to an added datacenter as they do to a replaced
+    /// store: they reject assignments that were proposed under an older map.
     pub fn retired_nodes(&self, role: Role) -> impl Iterator<Item = (NodeId, u64)> + '_ {
         let replacing = self.replacing.iter().filter(move |replacement| replacement.new.role == role);
         let replaced = self.replaced.iter().filter(move |replaced| replaced.role == role);

@@ -56,7 +56,8 @@ pub fn count(bytes: u64, chunk_bytes: u32) -> u32 {
     u32::try_from(bytes.div_ceil(u64::from(chunk_bytes.max(1)))).unwrap_or(u32::MAX)
 }
 
-/// Returns the length in bytes of the chunk with index `chunk`, or 0 if the payload has no such chunk.
+/// Returns the length in bytes of the chunk with index `chunk`, when a payload of `bytes` bytes is split into
+/// chunks of `chunk_bytes`. Returns 0 if the payload has no such chunk.
 pub fn length(bytes: u64, chunk_bytes: u32, chunk: u32) -> u64 {
     bytes.saturating_sub(u64::from(chunk) * u64::from(chunk_bytes)).min(chunk_bytes.into())
 }

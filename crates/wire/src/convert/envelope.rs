@@ -9,10 +9,10 @@ impl internal::Envelope {
         Self { cluster: cluster.0, map_version, node: node.0, incarnation: Some(incarnation.into()) }
     }
 
-    /// Returns the sender's incarnation, which distinguishes the runs of a node that keeps its ID across restarts.
+    /// Returns the sender's incarnation, which changes each time that the sender restarts.
     ///
-    /// Returns the default value if the sender has none. Push and pop servers have none, because they get a new
-    /// node ID at each start.
+    /// Returns `Incarnation::default()` if the envelope has no incarnation. Push and pop servers do not need one,
+    /// because they get a new node ID at each start.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation.map(Incarnation::from).unwrap_or_default()
     }
