@@ -10,9 +10,10 @@ use crate::failure::Failure;
 /// The subcommands of `trunkline commit-time`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum CommitTimeCommand {
-    /// Accept a jump in the clocks of the message-id nodes as correct. These clocks give messages the
-    /// timestamps that seeks and lag use. After a jump, the cluster waits an hour before it accepts the new
-    /// time, and ignores a backward jump until then. This command ends the wait
+    /// Confirm that the clocks of the message-id nodes are correct after they have jumped. These clocks give messages
+    /// the timestamps that are used to seek to a time and to report lag. If the clocks jump backward, the timestamps
+    /// keep advancing from the old time until the cluster accepts the new time. The cluster accepts a jump in either
+    /// direction after one hour, or immediately with this command
     #[command(
         after_help = "Examples:\n  trunkline commit-time confirm      # once `date` is right on every message-id machine"
     )]
