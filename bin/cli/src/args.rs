@@ -169,6 +169,16 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Parses a number of bytes, or a size such as `512MiB`.
+pub(crate) fn size(text: &str) -> Result<u64, String> {
+    match text.parse::<trunkline_types::ByteSize>().map(|size| size.as_u64()) {
+        // The parser saturates.
+        Ok(u64::MAX) => Err("must be less than 16EiB".to_owned()),
+        Ok(bytes) => Ok(bytes),
+        Err(_) => Err("must be a number of bytes, or a size such as 512MiB".to_owned()),
+    }
+}
+
 /// A start position in a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StartAt {

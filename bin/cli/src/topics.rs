@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 use trunkline_client::api::{AckLevel, ListTopicsRequest, Topic, TopicOptions};
 
-use crate::args::{AckArgs, Connection, duration, pair};
+use crate::args::{AckArgs, Connection, duration, pair, size};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output;
@@ -38,8 +38,8 @@ pub enum Command {
         topic: String,
         #[command(flatten)]
         acks: AckArgs,
-        /// Maximum payload size in bytes [default: 100000000]
-        #[arg(long, value_name = "BYTES", default_value_t = 0, hide_default_value = true)]
+        /// Maximum payload size, in bytes or with a unit [default: 100000000]
+        #[arg(long, value_name = "SIZE", value_parser = size, default_value_t = 0, hide_default_value = true)]
         message_bytes_max: u64,
         /// Add a label; can be repeated
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
@@ -59,8 +59,8 @@ pub enum Command {
         topic: String,
         #[command(flatten)]
         acks: AckArgs,
-        /// Maximum payload size in bytes; 0 selects the system maximum
-        #[arg(long, value_name = "BYTES")]
+        /// Maximum payload size, in bytes or with a unit; 0 selects the system maximum
+        #[arg(long, value_name = "SIZE", value_parser = size)]
         message_bytes_max: Option<u64>,
         /// Let readers skip messages below this ID that are corrupt on every replica. Readers are notified of
         /// the gap; 0 turns this off
@@ -103,7 +103,7 @@ pub struct RetentionArgs {
     retention_age: Option<Duration>,
     /// Delete the oldest messages when the topic exceeds this size. The limit is approximate, but size-based
     /// deletion always leaves at least this many bytes. 0 means no limit
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "SIZE", value_parser = size)]
     retention_bytes: Option<u64>,
     /// Keep a message up to this age while any subscription has not acknowledged it, even if --retention-age
     /// or --retention-bytes would delete it. 0 turns this off

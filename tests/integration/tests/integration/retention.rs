@@ -153,7 +153,7 @@ async fn topic_is_updated_deleted_and_recreated() {
     dev.cli(&["topics", "create", "orders", "--label", "team=billing"]);
     let result = dev.run(&["topics", "create", "orders", "--retention-age", "1d"]);
     assert!(!result.status.success() && String::from_utf8_lossy(&result.stderr).contains("ALREADY_EXISTS"));
-    let changed = dev.cli(&["topics", "update", "orders", "--retention-bytes", "1048576", "--json"]);
+    let changed = dev.cli(&["topics", "update", "orders", "--retention-bytes", "1MiB", "--json"]);
     let changed: serde_json::Value = serde_json::from_str(&changed).expect("a JSON object");
     assert_eq!(
         (&changed["retention_bytes"], &changed["labels"]["team"]),
