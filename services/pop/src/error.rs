@@ -74,7 +74,7 @@ pub(crate) enum PopError {
     /// Holds the name of the field with the token. The call had no effect.
     #[error(
         "{0} belongs to another subscription, or to a topic that was deleted and re-created: its message can no \
-         longer be acknowledged; pop without this token"
+         longer be acknowledged; discard this token"
     )]
     ForeignToken(String),
     #[error(

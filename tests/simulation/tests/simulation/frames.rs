@@ -57,7 +57,7 @@ async fn publish(client: Client, process: trunkline_ports::Process) {
     }
 }
 
-/// Acknowledges the `previous` tokens, pops, and returns the new tokens.
+/// Acknowledges the tokens of the previous pop, pops, and returns the new tokens.
 async fn pop(client: &Client, topic: &str, consumer: &str, previous: Vec<Bytes>) -> Vec<Bytes> {
     let popped = client.pop(topic, consumer, previous).await.expect("no fault is active");
     popped.deliveries.into_iter().map(|delivery| delivery.token).collect()
