@@ -13,6 +13,8 @@ const REPLAY_RATE_LIMIT_MIN: ByteSize = ByteSize::mib(4);
 /// stall when their buffers are full.
 const FLUSH_SECONDS_MAX: u64 = 4;
 const FORECAST_AFTER_MIN: Duration = Duration::from_secs(60);
+/// RocksDB starts a thread for each background job.
+const BACKGROUND_JOBS_MAX: u32 = 256;
 
 /// The compression of table files. Payloads in blob files are never compressed, because clients can compress
 /// them better.
@@ -117,7 +119,7 @@ impl Options {
     /// Checks that the options are within their ranges.
     ///
     /// # Errors
-    /// Returns a message that names the first invalid configuration key and its minimum.
+    /// Returns a message that names the first invalid configuration key and its limit.
     pub fn validate(&self) -> Result<(), String> {
         let positive = [
             ("open-files-max", self.open_files_max),
@@ -127,6 +129,9 @@ impl Options {
         ];
         if let Some((name, _)) = positive.into_iter().find(|(_, value)| *value == 0) {
             return Err(format!("storage.{name} must be at least 1"));
+        }
+        if self.background_jobs > BACKGROUND_JOBS_MAX {
+            return Err(format!("storage.background-jobs must be at most {BACKGROUND_JOBS_MAX}"));
         }
         if self.write_buffer < WRITE_BUFFER_MIN {
             return Err(format!("storage.write-buffer must be at least {WRITE_BUFFER_MIN}"));

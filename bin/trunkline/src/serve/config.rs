@@ -3,17 +3,26 @@
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use figment::Figment;
 use figment::providers::{Env, Format as _, Toml};
 use serde::{Deserialize, Serialize};
-use trunkline_types::{DatacenterName, Role};
+use serde_json::Value;
+use trunkline_types::{ByteSize, DatacenterName, Role};
 
 use crate::environment::NodeSpec;
 use crate::options::{Clients, Options};
 use crate::startup_error::StartupError;
 
 const ENVIRONMENT: &str = "TRUNKLINE_";
+/// Upper limits of all tuning settings. They are far above any useful value, and low enough that no deadline, sum or
+/// semaphore overflows.
+const COUNT_MAX: u64 = 100_000_000;
+const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+const SIZE_MAX: ByteSize = ByteSize::tib(100);
+/// The sections that hold names, addresses and paths, which may look like durations or sizes.
+const TEXT_SECTIONS: [&str; 6] = ["cluster", "node", "listen", "advertise", "data", "telemetry"];
 
 /// The contents of the configuration file.
 ///
@@ -203,7 +212,7 @@ impl Config {
             .map(|key| key.as_str().replace("__", ".").replace('_', "-").to_lowercase().into());
         let figment = Figment::new().merge(Toml::file_exact(file)).merge(environment);
         let flags: Result<Vec<_>, StartupError> = set.iter().map(|flag| parse_override(flag)).collect();
-        flags?.into_iter().fold(figment, Figment::merge).extract().map_err(StartupError::new)
+        flags?.into_iter().fold(figment, Figment::merge).extract().map_err(|error| describe(&error))
     }
 
     /// Validates the configuration for a process that runs `roles`.
@@ -225,9 +234,41 @@ impl Config {
                 return Err(StartupError::new(format!("{role} is listed twice")));
             }
         }
+        self.validate_upper_limits()?;
         self.options().validate().map_err(StartupError::new)?;
         self.telemetry.validate().map_err(StartupError::new)?;
         self.validate_listeners(roles)
+    }
+
+    /// Returns the `section.key` and value of every count, duration and size.
+    fn tuning_settings(&self) -> Vec<(String, Value)> {
+        let Ok(Value::Object(sections)) = serde_json::to_value(self) else { return Vec::new() };
+        let mut settings = Vec::new();
+        for (section, keys) in sections {
+            let Value::Object(keys) = keys else { continue };
+            let is_tuning = |key: &str| !TEXT_SECTIONS.contains(&section.as_str()) || key == "drain-timeout";
+            let keys = keys.into_iter().filter(|(key, _)| is_tuning(key));
+            settings.extend(keys.map(|(key, value)| (format!("{section}.{key}"), value)));
+        }
+        settings
+    }
+
+    /// Checks the limits that apply to every setting of a kind, so that a new setting cannot lack one.
+    fn validate_upper_limits(&self) -> Result<(), StartupError> {
+        for (key, value) in self.tuning_settings() {
+            let text = value.as_str().unwrap_or_default();
+            let limit = if value.as_u64().is_some_and(|count| count > COUNT_MAX) {
+                COUNT_MAX.to_string()
+            } else if humantime::parse_duration(text).is_ok_and(|duration| duration > DURATION_MAX) {
+                "365 days".to_owned()
+            } else if text.parse::<ByteSize>().is_ok_and(|size| size > SIZE_MAX) {
+                "100TiB".to_owned()
+            } else {
+                continue;
+            };
+            return Err(StartupError::new(format!("{key}: must be at most {limit}")));
+        }
+        Ok(())
     }
 
     /// Returns the key and address of each listener of a process that runs `roles`.
@@ -299,6 +340,16 @@ impl Config {
             clients: self.clients.clone(),
         }
     }
+}
+
+/// Converts an error in reading the configuration. For a size, the parser's own message does not help.
+fn describe(error: &figment::Error) -> StartupError {
+    let key = error.path.join(".");
+    let is_size = |value: &Value| value.as_str().is_some_and(|text| text.parse::<ByteSize>().is_ok());
+    if Config::default().tuning_settings().iter().any(|(name, default)| *name == key && is_size(default)) {
+        return StartupError::new(format!("{key}: must be a number of bytes, or a size such as \"512MiB\""));
+    }
+    StartupError::new(error)
 }
 
 /// Parses one `--set` flag. A value that is not valid TOML is treated as a string.

@@ -219,3 +219,29 @@ fn examples_cover_roles_without_conflicts() {
     let (nyc, guide) = (read("deploy/examples/nyc.toml"), read("docs/operations/processes.md"));
     assert_eq!(commands(&guide).collect::<Vec<_>>(), commands(&nyc).collect::<Vec<_>>());
 }
+
+#[test]
+fn huge_or_malformed_values_name_the_key_and_the_limit() {
+    let size = "storage.block-cache: must be a number of bytes, or a size such as \"512MiB\"";
+    let table = [
+        (
+            "message-store.disk-reads-max=9223372036854775807",
+            "message-store.disk-reads-max: must be at most 100000000",
+        ),
+        ("pop.idle-timeout=500000000000y", "pop.idle-timeout: must be at most 365 days"),
+        ("node.drain-timeout=366d", "node.drain-timeout: must be at most 365 days"),
+        ("storage.background-jobs=257", "storage.background-jobs must be at most 256"),
+        ("storage.disk-reserve=16777216TiB", "storage.disk-reserve: must be at most 100TiB"),
+        ("storage.block-cache=-1", size),
+        ("storage.block-cache=abc", size),
+    ];
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let path = folder.path().join("nyc.toml");
+    std::fs::write(&path, NYC).expect("written");
+    let check = |flag: &str| Config::read(&path, &[flag.to_owned()])?.validate(&[Role::Pop]);
+    for (flag, expected) in table {
+        let error = check(flag).expect_err(flag).to_string();
+        assert!(error.ends_with(expected), "{flag}: {error}");
+    }
+    assert_eq!(check("node.name=5y"), Ok(()), "a name is not a duration");
+}
