@@ -257,8 +257,10 @@ impl<M: Payload> Dispatcher<M> {
     }
 
     /// Returns the IDs of the messages that have used up their delivery attempts and wait to be pushed to the
-    /// dead-letter topic. The dispatcher emits their [`Effect::DeadLetter`] only after a commit to the position
-    /// group.
+    /// dead-letter topic.
+    ///
+    /// They wait until their attempt counts are committed to the position group, after which no dispatcher accepts an
+    /// ack for them. The dispatcher then emits an [`Effect::DeadLetter`] for each.
     pub fn pending_dead_letters(&self) -> impl Iterator<Item = MessageId> {
         self.dead_letters.iter().map(|(_, dead)| dead.id)
     }
@@ -288,11 +290,12 @@ impl<M: Payload> Dispatcher<M> {
         !self.waiting.is_empty()
     }
 
-    /// Returns whether any message is held back: by a retry delay, by an earlier message with the same key, or
-    /// because its key is assigned to a client that has not asked for it yet.
+    /// Returns whether any message is held back: by a retry delay, by an earlier message with the same key, or because
+    /// its key is assigned to a client that has not asked for it yet.
     ///
-    /// While this is true and clients pop, the caller must send [`Event::Trimmed`] regularly. The dispatcher
-    /// normally learns from its reads that messages have expired, but it stops reading when too many are held back.
+    /// A dispatcher that holds back many messages stops reading from the stores, so it would not notice that messages
+    /// have expired. While this method returns `true` and clients pop, the caller must therefore report regularly how
+    /// much of the topic has expired, with [`Event::Trimmed`].
     pub fn has_pending(&self) -> bool {
         self.outstanding.pending_len() > 0
     }

@@ -18,8 +18,11 @@ use crate::view::{LogInfo, StoreView};
 /// The maximum number of cursors, acknowledgements or requests of each kind in one message.
 const ENTRIES_MAX: usize = 1_000;
 
-/// Whether an origin log was written by this store process, by another one, or by a conflicting copy of this store.
-/// It decides whether this store may replicate the log.
+/// Which process wrote an origin log, as seen by this store. The store may replicate the logs of other stores, and the
+/// logs that it wrote itself before a restart.
+///
+/// A log from a later or concurrent start of this same store is a conflict. It shows that the store's data directory
+/// was rolled back or copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogOwner {
     /// Another store, or an earlier incarnation of this one. The log can be replicated.
@@ -187,12 +190,13 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Recomputes this store's status, and queues it for all connected peers if it has changed. The status lists
-    /// the unreachable peers, and says whether this store can be a *relay*, the replica that receives a bucket's
-    /// records from other datacenters.
+    /// Recomputes this store's [`FollowerStatus`], and queues it for all connected peers if it has changed. The peers
+    /// use the status to choose this datacenter's *relay*, the replica that receives a bucket's records from other
+    /// datacenters.
     ///
-    /// `relays` are the peers that report that they can be relays. Call this method after those peers or the
-    /// connections have changed.
+    /// `relays` are the peers that report that they are ready to be relays. The status lists a reconnected sibling as
+    /// unreachable until that sibling appears in `relays`. Call this method whenever `relays` changes, and whenever a
+    /// peer connects or disconnects.
     pub fn update_status(&mut self, relays: impl Iterator<Item = NodeId>) {
         for node in relays.filter(|node| self.sources.contains_key(node)) {
             self.down.remove(&node);
@@ -251,8 +255,8 @@ impl<L: Copy + Ord> Follower<L> {
 
 /// Messages from sources.
 impl<L: Copy + Ord> Follower<L> {
-    /// Determines from a log's ID whether the log was written by this store process, by another one, or by a
-    /// conflicting copy of this store.
+    /// Determines from a log's ID which process wrote the log, and therefore whether this store may replicate it. See
+    /// [`LogOwner`] for the cases.
     pub fn owner_of(&self, topology: &Topology, log: LogId) -> LogOwner {
         if log.node != topology.me() || log.incarnation.counter < self.incarnation.counter {
             LogOwner::Other
@@ -278,8 +282,9 @@ impl<L: Copy + Ord> Follower<L> {
     /// Handles the notice that the newly connected peer `node` has finished listing the origin logs in which it is
     /// ahead of this store.
     ///
-    /// The peer now sends its own logs unasked for the buckets that this store receives on behalf of its
-    /// datacenter. This store therefore cancels its requests to other peers for those logs.
+    /// From now on, the peer sends the logs that it writes directly to each bucket's *relay*, the replica that receives
+    /// records on behalf of this datacenter. Where this store is the relay, it cancels its requests to other peers for
+    /// those logs.
     pub fn on_announcements_done(&mut self, store: &impl StoreView<L>, node: NodeId, now: Duration) {
         let Some(source) = self.sources.get_mut(&node) else { return };
         source.has_announced = true;
@@ -296,11 +301,11 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Handles records of `log` from the peer `node`, after the caller has accepted them. `is_repeat` is `true` if
-    /// this store already had all of them.
+    /// Handles records of `log` that the peer `node` has sent. Call it after the caller has accepted the records.
+    /// `is_repeat` is `true` if this store already had all of them.
     ///
-    /// Returns `Some` if the records are new, and are the log's first since startup or come from a different peer
-    /// than the previous ones.
+    /// Returns a [`SourceChange`] if this store now gets the log's new records from a different peer than before. The
+    /// log's first new records since startup also count as a change.
     pub fn on_records(
         &mut self,
         store: &impl StoreView<L>,
@@ -352,10 +357,11 @@ impl<L: Copy + Ord> Follower<L> {
     }
 
     /// Handles a peer's notice that it cannot send the records `from..to` of `log`, because they have been deleted.
+    /// After such a notice, the peer sends no more of the log until this store requests it.
     ///
-    /// If this store needs one of those records next, returns a claim that the caller must verify before it skips
-    /// them. Otherwise returns `None` and requests the log again, because the peer pauses the log after such a
-    /// notice.
+    /// If the next record that this store needs is in that range, returns a [`SkipClaim`], which the caller must verify
+    /// before it skips the records. Otherwise the notice is irrelevant, so this method requests the log again and
+    /// returns `None`.
     pub fn on_skip(
         &mut self,
         store: &impl StoreView<L>,
@@ -401,8 +407,10 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Notes that more of `log` is known to be durable in another datacenter. Queues an acknowledgement for the
-    /// peer that last sent new records of the log, so that this news travels back to the log's writer.
+    /// Notes that this store has learned that more records of `log` are durable in another datacenter.
+    ///
+    /// The log's writer needs that information to acknowledge `EVERYWHERE` pushes. This method therefore passes it back
+    /// toward the writer, by queuing an acknowledgement for the peer that last sent new records of the log.
     pub fn on_remote_progress(&mut self, log: L) {
         if let Some(source) = self.last_source.get(&log).and_then(|node| self.sources.get_mut(node)) {
             source.acks.insert(log);
@@ -448,16 +456,18 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Returns `true` if the caller must keep calling [`Self::try_become_relay`] and [`Self::check_progress`]. That
-    /// is the case while this store is catching up with its siblings after a start, or is behind on a log that it
-    /// has to request.
+    /// Returns `true` if the caller must keep calling [`Self::try_become_relay`] and [`Self::check_progress`]. That is
+    /// the case while either of these holds:
+    /// - This store has not caught up with its siblings since it started.
+    /// - This store is fetching a log by request, and a connected peer has more of that log.
     pub fn needs_progress_check(&self, store: &impl StoreView<L>) -> bool {
         let is_behind = |&log: &L| self.sources.keys().any(|&node| is_ahead(store, node, log));
         !self.can_relay || self.pulls.keys().any(is_behind)
     }
 
-    /// Checks the origin logs that this store has to request from peers, and switches to another peer for each log
-    /// that has stopped making progress.
+    /// Switches to another peer for each requested origin log that has stopped making progress.
+    ///
+    /// This store requests a log when a peer announces records of that log that are missing here.
     pub fn check_progress(&mut self, store: &impl StoreView<L>, now: Duration) {
         let logs: Vec<L> = self.pulls.keys().copied().collect();
         logs.into_iter().for_each(|log| self.step_pull(store, log, now));

@@ -57,8 +57,10 @@ pub struct Source<L, R> {
 
 /// Connections.
 impl<L: Copy + Ord, R: Clone> Source<L, R> {
-    /// Creates the state without any followers. Sending old records to a follower that is catching up pauses while
-    /// `catch_up_bytes_max` bytes of them are unacknowledged.
+    /// Creates a source that has no followers.
+    ///
+    /// `catch_up_bytes_max` limits how many bytes of old records may be in flight to one follower that is catching up.
+    /// At the limit, the source waits for acknowledgements before it sends more old records.
     pub fn new(catch_up_bytes_max: usize) -> Self {
         Self {
             followers: BTreeMap::new(),
@@ -69,18 +71,19 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
     }
 
     /// Adds `peer` as a follower, and drops the state of its earlier stream, if any. `incarnation` identifies the
-    /// peer's current start.
+    /// current start of the peer's process.
     ///
-    /// The follower is sent no records until it has reported its position in each log, which the driver signals with
-    /// [`Self::on_cursors_done`].
+    /// The follower first reports how much of each log it has. It is sent no records until the caller signals the end
+    /// of those reports with [`Self::on_cursors_done`].
     pub fn connect(&mut self, peer: &PeerStore, incarnation: Incarnation) {
         self.followers.insert(peer.node, FollowerLink::new(peer.clone(), incarnation));
     }
 
-    /// Removes the follower `node` and returns it, or `None` if it was not connected.
+    /// Removes the follower `node`. Returns that follower, or `None` if it was not connected.
     ///
-    /// If it is in another datacenter, the other followers there may have received this store's records through it.
-    /// They are notified of how far this store's own logs reach, so that they can request the records directly.
+    /// A follower in another datacenter may have been passing this store's records on to its siblings. This source
+    /// therefore announces to those siblings how many records its own logs have, so that they can request the records
+    /// directly.
     pub fn disconnect(&mut self, store: &impl StoreView<L>, node: NodeId) -> Option<PeerStore> {
         let peer = self.followers.remove(&node)?.peer;
         if !peer.is_local {
@@ -128,16 +131,16 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
 
 /// Messages from followers.
 impl<L: Copy + Ord, R: Clone> Source<L, R> {
-    /// Records the position that a newly connected follower reports for `log`. `next` is the first sequence that it
-    /// lacks, and sending will start there.
+    /// Records how much of `log` the newly connected follower `node` has. `next` is the first sequence that the
+    /// follower lacks, so sending will start there.
     pub fn on_cursor(&mut self, node: NodeId, log: L, next: Sequence) {
         if let Some(follower) = self.followers.get_mut(&node) {
             follower.cursors.insert(log, Cursor { next: next.max(Sequence::FIRST), ..Cursor::default() });
         }
     }
 
-    /// Starts sending records to a newly connected follower, which has now reported its position in every origin
-    /// log.
+    /// Starts sending records to the newly connected follower `node`. Call it once the follower has finished reporting
+    /// how much of each origin log it has (see [`Self::on_cursor`]).
     pub fn on_cursors_done(&mut self, store: &impl StoreView<L>, node: NodeId) {
         let Some(follower) = self.followers.get_mut(&node) else { return };
         follower.is_ready = true;
@@ -156,11 +159,11 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Moves the follower's send position in `log` forward to sequence `end`, because it has the earlier records or
+    /// Stops sending the records of `log` before sequence `end` to the follower `node`, because it already has them or
     /// does not need them.
     ///
-    /// `counter` identifies the start (incarnation) of the follower for which that is known. The call has no effect
-    /// if the connected follower has another counter.
+    /// `counter` is the start counter of the follower process that reported this. If the follower has restarted since,
+    /// the report may be outdated, and the call has no effect.
     pub fn advance_cursor(&mut self, node: NodeId, counter: u32, log: L, end: Sequence) {
         if let Some(follower) = self.followers.get_mut(&node)
             && follower.incarnation.counter == counter
@@ -192,11 +195,11 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Records a follower's new status. The status can make the follower a relay, the replica that receives a
-    /// bucket's records on behalf of its datacenter.
-    ///
-    /// If the follower can no longer reach the store that writes a log, this source announces how much of that log it
-    /// has, so that the follower can request the records here instead.
+    /// Records the new status of the follower `node`, and adjusts which logs it is sent:
+    /// - If the follower has become a bucket's *relay*, the replica that receives records on behalf of its datacenter,
+    ///   this source starts to send it the logs that this store writes for the bucket.
+    /// - If the follower can no longer reach the store that writes a log, this source announces how much of that log it
+    ///   has. The follower can then request the records here instead.
     pub fn on_status(&mut self, store: &impl StoreView<L>, node: NodeId, status: FollowerStatus) {
         let Some(follower) = self.followers.get_mut(&node) else { return };
         let before = std::mem::replace(&mut follower.status, status);
@@ -228,8 +231,11 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Notes that more records of `log` have been fsynced in this store. Announces that to the followers in other
-    /// datacenters that may not get the records by the usual route, so that they can request them here.
+    /// Notes that more records of `log` have been fsynced in this store.
+    ///
+    /// Other datacenters normally get those records from the log's writer. That may not happen if the writer has
+    /// stopped writing the log, or if its connection to them is down. In those cases, this source announces the records
+    /// to its followers in those datacenters, so that they can request the records here.
     pub fn on_durable(&mut self, store: &impl StoreView<L>, log: L) {
         let (topology, LogInfo { id, ended, .. }) = (store.topology(), store.log(log));
         let lacks_source = |follower: &&FollowerLink<L, R>| {
@@ -257,11 +263,13 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Handles the case that a follower needs the records `from..to` of `log`, but they have been deleted.
+    /// Notes that the records `from..to` of `log` cannot be sent to the follower `node`, because they have been
+    /// deleted.
     ///
-    /// Returns `true` if the caller must notify the follower to skip them. Sending of the log then pauses until the
-    /// follower requests the rest. Returns `false` if they are not the next records to send. The caller will find
-    /// them missing again when they are.
+    /// If `from` is the next record that the follower needs, returns `true`, and the caller must notify the follower to
+    /// skip the range. Sending of the log then pauses until the follower requests the rest.
+    ///
+    /// Otherwise returns `false` and changes nothing. If sending reaches the range later, the caller reports it again.
     pub fn on_trimmed(&mut self, node: NodeId, log: L, from: Sequence, to: Sequence) -> bool {
         let cursor = self.followers.get_mut(&node).and_then(|follower| follower.cursors.get_mut(&log));
         let Some(cursor) = cursor.filter(|cursor| cursor.next == from) else { return false };
@@ -280,21 +288,21 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Returns `true` if the caller must keep calling [`Self::check_progress`]. That is the case while
-    /// announcements of new records are waiting to be sent, or a follower in another datacenter has unacknowledged
-    /// records.
+    /// Returns `true` if the caller must keep calling [`Self::check_progress`]. That is the case while either of these
+    /// holds:
+    /// - An announcement, which notifies a follower of how much of a log this store has, is waiting to be sent.
+    /// - A follower in another datacenter has not acknowledged all records that it was sent.
     pub fn needs_progress_check(&self) -> bool {
         self.followers.values().any(|follower| {
             !follower.announcements.is_empty() || (!follower.peer.is_local && !follower.window.is_empty())
         })
     }
 
-    /// Does the periodic work for announcements, the messages that notify a follower of how much of a log this
-    /// store has.
-    ///
-    /// Makes the waiting announcements due. Also detects followers in other datacenters that have stopped
-    /// acknowledging records, and announces the affected logs to their siblings, which can then request the records
-    /// directly.
+    /// Does the periodic work for *announcements*, which notify a follower of how much of a log this store has:
+    /// - Schedules the queued announcements for the next message to each follower.
+    /// - Finds followers in other datacenters that have stopped acknowledging records. Their siblings normally get the
+    ///   records through them, so this source announces the affected logs to the siblings, which can then request the
+    ///   records directly.
     pub fn check_progress(&mut self, store: &impl StoreView<L>, now: Duration) {
         let stalled = self.followers.values().filter(|follower| follower.is_stalled(now));
         let stalled: Vec<(NodeId, u16, Vec<L>)> = stalled
@@ -395,8 +403,8 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         follower.is_urgent = !follower.fresh.is_empty();
     }
 
-    /// Notes that the caller has sent a message to the follower `node`. Records that are not urgent are batched
-    /// until some time after the last message.
+    /// Notes that the caller has sent a replication message to the follower `node`. This restarts the linger time,
+    /// during which records that are not urgent are collected into a batch for that follower.
     pub fn on_sent(&mut self, node: NodeId, now: Duration) {
         if let Some(follower) = self.followers.get_mut(&node) {
             follower.sent_at = now;

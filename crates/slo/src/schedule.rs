@@ -25,8 +25,8 @@ pub const LARGEST_EVERY: Duration = Duration::from_secs(8 * 3_600);
 /// The calls that accompany the pushes, in rotation.
 const CALLS: [Operation; 4] =
     [Operation::ListTopics, Operation::Subscribe, Operation::PopAfterMove, Operation::ReadOld];
-/// The longest delay with which the probe still starts a scheduled call. A later call is skipped, because its
-/// latency would reflect the probe's own delay and not that of the cluster.
+/// The longest delay with which the probe still starts a scheduled call. If the probe is further behind its schedule,
+/// it skips the call, because the measured latency would reflect the probe's own delay and not that of the cluster.
 pub const LATE_MAX: Duration = Duration::from_millis(50);
 /// How long the probe's topics keep their messages.
 pub const RETENTION: Duration = Duration::from_secs(3_600);

@@ -18,7 +18,8 @@ const EVENTS_MIN: u64 = 10;
 /// If more than one in this many events could not be measured, the rest are not representative.
 const MISSED_ONE_IN: u64 = 10;
 
-/// The number of good, bad and missed measurements of one service level indicator.
+/// Counts the measurements of one service level indicator: good ones, bad ones (failed or late), and missed ones that
+/// the probe could not take.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EventCounts {
     /// Events that succeeded within the target.
@@ -60,7 +61,7 @@ impl Verdict {
 }
 
 impl EventCounts {
-    /// Returns the number of events that were measured: the good plus the bad ones, without the missed ones.
+    /// Returns the number of events that the probe could measure, which is the sum of the good and the bad ones.
     pub fn measured(self) -> u64 {
         self.good + self.bad
     }
@@ -73,9 +74,10 @@ impl EventCounts {
         (all > 0).then(|| self.bad as f64 * BAD_ONE_IN as f64 / all as f64)
     }
 
-    /// Returns whether these events meet the SLO of at most 1% bad events, or `NotMeasured` if there are too few
-    /// measurements to decide. A single bad event never violates the SLO, because it proves little in a small
-    /// sample.
+    /// Returns whether these events meet the SLO, which allows 1% of the measured events to be bad:
+    /// - `Violated` if more than 1% are bad, and at least two. A single bad event proves little in a small sample.
+    /// - Otherwise `NotMeasured` if fewer than 10 events were measured, or more than 10% could not be measured.
+    /// - Otherwise `Met`.
     pub fn verdict(self) -> Verdict {
         let all = self.measured();
         if self.bad > (all / BAD_ONE_IN).max(1) {

@@ -139,8 +139,8 @@ impl CommitClock {
         }
     }
 
-    /// Makes the next call of [`Self::propose`] return timestamps, even if it has just returned some. Call it when
-    /// the proposal that carried those may have been lost.
+    /// Makes the next call of [`Self::propose`] return timestamps, instead of omitting them because they have barely
+    /// changed. Call it when a proposal may have been lost, because that proposal may have carried the last timestamps.
     pub fn forget_proposed(&mut self) {
         self.leading.proposed = None;
     }
@@ -173,8 +173,10 @@ impl CommitClock {
         EntryTime { commit_ms, retention_ms, ahead_ms: commit_ms - reference_ms }
     }
 
-    /// Like [`Self::now`], but returns `None` if the timestamps are within [`COMMIT_TIME_STEP`] of those that this
-    /// method last returned. The assignment then omits its timestamps, which saves space in the Raft log.
+    /// Returns the timestamps for an assignment that is proposed now. The arguments are as for [`Self::now`].
+    ///
+    /// Returns `None` if the timestamps differ by less than [`COMMIT_TIME_STEP`] from the last ones that this method
+    /// returned. The assignment then carries no timestamps, which saves space in the Raft log.
     pub fn propose(&mut self, clock_ms: u64, at: Duration) -> Option<EntryTime> {
         let (now, step_ms) = (self.now(clock_ms, at), ms(COMMIT_TIME_STEP));
         let is_same_step = |last: EntryTime| {
@@ -196,8 +198,9 @@ impl CommitClock {
         self.leading.is_confirmed
     }
 
-    /// Returns `true` if the voters' wall clocks have jumped by more than [`CLOCK_JUMP_MAX`], and the leader does
-    /// not trust the new time yet. It does so after a waiting period, or after [`Self::confirm`].
+    /// Returns `true` if the voters' wall clocks have jumped by more than [`CLOCK_JUMP_MAX`], and the leader has not
+    /// accepted the new time yet. The leader accepts it after [`CLOCK_JUMP_ACCEPTED_AFTER`], or earlier if
+    /// [`Self::confirm`] is called.
     pub fn is_stalled(&self) -> bool {
         self.leading.jump.is_some_and(|(_, jump_ms)| jump_ms > ms(CLOCK_JUMP_MAX))
     }
@@ -206,8 +209,9 @@ impl CommitClock {
 /// Combines the voters' wall clocks, in milliseconds since the Unix epoch, into one time. Returns 0 if `clocks` is
 /// empty.
 ///
-/// Clocks that are more than [`CLOCK_SKEW_MAX`] from the median are ignored as wrong. Of the others, the highest is
-/// returned, because network delay makes remote clocks appear late. Of two middle values, the lower is the median.
+/// First takes the median, which for an even number of clocks is the lower of the two middle values. Clocks that differ
+/// from the median by more than [`CLOCK_SKEW_MAX`] are ignored as wrong. The result is the highest remaining clock,
+/// because network delay makes the readings of remote clocks too low.
 pub fn agreed_clock(mut clocks: Vec<u64>) -> u64 {
     clocks.sort_unstable();
     let Some(&median) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return 0 };

@@ -2,13 +2,13 @@
 
 use trunkline_types::{LogId, Sequence, hash64};
 
-/// Returns a checksum (XXH3-64) of the origin logs that a store has reported. The store and the leader each compute
-/// it, and a difference shows that a report was lost.
+/// Returns a checksum (XXH3-64) of the origin logs that a store has reported. The store and the leader each compute it,
+/// and a difference shows that a report was lost.
 ///
-/// `logs` must be sorted by log ID. Each log comes with the first sequence that is not durable in the store.
+/// `logs` pairs each log's ID with the first sequence that is not durable in the store. It must be sorted by log ID.
 ///
-/// A pair is encoded in big-endian order as bucket (2 bytes), node (8), incarnation counter (4), incarnation random
-/// (8), lane (1), ordinal (4) and sequence (8).
+/// The checksum covers these fields of each pair, in big-endian order: bucket (2 bytes), node (8), incarnation counter
+/// (4), incarnation random (8), lane (1), ordinal (4) and sequence (8).
 pub fn digest(logs: impl IntoIterator<Item = (LogId, Sequence)>) -> u64 {
     let mut bytes = Vec::new();
     for (log, durable_end) in logs {

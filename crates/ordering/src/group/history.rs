@@ -53,15 +53,17 @@ impl EventHistory {
         }
     }
 
-    /// Returns the lowest Raft index from which on all order events are still retained.
+    /// Returns the Raft index at which the retained history starts. The order events of this entry and of all later
+    /// ones are still available.
     pub fn first_index(&self) -> u64 {
         self.first_index
     }
 
-    /// Returns the size of the retained order events, measured in runs.
+    /// Returns the size of the retained order events, as a number of *runs*. A run is a range of consecutive records of
+    /// one origin log and topic.
     ///
-    /// An `Ordered` event counts 1 for each run of consecutive records, and a `ProducersForgotten` event
-    /// counts 1 for each producer. Every other event counts 1.
+    /// An `Ordered` event counts as the number of runs that it lists. A `ProducersForgotten` event counts as one run
+    /// per producer, and every other event as one run.
     pub fn runs(&self) -> usize {
         self.runs
     }

@@ -142,19 +142,22 @@ impl Leader {
         }
     }
 
-    /// Returns the number of incomplete copies of closed origin logs (logs whose final length is committed). A log
-    /// counts once for each store that reports that it lacks some of the log's records.
+    /// Returns how many copies of closed origin logs still lack records, according to the stores' reports. A log is
+    /// closed once its final length is committed. For example, if two stores each lack records of the same closed log,
+    /// the result is 2.
     pub fn incomplete_logs(&self) -> usize {
         self.sessions.incomplete_logs()
     }
 
-    /// Checks that no report from a store was lost. Once per second, the store sends `digest`, a checksum of all
-    /// that it has reported in the stream of reports numbered `session`. The store's origin logs that still have
-    /// records without IDs are queued for [`Leader::assign`] again.
+    /// Checks that the leader has received all of a store's reports. The store requests this check once per second.
+    /// `digest` is its checksum of all that it has reported in the stream of reports numbered `session`.
     ///
-    /// Returns [`ReportOutcome::Restart`] if the store must report everything again:
+    /// The check also queues the store's origin logs for [`Leader::assign`] again, if they have records without IDs.
+    ///
+    /// Returns [`ReportOutcome::Restart`], which makes the store report everything again, in two cases:
     /// - The leader's own checksum differs.
-    /// - At two checks in a row, the leader lacks the topic and producer of the same next record to order.
+    /// - For two checks in a row, the leader has been unable to order the same record, because no report describes that
+    ///   record's topic and producer.
     pub fn digest(
         &mut self,
         state: &GroupState,
@@ -198,11 +201,11 @@ impl Leader {
         self.assigner.unblock();
     }
 
-    /// Returns the next assignment to propose. Returns `None` if no record is ready for an ID, or if the group
-    /// already retains the maximum amount of order events.
+    /// Returns the next assignment to propose, or `None` if no record is ready for an ID. Also returns `None` while the
+    /// group's history of order events is full, which pauses ordering until the stores have saved those events.
     ///
-    /// `map_version` is the version of the cluster map from which the replicas were computed. `time` supplies the
-    /// entry's timestamps, and is called only if there is an assignment.
+    /// `map_version` is the version of the cluster map from which the leader's [`Replicas`] were computed. `time`
+    /// supplies the entry's timestamps, and is called only if there is an assignment.
     pub fn assign(
         &mut self,
         state: &GroupState,
@@ -330,24 +333,25 @@ impl Leader {
         Some(self.in_flight.start(Entry::Trim(trim), ProposalKind::Trim))
     }
 
-    /// Returns a proposal that only commits the timestamps `time`, or `None` if the group's last timestamps are
-    /// recent enough.
+    /// Returns a proposal that only commits the timestamps `time`, or `None` if the group's last timestamps are recent
+    /// enough.
     ///
-    /// Messages age by the elapsed time that Raft entries record. Without this proposal, an idle group would lose
-    /// the time since its last entry when it restarts.
+    /// A message's age is measured by the elapsed time that Raft entries record. An idle group writes no other entries.
+    /// Without this proposal, a restart of the group would forget the idle period, and messages would expire late.
     pub fn checkpoint_time(&mut self, state: &GroupState, time: EntryTime) -> Option<Proposal> {
         let is_due = !state.topics().is_empty() && time.needs_checkpoint(state.time());
         (is_due && !self.in_flight.contains(&ProposalKind::Trim))
             .then(|| self.in_flight.start(Entry::Trim(Trim { time, ..Trim::default() }), ProposalKind::Trim))
     }
 
-    /// Returns the topics whose expired messages can be removed only once all subscriptions have acknowledged them.
-    /// If there are many such topics, successive calls rotate through them. `retention_ms` is the current
-    /// [`EntryTime::retention_ms`].
+    /// Returns the topics that have expired messages but are configured to keep them until all subscriptions have
+    /// acknowledged them. Each topic is paired with its next message ID. If there are many such topics, successive
+    /// calls rotate through them. `retention_ms` is the current [`EntryTime::retention_ms`].
     ///
-    /// The caller must query the subscriptions' positions and pass them to [`Leader::record_acknowledged`]. It must
-    /// cap each position at the ID that comes with the topic, which is the topic's next message ID. Otherwise a
-    /// subscription that is created after the query could lose later messages.
+    /// For each topic, the caller must query how far the subscriptions have acknowledged, and pass the result to
+    /// [`Leader::record_acknowledged`]. The result must not exceed the paired ID, even if the topic has no
+    /// subscription. Otherwise the leader could remove newer messages that a subscription created after the query still
+    /// needs.
     pub fn topics_awaiting_acks(
         &mut self,
         state: &GroupState,
@@ -356,8 +360,11 @@ impl Leader {
         self.trims.topics_awaiting_acks(state, &self.replicas, &self.sessions, retention_ms)
     }
 
-    /// Records, for each topic, the ID below which every subscription has acknowledged all messages. The
-    /// values must be fresh and must cover all position groups.
+    /// Records, for each topic, the ID below which every subscription has acknowledged all messages. This answers
+    /// [`Leader::topics_awaiting_acks`].
+    ///
+    /// The leader may remove expired messages below these IDs. The caller must therefore have just queried the values,
+    /// and must include the subscriptions of every position group.
     pub fn record_acknowledged(&mut self, below: BTreeMap<TopicId, MessageId>) {
         self.trims.record_acknowledged(below);
     }

@@ -60,11 +60,11 @@ impl Replicas {
         Self { others_are_copying, ..self }
     }
 
-    /// Marks stores that an operator has replaced, so that their copies of records no longer count. Each store
-    /// comes with the version of the cluster map that announced its replacement.
+    /// Marks stores that an operator has replaced. Their copies of records no longer count toward durability. `retired`
+    /// pairs each store with the version of the cluster map that announced its replacement.
     ///
-    /// The stores stay in the replica lists until their replacements take over, so that the required number of
-    /// copies does not drop.
+    /// The stores stay in the replica lists until their replacements take over. Otherwise a bucket would appear to have
+    /// fewer replicas, and the group could require fewer copies of a record.
     #[must_use]
     pub fn without_stores(self, retired: impl IntoIterator<Item = (NodeId, u64)>) -> Self {
         Self { retired: retired.into_iter().collect(), ..self }

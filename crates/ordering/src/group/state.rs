@@ -138,9 +138,11 @@ impl GroupState {
         &self.history
     }
 
-    /// Returns the stores whose copies no longer count because an operator has replaced them (see
-    /// [`Entry::Fence`]). Each comes with the cluster map version of its replacement. Assignments that were
-    /// proposed under an older version are rejected.
+    /// Returns the stores that an operator has replaced (see [`Entry::Fence`]), each with the version of the cluster
+    /// map that replaced it.
+    ///
+    /// The group rejects assignments that were proposed under an older version of the map, because they may count
+    /// copies on a replaced store's lost disk.
     pub fn fences(&self) -> &BTreeMap<NodeId, u64> {
         &self.fences
     }
@@ -162,11 +164,11 @@ impl GroupState {
         self.history.since(from, self.applied)
     }
 
-    /// Returns the `LogOpened` events that a store needs before it can read the order events from Raft index `from`
-    /// on. Those events refer to origin logs by number, and `LogOpened` maps a number to a log ID.
+    /// Returns the `LogOpened` events that a store needs before it can read the order events from Raft index `from` on.
+    /// Most order events refer to an origin log only by a number, and `LogOpened` maps that number to the log's ID.
     ///
-    /// The result covers the logs that are still open and those that were closed at or after `from`. It is sorted
-    /// by number.
+    /// The result covers the logs that are still open and those that were closed at or after `from`. It is sorted by
+    /// number.
     pub fn log_opened_events(&self, from: u64) -> Vec<OrderEvent> {
         let closed = self
             .history

@@ -79,8 +79,9 @@ impl Topic {
 
 /// An ordering group's existing topics, indexed by ID and name.
 ///
-/// Deleted topics need no tombstone, because topic IDs contain an increasing counter. An ID that is not in the
-/// table is deleted if the group's counter has already reached the ID's.
+/// Deleted topics need no tombstone, because each topic ID contains a counter that increases with each new topic. For
+/// example, if the last topic created has counter 7 and the table lacks topic 5, then topic 5 was deleted. Topic 8 has
+/// not been created yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicTable {
     /// The counter of the most recently created topic.
@@ -147,11 +148,13 @@ impl TopicTable {
         }
     }
 
-    /// Returns `true` if a topic with this ID appears to have existed and been deleted. The table keeps no
-    /// tombstones, so this is inferred from the creation counter in the ID.
+    /// Returns `true` if a topic with this ID appears to have existed and been deleted.
     ///
-    /// Unlike [`TopicTable::status`], it returns `false` for IDs that cannot have existed: those with counter 0, or
-    /// with the counter of an existing topic in another bucket.
+    /// The table keeps no tombstones. A topic ID consists of a bucket and a counter that increases with each new topic.
+    /// An ID counts as deleted if its counter has been issued and no existing topic has that counter.
+    ///
+    /// [`TopicTable::status`] is less strict. It also returns `Deleted` for some IDs that no topic ever had, such as an
+    /// ID with counter 0.
     pub fn was_deleted(&self, id: TopicId) -> bool {
         let (first, last) =
             (TopicId::new(id.counter(), Bucket(0)), TopicId::new(id.counter(), Bucket(u16::MAX)));

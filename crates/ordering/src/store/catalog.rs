@@ -360,11 +360,11 @@ impl Catalog {
 
 /// Index copies, which replace the order events that a group no longer retains.
 impl Catalog {
-    /// Records the state of some of a group's buckets that was copied from another store. A store needs such a copy
-    /// if it has missed order events that the group no longer retains.
+    /// Adds ordering state that was copied from another store, for some of the buckets of `group`. A store needs such a
+    /// copy if it has missed order events that the group no longer retains.
     ///
-    /// Appends the database rows to write to `rows`, and the changes to pass to [`Catalog::publish`] to `changes`.
-    /// Events that the copy already reflects are skipped if they arrive later.
+    /// Appends the database rows to write to `rows`, and the changes to pass to [`Catalog::publish`] to `changes`. If
+    /// an order event arrives later that the copy already includes, the catalog skips that event.
     pub fn stage_copy(
         &mut self,
         group: u16,
@@ -404,11 +404,11 @@ impl Catalog {
         changes.push(StagedChange::Copied { logs, topics });
     }
 
-    /// Finishes copying an ordering group's index from other stores. Call it after [`Catalog::stage_copy`] has been
+    /// Finishes copying the ordering state of `group` from other stores. Call it after [`Catalog::stage_copy`] has been
     /// called for all of the group's buckets.
     ///
-    /// The store then continues with the order events after Raft index `index`, so each bucket's copy must reflect
-    /// at least the events up to there.
+    /// The store then continues with the order events after Raft index `index`. Each bucket's copy must therefore
+    /// include the effects of all events up to `index`.
     pub fn end_copy(
         &mut self,
         group: u16,
@@ -456,12 +456,12 @@ impl Catalog {
         PurgePlan::new(id, topic, self.groups.durable_everywhere_of(id), || self.logs.snapshot_durable_ends())
     }
 
-    /// Returns the next batch of a topic's records that the caller must delete from disk, and counts them as
-    /// deleted. Returns `None` if the deletion has advanced or finished since [`Catalog::begin_purge`] returned
-    /// `plan`.
+    /// Returns the next batch of a topic's records that the caller must delete from disk, and counts them as deleted.
+    /// Returns `None` if `plan` is outdated, because another batch was deleted after [`Catalog::begin_purge`] returned
+    /// it.
     ///
-    /// `runs` are consecutive entries of the topic's index, which the caller has read from [`PurgePlan::from`] on.
-    /// `all` is `true` if they reach the end of the index.
+    /// The caller must first read the topic's index from disk, starting at message ID [`PurgePlan::from`], and pass
+    /// those entries as `runs`. `all` is `true` if they reach the end of the index.
     pub fn purge(&mut self, plan: &PurgePlan, runs: &[IndexRun], all: bool) -> Option<PurgeBatch> {
         self.topics.get(plan.topic).filter(|topic| topic.purged_below == plan.from)?;
         let (page, purged_below) =
@@ -470,13 +470,12 @@ impl Catalog {
         Some(page)
     }
 
-    /// Finds how many records of an origin log, from sequence `from` on, order events have removed (for example
-    /// because they expired). Returns the sequence after the last one in that unbroken range, or `from` if there
-    /// are none.
+    /// Checks how many records of an origin log this store may treat as deleted, starting at sequence `from`. A record
+    /// qualifies if order events allow its deletion, for example because its message has expired. Returns the sequence
+    /// of the first record that does not qualify, which may be `from` itself.
     ///
-    /// The caller reads both other arguments from disk, keyed by first sequence:
-    /// - `orders` holds the topics and message IDs of the log's records, starting with the run that contains
-    ///   `from`.
+    /// The caller reads `orders` and `markers` from disk. Both are keyed by the first sequence of a range of records:
+    /// - `orders` holds the topics and message IDs of the log's records, starting with the range that contains `from`.
     /// - `markers` holds the ranges of records that got no ID and have not been deleted from disk yet.
     pub fn trimmed_until(
         &self,

@@ -227,8 +227,9 @@ impl LogState {
         self.record_datacenter_ack(datacenter, end)
     }
 
-    /// Returns the sequence up to which (exclusive) `store` acknowledged this log before its start (incarnation)
-    /// number `counter`. If that store now has fewer records, it has lost acknowledged data.
+    /// Returns how much of this log `store` had acknowledged before it restarted, as the sequence after the last
+    /// acknowledged record. `counter` is the store's start counter after that restart. If the store now has fewer
+    /// records, it has lost acknowledged data.
     ///
     /// The result never exceeds the log's final length, if that is committed.
     pub fn acknowledged_before(&self, store: NodeId, counter: u32) -> Sequence {

@@ -16,10 +16,11 @@ use super::log::LogNo;
 /// One origin may use at most the total capacity divided by this number.
 const QUOTA_DIVISOR: usize = 4;
 
-/// Selects the quota that a record uses while it waits for its large payload. Each store that writes origin logs
-/// has its own quota, so that a failed store cannot block the others.
+/// Identifies the quota against which a replicated record counts while it waits for its large payload to be fetched.
 ///
-/// `None` is the shared quota for finished (closed) logs that are being copied.
+/// `Some(store)` is the quota for the origin logs that `store` writes. The quotas are separate so that the records of a
+/// failed store cannot use up the room of all others. `None` is one shared quota for the closed logs (those whose
+/// length is final) that this store is copying.
 pub type QuotaKey = Option<NodeId>;
 
 /// Indexes into [`PendingPayloads::queues`], in order of priority.

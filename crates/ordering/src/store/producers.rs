@@ -149,8 +149,9 @@ impl ProducerTracker {
         self.count -= self.topics.remove(&topic).map_or(0, |producers| producers.len());
     }
 
-    /// Sets the producer's sequence numbers that have message IDs, as read from disk or copied from another store.
-    /// Those numbers no longer count as waiting for an ID.
+    /// Restores which of a producer's sequence numbers already have message IDs in `topic`. `sequences` was read from
+    /// disk or copied from another store, and replaces the tracked set. Records with these numbers that this store has
+    /// appended no longer count as unordered.
     pub fn recover(&mut self, topic: TopicId, producer: ProducerId, sequences: IntervalSet) {
         let state = self.get_or_insert(topic, producer);
         sequences.iter().for_each(|range| state.appended.remove(range));

@@ -11,8 +11,9 @@ pub struct LogProgress {
     pub durable_end: Sequence,
 }
 
-/// The summary that a store sends to an ordering group once per second: how far it has the group's order events,
-/// and how much it has of the origin logs that get no more records.
+/// The summary that a store sends to an ordering group once per second. It states up to which Raft index the store has
+/// saved the group's order events. For origin logs that get no more records, it also states how many records the store
+/// has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreProgress {
     /// The events up to and including this Raft index are durable in the store.

@@ -12,14 +12,15 @@ use trunkline_types::{MessageId, Sequence, TopicId};
 use super::log::LogNo;
 use super::topic::{IndexRun, TopicIndex};
 
-/// A placeholder that takes the place of the topic ID in the ordering information of records that have been
-/// deleted.
+/// The topic ID that a store's database rows use for records that have been deleted from disk. The rows still cover
+/// those records' sequences, but no longer name their real topic.
 pub const TRIMMED_TOPIC: TopicId = TopicId(0);
 
-/// A snapshot of how far each origin log of large payloads is durable.
+/// A snapshot of how many records of each origin log are on disk. It covers only the logs that hold large payloads.
 ///
-/// It is taken before the store reads from disk which records to delete. Records that are written later must not be
-/// deleted yet, because that read did not see their payloads.
+/// To delete such records, a store first reads from disk which payloads belong to them. That read can miss the payload
+/// of a record that is written in the meantime, and the payload would then never be deleted. The store therefore takes
+/// this snapshot before the read, and deletes only the records that the snapshot covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DurableEnds(BTreeMap<LogNo, Sequence>);
 

@@ -56,15 +56,16 @@ impl Reporter {
         self.touched = catalog.logs().open_in(self.group).collect();
     }
 
-    /// Marks a log as changed, so that the next report considers it.
+    /// Notes that the state of `log` has changed, for example because more of its records are durable. The next call of
+    /// [`Self::next`] checks whether the log has anything new to report.
     pub fn touch(&mut self, log: LogNo) {
         if self.session > 0 {
             self.touched.insert(log);
         }
     }
 
-    /// Notes that this store is finished with an origin log: its length is final, and all its records are durable
-    /// here. If the log was reported to the leader, the next report withdraws it.
+    /// Notes that this store is finished with an origin log: its length is final, and all its records are durable here.
+    /// If earlier reports listed the log, the next report asks the leader to remove the log from this store's list.
     pub fn closed(&mut self, log: LogId) {
         if self.reported.contains_key(&log) {
             self.closed.insert(log);
@@ -131,8 +132,8 @@ impl Reporter {
         (self.session, digest, self.reported.len())
     }
 
-    /// Returns `true` if all changes have been reported. Only then is the checksum from [`Self::digest`]
-    /// meaningful.
+    /// Returns `true` if all changes have been reported. Send the checksum from [`Self::digest`] to the leader only
+    /// while this is `true`.
     pub fn is_up_to_date(&self) -> bool {
         self.touched.is_empty() && self.closed.is_empty() && !self.first_due
     }

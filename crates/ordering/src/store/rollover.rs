@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use trunkline_types::limits::{OVERTAKE_AFTER, OVERTAKE_INTERVAL};
 
-/// Decides when a coordinator starts a new origin log for a bucket, after it was cut off from the other
-/// datacenters.
+/// Decides when a coordinator starts a new origin log for a bucket after a network outage.
 ///
-/// Records in the new log are ordered without waiting for the old log's backlog to be replicated, so new pushes are
-/// not delayed by it.
+/// While the coordinator is cut off from the other datacenters, its log builds up a backlog of unreplicated records. A
+/// log is ordered from front to back, so new pushes to that log would have to wait for the whole backlog. In a new log,
+/// they get their IDs without that wait.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogRollover {
     /// The time since which unreplicated records have made no progress toward another datacenter.
@@ -23,8 +23,8 @@ pub struct LogRollover {
 }
 
 impl LogRollover {
-    /// Notes that a record was appended to the coordinator's current origin log. Starts to measure the time until
-    /// another datacenter acknowledges records, unless that is already being measured.
+    /// Notes that a record was appended to the coordinator's current origin log. If all earlier records had reached
+    /// another datacenter, starts the timer that detects an outage.
     pub fn appended(&mut self, now: Duration) {
         self.stuck_since.get_or_insert(now);
     }
@@ -35,8 +35,11 @@ impl LogRollover {
         self.stuck_since = if all { None } else { Some(now) };
     }
 
-    /// Notes that a store in another datacenter has connected to replicate from this one. If replication had been
-    /// stuck for longer than [`OVERTAKE_AFTER`], a new origin log becomes due, unless one was started recently.
+    /// Notes that a store in another datacenter has connected to replicate from this one, which may be the end of an
+    /// outage.
+    ///
+    /// If no other datacenter has acknowledged the waiting records for longer than [`OVERTAKE_AFTER`], the next call of
+    /// [`Self::take_due`] requests a new origin log. At most one new log is requested per [`OVERTAKE_INTERVAL`].
     pub fn follower_connected(&mut self, now: Duration) {
         let stuck = self.stuck_since.is_some_and(|since| now.saturating_sub(since) > OVERTAKE_AFTER);
         let recent = self.rolled_over_at.is_some_and(|at| now.saturating_sub(at) < OVERTAKE_INTERVAL);

@@ -103,8 +103,8 @@ impl SizeTracker {
         self.next = self.next.max(below);
     }
 
-    /// Returns the ID below which messages can be removed because the topic exceeds its retention size. Removing
-    /// them never leaves fewer bytes than that size.
+    /// Returns the ID below which messages can be removed because the topic is larger than its retention size. The
+    /// remaining messages still add up to at least the retention size, so the topic may stay slightly above it.
     pub fn excess_below(&self) -> MessageId {
         let mut left = self.bytes;
         let mut below = self.chunks.front().map_or(MessageId::FIRST, |first| first.first);

@@ -59,8 +59,8 @@ pub(super) enum WatermarkStop {
     Index(MessageId),
 }
 
-/// A store's state for one topic: its metadata, its watermark, and the recent part of its index, which maps
-/// message IDs to the records that hold the messages. The whole index is on disk.
+/// A store's state for one topic: its metadata, the highest ID that the store can serve, and the recent part of its
+/// index. The index maps message IDs to the records that hold the messages. The whole index is on disk.
 #[derive(Clone, Debug)]
 pub struct TopicIndex {
     /// The topic's name. It is empty if the store has not seen the topic's creation.
@@ -146,9 +146,10 @@ impl TopicIndex {
         changed
     }
 
-    /// Returns the time at which message `id` got its ID, in milliseconds since the Unix epoch. Only the topic's
-    /// latest such time is kept in memory. For other messages, returns `None`, and the caller must read the time
-    /// from disk.
+    /// Returns the time at which message `id` got its ID, in milliseconds since the Unix epoch.
+    ///
+    /// Only the timestamp of the topic's newest messages is kept in memory. For a message with an earlier timestamp,
+    /// this method returns `None`, and the caller must read the time from disk.
     pub fn recent_commit_time(&self, id: MessageId) -> Option<u64> {
         self.last_commit_time.filter(|&(first, _)| (first..self.staged_next).contains(&id)).map(|(_, ms)| ms)
     }

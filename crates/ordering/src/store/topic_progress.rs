@@ -10,8 +10,10 @@ use super::catalog::Catalog;
 use super::topic::TopicIndex;
 use crate::group::TopicProgress;
 
-/// Selects the topics for the progress report that a store sends to an ordering group once per second. Each report
-/// has topics that changed, and some others in rotation in case a report was lost.
+/// Selects the topics for the progress report that a store sends to an ordering group once per second.
+///
+/// A report lists topics that have changed. It also repeats a few other topics, which take turns, so that the leader
+/// eventually learns the state of every topic even if a report is lost.
 #[derive(Clone, Debug)]
 pub struct TopicProgressReporter {
     group: u16,
@@ -42,11 +44,12 @@ impl TopicProgressReporter {
         self.changed.insert(topic);
     }
 
-    /// Returns the topics for the store's next progress report to the ordering group. Deleted topics and those
-    /// without readable messages are omitted.
+    /// Returns the topics for the store's next progress report to the ordering group. Deleted topics and those without
+    /// readable messages are omitted.
     ///
-    /// `excess` returns two values for a topic: the ID below which its messages exceed its retention size, and that
-    /// retention size in bytes.
+    /// `excess` is called for each topic, and must return:
+    /// - The ID below which messages can be removed because the topic is larger than its retention size.
+    /// - That retention size, in bytes.
     pub fn next(
         &mut self,
         catalog: &Catalog,

@@ -110,8 +110,10 @@ impl LogCatalog {
         self.groups.values().flat_map(|group| group.open.iter().copied())
     }
 
-    /// Returns the store restarts that the ordering group has recorded, as (store, counter) pairs. Each start of a
-    /// store has an increasing counter. The origin logs from starts with a lower counter get no more records.
+    /// Returns the store restarts that the ordering group `group` has recorded, as (store, counter) pairs.
+    ///
+    /// A store's counter increases each time the store starts. For example, (A, 5) means that A has started with
+    /// counter 5, so the origin logs that A wrote under lower counters get no more records.
     pub fn incarnations_ended(&self, group: u16) -> impl Iterator<Item = (NodeId, u32)> + '_ {
         self.groups
             .get(&group)
@@ -119,9 +121,11 @@ impl LogCatalog {
             .flat_map(|group| group.incarnations_ended.iter().map(|(&node, &end)| (node, end)))
     }
 
-    /// Returns the highest start counter of the store `node` that any ordering group has recorded, or 0 if there is
-    /// none. The store's starts (incarnations) with a lower counter have ended, so their origin logs get no more
-    /// records.
+    /// Returns the highest start counter that any ordering group has recorded for the store `node`, or 0 if there is
+    /// none.
+    ///
+    /// A store's counter increases each time the store starts. The origin logs that `node` wrote under a counter below
+    /// the result therefore get no more records.
     pub fn incarnations_ended_below(&self, node: NodeId) -> u32 {
         self.groups
             .values()
@@ -167,10 +171,11 @@ impl LogCatalog {
         DurableEnds::new(large.map(|log| (log, self.durable_end(log))).collect())
     }
 
-    /// Returns `true` if the records of `log` before sequence `end` are durable, and so can be deleted safely.
+    /// Returns `true` if the records of `log` before sequence `end` are on this store's disk. The store must check this
+    /// before it deletes them, because a record that is written after its deletion would stay on disk forever.
     ///
-    /// For a log of large payloads, they must already have been durable when `snapshot` was taken. Otherwise the
-    /// disk read that prepared the deletion may have missed their payloads.
+    /// For a log of large payloads, the records must already have been on disk when `snapshot` was taken.
+    /// [`DurableEnds`] explains why.
     pub fn was_durable(&self, snapshot: &DurableEnds, log: LogNo, end: Sequence) -> bool {
         let is_large = self.get(log).is_some_and(|log| log.log_id.lane == Lane::LARGE);
         let snapshot_end =
@@ -265,11 +270,12 @@ impl LogCatalog {
         accepted
     }
 
-    /// Advances origin log `no` to sequence `end` without receiving the records in between, because they were
-    /// deleted before this store could replicate them. Only records that are already ordered are skipped.
+    /// Skips the records of origin log `no` that this store has not received, up to sequence `end` (exclusive). Use it
+    /// for records that were deleted before this store could replicate them. The skip stops early at the first record
+    /// that is not ordered yet.
     ///
-    /// Returns the skipped sequences, which the caller must note on disk, or `None` if there are none. The caller
-    /// must first confirm the deletion with [`Catalog::trimmed_until`](crate::store::Catalog::trimmed_until).
+    /// Returns the skipped sequences, which the caller must note on disk, or `None` if there are none. The caller must
+    /// first confirm the deletion with [`Catalog::trimmed_until`](crate::store::Catalog::trimmed_until).
     pub fn skip(&mut self, no: LogNo, end: Sequence) -> Option<Range<Sequence>> {
         let log = self.logs.get_mut(&no)?;
         let (from, end) = (log.accepted_end(), end.min(log.ordered_end()));
@@ -548,8 +554,9 @@ impl LogCatalog {
         self.set_number(group, number, log);
     }
 
-    /// Restores, at startup, a restart of the store `node` that the ordering group has recorded. The origin logs
-    /// from that store's starts (incarnations) with a counter below `counter` get no more records.
+    /// Restores, at startup, the ordering group's record that the store `node` has restarted. `counter` is that store's
+    /// start counter after the restart. The origin logs that `node` wrote under lower start counters get no more
+    /// records.
     pub fn recover_ended_incarnations(&mut self, group: u16, node: NodeId, counter: u32) {
         self.group_mut(group).incarnations_ended.insert(node, counter);
         self.end_incarnations(group, node, counter);
