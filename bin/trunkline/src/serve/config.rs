@@ -96,7 +96,7 @@ pub struct NodeSection {
     pub insecure: bool,
     /// How long work in flight may take to finish after SIGTERM. Default: 10 s.
     #[serde(with = "humantime_serde")]
-    pub drain_timeout: std::time::Duration,
+    pub drain_timeout: Duration,
 }
 
 impl Default for NodeSection {
@@ -106,7 +106,7 @@ impl Default for NodeSection {
             name: None,
             data_dir: PathBuf::from("data"),
             insecure: false,
-            drain_timeout: std::time::Duration::from_secs(10),
+            drain_timeout: Duration::from_secs(10),
         }
     }
 }
