@@ -17,6 +17,7 @@ pub(crate) const REPLACE_EXAMPLES: &str = "Examples:
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The subcommands of `trunkline nodes`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
     /// Replace a node with a new one that was started with an empty data directory. Safe to repeat and to

@@ -136,8 +136,10 @@ impl RaftNode {
         self.guard.clone().quarantine(move |peer| drop(peers.link(peer)))
     }
 
-    /// Adds two gauges to `registry`. `groups_diverged` counts the Raft groups whose history on this node differs
-    /// from another node's. `voter_quarantined` is 1 while [`RaftNode::quarantine`] waits for peers.
+    /// Adds two gauges to `registry`:
+    /// - `groups_diverged` counts the Raft groups whose history on this node differs from another node's.
+    /// - `voter_quarantined` is 1 while this voter stays out of Raft because its data directory was restored or moved,
+    ///   and the other voters have not all confirmed that it is current. See [`RaftNode::quarantine`].
     pub fn register(&self, registry: &mut Registry) {
         let help =
             "Raft groups that this node no longer serves, because its history conflicts with another node's";

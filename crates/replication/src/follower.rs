@@ -427,10 +427,13 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Returns the peers' claims of deleted records that this store has not been able to confirm yet, so that the
-    /// caller can verify them again.
+    /// Returns the unresolved [`SkipClaim`]s, which the caller must check against the local index again.
     ///
-    /// If a log has meanwhile advanced past the claimed records, drops the claim and requests the rest of the log.
+    /// A peer makes such a claim when it cannot send some records because it has deleted them. This store skips
+    /// those records only after its own index confirms the claim.
+    ///
+    /// If this store has meanwhile received or skipped all records of a claim, this method drops the claim and
+    /// requests the rest of that log.
     pub fn retry_skips(&mut self, store: &impl StoreView<L>) -> Vec<SkipClaim<L>> {
         let claim = |(&log, skip): (&L, &PendingSkip)| SkipClaim {
             log,

@@ -47,8 +47,10 @@ type StreamingHandler = Arc<
     dyn Fn(CallContext, RawRequests, RawResponder) -> BoxFuture<'static, Result<(), Status>> + Send + Sync,
 >;
 
-/// The handler of one method, which takes and returns encoded messages. The transport runs its future in the
-/// node's process, and drops the future if the caller cancels.
+/// The function that serves one RPC method. It takes and returns encoded messages.
+///
+/// For each call, the function returns a future. The transport runs that future in a task of the node that serves
+/// the call, and drops it if the caller cancels.
 #[derive(Clone)]
 pub enum Handler {
     /// Handles a unary call.

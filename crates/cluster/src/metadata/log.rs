@@ -19,8 +19,10 @@ pub struct ChangeLog {
 }
 
 impl ChangeLog {
-    /// Returns the Raft index up to which old changes have been discarded from this log. A cache entry that was
-    /// read at a lower index may have missed a change.
+    /// Returns the Raft index up to which this log has discarded changes.
+    ///
+    /// A cached topic or subscription that reflects a lower index must be treated as stale, because one of the
+    /// discarded changes may have affected it.
     pub fn floor(&self) -> u64 {
         self.floor
     }

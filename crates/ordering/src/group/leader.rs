@@ -344,14 +344,17 @@ impl Leader {
             .then(|| self.in_flight.start(Entry::Trim(Trim { time, ..Trim::default() }), ProposalKind::Trim))
     }
 
-    /// Returns the topics that have expired messages but are configured to keep them until all subscriptions have
-    /// acknowledged them. Each topic is paired with its next message ID. If there are many such topics, successive
-    /// calls rotate through them. `retention_ms` is the current [`EntryTime::retention_ms`].
+    /// Returns the topics whose old messages can be removed only once all subscriptions have acknowledged them.
     ///
-    /// For each topic, the caller must query how far the subscriptions have acknowledged, and pass the result to
-    /// [`Leader::record_acknowledged`]. The result must not exceed the paired ID, even if the topic has no
-    /// subscription. Otherwise the leader could remove newer messages that a subscription created after the query still
-    /// needs.
+    /// These topics exceed their age or size limit, but are configured to keep unacknowledged messages. If there are
+    /// many, successive calls rotate through them. `retention_ms` is the current [`EntryTime::retention_ms`].
+    ///
+    /// Each topic is paired with its next message ID. For each pair, the caller must:
+    /// 1. Query the ID below which all subscriptions have acknowledged every message.
+    /// 2. Pass the lower of the two IDs to [`Leader::record_acknowledged`], or the paired ID if there is no subscription.
+    ///
+    /// The paired ID is an upper bound because a subscription may be created after the query, and needs the newer
+    /// messages.
     pub fn topics_awaiting_acks(
         &mut self,
         state: &GroupState,

@@ -81,7 +81,8 @@ impl<T> Default for PendingAppends<T> {
 }
 
 impl<T: Copy> PendingAppends<T> {
-    /// Returns the number of pushes that are being tracked until their last response.
+    /// Returns the number of tracked pushes. A push gets one response for each stage up to its ack level (see
+    /// [`AppendUpdate`]), and is tracked at least until it has had them all or has expired.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }

@@ -16,11 +16,13 @@ use super::log::LogNo;
 /// One origin may use at most the total capacity divided by this number.
 const QUOTA_DIVISOR: usize = 4;
 
-/// Identifies the quota against which a replicated record counts while it waits for its large payload to be fetched.
+/// Identifies one quota of [`PendingPayloads`].
 ///
-/// `Some(store)` is the quota for the origin logs that `store` writes. The quotas are separate so that the records of a
-/// failed store cannot use up the room of all others. `None` is one shared quota for the closed logs (those whose
-/// length is final) that this store is copying.
+/// A large payload is replicated separately from its record, so the record waits in memory until the payload arrives.
+/// Each quota limits the number of waiting records from one origin, so that a failed store cannot block the others.
+///
+/// - `Some(writer)` covers the origin logs that the store `writer` writes.
+/// - `None` covers all closed logs (those whose length is final) that the local store is copying.
 pub type QuotaKey = Option<NodeId>;
 
 /// Indexes into [`PendingPayloads::queues`], in order of priority.
