@@ -56,9 +56,12 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline bench --rate 723 --size 5000 --ack ordered
   trunkline bench --topics 16 --subscribers 2 --json       # closed loop: as fast as possible
 
-All datacenters push an equal share of the load. In every datacenter, each topic is read, and popped by each of its
-subscribers. Latencies are measured from a message's intended send time; pop latency is the duration of the call.
-A message counts as lost if its push was acknowledged but a reader or subscriber has not received it by the end.";
+The benchmark sends an equal share of its pushes to each datacenter. In every datacenter, it reads each topic
+without a subscription, and also pops it with each subscriber. A message counts as lost if its push was
+acknowledged, but a reader or subscriber has not received it when the benchmark ends.
+
+Pop latency is the duration of the Pop call. All other latencies are measured from the time at which a message was
+scheduled to be pushed, so they include any delay in sending it.";
 
 /// The arguments of `trunkline bench`.
 #[derive(Clone, Debug, clap::Args)]

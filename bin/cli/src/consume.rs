@@ -14,8 +14,11 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline consume orders billing --max 100 --json
   trunkline consume orders billing --shard 0/4         # only the first of four key shards
 
-Printed messages are acknowledged, and messages that were only prefetched are released.
-Processes that use the same consumer name share its messages. Each key goes to one of them at a time.";
+The command acknowledges each message that it prints. When it exits, it returns to the subscription any messages
+that it has received but not printed.
+
+Processes that use the same consumer name divide the subscription's messages among themselves. Messages with the
+same key go to only one process at a time.";
 
 /// Maximum number of acknowledgements in flight. Printing pauses at this limit.
 const ACKS_MAX: usize = 1_000;

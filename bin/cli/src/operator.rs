@@ -10,10 +10,9 @@ use crate::failure::Failure;
 /// The subcommands of `trunkline commit-time`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum CommitTimeCommand {
-    /// Confirm that the clocks of the message-id nodes are correct after they have jumped. These clocks give messages
-    /// the timestamps that are used to seek to a time and to report lag. If the clocks jump backward, the timestamps
-    /// keep advancing from the old time until the cluster accepts the new time. The cluster accepts a jump in either
-    /// direction after one hour, or immediately with this command
+    /// Tell the cluster that a jump of the message-id nodes' clocks was a correction. Without this command, the
+    /// cluster accepts the new time only after one hour. Until it accepts a backward jump, it timestamps messages as
+    /// if the clocks had not changed. These timestamps are used to seek to a time and to report lag
     #[command(
         after_help = "Examples:\n  trunkline commit-time confirm      # once `date` is right on every message-id machine"
     )]

@@ -23,8 +23,9 @@ pub(crate) const EXAMPLES: &str = "Examples:
 DISK LEFT estimates the days until a node has no space for pushes, at its current growth rate. \"steady\" means more
 than a year, and \"-\" means that the node has not run long enough for an estimate (docs/operations/disks.md).
 
-Push and pop nodes are not in the cluster map, so only those in the queried process are listed (in dev, all of them).
-To see the others, use their admin addresses.";
+Push and pop nodes are not in the cluster map, so the command finds only those that run in the process at the
+--admin address. With `trunkline dev`, that is all of them. To see another push or pop node, run the command with
+that node's admin address.";
 
 /// The arguments of `trunkline status`.
 #[derive(Clone, Debug, clap::Args)]

@@ -42,8 +42,9 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Change a subscription's options. Options that are not given keep their values. Deliveries in flight
-    /// stay valid, unless the ack mode changes; then unacknowledged messages are redelivered
+    /// Change a subscription's options. Options that are not given keep their values. Changing the ack mode
+    /// redelivers all unacknowledged messages. After any other change, clients can still acknowledge the
+    /// messages that they have received
     #[command(after_help = "Examples:\n  trunkline subscriptions update orders billing --ack-deadline 2m")]
     Update {
         /// The topic's name

@@ -78,8 +78,8 @@ struct Init {
     timeout: Duration,
 }
 
-/// Add the new datacenters of a map file to the cluster, and wait until they have copied all data. Safe to
-/// repeat and to interrupt.
+/// Add datacenters to a running cluster. The command adds every datacenter in the map file that the cluster
+/// does not have yet, and waits until these have copied all data. Safe to repeat and to interrupt.
 #[derive(Debug, Args)]
 struct Add {
     /// The map file, which lists all datacenters and nodes, including the existing ones. See

@@ -48,8 +48,8 @@ const EXAMPLES: &str = "Examples:
   trunkline dev
   trunkline dev --base-port 8100 --data /tmp/trunkline-second        # a second cluster on the same machine";
 
-/// Run a complete development cluster in one process. It has the datacenters nyc, mci and sea, each with
-/// push, pop, message-id, subscription-position and two stores.
+/// Run a complete development cluster in one process. The cluster has three datacenters, named nyc, mci and sea. Each
+/// has two stores and one node each of push, pop, message-id and subscription-position.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Dev {

@@ -13,9 +13,12 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline probe --duration 1m --json | jq .verdict
   trunkline probe --large                  # also sends a 100 MB message between datacenters
 
-The probe pushes four messages per second to temporary topics, covering every datacenter and ack level, and
-reads and pops them in every datacenter. In 99% of cases, operations must succeed within 500 ms and messages must
-be readable everywhere within 1 s. No message may be lost, duplicated, reordered or altered.
+The probe pushes four messages per second to temporary topics, using every datacenter and ack level. It reads and
+pops these messages in every datacenter.
+
+The SLOs are met if 99% of operations succeed within 500 ms, 99% of messages are readable everywhere within 1 s, and
+no message is lost, duplicated, reordered or altered.
+
 Exit codes: 0 if all SLOs are met, 1 if one is violated, 2 if the measurement failed.";
 
 /// The arguments of `trunkline probe`.
