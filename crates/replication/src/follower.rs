@@ -18,11 +18,11 @@ use crate::view::{LogInfo, StoreView};
 /// The maximum number of cursors, acknowledgements or requests of each kind in one message.
 const ENTRIES_MAX: usize = 1_000;
 
-/// Which process wrote an origin log, as seen by this store. The store may replicate the logs of other stores, and the
-/// logs that it wrote itself before a restart.
+/// Which process wrote an origin log: another process, this one, or one that conflicts with this one.
 ///
-/// A log from a later or concurrent start of this same store is a conflict. It shows that the store's data directory
-/// was rolled back or copied.
+/// This store may replicate the logs of other stores, and the logs that it wrote itself before a restart. A log is a
+/// conflict if it bears this store's node ID, but comes from a process that started later than this one or runs
+/// beside it. That is possible only if the store's data directory was rolled back or copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogOwner {
     /// Another store, or an earlier incarnation of this one. The log can be replicated.
@@ -190,13 +190,12 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Recomputes this store's [`FollowerStatus`], and queues it for all connected peers if it has changed. The peers
-    /// use the status to choose this datacenter's *relay*, the replica that receives a bucket's records from other
-    /// datacenters.
+    /// Recomputes this store's [`FollowerStatus`], and queues it for all connected peers if it has changed. Call it
+    /// whenever a peer connects or disconnects, and whenever `relays` changes.
     ///
-    /// `relays` are the peers that report that they are ready to be relays. The status lists a reconnected sibling as
-    /// unreachable until that sibling appears in `relays`. Call this method whenever `relays` changes, and whenever a
-    /// peer connects or disconnects.
+    /// The peers use the status to choose this datacenter's *relay*, the replica that receives a bucket's records
+    /// from other datacenters. `relays` lists the peers that report that they are ready for that role. A sibling that
+    /// has reconnected stays marked as unreachable until it is ready, so that it is not chosen too early.
     pub fn update_status(&mut self, relays: impl Iterator<Item = NodeId>) {
         for node in relays.filter(|node| self.sources.contains_key(node)) {
             self.down.remove(&node);
@@ -270,7 +269,8 @@ impl<L: Copy + Ord> Follower<L> {
     /// Handles a peer's announcement that it has the records of `log` before sequence `end` on disk. If this store
     /// lacks some of them, starts to fetch the log from a peer that has them.
     ///
-    /// The caller must first record the announcement, so that [`StoreView::acknowledged_by`] reflects it.
+    /// This method learns which peers have the records from [`StoreView::acknowledged_by`]. The caller must therefore
+    /// update that value for the announcing peer first.
     pub fn on_announced(&mut self, store: &impl StoreView<L>, log: L, end: Sequence, now: Duration) {
         let LogInfo { accepted_end, closed, .. } = store.log(log);
         if end > accepted_end && closed.is_none_or(|closed| accepted_end < closed) {
@@ -279,12 +279,12 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Handles the notice that the newly connected peer `node` has finished listing the origin logs in which it is
-    /// ahead of this store.
+    /// Handles the notice that the newly connected peer `node` has finished listing the origin logs of which it has
+    /// more records than this store.
     ///
-    /// From now on, the peer sends the logs that it writes directly to each bucket's *relay*, the replica that receives
-    /// records on behalf of this datacenter. Where this store is the relay, it cancels its requests to other peers for
-    /// those logs.
+    /// From now on, the peer sends its own origin logs, unasked, to the bucket's *relay*: the replica that receives
+    /// records on behalf of this datacenter. Where this store is the relay, it no longer needs those logs from other
+    /// peers, so it cancels its requests for them.
     pub fn on_announcements_done(&mut self, store: &impl StoreView<L>, node: NodeId, now: Duration) {
         let Some(source) = self.sources.get_mut(&node) else { return };
         source.has_announced = true;
@@ -336,11 +336,11 @@ impl<L: Copy + Ord> Follower<L> {
         (previous != Some(node)).then_some(SourceChange { previous })
     }
 
-    /// Handles records from the peer `node` that were rejected because earlier records of `log` are missing.
-    /// Requests the log again from the first missing record.
+    /// Handles records from the peer `node` that this store rejected because it lacks earlier records of `log`. Asks
+    /// the peer to send the log again, from the first missing record.
     ///
-    /// If a peer has claimed that the missing records are deleted, the request waits until this store has skipped
-    /// them.
+    /// If a peer has reported the missing records as deleted (see [`SkipClaim`]), the request is postponed until this
+    /// store has confirmed the deletion and moved past them.
     pub fn on_gap(&mut self, store: &impl StoreView<L>, node: NodeId, log: L) {
         match self.skips.get_mut(&log) {
             Some(skip) => drop(skip.sources.insert(node)),
@@ -407,18 +407,21 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Notes that this store has learned that more records of `log` are durable in another datacenter.
+    /// Queues an acknowledgement of `log` for the peer that last sent new records of it. Call it when this store
+    /// learns that more of the log is durable in another datacenter.
     ///
-    /// The log's writer needs that information to acknowledge `EVERYWHERE` pushes. This method therefore passes it back
-    /// toward the writer, by queuing an acknowledgement for the peer that last sent new records of the log.
+    /// The acknowledgement carries that information back toward the store that writes the log, which needs it to
+    /// acknowledge `EVERYWHERE` pushes.
     pub fn on_remote_progress(&mut self, log: L) {
         if let Some(source) = self.last_source.get(&log).and_then(|node| self.sources.get_mut(node)) {
             source.acks.insert(log);
         }
     }
 
-    /// Notes that the caller has skipped deleted records of `log`, after verifying a [`SkipClaim`]. If all claimed
-    /// records have been skipped, requests the rest of the log from the peers that were waiting for that.
+    /// Notes that the caller has moved past deleted records of `log`, after verifying a [`SkipClaim`].
+    ///
+    /// A peer that reports records as deleted stops sending the log. Once this store has moved past all the reported
+    /// records, this method asks those peers to continue.
     pub fn on_skipped(&mut self, store: &impl StoreView<L>, log: L) {
         if let Entry::Occupied(skip) = self.skips.entry(log)
             && store.log(log).accepted_end >= skip.get().until
@@ -459,18 +462,20 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Returns `true` if the caller must keep calling [`Self::try_become_relay`] and [`Self::check_progress`]. That is
-    /// the case while either of these holds:
+    /// Returns `true` if the caller must keep calling [`Self::try_become_relay`] and [`Self::check_progress`]. That
+    /// is the case while either of these holds:
     /// - This store has not caught up with its siblings since it started.
-    /// - This store is fetching a log by request, and a connected peer has more of that log.
+    /// - This store has requested an origin log from its peers, and a connected peer still has records of that log
+    ///   that are missing here.
     pub fn needs_progress_check(&self, store: &impl StoreView<L>) -> bool {
         let is_behind = |&log: &L| self.sources.keys().any(|&node| is_ahead(store, node, log));
         !self.can_relay || self.pulls.keys().any(is_behind)
     }
 
-    /// Switches to another peer for each requested origin log that has stopped making progress.
+    /// Checks the origin logs that this store has requested from peers. If a peer has stopped delivering such a log,
+    /// requests the log from another peer.
     ///
-    /// This store requests a log when a peer announces records of that log that are missing here.
+    /// This store makes such a request when it learns that a peer has records that are missing here.
     pub fn check_progress(&mut self, store: &impl StoreView<L>, now: Duration) {
         let logs: Vec<L> = self.pulls.keys().copied().collect();
         logs.into_iter().for_each(|log| self.step_pull(store, log, now));

@@ -35,8 +35,8 @@ pub struct LogRequest {
     pub stop: bool,
 }
 
-/// One part of a replication message that the receiving store (the follower) must send to the store from which it
-/// gets records. `L` is the caller's key for a log.
+/// Something that a follower must send to its source, such as an acknowledgement or a request for an origin log. The
+/// caller combines these into a replication message. `L` is the caller's key for a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FollowerOutput<L> {
     /// Send the follower's status.

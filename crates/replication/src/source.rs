@@ -59,8 +59,9 @@ pub struct Source<L, R> {
 impl<L: Copy + Ord, R: Clone> Source<L, R> {
     /// Creates a source that has no followers.
     ///
-    /// `catch_up_bytes_max` limits how many bytes of old records may be in flight to one follower that is catching up.
-    /// At the limit, the source waits for acknowledgements before it sends more old records.
+    /// A follower that has fallen behind is sent the records that it missed. `catch_up_bytes_max` limits how many
+    /// bytes of such records may be unacknowledged per follower. At the limit, the source waits for acknowledgements
+    /// before it sends more of them.
     pub fn new(catch_up_bytes_max: usize) -> Self {
         Self {
             followers: BTreeMap::new(),
@@ -159,11 +160,11 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Stops sending the records of `log` before sequence `end` to the follower `node`, because it already has them or
-    /// does not need them.
+    /// Stops sending the records of `log` before sequence `end` to the follower `node`, because the follower has
+    /// reported that it already has them or does not need them.
     ///
-    /// `counter` is the start counter of the follower process that reported this. If the follower has restarted since,
-    /// the report may be outdated, and the call has no effect.
+    /// `counter` is the follower's start counter at the time of that report. The counter increases with each restart.
+    /// If it differs from that of the connected follower, the report may be outdated, and the call has no effect.
     pub fn advance_cursor(&mut self, node: NodeId, counter: u32, log: L, end: Sequence) {
         if let Some(follower) = self.followers.get_mut(&node)
             && follower.incarnation.counter == counter
@@ -266,10 +267,11 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
     /// Notes that the records `from..to` of `log` cannot be sent to the follower `node`, because they have been
     /// deleted.
     ///
-    /// If `from` is the next record that the follower needs, returns `true`, and the caller must notify the follower to
-    /// skip the range. Sending of the log then pauses until the follower requests the rest.
+    /// If `from` is the next record that the follower needs, returns `true`, and the caller must notify the follower
+    /// to skip the range. Sending of the log then pauses until the follower requests the rest.
     ///
-    /// Otherwise returns `false` and changes nothing. If sending reaches the range later, the caller reports it again.
+    /// Otherwise returns `false` and changes nothing. If the follower needs those records later, the caller will
+    /// again fail to load them, and calls this method again.
     pub fn on_trimmed(&mut self, node: NodeId, log: L, from: Sequence, to: Sequence) -> bool {
         let cursor = self.followers.get_mut(&node).and_then(|follower| follower.cursors.get_mut(&log));
         let Some(cursor) = cursor.filter(|cursor| cursor.next == from) else { return false };

@@ -85,13 +85,13 @@ pub enum RunKind {
     Continuation,
     /// Records without a producer, for the topic with this counter.
     Topic(u64),
-    /// Records of one producer, with consecutive sequence numbers.
+    /// Records of one producer, with consecutive producer sequence numbers.
     WithProducer {
         /// The counter part of the topic's ID.
         topic_counter: u64,
         /// The producer of the records.
         producer: ProducerReference,
-        /// The producer's sequence number of the first record.
+        /// The producer sequence number of the first record.
         sequence: u64,
     },
 }

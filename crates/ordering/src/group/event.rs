@@ -130,7 +130,7 @@ impl OrderedRun {
     }
 
     /// Returns `true` if the records got no message IDs because they are duplicates: earlier messages have the same
-    /// producer ID and sequence numbers.
+    /// producer ID and producer sequence numbers.
     pub fn is_duplicate(&self) -> bool {
         self.is_discarded() && self.producer_seq.is_some()
     }

@@ -86,18 +86,21 @@ impl Leader {
         }
     }
 
-    /// Sets how many recent order events the group keeps for lagging stores, measured in
-    /// [runs](super::EventHistory::runs).
+    /// Sets how much history of order events the group keeps for stores that are behind. The unit is
+    /// [runs](super::EventHistory::runs), that is, ranges of consecutive records.
     ///
-    /// Events beyond this amount are dropped once they are durable in two datacenters. Events that are
-    /// durable on every replica are dropped regardless of this setting.
+    /// The group drops an event in either of these cases:
+    /// - Every replica has it on disk.
+    /// - Two datacenters have it on disk, and the newer events add up to at least `event_runs_kept`.
     #[must_use]
     pub fn with_event_runs_kept(self, event_runs_kept: usize) -> Self {
         Self { history_trim: HistoryTrimmer::new(event_runs_kept), ..self }
     }
 
-    /// Replaces the list of each bucket's replicas after the cluster map has changed. Assignments that were
-    /// rejected are proposed again, because the old map may have caused the rejection.
+    /// Sets the replicas of each bucket. Call it after the cluster map has changed.
+    ///
+    /// The leader then retries the records whose assignments the group rejected, because those assignments may have
+    /// been rejected only for using an outdated map.
     pub fn set_replicas(&mut self, replicas: Replicas) {
         self.replicas = replicas;
         self.assigner.retry_all();
@@ -344,17 +347,19 @@ impl Leader {
             .then(|| self.in_flight.start(Entry::Trim(Trim { time, ..Trim::default() }), ProposalKind::Trim))
     }
 
-    /// Returns the topics whose old messages can be removed only once all subscriptions have acknowledged them.
+    /// Returns the topics that exceed their age or size limit, but are configured to keep unacknowledged messages.
+    /// Before the leader can remove their old messages, the caller must find out which are acknowledged.
     ///
-    /// These topics exceed their age or size limit, but are configured to keep unacknowledged messages. If there are
-    /// many, successive calls rotate through them. `retention_ms` is the current [`EntryTime::retention_ms`].
+    /// If there are many such topics, successive calls rotate through them. `retention_ms` is the current
+    /// [`EntryTime::retention_ms`].
     ///
-    /// Each topic is paired with its next message ID. For each pair, the caller must:
+    /// Each topic is paired with the ID that its next message will get. For each pair, the caller must:
     /// 1. Query the ID below which all subscriptions have acknowledged every message.
-    /// 2. Pass the lower of the two IDs to [`Leader::record_acknowledged`], or the paired ID if there is no subscription.
+    /// 2. Pass the lower of the two IDs to [`Leader::record_acknowledged`], or the paired ID if there is no
+    ///    subscription.
     ///
-    /// The paired ID is an upper bound because a subscription may be created after the query, and needs the newer
-    /// messages.
+    /// The query cannot see a subscription that is created afterwards. Never passing more than the paired ID protects
+    /// the messages that arrive for such a subscription.
     pub fn topics_awaiting_acks(
         &mut self,
         state: &GroupState,

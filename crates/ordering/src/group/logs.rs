@@ -10,7 +10,8 @@ use super::predecessor::Predecessor;
 use super::run::Run;
 use crate::closed_logs::ClosedLogs;
 
-/// The log, if any, that must be ordered before an origin log's records get IDs.
+/// Whether an origin log must wait for an earlier log of the same writer. If so, its records normally get message IDs
+/// only after those of the earlier log (see [`Predecessor`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogDependency {
     /// The log was opened only because its successor waits for it. Nothing is ordered until an assignment

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use trunkline_types::Sequence;
 
-/// A link from an origin log to the log that its writer used just before, for the same bucket and lane (size class
-/// of records).
+/// A link from an origin log to the log that its writer used just before. Both logs have the same bucket and the same
+/// *lane*: a writer keeps separate logs, called lanes, for small and for large payloads.
 ///
 /// The ordering group normally orders the earlier log first. That keeps a producer's messages in order when the
 /// writer switches logs.

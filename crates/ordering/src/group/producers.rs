@@ -1,8 +1,8 @@
-//! Deduplication state: the exact set of sequence numbers that have an ID, for each topic and producer. This
+//! Deduplication state: the exact set of producer sequence numbers that have an ID, per topic and producer. This
 //! is the only place that decides whether a record is a duplicate.
 //!
 //! **Invariant** (I6): the set is exact and not a high-water mark, because a late record with a lower
-//! sequence number is not a duplicate. Only a committed entry removes a producer.
+//! producer sequence number is not a duplicate. Only a committed entry removes a producer.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -18,7 +18,7 @@ use super::assignment::ProducerReference;
 pub struct Producer {
     /// The producer's ID.
     pub id: ProducerId,
-    /// The sequence numbers that have a message ID.
+    /// The producer sequence numbers that have a message ID.
     pub sequences: IntervalSet,
     /// The producer's last push, from which its expiry is measured.
     pub last: LastPush,
@@ -101,8 +101,8 @@ impl ProducerTable {
         })
     }
 
-    /// Returns `true` if a message with the producer ID and sequence number in `key` already has a message ID in
-    /// `topic`.
+    /// Returns `true` if a message with the producer ID and producer sequence number in `key` already has a message
+    /// ID in `topic`.
     pub fn has_id(&self, topic: TopicId, key: &ProducerSeq) -> bool {
         let producer = self.number(topic, &key.producer).and_then(|number| self.get(topic, number));
         producer.is_some_and(|state| state.sequences.contains(key.sequence))
@@ -117,7 +117,7 @@ impl ProducerTable {
         }
     }
 
-    /// Splits `count` consecutive sequence numbers, starting at `first`, into new and duplicate pieces, and
+    /// Splits `count` consecutive producer sequence numbers, starting at `first`, into new and duplicate pieces, and
     /// records the new ones. Returns at most `pieces_max` (length, is new) pairs, in order.
     pub(super) fn deduplicate(
         &mut self,
@@ -186,7 +186,7 @@ impl ProducerTable {
     }
 }
 
-/// Returns `true` if the `count` sequence numbers starting at `first` are all valid.
+/// Returns `true` if the `count` producer sequence numbers starting at `first` are all valid.
 pub(super) fn is_valid_range(first: ProducerSeq, count: u64) -> bool {
     let last = first.sequence.checked_add(count - 1);
     first.sequence > 0 && last.is_some_and(|last| last <= PRODUCER_SEQUENCE_MAX)

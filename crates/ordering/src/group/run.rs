@@ -18,13 +18,14 @@ pub struct Run {
 }
 
 impl Run {
-    /// Returns a run of one record. `producer_seq` is the record's producer ID and sequence number, if it has them.
+    /// Returns a run of one record. `producer_seq` is the record's producer ID and producer sequence number, if it
+    /// has them.
     pub fn single(topic: TopicId, producer_seq: Option<ProducerSeq>) -> Self {
         Self { topic, count: 1, producer_seq }
     }
 
-    /// Returns the producer ID and sequence number that the next record must have to extend this run, or `None` if
-    /// the run's records have no producer.
+    /// Returns the producer ID and producer sequence number that the next record must have to extend this run, or
+    /// `None` if the run's records have no producer.
     pub fn next_producer_seq(&self) -> Option<ProducerSeq> {
         self.producer_seq.map(|first| first.plus(self.count))
     }

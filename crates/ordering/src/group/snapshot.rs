@@ -133,7 +133,7 @@ struct StoredTopic {
 struct StoredProducer {
     number: u32,
     id: ProducerId,
-    /// Half-open ranges of sequence numbers.
+    /// Half-open ranges of producer sequence numbers.
     ranges: Vec<(u64, u64)>,
     /// The last push's (Raft index, retention time).
     last: (u64, u64),

@@ -20,14 +20,14 @@ use super::run::Run;
 use super::snapshot::{InvalidSnapshot, Snapshot};
 use super::topics::{Topic, TopicStatus, TopicTable};
 
-/// The state of an ordering group that Raft replicates: its topics, origin logs, deduplication state and recent
-/// order events.
+/// The state of an ordering group that Raft replicates: its topics, origin logs, deduplication state and recent order
+/// events.
 ///
 /// **Invariant** (I3): only this type assigns message IDs. Within a topic they have no gaps and are assigned once.
 /// Each log's records are processed once, in log order.
 ///
-/// **Invariant** (I6): of all records with the same topic, producer ID and sequence number, only the first to be
-/// processed gets an ID.
+/// **Invariant** (I6): of all records with the same topic, producer ID and producer sequence number, only the first
+/// to be processed gets an ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupState {
     layout: GroupLayout,
@@ -325,7 +325,7 @@ impl GroupState {
     }
 
     /// Sequences the part's unordered records. It stops at an unknown topic or producer, or after producing
-    /// `runs_max` runs. Returns the runs and the log's last sequenced record.
+    /// `runs_max` runs. Returns the runs and the log's last record that got an ID or was discarded.
     fn sequence_part(
         &mut self,
         index: u64,
@@ -381,7 +381,7 @@ impl GroupState {
     }
 
     /// Expands `run` without its first `skipped` records. Returns `None` if its producer or previous record
-    /// is unknown, or if its sequence numbers are invalid.
+    /// is unknown, or if its producer sequence numbers are invalid.
     fn expand_run(&self, bucket: Bucket, previous: Option<Run>, run: &PartRun, skipped: u64) -> Option<Run> {
         let count = run.count - skipped;
         let (topic, producer_seq) = match run.kind {
@@ -400,7 +400,7 @@ impl GroupState {
         is_valid.then_some(Run { topic, count, producer_seq })
     }
 
-    /// Assigns IDs to the records that are not duplicates. Returns the number of records sequenced, including
+    /// Assigns IDs to the records that are not duplicates. Returns the number of records processed, including
     /// duplicates.
     fn sequence_producer_run(
         &mut self,

@@ -148,13 +148,14 @@ impl TopicTable {
         }
     }
 
-    /// Returns `true` if a topic with this ID appears to have existed and been deleted.
+    /// Returns `true` if `id` could be the ID of a deleted topic. The table keeps no tombstones, so it infers the
+    /// answer.
     ///
-    /// The table keeps no tombstones. A topic ID consists of a bucket and a counter that increases with each new topic.
-    /// An ID counts as deleted if its counter has been issued and no existing topic has that counter.
+    /// A topic ID consists of a bucket and a counter that increases with each new topic. The result is `true` if the
+    /// group has issued the counter in `id`, and no existing topic has that counter.
     ///
-    /// [`TopicTable::status`] is less strict. It also returns `Deleted` for some IDs that no topic ever had, such as an
-    /// ID with counter 0.
+    /// [`TopicTable::status`] differs in that it also returns `Deleted` for IDs that no topic can have had, such as
+    /// an ID with counter 0.
     pub fn was_deleted(&self, id: TopicId) -> bool {
         let (first, last) =
             (TopicId::new(id.counter(), Bucket(0)), TopicId::new(id.counter(), Bucket(u16::MAX)));

@@ -15,7 +15,7 @@ pub enum AppendStage {
     Stored,
     /// Ack level `ORDERED`: the ordering group has *sequenced* the record, that is, given it an ID or discarded it.
     Ordered,
-    /// Ack level `EVERYWHERE`: the record has been sequenced and is durable in every datacenter.
+    /// Ack level `EVERYWHERE`: the record got an ID or was discarded, and is durable in every datacenter.
     Everywhere,
 }
 
@@ -33,7 +33,7 @@ pub enum AppendUpdate<T> {
         /// one.
         duplicate: bool,
     },
-    /// The record has been sequenced.
+    /// The record has been sequenced: it got a message ID or was discarded.
     Ordered {
         /// The push to respond to.
         push: T,
@@ -209,8 +209,8 @@ impl<T: Copy> PendingAppend<T> {
         }
     }
 
-    /// Also sends `Stored` if that is still pending. A sequenced record is durable on two stores, even if the
-    /// follower's acknowledgement has not arrived.
+    /// Also sends `Stored` if that is still pending. A record that the group has ordered is durable on two stores,
+    /// even if the follower's acknowledgement has not arrived.
     fn respond_ordered(&mut self, id: MessageId, everywhere: Sequence, responses: &mut Vec<AppendUpdate<T>>) {
         self.respond_stored(responses);
         if self.done || self.ordered {

@@ -34,17 +34,19 @@ struct EntryInfo {
 
 /// A store's in-memory state of all its origin logs, topics and ordering groups.
 ///
-/// The catalog does no I/O. The message-store service passes in records, order events and completed disk writes.
-/// The catalog appends the database rows to write ([`RowWrite`]) and the actions to take ([`CatalogEffect`]) to
-/// vectors that the caller supplies.
+/// The catalog does no I/O. The message-store service passes in records, order events and completed disk writes. The
+/// catalog appends the database rows to write ([`RowWrite`]) and the actions to take ([`CatalogEffect`]) to vectors
+/// that the caller supplies.
 ///
 /// Order events are applied in two steps:
 /// - [`Catalog::stage`] validates the events when they arrive, and produces the rows to write.
 /// - [`Catalog::publish`] makes their effects visible to readers and to reports.
 ///
-/// The caller may publish new message IDs before their rows are durable, because Raft has committed them and
-/// the store would receive them again after a crash. It must wait for the rows before it publishes the *event
-/// index*, the Raft index up to which this store has the order events on disk.
+/// New message IDs may be published before their rows are durable, because after a crash the store would receive the
+/// same events again.
+///
+/// The store also reports its *event index*, the Raft index up to which it has the order events on disk. The group
+/// may drop those events in response, so a new event index is published only after the rows are durable.
 #[derive(Clone, Debug)]
 pub struct Catalog {
     logs: LogCatalog,
@@ -470,12 +472,14 @@ impl Catalog {
         Some(page)
     }
 
-    /// Checks how many records of an origin log this store may treat as deleted, starting at sequence `from`. A record
-    /// qualifies if order events allow its deletion, for example because its message has expired. Returns the sequence
-    /// of the first record that does not qualify, which may be `from` itself.
+    /// Returns the sequence of the first record of an origin log, at or after `from`, that must still be kept. A
+    /// record must be kept until order events allow its deletion, for example because its message has expired.
+    ///
+    /// A store uses this, for example, to verify a peer's claim that some records are deleted and can be skipped.
     ///
     /// The caller reads `orders` and `markers` from disk. Both are keyed by the first sequence of a range of records:
-    /// - `orders` holds the topics and message IDs of the log's records, starting with the range that contains `from`.
+    /// - `orders` holds the topics and message IDs of the log's records, starting with the range that contains
+    ///   `from`.
     /// - `markers` holds the ranges of records that got no ID and have not been deleted from disk yet.
     pub fn trimmed_until(
         &self,

@@ -51,6 +51,6 @@ pub struct CopiedIndex {
     pub durable_everywhere: u64,
     /// The copy reflects the events up to and including this Raft index.
     pub event_index: u64,
-    /// The sequence numbers that have message IDs, for each topic and producer.
+    /// The producer sequence numbers that have message IDs, for each topic and producer.
     pub producers: BTreeMap<(TopicId, ProducerId), IntervalSet>,
 }

@@ -86,7 +86,7 @@ pub enum RowWrite {
         /// The records' topic and IDs.
         run: OrderedRun,
     },
-    /// Write a row that maps a producer's consecutive sequence numbers to message IDs.
+    /// Write a row that maps consecutive producer sequence numbers to message IDs.
     Sequences {
         /// The topic of the messages.
         topic: TopicId,
@@ -97,7 +97,7 @@ pub enum RowWrite {
         /// The number of messages.
         count: u64,
     },
-    /// Write a producer's current set of sequence numbers from the catalog.
+    /// Write a producer's current set of producer sequence numbers from the catalog.
     Producer {
         /// The topic of the producer.
         topic: TopicId,
@@ -173,7 +173,7 @@ pub enum RowWrite {
 /// once, because Raft has committed them and the store would receive them again after a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StagedChange {
-    /// Records were sequenced.
+    /// Records were sequenced: each got a message ID or was discarded.
     Ordered {
         /// The log of the records.
         log: LogNo,

@@ -5,7 +5,8 @@ use trunkline_types::{LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use crate::group::{OrderedRun, Predecessor};
 
-/// An order event as a store receives it. See [`crate::group::OrderEvent`] for the group's form.
+/// An order event as a store receives it: a notice from an ordering group, for example that records got message IDs
+/// or that a topic was created. The group itself uses the type [`crate::group::OrderEvent`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OrderEvent {
     /// A topic was created.

@@ -161,12 +161,12 @@ impl LogState {
         std::mem::replace(&mut self.number, number)
     }
 
-    /// Records that staged events have sequenced the records below `end`.
+    /// Notes that staged events have given IDs to, or discarded, the records below `end`.
     pub(super) fn stage_ordered(&mut self, end: Sequence) {
         self.staged_end = self.staged_end.max(end);
     }
 
-    /// Records that published events have sequenced the records below `end`.
+    /// Notes that published events have given IDs to, or discarded, the records below `end`.
     pub(super) fn publish_ordered(&mut self, end: Sequence) {
         self.ordered_end = self.ordered_end.max(end);
         self.runs.drop_below(self.ordered_end);

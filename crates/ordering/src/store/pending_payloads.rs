@@ -19,8 +19,8 @@ const QUOTA_DIVISOR: usize = 4;
 /// Identifies one quota of [`PendingPayloads`].
 ///
 /// A large payload is replicated separately from its record, so the record waits in memory until the payload arrives.
-/// Each quota limits the number of waiting records from one origin, so that a failed store cannot block the others.
-///
+/// If the payloads of a failed store never arrive, its records could fill that memory. The waiting records are
+/// therefore divided into quotas, each with its own limit:
 /// - `Some(writer)` covers the origin logs that the store `writer` writes.
 /// - `None` covers all closed logs (those whose length is final) that the local store is copying.
 pub type QuotaKey = Option<NodeId>;
@@ -66,8 +66,8 @@ impl<T> PendingPayloads<T> {
         }
     }
 
-    /// Returns how many more records with the quota key `quota` may be added. Both that key's share and the total
-    /// limit apply.
+    /// Returns how many more waiting records may be added under `quota`. Each quota may use only a fixed fraction of
+    /// the total limit on waiting records, and all quotas together must stay within that limit.
     pub fn capacity(&self, quota: QuotaKey) -> usize {
         let taken = self.quota_usage.get(&quota).copied().unwrap_or(0);
         let total_free = self.count_max.saturating_sub(self.quota_usage.values().sum());

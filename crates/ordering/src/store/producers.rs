@@ -1,5 +1,5 @@
-//! A store's view of producers: the sequence numbers that order events have sequenced, and those that this
-//! coordinator has appended since.
+//! A store's view of producers: the producer sequence numbers that are *sequenced* (order events show that
+//! they have a message ID), and those that this coordinator has appended since.
 //!
 //! The ordering group decides which records are duplicates. The store uses this view to enforce the producer
 //! limits and to flag known duplicates early.
@@ -10,17 +10,17 @@ use thiserror::Error;
 use trunkline_types::limits::{PRODUCER_RANGES_MAX, PRODUCERS_PER_STORE_MAX, PRODUCERS_PER_TOPIC_MAX};
 use trunkline_types::{IntervalSet, ProducerId, ProducerSeq, TopicId};
 
-/// The sequence numbers of one producer in one topic.
+/// The producer sequence numbers of one producer in one topic.
 #[derive(Clone, Debug, Default)]
 struct ProducerSequences {
-    /// The sequence numbers that have a message ID, according to staged events.
+    /// The producer sequence numbers that have a message ID, according to staged events.
     sequenced: IntervalSet,
-    /// The sequence numbers that this process has appended and that are not sequenced yet.
+    /// The producer sequence numbers that this process has appended and that have no message ID yet.
     appended: IntervalSet,
 }
 
-/// A store's view of the sequence numbers that each producer has used in each topic. The store uses it to enforce
-/// the limits on producers and to recognize duplicates early. The ordering group makes the final decision on
+/// A store's view of the producer sequence numbers that each producer has used in each topic. The store uses it to
+/// enforce the limits on producers and to recognize duplicates early. The ordering group makes the final decision on
 /// duplicates.
 #[derive(Clone, Debug, Default)]
 pub struct ProducerTracker {
@@ -28,11 +28,11 @@ pub struct ProducerTracker {
     count: usize,
 }
 
-/// The producer limit that a push would exceed. The push is rejected, because evicting state to make space
-/// would break deduplication.
+/// The limit on deduplication state that a push would exceed. The store rejects such a push. It cannot make room by
+/// forgetting other pushes, because their duplicates would then go undetected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ProducerLimitError {
-    /// The producer's sequence numbers already form the maximum number of disjoint ranges.
+    /// The producer sequence numbers used so far already form the maximum number of disjoint ranges.
     #[error(
         "the producer's sequence numbers in this topic have reached the limit of {PRODUCER_RANGES_MAX} ranges: fill a \
          gap between them, or use a new producer ID"
@@ -64,8 +64,9 @@ impl ProducerTracker {
         self.count
     }
 
-    /// Checks that a push with the producer ID and sequence number in `key` stays within the limits on
-    /// deduplication state: producers per topic, producers per store, and gaps in one producer's sequence numbers.
+    /// Checks that a push stays within the limits on deduplication state. `key` holds its producer ID and producer
+    /// sequence number. The limits are on producers per topic, producers per store, and gaps between the numbers that
+    /// one producer has used.
     ///
     /// # Errors
     /// Returns the [`ProducerLimitError`] for the limit that the record would exceed.
@@ -89,8 +90,8 @@ impl ProducerTracker {
         if ranges < PRODUCER_RANGES_MAX || touches_a_range { Ok(()) } else { Err(ProducerLimitError::Ranges) }
     }
 
-    /// Notes that this store has appended a record with the producer ID and sequence number in `key`. Returns
-    /// `true` if order events already show that the record is a duplicate.
+    /// Notes that this store has appended a record with the producer ID and producer sequence number in `key`.
+    /// Returns `true` if order events already show that the record is a duplicate.
     pub fn record_appended(&mut self, topic: TopicId, key: &ProducerSeq) -> bool {
         let state = self.get_or_insert(topic, key.producer);
         let is_sequenced = state.sequenced.contains(key.sequence);
@@ -100,14 +101,14 @@ impl ProducerTracker {
         is_sequenced
     }
 
-    /// Returns `true` if this store has appended records from `producer` that the ordering group has not yet given
-    /// an ID or discarded.
+    /// Returns `true` if this store has appended records from `producer` that are not *sequenced* yet: the ordering
+    /// group has neither given them message IDs nor discarded them.
     pub fn has_unsequenced(&self, topic: TopicId, producer: &ProducerId) -> bool {
         self.get(topic, producer).is_some_and(|state| !state.appended.is_empty())
     }
 
-    /// Records that `count` sequence numbers starting at `first` have been sequenced, as new messages or as
-    /// duplicates.
+    /// Notes that the group has ordered `count` producer sequence numbers, starting at `first`, as new messages
+    /// or as duplicates.
     pub(super) fn record_sequenced(&mut self, topic: TopicId, first: ProducerSeq, count: u64) {
         let state = self.get_or_insert(topic, first.producer);
         let range = first.sequence..first.sequence + count;
@@ -115,14 +116,14 @@ impl ProducerTracker {
         state.sequenced.insert(range);
     }
 
-    /// Returns the producer's sequence numbers that have message IDs in `topic`, or `None` if the producer is not
-    /// tracked.
+    /// Returns the producer sequence numbers of `producer` that have message IDs in `topic`, or `None` if the
+    /// producer is not tracked.
     pub fn sequences(&self, topic: TopicId, producer: &ProducerId) -> Option<&IntervalSet> {
         self.get(topic, producer).map(|state| &state.sequenced)
     }
 
-    /// Drops the sequenced numbers of a producer that the group has forgotten. Numbers that are only appended
-    /// are kept.
+    /// Drops the producer sequence numbers that have message IDs, because the group has forgotten the producer.
+    /// Numbers that are still waiting for an ID are kept.
     pub(super) fn forget(&mut self, topic: TopicId, producer: &ProducerId) {
         let Some(producers) = self.topics.get_mut(&topic) else { return };
         let Some(state) = producers.get_mut(producer) else { return };
@@ -149,9 +150,10 @@ impl ProducerTracker {
         self.count -= self.topics.remove(&topic).map_or(0, |producers| producers.len());
     }
 
-    /// Restores which of a producer's sequence numbers already have message IDs in `topic`. `sequences` was read from
-    /// disk or copied from another store, and replaces the tracked set. Records with these numbers that this store has
-    /// appended no longer count as unordered.
+    /// Restores the set of producer sequence numbers of `producer` that already have message IDs in `topic`.
+    /// `sequences` was read from disk or copied from another store, and replaces the tracked set.
+    ///
+    /// Any of these numbers that this store was tracking as appended and waiting for an ID stop counting as waiting.
     pub fn recover(&mut self, topic: TopicId, producer: ProducerId, sequences: IntervalSet) {
         let state = self.get_or_insert(topic, producer);
         sequences.iter().for_each(|range| state.appended.remove(range));

@@ -64,8 +64,11 @@ impl Reporter {
         }
     }
 
-    /// Notes that this store is finished with an origin log: its length is final, and all its records are durable here.
-    /// If earlier reports listed the log, the next report asks the leader to remove the log from this store's list.
+    /// Notes that this store is finished with an origin log: its length is final, and all its records are durable
+    /// here.
+    ///
+    /// If earlier reports listed the log, the next report asks the leader to forget what this store has reported
+    /// about it.
     pub fn closed(&mut self, log: LogId) {
         if self.reported.contains_key(&log) {
             self.closed.insert(log);

@@ -38,16 +38,19 @@ impl LogRollover {
     /// Notes that a store in another datacenter has connected to replicate from this one, which may be the end of an
     /// outage.
     ///
-    /// If no other datacenter has acknowledged the waiting records for longer than [`OVERTAKE_AFTER`], the next call of
-    /// [`Self::take_due`] requests a new origin log. At most one new log is requested per [`OVERTAKE_INTERVAL`].
+    /// It counts as an outage if the current origin log has had unreplicated records for longer than
+    /// [`OVERTAKE_AFTER`], with no acknowledgement from another datacenter. The next call of [`Self::take_due`] then
+    /// requests a new origin log, unless it has already requested one within the last [`OVERTAKE_INTERVAL`].
     pub fn follower_connected(&mut self, now: Duration) {
         let stuck = self.stuck_since.is_some_and(|since| now.saturating_sub(since) > OVERTAKE_AFTER);
         let recent = self.rolled_over_at.is_some_and(|at| now.saturating_sub(at) < OVERTAKE_INTERVAL);
         self.due |= stuck && !recent;
     }
 
-    /// Returns `true` if the coordinator must start a new origin log for the next record, so that the record does
-    /// not wait behind the backlog of an outage. Call it before each append. It returns `true` once per outage.
+    /// Returns `true` if the coordinator must start a new origin log for the next record. Call it before each append.
+    ///
+    /// This happens at most once after each network outage. In the old log, the record would get its ID only after
+    /// all the records that piled up during the outage had been replicated.
     pub fn take_due(&mut self, now: Duration) -> bool {
         if !std::mem::take(&mut self.due) {
             return false;

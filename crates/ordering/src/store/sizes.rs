@@ -40,10 +40,10 @@ impl SizeTracker {
         Self { limit, chunks: VecDeque::new(), bytes: 0, next: first }
     }
 
-    /// Restores a tracker at startup from `full`, the chunks (size totals of consecutive messages) that were saved
-    /// to disk, in ID order. If they have a gap, only the chunks after the last gap are kept.
+    /// Restores a tracker at startup. `limit` and `first` are as for [`Self::new`].
     ///
-    /// `limit` and `first` are as for [`Self::new`].
+    /// `full` holds the chunks that were saved to disk, in ID order. Each chunk is the total size of a range of
+    /// consecutive messages. If the ranges have a gap, only the chunks after the last gap are kept.
     pub fn recover(limit: u64, first: MessageId, full: impl IntoIterator<Item = SizeChunk>) -> Self {
         let mut sizes = Self::new(limit, first);
         for chunk in full {

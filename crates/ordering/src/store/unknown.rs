@@ -25,12 +25,14 @@ pub struct UnknownTopics {
 }
 
 impl UnknownTopics {
-    /// Finds the origin logs whose next record to order belongs to a topic that this store does not know.
+    /// Finds the origin logs that are blocked, because their next record to order belongs to a topic that this store
+    /// does not know.
     ///
     /// Returns two values:
-    /// - The number of records that block their logs in this way.
-    /// - The logs that have now been blocked long enough to alert the operator, each with the unknown topic. Each
-    ///   is returned only once.
+    /// - The total number of consecutive unknown-topic records found at the front of those logs. Records queued
+    ///   behind them are not counted.
+    /// - The logs that have now been blocked long enough to alert the operator, each with the unknown topic. A log is
+    ///   returned only once while it stays blocked by the same topic.
     pub fn check(&mut self, catalog: &Catalog, now: Duration) -> (u64, Vec<(LogId, TopicId)>) {
         let before = std::mem::take(&mut self.blocked);
         let (mut records, mut due) = (0, Vec::new());

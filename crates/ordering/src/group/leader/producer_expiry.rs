@@ -19,8 +19,8 @@ pub(super) struct ProducerExpiry {
 }
 
 impl ProducerExpiry {
-    /// Returns an entry that forgets expired producers of one topic, if no replica can have unsequenced
-    /// records from them.
+    /// Returns an entry that forgets expired producers of one topic, if no replica can have records from them
+    /// that still need ordering.
     pub(super) fn next_entry(
         &mut self,
         state: &GroupState,

@@ -64,7 +64,7 @@ impl Group {
         self.state.apply(self.index, &decoded)
     }
 
-    /// Applies an assignment of one part, and returns the number of records sequenced.
+    /// Applies an assignment of one part, and returns the number of records that got an ID or were discarded.
     fn assign(&mut self, part: LogPart) -> u64 {
         match self.apply(&assign(vec![part])) {
             ApplyResult::Assigned { records } => records,

@@ -66,9 +66,11 @@ impl GroupCatalog {
         self.groups.get(&group).map_or(0, |group| group.durable_everywhere)
     }
 
-    /// Notes that this store has received all of the group's order events up to Raft index `index`. If that is new,
-    /// appends a database row to write to `rows`, and a change to `changes`. The caller must publish the change
-    /// once the row is durable.
+    /// Notes that this store has received all of the group's order events up to Raft index `index`. Does nothing if
+    /// it had already noted this index or a higher one.
+    ///
+    /// Otherwise appends a database row that saves the index to `rows`, and the matching change to `changes`. The
+    /// caller must write the row, and pass the change to `Catalog::publish` once the row is durable.
     pub fn stage_index(
         &mut self,
         group: u16,

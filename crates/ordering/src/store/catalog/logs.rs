@@ -135,9 +135,10 @@ impl LogCatalog {
             .unwrap_or(0)
     }
 
-    /// Returns the version of the cluster map that last added datacenters, according to the order events of
-    /// `group`. From that version on, the group counts copies in the new datacenters toward durability. Returns 0
-    /// if this store has seen no such event.
+    /// Returns the version of the cluster map in which datacenters were most recently added to the cluster, or 0 if
+    /// no order event of `group` has announced an addition to this store.
+    ///
+    /// From that version on, the group counts copies in the new datacenters toward durability.
     pub fn expansion_version(&self, group: u16) -> u32 {
         let fence = self.groups.get(&group).and_then(|group| group.incarnations_ended.get(&EXPANSION_FENCE));
         fence.copied().unwrap_or(0)
@@ -157,15 +158,18 @@ impl LogCatalog {
         self.all_open().filter(move |no| is_short(self.log(*no)))
     }
 
-    /// Returns the number of the group's ordered records that are not durable in this store.
+    /// Returns how many records this store still has to fsync to catch up with the ordering group `group`. It counts
+    /// the records that the group is known to have ordered, but that are not durable here.
     pub fn missing_record_count(&self, group: u16) -> u64 {
         let lacks =
             |log: &LogState| log.closed.unwrap_or(log.staged_end()).saturating_since(log.durable_end());
         self.open_in(group).map(|no| lacks(self.log(no))).sum()
     }
 
-    /// Captures how far each origin log of large payloads is durable right now. Call it before reading from disk
-    /// which records to delete, and pass the result to [`Self::was_durable`].
+    /// Takes a snapshot of how many records are on disk, for each origin log that holds large payloads.
+    ///
+    /// A deletion from disk uses the snapshot to leave alone the records that are written while it runs. Call this
+    /// method before reading which records to delete, and pass the result to [`Self::was_durable`].
     pub fn snapshot_durable_ends(&self) -> DurableEnds {
         let large = self.all_open().filter(|log| self.log(*log).log_id.lane == Lane::LARGE);
         DurableEnds::new(large.map(|log| (log, self.durable_end(log))).collect())
@@ -254,10 +258,11 @@ impl LogCatalog {
         no
     }
 
-    /// Registers records that this store has received for origin log `no`, starting at sequence `from`. Records
-    /// that it already has are skipped, and all are rejected if they would leave a gap.
+    /// Notes that this store has received consecutive records of origin log `no`, starting at sequence `from`.
+    /// `records` gives the topic and producer of each, as one [`Run`] per record.
     ///
-    /// `records` has one element per record, which gives its topic and producer.
+    /// Records that the store already has are ignored. If the store lacks a record before `from`, all of `records`
+    /// are rejected, because the log must not have gaps.
     pub fn accept(&mut self, no: LogNo, from: Sequence, records: &[Run]) -> AcceptResult {
         let log = self.log_mut(no);
         let accepted = log.accept(from, records.len() as u64);
@@ -454,7 +459,7 @@ impl LogCatalog {
         true
     }
 
-    /// Publishes that the log's records below `end` are sequenced.
+    /// Publishes that the log's records below `end` are sequenced: each got an ID or was discarded.
     pub(super) fn publish_ordered(&mut self, no: LogNo, end: Sequence, effects: &mut Vec<CatalogEffect>) {
         let Some(log) = self.logs.get_mut(&no) else { return };
         log.publish_ordered(end);
@@ -519,12 +524,12 @@ impl LogCatalog {
 /// Recovery from the rows on disk. Restore the logs first, and then their numbers and ended incarnations.
 impl LogCatalog {
     /// Restores an origin log from disk at startup, and returns its store-local number.
+    /// - `durable` is the sequence of the first record that is not on disk.
+    /// - `ordered` is the sequence of the first record that is not ordered.
+    /// - `closed` is the sequence after the log's last record, or `None` if the log's length is not final.
     ///
-    /// `durable` is the first sequence that is not on disk, and `ordered` is the first that is not ordered.
-    /// `closed` is the sequence after the log's last record, if its length is final.
-    ///
-    /// Each call of this method or of [`LogCatalog::recover_closed`] assigns the next local number, so all logs
-    /// must be restored in the order of their numbers.
+    /// Restore the logs in the order of the store-local numbers that they had before. Each call of this method or of
+    /// [`LogCatalog::recover_closed`] assigns the next number, so the logs then get the same numbers again.
     pub fn recover_log(
         &mut self,
         log_id: LogId,

@@ -54,7 +54,7 @@ proptest! {
     ) {
         let mut store = Store::new();
         store.stage_events(vec![created(1), created(2), created(3), opened(1, log_id(1, 1)), opened(2, log_id(2, 1))]).unwrap();
-        // The records that the group has sequenced, and how many of them this store has published.
+        // The records that the group has ordered, and how many of them this store has published.
         let (mut next_id, mut ordered) = (BTreeMap::new(), BTreeMap::from([(1, 1), (2, 1)]));
         let (mut sequenced, mut published): (Vec<(TopicId, u64, u64, u64)>, usize) = (Vec::new(), 0);
         let (mut reports, mut voter) = (Reporter::new(GROUP), Voter::default());

@@ -1,5 +1,5 @@
-//! Tests of I6: of all records with the same (topic, producer, sequence), only the first to be sequenced gets
-//! an ID.
+//! Tests of I6: of all records with the same topic, producer ID and producer sequence number, only the first
+//! to be processed gets an ID.
 #![allow(clippy::single_range_in_vec_init, reason = "the sets have a single range")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ fn log_part(node: u64, from: u64, runs: &[PartRun]) -> LogPart {
 }
 
 impl Group {
-    /// Returns the (first ID, count, first producer sequence or 0) runs that the last entry sequenced.
+    /// Returns the (first ID, count, first producer sequence number or 0) runs that the last entry ordered.
     fn sequenced(&self) -> Vec<(u64, u64, u64)> {
         let runs = self.last_events().into_iter().filter_map(|event| match event {
             OrderEvent::Ordered { runs, .. } => Some(runs),
@@ -207,7 +207,8 @@ fn invalid_sequence_numbers_are_rejected() {
 #[test]
 fn entry_stops_at_run_limit() {
     let mut group = Group::new();
-    // Every second sequence number is a duplicate, so each record is its own run. Opening the log uses up one
+    // Every second producer sequence number is a duplicate, so each record is its own run.
+    // Opening the log uses up one
     // run.
     let many = ENTRY_EVENT_RUNS_MAX as u64 - 1;
     let odd: Vec<PartRun> = (0..=many).map(|nth| producer_run(1, 7, 2 * nth + 1, 1)).collect();
