@@ -65,7 +65,7 @@ impl AdminConnection {
     }
 }
 
-/// The `--admin` flag.
+/// The `--admin` flag, which lists the addresses of the nodes' admin listeners that a command calls.
 #[derive(Clone, Debug, Args)]
 pub struct Admin {
     /// Admin addresses, tried in order [default: those of `trunkline dev`]
@@ -115,7 +115,7 @@ impl From<AckLevelArg> for AckLevel {
     }
 }
 
-/// The ack level of a command that pushes.
+/// The `--ack` flag, which selects the ack level for a command that pushes messages.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct AckArgs {
     /// The durability that each push waits for [default: the topic's setting, or local]

@@ -41,7 +41,7 @@ pub use args::{AckArgs, AckLevelArg, Admin, Connection, duration};
 pub use context::{Context, Exit};
 pub use failure::Failure;
 
-/// A client command.
+/// A subcommand of `trunkline` that calls a running cluster, such as `push`, `pop` or `status`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
     /// Push messages to a topic, creating the topic if necessary

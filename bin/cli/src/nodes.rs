@@ -26,6 +26,7 @@ pub enum Command {
     Replace(ReplaceArgs),
 }
 
+/// The arguments of `trunkline nodes replace`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReplaceArgs {
     /// The node to replace: its name, as shown by `trunkline status`, or its ID

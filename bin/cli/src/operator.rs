@@ -19,6 +19,7 @@ pub enum CommitTimeCommand {
     Confirm(ConfirmArgs),
 }
 
+/// The arguments of `trunkline commit-time confirm`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConfirmArgs {
     #[command(flatten)]

@@ -69,7 +69,8 @@ pub enum Command {
     },
 }
 
-/// The options to update. Options that are not given keep their values.
+/// The subscription options that `trunkline subscriptions update` changes. An option whose flag is omitted keeps
+/// its value.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Changes {
     /// Redeliver a message that is not acknowledged within this time

@@ -94,7 +94,7 @@ pub enum Command {
     },
 }
 
-/// The retention flags.
+/// The flags of `trunkline topics create` and `update` that set how long a topic keeps its messages.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RetentionArgs {
     /// How long to keep messages, such as 12h or 30d. A topic that is created without this option keeps them

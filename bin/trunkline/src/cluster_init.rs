@@ -31,7 +31,8 @@ use crate::startup_error::StartupError;
 /// Timeout of one call to one node. Calls are retried until the overall deadline.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A client that initializes a cluster or adds datacenters to it.
+/// Initializes a new cluster, or adds datacenters to an existing one, by calling the nodes that a [`MapFile`]
+/// lists.
 #[derive(Clone, Debug)]
 pub struct Bootstrapper {
     /// The network over which nodes are called.

@@ -94,8 +94,8 @@ struct Add {
 impl Trunkline {
     /// Builds the Tokio runtime for the command, with one worker thread per core.
     ///
-    /// Benchmarks get half as many, because they share the machine with the cluster under test and mostly
-    /// idle threads waste CPU time waking each other.
+    /// A benchmark gets one thread per two cores, because it shares the machine with the cluster under test. More
+    /// threads would be mostly idle, and would waste CPU time by waking each other.
     ///
     /// # Panics
     /// Panics if the operating system cannot create the threads.

@@ -8,7 +8,9 @@ use trunkline_types::{ClusterId, ClusterMap, Datacenter, DatacenterName, Node, N
 
 use crate::startup_error::StartupError;
 
-/// A description of a cluster that identifies nodes by address, because their IDs are not known yet.
+/// The TOML file in which an operator lists a cluster's datacenters and nodes. It is used to build the cluster map.
+///
+/// The file identifies nodes by address, because each node generates its own ID when it first starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct MapFile {
@@ -82,10 +84,11 @@ impl MapFile {
         Ok(file)
     }
 
-    /// Builds version 1 of the cluster map. `ids` holds the ID of each node, in file order.
+    /// Builds the initial cluster map (version 1) of a new cluster. `ids` holds the ID of each node, in the order
+    /// in which the file lists the nodes.
     ///
-    /// The cluster ID is a hash of the name and the random node IDs, so the same nodes always produce the
-    /// same map.
+    /// The cluster ID is a hash of the cluster's name and the node IDs. Repeating the call for the same nodes
+    /// therefore produces the same map.
     pub fn map(&self, ids: &[NodeId]) -> ClusterMap {
         let nodes = self.nodes.iter().zip(ids).map(|(node, id)| Node {
             id: *id,

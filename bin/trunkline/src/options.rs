@@ -7,7 +7,8 @@ use trunkline_transport::ClientOptions;
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, LISTENER_KEEPALIVE_TIMEOUT};
 use trunkline_types::{ByteSize, ByteSizeExt as _};
 
-/// The options of each service and of the components that a process shares.
+/// The tuning sections of the configuration file: one for each service, such as `[push]`, and one for each
+/// component that the services share, such as `[storage]`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Options {
@@ -52,7 +53,7 @@ impl Options {
     }
 }
 
-/// The section `[timeouts]`: failure detection between nodes.
+/// The `[timeouts]` section of the configuration file: the timeouts with which nodes detect that a peer has failed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Timeouts {
@@ -79,7 +80,8 @@ impl Timeouts {
     }
 }
 
-/// The section `[clients]`: the listener for clients.
+/// The `[clients]` section of the configuration file, which limits the concurrent calls and the memory of the
+/// listener that serves clients.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Clients {

@@ -12,10 +12,10 @@ use crate::map_cache::MapCache;
 use crate::node_service;
 use crate::startup_error::StartupError;
 
-/// Returns the RPC handlers of `NodeService` and `AdminService` for a simulated node, which has no listener or data
-/// directory.
+/// Returns the handlers of the gRPC services `NodeService` and `AdminService` for a node in the test simulator.
+/// Such a node has no listener or data directory.
 ///
-/// The node starts with the cluster map in `ctx`. A map of version 0 means that it has not joined a cluster yet.
+/// The node starts with the cluster map in `ctx`. If that map has version 0, the node has not joined a cluster yet.
 /// The RPCs `StopNode` and `StartNode` are rejected, because only `trunkline dev` supports them.
 ///
 /// # Errors

@@ -94,12 +94,14 @@ impl Consumer {
         }))
     }
 
-    /// Stops consuming, and returns the prefetched messages to the server so that they do not count as failed
-    /// attempts.
+    /// Stops consuming and shuts the consumer down in two steps:
     ///
-    /// Then waits until the application has acked, nacked, released or dropped every [`Delivery`] that it holds,
-    /// and a server has received these outcomes. If no server is reachable, it gives up about 10 s after the
-    /// application finished its last delivery. The messages are then redelivered when their ack deadlines pass.
+    /// 1. It returns the prefetched messages to the server, so that they do not count as failed delivery attempts.
+    /// 2. It waits until the application has acked, nacked, released or dropped every [`Delivery`] that it holds,
+    ///    and a server has received these outcomes.
+    ///
+    /// If no server is reachable, this method gives up about 10 s after the application finished its last delivery.
+    /// The unacknowledged messages are then redelivered when their ack deadlines pass.
     pub async fn close(self) {
         drop(self.events);
         self.worker.closed().await;

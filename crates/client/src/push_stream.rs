@@ -21,9 +21,9 @@ const QUEUED_MAX: usize = 256;
 
 /// An ordered stream of pushes to one topic, created by [`Client::push_stream`].
 ///
-/// A background task batches the messages. They are stored and ordered in the order in which they are sent,
-/// and each result is available as soon as the server returns it. Messages that were already sent still
-/// complete if the handle is dropped.
+/// Messages get their IDs in the order in which they are passed to [`PushStream::send`]. A background task sends
+/// them in batches, and reports each result as soon as the server returns it. Dropping the stream does not cancel
+/// the messages that it has already accepted.
 #[derive(Debug)]
 pub struct PushStream {
     queue: mpsc::Sender<QueuedPush>,
@@ -53,14 +53,15 @@ impl Client {
 }
 
 impl PushStream {
-    /// Sends a message, in chunks if its payload is large, and returns a handle to its result. Waits while
-    /// the window of in-flight messages is full.
+    /// Sends a message, in chunks if its payload is large, and returns a handle to its result. If the stream
+    /// already has the maximum amount of data in flight, waits until earlier messages complete.
     ///
-    /// A message that exceeds a limit is not sent. Its result is an error, and the stream stays usable.
+    /// A message that exceeds a limit, such as the maximum payload size, is not sent. Its handle returns an error,
+    /// and the stream stays usable.
     ///
     /// # Errors
-    /// Returns `UNAVAILABLE` if the stream has ended. The message was then certainly not sent. The results of
-    /// earlier messages carry the cause.
+    /// Returns `UNAVAILABLE` if the stream has ended. The message was then certainly not sent. To learn why the
+    /// stream ended, check the results of the earlier messages.
     pub async fn send(&self, mut message: Message) -> Result<PendingPush, Status> {
         if message.payload.len() as u64 > self.inline_bytes_max {
             let payload = std::mem::take(&mut message.payload);
@@ -111,11 +112,12 @@ impl PushStream {
 }
 
 impl PendingPush {
-    /// Waits for the result of the message.
+    /// Waits until the message's push has succeeded or failed, and returns the result.
     ///
     /// # Errors
-    /// Returns the error of the message. Unless the error is marked as "not stored", the message may have
-    /// been stored.
+    /// Returns a [`PushError`](crate::PushError) if the message did not reach the requested ack level. The message
+    /// may still have been stored, unless [`is_not_stored`](crate::is_not_stored) returns `true` for the error's
+    /// `status`.
     pub async fn outcome(self) -> PushOutcome {
         self.0.await.unwrap_or_else(|_| Err(Status::unavailable("the stream's task has ended").into()))
     }

@@ -61,10 +61,10 @@ impl Subscriber {
     /// Acknowledges the messages of the previous pop, and returns up to `max_messages` further messages in order.
     /// Waits up to `wait` for the first message.
     ///
-    /// If the call fails, the next call sends the same acknowledgements again, so none is lost.
+    /// If the call fails, the subscriber keeps the acknowledgements and sends them again with the next call.
     ///
-    /// If the server rejects the acknowledgements as no longer valid, this method drops them and pops without them.
-    /// This happens, for example, if the topic was deleted and created again.
+    /// Acknowledgements can become invalid, for example if the topic was deleted and created again. If the server
+    /// rejects them for that reason, this method discards them and repeats the pop without them.
     ///
     /// # Errors
     /// Returns the status of the failed call. `NOT_SUBSCRIBED` can also mean that the topic was deleted; subscribe
@@ -107,10 +107,10 @@ impl Subscriber {
     /// Acknowledges the messages of the last pop, and returns when the acknowledgement is committed.
     ///
     /// # Errors
-    /// Returns the status of the failed call. The next ack or pop then sends the acknowledgements again.
-    ///
-    /// The exception is `DELIVERY_EXPIRED`, which means that some messages now belong to another client. The other
-    /// messages are acknowledged, and nothing is sent again.
+    /// - `DELIVERY_EXPIRED` if some of the messages now belong to another client. The remaining messages are
+    ///   acknowledged, so there is nothing to retry.
+    /// - Any other status if the call failed. The subscriber keeps the acknowledgements, and sends them again with
+    ///   the next ack or pop.
     pub async fn ack(&mut self) -> Result<(), Status> {
         let all = self.previous.len();
         self.ack_first(all).await
@@ -134,8 +134,10 @@ impl Subscriber {
         expired.map_or(Ok(()), Err)
     }
 
-    /// Keeps the first `count` messages of the last pop, and gives the rest back to the server unprocessed. They
-    /// can be delivered again at once, and do not count toward the subscription's limit on delivery attempts.
+    /// Gives the messages of the last pop back to the server unprocessed, except for the first `count`.
+    ///
+    /// The released messages can be delivered again at once. A released delivery does not count toward the
+    /// subscription's limit on delivery attempts.
     ///
     /// # Errors
     /// Returns the status of the failed call. The messages are then redelivered after their ack deadline.

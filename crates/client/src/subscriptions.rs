@@ -50,8 +50,10 @@ impl Client {
         self.call_idempotent(pop_service::SEEK, &request).await?.subscription.ok_or_else(missing_subscription)
     }
 
-    /// Changes the options listed in the request's `update_mask`, or the options that are set if the mask is
-    /// empty. Returns the updated subscription.
+    /// Changes a subscription's options, and returns the updated subscription.
+    ///
+    /// The request's `update_mask` names the options to change. If the mask is empty, every option that has a value
+    /// in the request is changed.
     ///
     /// # Errors
     /// Returns the status of the failed call.
@@ -63,8 +65,10 @@ impl Client {
         response.subscription.ok_or_else(missing_subscription)
     }
 
-    /// Deletes a subscription. Returns false if it did not exist, or if an earlier attempt of this call
-    /// deleted it.
+    /// Deletes a subscription, and returns whether it existed.
+    ///
+    /// The result can also be `false` if this call deleted the subscription, but the response was lost and the
+    /// client retried.
     ///
     /// # Errors
     /// Returns the status of the failed call.

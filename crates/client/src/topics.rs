@@ -30,7 +30,10 @@ impl Client {
         response.topic.ok_or_else(|| Status::internal("the response contains no topic"))
     }
 
-    /// Changes the options listed in `paths`, or all options if `paths` is empty. Returns the updated topic.
+    /// Changes a topic's options, and returns the updated topic.
+    ///
+    /// `paths` names the fields of `options` to apply, as in a protobuf field mask. If it is empty, all options are
+    /// replaced.
     ///
     /// # Errors
     /// Returns the status of the failed call: `NOT_FOUND` if the topic does not exist.
@@ -47,7 +50,8 @@ impl Client {
         response.topic.ok_or_else(|| Status::internal("the response contains no topic"))
     }
 
-    /// Returns a topic and the range of message IDs that the serving datacenter can read.
+    /// Returns a topic's description, and the range of its message IDs that can be read in the datacenter that
+    /// answers the call.
     ///
     /// # Errors
     /// Returns the status of the failed call.
@@ -55,7 +59,10 @@ impl Client {
         self.call_idempotent(topic_service::GET_TOPIC, &GetTopicRequest { topic: topic.to_owned() }).await
     }
 
-    /// Deletes a topic. Returns false if it did not exist, or if an earlier attempt of this call deleted it.
+    /// Deletes a topic, and returns whether it existed.
+    ///
+    /// The result can also be `false` if this call deleted the topic, but the response was lost and the client
+    /// retried.
     ///
     /// # Errors
     /// Returns the status of the failed call.

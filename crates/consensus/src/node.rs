@@ -123,14 +123,14 @@ async fn check_format(storage: &dyn Storage) -> Result<(), ConsensusError> {
 }
 
 impl RaftNode {
-    /// Keeps this voter from taking part in Raft until every other voter has confirmed that this voter has lost no
-    /// state.
+    /// Keeps this voter out of Raft until every other voter has confirmed that it is up to date, which means that
+    /// none of them has seen a newer state of this voter.
     ///
-    /// Call it if the data directory was restored or moved, because a voter that has forgotten votes or entries
-    /// would make Raft unsafe. Call it before starting a group or serving Raft RPCs.
+    /// Call this method if the data directory was restored or moved, because a voter that has forgotten votes or
+    /// entries would make Raft unsafe. Call it before starting a group or serving Raft RPCs.
     ///
-    /// The returned future must be polled, and resolves when all peers have confirmed. If a peer has seen a newer
-    /// state of this voter, the process stops instead.
+    /// The returned future must be polled. It resolves when all other voters have confirmed. If one of them has
+    /// seen a newer state, the process stops instead.
     pub fn quarantine(&self) -> impl Future<Output = ()> + Send + use<> {
         let peers = self.shared.0.peers.clone();
         self.guard.clone().quarantine(move |peer| drop(peers.link(peer)))

@@ -138,7 +138,8 @@ pub struct Dispatcher<M> {
 }
 
 impl<M: Payload> Dispatcher<M> {
-    /// Creates a dispatcher that has no deliveries outstanding.
+    /// Creates the dispatcher of a subscription that this pop server has just acquired. It starts from the
+    /// committed state in `ownership`, with no deliveries in flight.
     pub fn new(ownership: Ownership) -> Self {
         let start_id = ownership.start_id.max(MessageId::FIRST);
         let acks = AckTracker::new(ownership.fencing_token, start_id, ownership.acknowledged);
@@ -256,11 +257,12 @@ impl<M: Payload> Dispatcher<M> {
         self.acks.lowest() - 1
     }
 
-    /// Returns the IDs of the messages that have used up their delivery attempts and wait to be pushed to the
-    /// dead-letter topic.
+    /// Returns the IDs of the messages that have used up their delivery attempts, but cannot be pushed to the
+    /// dead-letter topic yet.
     ///
-    /// They wait until their attempt counts are committed to the position group, after which no dispatcher accepts an
-    /// ack for them. The dispatcher then emits an [`Effect::DeadLetter`] for each.
+    /// Such a message waits until its attempt count is committed to the position group. From then on no dispatcher
+    /// accepts an ack for it, so it cannot be both acknowledged and dead-lettered. The dispatcher then emits an
+    /// [`Effect::DeadLetter`] for it.
     pub fn pending_dead_letters(&self) -> impl Iterator<Item = MessageId> {
         self.dead_letters.iter().map(|(_, dead)| dead.id)
     }
@@ -290,12 +292,13 @@ impl<M: Payload> Dispatcher<M> {
         !self.waiting.is_empty()
     }
 
-    /// Returns whether any message is held back: by a retry delay, by an earlier message with the same key, or because
-    /// its key is assigned to a client that has not asked for it yet.
+    /// Returns whether any message has been read from a store but cannot be delivered yet. Such a message waits for
+    /// its retry delay, for an earlier message with the same key, or for the next Pop of the client that is
+    /// assigned its key.
     ///
-    /// A dispatcher that holds back many messages stops reading from the stores, so it would not notice that messages
-    /// have expired. While this method returns `true` and clients pop, the caller must therefore report regularly how
-    /// much of the topic has expired, with [`Event::Trimmed`].
+    /// While this method returns `true` and clients pop, the caller must regularly send [`Event::Trimmed`] to
+    /// report which messages have expired. The dispatcher normally learns that from its reads, but it stops reading
+    /// when many messages are waiting.
     pub fn has_pending(&self) -> bool {
         self.outstanding.pending_len() > 0
     }
@@ -310,8 +313,11 @@ impl<M: Payload> Dispatcher<M> {
         self.buffer.bytes()
     }
 
-    /// Evicts cached messages to free memory. Prefetched messages are kept while a Pop is waiting. Evicted
-    /// messages are read again on demand.
+    /// Frees memory by dropping the messages that the dispatcher has read from the stores. They are read again when
+    /// needed.
+    ///
+    /// If a Pop is waiting, only messages that were already delivered are dropped, because that Pop may need the
+    /// others.
     pub fn evict(&mut self) {
         if self.waiting.is_empty() {
             self.buffer.clear();

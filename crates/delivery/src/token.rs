@@ -39,8 +39,9 @@ pub struct DeliveryToken {
 /// The ack token for a range of message IDs that will never be delivered, for example because retention removed
 /// them.
 ///
-/// The dispatcher keeps reporting the range until a client acknowledges this token. The token stays valid when
-/// another pop server becomes the dispatcher, but a seek invalidates it.
+/// A client must acknowledge such a range, so that it cannot miss messages without noticing. Until then, the
+/// dispatcher keeps reporting the range. The token stays valid when another pop server becomes the dispatcher, but
+/// a seek invalidates it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpiredRangeToken {
     /// The [`subscription_check`] of the subscription.

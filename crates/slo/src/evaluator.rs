@@ -164,8 +164,9 @@ pub struct SloEvaluator {
 impl SloEvaluator {
     /// Creates an evaluator for a probe that follows `schedule`.
     ///
-    /// Events identify clients and topics by index. `datacenters` gives the name of each client, and `topics` the
-    /// name of each topic.
+    /// Events refer to the probe's clients and topics by index, and reports show their names. `topics` holds the
+    /// topic names. `datacenters` holds the client names, because a client is normally named after the datacenter
+    /// that it calls.
     pub fn new(
         schedule: &Schedule,
         codec: PayloadCodec,

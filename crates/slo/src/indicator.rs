@@ -54,8 +54,9 @@ impl Operation {
     /// The four push operations, one per ack level, from the weakest level to the strongest.
     pub const PUSHES: [Self; 4] = [Self::PushNone, Self::PushLocal, Self::PushOrdered, Self::PushEverywhere];
 
-    /// Returns whether the probe can run this operation only under some conditions: `PopAfterMove` needs a second
-    /// datacenter, and `ReadOld` needs an old message. Reports omit such an operation until it has been measured.
+    /// Returns whether the probe may be unable to run this operation. That is the case for `PopAfterMove`, which
+    /// continues a subscription in a second datacenter, and for `ReadOld`, which needs a message that is old enough
+    /// to be read from disk. Reports omit such an operation until it has been measured.
     pub const fn is_occasional(self) -> bool {
         matches!(self, Self::PopAfterMove | Self::ReadOld)
     }

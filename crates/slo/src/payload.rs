@@ -43,8 +43,10 @@ impl PayloadCodec {
     }
 
     /// Returns the [W3C trace ID](https://www.w3.org/TR/trace-context/) for one of the probe's calls, as 32
-    /// hexadecimal digits. `number` identifies the call within this run. For a push, it is the number of the
-    /// message.
+    /// hexadecimal digits.
+    ///
+    /// `number` must be unique among the calls since the probe started. For a push, pass the number of the test
+    /// message, as given to [`PayloadCodec::encode`].
     pub fn trace_id(&self, number: u64) -> String {
         format!("{:016x}{number:016x}", self.run)
     }

@@ -45,8 +45,9 @@ impl LagTrend {
 }
 
 impl LagSample {
-    /// Returns whether the subscription is keeping up, by comparing this sample with the `previous` one. If
-    /// `previous` is `None`, the result is `Current` for a low lag and `CatchingUp` for a high one.
+    /// Returns whether the subscription's consumers are keeping up, by comparing the lag in this sample with the
+    /// lag in the `previous` one. Without a previous sample, the result is [`LagTrend::Current`] if the lag is
+    /// small, and [`LagTrend::CatchingUp`] otherwise.
     pub fn trend(self, previous: Option<Self>) -> LagTrend {
         match previous {
             _ if self.lag < CURRENT_LAG_MAX => LagTrend::Current,

@@ -25,8 +25,8 @@ pub const LARGEST_EVERY: Duration = Duration::from_secs(8 * 3_600);
 /// The calls that accompany the pushes, in rotation.
 const CALLS: [Operation; 4] =
     [Operation::ListTopics, Operation::Subscribe, Operation::PopAfterMove, Operation::ReadOld];
-/// The longest delay with which the probe still starts a scheduled call. If the probe is further behind its schedule,
-/// it skips the call, because the measured latency would reflect the probe's own delay and not that of the cluster.
+/// The maximum time by which the probe may start a call later than scheduled. A call that would start even later is
+/// skipped, because its latency would measure the probe's own delay instead of the cluster's.
 pub const LATE_MAX: Duration = Duration::from_millis(50);
 /// How long the probe's topics keep their messages.
 pub const RETENTION: Duration = Duration::from_secs(3_600);
@@ -93,10 +93,10 @@ pub struct PlannedCall {
 }
 
 impl Schedule {
-    /// Returns the calls that the probe makes in interval `number` of its schedule, counted from 0.
+    /// Returns the push and the other call that the probe starts at its `number`th scheduled time, counted from 0.
     ///
-    /// Successive pushes rotate through all combinations of client, topic, ack level, and with or without a
-    /// producer ID. The client changes most often, and the use of producer IDs least often.
+    /// Successive pushes cycle through every combination of client, topic, ack level and use of a producer ID, so
+    /// that all combinations are measured.
     pub fn tick(&self, number: u64) -> Tick {
         let round = number / self.clients as u64;
         let (pass, topic) = (round / self.topics as u64, round_robin(round, self.topics));

@@ -5,7 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// The interval at which the probe sends heartbeats to its SLO evaluator. A gap in the heartbeats shows that the
-/// probe itself was stalled, so that the delay is not blamed on the cluster.
+/// probe itself was paused, for example by an overloaded machine. The evaluator does not count such a delay against
+/// the cluster.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// A longer gap between heartbeats counts as a stall of the process or its machine.
 const STALL_THRESHOLD: Duration = Duration::from_millis(150);

@@ -152,8 +152,9 @@ impl WindowedCounts {
         slots.over(now, window)
     }
 
-    /// Returns the first alert of [`Alert::ALL`] that is firing at `now`, or `None` if the error budget is not
-    /// being spent fast enough for any of them.
+    /// Returns the alert that is firing at `now` because the error budget is being spent too fast, or `None`. If
+    /// several are firing, returns the one with the shortest window, which is the most urgent. [`Alert::ALL`] lists
+    /// them.
     pub fn alert(&self, now: Duration) -> Option<Alert> {
         let burns =
             |window, rate| self.over(now, window).burn_rate().is_some_and(|burn_rate| burn_rate >= rate);

@@ -149,10 +149,11 @@ impl Directory {
         Ok(Self(Arc::new(Inner { path, node, incarnation, is_copy, saving: Mutex::default(), _lock: lock })))
     }
 
-    /// Records in the data directory `path` that the node failed to start because of damaged files. Returns `true`
-    /// if the previous start failed with the same `error`, which shows that restarting does not help.
+    /// Writes a marker file to the data directory `path`, to note that the node failed to start because of damaged
+    /// files. Returns `true` if the previous start failed with the same `error`, which shows that restarting does
+    /// not help.
     ///
-    /// The record does not prevent the node from starting once the files are repaired.
+    /// The marker does not prevent the node from starting once the files are repaired.
     pub fn record_damage(path: &Path, error: &str) -> bool {
         let (path, content) = (path.join(DAMAGE_MARKER), serde_json::json!({ "error": error }).to_string());
         if document::load(&path).is_ok_and(|previous| previous.as_deref() == Some(content.as_bytes())) {
@@ -182,9 +183,11 @@ impl Directory {
         self.0.incarnation
     }
 
-    /// Returns whether this is a Raft voter's data directory that was restored from a backup or moved from another
-    /// file system, and may therefore be out of date. The result stays `true` across restarts until
-    /// [`Directory::accept_copy`] is called.
+    /// Returns whether this data directory belongs to a Raft voter and was restored from a backup or moved from
+    /// another file system. Such a directory may lack votes or log entries, so the voter must be checked before it
+    /// takes part in Raft.
+    ///
+    /// The result stays `true` across restarts until [`Directory::accept_copy`] is called.
     pub fn is_copy(&self) -> bool {
         self.0.is_copy
     }

@@ -16,8 +16,8 @@ const FORECAST_AFTER_MIN: Duration = Duration::from_secs(60);
 /// RocksDB starts a thread for each background job.
 const BACKGROUND_JOBS_MAX: u32 = 256;
 
-/// The compression of table files. Payloads in blob files are never compressed, because clients can compress
-/// them better.
+/// The compression algorithm for RocksDB's SST files. It does not apply to the payloads that RocksDB keeps in
+/// separate blob files. Those are never compressed, because clients can compress their payloads better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Compression {

@@ -85,12 +85,14 @@ impl RocksStorage {
         Self::start(path, open::open(path, families, options, memory)?, None, families, options, process)
     }
 
-    /// Opens or creates the database of a node, like [`RocksStorage::open`], with two additions:
+    /// Opens or creates the database in a node's data directory. It works like [`RocksStorage::open`], and also
+    /// protects against damage:
     ///
     /// - Opening fails with [`OpenError::LostWrites`] if the database was deleted, truncated or replaced by an
     ///   older copy.
-    /// - If corruption is found later, the data directory is marked as corrupt and the process stops. A read of a
-    ///   corrupt payload only returns an error, because the caller can fetch the payload from another replica.
+    /// - If RocksDB later finds corruption, the data directory is marked as corrupt and the process stops. The
+    ///   exception is a corrupt message payload: only that read fails, because another replica can supply the
+    ///   payload.
     ///
     /// # Errors
     /// See [`OpenError`].

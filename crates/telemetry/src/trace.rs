@@ -41,9 +41,11 @@ pub enum MissingParent {
     Ignore,
 }
 
-/// Creates the span of an incoming call on the node named `node`, as a child of the caller's span.
+/// Creates the tracing span `name` for a call that the node `node` has received.
 ///
-/// Returns a disabled span if tracing is off or the caller's trace is not sampled.
+/// The span is a child of the caller's span, which the `traceparent` header identifies. If that header is absent or
+/// invalid, `missing_parent` decides whether a new trace starts. Returns a disabled span if tracing is off or the
+/// caller's trace is not sampled.
 pub fn server_span(
     traceparent: Option<&str>,
     missing_parent: MissingParent,

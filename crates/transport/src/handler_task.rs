@@ -9,8 +9,10 @@ use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
 use trunkline_rpc::{Handler, Process};
 
-/// Wraps `handler` so that each call runs as a task of `process`. Calls fail with `UNAVAILABLE` once that
-/// process has stopped, even if the listener is still running.
+/// Wraps `handler` so that each call runs as a task of one node. `process` is that node's handle for spawning
+/// tasks, not an OS process.
+///
+/// After the node has stopped, its calls fail with `UNAVAILABLE`, even if the listener is still running.
 pub fn in_process(handler: Handler, process: Process) -> Handler {
     match handler {
         Handler::Unary(handler) => Handler::Unary(Arc::new(move |context, request| {

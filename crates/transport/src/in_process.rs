@@ -56,8 +56,9 @@ pub struct InProcessRegistration {
 
 impl InProcessTransport {
     /// Registers a node under `address`, so that other nodes of `datacenter` in this OS process can call it in
-    /// memory. Its handlers, `routes`, run as tasks of `process`. The node stays registered until the returned
-    /// guard is dropped.
+    /// memory. The node stays registered until the returned guard is dropped.
+    ///
+    /// `routes` holds the node's gRPC methods. Each call runs as a task that is spawned with `process`.
     pub fn join(
         &self,
         datacenter: DatacenterName,

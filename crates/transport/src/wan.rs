@@ -112,8 +112,8 @@ impl Wan {
         Some((outbound.clone(), inbound.clone()))
     }
 
-    /// Partitions a datacenter from all others, which also stalls the bytes in flight. Returns false if the
-    /// datacenter is unknown.
+    /// Emulates a network partition between `datacenter` and all others, until [`Wan::heal`] is called. Bytes that
+    /// are already in flight are held back too. Returns `false` if the datacenter is unknown.
     pub fn cut(&self, datacenter: &DatacenterName) -> bool {
         self.change(datacenter, |cut| {
             cut.insert(datacenter.clone());

@@ -24,8 +24,8 @@ enum Component {
     Coordinator(NodeId),
 }
 
-/// How many of the cluster's components of one kind, such as ordering groups, the probe's test messages pass
-/// through. The probe cannot detect failures of the others.
+/// How many components of one kind the probe's test messages pass through, for example 3 of the cluster's 4
+/// ordering groups. The probe cannot detect the failure of a component that its messages do not reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Coverage {
     /// The kind of component, for example "ordering groups".

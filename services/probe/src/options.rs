@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use trunkline_client::{Endpoints, InvalidEndpoints};
 
-/// Settings of a probe: section `probe`.
+/// The settings of the probe, from the `[probe]` section of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Options {

@@ -35,7 +35,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 /// The timeout for a request to an admin listener.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The configuration of a time-limited probe run.
+/// The settings for running the probe for a fixed time and then reporting the results, instead of running it as a
+/// service.
 #[derive(Clone, Debug)]
 pub struct ProbeRun {
     /// The transport for all calls.

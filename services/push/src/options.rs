@@ -9,7 +9,7 @@ use trunkline_types::limits::{
 };
 use trunkline_types::{ByteSize, ByteSizeExt as _};
 
-/// Settings of a push server: section `push`.
+/// The settings of a push server, from the `[push]` section of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Options {

@@ -111,7 +111,8 @@ impl Default for NodeSection {
     }
 }
 
-/// The section `[listen]`: where to bind, `HOST:PORT`.
+/// The `[listen]` section of the configuration file: the `HOST:PORT` addresses on which the process accepts
+/// connections.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Listen {
@@ -163,7 +164,7 @@ impl Listen {
     }
 }
 
-/// An optional setting for each role.
+/// One optional value, such as an address or a data directory, for each role (service) that a process can run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct PerRole<T> {

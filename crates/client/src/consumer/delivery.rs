@@ -73,10 +73,11 @@ impl Delivery {
         self.nacks
     }
 
-    /// Acknowledges the message. Await the result to know that the acknowledgement is committed.
+    /// Acknowledges the message. The returned future resolves when the acknowledgement is committed.
     ///
-    /// After that, the message is normally not delivered again. The exception is a failover, during which the old
-    /// pop server may deliver it until that server learns that it has been replaced.
+    /// Once the acknowledgement is committed, the message is normally not delivered again. The exception is a
+    /// failover between pop servers: the old server may still deliver the message until it learns that it has been
+    /// replaced.
     pub fn ack(mut self) -> Acked {
         let (reply, receiver) = oneshot::channel();
         if let Some(token) = self.token.take() {

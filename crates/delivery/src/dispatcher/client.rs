@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-/// The identity of a client, which determines when its unacknowledged messages are redelivered.
+/// Identifies the client that requests messages from the dispatcher. The variant determines when the client's
+/// unacknowledged messages are redelivered: for example, at its next Pop or only at the ack deadline.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Client {
     /// A Pop with neither a client ID nor tokens. It acknowledges everything that the previous anonymous Pop

@@ -8,7 +8,8 @@ use super::client::{Client, KeyShard};
 use crate::position::AttemptCounts;
 use crate::token::{DeliveryToken, ExpiredRangeToken, Token};
 
-/// A request for messages: a Pop call, or one poll on behalf of a Consume stream.
+/// A request to the dispatcher for messages. The pop server creates one for each Pop call, and one each time a
+/// streaming consumer (the Consume RPC) can receive more messages.
 #[derive(Clone, Debug)]
 pub struct Pop {
     /// A unique number that the caller of the dispatcher chooses. The response carries it.

@@ -6,7 +6,8 @@ use crate::position::{AckMode, AttemptCounts, DeadLetter, Options, Retry};
 /// The maximum number of times that the retry delay doubles.
 const DOUBLINGS_MAX: u32 = 31;
 
-/// The part of a subscription's [`Options`] that its dispatcher needs.
+/// The subscription options that a dispatcher enforces, taken from [`Options`]: for example the ack mode, the ack
+/// deadline, the retry delays and the limit on delivery attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// Determines how deliveries are acknowledged.

@@ -11,7 +11,8 @@ use super::client::Key;
 /// The estimated fixed memory overhead of one cached message.
 const MESSAGE_BYTES: u64 = 256;
 
-/// The properties of a message that a dispatcher needs. Cloning must be cheap.
+/// A message as the dispatcher sees it. The dispatcher needs only the message's size and key, and passes the rest
+/// on unchanged. Cloning must be cheap.
 pub trait Payload: Clone {
     /// Returns the size that counts against a Pop's `bytes_max` and against the dispatcher's memory.
     fn bytes(&self) -> u64;

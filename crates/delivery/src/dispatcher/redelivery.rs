@@ -8,19 +8,39 @@
 //! | broken stream | [`Redelivery::disconnect`] | after the retry delay | yes |
 //! | next Pop without the token | [`Redelivery::fail_unacknowledged`] | by that Pop | yes |
 //!
-//! A delivery never counts while a lower ID of the same key is unacknowledged.
+//! A failed delivery does not count while an earlier message with the same key is unacknowledged.
 //!
-//! # Failures without a nack
+//! With a dead-letter policy, a message that has used up its attempts moves to the dead-letter topic. A nack names
+//! the message that failed, but a timeout or a disconnect does not. The two rules below keep a healthy message from
+//! being dead-lettered because another message crashed or hung its client.
 //!
-//! A *batch* is everything that a stream or a named client with explicit acks holds. For other clients it is
-//! one Pop response. Any message of a batch may have crashed the client, so a failure uses up a message's
-//! last attempt only if the message was alone. A *suspect* is delivered alone, so that its next failure is
-//! its own. A message becomes a suspect before its last attempt, or after half of its attempts if others
-//! failed too.
+//! # Suspects: a client fails with several messages
 //!
-//! A hung stream keeps its credit, so it also receives messages alone. After its first timeout a stream is
-//! therefore *stalled* on the oldest message that timed out. Until it settles a delivery, it cannot use up
-//! the last attempt of any other message.
+//! A *batch* is the set of messages that a client may be processing together. For a stream, or a named client with
+//! explicit acks, it is every message that the client holds. For other clients it is one Pop response.
+//!
+//! If a batch of several messages fails, any of them may be the cause. Each message is charged an attempt, but
+//! never its last one. To find the cause, the dispatcher marks a message as a *suspect* and from then on delivers
+//! it alone. A message that fails as part of such a batch becomes a suspect in two cases:
+//!
+//! - The failure would have used up its last attempt. This failure is not counted.
+//! - It has used half of its attempts, and other messages of the batch failed too.
+//!
+//! A suspect's failure counts only if the suspect was alone. A nack also counts, and clears the mark.
+//!
+//! For example, with a limit of 6 attempts, messages A and B are delivered together, and A crashes the client every
+//! time. After 3 failures both are suspects. B is then delivered alone and acknowledged. A fails alone 3 more times
+//! and is dead-lettered.
+//!
+//! # Stalled streams: a client hangs but stays connected
+//!
+//! A hung stream can still be sent messages. It would receive one suspect after another, each would time out alone,
+//! and all would be dead-lettered.
+//!
+//! To prevent this, a stream that misses an ack deadline is marked as *stalled* on the oldest message that timed
+//! out, which is the likely cause. Only that message can use up its last attempt by timing out on this stream. Any
+//! other message that times out there is treated as if it had failed in a batch of several. The mark is removed
+//! when the stream acks, nacks or releases a message, or disconnects.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +60,7 @@ const HELD: &str = "a client holds every message that fails";
 /// The redelivery rules of one subscription. See the [module documentation](self).
 #[derive(Debug, Default)]
 pub(super) struct Redelivery {
-    /// Streams that may be hung, with the message on which each has stalled.
+    /// The streams that missed an ack deadline and may be hung, each with the oldest message that timed out.
     stalled: BTreeMap<Client, MessageId>,
 }
 
@@ -114,8 +134,8 @@ impl Redelivery {
         self.count_failures(outstanding, &ids, policy)
     }
 
-    /// Returns whether the message must be delivered to `client` alone. That is pointless if its failure would
-    /// not count.
+    /// Returns whether message `id` is a suspect that must be delivered to `client` alone. Returns `false` if
+    /// `client` is stalled on another message, because a timeout there would not show that `id` is the cause.
     pub(super) fn is_suspect(&self, outstanding: &Outstanding, id: MessageId, client: &Client) -> bool {
         outstanding.history(id).is_some_and(|history| history.is_suspect)
             && !self.is_stalled_on_another(client, id)

@@ -71,7 +71,8 @@ impl Create {
 
 /// A Raft command that makes a pop server the dispatcher of a subscription and increments the fencing token.
 ///
-/// It is a compare-and-swap: it applies only if the fencing token still has the value that the server read.
+/// It is a compare-and-swap: the pop server first reads the current fencing token, and the command applies only if
+/// the token is unchanged. If two servers try at the same time, only one succeeds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
     /// The subscription's topic.
@@ -115,8 +116,8 @@ pub struct Commit {
 /// A Raft command that moves a subscription, so that delivery continues at `start_id`. Earlier acknowledgements are
 /// discarded, and earlier ack tokens become invalid.
 ///
-/// It applies only if no other seek has happened since the proposer read the subscription. A retry with the same
-/// `seek_id` is not applied twice.
+/// It is a compare-and-swap: the proposer first reads the subscription, and the command is rejected if another seek
+/// is applied in between. A retry with the same `seek_id` is not applied twice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seek {
     /// The subscription's topic.

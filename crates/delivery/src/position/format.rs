@@ -7,8 +7,11 @@ use thiserror::Error;
 /// The format version. Adding an enum variant at the end is compatible; any other change needs a new version.
 const VERSION: u8 = 4;
 
-/// The error for position group data that this version cannot decode. If it occurs in a committed entry or a
-/// snapshot, the process stops, because skipping the data would make this voter diverge.
+/// The error returned when a position group's Raft entry, result or snapshot is malformed or has an unknown format
+/// version.
+///
+/// A voter that cannot decode a committed entry or a snapshot stops its process, because skipping the data would
+/// make its state differ from that of the other voters.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
     /// The data has this unsupported format version.

@@ -44,7 +44,8 @@ pub struct Retry {
     pub max_ms: u32,
 }
 
-/// The dead-letter policy of a subscription.
+/// A subscription's dead-letter policy: after `attempts_max` failed deliveries, a message is moved to `topic`
+/// instead of being delivered again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetter {
     /// The topic that receives the messages that are out of attempts.
@@ -53,7 +54,8 @@ pub struct DeadLetter {
     pub attempts_max: u32,
 }
 
-/// The failed delivery attempts of one message.
+/// The number of failed delivery attempts of one message, and how many of them were nacks. Used to compute the
+/// retry delay and to decide when the message moves to the dead-letter topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptCounts {
     /// The number of attempts that ended in a nack, a missed ack deadline or a disconnect.

@@ -32,7 +32,8 @@ pub struct Page {
 
 type FindPage = Arc<dyn Fn(&str) -> Option<Page> + Send + Sync>;
 
-/// The HTTP pages of an admin listener, as a function from path to page.
+/// The plain HTTP pages, such as `/metrics`, that a node serves to operators. It wraps a function that returns the
+/// page for a URL path.
 #[derive(Clone)]
 pub struct Pages(FindPage);
 
