@@ -177,11 +177,11 @@ async fn within_connect_timeout<T>(
     timeout(CONNECT_TIMEOUT, step).await.unwrap_or(Err(StreamError::Unresponsive))
 }
 
-/// Checks that `hello`, the header of a stream's handshake message, comes from `node`. Returns the node's
-/// incarnation, which changes each time that it restarts.
+/// Checks that a stream's handshake comes from `node`. `hello` is the header of the handshake message. Returns the
+/// node's incarnation, which changes each time that the node restarts.
 ///
-/// **Invariant** (I1, I2): a replacement node may have the same address and an empty disk. Its responses must not
-/// be attributed to the node that it replaced.
+/// The address alone does not identify a node, because its replacement may have the same address and an empty disk.
+/// Mistaking one for the other would count copies of records that no longer exist (invariants I1 and I2).
 ///
 /// # Errors
 /// [`StreamError::WrongNode`].
@@ -238,11 +238,11 @@ impl<T: Message + Default> Inbound<T> {
         self.next_until(|since| since + failure_timeout()).await
     }
 
-    /// Waits for the next message like [`Inbound::next`], but with a timeout that the caller computes.
+    /// Waits for the next message like [`Inbound::next`], but lets the caller choose when the wait times out.
     ///
-    /// The function `deadline` receives the time at which the wait began, and returns the time at which to give up.
-    /// This method calls the function again at least once per [`failure_timeout`], so the function can move the
-    /// deadline during the wait.
+    /// `deadline` is called with the time at which the wait began, and returns the time at which it times out. It
+    /// is called again at least once per [`failure_timeout`], so the caller can extend or shorten a wait in
+    /// progress.
     ///
     /// # Errors
     /// The same as [`Inbound::next`].

@@ -55,7 +55,7 @@ impl ColumnFamily {
     }
 
     /// Returns a column family for the chunks of large payloads, which are stored in files outside the database.
-    /// The field `chunks` describes the key format.
+    /// See [`ColumnFamily::chunks`] for the format of its keys.
     pub const fn for_chunks(name: &'static str) -> Self {
         Self { chunks: true, ..Self::for_payloads(name) }
     }
@@ -179,9 +179,9 @@ pub type Row = (Bytes, Bytes);
 /// - A read sees every batch whose `write` has resolved, and possibly later ones.
 /// - After a crash, the store contains a prefix of the batches that includes all resolved ones.
 ///
-/// Batches that write chunks of large payloads are an exception. Later batches may be applied before them, so that
-/// small writes do not wait for large ones. Only a batch that deletes those chunks stays in order with them. If a
-/// batch writes both chunks and ordinary rows, the caller must not write the same rows in a concurrent batch.
+/// There is one exception to this order, so that small writes do not wait for large ones. A batch that writes
+/// chunks of a large payload may be overtaken by any later batch, except one that deletes those chunks. If such a
+/// batch also writes ordinary rows, wait for it to resolve before writing the same rows again.
 pub trait Storage: Send + Sync + 'static {
     /// Writes a batch, and resolves when it is fsynced.
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>>;

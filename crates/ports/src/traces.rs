@@ -32,8 +32,8 @@ impl Traces {
         Self(Some(Arc::new(port)))
     }
 
-    /// Starts a child span of `traceparent`. Returns `None` if tracing is off, there is no parent, or the
-    /// parent is not sampled.
+    /// Starts a span whose parent is given by `traceparent`, a W3C trace context header. Returns `None` if tracing
+    /// is off, there is no parent, or the parent is not sampled.
     pub fn child_span(&self, traceparent: Option<&str>, name: &'static str) -> Option<Span> {
         self.0.as_ref()?.child_span(traceparent?, name)
     }

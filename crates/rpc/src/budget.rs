@@ -51,8 +51,9 @@ impl Budget {
 
     /// Reserves `amount` for `owner`, a caller-chosen ID such as that of a topic or connection.
     ///
-    /// Returns `None` if the owner would then hold more than three times the amount that remains free. As an
-    /// exception, a completely unused budget grants any amount up to its maximum.
+    /// Returns `None` if too little would be left for other owners: after the reservation, `owner` may hold at most
+    /// three times the amount that is still free. For example, a single owner can reserve 75 of a budget of 100. As
+    /// an exception, a completely unused budget grants any amount up to its maximum.
     pub fn try_reserve(&self, owner: u64, amount: usize) -> Option<Reservation> {
         let mut usage = self.usage();
         let free = self.0.max.checked_sub(usage.total.saturating_add(amount))?;
@@ -77,12 +78,12 @@ impl Budget {
         self.record(&mut self.usage(), owner, amount)
     }
 
-    /// If the budget is exceeded, chooses an owner to evict, stops counting its reservations, and returns it. The
-    /// caller must free that owner's memory.
+    /// If more than the budget is reserved, chooses one owner to evict and returns its ID. Otherwise returns
+    /// `None`. The owner's reservations no longer count, so the caller must free that owner's memory.
     ///
-    /// The owner with the highest score is chosen. The score is the amount that the owner holds, multiplied by a
-    /// weight for how long it has held memory without a break: 1 at first, rising to 10 after one second. Stalled
-    /// owners are thus evicted before a healthy owner that has just made a somewhat larger reservation.
+    /// The owner that holds the most is chosen, but its amount counts up to 10 times as much if it has been holding
+    /// memory for a while. The factor grows from 1 to 10 during the first second. A stalled owner is thus evicted
+    /// before a healthy one that has just reserved somewhat more.
     pub fn evict(&self) -> Option<u64> {
         let mut usage = self.usage();
         if usage.total <= self.0.max {
@@ -95,11 +96,11 @@ impl Budget {
         Some(owner)
     }
 
-    /// Returns how much more `owner` should reserve if it can choose its own pace. This is advice, and is not
-    /// enforced.
+    /// Returns a suggested maximum for the next reservation of `owner`. It is not enforced, and is meant for owners
+    /// that can slow down, such as a stream that produces responses.
     ///
-    /// The result is the free amount minus the amount that the owner already holds, or 0 if that is negative. For
-    /// example, with a budget of 100, a single owner that holds 30 gets 70 - 30 = 40, and one that holds 50 gets 0.
+    /// The result is the free amount minus what the owner already holds, and at least 0. For example, with a budget of
+    /// 100, a single owner that holds 30 gets 70 - 30 = 40, and one that holds half of the budget gets 0.
     pub fn headroom(&self, owner: u64) -> usize {
         let usage = self.usage();
         self.0.max.saturating_sub(usage.total + usage.held_by(owner))

@@ -25,7 +25,7 @@ pub fn sync_scope<A>(traceparent: Option<String>, step: impl FnOnce() -> A) -> A
     TRACEPARENT.sync_scope(traceparent, step)
 }
 
-/// Returns the `traceparent` of the current call, if it has one.
+/// Returns the trace context (the W3C `traceparent` header) of the call that this task is serving, if it has one.
 pub fn current() -> Option<String> {
     TRACEPARENT.try_with(Clone::clone).ok().flatten()
 }

@@ -104,11 +104,12 @@ impl MapPoller {
     }
 }
 
-/// Serves another node's long poll for the cluster map. Responds with this node's current map as soon as:
+/// Handles another node's long poll for the cluster map. Waits until one of the following happens, and then
+/// responds with this node's current map:
 ///
-/// - the map is newer than the caller's,
-/// - the wait in `request` is over, or `deadline` is near, or
-/// - `is_ready`, which is checked once per second, returns `false`. The caller then polls another node.
+/// - This node's map is newer than the caller's.
+/// - The wait time in `request` has passed, or `deadline` is near.
+/// - `is_ready`, which is called once per second, returns `false`. The caller then polls another node.
 pub async fn serve_poll(
     mut map: watch::Receiver<Arc<ClusterMap>>,
     is_ready: impl Fn() -> bool,

@@ -241,11 +241,11 @@ impl fmt::Display for TopicId {
 }
 
 impl Lane {
-    /// The lane for records that contain their payload. A store writes a separate origin log for each lane of a
-    /// bucket.
+    /// Selects the origin log for records that contain their payload. A coordinator writes two origin logs per
+    /// bucket, called *lanes*: this one and [`Lane::LARGE`].
     pub const SMALL: Self = Self(0);
-    /// The lane for records with a large payload, which is stored in chunks outside the origin log. A store writes
-    /// a separate origin log for each lane of a bucket.
+    /// Selects the origin log for records with a large payload, which is stored in chunks outside the log. A
+    /// coordinator writes two origin logs per bucket, called *lanes*: this one and [`Lane::SMALL`].
     pub const LARGE: Self = Self(1);
 }
 

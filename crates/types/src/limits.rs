@@ -56,7 +56,8 @@ pub const PAGE_SIZE_WITH_STATUS_MAX: usize = 100;
 pub const SEEK_ID_BYTES_MAX: usize = 64;
 /// Maximum number of ack tokens in one request. Each token identifies one delivery of a message.
 pub const TOKENS_MAX: usize = 1_000;
-/// Maximum total number of entries in the repeated and map fields of one request. It is checked before decoding.
+/// Maximum total number of entries in the repeated and map fields of one request. The server counts them before it
+/// decodes the request, because decoded entries can take far more memory than encoded ones.
 pub const REQUEST_ENTRIES_MAX: usize = 100_000;
 /// Maximum number of tokens in a Pop's `ack_tokens` field. It lets a client acknowledge everything in the previous
 /// response, which has one token per message and one per range of expired IDs.
@@ -87,7 +88,7 @@ pub const FRAME_BYTES_MAX: usize = 8 * MIB;
 pub const STREAM_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// HTTP/2 flow control window of one connection.
 pub const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
-/// Capacity of a stream's queue, in messages. A full queue applies backpressure to the sender.
+/// Number of gRPC messages that the send queue of one stream holds. When the queue is full, the sender waits.
 pub const STREAM_QUEUE_MAX: usize = 64;
 /// A stream between nodes sends a heartbeat after being idle for this long.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -109,8 +110,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 // Connections.
 /// The interval between HTTP/2 pings on a connection to another node.
 ///
-/// A ping times out after the setting `timeouts.failure` minus this interval. The connection to a silent peer is
-/// therefore closed after `timeouts.failure` in total.
+/// A connection to a silent peer is closed after the time in the setting `timeouts.failure`. That time consists of
+/// this interval, until the next ping is sent, and the wait for the ping's response.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between the HTTP/2 pings that a server sends on the connections that it has accepted. The pings
 /// only clean up dead connections. Streams detect failures sooner with their own heartbeats.
@@ -124,22 +125,29 @@ pub const LISTENER_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 pub const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff before reconnecting to a node.
 pub const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Maximum concurrent HTTP/2 streams on one connection. The limit is higher than the number of calls that a server
-/// admits by default. Calls that wait for messages therefore cannot occupy all streams of a connection and block
-/// acks and pushes.
+/// Maximum concurrent HTTP/2 streams on one connection. Each gRPC call uses one stream.
+///
+/// The limit is higher than the number of calls that a server admits by default. Even with the maximum number of
+/// long polls, a connection therefore has streams left for acks and pushes.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1 << 18;
-/// Maximum number of cancelled HTTP/2 streams that one connection tracks. A connection that exceeds it is closed.
+/// Maximum number of cancelled HTTP/2 streams (gRPC calls) whose state one connection still holds. The limit is
+/// high because a caller that stops or times out cancels hundreds of calls at once, which must not be mistaken for
+/// an attack.
 pub const STREAM_RESETS_MAX: usize = 16_384;
 /// Maximum open connections of one listener. The file descriptor limit is usually reached first.
 pub const CONNECTIONS_PER_LISTENER_MAX: u32 = 1 << 17;
-/// Default of `clients.calls-max`: the maximum number of concurrent client calls on one listener. The limit applies
-/// separately to Push, to PushStream, to health checks, and to all other calls that do not wait for messages.
+/// Default of the setting `clients.calls-max`: the maximum number of concurrent client calls on one listener.
+///
+/// Four kinds of call each get this many: Push, PushStream, health checks, and all others. Calls that wait for
+/// messages are limited by [`CLIENT_POLLS_MAX`] instead.
 pub const CLIENT_CALLS_MAX: usize = 20_000;
-/// Default of `clients.polls-max`: the maximum number of concurrent client calls that wait for messages, such as
-/// Pop and Read, on one listener. It is twice the planned load of 50,000.
+/// Default of the setting `clients.polls-max`: the maximum number of concurrent long polls, such as Pop and Read
+/// calls, on one listener. It is twice the planned load of 50,000 concurrent long polls.
 pub const CLIENT_POLLS_MAX: usize = 100_000;
-/// Default of `clients.request-bytes-max`: the maximum total size of the client requests that a server is receiving
-/// or processing. The limit applies separately to Push, to PushStream, to calls that wait for messages, and to
+/// Default of the setting `clients.request-bytes-max`: the maximum total size of the client requests that a server
+/// is receiving or processing.
+///
+/// Four kinds of call each get this much: Push, PushStream, calls that wait for messages (such as Pop), and all
 /// other calls.
 pub const CLIENT_REQUEST_BYTES_MAX: usize = 256 * MIB;
 /// Default of `clients.response-bytes-max`: the maximum total size of the responses to clients that a server has
@@ -149,7 +157,7 @@ pub const CLIENT_RESPONSE_BYTES_MAX: usize = 256 * MIB;
 pub const STATUS_BYTES_MAX: usize = 7 * KIB;
 /// The delay after which a call that was rejected for overload may be retried.
 pub const OVERLOAD_RETRY: Duration = Duration::from_millis(250);
-/// Maximum bytes in flight in one direction of one connection of the simulated WAN.
+/// Maximum bytes that the WAN emulation of `trunkline dev` holds back to add latency, per connection and direction.
 pub const DELAY_LINE_BYTES_MAX: usize = 64 * MIB;
 
 // Cluster.
@@ -163,48 +171,51 @@ pub const REPLACED_NODES_MAX: usize = 4_096;
 
 // Ordering.
 
-/// The resolution of *commit time*, the timestamp that a message gets with its ID. Assignments that are proposed
-/// within this interval share one timestamp, so only the first of their Raft entries has to carry it.
+/// The resolution of *commit time*, the timestamp that a message gets with its ID. The leader advances the
+/// timestamp at most once per interval. This saves bytes, because a Raft entry omits a timestamp that has not
+/// changed.
 pub const COMMIT_TIME_STEP: Duration = Duration::from_millis(100);
-/// The largest clock difference that an ordering group treats as normal skew.
+/// The largest change of the voters' wall clocks that an ordering group treats as normal drift and not as a clock
+/// jump.
 ///
-/// The leader compares the voters' wall-clock time with the time that it expects from the last accepted reading and
-/// its monotonic clock. A larger difference counts as a clock jump.
+/// The leader predicts the wall-clock time: the last time that it accepted, plus the time since then on its
+/// monotonic clock. If the voters' clocks differ from the prediction by more than this, they have jumped.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
 /// If the wall clocks of an ordering group's voters jump by more than this, the jump is reported to the operator.
 pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(60);
 /// If the wall clocks of an ordering group's voters jump and keep the new time for this long, the group accepts the
 /// new time without an operator's confirmation.
 pub const CLOCK_JUMP_ACCEPTED_AFTER: Duration = Duration::from_secs(3_600);
-/// How often an idle ordering group commits the reading of its retention clock, which measures the age of messages
-/// for expiry.
+/// How often an idle ordering group saves its *retention clock* in the Raft log. That clock measures the age of
+/// messages, to decide when they expire.
 ///
-/// If all voters of the group restart, the clock resumes from the last committed reading. It thus loses the
-/// downtime and up to one interval, and messages expire that much later.
+/// If all voters of the group restart, the clock continues from the last saved value. Messages then expire late, by
+/// the downtime plus at most this interval.
 pub const TIME_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a dispatcher asks a store which messages have expired. Between two checks, it may still deliver an
 /// expired message that it has cached.
 pub const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of runs (consecutive records of one topic) per origin log in a store's report of durable records.
-/// The store reports further records once these have been ordered.
+/// Maximum size of a store's report of its durable records, per origin log. It is counted in runs: ranges of
+/// consecutive records of one topic. Records that do not fit are reported after the earlier ones have got their
+/// IDs.
 pub const REPORT_RUNS_PER_LOG_MAX: usize = 4_096;
 /// Maximum number of runs (consecutive records of one origin log and topic) in one assignment.
 pub const ASSIGNMENT_RUNS_MAX: usize = 16_384;
-/// Maximum number of Raft entries that an ordering group's leader has proposed and whose results it is still
-/// waiting for.
+/// Maximum number of Raft proposals that an ordering group's leader has in flight.
 pub const ASSIGNMENTS_IN_FLIGHT_MAX: usize = 256;
 /// Maximum number of origin logs that one ordering group tracks as open, which means that they may still get more
 /// records. A report or assignment that would exceed the limit is rejected.
 pub const OPEN_LOGS_PER_GROUP_MAX: usize = 1 << 20;
-/// Default size of the history of order events that an ordering group keeps so that a lagging store can catch up.
-/// Older events are dropped once they are durable in two datacenters.
+/// Default size of the recent order events that an ordering group keeps, so that a lagging store can still fetch
+/// them. It is counted in runs: ranges of consecutive records of one origin log and topic.
 ///
-/// The size is measured in runs. A run is a range of consecutive records of one origin log and topic.
+/// The group drops events beyond this size, but only once stores in two datacenters have written them to disk.
 pub const EVENT_RUNS_KEPT: usize = 1 << 14;
-/// Maximum size of the history of order events that an ordering group keeps. At this limit, the leader stops
-/// assigning IDs until stores have written enough events to disk for the group to drop them.
+/// Maximum size of the recent order events that an ordering group keeps for stores to fetch. It is counted in runs:
+/// ranges of consecutive records of one origin log and topic.
 ///
-/// The size is measured in runs. A run is a range of consecutive records of one origin log and topic.
+/// The group can drop events only after stores have written them to disk. If the stores fall so far behind that
+/// this limit is reached, the leader stops assigning IDs until they catch up.
 pub const EVENT_RUNS_MAX: usize = 1 << 22;
 /// Maximum number of runs (consecutive records of one origin log and topic) in one batch of order events that a
 /// voter sends to a store. The events of one Raft entry are never split, even if they exceed the limit.
@@ -212,31 +223,31 @@ pub const EVENTS_MESSAGE_RUNS_MAX: usize = 4_096;
 /// Maximum size of one batch of order events that a voter sends to a store. The events of one Raft entry are never
 /// split, even if they exceed the limit.
 pub const EVENTS_MESSAGE_BYTES_MAX: usize = MIB;
-/// The size at which a batch is full on the streams that carry reports and order events: between a store and a
-/// voter, and between two voters.
+/// The size in bytes at which a node stops adding store reports or order events to one gRPC message. It applies to
+/// the streams between a store and a voter, and between two voters.
 pub const SESSION_BATCH_BYTES_MAX: usize = MIB;
-/// Maximum size of one page when a node sends a list of topics, or a copy of a store's index, to another node. An
-/// item that is larger gets a page of its own.
+/// Maximum size of one page of a paginated transfer between nodes, such as a list of topics or a copy of a store's
+/// index. A single entry that exceeds the limit is sent as a page of its own.
 pub const PAGE_BYTES_MAX: usize = MIB;
-/// Maximum number of store reports that a voter queues for one group's leader, or for forwarding to one other
-/// voter.
+/// Maximum number of store reports in one queue of a voter. Reports queue there on their way to the leader of their
+/// group.
 ///
-/// Further reports are dropped. This is safe because each store later sends a checksum of what it has reported. If
-/// that does not match what the leader has received, the store reports again.
+/// A full queue drops new reports, which the stores then repeat. A store detects the loss because it periodically
+/// sends a checksum of its reports, and the leader compares that with the reports that arrived.
 pub const FORWARD_QUEUE_MAX: usize = 1_024;
 /// Maximum number of times that a store's report is forwarded from voter to voter on its way to the leader.
 pub const FORWARD_HOPS_MAX: u32 = 2;
 /// The interval at which a store sends a summary of its state, the *progress report*, to each ordering group.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// A coordinator assumes an outage if replication of its records to other datacenters makes no progress for this
-/// long. After an outage, new records may get their IDs before the older ones that are still waiting to be
-/// replicated.
+/// If replication to other datacenters makes no progress for this long, a coordinator treats that as an outage.
+/// When the outage ends, it lets new records get their IDs before the backlog of older records, so that new
+/// messages are not delayed.
 pub const OVERTAKE_AFTER: Duration = Duration::from_secs(5);
-/// Minimum time between two *overtaking logs* of a bucket.
+/// Minimum time before a coordinator starts another *overtaking log* for the same bucket.
 ///
-/// After an outage, a coordinator has a backlog of records to replicate. It then starts a new origin log, the
-/// overtaking log, so that new records can get IDs before that backlog. Several replicas reconnect when one outage
-/// ends, and without this interval each reconnection could start another log.
+/// An overtaking log is a new origin log that the coordinator starts when a replica reconnects after an outage. New
+/// records go into it, so they can get IDs without waiting until the old log's backlog is replicated. Several
+/// replicas reconnect after one outage, and this interval keeps each of them from causing a new log.
 pub const OVERTAKE_INTERVAL: Duration = Duration::from_secs(30);
 
 // Retention.
@@ -251,16 +262,17 @@ pub const RETENTION_AGE_MAX: Duration = Duration::from_secs(3_650 * 24 * 3_600);
 pub const RETENTION_BYTES_MIN: u64 = MIB as u64;
 /// The highest value of a topic's `retention_bytes`, the size above which its oldest messages expire.
 pub const RETENTION_BYTES_MAX: u64 = 1 << 50;
-/// A topic may be configured to keep unacknowledged messages for at most this multiple of its normal retention age.
+/// Limits how long a topic can be configured to keep unacknowledged messages: at most this many times its normal
+/// retention age.
 pub const RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX: u32 = 1_000;
 /// Maximum number of topics in one *trim*, the Raft entry that expires old messages.
 pub const TRIM_TOPICS_MAX: usize = 1_024;
 /// Maximum number of topics per second that an ordering group's leader checks for messages to expire.
 pub const TRIM_TOPICS_CHECKED_MAX: usize = 1 << 14;
-/// Maximum number of topics for which an ordering group's leader asks at once how far their subscriptions have
-/// acknowledged. The leader needs this for topics that keep messages until they are acknowledged.
+/// Maximum number of topics whose subscription positions an ordering group's leader queries at the same time. The
+/// leader needs the positions to expire messages of topics that keep them until they are acknowledged.
 pub const POSITION_QUERIES_MAX: usize = 256;
-/// Maximum number of subscriptions whose acknowledgements are committed in one call.
+/// Maximum number of subscriptions whose acknowledgements a pop server commits in one call to a position group.
 pub const COMMITS_PER_CALL_MAX: usize = 256;
 /// Maximum number of changed topics in a store's once-per-second progress report.
 pub const PROGRESS_TOPICS_MAX: usize = 512;
@@ -276,12 +288,13 @@ pub const PROGRESS_TOPICS_REPEATED: usize = 16;
 /// A store rejects a push that would exceed the limit. The ordering group does not check the limit again, because
 /// it cannot reject a record that is already stored.
 pub const PRODUCER_RANGES_MAX: usize = 1_024;
-/// Maximum number of producer IDs in one topic, enforced by stores.
+/// Maximum number of producer IDs in one topic. At the limit, stores reject pushes with a new producer ID.
 ///
-/// Once a topic has half this number, stores reject new IDs that a client library generated. The remaining capacity
-/// is kept for IDs that applications choose.
+/// IDs that a client library generates automatically are already rejected at half the limit. They thus cannot crowd
+/// out the IDs that applications choose themselves.
 pub const PRODUCERS_PER_TOPIC_MAX: usize = 10_000;
-/// Maximum number of producers that one store tracks across all topics.
+/// Maximum number of producers whose deduplication state one store keeps, across all topics. At the limit, the
+/// store rejects pushes with a new producer ID. Automatically generated IDs are already rejected at half the limit.
 pub const PRODUCERS_PER_STORE_MAX: usize = 1 << 20;
 /// How long a producer's deduplication state is kept, at least, after its last push: 14 days, plus an hour for
 /// pushes that are still in flight then.
@@ -293,16 +306,16 @@ pub const GENERATED_PRODUCER_KEPT_MIN: Duration = Duration::from_secs(24 * 3_600
 pub const PRODUCERS_CHECKED_MAX: usize = 4_096;
 /// Maximum number of producers whose expired deduplication state one Raft entry deletes.
 pub const PRODUCERS_FORGOTTEN_MAX: usize = 256;
-/// Maximum number of runs (consecutive records of one origin log and topic) in the order events of one Raft entry.
-/// Records beyond the limit are left for a later entry.
+/// Maximum size of the order events that one Raft entry produces. It is counted in runs: ranges of consecutive
+/// records of one origin log and topic. Records beyond the limit get their IDs from a later entry.
 ///
-/// The limit is higher than [`ASSIGNMENT_RUNS_MAX`] because one run of an assignment can become several runs in the
-/// events. A duplicate record gets no new ID, so it splits the run that contains it.
+/// The limit is higher than [`ASSIGNMENT_RUNS_MAX`] because duplicates, which get no ID, split runs. For example,
+/// if record 3 is a duplicate, the assignment's run 1–5 is split into 1–2 and 4–5.
 pub const ENTRY_EVENT_RUNS_MAX: usize = 2 * ASSIGNMENT_RUNS_MAX;
 
 // Push.
 
-/// Maximum concurrent topic lookups of one push server in its own datacenter.
+/// Maximum number of topic lookups that one push server sends concurrently to nodes of its own datacenter.
 pub const TOPIC_LOOKUPS_MAX: usize = 1_024;
 /// Maximum number of concurrent topic lookups and creations of one push server that need a Raft quorum.
 ///
@@ -314,31 +327,29 @@ pub const TOPIC_CREATIONS_MAX: usize = 1_024;
 
 /// The retry delay for a push that was rejected because the disk is full. It is long because space must be freed first.
 pub const DISK_FULL_RETRY: Duration = Duration::from_secs(5);
-/// Records cannot get IDs while the ordering group does not know their topic. If they wait this long, the operator
-/// is warned, because the creation of the topic may have failed.
+/// How long stored records may wait for a topic that the ordering group does not know, before the operator is
+/// warned. Such records cannot get IDs, and a long wait suggests that the creation of the topic failed.
 pub const UNKNOWN_TOPIC_REPORTED_AFTER: Duration = Duration::from_secs(30);
 /// Maximum bytes of pushed records that are queued in one store.
 pub const APPEND_QUEUE_BYTES_MAX: usize = 64 * MIB;
-/// Maximum size of one write batch of a store.
+/// The size in bytes at which a store stops adding writes to a group commit, a set of writes that share one fsync.
 pub const GROUP_COMMIT_BYTES_MAX: usize = 8 * MIB;
 /// Default of `message-store.record-cache-bytes`, the size of a store's in-memory cache of recent records.
 /// `docs/internals/storage.md` explains how to choose a size.
 pub const RECENT_RECORDS_BYTES_DEFAULT: usize = 2_304 * MIB;
-/// Maximum number of reads that are waiting for a new message. The limit applies to each store, and to each stream
-/// from a pop server to a store. Reads that can be answered at once have a separate limit of the same size.
+/// Maximum number of reads that wait for a new message, both in one store and on one stream from a pop server to a
+/// store. Reads of messages that already exist are counted separately, against a limit of the same size.
 pub const READ_WAITERS_MAX: usize = 100_000;
 /// Maximum number of closed origin logs (logs that get no more records) whose missing records a store copies from
 /// other replicas at the same time.
 pub const LOGS_COPIED_AT_ONCE: usize = 8;
-/// Maximum number of origin logs that a store selects for one round of catching up. The store selects closed logs
-/// (logs that get no more records) of which it has an incomplete copy, and fetches the missing records from other
-/// replicas.
+/// Maximum number of incomplete origin logs that a store queues for copying at a time. These logs get no new
+/// records, but the store lacks some of their existing ones and fetches them from other replicas.
 pub const LOGS_COPIED_LISTED: usize = 1_024;
-/// How long a store that copies an origin log waits for large payloads before it can skip expired records.
+/// Timeout for a store to skip the expired records of an origin log that it is copying from another replica.
 ///
-/// Large payloads are transferred separately from their records. The store cannot skip a range of expired records
-/// while earlier records still lack their payloads. If the payloads do not arrive in this time, the attempt to copy
-/// the log fails.
+/// The skip may have to wait, because the records before the expired ones must first receive their large payloads,
+/// which are transferred separately. After the timeout, this attempt to copy the log fails.
 pub const COPIED_PAYLOADS_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum size of one response from a store to a pop server's read, unless a single message is larger.
 pub const READ_RESPONSE_BYTES_MAX: u64 = MIB as u64;
@@ -366,14 +377,16 @@ pub const UPLOAD_CHUNKS_AHEAD: u32 = 4;
 pub const PAYLOAD_IDLE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of payloads that one store replicates from others concurrently.
 pub const PAYLOADS_REPLICATING_MAX: usize = 4;
-/// Maximum number of requested chunks that are not yet durable, across all payloads that a store replicates.
-/// It bounds their use of memory and bandwidth.
+/// Maximum number of chunks of large payloads that a store has requested from other stores and not yet written to
+/// disk. It bounds the memory and bandwidth that the replication of large payloads uses.
 pub const PAYLOAD_CHUNKS_IN_FLIGHT_MAX: usize = 16;
 /// Maximum number of replicated records that wait in one store for their large payload, which is transferred
 /// separately. The store drops further such records and requests them again later.
 pub const RECORDS_AWAITING_MAX: usize = 1_024;
-/// Maximum number of producers for which a push server remembers a large message that may not have an ID yet. The
-/// server needs this to keep a producer's later small messages from being ordered before the large one.
+/// Maximum number of producers whose latest large message a push server tracks.
+///
+/// Large and small messages go to different origin logs, so a later small message could get its ID first. The
+/// server tracks the large message to prevent that.
 pub const LARGE_PRODUCERS_MAX: usize = 4_096;
 /// Number of chunks of a large payload that a pop server prefetches while a client downloads the payload.
 pub const FETCH_CHUNKS_AHEAD: u32 = 4;
@@ -383,8 +396,8 @@ pub const CLIENT_STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
 // Delivery.
 
-/// A dispatcher starts a commit to its position group once it has delivered this many messages since its last
-/// successful commit.
+/// After this many deliveries without a successful commit, a dispatcher starts a commit to its position group. The
+/// commit can then finish before deliveries have to pause at [`UNCOMMITTED_DELIVERIES_MAX`].
 pub const UNCOMMITTED_DELIVERIES_COMMIT_AT: u64 = 500;
 /// Maximum number of messages that a dispatcher delivers after its last successful commit to its position group. At
 /// this limit, a Pop waits for the next commit.
@@ -397,7 +410,8 @@ pub const DELIVERY_WINDOW_MAX: u64 = 20_000;
 pub const READ_THROUGH_AFTER: Duration = Duration::from_millis(200);
 /// Maximum number of subscriptions in one position group.
 pub const SUBSCRIPTIONS_PER_GROUP_MAX: usize = 1 << 20;
-/// Maximum number of disjoint ranges of acknowledged IDs in one subscription.
+/// Maximum number of separate ranges of acknowledged IDs in one subscription. Acknowledging out of order creates
+/// ranges: the IDs 5, 6 and 9 form the two ranges 5–6 and 9.
 pub const ACKNOWLEDGED_RANGES_MAX: usize = 20_000;
 /// The interval at which a pop server commits the acknowledgements of all its subscriptions together. An
 /// acknowledgement is committed sooner if a client is waiting for the commit.
@@ -413,13 +427,13 @@ pub const CACHED_BYTES_MAX: u64 = 8 << 20;
 pub const WAITING_POPS_MAX: usize = 1_000;
 /// Maximum number of ack requests of one subscription that wait for their acknowledgements to be committed.
 pub const WAITING_ACKS_MAX: usize = 1_000;
-/// Maximum number of messages that a dispatcher has committed as acknowledged but has not delivered yet.
+/// Maximum number of messages that a dispatcher acknowledges in advance, in the at-most-once ack mode IMMEDIATE.
 ///
-/// This applies to the at-most-once ack mode IMMEDIATE, in which messages are acknowledged before they are
-/// delivered. If the dispatcher crashes, at most this many messages are never delivered.
+/// In that mode, the dispatcher first commits the acknowledgement of a message and then delivers it. If it crashes
+/// in between, the message is never delivered, so one crash loses at most this many messages.
 pub const RESERVED_MAX: u64 = 500;
-/// Maximum number of unacknowledged messages per subscription for which the count of failed delivery attempts is
-/// stored.
+/// Maximum number of delivery attempt counters that one subscription stores. Each counter belongs to one
+/// unacknowledged message.
 pub const DELIVERY_COUNTS_MAX: usize = 20_000;
 /// Maximum redelivery delay of a nacked message.
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
@@ -443,10 +457,11 @@ pub const DISPATCH_MOVES_AFTER: usize = 8;
 
 // Storage.
 
-/// Maximum bytes of writes that are queued for one store's disk. Writers apply backpressure long before this limit.
+/// Maximum bytes of writes that are queued for one store's disk. This is a last resort, because backpressure
+/// normally keeps the queue far smaller.
 ///
-/// If the queue exceeds the limit anyway, the store treats its disk as failed. It cannot just reject the one write
-/// that does not fit, because a later write would then leave a gap in an origin log.
+/// If a write exceeds the limit, the store treats its disk as failed. Rejecting only that write would be unsafe:
+/// later writes could succeed, and the rejected records would be a gap in their origin log.
 pub const STORAGE_QUEUE_BYTES_MAX: usize = 1024 * MIB;
 
 const _: () = assert!(BATCH_BYTES_MAX > PAYLOAD_INLINE_BYTES_MAX + KEY_BYTES_MAX + ATTRIBUTES_BYTES_MAX);

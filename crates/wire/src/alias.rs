@@ -151,8 +151,8 @@ impl AliasDecoder {
         })
     }
 
-    /// Restores a store's report that another voter has forwarded. Replaces the aliases (small numbers) in it with
-    /// the origin log IDs and the identity of the reporting store that they stand for.
+    /// Decodes a store's report that another voter has forwarded. To save bytes, that voter replaced the origin log
+    /// IDs and the store's identity with small numbers (aliases). This method puts the full values back.
     ///
     /// # Errors
     /// The same as [`AliasDecoder::decode`].

@@ -33,11 +33,12 @@ impl ChangeLog {
         self.changes.iter().rev().find(|change| change.topic_id == topic.0 && change.consumer == consumer)
     }
 
-    /// Returns the lowest Raft index at which a cached copy of the subscription (`topic`, `consumer`) is up to
-    /// date. If `consumer` is empty, returns that index for the topic itself.
+    /// Returns the Raft index that a cached copy of the subscription (`topic`, `consumer`) must have reached. A
+    /// copy from a lower index is stale. An empty `consumer` selects the topic itself.
     ///
-    /// This is the index of the latest change to the subscription or topic. If this log has no such change, the
-    /// result is [`floor`](Self::floor), because the log may have discarded a change up to that index.
+    /// The result is the index of the latest change to that subscription or topic. If this log holds no such
+    /// change, it may have discarded one, so the result is [`floor`](Self::floor), the index up to which changes
+    /// were discarded.
     pub fn required_index(&self, topic: TopicId, consumer: &str) -> u64 {
         self.latest(topic, consumer).map_or(self.floor, |change| change.index)
     }

@@ -109,12 +109,12 @@ impl Watcher {
         watcher
     }
 
-    /// Waits until this server's view of the topic or subscription changes in `group` is recent. Call it before
-    /// validating a cache entry with [`Watcher::read`].
+    /// Waits until this server has recently polled a voter of `group` for changes to topics or subscriptions. Call
+    /// it before checking with [`Watcher::read`] whether a cache entry is stale.
     ///
-    /// Each successful poll of a voter gives the server a *lease*: it may trust its view for about a second. This
-    /// method returns at once while the lease is valid. Otherwise it waits up to 200 ms for a new lease, and then
-    /// returns even without one, so the caller may see stale metadata.
+    /// A successful poll counts as recent for about a second (the *lease*), and during that time this method
+    /// returns at once. Otherwise it waits up to 200 ms for the next successful poll. If there is none, it returns
+    /// anyway, and the caller may use stale metadata.
     pub async fn fresh(&self, group: GroupId) {
         if self.view(group, GroupView::has_lease) {
             return;
@@ -140,11 +140,12 @@ impl Watcher {
         self.view(group, |view| read(&view.log))
     }
 
-    /// Returns the Raft index that a voter of `group` must have applied before it answers this server's request to
-    /// list topics or subscriptions. The list then includes every change that this server has seen.
+    /// Returns the minimum Raft index for a request to list the topics or subscriptions of `group`. A voter answers
+    /// the request only once it has applied that index, so the list includes every change that this server has
+    /// seen.
     ///
-    /// Returns 0 if no up-to-date voter is reachable. Any voter may then answer, so that listing still works in a
-    /// partitioned datacenter, although the list may be stale.
+    /// Returns 0, which lets any voter answer, if no up-to-date voter is reachable. Listing thus works in a
+    /// partitioned datacenter, but the list may be stale.
     pub fn listing_index(&self, group: GroupId) -> u64 {
         self.view(group, |view| {
             let is_connected = view.current_until.values().any(|until| *until > Instant::now());

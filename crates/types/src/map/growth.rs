@@ -27,12 +27,12 @@ pub enum JoinStage {
     Since(u64),
 }
 
-/// A reserved node ID that stands for the event "datacenters were added". No real node has this ID.
+/// A placeholder node ID for the *fence* that follows the addition of datacenters. No real node has this ID.
 ///
-/// A *fence* is a Raft entry after which an ordering group rejects assignments that were proposed under an older
-/// cluster map. Each fence names a node, normally a store that is being replaced. Adding datacenters also needs a
-/// fence, because the older map may have required fewer durable copies of a record. No store is replaced in that
-/// case, so the fence names this ID.
+/// A fence is a Raft entry that makes an ordering group reject assignments that were proposed under an older
+/// cluster map. It normally holds the ID of a store that is being replaced. Adding datacenters replaces no store,
+/// so its fence holds this ID. That fence is needed because the older map may have required fewer durable copies of
+/// a record.
 pub const EXPANSION_FENCE: NodeId = NodeId(0);
 
 /// The reason why datacenters cannot be added. The map is unchanged.
@@ -90,17 +90,16 @@ impl ClusterMap {
         self.datacenters.iter().filter_map(since).max()
     }
 
-    /// Starts adding datacenters to the cluster. `wanted` is the map that the operator asks for.
+    /// Starts adding datacenters to the cluster. `wanted` is the map that the operator asks for. Returns the next
+    /// version of this map, or `None` if nothing would change.
     ///
-    /// Returns the next version of this map, or `None` if nothing would change:
+    /// The datacenters that are new in `wanted` are added with their nodes. They begin in the stage
+    /// [`JoinStage::Copying`], in which their stores copy the existing data.
     ///
-    /// - If `wanted` has new datacenters, they are added with their nodes. They begin in the stage
-    ///   [`JoinStage::Copying`], in which their stores copy the existing data.
-    /// - If `wanted` has no new datacenter, the call only updates datacenters that are still copying. A node that
-    ///   was recreated there has a new ID in `wanted`, and replaces its old entry in the map.
+    /// If `wanted` has no new datacenter, the call only updates the node IDs of datacenters that are still copying.
+    /// This lets the operator recreate a node there, which gives it a new ID.
     ///
-    /// The nodes of all other datacenters stay as they are. `wanted` may have been written before one of them was
-    /// replaced, and must not undo that replacement.
+    /// The nodes of active datacenters are never changed, so an outdated `wanted` cannot undo a node replacement.
     ///
     /// # Errors
     /// Returns a [`GrowError`] if `wanted` conflicts with this map or another change is in progress.

@@ -123,13 +123,13 @@ impl ClusterMap {
         self.version > 0 && (is_active || !role.is_stateful())
     }
 
-    /// Returns the nodes with `role` that have been or are being replaced, as pairs of the node's ID and the map
-    /// version that first announced its replacement.
+    /// Returns the nodes with `role` that have been replaced or are being replaced. Each item is a node's ID and
+    /// the map version that announced its replacement. For each store in the result, ordering groups reject
+    /// assignments that were proposed under a map older than that version.
     ///
-    /// If `role` is the message store and datacenters have been added to the cluster, the result has one more pair.
-    /// It holds the reserved ID [`EXPANSION_FENCE`] and the map version at which the latest datacenter finished
-    /// joining. The pair is included because ordering groups react to an added datacenter as they do to a replaced
-    /// store: they reject assignments that were proposed under an older map.
+    /// Adding a datacenter must invalidate older assignments too. If datacenters have been added, the result for
+    /// the message store role therefore has an extra item: the placeholder ID [`EXPANSION_FENCE`], and the map
+    /// version at which the latest datacenter finished joining.
     pub fn retired_nodes(&self, role: Role) -> impl Iterator<Item = (NodeId, u64)> + '_ {
         let replacing = self.replacing.iter().filter(move |replacement| replacement.new.role == role);
         let replaced = self.replaced.iter().filter(move |replaced| replaced.role == role);
@@ -145,12 +145,11 @@ impl ClusterMap {
         self.with_new_node().with_join_stage(JoinStage::Since(self.version + 1))
     }
 
-    /// Returns the map that determines the voters of the Raft groups.
+    /// Returns a copy of this map from which to compute the voters of the Raft groups.
     ///
-    /// New voters must join their groups before a change to the map completes, so the returned map shows
-    /// these changes as already complete:
-    /// - A node replacement that is in progress.
-    /// - The addition of datacenters, if their stores have copied the existing data.
+    /// When a node is replaced or a datacenter is added, the new voters must join their groups before that change
+    /// finishes. The copy therefore already lists them as full members. This applies to a replacement node at once,
+    /// and to the nodes of added datacenters once their stores have copied the existing data.
     pub fn voting_map(&self) -> Self {
         let is_copied =
             self.datacenters.iter().all(|datacenter| datacenter.join_stage != Some(JoinStage::Copying));

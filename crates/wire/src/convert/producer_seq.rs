@@ -23,8 +23,10 @@ pub fn producer_seq(id: &[u8], sequence: u64) -> Result<Option<ProducerSeq>, Mal
     }
 }
 
-/// Returns the deduplication key of the first of `count` messages that one producer numbered consecutively from
-/// `first`. Returns `None` if `id` is empty and `first` is 0, which means that they have no producer.
+/// Converts the producer fields of a batch of `count` messages to the deduplication key of its first message. `id`
+/// is the producer ID, and the messages have consecutive sequence numbers that start at `first`.
+///
+/// Returns `None` if the batch has no producer, which is encoded as an empty `id` and a `first` of 0.
 ///
 /// # Errors
 /// [`Malformed`] if the ID does not have 16 bytes, or the first or last sequence number is out of range.
