@@ -58,7 +58,8 @@ impl InProcessTransport {
     /// Registers a node under `address`, so that other nodes of `datacenter` in this OS process can call it in
     /// memory. The node stays registered until the returned guard is dropped.
     ///
-    /// `routes` holds the node's gRPC methods. Each call runs as a task that is spawned with `process`.
+    /// `routes` holds the node's gRPC methods. `process` is the node's handle for spawning tasks, and is used to
+    /// run each incoming call as a task.
     pub fn join(
         &self,
         datacenter: DatacenterName,

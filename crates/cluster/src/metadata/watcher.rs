@@ -140,9 +140,8 @@ impl Watcher {
         self.view(group, |view| read(&view.log))
     }
 
-    /// Returns the minimum Raft index for a request to list the topics or subscriptions of `group`. A voter answers
-    /// the request only once it has applied that index, so the list includes every change that this server has
-    /// seen.
+    /// Returns the Raft index that a voter of `group` must have applied before it lists topics or subscriptions
+    /// for this server. Send it with the request, so that the list includes every change that this server has seen.
     ///
     /// Returns 0, which lets any voter answer, if no up-to-date voter is reachable. Listing thus works in a
     /// partitioned datacenter, but the list may be stale.

@@ -458,12 +458,15 @@ impl Catalog {
         PurgePlan::new(id, topic, self.groups.durable_everywhere_of(id), || self.logs.snapshot_durable_ends())
     }
 
-    /// Returns the next batch of a topic's records that the caller must delete from disk, and counts them as deleted.
-    /// Returns `None` if `plan` is outdated, because another batch was deleted after [`Catalog::begin_purge`] returned
-    /// it.
+    /// Selects the next batch of a topic's records to delete from disk, and counts them as deleted.
     ///
-    /// The caller must first read the topic's index from disk, starting at message ID [`PurgePlan::from`], and pass
-    /// those entries as `runs`. `all` is `true` if they reach the end of the index.
+    /// To delete a batch:
+    /// 1. Get `plan` from [`Catalog::begin_purge`].
+    /// 2. Read the topic's index entries from disk, starting at message ID [`PurgePlan::from`].
+    /// 3. Call this method with those entries as `runs`. Set `all` if they reach the end of the index.
+    /// 4. Delete the returned batch from disk.
+    ///
+    /// Returns `None` if `plan` is outdated, because another batch was deleted since step 1.
     pub fn purge(&mut self, plan: &PurgePlan, runs: &[IndexRun], all: bool) -> Option<PurgeBatch> {
         self.topics.get(plan.topic).filter(|topic| topic.purged_below == plan.from)?;
         let (page, purged_below) =

@@ -166,11 +166,12 @@ pub enum RowWrite {
     },
 }
 
-/// A change that the catalog has recorded but that readers cannot see yet. Pass these changes, in order, to
-/// [`Catalog::publish`](super::Catalog::publish) to make them visible.
+/// A change to the store's in-memory index of logs and topics (the catalog) that readers cannot see yet. Pass these
+/// changes, in order, to [`Catalog::publish`](super::Catalog::publish) to make them visible.
 ///
-/// Some changes must first be durable on disk (see [`StagedChange::needs_disk`]). The others may be published at
-/// once, because Raft has committed them and the store would receive them again after a crash.
+/// `Ordered` and `Trimmed` may be published at once, because the ordering group would send them again after a crash.
+/// `EventIndex` and `Copied` must first be durable on disk (see [`StagedChange::needs_disk`]), because the group may
+/// drop its order events once the store reports that it has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StagedChange {
     /// Records were sequenced: each got a message ID or was discarded.

@@ -47,13 +47,14 @@ impl PeerAcks {
     }
 }
 
-/// A store's state for one origin log: how far its records are stored, ordered and replicated.
+/// A store's progress on one origin log, and how much of the log other stores have acknowledged.
 ///
-/// It tracks how many records have reached each of these stages:
+/// The store receives a record and its order event (which gives it an ID or discards it) separately, in either
+/// order. It tracks how many records have reached each of these stages:
 /// - *Accepted*: the store has received the record.
-/// - *Durable*: the store has fsynced it.
-/// - *Staged*: the order event for the record has arrived. That may happen before the record itself arrives.
-/// - *Ordered*: that event has been made visible to readers.
+/// - *Durable*: the store has fsynced the record.
+/// - *Staged*: the store has received the order event, but readers cannot see its result yet.
+/// - *Ordered*: the store has made the result of the order event visible to readers.
 #[derive(Clone, Debug)]
 pub struct LogState {
     /// The log's ID.
