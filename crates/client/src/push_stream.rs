@@ -116,7 +116,7 @@ impl PendingPush {
     ///
     /// # Errors
     /// Returns a [`PushError`](crate::PushError) if the message did not reach the requested ack level. The message
-    /// may still have been stored, unless [`is_not_stored`](crate::is_not_stored) returns `true` for the error's
+    /// may still have been stored, unless [`is_not_stored`](crate::status::is_not_stored) returns `true` for the error's
     /// `status`.
     pub async fn outcome(self) -> PushOutcome {
         self.0.await.unwrap_or_else(|_| Err(Status::unavailable("the stream's task has ended").into()))

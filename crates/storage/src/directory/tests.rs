@@ -73,7 +73,7 @@ fn invalid_directory_gives_one_line_error() {
     let other_role = r#"{"format": 3, "node": "00000000000000aa", "role": "message-id", "created_ms": 0}"#;
     let zero_id = r#"{"format": 3, "node": "0000000000000000", "role": "message-store", "created_ms": 0}"#;
     type Damage = Box<dyn Fn(&Path)>;
-    let cases: [(Damage, &str); 9] = [
+    let cases: [(Damage, &str); 8] = [
         (Box::new(identity(r#"{"format": 1}"#)), "has format 1, but this version reads only format 3"),
         (Box::new(identity(other_role)), "belongs to a message-id node, not to a message-store node"),
         (Box::new(identity(zero_id)), "a node's id is not 0"),
