@@ -191,7 +191,7 @@ async fn init_rejects_foreign_node() {
     let first = fixture.voters().next().expect("message-id nodes");
     fixture.nodes[first].1.offer(foreign_map.clone()).await.expect("taken");
     let error = fixture.init().await.expect_err("the others are not named in its map");
-    assert!(error.contains("does not name this node"), "{error}");
+    assert!(error.contains("does not list this node"), "{error}");
     assert!(fixture.clusters().contains(&ClusterId(0)), "the others joined nothing");
 }
 
