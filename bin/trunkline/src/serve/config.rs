@@ -20,7 +20,7 @@ const ENVIRONMENT: &str = "TRUNKLINE_";
 /// semaphore overflows.
 const COUNT_MAX: u64 = 100_000_000;
 const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
-const SIZE_MAX: ByteSize = ByteSize::tib(100);
+const SIZE_MAX: ByteSize = ByteSize::pib(100);
 /// The sections that hold names, addresses and paths, which may look like durations or sizes.
 const TEXT_SECTIONS: [&str; 6] = ["cluster", "node", "listen", "advertise", "data", "telemetry"];
 
@@ -263,7 +263,7 @@ impl Config {
             } else if humantime::parse_duration(text).is_ok_and(|duration| duration > DURATION_MAX) {
                 "365 days".to_owned()
             } else if text.parse::<ByteSize>().is_ok_and(|size| size > SIZE_MAX) {
-                "100TiB".to_owned()
+                "100PiB".to_owned()
             } else {
                 continue;
             };

@@ -231,7 +231,7 @@ fn huge_or_malformed_values_name_the_key_and_the_limit() {
         ("pop.idle-timeout=500000000000y", "pop.idle-timeout: must be at most 365 days"),
         ("node.drain-timeout=366d", "node.drain-timeout: must be at most 365 days"),
         ("storage.background-jobs=257", "storage.background-jobs must be at most 256"),
-        ("storage.disk-reserve=16777216TiB", "storage.disk-reserve: must be at most 100TiB"),
+        ("storage.disk-reserve=16777216TiB", "storage.disk-reserve: must be at most 100PiB"),
         ("storage.block-cache=-1", size),
         ("storage.block-cache=abc", size),
     ];
