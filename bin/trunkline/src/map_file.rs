@@ -111,6 +111,7 @@ impl MapFile {
             position_groups: self.position_groups,
             replacing: None,
             replaced: Vec::new(),
+            policy: Default::default(),
         };
         let id_bytes: Vec<u8> = map.nodes.iter().flat_map(|node| node.id.0.to_be_bytes()).collect();
         map.cluster = ClusterId(hash64(&[self.name.as_bytes(), &id_bytes].concat()).max(1));

@@ -69,6 +69,14 @@ pub mod reason {
     pub const DRAINING: &str = "DRAINING";
     /// `FAILED_PRECONDITION`: The calling node has been replaced in the cluster map. Used only between nodes.
     pub const NODE_REPLACED: &str = "NODE_REPLACED";
+    /// `UNAUTHENTICATED`: The call has no token or client certificate, or its credential is invalid or has expired.
+    /// The message says which.
+    pub const UNAUTHENTICATED: &str = "UNAUTHENTICATED";
+    /// `PERMISSION_DENIED`: The caller does not have the permission that the message names.
+    pub const PERMISSION_DENIED: &str = "PERMISSION_DENIED";
+    /// `RESOURCE_EXHAUSTED`: The principal or the topic prefix has reached a quota. Retry after the delay in
+    /// `RetryInfo`. A quota on topics, subscriptions or retention applies until it is raised or its usage falls.
+    pub const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
     /// Any code: The call was rejected, and no more specific reason applies. The code and the message give
     /// the cause.
     pub const REFUSED: &str = "REFUSED";
@@ -131,6 +139,24 @@ pub fn overloaded(message: impl Into<String>, retry_after: Duration) -> Status {
     let mut details = ErrorDetails::with_retry_info(Some(retry_after));
     details.set_error_info(reason::OVERLOADED, DOMAIN, [("stored".to_owned(), "no".to_owned())]);
     Status::with_error_details(Code::ResourceExhausted, message, details)
+}
+
+/// Returns `RESOURCE_EXHAUSTED` with reason `QUOTA_EXCEEDED`, a retry delay and `stored = "no"`.
+pub fn quota_exceeded(message: impl Into<String>, retry_after: Duration) -> Status {
+    let mut details = ErrorDetails::with_retry_info(Some(retry_after));
+    details.set_error_info(reason::QUOTA_EXCEEDED, DOMAIN, [("stored".to_owned(), "no".to_owned())]);
+    Status::with_error_details(Code::ResourceExhausted, message, details)
+}
+
+/// Returns `UNAUTHENTICATED` with `stored = "no"`. Apply [`maybe_stored`] if it ends a call that has already begun.
+pub fn unauthenticated(message: impl Into<String>) -> Status {
+    not_stored(&with_info(Code::Unauthenticated, message, reason::UNAUTHENTICATED))
+}
+
+/// Returns `PERMISSION_DENIED` with `stored = "no"`. Apply [`maybe_stored`] if it ends a call that has already had an
+/// effect.
+pub fn permission_denied(message: impl Into<String>) -> Status {
+    not_stored(&with_info(Code::PermissionDenied, message, reason::PERMISSION_DENIED))
 }
 
 /// Returns `RESOURCE_EXHAUSTED` with reason `DISK_FULL` and a retry delay.

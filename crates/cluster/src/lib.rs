@@ -4,7 +4,9 @@
 //! - [`peers`]: ranks stores and voters by distance, and fails over between them.
 //! - [`metadata`]: the change feed that keeps cached topics and subscriptions up to date.
 //! - [`topics`]: topic lookups and the topic cache.
+//! - [`access`]: permissions and quotas of clients.
 
+pub mod access;
 pub mod metadata;
 pub mod peers;
 pub mod stream;

@@ -150,6 +150,7 @@ mod tests {
             position_groups: 4,
             replacing: None,
             replaced: Vec::new(),
+            policy: Default::default(),
         }
     }
 

@@ -22,7 +22,7 @@ pub use context::{Identity, NodeContext};
 pub use storage::{Batch, ColumnFamily, KeyRange, ScanLimit, Storage, StorageError};
 pub use traces::{Span, Traces};
 pub use trunkline_rpc::{
-    Backoff, Budget, CallContext, CallOptions, Handler, Network, Peer, Process, ProcessPort, RawStream,
-    Receiver, Reservation, Responder, ResponseMeter, Router, Sender, StreamClosed, Task, TrafficClass,
-    Transport, budget, network, process, router, trace,
+    Authentication, Backoff, Budget, CallContext, CallOptions, Caller, Handler, Network, Peer, Process,
+    ProcessPort, RawStream, Receiver, Reservation, Responder, ResponseMeter, Router, Sender, StreamClosed,
+    Task, TrafficClass, Transport, budget, network, process, router, trace,
 };

@@ -7,7 +7,7 @@ use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use trunkline_ports::services::PushService;
-use trunkline_ports::{CallContext, Handler, Receiver, Responder, trace};
+use trunkline_ports::{CallContext, Caller, Handler, Receiver, Responder, trace};
 use trunkline_wire::v1::{self, push_service};
 use trunkline_wire::{Code, Message as _, Status};
 
@@ -51,7 +51,12 @@ impl PushService for Server {
 }
 
 fn context() -> CallContext {
-    CallContext { deadline: Instant::now(), trace: Some("parent".to_owned()), meter: None }
+    CallContext {
+        deadline: Instant::now(),
+        trace: Some("parent".to_owned()),
+        meter: None,
+        caller: Caller::UNRESTRICTED,
+    }
 }
 
 async fn call(path: &str, request: Vec<u8>) -> Result<Bytes, Status> {

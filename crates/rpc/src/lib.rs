@@ -3,6 +3,7 @@
 //!
 //! - [`network`]: outgoing calls and streams, on top of a [`Transport`] that carries bytes.
 //! - [`router`]: the handlers for incoming calls.
+//! - [`caller`]: the identity of the party that makes an incoming call.
 //! - [`trace`]: the trace context of the call that is being handled.
 //! - [`budget`]: limits on the memory that callers can make a server hold.
 //! - [`process`]: tasks, the wall clock, random numbers and process exit.
@@ -10,6 +11,7 @@
 
 pub mod backoff;
 pub mod budget;
+pub mod caller;
 pub mod network;
 pub mod process;
 pub mod router;
@@ -17,6 +19,7 @@ pub mod trace;
 
 pub use backoff::Backoff;
 pub use budget::{Budget, Reservation, ResponseMeter};
+pub use caller::{Authentication, Caller};
 pub use network::{
     CallOptions, Network, Peer, RawStream, Receiver, Sender, StreamClosed, TrafficClass, Transport,
 };

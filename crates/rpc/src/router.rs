@@ -16,6 +16,7 @@ use trunkline_api::Status;
 use trunkline_api::method::{Streaming, Unary};
 
 use crate::budget::ResponseMeter;
+use crate::caller::Caller;
 use crate::network::{CallOptions, Receiver, Sender, StreamClosed};
 use crate::trace;
 
@@ -29,6 +30,8 @@ pub struct CallContext {
     pub trace: Option<String>,
     /// Counts the caller's unread responses. Set for calls that come through a listener for clients.
     pub meter: Option<Arc<dyn ResponseMeter>>,
+    /// The party that makes the call.
+    pub caller: Caller,
 }
 
 impl CallContext {

@@ -59,6 +59,7 @@ impl MapBuilder {
             position_groups: 2,
             replacing: None,
             replaced: Vec::new(),
+            policy: Default::default(),
         };
         let nodes_per_role =
             BTreeMap::from([(Role::MessageId, 1), (Role::SubscriptionPosition, 1), (Role::MessageStore, 2)]);

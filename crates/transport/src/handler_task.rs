@@ -67,7 +67,12 @@ mod tests {
     }
 
     async fn call(handler: &Handler) -> Result<bytes::Bytes, Status> {
-        let context = trunkline_rpc::CallContext { deadline: Instant::now(), trace: None, meter: None };
+        let context = trunkline_rpc::CallContext {
+            deadline: Instant::now(),
+            trace: None,
+            meter: None,
+            caller: trunkline_rpc::Caller::UNRESTRICTED,
+        };
         match handler {
             Handler::Unary(handler) => handler(context, bytes::Bytes::new()).await,
             Handler::Streaming(_) => panic!("registered as unary"),

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use trunkline_api::Status;
 use trunkline_api::status::{self, deadline_exceeded};
-use trunkline_rpc::{CallContext, CallOptions, Handler, Peer, Process, RawStream, Transport};
+use trunkline_rpc::{CallContext, CallOptions, Caller, Handler, Peer, Process, RawStream, Transport};
 use trunkline_types::DatacenterName;
 use trunkline_types::limits::{
     DEADLINE_DEFAULT, DEADLINE_MAX, FRAME_BYTES_MAX, OVERLOAD_RETRY, STREAM_QUEUE_MAX,
@@ -152,7 +152,8 @@ impl LocalNode {
         }
         let _slot = self.slot()?;
         let Handler::Unary(handler) = self.routes.find(path)? else { return Err(wrong_method_kind(path)) };
-        let context = CallContext { deadline, trace: options.trace, meter: None };
+        let context =
+            CallContext { deadline, trace: options.trace, meter: None, caller: Caller::UNRESTRICTED };
         let response = run_in_process(handler(context, check_size(request)?), self.process);
         timeout_at(deadline, response).await.unwrap_or_else(|_| Err(deadline_exceeded())).and_then(check_size)
     }
@@ -163,7 +164,8 @@ impl LocalNode {
             return Err(wrong_method_kind(path));
         };
         let deadline = options.deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE_TIMEOUT);
-        let context = CallContext { deadline, trace: options.trace, meter: None };
+        let context =
+            CallContext { deadline, trace: options.trace, meter: None, caller: Caller::UNRESTRICTED };
         let (sender, requests) = mpsc::channel(STREAM_QUEUE_MAX);
         let requests = ReceiverStream::new(requests).map(check_size).boxed();
         let handled = |responder| -> BoxFuture<'static, _> {

@@ -6,9 +6,11 @@
 //! - [`interval_set`]: exact sets of integers, stored as ranges.
 //! - [`receipt`]: the opaque token that a push returns.
 //! - [`map`]: the cluster map.
+//! - [`access`]: principals, grants and quotas.
 //! - [`invariants`]: the guarantees that must hold under any failure.
 //! - [`limits`]: all size limits, count limits and timeouts.
 
+pub mod access;
 pub mod ids;
 pub mod interval_set;
 pub mod invariants;

@@ -14,6 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::access::AccessPolicy;
 use crate::ids::{Bucket, ClusterId, GroupId, NodeId};
 use crate::limits::{BUCKETS_MAX, PEER_NUMBER_MAX};
 
@@ -178,6 +179,10 @@ pub struct ClusterMap {
     /// All nodes that have been replaced. They can never rejoin.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Replaced>,
+    /// The grants and quotas. A change increases the policy's own version and not [`Self::version`], so it does not
+    /// interrupt the streams between nodes.
+    #[serde(default, skip_serializing_if = "AccessPolicy::is_initial")]
+    pub policy: AccessPolicy,
 }
 
 /// The reason why a cluster map is invalid. Each error message starts with the name of the offending setting in the
@@ -394,6 +399,7 @@ mod tests {
             position_groups: 4,
             replacing: None,
             replaced: Vec::new(),
+            policy: Default::default(),
         }
     }
 

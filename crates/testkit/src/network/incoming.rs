@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use trunkline_ports::process::TaskGuard;
-use trunkline_ports::{CallContext, Handler};
+use trunkline_ports::{CallContext, Caller, Handler};
 use trunkline_types::limits::STREAM_QUEUE_MAX;
 use trunkline_wire::Status;
 use trunkline_wire::status::not_stored;
@@ -27,10 +27,24 @@ pub(super) struct Served {
 pub(super) fn arrive(fabric: &Arc<Fabric>, state: &mut State, id: u64, message: Message) {
     match message {
         Message::Call { path, body, deadline, trace } => {
-            begin(fabric, state, id, path, CallContext { deadline, trace, meter: None }, Some(body));
+            begin(
+                fabric,
+                state,
+                id,
+                path,
+                CallContext { deadline, trace, meter: None, caller: Caller::UNRESTRICTED },
+                Some(body),
+            );
         }
         Message::Open { path, deadline, trace } => {
-            begin(fabric, state, id, path, CallContext { deadline, trace, meter: None }, None);
+            begin(
+                fabric,
+                state,
+                id,
+                path,
+                CallContext { deadline, trace, meter: None, caller: Caller::UNRESTRICTED },
+                None,
+            );
         }
         Message::Frame(frame) => {
             if let Some(Served { requests: Some(requests), .. }) = served(state, id) {

@@ -15,7 +15,7 @@ use tonic_reflection::server::Builder;
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceExt as _, service_fn};
 use trunkline_api::{Status, status};
-use trunkline_rpc::{CallContext, Handler, Process};
+use trunkline_rpc::{CallContext, Caller, Handler, Process};
 use trunkline_types::limits::STREAM_QUEUE_MAX;
 
 use crate::bounds::NO_DEADLINE_TIMEOUT;
@@ -132,6 +132,7 @@ async fn call_target(request: Request<(Target, RequestReader)>) -> Result<Respon
         deadline: deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE_TIMEOUT),
         trace,
         meter: call.meter(),
+        caller: Caller::UNRESTRICTED,
     };
     let messages = match handler {
         Handler::Unary(handler) => {

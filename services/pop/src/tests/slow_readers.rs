@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{CallContext, Handler, ResponseMeter};
+use trunkline_ports::{CallContext, Caller, Handler, ResponseMeter};
 use trunkline_testkit::fakes::CHUNK_BYTES;
 use trunkline_wire::internal::pop_peer_service::FORWARD_ACK;
 use trunkline_wire::v1::pop_service;
@@ -44,7 +44,8 @@ fn open(cluster: &TestCluster, path: &str, request: Vec<u8>) -> (Arc<Meter>, mps
     let Some(Handler::Streaming(handler)) = pop.service.public.handler(path) else { panic!("{path}") };
     let (meter, (responder, responses)) = (Arc::new(Meter::default()), mpsc::channel(1));
     let deadline = Instant::now() + Duration::from_secs(600);
-    let context = CallContext { deadline, trace: None, meter: Some(meter.clone()) };
+    let context =
+        CallContext { deadline, trace: None, meter: Some(meter.clone()), caller: Caller::UNRESTRICTED };
     let requests = futures::stream::iter([Ok(request.into())]).chain(futures::stream::pending());
     let handled = handler(context, requests.boxed(), responder);
     pop.node.ctx.process.spawn("stream", async { handled.await.unwrap() });
@@ -108,7 +109,12 @@ async fn full_connection_releases_within_configured_timeout() {
         panic!("no Pop")
     };
     let deadline = Instant::now() + Duration::from_secs(10);
-    let context = CallContext { deadline, trace: None, meter: Some(Arc::new(Meter::default())) };
+    let context = CallContext {
+        deadline,
+        trace: None,
+        meter: Some(Arc::new(Meter::default())),
+        caller: Caller::UNRESTRICTED,
+    };
     let request = v1::PopRequest {
         topic: "t".to_owned(),
         consumer: "c".to_owned(),

@@ -1,0 +1,1 @@
+//! Authentication: verifies bearer tokens, and issues tokens and certificates.

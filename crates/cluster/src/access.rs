@@ -1,0 +1,102 @@
+//! Enforces the access policy in push and pop servers: permissions, and the quotas of principals.
+//!
+//! Every decision uses this node's copy of the cluster map, so a datacenter that is cut off continues under the last
+//! policy that it knows (I7).
+
+mod usage;
+
+use std::sync::Arc;
+
+use thiserror::Error;
+use tokio::sync::watch;
+use trunkline_ports::{Authentication, Caller};
+use trunkline_types::access::Permission;
+use trunkline_types::{ClusterMap, TopicName};
+use trunkline_wire::{Status, status};
+
+pub use usage::{QuotaExceeded, QuotaTracker, StreamPermit};
+
+/// The error for a caller that lacks a permission on a topic.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("{caller} does not have the {permission} permission on topic {topic}; see `trunkline acl grant`")]
+pub struct PermissionDenied {
+    /// The identity of the caller.
+    pub caller: Authentication,
+    /// The permission that the call needs.
+    pub permission: Permission,
+    /// The topic to which the call refers. It may not exist.
+    pub topic: TopicName,
+}
+
+impl From<PermissionDenied> for Status {
+    fn from(denied: PermissionDenied) -> Self {
+        status::permission_denied(denied.to_string())
+    }
+}
+
+/// Checks the permissions of callers against the current policy. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Authorizer {
+    map: watch::Receiver<Arc<ClusterMap>>,
+}
+
+impl Authorizer {
+    /// Creates an authorizer that follows the policy in `map`.
+    pub fn new(map: watch::Receiver<Arc<ClusterMap>>) -> Self {
+        Self { map }
+    }
+
+    /// Checks that `caller` has `permission` on `topic`.
+    ///
+    /// # Errors
+    /// [`PermissionDenied`] if no grant allows it.
+    pub fn check(
+        &self,
+        caller: &Caller,
+        permission: Permission,
+        topic: &TopicName,
+    ) -> Result<(), PermissionDenied> {
+        let is_allowed = match &caller.authentication {
+            Authentication::Disabled => true,
+            Authentication::Principal(principal) => {
+                self.map.borrow().policy.allows(principal, permission, topic.as_str())
+            }
+            Authentication::Anonymous | Authentication::Node(_) => false,
+        };
+        if is_allowed {
+            return Ok(());
+        }
+        Err(PermissionDenied { caller: caller.authentication.clone(), permission, topic: topic.clone() })
+    }
+
+    /// Returns the prefixes of the topics on which `caller` has any permission. They are sorted, and none starts with
+    /// another.
+    pub fn visible_prefixes(&self, caller: &Caller) -> Vec<String> {
+        match &caller.authentication {
+            Authentication::Disabled => vec![String::new()],
+            Authentication::Principal(principal) => {
+                self.map.borrow().policy.visible_prefixes(principal).into_iter().map(String::from).collect()
+            }
+            Authentication::Anonymous | Authentication::Node(_) => Vec::new(),
+        }
+    }
+
+    /// Waits until `caller` does not have `permission` on `topic`. Streams and long polls end when it returns.
+    pub async fn revoked(
+        &self,
+        caller: &Caller,
+        permission: Permission,
+        topic: &TopicName,
+    ) -> PermissionDenied {
+        let mut map = self.map.clone();
+        loop {
+            map.mark_unchanged();
+            if let Err(denied) = self.check(caller, permission, topic) {
+                return denied;
+            }
+            if caller.principal().is_none() || map.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The identity and address of the party that makes a call, and the audit records of its actions.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use trunkline_api::Status;
+use trunkline_types::access::Principal;
+
+/// The `tracing` target of audit records.
+pub const AUDIT_TARGET: &str = "audit";
+
+/// The party that makes a call.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// The result of authenticating the caller.
+    pub authentication: Authentication,
+    /// The remote address of the connection. `None` for a call within the process.
+    pub address: Option<SocketAddr>,
+    /// The last address in the `x-forwarded-for` header. A proxy sets it, but so can any client.
+    pub forwarded_for: Option<IpAddr>,
+}
+
+/// The identity that a caller has proved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Authentication {
+    /// No identity is required, and every call is allowed: the listener accepts plaintext, or the caller is in the
+    /// same process.
+    Disabled,
+    /// The caller has proved no identity, and has no permissions.
+    Anonymous,
+    /// A client with a valid token or certificate.
+    Principal(Arc<Principal>),
+    /// A node of this cluster, described by its certificate. It has no permissions on topics.
+    Node(Arc<str>),
+}
+
+impl Caller {
+    /// A caller without an address, whose calls are all allowed.
+    pub const UNRESTRICTED: Self = Self::new(Authentication::Disabled);
+
+    /// Creates a caller without an address.
+    pub const fn new(authentication: Authentication) -> Self {
+        Self { authentication, address: None, forwarded_for: None }
+    }
+
+    /// Returns the principal, if the caller is an authenticated client.
+    pub fn principal(&self) -> Option<&Arc<Principal>> {
+        match &self.authentication {
+            Authentication::Principal(principal) => Some(principal),
+            _ => None,
+        }
+    }
+
+    /// Writes an audit record. `action` is a method such as `TopicService/DeleteTopic`, and `resource` describes its
+    /// target. Neither may contain a secret or a payload.
+    pub fn audit(&self, action: &str, resource: &str, outcome: Result<(), &Status>) {
+        tracing::info!(
+            target: AUDIT_TARGET,
+            principal = self.authentication.to_string(),
+            action,
+            resource,
+            address = self.address.map(tracing::field::display),
+            forwarded_for = self.forwarded_for.map(tracing::field::display),
+            outcome = ?outcome.map_or_else(Status::code, |()| trunkline_api::Code::Ok),
+            error = outcome.err().map(Status::message),
+        );
+    }
+}
+
+impl fmt::Display for Authentication {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Disabled | Self::Anonymous => f.write_str("(anonymous)"),
+            Self::Principal(principal) => write!(f, "{}", principal.name()),
+            Self::Node(node) => write!(f, "(node {node})"),
+        }
+    }
+}

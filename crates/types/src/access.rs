@@ -1,0 +1,367 @@
+//! Principals, and the access policy: the grants and quotas that apply to them.
+//!
+//! The policy is part of the cluster map, so every node has a copy and decides about a call without asking another
+//! node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use thiserror::Error;
+
+use crate::ids::ProducerId;
+use crate::limits::NAME_BYTES_MAX;
+use crate::names::{InvalidName, TopicName};
+
+/// The principal of the probes. It has every topic permission on [`PROBE_TOPIC_PREFIX`] without a grant.
+pub const PROBE_PRINCIPAL: &str = "system:probe";
+/// The start of the names of all topics that probes use.
+pub const PROBE_TOPIC_PREFIX: &str = "trunkline-probe.";
+
+/// The name of an authenticated client: the subject of its token, or the common name of its certificate.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct PrincipalName(String);
+
+/// The error of [`PrincipalName::new`]. The message has no subject, so that the caller can put a field name before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("must be 1 to {NAME_BYTES_MAX} printable ASCII characters, without spaces at the ends")]
+pub struct InvalidPrincipalName;
+
+impl PrincipalName {
+    /// Validates a name.
+    ///
+    /// # Errors
+    /// Fails unless `name` has 1 to 255 printable ASCII characters, and no space at either end.
+    pub fn new(name: impl Into<String>) -> Result<Self, InvalidPrincipalName> {
+        let name = name.into();
+        let is_printable = name.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());
+        let is_valid = is_printable && name.trim() == name && (1..=NAME_BYTES_MAX).contains(&name.len());
+        is_valid.then_some(Self(name)).ok_or(InvalidPrincipalName)
+    }
+
+    /// Returns the name as a string slice.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+/// The start of a topic name. The empty prefix matches every topic.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct TopicPrefix(String);
+
+impl TopicPrefix {
+    /// Validates a prefix.
+    ///
+    /// # Errors
+    /// Fails unless `prefix` is empty or a valid topic name.
+    pub fn new(prefix: impl Into<String>) -> Result<Self, InvalidName> {
+        let prefix = prefix.into();
+        if prefix.is_empty() {
+            Ok(Self(prefix))
+        } else {
+            TopicName::new(prefix).map(|name| Self(name.into()))
+        }
+    }
+
+    /// Returns the prefix as a string slice.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns whether the name `topic` starts with this prefix.
+    pub fn matches(&self, topic: &str) -> bool {
+        topic.starts_with(&self.0)
+    }
+}
+
+macro_rules! string_conversions {
+    ($name:ident, $error:ty) => {
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(&self.0)
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(name: $name) -> Self {
+                name.0
+            }
+        }
+
+        impl TryFrom<String> for $name {
+            type Error = $error;
+
+            fn try_from(text: String) -> Result<Self, $error> {
+                Self::new(text)
+            }
+        }
+
+        impl std::str::FromStr for $name {
+            type Err = $error;
+
+            fn from_str(text: &str) -> Result<Self, $error> {
+                Self::new(text)
+            }
+        }
+    };
+}
+
+string_conversions!(PrincipalName, InvalidPrincipalName);
+string_conversions!(TopicPrefix, InvalidName);
+
+/// An authenticated client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Principal {
+    name: PrincipalName,
+    is_superuser: bool,
+    /// SHA-256 of the name.
+    digest: [u8; 32],
+}
+
+impl Principal {
+    /// Creates a principal. A superuser is listed in the setting `auth.superusers`, and needs no grants.
+    pub fn new(name: PrincipalName, is_superuser: bool) -> Self {
+        Self { digest: Sha256::digest(name.as_str()).into(), name, is_superuser }
+    }
+
+    /// Returns the name to which grants and quotas refer.
+    pub fn name(&self) -> &PrincipalName {
+        &self.name
+    }
+
+    /// Returns whether the principal has every permission without a grant.
+    pub fn is_superuser(&self) -> bool {
+        self.is_superuser
+    }
+
+    /// Returns a short hash of the name, which binds ack tokens and client IDs to this principal.
+    pub fn tag(&self) -> NonZeroU64 {
+        let start = self.digest.first_chunk().expect("a digest has 32 bytes");
+        NonZeroU64::new(u64::from_be_bytes(*start)).unwrap_or(NonZeroU64::MIN)
+    }
+
+    /// Returns the ID under which the cluster deduplicates this principal's pushes with the producer ID `id`.
+    ///
+    /// Another principal cannot choose an ID with the same result, so it cannot make this principal's messages look
+    /// like duplicates. The result is a [generated](ProducerId::is_generated) ID only if `id` is one.
+    pub fn scope_producer(&self, id: ProducerId) -> ProducerId {
+        let digest = Sha256::new().chain_update(self.digest).chain_update(id.0).finalize();
+        let mut scoped = *digest.first_chunk::<16>().expect("a digest has 32 bytes");
+        if id.is_generated() {
+            scoped[..ProducerId::GENERATED_PREFIX.len()].copy_from_slice(&ProducerId::GENERATED_PREFIX);
+        } else {
+            scoped[0] &= 0x7f;
+        }
+        ProducerId(scoped)
+    }
+}
+
+/// The right to make a group of calls. The first three apply to topics, and none of them implies another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Permission {
+    /// Push messages, and look up their receipts.
+    Push,
+    /// Create subscriptions, receive and acknowledge their messages, and read without a subscription.
+    Consume,
+    /// Create, update and delete topics. Seek, update and delete subscriptions.
+    Manage,
+    /// Make every call, including those that change grants, quotas and nodes.
+    Admin,
+}
+
+impl fmt::Display for Permission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Push => "push",
+            Self::Consume => "consume",
+            Self::Manage => "manage",
+            Self::Admin => "admin",
+        })
+    }
+}
+
+/// A permission on all topics whose names start with a prefix.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub struct Grant {
+    /// The granted permission.
+    pub permission: Permission,
+    /// The topics to which it applies. Always empty for [`Permission::Admin`].
+    pub prefix: TopicPrefix,
+}
+
+/// Limits on one principal's traffic. Each push server and each pop server counts separately. `None` means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+pub struct PrincipalQuota {
+    /// Bytes of payloads, keys and attributes per second. At least [`Self::BYTES_PER_SECOND_MIN`].
+    pub bytes_per_second: Option<NonZeroU64>,
+    /// Messages per second.
+    pub messages_per_second: Option<NonZeroU64>,
+    /// Streaming calls that are open at the same time.
+    pub streams: Option<u64>,
+}
+
+impl PrincipalQuota {
+    /// The lowest byte rate that can be set.
+    pub const BYTES_PER_SECOND_MIN: u64 = 1_024;
+}
+
+/// Limits on the topics whose names start with one prefix. `None` means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+pub struct PrefixQuota {
+    /// The number of topics.
+    pub topics: Option<u64>,
+    /// The number of subscriptions of all these topics together.
+    pub subscriptions: Option<u64>,
+    /// The highest `retention_age` and `retain_until_acknowledged` of each topic.
+    pub retention_age: Option<Duration>,
+    /// The highest `retention_bytes` of each topic.
+    pub retention_bytes: Option<u64>,
+}
+
+/// All grants and quotas of a cluster. A call that no grant allows is denied.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+pub struct AccessPolicy {
+    /// Increases with each change of the policy. It is independent of the version of the cluster map.
+    pub version: u64,
+    /// The grants of each principal that has any.
+    pub grants: BTreeMap<PrincipalName, BTreeSet<Grant>>,
+    /// The quota of principals that have none of their own.
+    pub default_quota: PrincipalQuota,
+    /// The quotas of individual principals.
+    pub principal_quotas: BTreeMap<PrincipalName, PrincipalQuota>,
+    /// The quotas of topic prefixes. A topic counts toward the quota of every prefix that it matches.
+    pub prefix_quotas: BTreeMap<TopicPrefix, PrefixQuota>,
+}
+
+impl AccessPolicy {
+    /// Returns whether the policy has never been changed.
+    pub fn is_initial(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns whether `principal` has `permission` on the topic named `topic`.
+    pub fn allows(&self, principal: &Principal, permission: Permission, topic: &str) -> bool {
+        self.scopes(principal).any(|(granted, prefix)| {
+            granted == Permission::Admin || (granted == permission && topic.starts_with(prefix))
+        })
+    }
+
+    /// Returns whether `principal` is a cluster administrator.
+    pub fn is_admin(&self, principal: &Principal) -> bool {
+        self.allows(principal, Permission::Admin, "")
+    }
+
+    /// Returns the prefixes of the topics on which `principal` has any permission. They are sorted, and none starts
+    /// with another.
+    pub fn visible_prefixes(&self, principal: &Principal) -> Vec<&str> {
+        let mut prefixes: Vec<&str> = self.scopes(principal).map(|(_, prefix)| prefix).collect();
+        prefixes.sort_unstable();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(*shorter));
+        prefixes
+    }
+
+    /// Returns the quota of `principal`. The default quota does not apply to superusers and probes.
+    pub fn quota_of(&self, principal: &Principal) -> PrincipalQuota {
+        let is_exempt = principal.is_superuser || principal.name.as_str() == PROBE_PRINCIPAL;
+        let default = if is_exempt { PrincipalQuota::default() } else { self.default_quota };
+        self.principal_quotas.get(&principal.name).copied().unwrap_or(default)
+    }
+
+    /// Returns the quotas toward which the topic named `topic` counts.
+    pub fn quotas_of_topic<'a>(
+        &'a self,
+        topic: &'a str,
+    ) -> impl Iterator<Item = (&'a TopicPrefix, &'a PrefixQuota)> {
+        self.prefix_quotas.iter().filter(move |(prefix, _)| prefix.matches(topic))
+    }
+
+    /// Returns the granted and the built-in permissions of `principal`, each with its prefix.
+    fn scopes(&self, principal: &Principal) -> impl Iterator<Item = (Permission, &str)> + use<'_> {
+        use Permission::{Admin, Consume, Manage, Push};
+        let built_in: &[(Permission, &str)] = match principal.name.as_str() {
+            _ if principal.is_superuser => &[(Admin, "")],
+            PROBE_PRINCIPAL => {
+                &[(Push, PROBE_TOPIC_PREFIX), (Consume, PROBE_TOPIC_PREFIX), (Manage, PROBE_TOPIC_PREFIX)]
+            }
+            _ => &[],
+        };
+        let granted = self.grants.get(&principal.name).into_iter().flatten();
+        built_in.iter().copied().chain(granted.map(|grant| (grant.permission, grant.prefix.as_str())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Permission::{Admin, Consume, Manage, Push};
+    use super::*;
+
+    fn principal(name: &str) -> Principal {
+        Principal::new(name.parse().unwrap(), false)
+    }
+
+    fn policy(grants: &[(&str, Permission, &str)]) -> AccessPolicy {
+        let mut policy = AccessPolicy::default();
+        for (name, permission, prefix) in grants {
+            let grant = Grant { permission: *permission, prefix: prefix.parse().unwrap() };
+            policy.grants.entry(name.parse().unwrap()).or_default().insert(grant);
+        }
+        policy
+    }
+
+    #[test]
+    fn only_matching_grants_allow() {
+        let policy = policy(&[("alice", Push, "orders."), ("bob", Manage, ""), ("root", Admin, "")]);
+        for (name, permission, topic, is_allowed) in [
+            ("alice", Push, "orders.eu", true),
+            ("alice", Push, "orders", false),
+            ("alice", Consume, "orders.eu", false),
+            ("Alice", Push, "orders.eu", false),
+            ("bob", Manage, "any", true),
+            ("bob", Push, "any", false),
+            ("bob", Admin, "", false),
+            ("root", Consume, "any", true),
+            (PROBE_PRINCIPAL, Manage, "trunkline-probe.nyc.0", true),
+            (PROBE_PRINCIPAL, Consume, "orders.eu", false),
+        ] {
+            let allowed = policy.allows(&principal(name), permission, topic);
+            assert_eq!(allowed, is_allowed, "{name} {permission} {topic}");
+        }
+        assert!(policy.is_admin(&Principal::new("carol".parse().unwrap(), true)));
+    }
+
+    #[test]
+    fn visible_prefixes_do_not_overlap() {
+        let policy =
+            policy(&[("a", Push, "x.y"), ("a", Consume, "x."), ("a", Push, "x.z"), ("a", Push, "b")]);
+        assert_eq!(policy.visible_prefixes(&principal("a")), ["b", "x."]);
+        assert!(policy.visible_prefixes(&principal("b")).is_empty());
+    }
+
+    #[test]
+    fn producer_ids_are_scoped_by_principal() {
+        let (alice, bob) = (principal("alice"), principal("bob"));
+        for id in [ProducerId([1; 16]), ProducerId([0xff; 16])] {
+            assert_eq!(alice.scope_producer(id), principal("alice").scope_producer(id));
+            assert_ne!(alice.scope_producer(id), bob.scope_producer(id));
+            assert_eq!(alice.scope_producer(id).is_generated(), id.is_generated());
+        }
+    }
+
+    #[test]
+    fn principal_names_are_printable() {
+        for name in ["", " a", "a\n", "é", &"a".repeat(256)] {
+            assert!(PrincipalName::new(name).is_err(), "{name:?}");
+        }
+        assert!(PrincipalName::new("corp:auth0|Jo Doe@example.com").is_ok());
+    }
+}
