@@ -356,16 +356,16 @@ impl<M: Payload> Dispatcher<M> {
         // Only in ON_NEXT_POP does a Pop settle the deliveries of the previous one.
         let settles_previous = self.policy.ack_mode == AckMode::OnNextPop;
         match &pop.client {
-            Client::Anonymous if settles_previous => self.acknowledge_all_of(&Client::Anonymous, now_ms),
-            Client::Anonymous => pop.client = Client::TokensOnly,
-            Client::Named(_) if settles_previous => {
+            Client::Anonymous(_) if settles_previous => self.acknowledge_all_of(&pop.client, now_ms),
+            Client::Anonymous(_) => pop.client = Client::TokensOnly,
+            Client::Named(..) if settles_previous => {
                 let counts =
                     self.redelivery.fail_unacknowledged(&mut self.outstanding, &pop.client, &self.policy);
                 self.acks.record_counts(counts, now_ms);
                 self.expired_ranges.requeue_all(&pop.client);
                 self.waiting.replace(&pop.client, effects);
             }
-            Client::Named(_) => self.waiting.replace(&pop.client, effects),
+            Client::Named(..) => self.waiting.replace(&pop.client, effects),
             Client::Stream(_) => {
                 self.waiting.replace(&pop.client, effects);
                 self.outstanding.undo_round(&pop.client, pop.round);
@@ -377,7 +377,7 @@ impl<M: Payload> Dispatcher<M> {
             effects.push(Effect::PopRejected { pop: pop.number, reason: PopRejection::TooManyWaiting });
             return;
         }
-        let keeps_deliveries = settles_previous && matches!(pop.client, Client::Named(_));
+        let keeps_deliveries = settles_previous && matches!(pop.client, Client::Named(..));
         let has_redeliveries =
             keeps_deliveries && self.outstanding.next_held_by(&pop.client, MessageId(0)).is_some();
         self.waiting.push(now_ms, &self.reads, pop, has_redeliveries);

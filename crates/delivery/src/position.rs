@@ -88,25 +88,29 @@ impl Positions {
     }
 
     /// Lists up to `limit` subscriptions that come after `after`, sorted bytewise by topic name and then by
-    /// consumer. `topic` and `consumer` are optional filters.
+    /// consumer. Only topics whose names start with `prefix` are listed. `topic` and `consumer` are optional filters.
     ///
     /// One call examines at most 10,000 subscriptions, so a page can be short or empty without being the
     /// last.
     pub fn page(
         &self,
+        prefix: &str,
         topic: Option<&TopicName>,
         consumer: Option<&ConsumerName>,
         after: Option<(TopicName, ConsumerName)>,
         limit: usize,
     ) -> Page<'_> {
-        let start = match (after, topic) {
+        // The lowest topic name that can match. The empty prefix is not a name, and sets no bound.
+        let first = topic.cloned().max(TopicName::new(prefix).ok());
+        let after = after.filter(|(topic, _)| Some(topic) >= first.as_ref());
+        let start = match (after, first) {
             (Some((topic, consumer)), _) => Bound::Excluded((topic, consumer, TopicId(u64::MAX))),
-            (None, Some(topic)) => Bound::Included((topic.clone(), least_consumer(), TopicId(0))),
+            (None, Some(topic)) => Bound::Included((topic, least_consumer(), TopicId(0))),
             (None, None) => Bound::Unbounded,
         };
         let mut subscriptions = Vec::new();
         for (examined, (name, subscriber, id)) in self.by_name.range((start, Bound::Unbounded)).enumerate() {
-            if topic.is_some_and(|wanted| name > wanted) {
+            if topic.is_some_and(|wanted| name > wanted) || !name.as_str().starts_with(prefix) {
                 break;
             }
             if topic.is_none_or(|wanted| wanted == name) && consumer.is_none_or(|wanted| wanted == subscriber)
@@ -164,7 +168,7 @@ impl Positions {
         let key = (create.topic_id, create.consumer.clone());
         if let Some(existing) = self.subscriptions.get(&key) {
             let existing = Box::new(existing.clone());
-            return if existing.options == create.options {
+            return if existing.options.without_owner() == create.options.without_owner() {
                 ApplyResult::Existing(existing)
             } else {
                 ApplyResult::OptionsDiffer(existing)

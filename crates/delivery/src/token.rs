@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::hash::Hasher as _;
+use std::num::NonZeroU64;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,9 @@ const DELIVERY_FORMAT: u8 = 1;
 const EXPIRED_RANGE_FORMAT: u8 = 2;
 /// The maximum length of an encoded ack token, in bytes. A token consists of a format byte and up to seven varints.
 pub const BYTES_MAX: usize = 64;
+
+/// The [tag](trunkline_types::access::Principal::tag) of a client's principal.
+pub type PrincipalTag = NonZeroU64;
 
 /// The contents of an ack token. It identifies one delivery attempt of one message in one subscription. A client
 /// sends it back to acknowledge that delivery.
@@ -70,6 +74,11 @@ pub struct TokenKey(pub u64, pub u64);
 impl TokenKey {
     /// Returns `token` with its `signature` field set to the signature of all its other fields.
     pub fn sign_delivery(self, token: DeliveryToken) -> DeliveryToken {
+        self.sign_delivery_for(token, None)
+    }
+
+    /// Like [`Self::sign_delivery`], but the signature also covers `principal`, if there is one.
+    pub fn sign_delivery_for(self, token: DeliveryToken, principal: Option<PrincipalTag>) -> DeliveryToken {
         let DeliveryToken {
             check,
             instance,
@@ -88,19 +97,46 @@ impl TokenKey {
             id.0,
             attempt.into(),
         ];
-        DeliveryToken { signature: self.signature(&fields), ..token }
+        DeliveryToken { signature: self.signature(&fields, principal), ..token }
     }
 
     /// Returns `token` with its `signature` field set to the signature of all its other fields.
     pub fn sign_range(self, token: ExpiredRangeToken) -> ExpiredRangeToken {
-        let ExpiredRangeToken { check, instance, generation, from, to, signature: _ } = token;
-        let fields = [EXPIRED_RANGE_FORMAT.into(), check.into(), instance, generation.0, from.0, to.0];
-        ExpiredRangeToken { signature: self.signature(&fields), ..token }
+        self.sign_range_for(token, None)
     }
 
-    fn signature(self, fields: &[u64]) -> u64 {
+    /// Like [`Self::sign_range`], but the signature also covers `principal`, if there is one.
+    pub fn sign_range_for(self, token: ExpiredRangeToken, principal: Option<PrincipalTag>) -> ExpiredRangeToken {
+        let ExpiredRangeToken { check, instance, generation, from, to, signature: _ } = token;
+        let fields = [EXPIRED_RANGE_FORMAT.into(), check.into(), instance, generation.0, from.0, to.0];
+        ExpiredRangeToken { signature: self.signature(&fields, principal), ..token }
+    }
+
+    /// Converts a token that `principal` has presented to the form that a dispatcher issues and verifies, which has no
+    /// principal. Returns whether the token was signed for `principal`. If not, the converted token is invalid.
+    pub fn unbind(self, token: &mut Token, principal: PrincipalTag) -> bool {
+        let (is_own, signature, valid) = match token {
+            Token::Delivery(token) => {
+                let is_own = self.sign_delivery_for(*token, Some(principal)) == *token;
+                let valid = self.sign_delivery(*token).signature;
+                (is_own, &mut token.signature, valid)
+            }
+            Token::ExpiredRange(token) => {
+                let is_own = self.sign_range_for(*token, Some(principal)) == *token;
+                let valid = self.sign_range(*token).signature;
+                (is_own, &mut token.signature, valid)
+            }
+        };
+        *signature = if is_own { valid } else { !valid };
+        is_own
+    }
+
+    /// The first field is the format, which determines the number of fields. A principal therefore cannot be
+    /// mistaken for a field.
+    fn signature(self, fields: &[u64], principal: Option<PrincipalTag>) -> u64 {
         let mut hasher = SipHasher24::new_with_keys(self.0, self.1);
-        fields.iter().for_each(|field| hasher.write(&field.to_le_bytes()));
+        let words = fields.iter().copied().chain(principal.map(PrincipalTag::get));
+        words.for_each(|word| hasher.write(&word.to_le_bytes()));
         hasher.finish()
     }
 }
@@ -200,6 +236,14 @@ impl Token {
         }
     }
 
+    /// Returns the instance of the subscription for which the token was issued.
+    pub fn instance(&self) -> u64 {
+        match self {
+            Self::Delivery(token) => token.instance,
+            Self::ExpiredRange(token) => token.instance,
+        }
+    }
+
     /// Decodes a token. Does not verify its signature.
     ///
     /// # Errors
@@ -288,6 +332,25 @@ mod tests {
         #[test]
         fn random_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let _ = Token::decode(&bytes);
+        }
+    }
+
+    #[test]
+    fn only_own_tokens_are_valid_after_unbinding() {
+        let key = TokenKey(1, 2);
+        let signer =
+            TokenSigner { key, check: 7, instance: 3, generation: Generation(0), fencing_token: FencingToken(1) };
+        let (delivery, range) = (signer.delivery(MessageId(5), 1), signer.expired_range(MessageId(1)..MessageId(5)));
+        let alice = PrincipalTag::MIN;
+        for (signed_for, is_own) in [(Some(alice), true), (Some(PrincipalTag::MAX), false), (None, false)] {
+            for (mut token, issued) in [
+                (Token::from(key.sign_delivery_for(delivery, signed_for)), Token::from(delivery)),
+                (key.sign_range_for(range, signed_for).into(), range.into()),
+            ] {
+                assert_eq!(token == issued, signed_for.is_none());
+                assert_eq!(key.unbind(&mut token, alice), is_own);
+                assert_eq!(token == issued, is_own);
+            }
         }
     }
 

@@ -121,7 +121,7 @@ fn consumer() -> ConsumerName {
 
 fn client(number: usize) -> Client {
     let name = ["a", "b", "c"][number].into();
-    if number == STREAM { Client::Stream(name) } else { Client::Named(name) }
+    if number == STREAM { Client::Stream(name) } else { Client::Named(None, name) }
 }
 
 impl World {

@@ -27,7 +27,8 @@ pub(crate) fn consumer(name: String) -> Result<ConsumerName, Malformed> {
 }
 
 /// Decodes and validates options. Unset fields get their defaults, so that equivalent options compare equal.
-pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<Options, Malformed> {
+/// `dead_letter_owner` is the name of a principal, or empty.
+pub(crate) fn options(options: Option<v1::SubscriptionOptions>, dead_letter_owner: &str) -> Result<Options, Malformed> {
     let options = options.unwrap_or_default();
     let start = match options.start.and_then(|start| start.at) {
         None | Some(v1::start_position::At::Latest(_)) => Start::Latest,
@@ -52,7 +53,7 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<Option
         v1::AckMode::Immediate => AckMode::Immediate,
     };
     let retry = options.retry.map(retry).transpose()?.unwrap_or_default();
-    let dead_letter = options.dead_letter.map(dead_letter).transpose()?;
+    let dead_letter = options.dead_letter.map(|policy| dead_letter(policy, dead_letter_owner)).transpose()?;
     Ok(Options { start, ack_mode, ack_deadline_ms, retry, dead_letter })
 }
 
@@ -65,11 +66,12 @@ fn retry(value: v1::RetryPolicy) -> Result<Retry, Malformed> {
     if retry.min_ms <= retry.max_ms { Ok(retry) } else { Err(Malformed("options.retry")) }
 }
 
-fn dead_letter(value: v1::DeadLetterPolicy) -> Result<DeadLetter, Malformed> {
+fn dead_letter(value: v1::DeadLetterPolicy, owner: &str) -> Result<DeadLetter, Malformed> {
     if !(1..=DEAD_LETTER_ATTEMPTS_MAX).contains(&value.attempts) {
         return Err(Malformed("options.dead_letter"));
     }
-    Ok(DeadLetter { topic: topic(value.topic)?, attempts_max: value.attempts })
+    let owner = (!owner.is_empty()).then(|| owner.parse()).transpose().map_err(|_| Malformed("dead_letter_owner"))?;
+    Ok(DeadLetter { topic: topic(value.topic)?, attempts_max: value.attempts, owner })
 }
 
 /// Formats options for an error message, in the terms of the public API.
@@ -92,7 +94,7 @@ pub(crate) fn describe_options(options: &Options) -> String {
         let Retry { min_ms, max_ms } = options.retry;
         text += &format!(", retry after {} s to {} s", seconds(min_ms), seconds(max_ms));
     }
-    if let Some(DeadLetter { topic, attempts_max }) = &options.dead_letter {
+    if let Some(DeadLetter { topic, attempts_max, .. }) = &options.dead_letter {
         text += &format!(", dead letters to {topic} after {attempts_max} attempts");
     }
     text
@@ -162,6 +164,7 @@ fn with_acknowledged(
     acknowledged: Vec<internal::Range>,
 ) -> internal::StoredSubscription {
     let dispatcher = subscription.dispatcher.as_ref().map(to_dispatcher);
+    let owner = subscription.options.dead_letter.as_ref().and_then(|policy| policy.owner.clone());
     internal::StoredSubscription {
         topic_id: subscription.topic_id.0,
         topic: subscription.topic.as_str().to_owned(),
@@ -179,6 +182,7 @@ fn with_acknowledged(
         last_seek: subscription.last_seek,
         token_key_0: subscription.token_key.0,
         token_key_1: subscription.token_key.1,
+        dead_letter_owner: owner.map(String::from).unwrap_or_default(),
     }
 }
 
@@ -224,15 +228,15 @@ mod tests {
 
     #[test]
     fn options_round_trip() {
-        let defaults = options(None).unwrap();
-        assert_eq!(options(Some(encode_options(&defaults))), Ok(defaults));
+        let defaults = options(None, "").unwrap();
+        assert_eq!(options(Some(encode_options(&defaults)), ""), Ok(defaults));
         let retry = Retry { min_ms: 100, max_ms: 60_000 };
         let topic = TopicName::new("dead").unwrap();
         for ack_mode in [AckMode::OnNextPop, AckMode::Explicit, AckMode::Immediate] {
             for start in [Start::Id(MessageId(7)), Start::Time(1_800_000_000_250)] {
-                let dead_letter = Some(DeadLetter { topic: topic.clone(), attempts_max: 5 });
+                let dead_letter = Some(DeadLetter { topic: topic.clone(), attempts_max: 5, owner: "alice".parse().ok() });
                 let all = Options { start, ack_mode, ack_deadline_ms: 1_000, retry, dead_letter };
-                assert_eq!(options(Some(encode_options(&all))), Ok(all));
+                assert_eq!(options(Some(encode_options(&all)), "alice"), Ok(all));
             }
         }
     }
@@ -245,7 +249,7 @@ mod tests {
             ..v1::SubscriptionOptions::default()
         };
         for seconds in [-1, 0, 601] {
-            assert!(options(Some(deadline(seconds))).is_err(), "{seconds}");
+            assert!(options(Some(deadline(seconds)), "").is_err(), "{seconds}");
         }
         let retry = |min, max| v1::RetryPolicy {
             min: Some(prost_types::Duration { seconds: min, nanos: 0 }),
@@ -253,11 +257,11 @@ mod tests {
         };
         for (min, max) in [(2, 1), (1, 3_601), (-1, 1)] {
             let retry = Some(retry(min, max));
-            assert!(options(Some(v1::SubscriptionOptions { retry, ..Default::default() })).is_err(), "{min}");
+            assert!(options(Some(v1::SubscriptionOptions { retry, ..Default::default() }), "").is_err(), "{min}");
         }
         for attempts in [0, 1_001] {
             let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts });
-            assert!(options(Some(v1::SubscriptionOptions { dead_letter, ..Default::default() })).is_err());
+            assert!(options(Some(v1::SubscriptionOptions { dead_letter, ..Default::default() }), "").is_err());
         }
         assert!(ranges(&[internal::Range { from: 3, to: 3 }]).is_err());
         assert!(dispatcher(None).is_err());

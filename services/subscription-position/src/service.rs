@@ -51,7 +51,7 @@ impl PositionService for PositionServer {
             topic_id,
             topic: convert::topic(request.topic)?,
             consumer,
-            options: convert::options(request.options)?,
+            options: convert::options(request.options, &request.dead_letter_owner)?,
             start_id: MessageId(request.start_id),
             token_key: TokenKey(self.ctx.process.random(), self.ctx.process.random()),
         });
@@ -181,8 +181,8 @@ impl PositionService for PositionServer {
             topic_id,
             consumer,
             instance: request.instance,
-            options_seen: convert::options(request.seen)?,
-            options: convert::options(request.options)?,
+            options_seen: convert::options(request.seen, &request.dead_letter_owner_seen)?,
+            options: convert::options(request.options, &request.dead_letter_owner)?,
         });
         let (index, result) = self.groups.propose_indexed(member, "update", &entry, until).await?;
         let (updated, subscription) = match result {
@@ -263,7 +263,7 @@ impl PositionService for PositionServer {
         };
         let limit = usize::try_from(request.limit).unwrap_or(PAGE_SIZE_MAX).clamp(1, PAGE_SIZE_MAX);
         let positions = member.state.read();
-        let page = positions.page(topic.as_ref(), consumer.as_ref(), after, limit);
+        let page = positions.page(&request.topic_prefix, topic.as_ref(), consumer.as_ref(), after, limit);
         let subscriptions = page.subscriptions.into_iter().map(convert::encode_summary).collect();
         let more = page.next_after.is_some();
         let (scanned_topic, scanned_consumer) =

@@ -99,7 +99,7 @@ pub(crate) fn position_log(input: &mut Input<'_>) {
     for topic in state.topics(TopicId(0)).take(64) {
         state.lowest_position(topic);
     }
-    state.page(None, None, None, 10);
+    state.page("", None, None, None, 10);
     let snapshot = state.snapshot();
     state.restore(&snapshot).expect("a voter can read its own snapshot");
 }

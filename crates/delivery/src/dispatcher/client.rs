@@ -2,20 +2,22 @@
 
 use std::sync::Arc;
 
+use crate::token::PrincipalTag;
+
 /// Identifies the client that requests messages from the dispatcher. The variant determines when the client's
 /// unacknowledged messages are redelivered: for example, at its next Pop or only at the ack deadline.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Client {
     /// A Pop with neither a client ID nor tokens. It acknowledges everything that the previous anonymous Pop
-    /// received.
-    Anonymous,
+    /// of the same principal received.
+    Anonymous(Option<PrincipalTag>),
     /// A Pop with tokens but no client ID. Its unacknowledged messages are redelivered only at the ack
     /// deadline.
     TokensOnly,
-    /// A Pop with this client ID.
-    Named(Arc<str>),
+    /// A Pop with this principal and client ID.
+    Named(Option<PrincipalTag>, Arc<str>),
     /// The Consume stream with this ID. The stream holds a message until it acks, nacks or releases the message,
-    /// the ack deadline passes, or the stream ends.
+    /// the ack deadline passes, or the stream ends. The ID is random and chosen by the server, so it needs no principal.
     Stream(Arc<str>),
 }
 

@@ -103,7 +103,7 @@ mod tests {
     }
 
     fn client(name: &str) -> Client {
-        Client::Named(name.into())
+        Client::Named(None, name.into())
     }
 
     #[test]

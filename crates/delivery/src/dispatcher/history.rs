@@ -112,7 +112,7 @@ impl DeliveryHistory {
     pub(super) fn record_delivery(&mut self, pop: &Pop) -> Attempt {
         let client = &pop.client;
         self.attempt += 1;
-        let has_identity = matches!(client, Client::Named(_) | Client::Stream(_));
+        let has_identity = matches!(client, Client::Named(..) | Client::Stream(_));
         if !has_identity || self.last.as_ref() != Some(client) {
             self.since = self.attempt;
         }

@@ -25,7 +25,7 @@ impl From<&Pop> for KeyOwner {
     fn from(pop: &Pop) -> Self {
         match &pop.client {
             Client::Stream(name) => Self::Stream(name.clone()),
-            Client::Named(_) | Client::TokensOnly | Client::Anonymous => Self::Response(pop.number),
+            Client::Named(..) | Client::TokensOnly | Client::Anonymous(_) => Self::Response(pop.number),
         }
     }
 }

@@ -47,8 +47,8 @@ impl Policy {
     pub(super) fn batches_by_client(&self, client: &Client) -> bool {
         match client {
             Client::Stream(_) => true,
-            Client::Named(_) => self.ack_mode == AckMode::Explicit,
-            Client::Anonymous | Client::TokensOnly => false,
+            Client::Named(..) => self.ack_mode == AckMode::Explicit,
+            Client::Anonymous(_) | Client::TokensOnly => false,
         }
     }
 

@@ -71,7 +71,7 @@ fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
 }
 
 fn named(name: &str) -> Client {
-    Client::Named(name.into())
+    Client::Named(None, name.into())
 }
 
 fn ids(deliveries: &[DeliveredMessage<Message>]) -> Vec<(u64, u32)> {

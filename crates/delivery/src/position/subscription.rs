@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use trunkline_types::access::PrincipalName;
 use trunkline_types::limits::DELIVERY_COUNTS_MAX;
 use trunkline_types::{
     ConsumerName, FencingToken, Generation, IntervalSet, MessageId, NodeId, ProducerSeq, TopicId, TopicName,
@@ -46,12 +47,44 @@ pub struct Retry {
 
 /// A subscription's dead-letter policy: after `attempts_max` failed deliveries, a message is moved to `topic`
 /// instead of being delivered again.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
     /// The topic that receives the messages that are out of attempts.
     pub topic: TopicName,
     /// The number of failed attempts after which a message is dead-lettered. At least 1.
     pub attempts_max: u32,
+    /// The principal that set the policy. Dead letters are pushed with its permissions. `None` if the policy was set
+    /// by a caller that needs no grants.
+    pub owner: Option<PrincipalName>,
+}
+
+/// The encoding of [`Options::dead_letter`]. Postcard encodes the first two variants like an `Option`, so versions
+/// that know no owners can read a policy without one, and the reverse.
+#[derive(Serialize, Deserialize)]
+enum EncodedDeadLetter {
+    None,
+    WithoutOwner(TopicName, u32),
+    WithOwner(TopicName, u32, PrincipalName),
+}
+
+impl EncodedDeadLetter {
+    #[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
+    fn encode<S: Serializer>(policy: &Option<DeadLetter>, serializer: S) -> Result<S::Ok, S::Error> {
+        let encoded = match policy.clone() {
+            None => Self::None,
+            Some(DeadLetter { topic, attempts_max, owner: None }) => Self::WithoutOwner(topic, attempts_max),
+            Some(DeadLetter { topic, attempts_max, owner: Some(owner) }) => Self::WithOwner(topic, attempts_max, owner),
+        };
+        encoded.serialize(serializer)
+    }
+
+    fn decode<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<DeadLetter>, D::Error> {
+        Ok(match Self::deserialize(deserializer)? {
+            Self::None => None,
+            Self::WithoutOwner(topic, attempts_max) => Some(DeadLetter { topic, attempts_max, owner: None }),
+            Self::WithOwner(topic, attempts_max, owner) => Some(DeadLetter { topic, attempts_max, owner: Some(owner) }),
+        })
+    }
 }
 
 /// The number of failed delivery attempts of one message, and how many of them were nacks. Used to compute the
@@ -81,7 +114,16 @@ pub struct Options {
     /// The delay before a redelivery.
     pub retry: Retry,
     /// The dead-letter policy. Without one, a message is redelivered until it expires.
+    #[serde(serialize_with = "EncodedDeadLetter::encode", deserialize_with = "EncodedDeadLetter::decode")]
     pub dead_letter: Option<DeadLetter>,
+}
+
+impl Options {
+    /// Returns the options as a client states them, which is without the owner of the dead-letter policy.
+    pub(super) fn without_owner(&self) -> Self {
+        let dead_letter = self.dead_letter.clone().map(|policy| DeadLetter { owner: None, ..policy });
+        Self { dead_letter, ..*self }
+    }
 }
 
 /// The pop server that is a subscription's dispatcher.

@@ -225,13 +225,19 @@ fn lists_by_topic_then_consumer() {
         let name = |found: &&Subscription| format!("{}/{}", found.topic, found.consumer);
         page.subscriptions.iter().map(name).collect::<Vec<_>>()
     };
-    let first = positions.page(None, None, None, 3);
+    let first = positions.page("", None, None, None, 3);
     assert_eq!(names(&first), ["a/x", "a/y", "b/x"]);
-    let second = positions.page(None, None, first.next_after, 3);
+    let second = positions.page("", None, None, first.next_after, 3);
     assert_eq!((names(&second), second.next_after), (vec!["c/x".to_owned()], None));
     let a = TopicName::new("a").unwrap();
-    assert_eq!(names(&positions.page(Some(&a), None, None, 10)), ["a/x", "a/y"]);
-    assert_eq!(names(&positions.page(None, Some(&consumer("x")), None, 10)), ["a/x", "b/x", "c/x"]);
+    assert_eq!(names(&positions.page("", Some(&a), None, None, 10)), ["a/x", "a/y"]);
+    assert_eq!(names(&positions.page("", None, Some(&consumer("x")), None, 10)), ["a/x", "b/x", "c/x"]);
+    let after = |topic: &str| Some((TopicName::new(topic).unwrap(), consumer("x")));
+    assert_eq!(names(&positions.page("a", None, None, None, 10)), ["a/x", "a/y"]);
+    assert_eq!(names(&positions.page("a", None, None, after("a"), 10)), ["a/y"]);
+    assert_eq!(names(&positions.page("b", None, Some(&consumer("x")), after("a"), 10)), ["b/x"]);
+    assert!(positions.page("a", None, None, after("b"), 10).subscriptions.is_empty());
+    assert!(positions.page("b", Some(&a), None, None, 10).subscriptions.is_empty());
 }
 
 #[test]
@@ -282,6 +288,33 @@ fn encoding_is_stable_and_versioned() {
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }
 
+fn create_with_dead_letter(owner: Option<&str>) -> Entry {
+    let Entry::Create(mut create) = create("c", Start::Id(MessageId(5)), 5) else { panic!("a creation") };
+    let (topic, owner) = (TopicName::new("d").unwrap(), owner.map(|name| name.parse().unwrap()));
+    create.options.dead_letter = Some(DeadLetter { topic, attempts_max: 3, owner });
+    Entry::Create(create)
+}
+
+#[test]
+fn dead_letter_policy_without_owner_is_encoded_as_an_option() {
+    for (owner, policy) in [(None, "01016403"), (Some("a"), "020164030161")] {
+        let entry = create_with_dead_letter(owner);
+        assert_eq!(hex(&entry.encode()), format!("040085801c066f72646572730163020500b0ea010000{policy}050708"));
+        assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
+    }
+}
+
+#[test]
+fn repeated_creation_keeps_dead_letter_owner() {
+    let mut positions = Positions::default();
+    let ApplyResult::Created(created) = positions.apply(9, create_with_dead_letter(Some("alice"))) else {
+        panic!("not created")
+    };
+    for owner in [Some("bob"), None] {
+        assert_eq!(positions.apply(10, create_with_dead_letter(owner)), ApplyResult::Existing(created.clone()));
+    }
+}
+
 #[test]
 fn lowest_position_is_slowest_subscription() {
     let mut positions = dispatched();
@@ -306,7 +339,7 @@ fn topic_deletion_removes_its_subscriptions() {
     assert_eq!(positions.apply(13, Entry::TopicDeleted(TOPIC)), ApplyResult::TopicDeleted(2));
     assert_eq!(positions.apply(14, Entry::TopicDeleted(TOPIC)), ApplyResult::TopicDeleted(0));
     assert_eq!(positions.apply(15, commit(9, 0, 1, &[5..6])), ApplyResult::NotFound);
-    assert_eq!((positions.len(), positions.page(None, None, None, 9).subscriptions.len()), (1, 1));
+    assert_eq!((positions.len(), positions.page("", None, None, None, 9).subscriptions.len()), (1, 1));
 }
 
 #[test]

@@ -37,8 +37,8 @@ fn explicit_pop_acknowledges_nothing() {
     let mut harness = harness(AckMode::Explicit, 4);
     let first = harness.pop(named("a"), &[], 2);
     assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(3, 1)], "it keeps its messages until the deadline");
-    assert_eq!(ids(&harness.pop(Client::Anonymous, &[], 1)), [(4, 1)]);
-    harness.pop(Client::Anonymous, &[], 1);
+    assert_eq!(ids(&harness.pop(Client::Anonymous(None), &[], 1)), [(4, 1)]);
+    harness.pop(Client::Anonymous(None), &[], 1);
     harness.advance(210);
     assert_eq!(harness.commit, None, "an anonymous pop acknowledges nothing");
     let ack = harness.ack(&tokens(&first)[1..]);
