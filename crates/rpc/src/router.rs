@@ -179,8 +179,15 @@ impl Router {
             let handler = handler.clone();
             Box::pin(async move {
                 let request = decode::<Q>(bytes)?;
+                let meter = context.meter.clone();
                 let response = trace::scope(context.trace.clone(), handler(context, request)).await?;
-                Ok(Bytes::from(response.encode_to_vec()))
+                let response = Bytes::from(response.encode_to_vec());
+                // Count the response before this task yields. Otherwise, all the calls that one message wakes would
+                // see the same headroom. Without headroom, the listener may still replace the response by an error.
+                Ok(match meter {
+                    Some(meter) if meter.headroom() > 0 => meter.count(response),
+                    _ => response,
+                })
             })
         });
         self.handlers.insert(method.path(), Handler::Unary(raw));

@@ -131,3 +131,21 @@ async fn full_connection_releases_within_configured_timeout() {
         "the release does not count as an attempt"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn pop_response_is_counted_before_the_handler_returns() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", super::EARLIEST).await.unwrap();
+    cluster.topics.push_keys("t", &["k"]);
+    let Some(Handler::Unary(pop)) = cluster.pops["nyc"].service.public.handler(pop_service::POP.path())
+    else {
+        panic!("no Pop")
+    };
+    let meter = Arc::new(Meter(std::sync::Mutex::new((Vec::new(), usize::MAX))));
+    let deadline = Instant::now() + Duration::from_secs(10);
+    let context =
+        CallContext { deadline, trace: None, meter: Some(meter.clone()), caller: Caller::UNRESTRICTED };
+    let request = v1::PopRequest { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() };
+    let response = pop(context, request.encode_to_vec().into()).await.unwrap();
+    assert_eq!(meter.0.lock().unwrap().0, [response.len()]);
+}
