@@ -84,7 +84,7 @@ impl SubscriptionAdmin {
         for _ in 0..ATTEMPTS_MAX {
             let options = changes.apply_to(&seen.options.clone().unwrap_or_default())?;
             if let Some(to) = dead_letter_topic(&options) {
-                self.topics.find_or_create(&to, deadline).await?;
+                self.topics.find_or_create(&to, &trunkline_ports::Caller::UNRESTRICTED, deadline).await?;
             }
             match self.positions.update(&key, &seen, options, deadline).await? {
                 ChangeOutcome::Done(updated) => {

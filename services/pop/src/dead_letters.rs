@@ -79,7 +79,12 @@ impl DeadLetterPublisher {
     ) -> Result<(), PopError> {
         let topic = match self.topics.resolve(&dead_letter.to, deadline).await? {
             Some(topic) => topic,
-            None => self.topics.find_or_create(&dead_letter.to, deadline).await?.0,
+            None => {
+                self.topics
+                    .find_or_create(&dead_letter.to, &trunkline_ports::Caller::UNRESTRICTED, deadline)
+                    .await?
+                    .0
+            }
         };
         let mut outcome = self.push_to(dead_letter, topic, true, deadline).await;
         if outcome.as_ref().is_err_and(|error| error.is_rpc_with(reason::PRODUCER_LIMIT)) {

@@ -60,7 +60,8 @@ impl SubscriptionHandler {
         options: v1::SubscriptionOptions,
         deadline: Instant,
     ) -> Result<v1::Subscription, PopError> {
-        let (topic, is_new) = self.topics.find_or_create(name, deadline).await?;
+        let (topic, is_new) =
+            self.topics.find_or_create(name, &trunkline_ports::Caller::UNRESTRICTED, deadline).await?;
         let key = SubscriptionKey { topic, consumer: consumer.clone() };
         if !is_new {
             // Use a linearizable read, because the nearest voter may not have applied a deletion yet.
@@ -74,7 +75,7 @@ impl SubscriptionHandler {
             }
         }
         if let Some(to) = dead_letter_topic(&options) {
-            self.topics.find_or_create(&to, deadline).await?;
+            self.topics.find_or_create(&to, &trunkline_ports::Caller::UNRESTRICTED, deadline).await?;
         }
         let at = requested_start(&options);
         let start_id = if is_new {

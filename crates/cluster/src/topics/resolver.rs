@@ -14,7 +14,8 @@ use lru::LruCache;
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
-use trunkline_ports::trace;
+use trunkline_ports::{Caller, trace};
+use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX};
 use trunkline_types::{TopicId, TopicName};
 use trunkline_wire::internal::{MetadataChange, StoreFindTopicRequest, store_service};
@@ -22,6 +23,7 @@ use trunkline_wire::v1::{AckLevel, Topic, TopicOptions};
 use trunkline_wire::{Message as _, Status, status};
 
 use super::client::{Reach, TopicClient};
+use crate::access::Authorizer;
 use crate::metadata::ChangeLog;
 use crate::peers::local;
 
@@ -136,6 +138,7 @@ struct State {
 #[derive(Debug)]
 pub struct TopicResolver {
     client: TopicClient,
+    authorizer: Authorizer,
     auto_create: bool,
     state: Mutex<State>,
     /// Limits the shared lookups in this datacenter.
@@ -151,6 +154,7 @@ impl TopicResolver {
         let cache = LruCache::sparse(NonZeroUsize::new(cached_max).unwrap_or(NonZeroUsize::MIN));
         let state = State { cache, lookups: BTreeMap::new(), tombstones: LruCache::sparse(TOMBSTONES_MAX) };
         Arc::new(Self {
+            authorizer: Authorizer::new(client.peers().ctx().map.clone()),
             client,
             auto_create,
             state: Mutex::new(state),
@@ -212,11 +216,13 @@ impl TopicResolver {
     pub async fn find_or_create(
         &self,
         name: &TopicName,
+        caller: &Caller,
         deadline: Instant,
     ) -> Result<(TopicId, bool), Status> {
         match self.find(name, deadline).await? {
             Some(id) => Ok((id, false)),
             None if self.auto_create => {
+                self.authorizer.check(caller, Permission::Manage, name)?;
                 self.create(name, deadline).await.map(|(topic, is_new)| (topic.id, is_new))
             }
             None => Err(status::not_found(LookupError::NotFound(name.clone()).to_string())),
