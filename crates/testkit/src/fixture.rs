@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use trunkline_ports::{Identity, NodeContext, Router, Traces};
+use trunkline_ports::{Authentication, Identity, NodeContext, Router, Traces};
+use trunkline_types::access::{AccessPolicy, Grant, Permission, Principal};
 use trunkline_types::{
     ClusterId, ClusterMap, Datacenter, DatacenterName, Incarnation, Node, NodeId, Role, hash64,
 };
@@ -147,6 +148,27 @@ pub fn node(role: Role, datacenter: &DatacenterName, number: u16) -> Node {
     }
 }
 
+/// Returns the identity of a client that is not a superuser, for [`SimulatedNetwork::network_as`].
+///
+/// # Panics
+/// Panics if `name` is not a valid principal name.
+pub fn principal(name: &str) -> Authentication {
+    Authentication::Principal(Arc::new(Principal::new(name.parse().expect("a valid name"), false)))
+}
+
+/// Returns a policy with these grants, each a principal, a permission and a topic prefix.
+///
+/// # Panics
+/// Panics if a name or a prefix is invalid.
+pub fn policy(grants: &[(&str, Permission, &str)]) -> AccessPolicy {
+    let mut policy = AccessPolicy::default();
+    for &(name, permission, prefix) in grants {
+        let grant = Grant { permission, prefix: prefix.parse().expect("a valid prefix") };
+        policy.grants.entry(name.parse().expect("a valid name")).or_default().insert(grant);
+    }
+    policy
+}
+
 /// One incarnation of a node on a simulated network.
 #[derive(Clone, Debug)]
 pub struct SimulatedNode {
@@ -209,6 +231,13 @@ impl SimulatedNode {
     /// Replaces the node's cluster map.
     pub fn set_map(&self, map: &ClusterMap) {
         self.map.send_replace(Arc::new(map.clone()));
+    }
+
+    /// Replaces the access policy in the node's cluster map, and gives it the next version.
+    pub fn set_policy(&self, policy: AccessPolicy) {
+        self.map.send_modify(|map| {
+            Arc::make_mut(map).policy = AccessPolicy { version: map.policy.version + 1, ..policy };
+        });
     }
 }
 

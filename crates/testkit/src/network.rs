@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ports::{Network, Router};
+use trunkline_ports::{Authentication, Network, Router};
 use trunkline_types::{ClusterMap, DatacenterName};
 
 pub use cuts::Side;
@@ -96,7 +96,12 @@ impl SimulatedNetwork {
 
     /// Returns the transport that `process` uses for outgoing calls.
     pub fn network(&self, process: &SimulatedProcess) -> Network {
-        Network::new(Outgoing::new(self.fabric.clone(), process.clone()))
+        self.network_as(process, Authentication::Disabled)
+    }
+
+    /// Like [`Self::network`], but callees see `caller` as the result of authentication.
+    pub fn network_as(&self, process: &SimulatedProcess, caller: Authentication) -> Network {
+        Network::new(Outgoing::new(self.fabric.clone(), process.clone(), caller))
     }
 
     /// Serves `router` at `address` until `process` stops.

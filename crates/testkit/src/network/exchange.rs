@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_ports::TrafficClass;
+use trunkline_ports::{Authentication, TrafficClass};
 use trunkline_types::hash64;
 use trunkline_wire::Status;
 
@@ -24,11 +24,13 @@ pub(super) enum Message {
         body: Bytes,
         deadline: Instant,
         trace: Option<String>,
+        caller: Authentication,
     },
     Open {
         path: &'static str,
         deadline: Instant,
         trace: Option<String>,
+        caller: Authentication,
     },
     /// The caller has closed its sending half.
     LastRequest,

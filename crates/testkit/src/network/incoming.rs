@@ -26,23 +26,23 @@ pub(super) struct Served {
 /// Handles a message that has arrived at the callee.
 pub(super) fn arrive(fabric: &Arc<Fabric>, state: &mut State, id: u64, message: Message) {
     match message {
-        Message::Call { path, body, deadline, trace } => {
+        Message::Call { path, body, deadline, trace, caller } => {
             begin(
                 fabric,
                 state,
                 id,
                 path,
-                CallContext { deadline, trace, meter: None, caller: Caller::UNRESTRICTED },
+                CallContext { deadline, trace, meter: None, caller: Caller::new(caller) },
                 Some(body),
             );
         }
-        Message::Open { path, deadline, trace } => {
+        Message::Open { path, deadline, trace, caller } => {
             begin(
                 fabric,
                 state,
                 id,
                 path,
-                CallContext { deadline, trace, meter: None, caller: Caller::UNRESTRICTED },
+                CallContext { deadline, trace, meter: None, caller: Caller::new(caller) },
                 None,
             );
         }

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Peer, RawStream, Transport};
+use trunkline_ports::{Authentication, CallOptions, Peer, RawStream, Transport};
 use trunkline_types::limits::{DEADLINE_DEFAULT, STREAM_QUEUE_MAX, STREAM_WINDOW_BYTES};
 use trunkline_wire::Status;
 
@@ -29,11 +29,13 @@ pub(super) fn window() -> Arc<Semaphore> {
 pub(super) struct Outgoing {
     fabric: Arc<Fabric>,
     process: SimulatedProcess,
+    /// The identity that callees see.
+    caller: Authentication,
 }
 
 impl Outgoing {
-    pub(super) fn new(fabric: Arc<Fabric>, process: SimulatedProcess) -> Self {
-        Self { fabric, process }
+    pub(super) fn new(fabric: Arc<Fabric>, process: SimulatedProcess, caller: Authentication) -> Self {
+        Self { fabric, process, caller }
     }
 }
 
@@ -46,10 +48,11 @@ impl Transport for Outgoing {
         options: CallOptions,
     ) -> BoxFuture<'static, Result<Bytes, Status>> {
         let (fabric, process, to) = (self.fabric.clone(), self.process.clone(), to.clone());
+        let caller = self.caller.clone();
         async move {
             let deadline = options.deadline.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT);
             let (response_tx, response_rx) = oneshot::channel();
-            let first = Message::Call { path, body: request, deadline, trace: options.trace };
+            let first = Message::Call { path, body: request, deadline, trace: options.trace, caller };
             let id =
                 fabric.begin(&process, &to.address, to.class, CallerChannels::Call(response_tx), first)?;
             let _cancel = CancelOnDrop { fabric, id };
@@ -69,13 +72,14 @@ impl Transport for Outgoing {
         options: CallOptions,
     ) -> BoxFuture<'static, Result<RawStream, Status>> {
         let (fabric, process, to) = (self.fabric.clone(), self.process.clone(), to.clone());
+        let caller = self.caller.clone();
         async move {
             let deadline = options.deadline.unwrap_or_else(far_future);
             let (frames, mut frame_rx) = mpsc::channel(STREAM_FRAMES_MAX + 1);
             let (open, opened) = oneshot::channel();
             let (ended, stop) = oneshot::channel();
             let waiting = CallerChannels::Stream { opened: Some(open), frames, _ended: ended };
-            let first = Message::Open { path, deadline, trace: options.trace };
+            let first = Message::Open { path, deadline, trace: options.trace, caller };
             let id = fabric.begin(&process, &to.address, to.class, waiting, first)?;
             let cancel = Arc::new(CancelOnDrop { fabric: fabric.clone(), id });
             match tokio::time::timeout_at(deadline, opened).await {
