@@ -1,0 +1,241 @@
+//! The certificates of a server process.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rustls::ServerConfig;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio::sync::watch;
+
+use crate::client::{Connector, server_name};
+use crate::explain::certificate_problem;
+use crate::identity::{
+    Identity, NodeIdentity, NodeRole, PeerCertificate, check_cluster_name, node_server_name, role_name,
+};
+use crate::pem::{self, KeyPair, KeyPairFiles, provider};
+use crate::reloading::{File, FileError, RELOAD_INTERVAL, Reloading};
+
+/// The PEM files of a server process.
+#[derive(Clone, Debug)]
+pub struct NodeFiles {
+    /// The CAs that sign node certificates and client certificates.
+    pub ca: PathBuf,
+    /// The node certificate.
+    pub node: KeyPairFiles,
+    /// The certificate that the client and admin listeners present instead of the node certificate. Any CA may sign it.
+    pub public: Option<KeyPairFiles>,
+}
+
+/// The kind of listener that accepts a connection. Selects the certificate and the HTTP versions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServerKind {
+    /// Presents the node certificate, and serves HTTP/2.
+    Internal,
+    /// Presents the public certificate if there is one, and serves HTTP/2.
+    Client,
+    /// Like `Client`, but also serves HTTP/1.1.
+    Admin,
+}
+
+/// The CAs and certificates of a server process, which follow changes of their files. Clones share their state.
+#[derive(Clone, Debug)]
+pub struct NodeTls {
+    cluster: Arc<str>,
+    node: Arc<Reloading<Loaded>>,
+    /// Reloaded separately, so that an invalid public certificate does not hold up the rotation of the CA.
+    public: Option<Arc<Reloading<KeyPair>>>,
+}
+
+impl NodeTls {
+    /// Loads the files. The node certificate must name `cluster` and the `required` roles, now and after every reload.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid, a key does not match its certificate, or a certificate has expired. Also
+    /// fails if the node certificate is not signed by one of the CAs, names another cluster, or lacks a role.
+    pub fn load(files: NodeFiles, cluster: &str, required: &[NodeRole]) -> Result<Self, FileError> {
+        let public = files.public.map(|pair| {
+            Reloading::load(vec![pair.cert, pair.key], |files| KeyPair::parse(&files[0], &files[1]))
+                .map(Arc::new)
+        });
+        let public = public.transpose()?;
+        let parser =
+            Parser { cluster: cluster.to_owned(), required: required.to_vec(), public: public.clone() };
+        let paths = vec![files.ca, files.node.cert, files.node.key];
+        let node = Reloading::load(paths, move |files| parser.parse(&files[0], &files[1], &files[2]))?;
+        Ok(Self { cluster: cluster.into(), node: Arc::new(node), public })
+    }
+
+    /// Checks the files for changes once per second. Never returns.
+    pub async fn run(self) {
+        loop {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            self.reload();
+        }
+    }
+
+    /// Checks the files for changes now, and returns whether a new version is in use.
+    pub fn reload(&self) -> bool {
+        self.node.reload() | self.public.as_ref().is_some_and(|public| public.reload())
+    }
+
+    /// Returns a receiver that is notified after the CAs or the node certificate have changed.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.node.changes()
+    }
+
+    /// Returns the number of checks that found invalid files. It keeps rising until the files are corrected.
+    pub fn reload_failures(&self) -> u64 {
+        self.node.failures() + self.public.as_ref().map_or(0, |public| public.failures())
+    }
+
+    /// Returns the name of the cluster.
+    pub fn cluster(&self) -> &str {
+        &self.cluster
+    }
+
+    /// Returns the cluster and the roles in the node certificate.
+    pub fn identity(&self) -> NodeIdentity {
+        self.node.get().identity.clone()
+    }
+
+    /// Returns the expiry times of `node`, `ca` and, if there is one, `public`, in seconds since the Unix epoch. Each is
+    /// the earliest one in its file.
+    pub fn expiries(&self) -> Vec<(&'static str, u64)> {
+        let loaded = self.node.get();
+        let public = self.public.as_ref().map(|public| ("public", public.get().not_after));
+        [("node", loaded.not_after), ("ca", loaded.ca_not_after)].into_iter().chain(public).collect()
+    }
+
+    /// Returns the configuration for the next connection of a listener. A client certificate is optional, but the
+    /// handshake fails on an invalid one.
+    pub fn server_config(&self, kind: ServerKind) -> Arc<ServerConfig> {
+        let loaded = self.node.get();
+        match kind {
+            ServerKind::Internal => loaded.internal.clone(),
+            ServerKind::Client => loaded.client.clone(),
+            ServerKind::Admin => loaded.admin.clone(),
+        }
+    }
+
+    /// Returns the connector for the next connection to another node. It presents the node certificate.
+    pub fn connector(&self) -> Arc<Connector> {
+        self.node.get().connector.clone()
+    }
+
+    /// Verifies the certificate chain of an open connection's client against the current CAs and the current time.
+    ///
+    /// # Errors
+    /// Returns the reason why a handshake with this chain would now fail.
+    pub fn verify_client(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
+        verify_client(&*self.node.get().client_verifier, chain)
+            .map_err(|error| format!("the client certificate {}", certificate_problem(&error)))
+    }
+}
+
+fn verify_client(
+    verifier: &dyn ClientCertVerifier,
+    chain: &[CertificateDer<'_>],
+) -> Result<(), rustls::Error> {
+    let (leaf, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+    verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).map(drop)
+}
+
+/// Everything that is derived from one version of the CAs and the node certificate.
+struct Loaded {
+    identity: NodeIdentity,
+    not_after: u64,
+    ca_not_after: u64,
+    connector: Arc<Connector>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+    internal: Arc<ServerConfig>,
+    client: Arc<ServerConfig>,
+    admin: Arc<ServerConfig>,
+}
+
+/// Validates a version of the files, and builds the configurations from it.
+struct Parser {
+    cluster: String,
+    required: Vec<NodeRole>,
+    public: Option<Arc<Reloading<KeyPair>>>,
+}
+
+impl Parser {
+    fn parse(&self, ca: &File, cert: &File, key: &File) -> Result<Loaded, FileError> {
+        let (roots, ca_not_after) = pem::roots(ca)?;
+        let pair = KeyPair::parse(cert, key)?;
+        let chain = &pair.certified.cert;
+        let identity = self.identity(chain).map_err(|problem| cert.error(problem))?;
+        let connector = Arc::new(Connector::new(roots.clone(), Some(&pair)));
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
+            .allow_unauthenticated()
+            .build()
+            .expect("there is at least one CA");
+        let name = server_name(&node_server_name(&self.cluster)).expect("the cluster name is a DNS label");
+        connector.verify(&name, chain).and_then(|()| verify_client(&*client_verifier, chain)).map_err(
+            |error| {
+                cert.error(format!("{} (verified with {})", certificate_problem(&error), ca.path.display()))
+            },
+        )?;
+
+        let node: Arc<dyn ResolvesServerCert> = Arc::new(SingleCertAndKey::from(pair.certified.clone()));
+        let public = self.public.clone().map_or_else(|| node.clone(), |public| public as _);
+        Ok(Loaded {
+            identity,
+            not_after: pair.not_after,
+            ca_not_after,
+            connector,
+            internal: server_config(&client_verifier, node, &["h2"]),
+            client: server_config(&client_verifier, public.clone(), &["h2"]),
+            admin: server_config(&client_verifier, public, &["h2", "http/1.1"]),
+            client_verifier,
+        })
+    }
+
+    fn identity(&self, chain: &[CertificateDer<'_>]) -> Result<NodeIdentity, String> {
+        let cluster = &self.cluster;
+        check_cluster_name(cluster).map_err(|error| format!("cannot be used: {error}"))?;
+        let Ok(PeerCertificate { identity: Identity::Node(node), .. }) = PeerCertificate::parse(chain) else {
+            let name = node_server_name(cluster);
+            return Err(format!(
+                "is not a node certificate, which has the DNS name {name} and names no other cluster"
+            ));
+        };
+        if node.cluster != *cluster {
+            return Err(format!("is for the cluster {:?}, but this cluster is {cluster:?}", node.cluster));
+        }
+        match self.required.iter().find(|role| !node.has(**role)) {
+            Some(role) => Err(format!(
+                "lacks the role {role} (the DNS name {}), which this process needs; it is for {node}",
+                role_name(*role, cluster)
+            )),
+            None => Ok(node),
+        }
+    }
+}
+
+impl ResolvesServerCert for Reloading<KeyPair> {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.get().certified.clone())
+    }
+}
+
+fn server_config(
+    verifier: &Arc<dyn ClientCertVerifier>,
+    certificate: Arc<dyn ResolvesServerCert>,
+    protocols: &[&str],
+) -> Arc<ServerConfig> {
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions")
+        .with_client_cert_verifier(verifier.clone())
+        .with_cert_resolver(certificate);
+    config.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+    config.ignore_client_order = true;
+    // A resumed session skips the verification of the client certificate, whose CA may have been withdrawn.
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Arc::new(config)
+}

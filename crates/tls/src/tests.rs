@@ -1,0 +1,1 @@
+//! Tests of reloading, identities and error messages, with generated certificates.
