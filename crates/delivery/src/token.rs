@@ -106,7 +106,11 @@ impl TokenKey {
     }
 
     /// Like [`Self::sign_range`], but the signature also covers `principal`, if there is one.
-    pub fn sign_range_for(self, token: ExpiredRangeToken, principal: Option<PrincipalTag>) -> ExpiredRangeToken {
+    pub fn sign_range_for(
+        self,
+        token: ExpiredRangeToken,
+        principal: Option<PrincipalTag>,
+    ) -> ExpiredRangeToken {
         let ExpiredRangeToken { check, instance, generation, from, to, signature: _ } = token;
         let fields = [EXPIRED_RANGE_FORMAT.into(), check.into(), instance, generation.0, from.0, to.0];
         ExpiredRangeToken { signature: self.signature(&fields, principal), ..token }
@@ -338,9 +342,15 @@ mod tests {
     #[test]
     fn only_own_tokens_are_valid_after_unbinding() {
         let key = TokenKey(1, 2);
-        let signer =
-            TokenSigner { key, check: 7, instance: 3, generation: Generation(0), fencing_token: FencingToken(1) };
-        let (delivery, range) = (signer.delivery(MessageId(5), 1), signer.expired_range(MessageId(1)..MessageId(5)));
+        let signer = TokenSigner {
+            key,
+            check: 7,
+            instance: 3,
+            generation: Generation(0),
+            fencing_token: FencingToken(1),
+        };
+        let (delivery, range) =
+            (signer.delivery(MessageId(5), 1), signer.expired_range(MessageId(1)..MessageId(5)));
         let alice = PrincipalTag::MIN;
         for (signed_for, is_own) in [(Some(alice), true), (Some(PrincipalTag::MAX), false), (None, false)] {
             for (mut token, issued) in [

@@ -8,16 +8,19 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_cluster::topics::TopicResolver;
+use trunkline_ports::Caller;
+use trunkline_types::access::Permission;
 use trunkline_types::hash64;
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::internal::{Dispatcher, StoredSubscription};
 use trunkline_wire::v1;
 
+use crate::access::AccessControl;
 use crate::change::SubscriptionChange;
 use crate::dispatch::DispatchRouter;
 use crate::error::PopError;
 use crate::options_update::OptionsUpdate;
-use crate::ownership::dead_letter_topic;
+use crate::ownership::{dead_letter_owner_name, dead_letter_topic};
 use crate::positions::{ChangeOutcome, PositionClient, SubscriptionKey};
 use crate::starts::StartResolver;
 use crate::subscriptions::to_public;
@@ -30,6 +33,7 @@ const ATTEMPTS_MAX: usize = 16;
 
 /// Handler of the calls that change an existing subscription.
 pub(crate) struct SubscriptionAdmin {
+    pub(crate) access: Arc<AccessControl>,
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) positions: Arc<PositionClient>,
     pub(crate) starts: Arc<StartResolver>,
@@ -72,21 +76,30 @@ impl SubscriptionAdmin {
     }
 
     /// Applies `changes` to the subscription's options. Creates the dead letter topic if it is missing and
-    /// auto-creation is on.
+    /// auto-creation is on. If the changes set a dead-letter policy, `caller` becomes its owner.
     pub(crate) async fn update(
         &self,
+        caller: &Caller,
         name: &TopicName,
         consumer: &ConsumerName,
         changes: &OptionsUpdate,
         deadline: Instant,
     ) -> Result<v1::Subscription, PopError> {
+        let new_target = changes.dead_letter_topic();
+        if let Some(to) = &new_target {
+            self.access.check(caller, Permission::Push, to)?;
+        }
+        // A principal that keeps the dead-letter policy needs no permission on its topic, and must not create it.
+        let may_create = new_target.is_some() || caller.principal().is_none();
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             let options = changes.apply_to(&seen.options.clone().unwrap_or_default())?;
-            if let Some(to) = dead_letter_topic(&options) {
-                self.topics.find_or_create(&to, &trunkline_ports::Caller::UNRESTRICTED, deadline).await?;
+            if let Some(to) = dead_letter_topic(&options).filter(|_| may_create) {
+                self.topics.find_or_create(&to, caller, deadline).await?;
             }
-            match self.positions.update(&key, &seen, options, deadline).await? {
+            let owner =
+                if new_target.is_some() { dead_letter_owner_name(caller) } else { &seen.dead_letter_owner };
+            match self.positions.update(&key, &seen, options, owner, deadline).await? {
                 ChangeOutcome::Done(updated) => {
                     let dispatcher = updated.dispatcher.clone();
                     self.notify_dispatcher(

@@ -19,18 +19,20 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
-use trunkline_ports::{Backoff, Process, Receiver, Responder, ResponseMeter};
+use trunkline_ports::{Backoff, CallContext, Caller, Process, Receiver, Responder, ResponseMeter};
 use trunkline_runtime::Shutdown;
-use trunkline_types::limits::DEADLINE_DEFAULT;
+use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX};
 use trunkline_wire::{Code, v1};
 
+use crate::access::AccessControl;
 use crate::deliveries::DeliveryHandler;
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
 use crate::reading::ReadHandler;
+use crate::validate;
 use acks::{AckFuture, AckResults};
 use credit::Credit;
-use source::{MessageSource, SourceBatch};
+use source::{MessageSource, SourceBatch, prefix_with_start};
 
 /// How long transient pop errors are retried before the stream ends with the error.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,6 +58,7 @@ type PopFuture = BoxFuture<'static, Result<SourceBatch, PopError>>;
 
 /// Handler of the Consume call.
 pub(crate) struct ConsumeHandler {
+    pub(crate) access: Arc<AccessControl>,
     pub(crate) process: Process,
     pub(crate) shutdown: Shutdown,
     pub(crate) deliveries: Arc<DeliveryHandler>,
@@ -64,37 +67,44 @@ pub(crate) struct ConsumeHandler {
 }
 
 impl ConsumeHandler {
-    /// Serves one stream until one side ends it.
+    /// Serves one stream until one side ends it, or the caller's permission is revoked.
     pub(crate) async fn consume(
         &self,
-        meter: Option<Arc<dyn ResponseMeter>>,
+        CallContext { meter, caller, .. }: CallContext,
         mut requests: Receiver<v1::ConsumeRequest>,
         responses: Responder<v1::ConsumeResponse>,
     ) -> Result<(), PopError> {
         if self.shutdown.is_draining() {
             return Err(PopError::Draining);
         }
+        let _permit = self.access.open_stream(&caller)?;
         let first = timeout(DEADLINE_DEFAULT, requests.next()).await;
         let missing_start =
             || invalid("start", format!("must be sent within {DEADLINE_DEFAULT:?} of opening the stream"));
         let mut first = first.map_err(|_| missing_start())??.ok_or_else(missing_start)?;
         let start = first.start.take().ok_or_else(|| invalid("start", "must be in the first request"))?;
-        let _open = self.metrics.track_stream();
-        let mut stream = ConsumeStream::new(self, meter, start)?;
-        stream.handle_request(first)?;
-        let ended = stream.run(&mut requests, Outbox::new(responses)).await;
-        // If the server caused the failure, the client keeps its deliveries and can acknowledge them on a new
-        // stream.
-        if matches!(&ended, Err(error) if error.code() == Code::Unavailable) {
-            stream.source.keep_deliveries();
-        }
-        ended
+        let topic = validate::topic(&start.topic).map_err(prefix_with_start)?;
+        let serve = async {
+            let _open = self.metrics.track_stream();
+            let source = MessageSource::new(&self.deliveries, &self.reader, &caller, topic.clone(), &start)?;
+            let mut stream = ConsumeStream::new(self, &caller, meter, source);
+            stream.handle_request(first)?;
+            let ended = stream.run(&mut requests, Outbox::new(responses)).await;
+            // If the server caused the failure, the client keeps its deliveries and can acknowledge them on a new
+            // stream.
+            if matches!(&ended, Err(error) if error.code() == Code::Unavailable) {
+                stream.source.keep_deliveries();
+            }
+            ended
+        };
+        self.access.while_consuming(&caller, &topic, serve).await
     }
 }
 
 /// The state of one Consume stream.
 struct ConsumeStream<'a> {
     handler: &'a ConsumeHandler,
+    caller: &'a Caller,
     meter: Option<Arc<dyn ResponseMeter>>,
     source: MessageSource,
     credit: Credit,
@@ -114,12 +124,14 @@ struct ConsumeStream<'a> {
 impl<'a> ConsumeStream<'a> {
     fn new(
         handler: &'a ConsumeHandler,
+        caller: &'a Caller,
         meter: Option<Arc<dyn ResponseMeter>>,
-        start: v1::ConsumeStart,
-    ) -> Result<Self, PopError> {
-        Ok(Self {
-            source: MessageSource::new(&handler.deliveries, &handler.reader, start)?,
+        source: MessageSource,
+    ) -> Self {
+        Self {
+            source,
             handler,
+            caller,
             meter,
             credit: Credit::default(),
             is_stopped: false,
@@ -128,7 +140,7 @@ impl<'a> ConsumeStream<'a> {
             failing_since: None,
             backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
             pending_acks: FuturesUnordered::new(),
-        })
+        }
     }
 
     async fn run(
@@ -151,7 +163,7 @@ impl<'a> ConsumeStream<'a> {
             let has_capacity = self.pending_acks.len() < ACK_BATCHES_MAX && outbox.len() < OUTBOX_MAX;
             tokio::select! {
                 biased;
-                sent = outbox.sent() => sent?,
+                sent = outbox.sent() => _ = sent?,
                 () = &mut draining => {
                     self.pending_pop = None;
                     // Give pending acks and queued responses a chance to reach the client.
@@ -187,7 +199,7 @@ impl<'a> ConsumeStream<'a> {
         while !self.pending_acks.is_empty() || !outbox.is_empty() {
             tokio::select! {
                 biased;
-                sent = outbox.sent() => sent?,
+                sent = outbox.sent() => _ = sent?,
                 Some(results) = self.pending_acks.next() => {
                     outbox.push(ack_response(results));
                 }
@@ -216,13 +228,18 @@ impl<'a> ConsumeStream<'a> {
         Ok(())
     }
 
-    /// Returns a future that sleeps for `pause` and then pops as much as the credit allows. Returns `None` if
-    /// there is no credit.
+    /// Returns a future that sleeps for `pause`, and then pops as much as the credit and the rate quota allow.
+    /// Returns `None` if there is no credit.
     fn pop(&self, pause: Duration) -> Option<PopFuture> {
         let (messages, bytes) = self.credit.remaining()?;
-        let fetch = self.source.pop(self.meter.clone(), messages, bytes.min(self.pop_bytes as u64));
+        let mut max_messages = u32::try_from(messages.min(POP_MESSAGES_MAX as u64)).unwrap_or(u32::MAX);
+        let mut max_bytes = bytes.min(self.pop_bytes.min(POP_BYTES_MAX) as u64);
+        let (access, caller) = (self.handler.access.clone(), self.caller.clone());
+        access.limit_batch(&caller, &mut max_messages, &mut max_bytes);
+        let fetch = self.source.pop(self.meter.clone(), max_messages, max_bytes);
         Some(Box::pin(async move {
             tokio::time::sleep(pause).await;
+            access.wait_for_rate(&caller).await;
             match fetch.await {
                 // The stream pauses, and asks for the messages again when the connection has headroom.
                 Err(PopError::ConnectionFull) => Ok(SourceBatch::default()),
@@ -244,6 +261,7 @@ impl<'a> ConsumeStream<'a> {
                 self.failing_since = None;
                 self.backoff.reset();
                 self.credit.spend(&deliveries);
+                self.handler.access.charge_deliveries(self.caller, &deliveries);
                 let is_empty = deliveries.is_empty() && expired.is_empty();
                 Ok((!is_empty).then(|| v1::ConsumeResponse {
                     deliveries,

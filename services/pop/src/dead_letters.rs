@@ -19,7 +19,8 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::AttemptCounts;
-use trunkline_ports::CallOptions;
+use trunkline_ports::{CallOptions, Caller};
+use trunkline_types::access::Permission;
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId, TopicName, checksum};
 use trunkline_wire::convert::from_producer_seq;
@@ -31,6 +32,7 @@ use trunkline_wire::status::{from_message, reason};
 use trunkline_wire::{Message, v1};
 
 use self::dedup_keys::DedupKeyAllocator;
+use crate::access::AccessControl;
 use crate::error::PopError;
 use crate::memory::CachedMessage;
 use crate::positions::SubscriptionKey;
@@ -39,6 +41,8 @@ use crate::positions::SubscriptionKey;
 pub(crate) struct DeadLetterMessage {
     /// The dead letter topic.
     pub(crate) to: TopicName,
+    /// The caller that set the dead-letter policy. The push needs its permissions.
+    pub(crate) owner: Caller,
     /// The committed producer ID and sequence number that deduplicate the push.
     pub(crate) dedup_key: ProducerSeq,
     /// The subscription in which the message failed.
@@ -55,12 +59,17 @@ pub(crate) struct DeadLetterMessage {
 pub(crate) struct DeadLetterPublisher {
     peers: PeerSelector,
     topics: Arc<TopicResolver>,
+    access: Arc<AccessControl>,
     dedup_keys: Mutex<DedupKeyAllocator>,
 }
 
 impl DeadLetterPublisher {
-    pub(crate) fn new(peers: PeerSelector, topics: Arc<TopicResolver>) -> Arc<Self> {
-        Arc::new(Self { peers, topics, dedup_keys: Mutex::default() })
+    pub(crate) fn new(
+        peers: PeerSelector,
+        topics: Arc<TopicResolver>,
+        access: Arc<AccessControl>,
+    ) -> Arc<Self> {
+        Arc::new(Self { peers, topics, access, dedup_keys: Mutex::default() })
     }
 
     /// Allocates a unique deduplication key for a dead letter to topic `to`.
@@ -77,14 +86,10 @@ impl DeadLetterPublisher {
         dead_letter: &DeadLetterMessage,
         deadline: Instant,
     ) -> Result<(), PopError> {
+        self.access.check(&dead_letter.owner, Permission::Push, &dead_letter.to)?;
         let topic = match self.topics.resolve(&dead_letter.to, deadline).await? {
             Some(topic) => topic,
-            None => {
-                self.topics
-                    .find_or_create(&dead_letter.to, &trunkline_ports::Caller::UNRESTRICTED, deadline)
-                    .await?
-                    .0
-            }
+            None => self.topics.find_or_create(&dead_letter.to, &dead_letter.owner, deadline).await?.0,
         };
         let mut outcome = self.push_to(dead_letter, topic, true, deadline).await;
         if outcome.as_ref().is_err_and(|error| error.is_rpc_with(reason::PRODUCER_LIMIT)) {

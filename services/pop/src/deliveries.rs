@@ -3,9 +3,11 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::{Process, ResponseMeter};
+use trunkline_delivery::token::PrincipalTag;
+use trunkline_ports::{Caller, Process, ResponseMeter};
 use trunkline_runtime::Shutdown;
 use trunkline_types::{ConsumerName, TopicName};
 use trunkline_wire::v1;
@@ -17,8 +19,18 @@ use crate::handle::{AckCall, AckOp};
 use crate::positions::SubscriptionKey;
 use crate::validate;
 
-/// The topic and consumer that name a subscription.
-pub(crate) type SubscriptionNames = (TopicName, ConsumerName);
+/// The names of a subscription, and the principal that receives and settles its deliveries.
+pub(crate) struct Subscriber {
+    pub(crate) topic: TopicName,
+    consumer: ConsumerName,
+    principal: Option<PrincipalTag>,
+}
+
+impl Subscriber {
+    pub(crate) fn new((topic, consumer): (TopicName, ConsumerName), caller: &Caller) -> Self {
+        Self { topic, consumer, principal: caller.principal().map(|principal| principal.tag()) }
+    }
+}
 
 /// Handler of the calls that receive and settle deliveries.
 pub(crate) struct DeliveryHandler {
@@ -37,17 +49,20 @@ impl DeliveryHandler {
     /// up during the wait, the deliveries are therefore released, and the result is [`PopError::ConnectionFull`].
     pub(crate) async fn pop(
         &self,
-        names: &SubscriptionNames,
+        subscriber: &Subscriber,
         request: &v1::PopRequest,
         round: u64,
         deadline: Instant,
         meter: Option<&dyn ResponseMeter>,
     ) -> Result<v1::PopResponse, PopError> {
         let make_call = |key: &SubscriptionKey| {
-            Ok(RoutedPop { call: validate::pop_call(request, round, key, deadline)?, request })
+            Ok(RoutedPop {
+                call: validate::pop_call(request, subscriber.principal, round, key, deadline)?,
+                request,
+            })
         };
-        let response = self.call_dispatcher(names, deadline, make_call).await?;
-        if is_full(meter) && self.release_unsent(names, &response).await {
+        let response = self.call_dispatcher(subscriber, deadline, make_call).await?;
+        if is_full(meter) && self.release_unsent(subscriber, &response).await {
             return Err(PopError::ConnectionFull);
         }
         Ok(response)
@@ -56,26 +71,46 @@ impl DeliveryHandler {
     /// Runs the ack operation that `make_op` builds at the subscription's dispatcher.
     pub(crate) async fn run_ack_op(
         &self,
-        names: &SubscriptionNames,
+        subscriber: &Subscriber,
         deadline: Instant,
         make_op: impl Fn(&SubscriptionKey) -> Result<AckOp, PopError>,
     ) -> Result<v1::AckResponse, PopError> {
-        let make_call =
-            |key: &SubscriptionKey| Ok(RoutedAck { call: AckCall { op: make_op(key)?, deadline } });
-        self.call_dispatcher(names, deadline, make_call).await
+        let principal = subscriber.principal;
+        let make_call = |key: &SubscriptionKey| {
+            Ok(RoutedAck { call: AckCall { op: make_op(key)?, principal, deadline } })
+        };
+        self.call_dispatcher(subscriber, deadline, make_call).await
+    }
+
+    /// Tries to acknowledge the `ack_tokens` of a Pop that a quota rejects, so that the delay does not cause
+    /// redeliveries. Errors are ignored, because the client sends the tokens again with its retry.
+    pub(crate) async fn ack_rejected_pop(
+        &self,
+        subscriber: &Subscriber,
+        tokens: &[Bytes],
+        deadline: Instant,
+    ) {
+        if !tokens.is_empty() {
+            let ack = |key: &SubscriptionKey| Ok(AckOp::Ack(validate::tokens("ack_tokens", tokens, key)?));
+            let until = deadline.min(Instant::now() + self.process.failure_timeout());
+            let _ = self.run_ack_op(subscriber, until, ack).await;
+        }
     }
 
     /// Releases the deliveries of a response that will not be sent.
     ///
     /// Returns `false` if the response must be sent: it has no deliveries, or they cannot be released, as in
     /// IMMEDIATE.
-    async fn release_unsent(&self, names: &SubscriptionNames, response: &v1::PopResponse) -> bool {
+    async fn release_unsent(&self, subscriber: &Subscriber, response: &v1::PopResponse) -> bool {
         let deliveries = response.deliveries.iter().map(|delivery| &delivery.token);
         let tokens: Vec<_> =
             deliveries.chain(response.expired.iter().map(|range| &range.token)).cloned().collect();
         let release = |key: &SubscriptionKey| Ok(AckOp::Release(validate::tokens("tokens", &tokens, key)?));
         !response.deliveries.is_empty()
-            && self.run_ack_op(names, Instant::now() + self.process.failure_timeout(), release).await.is_ok()
+            && self
+                .run_ack_op(subscriber, Instant::now() + self.process.failure_timeout(), release)
+                .await
+                .is_ok()
     }
 
     /// Resolves the topic name, and runs the call that `make_call` builds at the subscription's dispatcher.
@@ -84,7 +119,7 @@ impl DeliveryHandler {
     /// looked up again, and the call is repeated if the ID has changed.
     async fn call_dispatcher<E: DispatcherCall>(
         &self,
-        (topic, consumer): &SubscriptionNames,
+        Subscriber { topic, consumer, .. }: &Subscriber,
         deadline: Instant,
         make_call: impl Fn(&SubscriptionKey) -> Result<E, PopError>,
     ) -> Result<E::Response, PopError> {

@@ -5,7 +5,7 @@ use std::future::Future;
 
 use tokio::time::Instant;
 use trunkline_delivery::dispatcher::Client;
-use trunkline_delivery::token::Token;
+use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::{CallOptions, NodeContext, Peer, trace};
 use trunkline_types::MessageId;
 use trunkline_wire::convert::Malformed;
@@ -77,6 +77,7 @@ impl DispatcherCall for RoutedPop<'_> {
             pop: Some(self.request.clone()),
             timeout_ms,
             round: self.call.round,
+            principal_tag: self.call.principal.map_or(0, PrincipalTag::get),
         };
         let response =
             ctx.network.call(peer, FORWARD_POP, &request, trace::call_options(self.deadline())).await?;
@@ -88,7 +89,7 @@ impl DispatcherCall for RoutedPop<'_> {
     }
 
     fn is_idempotent(&self) -> bool {
-        self.call.client != Client::Anonymous
+        !matches!(self.call.client, Client::Anonymous(_))
     }
 }
 
@@ -115,6 +116,7 @@ impl DispatcherCall for RoutedAck {
             envelope: Some(ctx.envelope()),
             target: Some(target),
             timeout_ms,
+            principal_tag: self.call.principal.map_or(0, PrincipalTag::get),
             kind: Some(encode_ack_op(&self.call.op)),
         };
         let response =

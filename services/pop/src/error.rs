@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use thiserror::Error;
+use trunkline_cluster::access::{PermissionDenied, QuotaExceeded};
 use trunkline_delivery::dispatcher::{AckRejection, ExpiredTokens, PopRejection};
+use trunkline_ports::Authentication;
+use trunkline_types::access::TopicPrefix;
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::status::{self, reason};
@@ -20,6 +23,8 @@ pub enum StartError {
 /// The `ErrorInfo` metadata key of `DELIVERY_EXPIRED` that lists the indexes of the expired tokens.
 const EXPIRED: &str = "expired";
 const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
+/// The suggested delay after [`PopError::SubscriptionQuota`].
+const SUBSCRIPTION_QUOTA_DELAY: Duration = Duration::from_secs(60);
 
 /// The reason why a call failed. Its `Display` text is the message that the client receives.
 #[derive(Debug, Error)]
@@ -32,6 +37,21 @@ pub(crate) enum PopError {
         *.highest + 1
     )]
     OutOfRange { field: &'static str, id: MessageId, highest: MessageId },
+
+    #[error(transparent)]
+    Denied(Box<PermissionDenied>),
+    /// The permission was revoked during the call, which may have had an effect.
+    #[error(transparent)]
+    Revoked(Box<PermissionDenied>),
+    #[error("{0} does not have a permission on any topic; see `trunkline acl grant`")]
+    NoGrants(Authentication),
+    #[error(transparent)]
+    QuotaExceeded(Box<QuotaExceeded>),
+    #[error(
+        "the topics with the prefix \"{prefix}\" have reached their quota of {limit} subscriptions; delete a subscription, \
+         or see `trunkline quota set`"
+    )]
+    SubscriptionQuota { prefix: TopicPrefix, limit: u64 },
 
     #[error("there is no topic {0}")]
     NoTopic(TopicName),
@@ -59,7 +79,8 @@ pub(crate) enum PopError {
     Replaced,
     #[error(
         "{count} ack tokens have expired (first: tokens[{first}], message {id}): the message was redelivered or already \
-         acknowledged, or the subscription was moved by a seek or re-created. The other tokens were accepted",
+         acknowledged, the subscription was moved by a seek or re-created, or another principal received the token. \
+         The other tokens were accepted",
         count = .0.indexes.len(),
         first = .0.indexes[0],
         id = .0.id
@@ -67,8 +88,8 @@ pub(crate) enum PopError {
     TokensExpired(ExpiredTokens),
     /// Like [`Self::TokensExpired`], for one token of a Consume stream.
     #[error(
-        "the token is no longer valid: its message was delivered again or acknowledged, or the subscription was moved \
-         by a seek or re-created; do not retry"
+        "the token is no longer valid: its message was delivered again or acknowledged, the subscription was moved \
+         by a seek or re-created, or another principal received the token; do not retry"
     )]
     TokenExpired,
     /// Holds the name of the field with the token. The call had no effect.
@@ -77,6 +98,9 @@ pub(crate) enum PopError {
          longer be acknowledged; discard this token"
     )]
     ForeignToken(String),
+    /// Holds the index of the token. The Pop had no effect.
+    #[error("ack_tokens[{0}] was received by another principal, or has been altered; discard this token")]
+    OtherPrincipalsToken(usize),
     #[error(
         "a commit must succeed before more messages are delivered, and no quorum of the subscription's position \
          group could be reached within the deadline"
@@ -198,6 +222,10 @@ impl PopError {
         match self {
             Self::Invalid { field, problem } => status::invalid(field, problem),
             Self::OutOfRange { .. } => Status::out_of_range(message),
+            Self::Denied(_) | Self::NoGrants(_) => status::permission_denied(message),
+            Self::Revoked(_) => status::maybe_stored(&status::permission_denied(message)),
+            Self::QuotaExceeded(exceeded) => status::quota_exceeded(message, exceeded.retry_after),
+            Self::SubscriptionQuota { .. } => status::quota_exceeded(message, SUBSCRIPTION_QUOTA_DELAY),
             Self::NoTopic(_)
             | Self::TopicDeleted
             | Self::TopicRecreated(..)
@@ -211,7 +239,7 @@ impl PopError {
                 let error = status::failed_precondition(reason::DELIVERY_EXPIRED, message);
                 status::with_metadata(&error, EXPIRED, indexes.join(","))
             }
-            Self::TokenExpired | Self::ForeignToken(_) => {
+            Self::TokenExpired | Self::ForeignToken(_) | Self::OtherPrincipalsToken(_) => {
                 status::failed_precondition(reason::DELIVERY_EXPIRED, message)
             }
             Self::PopUncommitted | Self::AckUncommitted => status::unavailable(reason::NO_QUORUM, message),

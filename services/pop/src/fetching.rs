@@ -6,9 +6,11 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Responder, Sender, TrafficClass};
+use trunkline_ports::{
+    CallContext, CallOptions, Caller, NodeContext, Peer, Receiver, Responder, Sender, TrafficClass,
+};
 use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, FETCH_CHUNKS_AHEAD, PAYLOAD_IDLE_MAX};
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{MessageId, TopicId, TopicName};
 use trunkline_wire::internal::store_service::READ_PAYLOAD;
 use trunkline_wire::internal::{
     ChunkedPayload, MessageAddress, ReadPayloadRequest, ReadPayloadResponse, read_payload_request,
@@ -16,12 +18,14 @@ use trunkline_wire::internal::{
 use trunkline_wire::status::{reason, reason_of};
 use trunkline_wire::{Code, Status, v1};
 
+use crate::access::AccessControl;
 use crate::error::PopError;
 use crate::outbox::Outbox;
 use crate::validate;
 
 /// Handler of the Fetch call.
 pub(crate) struct FetchHandler {
+    pub(crate) access: Arc<AccessControl>,
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) peers: PeerSelector,
 }
@@ -41,7 +45,9 @@ impl From<Status> for FetchError {
 }
 
 /// The progress of one Fetch call, across stores.
-struct FetchProgress {
+struct FetchProgress<'a> {
+    access: &'a AccessControl,
+    caller: &'a Caller,
     location: MessageAddress,
     /// The index of the next chunk to queue for the client.
     next_chunk: u32,
@@ -60,19 +66,35 @@ pub(crate) struct PayloadReader {
 impl FetchHandler {
     pub(crate) async fn fetch(
         &self,
-        deadline: Instant,
+        CallContext { deadline, caller, .. }: CallContext,
         mut requests: Receiver<v1::FetchRequest>,
         responses: Responder<v1::FetchResponse>,
     ) -> Result<(), PopError> {
+        let _permit = self.access.open_stream(&caller)?;
         let request = requests.next().await?.unwrap_or_default();
         let name = validate::topic(&request.topic)?;
         validate::message_id("message_id", request.message_id)?;
+        let download = self.download(&caller, &name, &request, deadline, responses);
+        self.access.while_consuming(&caller, &name, download).await
+    }
+
+    async fn download(
+        &self,
+        caller: &Caller,
+        name: &TopicName,
+        request: &v1::FetchRequest,
+        deadline: Instant,
+        responses: Responder<v1::FetchResponse>,
+    ) -> Result<(), PopError> {
+        self.access.check_rate(caller)?;
         let lookup_deadline = trunkline_runtime::respond_by(deadline);
-        let Some(topic) = self.topics.resolve(&name, lookup_deadline).await? else {
-            return Err(PopError::NoTopic(name));
+        let Some(topic) = self.topics.resolve(name, lookup_deadline).await? else {
+            return Err(PopError::NoTopic(name.clone()));
         };
         let location = MessageAddress { topic_id: topic.0, message_id: request.message_id };
         let mut progress = FetchProgress {
+            access: &self.access,
+            caller,
             location,
             next_chunk: request.first_chunk,
             header_sent: false,
@@ -92,7 +114,7 @@ impl FetchHandler {
     }
 
     /// Tries each store once. If all fail, returns an error that summarizes their failures.
-    async fn try_stores(&self, topic: TopicId, progress: &mut FetchProgress) -> Result<(), PopError> {
+    async fn try_stores(&self, topic: TopicId, progress: &mut FetchProgress<'_>) -> Result<(), PopError> {
         let (mut absent, mut corrupt, mut failed) = (None, None, None);
         for store in self.peers.stores(topic.bucket()).iter() {
             let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
@@ -124,7 +146,7 @@ impl FetchHandler {
 
     /// Moves each requested chunk into the outbox as soon as it arrives, and requests another when the client has taken
     /// one. Chunks left in the store's stream would be uncounted, and would block the connection that all fetches share.
-    async fn stream_from(&self, peer: &Peer, progress: &mut FetchProgress) -> Result<(), FetchError> {
+    async fn stream_from(&self, peer: &Peer, progress: &mut FetchProgress<'_>) -> Result<(), FetchError> {
         let mut source =
             PayloadReader::open(self.peers.ctx(), peer, progress.location, progress.next_chunk).await?;
         progress.send_header(&source.payload).await.map_err(FetchError::Client)?;
@@ -150,7 +172,7 @@ impl FetchHandler {
     }
 }
 
-impl FetchProgress {
+impl FetchProgress<'_> {
     /// Sends the payload's description, which precedes the first chunk. Does nothing if it was already sent.
     async fn send_header(&mut self, payload: &ChunkedPayload) -> Result<(), PopError> {
         if std::mem::replace(&mut self.header_sent, true) {
@@ -162,9 +184,15 @@ impl FetchProgress {
     }
 
     /// Waits until the transport has taken one response. Cancel safe.
+    ///
+    /// The rate quota delays the response, so the store treats a client that exceeds it like one that reads slowly.
     async fn sent(&mut self) -> Result<(), PopError> {
+        if !self.outbox.is_empty() {
+            self.access.wait_for_rate(self.caller).await;
+        }
         let sent = timeout(DEADLINE_MAX, self.outbox.sent()).await;
-        sent.unwrap_or(Err(PopError::ClientStalled))
+        self.access.charge_bytes(self.caller, sent.unwrap_or(Err(PopError::ClientStalled))?);
+        Ok(())
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use trunkline_delivery::dispatcher::{Client, KeyShard};
-use trunkline_delivery::token::Token;
+use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::trace;
 use trunkline_types::MessageId;
 use trunkline_wire::v1;
@@ -21,6 +21,8 @@ const COMMANDS_MAX: usize = 2_048;
 #[derive(Clone, Debug)]
 pub(crate) struct PopCall {
     pub(crate) client: Client,
+    /// The principal to which `ack_tokens` and the tokens of the response are bound.
+    pub(crate) principal: Option<PrincipalTag>,
     /// The tokens from the previous response, which this Pop acknowledges.
     pub(crate) ack_tokens: Vec<Token>,
     pub(crate) key_shard: Option<KeyShard>,
@@ -38,6 +40,8 @@ pub(crate) struct PopCall {
 #[derive(Clone, Debug)]
 pub(crate) struct AckCall {
     pub(crate) op: AckOp,
+    /// The principal that presents the tokens.
+    pub(crate) principal: Option<PrincipalTag>,
     pub(crate) deadline: Instant,
 }
 
@@ -56,6 +60,19 @@ pub(crate) enum AckOp {
     Release(Vec<Token>),
     /// The Consume stream with this name has ended after `stop`. Its deliveries are released.
     StreamStopped(Arc<str>),
+}
+
+impl AckOp {
+    /// Calls `change` for each token of the operation.
+    pub(crate) fn for_each_token(&mut self, mut change: impl FnMut(&mut Token)) {
+        match self {
+            Self::Ack(tokens) | Self::Release(tokens) => tokens.iter_mut().for_each(change),
+            Self::Nack(tokens) | Self::Extend(tokens) => {
+                tokens.iter_mut().for_each(|(token, _)| change(token))
+            }
+            Self::StreamClosed(_) | Self::StreamStopped(_) => {}
+        }
+    }
 }
 
 /// A dispatcher's in-memory progress, which may be ahead of the committed state.

@@ -6,8 +6,8 @@
 //!
 //! # The path of a Pop
 //!
-//! `service` receives the request, `validate` checks it, and `deliveries` resolves the topic ID. `dispatch` then
-//! passes it to the local `worker`, forwards it to another server, or acquires the subscription through
+//! `service` receives the request, `validate` and `access` check it, and `deliveries` resolves the topic ID.
+//! `dispatch` then passes it to the local `worker`, forwards it to another server, or acquires the subscription through
 //! `positions`. The worker drives the state machine [`trunkline_delivery::dispatcher`], which assigns
 //! messages to clients, and prefetches messages through `stores`. A Pop that finds prefetched messages
 //! usually needs no further RPC. A store is always checked before an empty response is returned.
@@ -17,15 +17,18 @@
 //! - Handlers: `deliveries` (Pop, Ack, Nack, Release, ExtendDeadline), `subscriptions` (Subscribe,
 //!   GetSubscription, ListSubscriptions), `administration` (Seek, UpdateSubscription, DeleteSubscription),
 //!   `consume`, `reading` and `fetching`. `starts` resolves start positions to message IDs.
+//! - Permissions and quotas: `access`, and `creation_locks` for the quota on subscriptions.
 //! - Routing: `table` and `handle` (local dispatchers), `routes` and `peers` (remote dispatchers),
 //!   `dispatcher_call` and `reply` (the calls and their results).
 //! - Worker state: `ownership`, `memory` and `worker_context`.
 //! - Metadata changes: `invalidation` notifies the workers, and `change` determines the effect on them.
 //! - Clients of other services: `read_link` (the read stream to a store) and `dead_letters`.
 
+mod access;
 mod administration;
 mod change;
 mod consume;
+mod creation_locks;
 mod dead_letters;
 mod deliveries;
 mod dispatch;
@@ -71,8 +74,10 @@ use trunkline_wire::internal::GetStatusResponse;
 pub use error::StartError;
 pub use options::Options;
 
+use access::AccessControl;
 use administration::SubscriptionAdmin;
 use consume::ConsumeHandler;
+use creation_locks::CreationLocks;
 use dead_letters::DeadLetterPublisher;
 use deliveries::DeliveryHandler;
 use dispatch::DispatchRouter;
@@ -104,6 +109,7 @@ pub async fn start(
 ) -> Result<Service, StartError> {
     options.validate()?;
     let metrics = Metrics::new(metrics);
+    let access = AccessControl::new(ctx.clone(), metrics.quota_rejections.clone());
     let peers = PeerSelector::new(ctx.clone());
     let table = DispatcherTable::new(options.subscriptions_max, metrics.dispatched.clone());
     let (topic_changes, subscription_changes) = invalidation::watch(&ctx, &table);
@@ -111,7 +117,7 @@ pub async fn start(
     let topics = TopicResolver::new(topic_client, TOPICS_CACHED_MAX, options.auto_create_topics);
     let positions = PositionClient::new(peers.clone(), subscription_changes);
     let stores = StoreClient::new(peers.clone(), metrics.clone());
-    let dead_letters = DeadLetterPublisher::new(peers.clone(), topics.clone());
+    let dead_letters = DeadLetterPublisher::new(peers.clone(), topics.clone(), access.clone());
     let dispatch = DispatchRouter::new(WorkerContext {
         ctx: ctx.clone(),
         positions: positions.clone(),
@@ -127,12 +133,17 @@ pub async fn start(
     });
     let starts = StartResolver::new(stores.clone());
     let administration = SubscriptionAdmin {
+        access: access.clone(),
         topics: topics.clone(),
         positions: positions.clone(),
         starts: starts.clone(),
         dispatch: dispatch.clone(),
     };
     let subscriptions = SubscriptionHandler {
+        ctx: ctx.clone(),
+        access: access.clone(),
+        creation_locks: CreationLocks::default(),
+        metrics: metrics.clone(),
         topics: topics.clone(),
         positions,
         stores: stores.clone(),
@@ -147,16 +158,26 @@ pub async fn start(
     });
     let reader = Arc::new(ReadHandler { topics: topics.clone(), stores, starts });
     let consumer = ConsumeHandler {
+        access: access.clone(),
         process: ctx.process.clone(),
         shutdown: shutdown.clone(),
         deliveries: deliveries.clone(),
         reader: reader.clone(),
         metrics: metrics.clone(),
     };
-    let fetcher = FetchHandler { topics, peers };
+    let fetcher = FetchHandler { access: access.clone(), topics, peers };
     let internal = PeerServer { ctx: ctx.clone(), dispatch: dispatch.clone() };
-    let public =
-        PopServer { ctx, deliveries, consumer, subscriptions, administration, reader, fetcher, metrics };
+    let public = PopServer {
+        ctx,
+        access,
+        deliveries,
+        consumer,
+        subscriptions,
+        administration,
+        reader,
+        fetcher,
+        metrics,
+    };
     let ready = shutdown.clone();
     Ok(Service {
         internal: Arc::new(internal).into_router(),

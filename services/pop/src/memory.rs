@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use trunkline_delivery::dispatcher::{DeliveredMessage, Key, Payload};
+use trunkline_delivery::token::DeliveryToken;
 use trunkline_types::hash64;
 use trunkline_wire::v1;
 
@@ -52,12 +53,12 @@ pub(crate) fn content_bytes(content: &v1::Message) -> u64 {
     (content.payload.len() + content.key.len() + attributes) as u64
 }
 
-/// Converts a dispatcher's delivery to the protobuf message for the client.
-pub(crate) fn delivery(delivered: &DeliveredMessage<CachedMessage>) -> v1::Delivery {
+/// Converts a dispatcher's delivery to the protobuf message for the client, which receives `token`.
+pub(crate) fn delivery(delivered: &DeliveredMessage<CachedMessage>, token: DeliveryToken) -> v1::Delivery {
     v1::Delivery {
         message: Some((*delivered.message.message).clone()),
         attempt: delivered.attempt,
-        token: delivered.token.encode().into(),
+        token: token.encode().into(),
         nacks: delivered.nacks,
     }
 }

@@ -32,6 +32,7 @@ pub(crate) struct Metrics {
     pub(crate) redeliveries: Counter,
     pub(crate) nacks: Counter,
     pub(crate) releases: Counter,
+    pub(crate) quota_rejections: Counter,
     pub(crate) streams: Gauge,
     pub(crate) dispatched: Gauge,
     pub(crate) corrupt_records: Counter,
@@ -52,6 +53,7 @@ impl Metrics {
             redeliveries: Counter::default(),
             nacks: Counter::default(),
             releases: Counter::default(),
+            quota_rejections: Counter::default(),
             streams: Gauge::default(),
             dispatched: Gauge::default(),
             corrupt_records: Counter::default(),
@@ -78,6 +80,7 @@ impl Metrics {
             "Deliveries that clients returned unprocessed, by releasing their tokens",
             metrics.releases.clone(),
         );
+        to.register("quota_rejections", "Calls rejected by the quota of a principal, or by the quota on the subscriptions of a topic prefix", metrics.quota_rejections.clone());
         to.register("streams", "Open Consume streams", metrics.streams.clone());
         to.register(
             "dead_letters",

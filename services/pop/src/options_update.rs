@@ -1,8 +1,10 @@
 //! The changes that an UpdateSubscription request makes to a subscription's options.
 
+use trunkline_types::TopicName;
 use trunkline_wire::v1;
 
 use crate::error::{PopError, invalid};
+use crate::ownership::dead_letter_topic;
 use crate::validate;
 
 /// The validated changes of an UpdateSubscription request.
@@ -70,6 +72,11 @@ impl OptionsUpdate {
         // Validate the new values now, before any lookup.
         let changes = Self { options, fields };
         changes.apply_to(&v1::SubscriptionOptions::default()).map(|_| changes)
+    }
+
+    /// Returns the dead-letter topic, if the update sets a dead-letter policy.
+    pub(crate) fn dead_letter_topic(&self) -> Option<TopicName> {
+        dead_letter_topic(&self.options).filter(|_| self.fields.contains(&OptionField::DeadLetter))
     }
 
     /// Returns `current` with the changes applied, validated as a whole.

@@ -13,7 +13,7 @@ use crate::error::PopError;
 pub(crate) struct Outbox<A> {
     responses: Responder<A>,
     waiting: VecDeque<Bytes>,
-    sending: Option<BoxFuture<'static, Result<(), StreamClosed>>>,
+    sending: Option<BoxFuture<'static, Result<usize, StreamClosed>>>,
 }
 
 impl<A: Message + 'static> Outbox<A> {
@@ -44,9 +44,9 @@ impl<A: Message + 'static> Outbox<A> {
         self.responses.headroom()
     }
 
-    /// Waits until the transport has taken the oldest response. Stays pending while the outbox is empty.
-    /// Cancel safe.
-    pub(crate) async fn sent(&mut self) -> Result<(), PopError> {
+    /// Waits until the transport has taken the oldest response, and returns its encoded size in bytes. Stays pending
+    /// while the outbox is empty. Cancel safe.
+    pub(crate) async fn sent(&mut self) -> Result<usize, PopError> {
         let Some(sending) = &mut self.sending else { return std::future::pending().await };
         let sent = sending.await;
         self.sending = None;
@@ -61,8 +61,9 @@ impl<A: Message + 'static> Outbox<A> {
         {
             let responses = self.responses.clone();
             self.sending = Some(Box::pin(async move {
+                let bytes = response.len();
                 responses.send_encoded(response).await?;
-                responses.flushed().await
+                responses.flushed().await.map(|()| bytes)
             }));
         }
     }

@@ -1,10 +1,13 @@
 //! Converts a stored subscription to the initial state of its dispatcher.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use trunkline_delivery::dispatcher::{Ownership, Policy};
 use trunkline_delivery::position::{AckMode, AttemptCounts, Retry};
 use trunkline_delivery::token::{TokenKey, subscription_check};
+use trunkline_ports::{Authentication, Caller};
+use trunkline_types::access::Principal;
 use trunkline_types::limits::ACK_DEADLINE_DEFAULT;
 use trunkline_types::{FencingToken, Generation, MessageId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
@@ -39,6 +42,21 @@ pub(crate) fn ownership(key: &SubscriptionKey, subscription: &StoredSubscription
 /// Returns the subscription's dead letter topic, if it has one.
 pub(crate) fn dead_letter_topic(options: &v1::SubscriptionOptions) -> Option<TopicName> {
     TopicName::new(options.dead_letter.as_ref()?.topic.clone()).ok()
+}
+
+/// Returns the value of `StoredSubscription::dead_letter_owner` for a dead-letter policy that `caller` sets.
+pub(crate) fn dead_letter_owner_name(caller: &Caller) -> &str {
+    let owner = caller.principal().filter(|principal| !principal.is_superuser());
+    owner.map_or("", |principal| principal.name().as_str())
+}
+
+/// Returns the caller with whose permissions the dead letters of `subscription` are pushed.
+pub(crate) fn dead_letter_owner(subscription: &StoredSubscription) -> Caller {
+    if subscription.dead_letter_owner.is_empty() {
+        return Caller::UNRESTRICTED;
+    }
+    let principal = |name| Authentication::Principal(Arc::new(Principal::new(name, false)));
+    Caller::new(subscription.dead_letter_owner.parse().map_or(Authentication::Anonymous, principal))
 }
 
 fn policy(options: &v1::SubscriptionOptions) -> Policy {

@@ -94,6 +94,15 @@ pub(crate) enum ChangeOutcome<D> {
     NotFound,
 }
 
+/// Selects the subscriptions of a listing. An empty field matches all.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ListFilter<'a> {
+    /// The start of the topic's name.
+    pub(crate) prefix: &'a str,
+    pub(crate) topic: &'a str,
+    pub(crate) consumer: &'a str,
+}
+
 /// The client of the position groups, shared by all handlers and workers.
 pub(crate) struct PositionClient {
     peers: PeerSelector,
@@ -184,6 +193,7 @@ impl PositionClient {
         key: &SubscriptionKey,
         topic: &TopicName,
         options: v1::SubscriptionOptions,
+        dead_letter_owner: &str,
         start_id: MessageId,
         deadline: Instant,
     ) -> Result<StoredSubscription, PopError> {
@@ -193,6 +203,7 @@ impl PositionClient {
             topic: topic.as_str().to_owned(),
             consumer: key.consumer.as_str().to_owned(),
             options: Some(options),
+            dead_letter_owner: dead_letter_owner.to_owned(),
             start_id: start_id.0,
         };
         let response = self.peers.call(&self.voters(key), CREATE_SUBSCRIPTION, &request, deadline).await?;
@@ -234,12 +245,13 @@ impl PositionClient {
         }
     }
 
-    /// Replaces the options, if they still equal those in `seen`.
+    /// Replaces the options and the owner of the dead-letter policy, if they still equal those in `seen`.
     pub(crate) async fn update(
         &self,
         key: &SubscriptionKey,
         seen: &StoredSubscription,
         options: v1::SubscriptionOptions,
+        dead_letter_owner: &str,
         deadline: Instant,
     ) -> Result<ChangeOutcome<StoredSubscription>, PopError> {
         let request = UpdateSubscriptionRequest {
@@ -249,6 +261,8 @@ impl PositionClient {
             instance: seen.instance,
             seen: seen.options.clone(),
             options: Some(options),
+            dead_letter_owner_seen: seen.dead_letter_owner.clone(),
+            dead_letter_owner: dead_letter_owner.to_owned(),
         };
         match self.peers.call(&self.voters(key), UPDATE_SUBSCRIPTION, &request, deadline).await {
             Ok(response) => {
@@ -348,12 +362,10 @@ impl PositionClient {
     }
 
     /// Returns up to `limit` subscriptions of one group that sort after the (topic, consumer) pair `after`.
-    /// An empty `topic` or `consumer` matches all.
     pub(crate) async fn list(
         &self,
         group: GroupId,
-        topic: &str,
-        consumer: &str,
+        filter: ListFilter<'_>,
         after: (String, String),
         limit: usize,
         deadline: Instant,
@@ -366,15 +378,19 @@ impl PositionClient {
             let request = PositionListRequest {
                 envelope: Some(host.envelope()),
                 group: group.to_u32(),
-                topic: topic.to_owned(),
-                consumer: consumer.to_owned(),
+                topic_prefix: filter.prefix.to_owned(),
+                topic: filter.topic.to_owned(),
+                consumer: filter.consumer.to_owned(),
                 after_topic,
                 after_consumer,
                 min_index: self.changes.listing_index(group),
                 limit: u32::try_from(limit - found.len()).unwrap_or(u32::MAX),
             };
             let page = self.peers.call(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?;
-            found.extend(page.subscriptions);
+            // A voter of an earlier version ignores the prefix.
+            found.extend(
+                page.subscriptions.into_iter().filter(|listed| listed.topic.starts_with(filter.prefix)),
+            );
             if !page.more || found.len() >= limit {
                 return Ok(found);
             }

@@ -1,14 +1,17 @@
 //! The gRPC services of a pop server: `PopService` for clients, and `PopPeerService` for other pop servers.
 //!
-//! Each method validates its request and passes it to a handler. A [`PopError`] becomes a gRPC status when the
-//! method returns.
+//! Each method validates its request, checks the caller's permission, and passes the request to a handler. The
+//! handlers of streams do the first two steps themselves. A [`PopError`] becomes a gRPC status when the method returns.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::Instant;
+use trunkline_delivery::token::PrincipalTag;
 use trunkline_ports::services::{PopPeerService, PopService};
 use trunkline_ports::{CallContext, NodeContext, Receiver, Responder};
+use trunkline_types::access::Permission;
 use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_types::{ConsumerName, TopicId};
 use trunkline_wire::convert::Malformed;
@@ -20,10 +23,11 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::v1;
 
+use crate::access::AccessControl;
 use crate::administration::{SubscriptionAdmin, numeric_seek_id};
 use crate::change::SubscriptionChange;
 use crate::consume::ConsumeHandler;
-use crate::deliveries::DeliveryHandler;
+use crate::deliveries::{DeliveryHandler, Subscriber};
 use crate::dispatch::DispatchRouter;
 use crate::dispatcher_call;
 use crate::error::PopError;
@@ -39,6 +43,7 @@ use crate::validate;
 /// Serves the calls of clients.
 pub(crate) struct PopServer {
     pub(crate) ctx: NodeContext,
+    pub(crate) access: Arc<AccessControl>,
     pub(crate) deliveries: Arc<DeliveryHandler>,
     pub(crate) consumer: ConsumeHandler,
     pub(crate) subscriptions: SubscriptionHandler,
@@ -46,6 +51,22 @@ pub(crate) struct PopServer {
     pub(crate) reader: Arc<ReadHandler>,
     pub(crate) fetcher: FetchHandler,
     pub(crate) metrics: Metrics,
+}
+
+impl PopServer {
+    /// Validates and authorizes an Ack, Nack, Release or ExtendDeadline.
+    fn subscriber(
+        &self,
+        context: &CallContext,
+        topic: &str,
+        consumer: &str,
+        tokens: &[Bytes],
+    ) -> Result<Subscriber, PopError> {
+        let subscriber =
+            Subscriber::new(validate::names_and_tokens(topic, consumer, tokens)?, &context.caller);
+        self.access.check(&context.caller, Permission::Consume, &subscriber.topic)?;
+        Ok(subscriber)
+    }
 }
 
 impl PopService for PopServer {
@@ -59,25 +80,41 @@ impl PopService for PopServer {
         let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
         let options = validate::options(request.options)?;
         validate::distinct_dead_letter_topic(&topic, &options)?;
+        self.access.check(&context.caller, Permission::Consume, &topic)?;
         let deadline = validate::deadline(&context);
-        let subscription = self.subscriptions.subscribe(&topic, &consumer, options, deadline).await?;
+        let subscription =
+            self.subscriptions.subscribe(&context.caller, &topic, &consumer, options, deadline).await?;
         Ok(v1::SubscribeResponse { subscription: Some(subscription) })
     }
 
-    async fn pop(&self, context: CallContext, request: v1::PopRequest) -> Result<v1::PopResponse, PopError> {
-        let names = validate::pop(&request)?;
-        let deadline = validate::deadline(&context);
-        if request.client_id.is_empty() && request.ack_tokens.is_empty() {
-            self.metrics.anonymous_pops.inc();
-        }
-        self.deliveries.pop(&names, &request, 0, deadline, context.meter.as_deref()).await
+    async fn pop(
+        &self,
+        context: CallContext,
+        mut request: v1::PopRequest,
+    ) -> Result<v1::PopResponse, PopError> {
+        let (caller, deadline) = (&context.caller, validate::deadline(&context));
+        let subscriber = Subscriber::new(validate::pop(&request)?, caller);
+        let pop = async {
+            if let Err(exceeded) = self.access.check_rate(caller) {
+                self.deliveries.ack_rejected_pop(&subscriber, &request.ack_tokens, deadline).await;
+                return Err(exceeded);
+            }
+            self.access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
+            if request.client_id.is_empty() && request.ack_tokens.is_empty() {
+                self.metrics.anonymous_pops.inc();
+            }
+            self.deliveries.pop(&subscriber, &request, 0, deadline, context.meter.as_deref()).await
+        };
+        let response = self.access.while_consuming(caller, &subscriber.topic, pop).await?;
+        self.access.charge_deliveries(caller, &response.deliveries);
+        Ok(response)
     }
 
     async fn ack(&self, context: CallContext, request: v1::AckRequest) -> Result<v1::AckResponse, PopError> {
-        let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
+        let subscriber = self.subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
         let deadline = validate::deadline(&context);
         self.deliveries
-            .run_ack_op(&names, deadline, |key| {
+            .run_ack_op(&subscriber, deadline, |key| {
                 Ok(AckOp::Ack(validate::tokens("tokens", &request.tokens, key)?))
             })
             .await
@@ -88,13 +125,13 @@ impl PopService for PopServer {
         context: CallContext,
         request: v1::NackRequest,
     ) -> Result<v1::NackResponse, PopError> {
-        let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
+        let subscriber = self.subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
         let (deadline, delay) = (validate::deadline(&context), validate::delay_ms("delay", request.delay)?);
         let nack = |key: &SubscriptionKey| {
             let tokens = validate::tokens("tokens", &request.tokens, key)?;
             Ok(AckOp::Nack(tokens.into_iter().map(|token| (token, delay)).collect()))
         };
-        self.deliveries.run_ack_op(&names, deadline, nack).await.map(|_| v1::NackResponse {})
+        self.deliveries.run_ack_op(&subscriber, deadline, nack).await.map(|_| v1::NackResponse {})
     }
 
     async fn release(
@@ -102,11 +139,11 @@ impl PopService for PopServer {
         context: CallContext,
         request: v1::ReleaseRequest,
     ) -> Result<v1::ReleaseResponse, PopError> {
-        let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
+        let subscriber = self.subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
         let release =
             |key: &SubscriptionKey| Ok(AckOp::Release(validate::tokens("tokens", &request.tokens, key)?));
         self.deliveries
-            .run_ack_op(&names, validate::deadline(&context), release)
+            .run_ack_op(&subscriber, validate::deadline(&context), release)
             .await
             .map(|_| v1::ReleaseResponse {})
     }
@@ -116,14 +153,14 @@ impl PopService for PopServer {
         context: CallContext,
         request: v1::ExtendDeadlineRequest,
     ) -> Result<v1::ExtendDeadlineResponse, PopError> {
-        let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
+        let subscriber = self.subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
         let deadline = validate::deadline(&context);
         let extension_ms = validate::extension_ms("deadline", request.deadline)?;
         let extend = |key: &SubscriptionKey| {
             let tokens = validate::tokens("tokens", &request.tokens, key)?;
             Ok(AckOp::Extend(tokens.into_iter().map(|token| (token, extension_ms)).collect()))
         };
-        self.deliveries.run_ack_op(&names, deadline, extend).await.map(|_| v1::ExtendDeadlineResponse {})
+        self.deliveries.run_ack_op(&subscriber, deadline, extend).await.map(|_| v1::ExtendDeadlineResponse {})
     }
 
     async fn consume(
@@ -132,7 +169,7 @@ impl PopService for PopServer {
         requests: Receiver<v1::ConsumeRequest>,
         responses: Responder<v1::ConsumeResponse>,
     ) -> Result<(), PopError> {
-        self.consumer.consume(context.meter, requests, responses).await
+        self.consumer.consume(context, requests, responses).await
     }
 
     async fn get_subscription(
@@ -141,6 +178,8 @@ impl PopService for PopServer {
         request: v1::GetSubscriptionRequest,
     ) -> Result<v1::GetSubscriptionResponse, PopError> {
         let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
+        let check = |permission| self.access.check(&context.caller, permission, &topic);
+        check(Permission::Manage).or_else(|_| check(Permission::Consume))?;
         self.subscriptions.get(&topic, &consumer, validate::deadline(&context)).await
     }
 
@@ -150,15 +189,15 @@ impl PopService for PopServer {
         request: v1::ListSubscriptionsRequest,
     ) -> Result<v1::ListSubscriptionsResponse, PopError> {
         let (size, after) = validate::page(&request)?;
-        let (groups, deadline) = (self.ctx.map().position_groups, validate::deadline(&context));
         let list = ListQuery {
+            prefixes: &self.access.listable_prefixes(&context.caller)?,
             topic: &request.topic,
             consumer: &request.consumer,
             size,
             after,
             with_status: request.with_status,
         };
-        self.subscriptions.list(groups, list, deadline).await
+        self.subscriptions.list(list, validate::deadline(&context)).await
     }
 
     async fn seek(
@@ -167,6 +206,7 @@ impl PopService for PopServer {
         request: v1::SeekRequest,
     ) -> Result<v1::SeekResponse, PopError> {
         let (topic, consumer, to) = validate::seek(&request)?;
+        self.access.check(&context.caller, Permission::Manage, &topic)?;
         let seek_id = numeric_seek_id(&request.seek_id, || self.ctx.process.random());
         let deadline = validate::deadline(&context);
         let subscription = self.administration.seek(&topic, &consumer, &to, seek_id, deadline).await?;
@@ -184,7 +224,9 @@ impl PopService for PopServer {
             request.options.as_ref().unwrap_or(&Default::default()),
         )?;
         let (changes, deadline) = (OptionsUpdate::from_request(&request)?, validate::deadline(&context));
-        let subscription = self.administration.update(&topic, &consumer, &changes, deadline).await?;
+        self.access.check(&context.caller, Permission::Manage, &topic)?;
+        let subscription =
+            self.administration.update(&context.caller, &topic, &consumer, &changes, deadline).await?;
         Ok(v1::UpdateSubscriptionResponse { subscription: Some(subscription) })
     }
 
@@ -194,6 +236,7 @@ impl PopService for PopServer {
         request: v1::DeleteSubscriptionRequest,
     ) -> Result<v1::DeleteSubscriptionResponse, PopError> {
         let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
+        self.access.check(&context.caller, Permission::Manage, &topic)?;
         let deleted = self.administration.delete(&topic, &consumer, validate::deadline(&context)).await?;
         Ok(v1::DeleteSubscriptionResponse { deleted })
     }
@@ -201,9 +244,19 @@ impl PopService for PopServer {
     async fn read(
         &self,
         context: CallContext,
-        request: v1::ReadRequest,
+        mut request: v1::ReadRequest,
     ) -> Result<v1::ReadResponse, PopError> {
-        self.reader.read(&request, validate::deadline(&context)).await
+        let (caller, (topic, _, messages_max, ..)) = (&context.caller, validate::read(&request)?);
+        // In a Read, 0 stands for the highest limit.
+        request.max_messages = u32::try_from(messages_max).unwrap_or(u32::MAX);
+        let read = async {
+            self.access.check_rate(caller)?;
+            self.access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
+            self.reader.read(&request, validate::deadline(&context)).await
+        };
+        let response = self.access.while_consuming(caller, &topic, read).await?;
+        self.access.charge(caller, response.messages.iter());
+        Ok(response)
     }
 
     async fn fetch(
@@ -212,7 +265,7 @@ impl PopService for PopServer {
         requests: Receiver<v1::FetchRequest>,
         responses: Responder<v1::FetchResponse>,
     ) -> Result<(), PopError> {
-        self.fetcher.fetch(context.deadline, requests, responses).await
+        self.fetcher.fetch(context, requests, responses).await
     }
 }
 
@@ -238,7 +291,8 @@ impl PopPeerService for PeerServer {
         let outcome = match self.dispatch.local_dispatcher(&target, &key, deadline).await {
             Err(newer) => forward_pop_response::Outcome::NotDispatcher(newer),
             Ok(handle) => {
-                let call = validate::pop_call(&pop, request.round, &key, deadline)?;
+                let principal = PrincipalTag::new(request.principal_tag);
+                let call = validate::pop_call(&pop, principal, request.round, &key, deadline)?;
                 handle.pop(call, is_local).await.into()
             }
         };
@@ -256,7 +310,10 @@ impl PopPeerService for PeerServer {
         let (key, op) = (key(&target)?, dispatcher_call::decode_ack_op(request.kind)?);
         let outcome = match self.dispatch.local_dispatcher(&target, &key, deadline).await {
             Err(newer) => forward_ack_response::Outcome::NotDispatcher(newer),
-            Ok(handle) => handle.ack(AckCall { op, deadline }).await.into(),
+            Ok(handle) => handle
+                .ack(AckCall { op, principal: PrincipalTag::new(request.principal_tag), deadline })
+                .await
+                .into(),
         };
         Ok(ForwardAckResponse { outcome: Some(outcome) })
     }

@@ -5,16 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use tokio::time::Instant;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, timeout_at};
 use trunkline_cluster::topics::{Reach, TopicResolver};
+use trunkline_ports::{Caller, NodeContext};
+use trunkline_types::access::{Permission, TopicPrefix};
 use trunkline_types::{ConsumerName, GroupId, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::{status, v1};
 
+use crate::access::AccessControl;
+use crate::creation_locks::CreationLocks;
 use crate::dispatch::DispatchRouter;
 use crate::error::PopError;
-use crate::ownership::dead_letter_topic;
-use crate::positions::{PositionClient, SubscriptionKey};
+use crate::metrics::Metrics;
+use crate::ownership::{dead_letter_owner_name, dead_letter_topic};
+use crate::positions::{ListFilter, PositionClient, SubscriptionKey};
 use crate::starts::StartResolver;
 use crate::stores::StoreClient;
 
@@ -32,6 +38,10 @@ const DELETION_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handler of the calls that create, describe and list subscriptions.
 pub(crate) struct SubscriptionHandler {
+    pub(crate) ctx: NodeContext,
+    pub(crate) access: Arc<AccessControl>,
+    pub(crate) creation_locks: CreationLocks,
+    pub(crate) metrics: Metrics,
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) positions: Arc<PositionClient>,
     pub(crate) stores: Arc<StoreClient>,
@@ -41,6 +51,8 @@ pub(crate) struct SubscriptionHandler {
 
 /// A validated ListSubscriptions request.
 pub(crate) struct ListQuery<'a> {
+    /// Lists only topics with these prefixes. They are sorted, and none starts with another.
+    pub(crate) prefixes: &'a [String],
     /// If not empty, lists only subscriptions of this topic.
     pub(crate) topic: &'a str,
     /// If not empty, lists only subscriptions of this consumer.
@@ -52,18 +64,28 @@ pub(crate) struct ListQuery<'a> {
 }
 
 impl SubscriptionHandler {
-    /// Creates the subscription, or returns the existing one if it has the same options.
+    /// Creates the subscription, or returns the existing one if it has the same options. Only a creation needs
+    /// the push permission on the dead-letter topic, and room in the quotas.
     pub(crate) async fn subscribe(
         &self,
+        caller: &Caller,
         name: &TopicName,
         consumer: &ConsumerName,
         options: v1::SubscriptionOptions,
         deadline: Instant,
     ) -> Result<v1::Subscription, PopError> {
-        let (topic, is_new) =
-            self.topics.find_or_create(name, &trunkline_ports::Caller::UNRESTRICTED, deadline).await?;
-        let key = SubscriptionKey { topic, consumer: consumer.clone() };
-        if !is_new {
+        let dead_letter_topic = dead_letter_topic(&options);
+        let may_push =
+            dead_letter_topic.as_ref().map_or(Ok(()), |to| self.access.check(caller, Permission::Push, to));
+        let quotas = self.quotas(name);
+        // A call that is rejected below must not have created the topic.
+        let found = if may_push.is_ok() && quotas.is_empty() {
+            Some(self.topics.find_or_create(name, caller, deadline).await?)
+        } else {
+            self.topics.find(name, deadline).await?.map(|topic| (topic, false))
+        };
+        if let Some((topic, false)) = found {
+            let key = SubscriptionKey { topic, consumer: consumer.clone() };
             // Use a linearizable read, because the nearest voter may not have applied a deletion yet.
             match self.positions.find_confirmed(&key, deadline).await {
                 Ok(Some(existing)) if existing.options.as_ref() == Some(&options) => {
@@ -74,8 +96,14 @@ impl SubscriptionHandler {
                 Ok(_) | Err(_) => {}
             }
         }
-        if let Some(to) = dead_letter_topic(&options) {
-            self.topics.find_or_create(&to, &trunkline_ports::Caller::UNRESTRICTED, deadline).await?;
+        may_push?;
+        let _lock = self.check_quotas(&quotas, name, consumer, deadline).await?;
+        let (topic, is_new) = match found {
+            Some(found) => found,
+            None => self.topics.find_or_create(name, caller, deadline).await?,
+        };
+        if let Some(to) = dead_letter_topic {
+            self.topics.find_or_create(&to, caller, deadline).await?;
         }
         let at = requested_start(&options);
         let start_id = if is_new {
@@ -83,8 +111,69 @@ impl SubscriptionHandler {
         } else {
             self.starts.resolve(topic, &at, "options.start", deadline).await?
         };
-        let stored = self.positions.create(&key, name, options, start_id, deadline).await?;
+        let (key, owner) =
+            (SubscriptionKey { topic, consumer: consumer.clone() }, dead_letter_owner_name(caller));
+        let stored = self.positions.create(&key, name, options, owner, start_id, deadline).await?;
         Ok(to_public(&stored))
+    }
+
+    /// Returns the prefixes of `topic` that have a quota on subscriptions, shortest first, each with its limit.
+    fn quotas(&self, topic: &TopicName) -> Vec<(TopicPrefix, u64)> {
+        let map = self.ctx.map();
+        let quotas = map.policy.quotas_of_topic(topic.as_str());
+        quotas.filter_map(|(prefix, quota)| Some((prefix.clone(), quota.subscriptions?))).collect()
+    }
+
+    /// Checks that `quotas` have room for the subscription of `consumer` to `topic`.
+    ///
+    /// Returns a lock to hold until the subscription is created. Other servers do not share the lock, so creations
+    /// that run on several servers at once can each take the last place.
+    async fn check_quotas(
+        &self,
+        quotas: &[(TopicPrefix, u64)],
+        topic: &TopicName,
+        consumer: &ConsumerName,
+        deadline: Instant,
+    ) -> Result<Option<OwnedMutexGuard<()>>, PopError> {
+        // The other prefixes start with the shortest one, so its lock and its listing cover them.
+        let Some((shortest, _)) = quotas.first() else { return Ok(None) };
+        let lock = timeout_at(deadline, self.creation_locks.lock(shortest)).await;
+        let lock = lock
+            .map_err(|_| PopError::Overloaded("too many subscriptions are being created under one quota"))?;
+        let filter = ListFilter { prefix: shortest.as_str(), ..ListFilter::default() };
+        let mut existing = self.list_groups(filter, &Default::default(), usize::MAX, deadline).await?;
+        let reached = |listed: &[StoredSubscription]| {
+            let count = |prefix: &TopicPrefix| listed.iter().filter(|one| prefix.matches(&one.topic)).count();
+            quotas.iter().find(|(prefix, limit)| count(prefix) as u64 >= *limit)
+        };
+        if reached(&existing).is_some() {
+            // The position groups remove the subscriptions of a deleted topic only after a delay.
+            let deleted = self.deleted_topics(&existing, deadline).await;
+            existing.retain(|one| !deleted.contains(&one.topic_id));
+        }
+        let exists =
+            existing.iter().any(|one| one.topic == topic.as_str() && one.consumer == consumer.as_str());
+        match reached(&existing) {
+            Some((prefix, limit)) if !exists => {
+                self.metrics.quota_rejections.inc();
+                Err(PopError::SubscriptionQuota { prefix: prefix.clone(), limit: *limit })
+            }
+            _ => Ok(Some(lock)),
+        }
+    }
+
+    /// Returns up to `limit` subscriptions from each position group. See [`PositionClient::list`].
+    async fn list_groups(
+        &self,
+        filter: ListFilter<'_>,
+        after: &(String, String),
+        limit: usize,
+        deadline: Instant,
+    ) -> Result<Vec<StoredSubscription>, PopError> {
+        let pages = (0..self.ctx.map().position_groups).map(|group| {
+            self.positions.list(GroupId::position(group), filter, after.clone(), limit, deadline)
+        });
+        futures::stream::iter(pages).buffered(CONCURRENCY_MAX).try_concat().await
     }
 
     pub(crate) async fn get(
@@ -150,21 +239,25 @@ impl SubscriptionHandler {
         Ok((subscription, status))
     }
 
-    /// Returns one page, merged from all `groups` position groups, and the token of the next page.
+    /// Returns one page, merged from all position groups, and the token of the next page.
     pub(crate) async fn list(
         &self,
-        groups: u16,
         list: ListQuery<'_>,
         deadline: Instant,
     ) -> Result<v1::ListSubscriptionsResponse, PopError> {
-        let ListQuery { topic, consumer, size, after, with_status } = list;
-        let pages = (0..groups).map(|group| {
+        let ListQuery { prefixes, topic, consumer, size, after, with_status } = list;
+        let mut all = Vec::new();
+        for prefix in prefixes.iter().filter(|prefix| topic.is_empty() || topic.starts_with(prefix.as_str()))
+        {
+            let is_on_earlier_page = *prefix < after.0 && !after.0.starts_with(prefix.as_str());
             // Request one more, to find out whether there is another page.
-            self.positions.list(GroupId::position(group), topic, consumer, after.clone(), size + 1, deadline)
-        });
-        let pages: Vec<Vec<StoredSubscription>> =
-            futures::stream::iter(pages).buffered(CONCURRENCY_MAX).try_collect().await?;
-        let mut all: Vec<StoredSubscription> = pages.into_iter().flatten().collect();
+            if !is_on_earlier_page && all.len() <= size {
+                all.extend(
+                    self.list_groups(ListFilter { prefix, topic, consumer }, &after, size + 1, deadline)
+                        .await?,
+                );
+            }
+        }
         all.sort_by(|a, b| (&a.topic, &a.consumer, a.topic_id).cmp(&(&b.topic, &b.consumer, b.topic_id)));
         let mut next_page_token = String::new();
         if all.len() > size {

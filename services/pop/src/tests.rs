@@ -1,5 +1,6 @@
 //! Black-box tests of pop servers in three simulated datacenters.
 
+mod access;
 mod cluster;
 mod commits;
 mod consume;
@@ -11,6 +12,7 @@ mod forwarding;
 mod modes;
 mod popping;
 mod positions;
+mod quotas;
 mod reads;
 mod replays;
 mod replicas;

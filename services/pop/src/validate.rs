@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_delivery::dispatcher::{Client, KeyShard};
-use trunkline_delivery::token::{Token, subscription_check};
+use trunkline_delivery::token::{PrincipalTag, Token, subscription_check};
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEAD_LETTER_ATTEMPTS_MAX,
@@ -102,20 +102,22 @@ fn within_ms(field: &str, value: Duration, allowed: RangeInclusive<Duration>) ->
 /// counts from 1, and the client ID is the stream's name.
 pub(crate) fn pop_call(
     request: &v1::PopRequest,
+    principal: Option<PrincipalTag>,
     round: u64,
     key: &SubscriptionKey,
     deadline: Instant,
 ) -> Result<PopCall, PopError> {
     let client = match (request.client_id.as_str(), request.ack_tokens.is_empty()) {
         (name, _) if round > 0 => Client::Stream(name.into()),
-        ("", true) => Client::Anonymous,
+        ("", true) => Client::Anonymous(principal),
         ("", false) => Client::TokensOnly,
-        (name, _) => Client::Named(name.into()),
+        (name, _) => Client::Named(principal, name.into()),
     };
     let now = Instant::now();
     let wait = wait(request.wait)?.min(DEADLINE_MAX);
     Ok(PopCall {
         client,
+        principal,
         ack_tokens: tokens("ack_tokens", &request.ack_tokens, key)?,
         key_shard: key_shard("key_shard", request.key_shard)?,
         round,
@@ -383,11 +385,11 @@ mod tests {
         let client = |client_id: &str, ack_tokens: Vec<Vec<u8>>| {
             let ack_tokens = ack_tokens.into_iter().map(Into::into).collect();
             let request = v1::PopRequest { client_id: client_id.to_owned(), ack_tokens, ..valid_pop() };
-            pop_call(&request, 0, &key, deadline).map(|call| call.client)
+            pop_call(&request, None, 0, &key, deadline).map(|call| call.client)
         };
-        assert_eq!(client("", Vec::new()).unwrap(), Client::Anonymous);
+        assert_eq!(client("", Vec::new()).unwrap(), Client::Anonymous(None));
         assert_eq!(client("", vec![token.encode()]).unwrap(), Client::TokensOnly);
-        assert_eq!(client("a", Vec::new()).unwrap(), Client::Named("a".into()));
+        assert_eq!(client("a", Vec::new()).unwrap(), Client::Named(None, "a".into()));
         assert_eq!(
             problem(&client("a", vec![vec![9]]).unwrap_err()),
             "ack_tokens[0] is not a delivery token"

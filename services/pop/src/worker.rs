@@ -4,6 +4,9 @@
 //! stores and the position group. It decides only when to evict cached messages and when to release the
 //! subscription.
 //!
+//! The state machine signs its tokens without a principal. The worker signs them again for the principal that
+//! receives them, and reverses that step when a principal presents them.
+//!
 //! Each kind of background work has its own state:
 //!
 //! - `callers`: the calls that wait for a reply.
@@ -27,7 +30,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::debug;
 use trunkline_delivery::dispatcher::{Client, DeliveredMessage, Dispatcher, Effect, Event, Locality, Pop};
-use trunkline_delivery::token::ExpiredRangeToken;
+use trunkline_delivery::token::{ExpiredRangeToken, Token, TokenKey};
 use trunkline_ports::trace;
 use trunkline_types::TopicName;
 use trunkline_wire::internal::StoredSubscription;
@@ -65,6 +68,7 @@ pub(crate) struct Worker {
     key: SubscriptionKey,
     topic: TopicName,
     epoch: OwnerEpoch,
+    token_key: TokenKey,
     /// The revision of the options in use.
     revision: u64,
     ack_deadline: Duration,
@@ -116,6 +120,7 @@ impl Worker {
             key,
             topic,
             epoch,
+            token_key: ownership.token_key,
             revision: acquired.revision,
             ack_deadline: Duration::from_millis(ownership.policy.ack_deadline_ms),
             inbox,
@@ -162,7 +167,7 @@ impl Worker {
                     }
                 }
                 Some(result) = self.dead_letters.next() => {
-                    let event = self.dead_letters.on_pushed(&self.context, self.key.topic, result);
+                    let event = self.dead_letters.on_pushed(&self.context, &self.key, &self.topic, result);
                     self.step(event);
                 }
                 command = self.inbox.commands.recv() => match command {
@@ -221,7 +226,11 @@ impl Worker {
         }
     }
 
-    fn handle_ack_op(&mut self, ack: u64, AckCall { op, deadline }: AckCall) {
+    fn handle_ack_op(&mut self, ack: u64, AckCall { mut op, principal, deadline }: AckCall) {
+        if let Some(principal) = principal {
+            // The state machine reports another principal's tokens as expired.
+            op.for_each_token(|token| _ = self.token_key.unbind(token, principal));
+        }
         match op {
             AckOp::Ack(tokens) => {
                 let deadline_ms = self.at_ms(deadline);
@@ -254,10 +263,24 @@ impl Worker {
         }
     }
 
-    fn handle_pop(&mut self, call: PopCall, is_local: bool, reply: oneshot::Sender<Reply<v1::PopResponse>>) {
+    fn handle_pop(
+        &mut self,
+        mut call: PopCall,
+        is_local: bool,
+        reply: oneshot::Sender<Reply<v1::PopResponse>>,
+    ) {
         self.context.metrics.pops.inc();
+        if let Some(principal) = call.principal {
+            // The tokens of a deleted subscription were signed with another key. A Pop ignores them.
+            let is_foreign = |token: &mut Token| {
+                !self.token_key.unbind(token, principal) && token.instance() == self.epoch.instance
+            };
+            if let Some(index) = call.ack_tokens.iter_mut().position(is_foreign) {
+                return drop(reply.send(Reply::Rejected(PopError::OtherPrincipalsToken(index))));
+            }
+        }
         let pop = Pop {
-            number: self.callers.register_pop(reply),
+            number: self.callers.register_pop(call.principal, reply),
             client: call.client,
             acked_tokens: call.ack_tokens,
             shard: call.key_shard,
@@ -346,7 +369,7 @@ impl Worker {
             Effect::Deliver { pop, deliveries, expired } => return self.deliver(pop, &deliveries, expired),
             Effect::PopRejected { pop, reason } => {
                 let reply = self.rejection(PopError::from_pop_rejection(reason));
-                self.callers.reply_to_pop(pop, || reply);
+                self.callers.reply_to_pop(pop, |_| reply);
             }
             Effect::Acked { ack } => self.callers.reply_to_ack(ack, Reply::Response(v1::AckResponse {})),
             Effect::AckRejected { ack, reason } => {
@@ -380,16 +403,21 @@ impl Worker {
         deliveries: &[DeliveredMessage<CachedMessage>],
         expired: Vec<ExpiredRangeToken>,
     ) -> Option<Event<CachedMessage>> {
-        let range = |expired_token: &ExpiredRangeToken| {
+        let key = self.token_key;
+        let range = |expired_token: ExpiredRangeToken| {
             let (from, to, token) = (expired_token.from.0, expired_token.to.0, expired_token.encode().into());
             v1::ExpiredRange { from, to, token }
         };
-        let response = || v1::PopResponse {
-            deliveries: deliveries.iter().map(delivery).collect(),
-            expired: expired.iter().map(range).collect(),
+        let bind = |token, principal| match principal {
+            None => token,
+            Some(_) => key.sign_delivery_for(token, principal),
+        };
+        let response = |principal| v1::PopResponse {
+            deliveries: deliveries.iter().map(|one| delivery(one, bind(one.token, principal))).collect(),
+            expired: expired.iter().map(|&token| range(key.sign_range_for(token, principal))).collect(),
             ack_deadline: self.ack_deadline.try_into().ok(),
         };
-        if !self.callers.reply_to_pop(pop, || Reply::Response(response())) {
+        if !self.callers.reply_to_pop(pop, |principal| Reply::Response(response(principal))) {
             let deliveries = deliveries.iter().map(|delivered| delivered.token).collect();
             return Some(Event::Undelivered { deliveries, expired });
         }
@@ -508,7 +536,7 @@ impl Worker {
         self.inbox.commands.close();
         while let Ok(command) = self.inbox.commands.try_recv() {
             match *command {
-                Command::Pop { reply, .. } => drop(self.callers.register_pop(reply)),
+                Command::Pop { call, reply, .. } => drop(self.callers.register_pop(call.principal, reply)),
                 Command::Ack { reply, .. } => drop(self.callers.register_ack(reply)),
                 Command::Describe { .. } | Command::Changed { .. } | Command::Release => {}
             }

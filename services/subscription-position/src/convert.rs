@@ -28,7 +28,10 @@ pub(crate) fn consumer(name: String) -> Result<ConsumerName, Malformed> {
 
 /// Decodes and validates options. Unset fields get their defaults, so that equivalent options compare equal.
 /// `dead_letter_owner` is the name of a principal, or empty.
-pub(crate) fn options(options: Option<v1::SubscriptionOptions>, dead_letter_owner: &str) -> Result<Options, Malformed> {
+pub(crate) fn options(
+    options: Option<v1::SubscriptionOptions>,
+    dead_letter_owner: &str,
+) -> Result<Options, Malformed> {
     let options = options.unwrap_or_default();
     let start = match options.start.and_then(|start| start.at) {
         None | Some(v1::start_position::At::Latest(_)) => Start::Latest,
@@ -70,7 +73,8 @@ fn dead_letter(value: v1::DeadLetterPolicy, owner: &str) -> Result<DeadLetter, M
     if !(1..=DEAD_LETTER_ATTEMPTS_MAX).contains(&value.attempts) {
         return Err(Malformed("options.dead_letter"));
     }
-    let owner = (!owner.is_empty()).then(|| owner.parse()).transpose().map_err(|_| Malformed("dead_letter_owner"))?;
+    let owner =
+        (!owner.is_empty()).then(|| owner.parse()).transpose().map_err(|_| Malformed("dead_letter_owner"))?;
     Ok(DeadLetter { topic: topic(value.topic)?, attempts_max: value.attempts, owner })
 }
 
@@ -234,7 +238,8 @@ mod tests {
         let topic = TopicName::new("dead").unwrap();
         for ack_mode in [AckMode::OnNextPop, AckMode::Explicit, AckMode::Immediate] {
             for start in [Start::Id(MessageId(7)), Start::Time(1_800_000_000_250)] {
-                let dead_letter = Some(DeadLetter { topic: topic.clone(), attempts_max: 5, owner: "alice".parse().ok() });
+                let dead_letter =
+                    Some(DeadLetter { topic: topic.clone(), attempts_max: 5, owner: "alice".parse().ok() });
                 let all = Options { start, ack_mode, ack_deadline_ms: 1_000, retry, dead_letter };
                 assert_eq!(options(Some(encode_options(&all)), "alice"), Ok(all));
             }
@@ -257,11 +262,16 @@ mod tests {
         };
         for (min, max) in [(2, 1), (1, 3_601), (-1, 1)] {
             let retry = Some(retry(min, max));
-            assert!(options(Some(v1::SubscriptionOptions { retry, ..Default::default() }), "").is_err(), "{min}");
+            assert!(
+                options(Some(v1::SubscriptionOptions { retry, ..Default::default() }), "").is_err(),
+                "{min}"
+            );
         }
         for attempts in [0, 1_001] {
             let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts });
-            assert!(options(Some(v1::SubscriptionOptions { dead_letter, ..Default::default() }), "").is_err());
+            assert!(
+                options(Some(v1::SubscriptionOptions { dead_letter, ..Default::default() }), "").is_err()
+            );
         }
         assert!(ranges(&[internal::Range { from: 3, to: 3 }]).is_err());
         assert!(dispatcher(None).is_err());

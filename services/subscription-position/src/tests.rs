@@ -118,6 +118,7 @@ impl Cluster {
             consumer: consumer.to_owned(),
             options: Some(options),
             start_id,
+            dead_letter_owner: String::new(),
         }
     }
 
@@ -175,6 +176,7 @@ impl Cluster {
             instance,
             seen: options(seen),
             options: options(seconds),
+            ..UpdateSubscriptionRequest::default()
         }
     }
 

@@ -73,7 +73,9 @@ impl EncodedDeadLetter {
         let encoded = match policy.clone() {
             None => Self::None,
             Some(DeadLetter { topic, attempts_max, owner: None }) => Self::WithoutOwner(topic, attempts_max),
-            Some(DeadLetter { topic, attempts_max, owner: Some(owner) }) => Self::WithOwner(topic, attempts_max, owner),
+            Some(DeadLetter { topic, attempts_max, owner: Some(owner) }) => {
+                Self::WithOwner(topic, attempts_max, owner)
+            }
         };
         encoded.serialize(serializer)
     }
@@ -82,7 +84,9 @@ impl EncodedDeadLetter {
         Ok(match Self::deserialize(deserializer)? {
             Self::None => None,
             Self::WithoutOwner(topic, attempts_max) => Some(DeadLetter { topic, attempts_max, owner: None }),
-            Self::WithOwner(topic, attempts_max, owner) => Some(DeadLetter { topic, attempts_max, owner: Some(owner) }),
+            Self::WithOwner(topic, attempts_max, owner) => {
+                Some(DeadLetter { topic, attempts_max, owner: Some(owner) })
+            }
         })
     }
 }

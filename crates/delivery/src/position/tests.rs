@@ -299,7 +299,10 @@ fn create_with_dead_letter(owner: Option<&str>) -> Entry {
 fn dead_letter_policy_without_owner_is_encoded_as_an_option() {
     for (owner, policy) in [(None, "01016403"), (Some("a"), "020164030161")] {
         let entry = create_with_dead_letter(owner);
-        assert_eq!(hex(&entry.encode()), format!("040085801c066f72646572730163020500b0ea010000{policy}050708"));
+        assert_eq!(
+            hex(&entry.encode()),
+            format!("040085801c066f72646572730163020500b0ea010000{policy}050708")
+        );
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
     }
 }
@@ -311,7 +314,10 @@ fn repeated_creation_keeps_dead_letter_owner() {
         panic!("not created")
     };
     for owner in [Some("bob"), None] {
-        assert_eq!(positions.apply(10, create_with_dead_letter(owner)), ApplyResult::Existing(created.clone()));
+        assert_eq!(
+            positions.apply(10, create_with_dead_letter(owner)),
+            ApplyResult::Existing(created.clone())
+        );
     }
 }
 

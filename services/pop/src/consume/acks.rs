@@ -12,7 +12,7 @@ use trunkline_types::limits::TOKENS_MAX;
 use trunkline_wire::status::to_message;
 use trunkline_wire::{Status, v1};
 
-use crate::deliveries::{DeliveryHandler, SubscriptionNames};
+use crate::deliveries::{DeliveryHandler, Subscriber};
 use crate::error::{PopError, invalid};
 use crate::handle::AckOp;
 use crate::validate;
@@ -31,14 +31,14 @@ pub(super) struct AckResults {
     pub(super) errors: Vec<v1::ConsumeError>,
 }
 
-/// Returns one future for each kind of operation in `request`. `names` is `None` if the stream has no
+/// Returns one future for each kind of operation in `request`. `subscriber` is `None` if the stream has no
 /// subscription.
 pub(super) fn start_all(
     deliveries: &Arc<DeliveryHandler>,
-    names: Option<&Arc<SubscriptionNames>>,
+    subscriber: Option<&Arc<Subscriber>>,
     request: v1::ConsumeRequest,
 ) -> Result<Vec<AckFuture>, PopError> {
-    let Some(names) = names else {
+    let Some(subscriber) = subscriber else {
         let is_empty = request.acks.is_empty()
             && request.nacks.is_empty()
             && request.releases.is_empty()
@@ -49,7 +49,7 @@ pub(super) fn start_all(
     let mut batches = Vec::new();
     let mut begin = |batch: TokenBatch, make_op: fn(Vec<(Token, Option<u32>)>) -> AckOp, is_ack: bool| {
         if !batch.is_empty() {
-            batches.push(apply_batch(deliveries.clone(), names.clone(), batch, make_op, is_ack));
+            batches.push(apply_batch(deliveries.clone(), subscriber.clone(), batch, make_op, is_ack));
         }
     };
     let acks = request.acks.into_iter().map(|token| (token, Ok(None)));
@@ -114,7 +114,7 @@ impl TokenBatch {
 /// Sends the valid tokens to the dispatcher, and maps its response to per-token results.
 fn apply_batch(
     deliveries: Arc<DeliveryHandler>,
-    names: Arc<SubscriptionNames>,
+    subscriber: Arc<Subscriber>,
     batch: TokenBatch,
     make_op: fn(Vec<(Token, Option<u32>)>) -> AckOp,
     is_ack: bool,
@@ -124,7 +124,9 @@ fn apply_batch(
         let outcome = if tokens.is_empty() {
             Ok(v1::AckResponse {})
         } else {
-            deliveries.run_ack_op(&names, Instant::now() + ACK_TIMEOUT, |_| Ok(make_op(tokens.clone()))).await
+            deliveries
+                .run_ack_op(&subscriber, Instant::now() + ACK_TIMEOUT, |_| Ok(make_op(tokens.clone())))
+                .await
         };
         let expired = outcome.as_ref().err().and_then(PopError::expired_tokens);
         // The original error lists every expired token. Repeating it for each of them would exceed 4 MiB.

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use trunkline_ports::ResponseMeter;
-use trunkline_types::limits::{CLIENT_ID_BYTES_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX};
+use trunkline_ports::{Caller, ResponseMeter};
+use trunkline_types::limits::CLIENT_ID_BYTES_MAX;
 use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::v1;
 
-use crate::deliveries::{DeliveryHandler, SubscriptionNames, is_full};
+use crate::deliveries::{DeliveryHandler, Subscriber, is_full};
 use crate::error::{PopError, invalid};
 use crate::handle::AckOp;
 use crate::reading::ReadHandler;
@@ -28,7 +28,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) enum MessageSource {
     /// Pops from a subscription.
     Subscription {
-        names: Arc<SubscriptionNames>,
+        subscriber: Arc<Subscriber>,
         key_shard: Option<v1::KeyShard>,
         /// The number of the next pop, from 1. It advances only when a response arrives, so the dispatcher
         /// can detect a lost response.
@@ -49,13 +49,15 @@ pub(super) struct SourceBatch {
 }
 
 impl MessageSource {
-    /// Validates the stream's `start` message and creates the source that it describes.
+    /// Validates the stream's `start` message and creates the source that it describes. `topic` is its
+    /// validated topic name.
     pub(super) fn new(
         deliveries: &Arc<DeliveryHandler>,
         reader: &Arc<ReadHandler>,
-        start: v1::ConsumeStart,
+        caller: &Caller,
+        topic: TopicName,
+        start: &v1::ConsumeStart,
     ) -> Result<Self, PopError> {
-        let topic = validate::topic(&start.topic).map_err(prefix_with_start)?;
         validate::at_most("start.client_id", start.client_id.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
         if start.consumer.is_empty() {
             if start.key_shard.is_some() {
@@ -72,21 +74,21 @@ impl MessageSource {
         validate::key_shard("start.key_shard", start.key_shard)?;
         let random = || deliveries.process.random();
         let name = format!("{}/{:016x}{:016x}", start.client_id, random(), random()).into();
-        let names = Arc::new((topic, consumer));
+        let subscriber = Arc::new(Subscriber::new((topic, consumer), caller));
         let close_guard = CloseGuard {
             deliveries: deliveries.clone(),
-            names: names.clone(),
+            subscriber: subscriber.clone(),
             name,
             keep_deliveries: false,
             release_deliveries: false,
         };
-        Ok(Self::Subscription { names, key_shard: start.key_shard, round: 1, close_guard })
+        Ok(Self::Subscription { subscriber, key_shard: start.key_shard, round: 1, close_guard })
     }
 
-    /// Returns the subscription's names, or `None` if the stream reads without a subscription.
-    pub(super) fn subscription(&self) -> Option<&Arc<SubscriptionNames>> {
+    /// Returns the subscription and its principal, or `None` if the stream reads without a subscription.
+    pub(super) fn subscription(&self) -> Option<&Arc<Subscriber>> {
         match self {
-            Self::Subscription { names, .. } => Some(names),
+            Self::Subscription { subscriber, .. } => Some(subscriber),
             Self::Topic { .. } => None,
         }
     }
@@ -113,18 +115,18 @@ impl MessageSource {
         }
     }
 
-    /// Returns a future that fetches up to `messages` messages and `bytes` bytes. It waits up to [`WAIT`] for
-    /// the first message, and fails with [`PopError::ConnectionFull`] if `meter` has no headroom by then.
+    /// Returns a future that fetches up to `max_messages` messages and `max_bytes` bytes.
+    /// It waits up to [`WAIT`] for the first message, and fails with [`PopError::ConnectionFull`] if `meter` has
+    /// no headroom by then.
     pub(super) fn pop(
         &self,
         meter: Option<Arc<dyn ResponseMeter>>,
-        messages: u64,
-        bytes: u64,
+        max_messages: u32,
+        max_bytes: u64,
     ) -> BoxFuture<'static, Result<SourceBatch, PopError>> {
-        let max_messages = u32::try_from(messages.min(POP_MESSAGES_MAX as u64)).unwrap_or(u32::MAX);
-        let (max_bytes, wait) = (bytes.min(POP_BYTES_MAX as u64), prost_types::Duration::try_from(WAIT).ok());
+        let wait = prost_types::Duration::try_from(WAIT).ok();
         match self {
-            Self::Subscription { names, key_shard, round, close_guard } => {
+            Self::Subscription { subscriber, key_shard, round, close_guard } => {
                 let request = v1::PopRequest {
                     client_id: close_guard.name.to_string(),
                     max_messages,
@@ -133,11 +135,12 @@ impl MessageSource {
                     key_shard: *key_shard,
                     ..v1::PopRequest::default()
                 };
-                let (deliveries, names, round) = (close_guard.deliveries.clone(), names.clone(), *round);
+                let (deliveries, subscriber, round) =
+                    (close_guard.deliveries.clone(), subscriber.clone(), *round);
                 Box::pin(async move {
                     let deadline = Instant::now() + CALL_TIMEOUT;
                     let response =
-                        deliveries.pop(&names, &request, round, deadline, meter.as_deref()).await?;
+                        deliveries.pop(&subscriber, &request, round, deadline, meter.as_deref()).await?;
                     Ok(SourceBatch { response, next: None })
                 })
             }
@@ -174,7 +177,7 @@ async fn read(
 }
 
 /// Prefixes the field name in a validation error with `start.`.
-fn prefix_with_start(error: PopError) -> PopError {
+pub(super) fn prefix_with_start(error: PopError) -> PopError {
     match error {
         PopError::Invalid { field, problem } => invalid(format!("start.{field}"), problem),
         other => other,
@@ -185,7 +188,7 @@ fn prefix_with_start(error: PopError) -> PopError {
 /// because its client disconnected.
 pub(super) struct CloseGuard {
     deliveries: Arc<DeliveryHandler>,
-    names: Arc<SubscriptionNames>,
+    subscriber: Arc<Subscriber>,
     /// The stream's unique name, which is its client ID at the dispatcher.
     name: Arc<str>,
     /// If set, the dispatcher is not notified, because the client is expected to reconnect.
@@ -199,11 +202,12 @@ impl Drop for CloseGuard {
         if self.keep_deliveries || self.deliveries.shutdown.is_draining() {
             return;
         }
-        let (deliveries, names, name) = (self.deliveries.clone(), self.names.clone(), self.name.clone());
+        let (deliveries, subscriber, name) =
+            (self.deliveries.clone(), self.subscriber.clone(), self.name.clone());
         let op = if self.release_deliveries { AckOp::StreamStopped(name) } else { AckOp::StreamClosed(name) };
         self.deliveries.process.spawn("consume-left", async move {
             let deadline = Instant::now() + CLOSE_TIMEOUT;
-            if let Err(error) = deliveries.run_ack_op(&names, deadline, |_| Ok(op.clone())).await {
+            if let Err(error) = deliveries.run_ack_op(&subscriber, deadline, |_| Ok(op.clone())).await {
                 tracing::debug!(%error, "failed to report the end of a stream; its messages are redelivered at their ack deadline");
             }
         });

@@ -9,11 +9,14 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
+use trunkline_ports::{Authentication, CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_testkit::fakes::{AppendBehavior, FakeStore, FakeTopics};
 use trunkline_testkit::fixture::node;
-use trunkline_testkit::{MapBuilder, MemoryCluster, Random, SimulatedNetwork, SimulatedNode};
+use trunkline_testkit::{
+    MapBuilder, MemoryCluster, Random, SimulatedNetwork, SimulatedNode, SimulatedProcess,
+};
+use trunkline_types::access::AccessPolicy;
 use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Role, TopicName, hash64};
 use trunkline_wire::method::Unary;
 use trunkline_wire::{Message, Status, v1};
@@ -43,6 +46,7 @@ pub(super) struct TestCluster {
     pub(super) nodes: BTreeMap<String, SimulatedNode>,
     pub(super) pops: BTreeMap<String, PopServer>,
     pub(super) caller: Network,
+    caller_process: SimulatedProcess,
     options: Options,
     starts: u64,
     _positions: Vec<Service>,
@@ -71,6 +75,7 @@ impl TestCluster {
             map,
             network,
             caller,
+            caller_process,
             options,
         };
         for node in cluster.map.nodes.clone() {
@@ -132,6 +137,16 @@ impl TestCluster {
         let server = node(Role::Pop, &datacenter.into(), 1);
         let to = Peer::new(server.address.as_str(), TrafficClass::Calls);
         self.caller.call(&to, method, request, CallOptions::until(Instant::now() + timeout)).await
+    }
+
+    /// Makes the following calls with this identity.
+    pub(super) fn act_as(&mut self, authentication: Authentication) {
+        self.caller = self.network.network_as(&self.caller_process, authentication);
+    }
+
+    /// Replaces the access policy of all pop servers.
+    pub(super) fn set_policy(&self, policy: &AccessPolicy) {
+        self.pops.values().for_each(|server| server.node.set_policy(policy.clone()));
     }
 
     /// Returns the names of the topic's stores in `datacenter`, by rank.

@@ -5,7 +5,7 @@ use trunkline_testkit::fakes::{AppendBehavior, CHUNK_BYTES};
 use super::modes::options;
 use super::*;
 
-fn with_dead_letters() -> v1::SubscriptionOptions {
+pub(super) fn with_dead_letters() -> v1::SubscriptionOptions {
     let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 2 });
     v1::SubscriptionOptions {
         dead_letter,
@@ -15,7 +15,7 @@ fn with_dead_letters() -> v1::SubscriptionOptions {
 }
 
 /// Delivers message 1 twice, and lets its ack deadline expire each time.
-async fn fail_twice(cluster: &TestCluster, at: &str) {
+pub(super) async fn fail_twice(cluster: &TestCluster, at: &str) {
     for attempt in 1..=2 {
         let deliveries = cluster.pop(at, "a", Vec::new(), 1, 3_000).await.unwrap();
         assert_eq!((ids(&deliveries), deliveries[0].attempt), (vec![1], attempt));

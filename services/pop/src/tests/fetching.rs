@@ -13,7 +13,11 @@ use super::cluster::TestCluster;
 
 /// Fetches message `id` from `first_chunk` on, and verifies each chunk's checksum. Returns the payload's
 /// description and the bytes.
-async fn fetch(cluster: &TestCluster, id: u64, first_chunk: u32) -> Result<(LargePayload, Vec<u8>), Status> {
+pub(super) async fn fetch(
+    cluster: &TestCluster,
+    id: u64,
+    first_chunk: u32,
+) -> Result<(LargePayload, Vec<u8>), Status> {
     let server = node(Role::Pop, &"nyc".into(), 1);
     let to = Peer::new(server.address.as_str(), TrafficClass::Payloads);
     let (sender, mut receiver) = cluster.caller.open(&to, FETCH, CallOptions::default()).await?;

@@ -27,6 +27,12 @@ pub(super) async fn nack(
     cluster.call(at, pop_service::NACK, &request, TIMEOUT).await.map(drop)
 }
 
+pub(super) async fn release(cluster: &TestCluster, at: &str, tokens: &[bytes::Bytes]) -> Result<(), Status> {
+    let request =
+        v1::ReleaseRequest { topic: "t".to_owned(), consumer: "c".to_owned(), tokens: tokens.to_vec() };
+    cluster.call(at, pop_service::RELEASE, &request, TIMEOUT).await.map(drop)
+}
+
 pub(super) async fn extend(
     cluster: &TestCluster,
     at: &str,

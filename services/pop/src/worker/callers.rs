@@ -2,6 +2,7 @@
 
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
+use trunkline_delivery::token::PrincipalTag;
 use trunkline_wire::v1;
 
 use crate::reply::Reply;
@@ -11,15 +12,25 @@ use crate::reply::Reply;
 pub(super) struct PendingCalls {
     /// The number of the most recent call.
     last_number: u64,
-    pops: FxHashMap<u64, oneshot::Sender<Reply<v1::PopResponse>>>,
+    pops: FxHashMap<u64, PendingPop>,
     acks: FxHashMap<u64, oneshot::Sender<Reply<v1::AckResponse>>>,
+}
+
+#[derive(Debug)]
+struct PendingPop {
+    principal: Option<PrincipalTag>,
+    reply: oneshot::Sender<Reply<v1::PopResponse>>,
 }
 
 impl PendingCalls {
     /// Registers a Pop and returns its call number.
-    pub(super) fn register_pop(&mut self, reply: oneshot::Sender<Reply<v1::PopResponse>>) -> u64 {
+    pub(super) fn register_pop(
+        &mut self,
+        principal: Option<PrincipalTag>,
+        reply: oneshot::Sender<Reply<v1::PopResponse>>,
+    ) -> u64 {
         self.last_number += 1;
-        self.pops.insert(self.last_number, reply);
+        self.pops.insert(self.last_number, PendingPop { principal, reply });
         self.last_number
     }
 
@@ -32,14 +43,18 @@ impl PendingCalls {
 
     /// Removes the Pops whose callers have cancelled, and returns their call numbers.
     pub(super) fn take_cancelled(&mut self) -> Vec<u64> {
-        self.pops.extract_if(|_, reply| reply.is_closed()).map(|(pop, _)| pop).collect()
+        self.pops.extract_if(|_, caller| caller.reply.is_closed()).map(|(pop, _)| pop).collect()
     }
 
     /// Sends the reply to a Pop. Returns `false` if the caller has cancelled; `reply` is then usually not
-    /// evaluated.
-    pub(super) fn reply_to_pop(&mut self, pop: u64, reply: impl FnOnce() -> Reply<v1::PopResponse>) -> bool {
-        let caller = self.pops.remove(&pop).filter(|caller| !caller.is_closed());
-        caller.is_some_and(|caller| caller.send(reply()).is_ok())
+    /// evaluated. `reply` receives the principal of the Pop.
+    pub(super) fn reply_to_pop(
+        &mut self,
+        pop: u64,
+        reply: impl FnOnce(Option<PrincipalTag>) -> Reply<v1::PopResponse>,
+    ) -> bool {
+        let caller = self.pops.remove(&pop).filter(|caller| !caller.reply.is_closed());
+        caller.is_some_and(|caller| caller.reply.send(reply(caller.principal)).is_ok())
     }
 
     pub(super) fn reply_to_ack(&mut self, ack: u64, reply: Reply<v1::AckResponse>) {
@@ -52,7 +67,7 @@ impl PendingCalls {
         pop: impl Fn() -> Reply<v1::PopResponse>,
         ack: impl Fn() -> Reply<v1::AckResponse>,
     ) {
-        self.pops.into_values().for_each(|caller| drop(caller.send(pop())));
+        self.pops.into_values().for_each(|caller| drop(caller.reply.send(pop())));
         self.acks.into_values().for_each(|caller| drop(caller.send(ack())));
     }
 }

@@ -10,24 +10,29 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::Instant;
-use tracing::debug;
+use tracing::{debug, warn};
 use trunkline_delivery::dispatcher::{Dispatcher, Event, ExhaustedMessage};
 use trunkline_delivery::position::DeadLetterDedupKeys;
+use trunkline_ports::Caller;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{MessageId, TopicId, TopicName};
+use trunkline_types::{MessageId, TopicName};
+use trunkline_wire::Code;
 use trunkline_wire::convert::dead_letter_keys;
 use trunkline_wire::internal::StoredSubscription;
+use trunkline_wire::status::reason;
 
 use super::in_flight::RetryDelay;
 use crate::dead_letters::DeadLetterMessage;
 use crate::error::PopError;
 use crate::memory::CachedMessage;
-use crate::ownership::dead_letter_topic;
+use crate::ownership::{dead_letter_owner, dead_letter_topic};
 use crate::positions::SubscriptionKey;
 use crate::worker_context::WorkerContext;
 
 /// Timeout of one push of a dead letter without a large payload. After it, the push is retried.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum interval between two warnings that the access policy blocks the dead letters of one subscription.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The original ID of a dead letter, and the result of its push.
 type PushResult = (MessageId, Result<(), PopError>);
@@ -36,6 +41,9 @@ type PushResult = (MessageId, Result<(), PopError>);
 pub(super) struct DeadLetters {
     /// The dead letter topic, if the subscription has one.
     to: Option<TopicName>,
+    /// The caller that set the dead-letter policy.
+    owner: Caller,
+    warned_at: Option<Instant>,
     /// The deduplication keys, allocated by this or an earlier dispatcher. Each is kept until the position passes
     /// its message.
     keys: DeadLetterDedupKeys,
@@ -47,6 +55,8 @@ impl DeadLetters {
     pub(super) fn new(acquired: &StoredSubscription) -> Self {
         Self {
             to: acquired.options.as_ref().and_then(dead_letter_topic),
+            owner: dead_letter_owner(acquired),
+            warned_at: None,
             // The voter validated the keys before they were committed.
             keys: dead_letter_keys(&acquired.dead_letter_keys).unwrap_or_default(),
             pushes: FuturesUnordered::new(),
@@ -54,9 +64,10 @@ impl DeadLetters {
         }
     }
 
-    /// Adopts the dead letter topic of updated options.
+    /// Adopts the dead letter topic and the owner of updated options.
     pub(super) fn configure(&mut self, current: &StoredSubscription) {
         self.to = current.options.as_ref().and_then(dead_letter_topic);
+        self.owner = dead_letter_owner(current);
     }
 
     /// Returns the deduplication keys for the next commit, one per dead letter that waits for it. Allocates
@@ -92,8 +103,16 @@ impl DeadLetters {
             // with the current ones.
             return Some(Event::DeadLetterFailed { id, retry_ms: 0 });
         };
-        let dead_letter =
-            DeadLetterMessage { to, dedup_key, key: key.clone(), topic: topic.clone(), id, counts, message };
+        let dead_letter = DeadLetterMessage {
+            to,
+            owner: self.owner.clone(),
+            dedup_key,
+            key: key.clone(),
+            topic: topic.clone(),
+            id,
+            counts,
+            message,
+        };
         // A large payload must be copied first, which takes longer.
         let timeout =
             if dead_letter.message.received().large.is_some() { DEADLINE_MAX } else { PUSH_TIMEOUT };
@@ -107,11 +126,13 @@ impl DeadLetters {
         self.pushes.next().await
     }
 
-    /// Records the result of a push from `topic`, and returns the event that reports it.
+    /// Records the result of a push from subscription `key`, whose topic is named `topic`,
+    /// and returns the event that reports it.
     pub(super) fn on_pushed(
         &mut self,
         context: &WorkerContext,
-        topic: TopicId,
+        key: &SubscriptionKey,
+        topic: &TopicName,
         (id, outcome): PushResult,
     ) -> Event<CachedMessage> {
         match outcome {
@@ -121,7 +142,14 @@ impl DeadLetters {
                 Event::DeadLettered { id }
             }
             Err(error) => {
-                debug!(%topic, %id, %error, "dead letter push failed, retrying");
+                let is_blocked =
+                    error.code() == Code::PermissionDenied || error.is_rpc_with(reason::QUOTA_EXCEEDED);
+                if is_blocked && self.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                    self.warned_at = Some(Instant::now());
+                    warn!(%topic, consumer = %key.consumer, %id, %error, "the access policy blocks a dead letter; the message is kept");
+                } else {
+                    debug!(%topic, %id, %error, "dead letter push failed, retrying");
+                }
                 context.metrics.record_dead_letter("failed");
                 Event::DeadLetterFailed { id, retry_ms: self.retry.next_ms(&context.ctx.process) }
             }

@@ -1,0 +1,152 @@
+//! Applies the access policy to the calls of clients: their permissions, and the quotas of their principals.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use trunkline_cluster::access::{Authorizer, QuotaExceeded, QuotaTracker, StreamPermit};
+use trunkline_ports::{Authentication, Caller, NodeContext};
+use trunkline_types::TopicName;
+use trunkline_types::access::{PROBE_TOPIC_PREFIX, Permission, PrincipalQuota};
+use trunkline_types::limits::POP_BYTES_MAX;
+use trunkline_wire::v1;
+
+use crate::error::PopError;
+use crate::memory::content_bytes;
+
+/// How often a paused stream checks whether its quota has been raised.
+const QUOTA_POLL: Duration = Duration::from_secs(1);
+
+/// The permission checks and principal quotas of one pop server.
+pub(crate) struct AccessControl {
+    ctx: NodeContext,
+    authorizer: Authorizer,
+    quotas: QuotaTracker,
+    quota_rejections: Counter,
+}
+
+impl AccessControl {
+    pub(crate) fn new(ctx: NodeContext, quota_rejections: Counter) -> Arc<Self> {
+        let (authorizer, quotas) = (Authorizer::new(ctx.map.clone()), QuotaTracker::new(ctx.map.clone()));
+        Arc::new(Self { ctx, authorizer, quotas, quota_rejections })
+    }
+
+    /// Checks that `caller` has `permission` on `topic`.
+    pub(crate) fn check(
+        &self,
+        caller: &Caller,
+        permission: Permission,
+        topic: &TopicName,
+    ) -> Result<(), PopError> {
+        self.authorizer.check(caller, permission, topic).map_err(|denied| PopError::Denied(Box::new(denied)))
+    }
+
+    /// Runs `call` if `caller` has the consume permission on `topic`. Cancels it when the permission is revoked.
+    pub(crate) async fn while_consuming<T>(
+        &self,
+        caller: &Caller,
+        topic: &TopicName,
+        call: impl Future<Output = Result<T, PopError>>,
+    ) -> Result<T, PopError> {
+        self.check(caller, Permission::Consume, topic)?;
+        let call = pin!(call);
+        if caller.principal().is_none() {
+            return call.await;
+        }
+        tokio::select! {
+            // The revocation comes first, so that a message that arrives at the same time is not returned.
+            biased;
+            denied = self.authorizer.revoked(caller, Permission::Consume, topic) => {
+                Err(PopError::Revoked(Box::new(denied)))
+            }
+            result = call => result,
+        }
+    }
+
+    /// Returns the prefixes of the topics whose subscriptions `caller` may list. They are sorted, and none starts
+    /// with another.
+    ///
+    /// # Errors
+    /// [`PopError::NoGrants`] if the caller has no permission on any topic.
+    pub(crate) fn listable_prefixes(&self, caller: &Caller) -> Result<Vec<String>, PopError> {
+        let visible = self.authorizer.visible_prefixes(caller);
+        if visible.is_empty() {
+            return Err(PopError::NoGrants(caller.authentication.clone()));
+        }
+        let Authentication::Principal(principal) = &caller.authentication else { return Ok(visible) };
+        // `visible` is not enough, because a short prefix with the push permission hides the longer ones.
+        let policy = &self.ctx.map().policy;
+        let granted =
+            policy.grants.get(principal.name()).into_iter().flatten().map(|grant| grant.prefix.as_str());
+        let is_listable = |prefix: &&str| {
+            [Permission::Consume, Permission::Manage]
+                .into_iter()
+                .any(|needed| policy.allows(principal, needed, prefix))
+        };
+        let mut prefixes: Vec<String> =
+            granted.chain(["", PROBE_TOPIC_PREFIX]).filter(is_listable).map(String::from).collect();
+        prefixes.sort_unstable();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter.as_str()));
+        Ok(prefixes)
+    }
+
+    /// Counts a stream of `caller` as open until the permit is dropped.
+    pub(crate) fn open_stream(&self, caller: &Caller) -> Result<StreamPermit, PopError> {
+        self.quotas.open_stream(caller).map_err(|exceeded| self.reject(exceeded))
+    }
+
+    /// Checks that the rate quota of `caller` allows it to receive messages now.
+    pub(crate) fn check_rate(&self, caller: &Caller) -> Result<(), PopError> {
+        self.quotas.check(caller).map_err(|exceeded| self.reject(exceeded))
+    }
+
+    /// Waits until the rate quota of `caller` allows it to receive messages. Cancel safe.
+    pub(crate) async fn wait_for_rate(&self, caller: &Caller) {
+        while let Err(exceeded) = self.quotas.check(caller) {
+            tokio::time::sleep(exceeded.retry_after.min(QUOTA_POLL)).await;
+        }
+    }
+
+    /// Lowers the size limits of a request to one second's worth of the rate quota of `caller`. `max_bytes` may be 0,
+    /// which means no limit.
+    pub(crate) fn limit_batch(&self, caller: &Caller, max_messages: &mut u32, max_bytes: &mut u64) {
+        let Some(principal) = caller.principal() else { return };
+        let PrincipalQuota { messages_per_second, bytes_per_second, .. } =
+            self.ctx.map.borrow().policy.quota_of(principal);
+        if let Some(rate) = messages_per_second {
+            *max_messages = (*max_messages).min(u32::try_from(rate.get()).unwrap_or(u32::MAX));
+        }
+        if let Some(rate) = bytes_per_second {
+            *max_bytes = rate.get().min(if *max_bytes == 0 { POP_BYTES_MAX as u64 } else { *max_bytes });
+        }
+    }
+
+    /// Counts messages that `caller` receives toward its rate quota.
+    pub(crate) fn charge<'a>(
+        &self,
+        caller: &Caller,
+        messages: impl Iterator<Item = &'a v1::ReceivedMessage>,
+    ) {
+        if caller.principal().is_some() {
+            let sizes = messages.map(|received| received.message.as_ref().map_or(0, content_bytes));
+            let (count, bytes) = sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
+            self.quotas.charge(caller, count, bytes);
+        }
+    }
+
+    /// Like [`Self::charge`], for deliveries.
+    pub(crate) fn charge_deliveries(&self, caller: &Caller, deliveries: &[v1::Delivery]) {
+        self.charge(caller, deliveries.iter().filter_map(|delivery| delivery.message.as_ref()));
+    }
+
+    /// Like [`Self::charge`], for a part of a large payload.
+    pub(crate) fn charge_bytes(&self, caller: &Caller, bytes: usize) {
+        self.quotas.charge(caller, 0, bytes as u64);
+    }
+
+    fn reject(&self, exceeded: QuotaExceeded) -> PopError {
+        self.quota_rejections.inc();
+        PopError::QuotaExceeded(Box::new(exceeded))
+    }
+}

@@ -1,0 +1,117 @@
+//! The quotas of principals and of topic prefixes.
+
+use std::num::NonZeroU64;
+
+use futures::future::join_all;
+use trunkline_testkit::fixture::policy;
+use trunkline_types::access::{Permission, PrefixQuota, PrincipalQuota};
+
+use super::access::{read, shared_subscription, start};
+use super::fetching::fetch;
+use super::modes::ack;
+use super::*;
+
+async fn with_quota(quota: PrincipalQuota) -> TestCluster {
+    let cluster = shared_subscription(v1::AckMode::Explicit).await;
+    let mut policy = policy(&[("alice", Permission::Consume, "t")]);
+    policy.default_quota = quota;
+    cluster.set_policy(&policy);
+    cluster
+}
+
+fn ten_per_second() -> PrincipalQuota {
+    PrincipalQuota { messages_per_second: NonZeroU64::new(10), ..Default::default() }
+}
+
+fn is_exceeded<T>(result: &Result<T, Status>) -> bool {
+    let expected = (Code::ResourceExhausted, reason::QUOTA_EXCEEDED.to_owned());
+    result.as_ref().is_err_and(|error| reason_of(error) == expected)
+}
+
+#[tokio::test(start_paused = true)]
+async fn rate_quota_rejects_calls_but_not_acks() {
+    let cluster = with_quota(ten_per_second()).await;
+    cluster.topics.push("t", 100);
+    let popped = cluster.pop("nyc", "a", Vec::new(), 100, 0).await.unwrap();
+    assert_eq!((popped.len(), read(&cluster, 0, 0).await.unwrap().messages.len()), (10, 10));
+    assert!(is_exceeded(&read(&cluster, 0, 0).await));
+    assert!(is_exceeded(&fetch(&cluster, 1, 0).await));
+    assert!(is_exceeded(&cluster.pop("nyc", "a", tokens(&popped[..5]), 100, 0).await));
+    ack(&cluster, "nyc", &tokens(&popped[5..])).await.unwrap();
+    assert_eq!(cluster.describe("nyc").await.unwrap().0.position, 10);
+    assert_eq!(cluster.metric("nyc", "pop_quota_rejections_total"), 3);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(ids(&cluster.pop("nyc", "a", tokens(&popped[..5]), 1, 0).await.unwrap()), [11]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_long_polls_are_paid_off() {
+    let cluster = with_quota(ten_per_second()).await;
+    let push = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.topics.push("t", 10);
+    };
+    let (reads, ()) = futures::join!(join_all((0..20).map(|_| read(&cluster, 0, 9))), push);
+    assert_eq!(reads.into_iter().map(|read| read.unwrap().messages.len()).sum::<usize>(), 200);
+    tokio::time::sleep(Duration::from_secs(18)).await;
+    assert!(is_exceeded(&read(&cluster, 0, 0).await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rate_quota_paces_consume() {
+    for consumer in ["c", ""] {
+        let cluster = with_quota(ten_per_second()).await;
+        cluster.topics.push("t", 100);
+        let (mut stream, started) = (cluster.consume("nyc", start(consumer), 100).await, Instant::now());
+        let mut received = 0;
+        while received < 100 {
+            received += stream.receiver.next().await.unwrap().unwrap().deliveries.len();
+        }
+        assert!((7..=9).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rate_quota_paces_fetch() {
+    let cluster =
+        with_quota(PrincipalQuota { bytes_per_second: NonZeroU64::new(1_024), ..Default::default() }).await;
+    let (payload, started) = ([7; 5 * 1_024], Instant::now());
+    cluster.topics.push_large("t", &payload);
+    assert_eq!(fetch(&cluster, 1, 0).await.unwrap().1, payload);
+    assert!(started.elapsed() >= Duration::from_secs(4), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn consume_and_fetch_count_as_streams() {
+    let cluster = with_quota(PrincipalQuota { streams: Some(1), ..Default::default() }).await;
+    cluster.topics.push_large("t", &[7; 50]);
+    let mut first = cluster.consume("nyc", start(""), 1).await;
+    first.receiver.next().await.unwrap();
+    assert!(is_exceeded(&cluster.consume("nyc", start(""), 1).await.receiver.next().await));
+    assert!(is_exceeded(&fetch(&cluster, 1, 0).await));
+    drop(first.sender);
+    assert_eq!(first.receiver.next().await.unwrap(), None);
+    fetch(&cluster, 1, 0).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn prefix_quota_limits_subscriptions() {
+    let cluster = TestCluster::new().await;
+    let mut policy = policy(&[]);
+    for (prefix, limit) in [("a.", 3), ("a.x", 2)] {
+        let quota = PrefixQuota { subscriptions: Some(limit), ..Default::default() };
+        policy.prefix_quotas.insert(prefix.parse().unwrap(), quota);
+    }
+    cluster.set_policy(&policy);
+    let subscribe = async |topic, consumer| cluster.subscribe("nyc", topic, consumer, EARLIEST).await;
+    subscribe("b", "c").await.unwrap();
+    let results = join_all(["c", "d", "e", "f", "g"].map(|consumer| subscribe("a.x", consumer))).await;
+    assert_eq!(results.iter().filter(|result| is_exceeded(result)).count(), 3);
+    let twice = join_all([subscribe("a.y", "c"), subscribe("a.y", "c")]).await;
+    assert!(twice.iter().all(Result::is_ok), "{twice:?}");
+    assert!(is_exceeded(&subscribe("a.z", "c").await));
+    assert_eq!(cluster.topics.created(), 3, "a rejected call creates no topic");
+    subscribe("a.y", "c").await.expect("the subscription exists");
+    cluster.topics.delete("a.y");
+    subscribe("a.z", "c").await.unwrap();
+}
