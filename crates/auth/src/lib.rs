@@ -1,1 +1,29 @@
 //! Authentication: verifies bearer tokens, and issues tokens and certificates.
+//!
+//! - [`Options`]: the `[auth]` section of the configuration file.
+//! - [`TokenVerifier`]: turns a JSON Web Token (RFC 7519) into a principal, without a network call.
+//! - [`issue`]: the CA, the token key and the directory behind `trunkline certs` and `trunkline token`.
+
+mod atomic_file;
+mod clock;
+mod error;
+pub mod issue;
+mod key_set;
+mod key_source;
+mod options;
+mod verifier;
+
+pub use error::{Quoted, TokenError};
+pub use key_set::IssuerStatus;
+pub use options::{IssuerOptions, Options};
+pub use verifier::{TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
+
+/// The subject of the first administrator's token, and the default superuser.
+pub const ADMIN_PRINCIPAL: &str = "admin";
+/// The name of the cluster's own issuer in logs and metrics. It is also the namespace of built-in principals.
+const OWN_ISSUER_NAME: &str = "system";
+
+/// Returns the `iss` and `aud` claim of the tokens that `trunkline token create` issues for `cluster`.
+pub fn own_issuer(cluster: &str) -> String {
+    format!("trunkline:{cluster}")
+}

@@ -1,0 +1,79 @@
+//! `trunkline token`: issues tokens, and rotates the key that signs them.
+
+use std::io::{self, Write as _};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clap::{Args, Subcommand};
+use trunkline_auth::issue::{Directory, Step};
+use trunkline_types::access::PrincipalName;
+
+use crate::certs::{DISTRIBUTE, Location, StepArgument, parse_ttl};
+
+/// Issue bearer tokens without an identity provider, and rotate their signing key
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+    trunkline token create --subject billing > billing.token\n  \
+    trunkline token create --subject admin --ttl 1h --dir /etc/trunkline/certs\n  \
+    trunkline token rotate-key start")]
+pub(crate) struct Token {
+    #[command(flatten)]
+    location: Location,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Print a new token. Its principal has no permissions until `trunkline acl grant` adds them
+    Create {
+        /// The principal that the token names
+        #[arg(long, value_name = "NAME")]
+        subject: PrincipalName,
+        /// How long the token is valid
+        #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_ttl)]
+        ttl: Duration,
+    },
+    /// Replace the signing key in three steps, without downtime. Distribute the files after each step
+    RotateKey {
+        /// The step to perform; each is safe to repeat
+        step: StepArgument,
+    },
+}
+
+impl Token {
+    pub(crate) fn run(self) -> Result<()> {
+        let directory = self.location.open()?;
+        match self.command {
+            Command::Create { subject, ttl } => {
+                let token = directory.create_token(&subject, ttl)?;
+                writeln!(io::stdout(), "{token}").context("cannot write to standard output")
+            }
+            Command::RotateKey { step } => rotate_key(&directory, step.into()),
+        }
+    }
+}
+
+fn rotate_key(directory: &Directory, step: Step) -> Result<()> {
+    directory.rotate_token_key(step)?;
+    let path = directory.path().display();
+    match step {
+        Step::Start => eprintln!(
+            "Every jwks.json in {path} now has both the old and the new key.\n\
+             Next: {DISTRIBUTE}\n\
+             Then run `trunkline token rotate-key switch`."
+        ),
+        Step::Switch => eprintln!(
+            "The new key now signs tokens, including those in {path}.\n\
+             Next: {DISTRIBUTE}\n\
+             Replace all other tokens with `trunkline token create`, because the old ones stop working at the last \
+             step. Then run `trunkline token rotate-key finish`."
+        ),
+        Step::Finish => eprintln!(
+            "Every jwks.json in {path} now has only the current key. Tokens of earlier keys stop working when a \
+             process loads it.\n\
+             Next: {DISTRIBUTE}"
+        ),
+    }
+    Ok(())
+}

@@ -1,0 +1,84 @@
+//! The key that signs a cluster's own tokens.
+
+use std::fmt;
+
+use jsonwebtoken::jwk::{Jwk, JwkSet, PublicKeyUse, ThumbprintHash};
+use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use rcgen::KeyPair;
+use serde_json::{Value, json};
+
+use super::{Result, Validity};
+use crate::clock::{self, unix_seconds};
+use crate::own_issuer;
+
+/// A private key that signs tokens with ES256. Its key ID is its thumbprint (RFC 7638).
+pub struct TokenKey {
+    pem: String,
+    key: EncodingKey,
+    public: Jwk,
+}
+
+impl fmt::Debug for TokenKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TokenKey").field("id", &self.public.common.key_id).finish_non_exhaustive()
+    }
+}
+
+impl TokenKey {
+    /// Generates a key.
+    ///
+    /// # Errors
+    /// Fails if the system provides no random numbers.
+    pub fn generate() -> Result<Self> {
+        Self::from_key(&KeyPair::generate()?)
+    }
+
+    pub(super) fn from_key(pair: &KeyPair) -> Result<Self> {
+        let key = EncodingKey::from_ec_der(pair.serialized_der());
+        let mut public = Jwk::from_encoding_key(&key, Algorithm::ES256)?;
+        public.common.key_id = Some(public.thumbprint(ThumbprintHash::SHA256)?);
+        public.common.public_key_use = Some(PublicKeyUse::Signature);
+        Ok(Self { pem: pair.serialize_pem(), key, public })
+    }
+
+    pub(super) fn private_pem(&self) -> &str {
+        &self.pem
+    }
+
+    pub(super) fn public(&self) -> &Jwk {
+        &self.public
+    }
+
+    /// Returns a JWK set (RFC 7517) that contains only the public half of this key.
+    pub fn jwks(&self) -> String {
+        format_jwks(vec![self.public.clone()])
+    }
+
+    /// Returns a token of the issuer of `cluster` for `subject`.
+    ///
+    /// # Errors
+    /// Fails if the system provides no random numbers.
+    pub fn token(&self, cluster: &str, subject: &str, validity: Validity) -> Result<String> {
+        self.sign(&json!({
+            "iss": own_issuer(cluster),
+            "aud": own_issuer(cluster),
+            "sub": subject,
+            "iat": unix_seconds(clock::now().min(validity.not_after)),
+            "nbf": unix_seconds(validity.not_before),
+            "exp": unix_seconds(validity.not_after),
+        }))
+    }
+
+    /// Returns a token with exactly these claims.
+    ///
+    /// # Errors
+    /// Fails if the system provides no random numbers.
+    pub fn sign(&self, claims: &Value) -> Result<String> {
+        let header = Header { kid: self.public.common.key_id.clone(), ..Header::new(Algorithm::ES256) };
+        Ok(jsonwebtoken::encode(&header, claims, &self.key)?)
+    }
+}
+
+pub(super) fn format_jwks(keys: Vec<Jwk>) -> String {
+    serde_json::to_string_pretty(&JwkSet { keys }).expect("a key set has only string keys") + "\n"
+}

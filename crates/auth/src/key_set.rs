@@ -1,0 +1,176 @@
+//! The current public keys of one issuer.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::SystemTime;
+
+use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
+use jsonwebtoken::{Algorithm, DecodingKey, Header};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::{Notify, watch};
+
+use crate::clock;
+
+/// The most keys of one issuer. A token without a key ID is tried against all of them.
+const KEYS_MAX: usize = 100;
+
+/// A public key that verifies signatures.
+#[derive(Debug)]
+pub(crate) struct Key {
+    jwk: Jwk,
+    decoding: DecodingKey,
+    /// The algorithms that fit the key. The header of a token can only choose among these.
+    algorithms: Vec<Algorithm>,
+    /// Set when the key leaves its set. This invalidates all tokens that it has verified, also cached ones.
+    is_withdrawn: AtomicBool,
+}
+
+/// Parses a JWK set (RFC 7517). Skips symmetric keys, encryption keys and keys of unsupported types.
+///
+/// The error has no subject, so that the caller can put a path or URL before it.
+pub(crate) fn parse_jwks(json: &[u8]) -> Result<Vec<Jwk>, String> {
+    #[derive(Deserialize)]
+    struct Set {
+        keys: Vec<Value>,
+    }
+    // The parser's own message can quote the input, which is a secret if the wrong file is configured.
+    let set: Set = serde_json::from_slice(json)
+        .map_err(|_| "is not a JWK set, which is a JSON object with a \"keys\" array")?;
+    let keys = set.keys.into_iter().filter_map(|key| Key::new(serde_json::from_value(key).ok()?));
+    let keys: Vec<Jwk> = keys.map(|key| key.jwk).collect();
+    if keys.len() > KEYS_MAX {
+        return Err(format!("has {} signing keys, and the limit is {KEYS_MAX}", keys.len()));
+    }
+    Ok(keys)
+}
+
+impl Key {
+    fn new(jwk: Jwk) -> Option<Self> {
+        use Algorithm::{ES256, ES384, EdDSA, PS256, PS384, PS512, RS256, RS384, RS512};
+        let mut algorithms = match &jwk.algorithm {
+            AlgorithmParameters::RSA(_) => vec![RS256, RS384, RS512, PS256, PS384, PS512],
+            AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P256 => vec![ES256],
+            AlgorithmParameters::EllipticCurve(key) if key.curve == EllipticCurve::P384 => vec![ES384],
+            AlgorithmParameters::OctetKeyPair(key) if key.curve == EllipticCurve::Ed25519 => vec![EdDSA],
+            _ => return None,
+        };
+        let common = &jwk.common;
+        algorithms.retain(|algorithm| common.key_algorithm.is_none_or(|only| only == (*algorithm).into()));
+        let is_usable = !algorithms.is_empty()
+            && common.public_key_use.as_ref().is_none_or(|usage| *usage == PublicKeyUse::Signature)
+            && common.key_operations.as_ref().is_none_or(|operations| operations.contains(&KeyOperations::Verify));
+        let decoding = DecodingKey::from_jwk(&jwk).ok().filter(|_| is_usable)?;
+        Some(Self { jwk, decoding, algorithms, is_withdrawn: AtomicBool::new(false) })
+    }
+
+    /// Returns whether a token with `header` may have been signed with this key. Either may lack a key ID.
+    pub(crate) fn fits(&self, header: &Header) -> bool {
+        let ids = header.kid.as_ref().zip(self.jwk.common.key_id.as_ref());
+        self.algorithms.contains(&header.alg) && ids.is_none_or(|(wanted, own)| wanted == own)
+    }
+
+    pub(crate) fn verifies(&self, message: &str, signature: &str, algorithm: Algorithm) -> bool {
+        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.decoding, algorithm).unwrap_or(false)
+    }
+
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.is_withdrawn.load(Ordering::Acquire)
+    }
+
+    /// Returns whether both keys accept the same tokens.
+    fn is_equivalent(&self, other: &Self) -> bool {
+        (&self.jwk.algorithm, &self.jwk.common.key_id, &self.algorithms)
+            == (&other.jwk.algorithm, &other.jwk.common.key_id, &other.algorithms)
+    }
+}
+
+/// The state of one issuer's keys, for metrics.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IssuerStatus {
+    /// The configured name, or `system` for the cluster's own issuer.
+    pub name: String,
+    /// The number of usable keys.
+    pub keys: usize,
+    /// The number of failed reloads and fetches since the process started.
+    pub refresh_failures: u64,
+    /// The time of the last successful reload or fetch.
+    pub refreshed_at: Option<SystemTime>,
+}
+
+/// The keys of one issuer. The verifier reads them, and a key source replaces them.
+#[derive(Debug)]
+pub(crate) struct KeySet {
+    pub(crate) name: String,
+    /// Signaled when a token suggests that the issuer has a new key.
+    pub(crate) refresh_wanted: Notify,
+    state: Mutex<State>,
+    changes: watch::Sender<()>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// `None` until keys have been obtained for the first time.
+    keys: Option<Arc<[Arc<Key>]>>,
+    refresh_failures: u64,
+    refreshed_at: Option<SystemTime>,
+}
+
+impl KeySet {
+    pub(crate) fn new(name: &str, changes: watch::Sender<()>) -> Self {
+        Self { name: name.to_owned(), refresh_wanted: Notify::new(), state: Mutex::default(), changes }
+    }
+
+    pub(crate) fn keys(&self) -> Option<Arc<[Arc<Key>]>> {
+        self.state().keys.clone()
+    }
+
+    /// Replaces the keys, and withdraws those that are not among the new ones.
+    pub(crate) fn replace(&self, keys: &[Jwk]) {
+        let mut state = self.state();
+        let mut is_changed = state.keys.is_none();
+        let old = state.keys.take().unwrap_or_default();
+        let reuse = |key: Key| {
+            let existing = old.iter().find(|old| old.is_equivalent(&key)).cloned();
+            is_changed |= existing.is_none();
+            existing.unwrap_or_else(|| Arc::new(key))
+        };
+        let new: Arc<[Arc<Key>]> = keys.iter().cloned().filter_map(Key::new).map(reuse).collect();
+        for key in old.iter().filter(|old| !new.iter().any(|new| new.is_equivalent(old))) {
+            key.is_withdrawn.store(true, Ordering::Release);
+            is_changed = true;
+        }
+        let count = new.len();
+        state.keys = Some(new);
+        drop(state);
+        if is_changed && count == 0 {
+            tracing::warn!(issuer = self.name, "the issuer has no usable signing key, so its tokens are rejected");
+        }
+        if is_changed {
+            tracing::info!(issuer = self.name, keys = count, "loaded token keys");
+            self.changes.send_replace(());
+        }
+    }
+
+    pub(crate) fn record_refresh(&self) {
+        self.state().refreshed_at = Some(clock::now());
+    }
+
+    pub(crate) fn record_failure(&self) {
+        self.state().refresh_failures += 1;
+    }
+
+    pub(crate) fn status(&self) -> IssuerStatus {
+        let state = self.state();
+        IssuerStatus {
+            name: self.name.clone(),
+            keys: state.keys.as_ref().map_or(0, |keys| keys.len()),
+            refresh_failures: state.refresh_failures,
+            refreshed_at: state.refreshed_at,
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("a panic stops the process")
+    }
+}

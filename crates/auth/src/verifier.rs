@@ -1,0 +1,290 @@
+//! Verifies JSON Web Tokens (RFC 7519) against keys that are already in memory.
+
+use std::fmt;
+use std::num::NonZeroUsize;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use jsonwebtoken::{AlgorithmFamily, Header};
+use lru::LruCache;
+use serde_json::{Map, Value};
+use tokio::sync::watch;
+use trunkline_types::access::{Principal, PrincipalName};
+
+use crate::error::{Quoted, TokenError};
+use crate::key_set::{IssuerStatus, Key, KeySet};
+use crate::key_source::KeySource;
+use crate::options::{IssuerOptions, Options, default_subject_claim};
+use crate::{OWN_ISSUER_NAME, clock, own_issuer};
+
+/// The size of the largest token that is accepted.
+pub const TOKEN_BYTES_MAX: usize = 8 * 1024;
+/// The number of cached tokens. They take 32 MiB if all have the largest size.
+const CACHED_TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
+/// How far an issuer's clock may be ahead. Expiry has no leeway, because streams must end when their token expires.
+const NOT_BEFORE_LEEWAY: Duration = Duration::from_mins(1);
+/// The end of the year 9999, which is the last time that RFC 3339 can express.
+const UNIX_SECONDS_MAX: f64 = 253_402_300_799.0;
+
+type Claims = Map<String, Value>;
+
+/// The result of verifying a token.
+#[derive(Clone, Debug)]
+pub struct VerifiedToken {
+    /// The client that the token names.
+    pub principal: Arc<Principal>,
+    /// The time of the `exp` claim.
+    pub expires_at: SystemTime,
+    key: Arc<Key>,
+}
+
+impl VerifiedToken {
+    /// Checks that the token is still valid. This is cheap enough to call for each message of a stream.
+    ///
+    /// # Errors
+    /// [`TokenError::Expired`] or [`TokenError::KeyWithdrawn`].
+    pub fn check(&self) -> Result<(), TokenError> {
+        if self.time_left().is_zero() {
+            Err(TokenError::Expired(self.expires_at))
+        } else if self.key.is_withdrawn() {
+            Err(TokenError::KeyWithdrawn)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the time until the token expires, which is zero if it has expired.
+    pub fn time_left(&self) -> Duration {
+        self.expires_at.duration_since(clock::now()).unwrap_or_default()
+    }
+}
+
+/// Verifies the tokens of the cluster's own issuer and of external identity providers. Clones share their state.
+///
+/// Verification never waits for a file or the network: [`Self::run`] keeps the keys current in the background.
+#[derive(Clone)]
+pub struct TokenVerifier(Arc<Shared>);
+
+struct Shared {
+    own_issuer: String,
+    superusers: Vec<String>,
+    issuers: Vec<Issuer>,
+    /// Valid tokens, so that a client's later calls cost a lookup instead of a signature verification.
+    cache: Mutex<LruCache<Box<str>, VerifiedToken>>,
+    key_changes: watch::Sender<()>,
+}
+
+struct Issuer {
+    options: IssuerOptions,
+    keys: KeySet,
+    source: KeySource,
+}
+
+impl fmt::Debug for TokenVerifier {
+    /// Omits the cache, which contains tokens.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TokenVerifier").field("issuers", &self.status()).finish_non_exhaustive()
+    }
+}
+
+impl TokenVerifier {
+    /// Creates a verifier for `cluster`, and reads the key files.
+    ///
+    /// Keys that are fetched from a URL are saved in `cache_directory`, so that a process that restarts while the
+    /// provider is unreachable still has them.
+    ///
+    /// # Errors
+    /// Returns a message that names the configuration key, if an option is invalid or a file cannot be loaded.
+    pub fn new(options: &Options, cluster: &str, cache_directory: Option<&Path>) -> Result<Self, String> {
+        options.validate()?;
+        let own_issuer = own_issuer(cluster);
+        if let Some(index) = options.issuers.iter().position(|issuer| issuer.issuer == own_issuer) {
+            return Err(format!("auth.issuers[{index}].issuer must not be this cluster's own issuer, {own_issuer}"));
+        }
+        let own = options.jwks_file.clone().map(|file| IssuerOptions {
+            name: OWN_ISSUER_NAME.into(),
+            issuer: own_issuer.clone(),
+            audience: own_issuer.clone(),
+            jwks_file: Some(file),
+            jwks_url: None,
+            ca: None,
+            subject_claim: default_subject_claim(),
+        });
+        let external = options.issuers.iter().enumerate();
+        let external = external.map(|(index, issuer)| (format!("auth.issuers[{index}]"), issuer.clone()));
+        let key_changes = watch::Sender::new(());
+        let mut issuers = Vec::new();
+        for (section, options) in own.map(|own| ("auth".to_owned(), own)).into_iter().chain(external) {
+            let keys = KeySet::new(&options.name, key_changes.clone());
+            let source = KeySource::open(&options, cache_directory, &keys);
+            issuers.push(Issuer { source: source.map_err(|error| format!("{section}.{error}"))?, options, keys });
+        }
+        let (superusers, cache) = (options.superusers.clone(), Mutex::new(LruCache::new(CACHED_TOKENS_MAX)));
+        Ok(Self(Arc::new(Shared { own_issuer, superusers, issuers, cache, key_changes })))
+    }
+
+    /// Reloads key files and fetches keys from identity providers. Spawn it once; it never returns.
+    pub async fn run(self) {
+        futures::future::join_all(self.0.issuers.iter().map(|issuer| issuer.source.run(&issuer.keys))).await;
+        std::future::pending().await
+    }
+
+    /// Verifies the value of an `authorization` header, which must be `Bearer TOKEN` (RFC 6750).
+    ///
+    /// # Errors
+    /// Those of [`Self::verify`].
+    pub fn verify_header(&self, authorization: &[u8]) -> Result<VerifiedToken, TokenError> {
+        match str::from_utf8(authorization).ok().and_then(|value| value.split_once(' ')) {
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => self.verify(token.trim_ascii()),
+            _ => Err(TokenError::Malformed("the authorization header must be \"Bearer TOKEN\"")),
+        }
+    }
+
+    /// Verifies a token, and returns its principal.
+    ///
+    /// # Errors
+    /// Reports the first check that fails, in this order: form, issuer, key, signature, audience, time, subject.
+    pub fn verify(&self, token: &str) -> Result<VerifiedToken, TokenError> {
+        if token.is_empty() {
+            return Err(TokenError::Missing);
+        }
+        if token.len() > TOKEN_BYTES_MAX {
+            return Err(TokenError::Malformed("it is larger than 8 KiB"));
+        }
+        let cached = self.cache().get(token).cloned();
+        // A withdrawn key may have been restored since, so only a full verification can reject the token.
+        if let Some(verified) = cached.filter(|verified| !verified.key.is_withdrawn()) {
+            return verified.check().map(|()| verified);
+        }
+        let verified = self.verify_uncached(token)?;
+        self.cache().put(token.into(), verified.clone());
+        Ok(verified)
+    }
+
+    /// Returns the principal of a verified client certificate with `common_name`.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid, or if it starts with the `NAME:` of an external issuer.
+    pub fn certificate_principal(&self, common_name: &str) -> Result<Arc<Principal>, TokenError> {
+        self.local_principal(PrincipalName::new(common_name).map_err(|_| TokenError::InvalidCommonName)?)
+    }
+
+    /// Returns a receiver that is notified when keys change. Open calls then repeat [`VerifiedToken::check`].
+    pub fn key_changes(&self) -> watch::Receiver<()> {
+        self.0.key_changes.subscribe()
+    }
+
+    /// Returns the state of each issuer's keys.
+    pub fn status(&self) -> Vec<IssuerStatus> {
+        self.0.issuers.iter().map(|issuer| issuer.keys.status()).collect()
+    }
+
+    fn verify_uncached(&self, token: &str) -> Result<VerifiedToken, TokenError> {
+        let (header, claims) = parse(token)?;
+        let issuer = self.issuer_of(&claims)?;
+        let key = issuer.signing_key(token, &header).inspect_err(|_| issuer.keys.refresh_wanted.notify_one())?;
+        issuer.check_audience(&claims)?;
+        let expires_at = check_times(&claims)?;
+        Ok(VerifiedToken { principal: self.principal_of(&issuer.options, &claims)?, expires_at, key })
+    }
+
+    fn issuer_of(&self, claims: &Claims) -> Result<&Issuer, TokenError> {
+        let name = claims.get("iss").and_then(Value::as_str);
+        let name = name.ok_or(TokenError::Malformed("it has no issuer (claim \"iss\")"))?;
+        self.0.issuers.iter().find(|issuer| issuer.options.issuer == name).ok_or_else(|| {
+            if name.starts_with(&own_issuer("")) && name != self.0.own_issuer {
+                TokenError::OtherCluster { issuer: Quoted::new(name), expected: Quoted::new(&self.0.own_issuer) }
+            } else {
+                TokenError::UnknownIssuer(Quoted::new(name))
+            }
+        })
+    }
+
+    fn principal_of(&self, issuer: &IssuerOptions, claims: &Claims) -> Result<Arc<Principal>, TokenError> {
+        let invalid = || TokenError::InvalidSubject { claim: Quoted::new(&issuer.subject_claim) };
+        let subject = claims.get(&issuer.subject_claim).and_then(Value::as_str).ok_or_else(invalid)?;
+        let subject = PrincipalName::new(subject).map_err(|_| invalid())?;
+        if issuer.name == OWN_ISSUER_NAME {
+            return self.local_principal(subject);
+        }
+        let name = PrincipalName::new(format!("{}:{subject}", issuer.name)).map_err(|_| invalid())?;
+        Ok(self.principal(name))
+    }
+
+    /// Returns a principal that the cluster's own CA or token key vouches for.
+    fn local_principal(&self, name: PrincipalName) -> Result<Arc<Principal>, TokenError> {
+        let namespace = name.as_str().split_once(':').map(|(namespace, _)| namespace);
+        let namespace = namespace.filter(|namespace| *namespace != OWN_ISSUER_NAME);
+        if self.0.issuers.iter().any(|issuer| Some(issuer.options.name.as_str()) == namespace) {
+            return Err(TokenError::ReservedSubject(Quoted::new(name.as_str())));
+        }
+        Ok(self.principal(name))
+    }
+
+    fn principal(&self, name: PrincipalName) -> Arc<Principal> {
+        let is_superuser = self.0.superusers.iter().any(|superuser| superuser == name.as_str());
+        Arc::new(Principal::new(name, is_superuser))
+    }
+
+    fn cache(&self) -> MutexGuard<'_, LruCache<Box<str>, VerifiedToken>> {
+        self.0.cache.lock().expect("a panic stops the process")
+    }
+}
+
+impl Issuer {
+    /// Returns the key that verifies the signature of `token`.
+    fn signing_key(&self, token: &str, header: &Header) -> Result<Arc<Key>, TokenError> {
+        let unavailable = || TokenError::KeysUnavailable { issuer: Quoted::new(&self.options.issuer) };
+        let keys = self.keys.keys().ok_or_else(unavailable)?;
+        let mut candidates = keys.iter().filter(|key| key.fits(header)).peekable();
+        if candidates.peek().is_none() {
+            return Err(TokenError::UnknownKey(Quoted::new(header.kid.as_deref().unwrap_or_default())));
+        }
+        let (message, signature) = token.rsplit_once('.').ok_or(TokenError::BadSignature)?;
+        candidates.find(|key| key.verifies(message, signature, header.alg)).cloned().ok_or(TokenError::BadSignature)
+    }
+
+    fn check_audience(&self, claims: &Claims) -> Result<(), TokenError> {
+        let expected = self.options.audience.as_str();
+        match claims.get("aud") {
+            Some(Value::String(audience)) if audience == expected => Ok(()),
+            Some(Value::Array(audiences)) if audiences.iter().any(|audience| audience == expected) => Ok(()),
+            _ => Err(TokenError::Audience { expected: Quoted::new(expected) }),
+        }
+    }
+}
+
+/// Returns the header and the claims of a token. Neither can be trusted before the signature is verified.
+fn parse(token: &str) -> Result<(Header, Claims), TokenError> {
+    let claims = jsonwebtoken::dangerous::insecure_decode_claims(token)
+        .map_err(|_| TokenError::Malformed("it is not a JSON Web Token"))?;
+    let header = jsonwebtoken::decode_header(token)
+        .map_err(|_| TokenError::Malformed("its header is invalid or has no supported signature algorithm"))?;
+    if header.alg.family() == AlgorithmFamily::Hmac {
+        return Err(TokenError::Algorithm);
+    }
+    // RFC 7515, section 4.1.11.
+    if header.crit.is_some() {
+        return Err(TokenError::Malformed("its header requires an unsupported extension"));
+    }
+    Ok((header, claims))
+}
+
+/// Checks the claims `exp` and `nbf`, and returns the time of expiry.
+fn check_times(claims: &Claims) -> Result<SystemTime, TokenError> {
+    let time = |claim: &Value| {
+        let seconds = claim.as_f64().ok_or(TokenError::Malformed("the claims \"exp\" and \"nbf\" must be numbers"))?;
+        Ok(UNIX_EPOCH + Duration::from_secs_f64(seconds.clamp(0.0, UNIX_SECONDS_MAX)))
+    };
+    let expires_at = time(claims.get("exp").ok_or(TokenError::Malformed("it has no expiry (claim \"exp\")"))?)?;
+    let now = clock::now();
+    match claims.get("nbf").map(time).transpose()? {
+        _ if expires_at <= now => Err(TokenError::Expired(expires_at)),
+        Some(not_before) if not_before > now + NOT_BEFORE_LEEWAY => Err(TokenError::NotYetValid(not_before)),
+        _ => Ok(expires_at),
+    }
+}
+
+#[cfg(test)]
+mod tests;
