@@ -165,7 +165,9 @@ impl Certs {
                      Next: Give it permissions with `trunkline acl grant`."
                 );
             }
-            Command::RotateCa { step, lifetime } => rotate_ca(&self.location.open()?, step.into(), lifetime.ttl)?,
+            Command::RotateCa { step, lifetime } => {
+                rotate_ca(&self.location.open()?, step.into(), lifetime.ttl)?
+            }
             Command::Show => show(&self.location.open()?)?,
         }
         Ok(())

@@ -12,6 +12,7 @@ use trunkline_ports::{Network, Process};
 use trunkline_runtime::OsProcess;
 use trunkline_transport::GrpcTransport;
 
+use crate::certs::Certs;
 use crate::cluster_init::Bootstrapper;
 use crate::dev::Dev;
 use crate::health::Health;
@@ -21,6 +22,7 @@ use crate::probe::{self, Probe};
 use crate::serve::Serve;
 use crate::signals::interrupted;
 use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
+use crate::token::Token;
 
 const COMMIT: &str = env!("TRUNKLINE_BUILT_COMMIT");
 const VERSION: &str = concat!(
@@ -44,6 +46,8 @@ enum Command {
     Dev(Dev),
     Serve(Serve),
     Cluster(Cluster),
+    Certs(Certs),
+    Token(Token),
     Health(Health),
     /// Measure from a client's perspective whether the cluster meets its SLOs
     #[command(after_help = probe::EXAMPLES)]
@@ -115,6 +119,8 @@ impl Trunkline {
             Command::Serve(serve) => serve.run().await,
             Command::Cluster(Cluster { command: ClusterCommand::Init(init) }) => init.run().await,
             Command::Cluster(Cluster { command: ClusterCommand::Add(add) }) => add.run().await,
+            Command::Certs(certs) => certs.run(),
+            Command::Token(token) => token.run(),
             Command::Health(health) => health.check(&network().0).await,
             Command::Probe(probe_args) => return probe_args.run(context()).await,
             Command::Client(command) => return trunkline_cli::run(command, context()).await.into(),

@@ -13,11 +13,13 @@
 //! - `client_listener` and `admin`: the listeners for clients and operators. The latter serves `metrics` and
 //!   `status_pages`.
 //! - [`command`]: the command line. [`health`] and [`probe`] check a cluster from outside.
+//! - `certs` and `token`: the commands that issue certificates and tokens.
 //! - `manual`: shell completions and man pages.
 //! - [`simulated`]: this crate's gRPC services without sockets or disks, for the fuzzer.
 
 mod admin;
 mod bootstrap;
+mod certs;
 mod client_listener;
 pub mod cluster_init;
 pub mod command;
@@ -38,6 +40,7 @@ mod signals;
 pub mod simulated;
 pub mod startup_error;
 mod status_pages;
+mod token;
 mod traced;
 
 pub use command::Trunkline;

@@ -40,7 +40,9 @@ pub enum TokenError {
     #[error("the token's signature algorithm is not accepted; use RS*, PS*, ES256, ES384 or EdDSA")]
     Algorithm,
     /// `trunkline token create` issued the token for another cluster.
-    #[error("the token is for another cluster: its issuer is {issuer}, and this cluster's issuer is {expected}")]
+    #[error(
+        "the token is for another cluster: its issuer is {issuer}, and this cluster's issuer is {expected}"
+    )]
     OtherCluster {
         /// The `iss` claim.
         issuer: Quoted,

@@ -59,7 +59,10 @@ impl Key {
         algorithms.retain(|algorithm| common.key_algorithm.is_none_or(|only| only == (*algorithm).into()));
         let is_usable = !algorithms.is_empty()
             && common.public_key_use.as_ref().is_none_or(|usage| *usage == PublicKeyUse::Signature)
-            && common.key_operations.as_ref().is_none_or(|operations| operations.contains(&KeyOperations::Verify));
+            && common
+                .key_operations
+                .as_ref()
+                .is_none_or(|operations| operations.contains(&KeyOperations::Verify));
         let decoding = DecodingKey::from_jwk(&jwk).ok().filter(|_| is_usable)?;
         Some(Self { jwk, decoding, algorithms, is_withdrawn: AtomicBool::new(false) })
     }
@@ -71,7 +74,8 @@ impl Key {
     }
 
     pub(crate) fn verifies(&self, message: &str, signature: &str, algorithm: Algorithm) -> bool {
-        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.decoding, algorithm).unwrap_or(false)
+        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.decoding, algorithm)
+            .unwrap_or(false)
     }
 
     pub(crate) fn is_withdrawn(&self) -> bool {
@@ -144,7 +148,10 @@ impl KeySet {
         state.keys = Some(new);
         drop(state);
         if is_changed && count == 0 {
-            tracing::warn!(issuer = self.name, "the issuer has no usable signing key, so its tokens are rejected");
+            tracing::warn!(
+                issuer = self.name,
+                "the issuer has no usable signing key, so its tokens are rejected"
+            );
         }
         if is_changed {
             tracing::info!(issuer = self.name, keys = count, "loaded token keys");

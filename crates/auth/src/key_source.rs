@@ -41,7 +41,11 @@ pub(crate) enum KeySource {
 
 impl KeySource {
     /// Fills `keys` from the file or from the cache. An error starts with the name of the configuration key.
-    pub(crate) fn open(options: &IssuerOptions, cache_directory: Option<&Path>, keys: &KeySet) -> Result<Self, String> {
+    pub(crate) fn open(
+        options: &IssuerOptions,
+        cache_directory: Option<&Path>,
+        keys: &KeySet,
+    ) -> Result<Self, String> {
         if let Some(path) = &options.jwks_file {
             let file = Reloading::load(vec![path.clone()], |files| {
                 parse_jwks(&files[0].bytes).map_err(|problem| files[0].error(problem))
@@ -78,7 +82,9 @@ impl KeySource {
                     let is_refreshed = provider.refresh(keys).await;
                     sleep(REFRESH_INTERVAL_MIN).await;
                     if is_refreshed {
-                        let _ = timeout(REFRESH_INTERVAL - REFRESH_INTERVAL_MIN, keys.refresh_wanted.notified()).await;
+                        let _ =
+                            timeout(REFRESH_INTERVAL - REFRESH_INTERVAL_MIN, keys.refresh_wanted.notified())
+                                .await;
                     }
                 }
             }
@@ -121,7 +127,11 @@ impl Provider {
                 true
             }
             Err(error) => {
-                tracing::warn!(issuer = keys.name, error, "cannot fetch token keys; the previous ones stay in use");
+                tracing::warn!(
+                    issuer = keys.name,
+                    error,
+                    "cannot fetch token keys; the previous ones stay in use"
+                );
                 keys.record_failure();
                 false
             }
@@ -146,16 +156,21 @@ impl Provider {
             return Err(format!("{url} names the issuer {}, not {issuer:?}", Quoted::new(&discovery.issuer)));
         }
         // A remote provider must not direct requests to plaintext ports of this machine.
-        let keys_url = parse_url(&discovery.jwks_uri).ok().filter(|keys_url| is_https(keys_url) || !is_https(&url));
-        keys_url.ok_or_else(|| format!("{url} names the jwks_uri {}, which is not HTTPS", Quoted::new(&discovery.jwks_uri)))
+        let keys_url =
+            parse_url(&discovery.jwks_uri).ok().filter(|keys_url| is_https(keys_url) || !is_https(&url));
+        keys_url.ok_or_else(|| {
+            format!("{url} names the jwks_uri {}, which is not HTTPS", Quoted::new(&discovery.jwks_uri))
+        })
     }
 
     /// Returns the body of a response with status 200. Redirects are not followed.
     async fn get(&self, url: &Uri) -> Result<Bytes, String> {
         let get = async {
             let connector = HttpsConnectorBuilder::new().with_tls_config(self.tls_config(url)?);
-            let client = Client::builder(TokioExecutor::new()).build(connector.https_or_http().enable_http1().build());
-            let request = Request::get(url).header(ACCEPT, "application/json").header(USER_AGENT, "trunkline");
+            let client =
+                Client::builder(TokioExecutor::new()).build(connector.https_or_http().enable_http1().build());
+            let request =
+                Request::get(url).header(ACCEPT, "application/json").header(USER_AGENT, "trunkline");
             let response = client.request(request.body(Empty::<Bytes>::new())?).await?;
             if response.status() != StatusCode::OK {
                 return Err(format!("the response has status {}", response.status()).into());
@@ -186,12 +201,16 @@ impl Provider {
 
     fn read_cache(&self) -> Option<Vec<Jwk>> {
         let cached: CachedKeys = serde_json::from_slice(&fs::read(self.cache.as_ref()?).ok()?).ok()?;
-        (cached.issuer == self.options.issuer && cached.jwks_url == self.options.jwks_url).then_some(cached.keys)
+        (cached.issuer == self.options.issuer && cached.jwks_url == self.options.jwks_url)
+            .then_some(cached.keys)
     }
 
     fn write_cache(&self, keys: Vec<Jwk>) {
-        let Some(path) = self.cache.as_ref().filter(|_| self.read_cache().as_ref() != Some(&keys)) else { return };
-        let cached = CachedKeys { issuer: self.options.issuer.clone(), jwks_url: self.options.jwks_url.clone(), keys };
+        let Some(path) = self.cache.as_ref().filter(|_| self.read_cache().as_ref() != Some(&keys)) else {
+            return;
+        };
+        let cached =
+            CachedKeys { issuer: self.options.issuer.clone(), jwks_url: self.options.jwks_url.clone(), keys };
         let json = serde_json::to_vec(&cached).expect("a key set has only string keys");
         let directory = path.parent().map_or(Ok(()), fs::create_dir_all);
         if let Err(error) = directory.and_then(|()| atomic_file::write(path, &json, atomic_file::PUBLIC)) {

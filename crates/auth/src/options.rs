@@ -56,7 +56,12 @@ pub(crate) fn default_subject_claim() -> String {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { jwks_file: None, superusers: vec![ADMIN_PRINCIPAL.into()], anonymous_metrics: false, issuers: Vec::new() }
+        Self {
+            jwks_file: None,
+            superusers: vec![ADMIN_PRINCIPAL.into()],
+            anonymous_metrics: false,
+            issuers: Vec::new(),
+        }
     }
 }
 
@@ -70,7 +75,9 @@ impl Options {
             PrincipalName::new(name).map_err(|error| format!("auth.superusers: {name:?} {error}"))?;
         }
         for (index, issuer) in self.issuers.iter().enumerate() {
-            issuer.validate(&self.issuers[..index]).map_err(|error| format!("auth.issuers[{index}].{error}"))?;
+            issuer
+                .validate(&self.issuers[..index])
+                .map_err(|error| format!("auth.issuers[{index}].{error}"))?;
         }
         Ok(())
     }
@@ -80,12 +87,18 @@ impl IssuerOptions {
     fn validate(&self, earlier: &[Self]) -> Result<(), String> {
         let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if !self.name.bytes().all(is_allowed) || !(1..=ISSUER_NAME_BYTES_MAX).contains(&self.name.len()) {
-            return Err(format!("name must be 1 to {ISSUER_NAME_BYTES_MAX} lower-case letters, digits and hyphens"));
+            return Err(format!(
+                "name must be 1 to {ISSUER_NAME_BYTES_MAX} lower-case letters, digits and hyphens"
+            ));
         }
         if self.name == OWN_ISSUER_NAME {
-            return Err(format!("name must not be {OWN_ISSUER_NAME:?}, which is reserved for built-in principals"));
+            return Err(format!(
+                "name must not be {OWN_ISSUER_NAME:?}, which is reserved for built-in principals"
+            ));
         }
-        for (key, value) in [("issuer", &self.issuer), ("audience", &self.audience), ("subject-claim", &self.subject_claim)] {
+        for (key, value) in
+            [("issuer", &self.issuer), ("audience", &self.audience), ("subject-claim", &self.subject_claim)]
+        {
             if value.is_empty() {
                 return Err(format!("{key} must not be empty"));
             }
@@ -110,7 +123,8 @@ impl IssuerOptions {
 /// Parses a URL from which keys may be fetched. The error has no subject.
 pub(crate) fn parse_url(url: &str) -> Result<Uri, &'static str> {
     let is_loopback = |host: &str| {
-        host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        host == "localhost"
+            || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     };
     let is_safe = |uri: &Uri| match (uri.scheme_str(), uri.host()) {
         (Some("https"), Some(_)) => true,
@@ -128,7 +142,8 @@ mod tests {
 
     fn validate(changes: &[Value]) -> Result<(), String> {
         let issuers = changes.iter().map(|change| {
-            let mut issuer = json!({"name": "corp", "issuer": "https://id.example.com", "audience": "trunkline"});
+            let mut issuer =
+                json!({"name": "corp", "issuer": "https://id.example.com", "audience": "trunkline"});
             issuer.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
             issuer
         });

@@ -100,7 +100,9 @@ impl TokenVerifier {
         options.validate()?;
         let own_issuer = own_issuer(cluster);
         if let Some(index) = options.issuers.iter().position(|issuer| issuer.issuer == own_issuer) {
-            return Err(format!("auth.issuers[{index}].issuer must not be this cluster's own issuer, {own_issuer}"));
+            return Err(format!(
+                "auth.issuers[{index}].issuer must not be this cluster's own issuer, {own_issuer}"
+            ));
         }
         let own = options.jwks_file.clone().map(|file| IssuerOptions {
             name: OWN_ISSUER_NAME.into(),
@@ -118,7 +120,11 @@ impl TokenVerifier {
         for (section, options) in own.map(|own| ("auth".to_owned(), own)).into_iter().chain(external) {
             let keys = KeySet::new(&options.name, key_changes.clone());
             let source = KeySource::open(&options, cache_directory, &keys);
-            issuers.push(Issuer { source: source.map_err(|error| format!("{section}.{error}"))?, options, keys });
+            issuers.push(Issuer {
+                source: source.map_err(|error| format!("{section}.{error}"))?,
+                options,
+                keys,
+            });
         }
         let (superusers, cache) = (options.superusers.clone(), Mutex::new(LruCache::new(CACHED_TOKENS_MAX)));
         Ok(Self(Arc::new(Shared { own_issuer, superusers, issuers, cache, key_changes })))
@@ -183,7 +189,8 @@ impl TokenVerifier {
     fn verify_uncached(&self, token: &str) -> Result<VerifiedToken, TokenError> {
         let (header, claims) = parse(token)?;
         let issuer = self.issuer_of(&claims)?;
-        let key = issuer.signing_key(token, &header).inspect_err(|_| issuer.keys.refresh_wanted.notify_one())?;
+        let key =
+            issuer.signing_key(token, &header).inspect_err(|_| issuer.keys.refresh_wanted.notify_one())?;
         issuer.check_audience(&claims)?;
         let expires_at = check_times(&claims)?;
         Ok(VerifiedToken { principal: self.principal_of(&issuer.options, &claims)?, expires_at, key })
@@ -194,7 +201,10 @@ impl TokenVerifier {
         let name = name.ok_or(TokenError::Malformed("it has no issuer (claim \"iss\")"))?;
         self.0.issuers.iter().find(|issuer| issuer.options.issuer == name).ok_or_else(|| {
             if name.starts_with(&own_issuer("")) && name != self.0.own_issuer {
-                TokenError::OtherCluster { issuer: Quoted::new(name), expected: Quoted::new(&self.0.own_issuer) }
+                TokenError::OtherCluster {
+                    issuer: Quoted::new(name),
+                    expected: Quoted::new(&self.0.own_issuer),
+                }
             } else {
                 TokenError::UnknownIssuer(Quoted::new(name))
             }
@@ -242,7 +252,10 @@ impl Issuer {
             return Err(TokenError::UnknownKey(Quoted::new(header.kid.as_deref().unwrap_or_default())));
         }
         let (message, signature) = token.rsplit_once('.').ok_or(TokenError::BadSignature)?;
-        candidates.find(|key| key.verifies(message, signature, header.alg)).cloned().ok_or(TokenError::BadSignature)
+        candidates
+            .find(|key| key.verifies(message, signature, header.alg))
+            .cloned()
+            .ok_or(TokenError::BadSignature)
     }
 
     fn check_audience(&self, claims: &Claims) -> Result<(), TokenError> {
@@ -259,8 +272,9 @@ impl Issuer {
 fn parse(token: &str) -> Result<(Header, Claims), TokenError> {
     let claims = jsonwebtoken::dangerous::insecure_decode_claims(token)
         .map_err(|_| TokenError::Malformed("it is not a JSON Web Token"))?;
-    let header = jsonwebtoken::decode_header(token)
-        .map_err(|_| TokenError::Malformed("its header is invalid or has no supported signature algorithm"))?;
+    let header = jsonwebtoken::decode_header(token).map_err(|_| {
+        TokenError::Malformed("its header is invalid or has no supported signature algorithm")
+    })?;
     if header.alg.family() == AlgorithmFamily::Hmac {
         return Err(TokenError::Algorithm);
     }
@@ -274,10 +288,12 @@ fn parse(token: &str) -> Result<(Header, Claims), TokenError> {
 /// Checks the claims `exp` and `nbf`, and returns the time of expiry.
 fn check_times(claims: &Claims) -> Result<SystemTime, TokenError> {
     let time = |claim: &Value| {
-        let seconds = claim.as_f64().ok_or(TokenError::Malformed("the claims \"exp\" and \"nbf\" must be numbers"))?;
+        let seconds =
+            claim.as_f64().ok_or(TokenError::Malformed("the claims \"exp\" and \"nbf\" must be numbers"))?;
         Ok(UNIX_EPOCH + Duration::from_secs_f64(seconds.clamp(0.0, UNIX_SECONDS_MAX)))
     };
-    let expires_at = time(claims.get("exp").ok_or(TokenError::Malformed("it has no expiry (claim \"exp\")"))?)?;
+    let expires_at =
+        time(claims.get("exp").ok_or(TokenError::Malformed("it has no expiry (claim \"exp\")"))?)?;
     let now = clock::now();
     match claims.get("nbf").map(time).transpose()? {
         _ if expires_at <= now => Err(TokenError::Expired(expires_at)),

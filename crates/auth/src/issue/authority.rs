@@ -160,7 +160,9 @@ fn canonical_host(host: &str) -> Result<String> {
     }
     match ServerName::try_from(name.strip_prefix("*.").unwrap_or(&name)) {
         Ok(ServerName::DnsName(_)) if !name.ends_with('.') => Ok(name),
-        _ => Err(IssueError::Invalid(format!("the host {host:?} must be a DNS name or an IP address, without a port"))),
+        _ => Err(IssueError::Invalid(format!(
+            "the host {host:?} must be a DNS name or an IP address, without a port"
+        ))),
     }
 }
 

@@ -133,7 +133,9 @@ impl Directory {
         let path = [given.to_owned(), given.join("certs")].into_iter().find(|path| Self::exists(path));
         let path = path.ok_or_else(|| {
             let given = given.display();
-            IssueError::Invalid(format!("{given} has no {CA} and {PRIVATE}/; `trunkline certs init` creates them"))
+            IssueError::Invalid(format!(
+                "{given} has no {CA} and {PRIVATE}/; `trunkline certs init` creates them"
+            ))
         })?;
         let mut directory = Self { path, cluster: String::new() };
         directory.cluster = directory.read_certificates(CA)?.swap_remove(0).unit;
@@ -148,11 +150,16 @@ impl Directory {
     /// Fails if the directory belongs to another cluster, or if a host is invalid.
     pub fn prepare_dev(data: &Path, cluster: &str, hosts: &[String]) -> Result<Self> {
         let path = data.join("certs");
-        let directory =
-            if Self::exists(&path) { Self::open(&path)? } else { Self::init(&path, cluster, hosts, LEAF_TTL)? };
+        let directory = if Self::exists(&path) {
+            Self::open(&path)?
+        } else {
+            Self::init(&path, cluster, hosts, LEAF_TTL)?
+        };
         if directory.cluster != cluster {
             let (path, other) = (path.display(), &directory.cluster);
-            return Err(IssueError::Invalid(format!("{path} belongs to the cluster {other}, not to {cluster}")));
+            return Err(IssueError::Invalid(format!(
+                "{path} belongs to the cluster {other}, not to {cluster}"
+            )));
         }
         let (hosts, deadline) = (with_loopback(hosts)?, clock::now() + DEV_RENEWAL_MARGIN);
         let is_current = |(_, leaf): &(&str, CertificateSummary)| {
@@ -185,7 +192,8 @@ impl Directory {
     /// Returns the CA that issues certificates.
     pub fn authority(&self) -> Result<Authority> {
         let key = self.read_key(CA_KEY)?;
-        let certificate = self.certificate_of(&key)?.ok_or_else(|| self.damaged(CA, "the certificate of ca.key"))?;
+        let certificate =
+            self.certificate_of(&key)?.ok_or_else(|| self.damaged(CA, "the certificate of ca.key"))?;
         Authority::new(certificate, key)
     }
 
@@ -217,7 +225,9 @@ impl Directory {
     pub fn create_client(&self, subject: &PrincipalName, ttl: Duration, out: &Path) -> Result<()> {
         if out.join(JWKS).exists() {
             let out = out.display();
-            return Err(IssueError::Invalid(format!("{out} holds the files of a cluster; choose another directory")));
+            return Err(IssueError::Invalid(format!(
+                "{out} holds the files of a cluster; choose another directory"
+            )));
         }
         let leaf = Leaf::Client { subject: subject.as_str() };
         let issued = self.authority()?.issue(&leaf, Validity::starting_now(ttl))?;
