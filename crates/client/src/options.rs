@@ -54,7 +54,8 @@ pub struct StreamOptions {
     /// to 4,096.
     pub window: usize,
     /// Whether to continue on a new stream if the stream fails. Messages without a result are then sent
-    /// again; those without a producer ID only if they were certainly not stored.
+    /// again; those without a producer ID only if they were certainly not stored. A stream that exceeds the
+    /// principal's rate quota then continues at the quota's rate.
     ///
     /// Reopening can reorder messages: one that was acknowledged below ORDERED on the old stream may be
     /// ordered after one sent on the new stream. Defaults to false, which leaves the decision to the caller.

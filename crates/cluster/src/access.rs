@@ -56,17 +56,25 @@ impl Authorizer {
         permission: Permission,
         topic: &TopicName,
     ) -> Result<(), PermissionDenied> {
-        let is_allowed = match &caller.authentication {
-            Authentication::Disabled => true,
-            Authentication::Principal(principal) => {
-                self.map.borrow().policy.allows(principal, permission, topic.as_str())
-            }
-            Authentication::Anonymous | Authentication::Node(_) => false,
-        };
-        if is_allowed {
+        if self.allows(caller, permission, topic.as_str()) {
             return Ok(());
         }
         Err(PermissionDenied { caller: caller.authentication.clone(), permission, topic: topic.clone() })
+    }
+
+    /// Returns whether `caller` has `permission` on every topic.
+    pub fn allows_all_topics(&self, caller: &Caller, permission: Permission) -> bool {
+        self.allows(caller, permission, "")
+    }
+
+    fn allows(&self, caller: &Caller, permission: Permission, topic: &str) -> bool {
+        match &caller.authentication {
+            Authentication::Disabled => true,
+            Authentication::Principal(principal) => {
+                self.map.borrow().policy.allows(principal, permission, topic)
+            }
+            Authentication::Anonymous | Authentication::Node(_) => false,
+        }
     }
 
     /// Returns the prefixes of the topics on which `caller` has any permission. They are sorted, and none starts with

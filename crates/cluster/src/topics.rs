@@ -1,9 +1,11 @@
 //! Topic metadata for push and pop servers.
 //!
-//! - [`TopicClient`] sends topic requests to the voters of the ordering groups, and follows their change feeds.
+//! - [`TopicClient`] sends topic requests to the voters of the ordering groups, and follows their change feeds. It
+//!   also enforces the quotas of topic prefixes.
 //! - [`TopicResolver`] resolves names through a cache, the nodes of this datacenter, and finally a quorum.
 
 mod client;
+mod quotas;
 mod resolver;
 
 pub use client::{Reach, TopicClient};

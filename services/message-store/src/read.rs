@@ -128,7 +128,7 @@ impl Readers {
             ReadInput::LocateMessage { topic, id, reply } => {
                 drop(reply.send(lookup::locate_message(store, topic, id)))
             }
-            ReadInput::FindTopic { name, reply } => drop(reply.send(lookup::find_topic(store, &name))),
+            ReadInput::FindTopic { request, reply } => drop(reply.send(lookup::find_topic(store, &request))),
             ReadInput::Earliest { topic, reply } => drop(reply.send(lookup::earliest(store, topic))),
             ReadInput::DeclaredLostBelow { topic, reply } => {
                 let _ = reply.send(lookup::declared_lost_below(store, topic));

@@ -100,14 +100,10 @@ impl StoreService for Server {
         request: StoreFindTopicRequest,
     ) -> Result<StoreFindTopicResponse, StoreError> {
         self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
-        let found =
-            self.rpc.handle.request(|reply| ReadInput::FindTopic { name: request.name, reply }).await?;
-        found.iter().try_for_each(|(topic, _)| self.rpc.diverged.check(topic.bucket()))?;
-        Ok(found.map_or_else(StoreFindTopicResponse::default, |(id, options)| StoreFindTopicResponse {
-            found: true,
-            topic_id: id.0,
-            options: options.into(),
-        }))
+        let request = Box::new(request);
+        let found = self.rpc.handle.request(|reply| ReadInput::FindTopic { request, reply }).await?;
+        found.iter().try_for_each(|found| self.rpc.diverged.check(TopicId(found.topic_id).bucket()))?;
+        Ok(found.unwrap_or_default())
     }
 
     async fn find_time(

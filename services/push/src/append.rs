@@ -14,6 +14,7 @@ use trunkline_wire::v1::{AckLevel, Message};
 
 use crate::admission::Permit;
 use crate::error::PushError;
+use crate::producers::ProducerScope;
 
 /// Maximum number of outcomes per record: stored, ordered, everywhere, and a final error.
 pub(crate) const OUTCOMES_MAX: usize = 4;
@@ -29,10 +30,17 @@ pub(crate) struct EncodedRecord {
 
 impl EncodedRecord {
     /// Encodes a validated message. `large` describes a payload that was uploaded to the coordinator in chunks.
-    pub(crate) fn new(message: Message, large: Option<ChunkedPayload>, push_time_ms: u64) -> Self {
+    pub(crate) fn new(
+        message: Message,
+        large: Option<ChunkedPayload>,
+        push_time_ms: u64,
+        producers: &mut ProducerScope<'_>,
+    ) -> Self {
         let Message { payload, key, attributes, producer_id, producer_sequence } = message;
         let producer_seq =
             producer_seq(&producer_id, producer_sequence).expect("the caller has validated the message");
+        let producer_seq =
+            producer_seq.map(|key| ProducerSeq { producer: producers.scope(key.producer), ..key });
         let body = Bytes::from(RecordBody { payload, key, attributes, push_time_ms, large }.encode_to_vec());
         Self { checksum: checksum(&body), body, producer_seq }
     }

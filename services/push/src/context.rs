@@ -1,7 +1,8 @@
-//! The components that the Push and PushStream handlers share.
+//! The components that the handlers share.
 
 use std::sync::Arc;
 
+use trunkline_cluster::access::{Authorizer, QuotaTracker};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
 
@@ -18,6 +19,8 @@ pub(crate) struct PushContext {
     pub(crate) node: NodeContext,
     pub(crate) options: Options,
     pub(crate) admission: Admission,
+    pub(crate) authorizer: Authorizer,
+    pub(crate) quotas: QuotaTracker,
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) coordinators: Coordinators,
     pub(crate) lanes: LaneBarriers,

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use thiserror::Error;
+use trunkline_cluster::access::{PermissionDenied, QuotaExceeded};
 use trunkline_cluster::topics::LookupError;
 use trunkline_types::Bucket;
 use trunkline_wire::status::{self, reason};
@@ -20,6 +21,10 @@ pub(crate) enum PushError {
     /// The request is invalid. The status names the field and its limit.
     #[error(transparent)]
     Invalid(Status),
+    #[error(transparent)]
+    Denied(#[from] PermissionDenied),
+    #[error(transparent)]
+    OverQuota(#[from] QuotaExceeded),
     #[error("this push server is shutting down")]
     Draining,
     #[error("too many messages at ack level {} are in flight at this push server", level_name(*.0))]
@@ -55,6 +60,9 @@ pub(crate) enum PushError {
     OrderNotKept { accepted: u64 },
     #[error("this push server is shutting down; open a new stream")]
     StreamDrained { accepted: u64 },
+    /// The access policy does not allow the stream to continue. `cause` is [a policy error](Self::is_policy_error).
+    #[error("{cause}")]
+    StreamStopped { cause: Box<Self>, accepted: u64 },
     /// The client's side of the stream has failed.
     #[error(transparent)]
     ClientStream(Status),
@@ -77,7 +85,10 @@ impl PushError {
     /// Returns whether it is certain that the message was not stored.
     pub(crate) fn is_not_stored(&self) -> bool {
         match self {
+            Self::StreamStopped { accepted, .. } => *accepted == 0,
             Self::Invalid(_)
+            | Self::Denied(_)
+            | Self::OverQuota(_)
             | Self::Draining
             | Self::Overloaded(_)
             | Self::Topic(_)
@@ -94,6 +105,16 @@ impl PushError {
             | Self::StreamDrained { .. }
             | Self::ClientStream(_) => false,
         }
+    }
+
+    /// Returns whether a missing permission or a quota has caused the error.
+    pub(crate) fn is_policy_error(&self) -> bool {
+        matches!(
+            self,
+            Self::Denied(_)
+                | Self::OverQuota(_)
+                | Self::Topic(LookupError::CreationDenied { .. } | LookupError::OverQuota(_))
+        )
     }
 
     pub(crate) fn recovery(&self) -> Recovery {
@@ -118,7 +139,18 @@ impl From<PushError> for Status {
             status::with_metadata(&unavailable(reason), "accepted", accepted.to_string())
         };
         let status = match error {
-            PushError::Invalid(status) | PushError::ClientStream(status) => status,
+            PushError::Invalid(status)
+            | PushError::ClientStream(status)
+            | PushError::Topic(LookupError::OverQuota(status)) => status,
+            PushError::Denied(_) | PushError::Topic(LookupError::CreationDenied { .. }) => {
+                status::permission_denied(message)
+            }
+            PushError::OverQuota(exceeded) => exceeded.into(),
+            PushError::StreamStopped { cause, accepted } => status::with_metadata(
+                &status::maybe_stored(&(*cause).into()),
+                "accepted",
+                accepted.to_string(),
+            ),
             PushError::Rejected(status) | PushError::Topic(LookupError::Failed(status)) => {
                 with_markable_code(status)
             }

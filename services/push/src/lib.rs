@@ -6,12 +6,14 @@
 //! `push_service` and `topic_service` implement the two public services. The modules on the path of a push are:
 //! - `unary` and `stream` handle Push and PushStream, with the components in `context`.
 //! - `validate` checks requests, and `admission` limits the messages in flight.
+//! - `producers` binds producer IDs to the caller.
 //! - `coordinator` selects the store that takes a bucket's records, and `link` maintains the Append stream to it.
 //! - `upload` sends a large payload in chunks before its record, and `lanes` keeps large and small messages in order.
 //! - `progress` decides when a message has reached its ack level, without I/O.
 //! - `replicas` and `receipt` look up a record's status by its receipt.
 //!
-//! Topic names are resolved by [`trunkline_cluster::topics`].
+//! Topic names are resolved by [`trunkline_cluster::topics`]. Permissions and the quotas of principals are checked
+//! with [`trunkline_cluster::access`].
 
 mod admission;
 mod append;
@@ -22,6 +24,7 @@ mod lanes;
 mod link;
 mod metrics;
 mod options;
+mod producers;
 mod progress;
 mod push_service;
 mod receipt;
@@ -38,6 +41,7 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use thiserror::Error;
+use trunkline_cluster::access::{Authorizer, QuotaTracker};
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::{TopicClient, TopicResolver};
@@ -83,11 +87,12 @@ pub async fn start(
     let changes = Watcher::start(&ctx, (0..ctx.map().ordering_groups).map(GroupId::ordering), |_| {});
     let client = TopicClient::new(PeerSelector::new(ctx.clone()), changes);
     let topics = TopicResolver::new(client, options.topics_cached_max, options.auto_create_topics);
-    let topic_handlers = TopicHandlers::new(ctx.clone(), admission.clone(), topics.clone());
     let context = Arc::new(PushContext {
         lanes: LaneBarriers::new(coordinators.clone()),
         replicas: Replicas::new(&ctx),
         metrics: Metrics::new(metrics),
+        authorizer: Authorizer::new(ctx.map.clone()),
+        quotas: QuotaTracker::new(ctx.map.clone()),
         node: ctx,
         options,
         admission,
@@ -95,6 +100,7 @@ pub async fn start(
         coordinators,
     });
     let (ready, drained) = (context.clone(), context.admission.clone());
+    let topic_handlers = TopicHandlers(context.clone());
     Ok(Service {
         internal: Router::new(),
         public: Arc::new(PushHandlers(context)).into_router().merge(Arc::new(topic_handlers).into_router()),

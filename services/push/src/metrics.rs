@@ -7,6 +7,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
+use trunkline_wire::Status;
+use trunkline_wire::status::{reason, reason_of};
 use trunkline_wire::v1::AckLevel;
 
 use crate::error::level_name;
@@ -33,6 +35,7 @@ pub(crate) struct Metrics {
     seconds: Family<LevelLabels, Histogram>,
     bytes: Counter,
     streams: Gauge,
+    quota_rejections: Counter,
 }
 
 impl Metrics {
@@ -42,6 +45,7 @@ impl Metrics {
             seconds: Family::new_with_constructor(|| Histogram::new(BUCKETS)),
             bytes: Counter::default(),
             streams: Gauge::default(),
+            quota_rejections: Counter::default(),
         };
         // Create the series, so that Prometheus can detect their first event.
         for level in [AckLevel::None, AckLevel::Local, AckLevel::Ordered, AckLevel::Everywhere] {
@@ -67,6 +71,11 @@ impl Metrics {
             metrics.bytes.clone(),
         );
         registry.register("push_streams", "Open PushStream calls", metrics.streams.clone());
+        registry.register(
+            "push_quota_rejections",
+            "Calls and streams that failed because of the quota of a principal or a topic prefix",
+            metrics.quota_rejections.clone(),
+        );
         metrics
     }
 
@@ -84,6 +93,13 @@ impl Metrics {
     pub(crate) fn record_rejected(&self, level: AckLevel, messages: usize) {
         let label = PushLabels { level: level_name(level), outcome: "not_stored" };
         self.messages.get_or_create(&label).inc_by(messages as u64);
+    }
+
+    /// Counts the error of a call or a stream if a quota has caused it.
+    pub(crate) fn record_error(&self, error: &Status) {
+        if reason_of(error).as_deref() == Some(reason::QUOTA_EXCEEDED) {
+            self.quota_rejections.inc();
+        }
     }
 
     /// Counts the bytes of admitted messages.

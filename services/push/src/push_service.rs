@@ -11,18 +11,28 @@ use trunkline_wire::v1::{
 };
 
 use crate::context::PushContext;
+use crate::error::PushError;
 use crate::{receipt, stream, unary};
 
 /// The handlers of `PushService`. Errors become gRPC statuses here.
 #[derive(Debug)]
 pub(crate) struct PushHandlers(pub(crate) Arc<PushContext>);
 
+impl PushHandlers {
+    fn to_status(&self, error: PushError) -> Status {
+        let status = error.into();
+        self.0.metrics.record_error(&status);
+        status
+    }
+}
+
 impl PushService for PushHandlers {
     type Error = Status;
 
     async fn push(&self, call: CallContext, request: PushRequest) -> Result<PushResponse, Status> {
         let _call = self.0.admission.enter()?;
-        let results = unary::push(&self.0, request, respond_by(call.deadline)).await?;
+        let results = unary::push(&self.0, &call.caller, request, respond_by(call.deadline)).await;
+        let results = results.map_err(|error| self.to_status(error))?;
         Ok(PushResponse { results: results.into_iter().map(Into::into).collect() })
     }
 
@@ -33,7 +43,7 @@ impl PushService for PushHandlers {
         responses: Responder<PushStreamResponse>,
     ) -> Result<(), Status> {
         let _call = self.0.admission.enter()?;
-        Ok(stream::serve(&self.0, call.deadline, requests, responses).await?)
+        stream::serve(&self.0, &call, requests, responses).await.map_err(|error| self.to_status(error))
     }
 
     async fn get_receipt(
@@ -42,6 +52,6 @@ impl PushService for PushHandlers {
         request: GetReceiptRequest,
     ) -> Result<GetReceiptResponse, Status> {
         let _call = self.0.admission.enter()?;
-        Ok(receipt::get(&self.0, &request.receipt, respond_by(call.deadline)).await?)
+        Ok(receipt::get(&self.0, &call.caller, &request.receipt, respond_by(call.deadline)).await?)
     }
 }

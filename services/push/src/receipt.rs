@@ -5,9 +5,11 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::time::Instant;
 use trunkline_cluster::topics::Reach;
-use trunkline_types::{MessageId, Receipt};
+use trunkline_ports::{Authentication, Caller};
+use trunkline_types::access::Permission;
+use trunkline_types::{MessageId, Receipt, TopicId};
 use trunkline_wire::Status;
-use trunkline_wire::status::{invalid, reason, unavailable};
+use trunkline_wire::status::{invalid, permission_denied, reason, unavailable};
 use trunkline_wire::v1::{GetReceiptResponse, ReceiptState};
 
 use crate::context::PushContext;
@@ -22,6 +24,12 @@ pub(crate) enum ReceiptError {
     /// Holds the problem with the receipt.
     #[error("{0}")]
     Invalid(String),
+    /// The message is the same for another principal's topic and for a missing one, because anyone can forge a receipt.
+    #[error("{0} does not have the push permission on the receipt's topic, or that topic no longer exists")]
+    Denied(Authentication),
+    /// The name of the receipt's topic could not be looked up.
+    #[error(transparent)]
+    Lookup(Status),
     #[error("only {responded} of {queried} replicas responded, and none of them has the record")]
     Inconclusive { responded: usize, queried: usize },
 }
@@ -30,6 +38,8 @@ impl From<ReceiptError> for Status {
     fn from(error: ReceiptError) -> Self {
         match error {
             ReceiptError::Invalid(problem) => invalid("receipt", problem),
+            ReceiptError::Denied(_) => permission_denied(error.to_string()),
+            ReceiptError::Lookup(status) => status,
             ReceiptError::Inconclusive { .. } => unavailable(reason::UNREACHABLE, error.to_string()),
         }
     }
@@ -38,6 +48,7 @@ impl From<ReceiptError> for Status {
 /// Parses a receipt and returns the status that the bucket's replicas report for it.
 pub(crate) async fn get(
     ctx: &PushContext,
+    caller: &Caller,
     text: &str,
     deadline: Instant,
 ) -> Result<GetReceiptResponse, ReceiptError> {
@@ -46,9 +57,10 @@ pub(crate) async fn get(
     if receipt.cluster != map.cluster {
         return Err(ReceiptError::Invalid("belongs to another cluster".to_owned()));
     }
-    if u32::from(receipt.log.bucket.0) >= map.buckets {
+    if u32::from(receipt.log.bucket.max(receipt.topic.bucket()).0) >= map.buckets {
         return Err(ReceiptError::Invalid("names a bucket that does not exist".to_owned()));
     }
+    authorize(ctx, caller, receipt.topic, deadline).await?;
     let check_deadline = deadline.min(Instant::now() + DELETION_CHECK_TIMEOUT);
     let (mut status, is_deleted) = futures::join!(
         ctx.replicas.query(&receipt, deadline),
@@ -60,6 +72,22 @@ pub(crate) async fn get(
         status.sequenced = Some(MessageId(0));
     }
     to_response(&receipt, &status)
+}
+
+/// Checks that `caller` may push to the topic of a receipt.
+async fn authorize(
+    ctx: &PushContext,
+    caller: &Caller,
+    topic: TopicId,
+    deadline: Instant,
+) -> Result<(), ReceiptError> {
+    if ctx.authorizer.allows_all_topics(caller, Permission::Push) {
+        return Ok(());
+    }
+    match ctx.topics.name_of(topic, deadline).await.map_err(ReceiptError::Lookup)? {
+        Some(name) if ctx.authorizer.check(caller, Permission::Push, &name).is_ok() => Ok(()),
+        _ => Err(ReceiptError::Denied(caller.authentication.clone())),
+    }
 }
 
 /// Converts the replicas' combined reports to a response. Fails if the record was not found and some replicas
@@ -88,7 +116,7 @@ fn to_response(receipt: &Receipt, status: &RecordStatus) -> Result<GetReceiptRes
 
 #[cfg(test)]
 mod tests {
-    use trunkline_types::{ClusterId, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence, TopicId};
+    use trunkline_types::{ClusterId, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
     use trunkline_wire::Code;
 
     use super::*;

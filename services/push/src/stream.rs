@@ -5,7 +5,11 @@
 //! - The [`submitter`] sends the batches to their coordinators. If the coordinator of a bucket in use changes, because it
 //!   was lost or rejected a record, the stream ends with `ORDER_NOT_KEPT` instead of moving silently.
 //! - The [`writer`] waits for the outcomes and responds.
+//!
+//! A missing permission (see [`access`]) or an exceeded quota ends the stream instead of rejecting single messages, so
+//! that no message is stored after one that the client must send again.
 
+mod access;
 mod reader;
 mod submitter;
 mod window;
@@ -14,14 +18,14 @@ mod writer;
 use std::pin::pin;
 
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trunkline_ports::{Receiver, Responder};
+use trunkline_ports::{CallContext, Receiver, Responder};
 use trunkline_wire::v1::{PushStreamRequest, PushStreamResponse};
 
 use crate::append::OUTCOMES_MAX;
 use crate::context::PushContext;
 use crate::error::PushError;
+use access::StreamAccess;
 use reader::Reader;
 use submitter::Submitter;
 use window::StreamWindow;
@@ -34,10 +38,12 @@ const EVENTS_MAX: usize = 1_024;
 /// guaranteed.
 pub(crate) async fn serve(
     ctx: &PushContext,
-    deadline: Instant,
+    call: &CallContext,
     requests: Receiver<PushStreamRequest>,
     responses: Responder<PushStreamResponse>,
 ) -> Result<(), PushError> {
+    let _counted = ctx.quotas.open_stream(&call.caller)?;
+    let access = StreamAccess::new(ctx, &call.caller);
     let _open = ctx.metrics.track_stream();
     let window = StreamWindow::new(ctx.options.stream_messages_max);
     // Cancelled when the stream's order can no longer be guaranteed.
@@ -45,9 +51,10 @@ pub(crate) async fn serve(
     let (events_tx, events) = mpsc::channel(EVENTS_MAX);
     // Twice the outcomes that can be in flight, to leave capacity for those that arrive after their deadline.
     let (updates_tx, updates) = mpsc::channel(ctx.options.stream_messages_max * OUTCOMES_MAX * 2);
-    let submitter = Submitter::new(ctx, &window, events_tx, updates_tx, &broken);
-    let mut reading = pin!(Reader::new(ctx, deadline, &window, submitter, &broken).run(requests));
-    let mut writing = pin!(Writer::new(ctx, events, updates, &broken).run(responses));
+    let submitter = Submitter::new(ctx, &access, &window, events_tx, updates_tx, &broken);
+    let mut reading =
+        pin!(Reader::new(ctx, &access, call.deadline, &window, submitter, &broken).run(requests));
+    let mut writing = pin!(Writer::new(ctx, &call.caller, events, updates, &broken).run(responses));
     tokio::select! {
         biased;
         ended = &mut writing => return ended,

@@ -4,25 +4,27 @@
 mod stores;
 
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
-use futures::StreamExt as _;
-use futures::stream;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost_types::Timestamp;
-use trunkline_cluster::topics::{Reach, TopicResolver};
+use tokio::time::Instant;
+use trunkline_cluster::topics::Reach;
+use trunkline_ports::CallContext;
 use trunkline_ports::services::TopicService;
-use trunkline_ports::{CallContext, NodeContext};
 use trunkline_runtime::respond_by;
+use trunkline_types::access::Permission;
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{GroupId, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::OrderListTopicsResponse;
-use trunkline_wire::status::{invalid, not_found};
+use trunkline_wire::status::{invalid, not_found, permission_denied};
 use trunkline_wire::v1::{
     CreateTopicRequest, CreateTopicResponse, DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest,
     GetTopicResponse, ListTopicsRequest, ListTopicsResponse, Topic, UpdateTopicRequest, UpdateTopicResponse,
 };
 use trunkline_wire::{Message as _, Status};
 
-use crate::admission::Admission;
+use crate::context::PushContext;
 use crate::validate;
 
 /// Maximum number of ordering groups that `ListTopics` queries concurrently.
@@ -32,39 +34,63 @@ const TOKEN_VERSION: char = '1';
 
 /// The handlers of `TopicService`.
 #[derive(Debug)]
-pub(crate) struct TopicHandlers {
-    ctx: NodeContext,
-    admission: Admission,
-    topics: Arc<TopicResolver>,
-}
+pub(crate) struct TopicHandlers(pub(crate) Arc<PushContext>);
 
 impl TopicHandlers {
-    pub(crate) fn new(ctx: NodeContext, admission: Admission, topics: Arc<TopicResolver>) -> Self {
-        Self { ctx, admission, topics }
+    /// Parses the name of a topic, and checks that the caller may manage it.
+    fn managed_topic(&self, call: &CallContext, name: String) -> Result<TopicName, Status> {
+        let name = validate::topic(name)?;
+        self.0.authorizer.check(&call.caller, Permission::Manage, &name)?;
+        Ok(name)
+    }
+
+    /// Returns, from each ordering group, up to `size` topics whose names have `prefix` and sort after `after`.
+    async fn list_groups(
+        &self,
+        prefix: &str,
+        after: &str,
+        size: usize,
+        deadline: Instant,
+    ) -> Result<Vec<OrderListTopicsResponse>, Status> {
+        let limit = u32::try_from(size).unwrap_or(u32::MAX);
+        let groups = (0..self.0.node.map().ordering_groups).map(GroupId::ordering);
+        let requests = groups.map(|group| self.0.topics.client().list(group, prefix, after, limit, deadline));
+        stream::iter(requests).buffer_unordered(CONCURRENT_GROUPS_MAX).try_collect().await
     }
 }
 
 impl TopicService for TopicHandlers {
     type Error = Status;
 
-    /// Returns one page of topics in bytewise name order, merged from the tables of all ordering groups.
+    /// Returns one page of the caller's topics in bytewise name order, merged from the tables of all ordering groups.
     async fn list_topics(
         &self,
         call: CallContext,
         request: ListTopicsRequest,
     ) -> Result<ListTopicsResponse, Status> {
-        let _call = self.admission.enter()?;
+        let _call = self.0.admission.enter()?;
         let size = validate::page_size(request.page_size)?;
         validate::prefix(&request.prefix)?;
         let after = parse_page_token(&request.page_token)?;
-        let (until, limit) = (respond_by(call.deadline), u32::try_from(size).unwrap_or(u32::MAX));
-        let groups = (0..self.ctx.map().ordering_groups).map(GroupId::ordering);
-        let requests =
-            groups.map(|group| self.topics.client().list(group, &request.prefix, &after, limit, until));
-        let mut responses = stream::iter(requests).buffer_unordered(CONCURRENT_GROUPS_MAX);
-        let mut parts = Vec::new();
-        while let Some(response) = responses.next().await {
-            parts.push(response?);
+        let visible = self.0.authorizer.visible_prefixes(&call.caller);
+        if visible.is_empty() {
+            let caller = &call.caller.authentication;
+            return Err(permission_denied(format!(
+                "{caller} has no permission on any topic; see `trunkline acl grant`"
+            )));
+        }
+        let (until, mut parts) = (respond_by(call.deadline), Vec::new());
+        // The prefixes are sorted and do not overlap, so each has only names that sort after those of the previous one.
+        for prefix in prefixes_to_list(&visible, &request.prefix, &after) {
+            parts.extend(self.list_groups(prefix, &after, size, until).await?);
+            let count: usize = parts.iter().map(|part| part.topics.len()).sum();
+            if count > size || parts.iter().any(|part| part.more) {
+                break;
+            }
+        }
+        if parts.is_empty() {
+            let now = UNIX_EPOCH + Duration::from_millis(self.0.node.process.wall_clock_ms());
+            return Ok(ListTopicsResponse { as_of: Some(now.into()), ..ListTopicsResponse::default() });
         }
         Ok(merge(parts, size))
     }
@@ -75,14 +101,15 @@ impl TopicService for TopicHandlers {
         call: CallContext,
         request: CreateTopicRequest,
     ) -> Result<CreateTopicResponse, Status> {
-        let _call = self.admission.enter()?;
-        let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
+        let _call = self.0.admission.enter()?;
+        let (name, until) = (self.managed_topic(&call, request.topic)?, respond_by(call.deadline));
         let options = request.options.unwrap_or_default();
         validate::topic_options(&options)?;
-        let created = self.topics.client().create(&name, Some(options), until).await?;
+        let created = self.0.topics.client().create(&name, Some(options), until).await;
+        let created = created.inspect_err(|error| self.0.metrics.record_error(error))?;
         let topic = created.topic.ok_or_else(missing_topic)?;
-        self.topics.remember(&name, &topic, created.index);
-        self.topics.client().await_visible(&name, created.index, until).await?;
+        self.0.topics.remember(&name, &topic, created.index);
+        self.0.topics.client().await_visible(&name, created.index, until).await?;
         Ok(CreateTopicResponse { topic: Some(topic) })
     }
 
@@ -92,9 +119,21 @@ impl TopicService for TopicHandlers {
         call: CallContext,
         request: GetTopicRequest,
     ) -> Result<GetTopicResponse, Status> {
-        let _call = self.admission.enter()?;
+        let _call = self.0.admission.enter()?;
         let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
-        let client = self.topics.client();
+        if !self
+            .0
+            .authorizer
+            .visible_prefixes(&call.caller)
+            .iter()
+            .any(|prefix| name.as_str().starts_with(prefix))
+        {
+            return Err(permission_denied(format!(
+                "{} does not have the push, consume or manage permission on topic {name}; see `trunkline acl grant`",
+                call.caller.authentication
+            )));
+        }
+        let client = self.0.topics.client();
         let mut found = client.find(&name, Reach::Cluster, until).await?;
         // The leader is needed only if the nearest voter lacks the topic or its latest change.
         let id = found.topic.as_ref().map(|topic| TopicId(topic.topic_id));
@@ -103,7 +142,8 @@ impl TopicService for TopicHandlers {
         }
         let topic = found.topic.ok_or_else(|| not_found(format!("there is no topic {name}")))?;
         let ids =
-            stores::readable_ids(&self.ctx, TopicId(topic.topic_id), MessageId(found.next_id), until).await?;
+            stores::readable_ids(&self.0.node, TopicId(topic.topic_id), MessageId(found.next_id), until)
+                .await?;
         Ok(GetTopicResponse { topic: Some(topic), watermark: ids.end().0, earliest: ids.start().0 })
     }
 
@@ -113,16 +153,17 @@ impl TopicService for TopicHandlers {
         call: CallContext,
         request: UpdateTopicRequest,
     ) -> Result<UpdateTopicResponse, Status> {
-        let _call = self.admission.enter()?;
-        let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
+        let _call = self.0.admission.enter()?;
+        let (name, until) = (self.managed_topic(&call, request.topic)?, respond_by(call.deadline));
         let mask = request.update_mask.map(|mask| mask.paths).unwrap_or_default();
-        let client = self.topics.client();
-        let updated = client.update(&name, request.options.unwrap_or_default(), mask, until).await?;
+        let client = self.0.topics.client();
+        let updated = client.update(&name, request.options.unwrap_or_default(), mask, until).await;
+        let updated = updated.inspect_err(|error| self.0.metrics.record_error(error))?;
         let topic = updated.topic.ok_or_else(missing_topic)?;
-        self.topics.remember(&name, &topic, updated.index);
+        self.0.topics.remember(&name, &topic, updated.index);
         client.await_visible(&name, updated.index, until).await?;
         stores::await_update(
-            &self.ctx,
+            &self.0.node,
             client,
             &topic,
             updated.index,
@@ -139,16 +180,29 @@ impl TopicService for TopicHandlers {
         call: CallContext,
         request: DeleteTopicRequest,
     ) -> Result<DeleteTopicResponse, Status> {
-        let _call = self.admission.enter()?;
-        let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
-        let response = self.topics.client().delete(&name, until).await?;
-        self.topics.client().await_visible(&name, response.index, until).await?;
+        let _call = self.0.admission.enter()?;
+        let (name, until) = (self.managed_topic(&call, request.topic)?, respond_by(call.deadline));
+        let response = self.0.topics.client().delete(&name, until).await?;
+        self.0.topics.client().await_visible(&name, response.index, until).await?;
         Ok(DeleteTopicResponse { deleted: response.deleted })
     }
 }
 
 fn missing_topic() -> Status {
     Status::internal("malformed message: topic")
+}
+
+/// Narrows the `visible` prefixes to the names that start with `requested`, and skips those whose names all sort before
+/// `after`.
+fn prefixes_to_list<'a>(visible: &'a [String], requested: &'a str, after: &str) -> Vec<&'a str> {
+    let narrowed = visible.iter().filter_map(|prefix| {
+        if prefix.starts_with(requested) {
+            Some(prefix.as_str())
+        } else {
+            requested.starts_with(prefix).then_some(requested)
+        }
+    });
+    narrowed.filter(|&prefix| after < prefix || after.starts_with(prefix)).collect()
 }
 
 /// Merges the groups' responses into one page of at most `size` topics.

@@ -6,7 +6,9 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use trunkline_types::{Lane, Receipt, TopicId};
+use trunkline_ports::Caller;
+use trunkline_types::access::Permission;
+use trunkline_types::{Lane, Receipt, TopicId, TopicName};
 use trunkline_wire::v1::{AckLevel, Message, PushRequest};
 
 use crate::admission::Permit;
@@ -14,6 +16,7 @@ use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent, Enco
 use crate::context::PushContext;
 use crate::coordinator::Coordinator;
 use crate::error::{PushError, Recovery};
+use crate::producers::ProducerScope;
 use crate::progress::{MessageProgress, MessageResult, Step};
 use crate::validate;
 
@@ -23,33 +26,60 @@ const ATTEMPTS_MAX: usize = 3;
 /// Returns one result per message. The call as a whole fails only if it is certain that no message was stored.
 pub(crate) async fn push(
     ctx: &PushContext,
+    caller: &Caller,
     request: PushRequest,
     deadline: Instant,
 ) -> Result<Vec<MessageResult>, PushError> {
     let (since, count, requested_level) = (Instant::now(), request.messages.len(), request.ack_level());
-    let pushed = push_messages(ctx, request, deadline).await;
+    let pushed = admit_and_push(ctx, caller, request, deadline).await;
     let (level, results) = pushed.inspect_err(|_| ctx.metrics.record_rejected(requested_level, count))?;
     results.iter().for_each(|result| ctx.metrics.record_result(level, result, since));
     Ok(results)
 }
 
-/// Returns the effective ack level and the results.
-async fn push_messages(
+/// Checks the request, the caller's permission and its quota, and pushes. Messages that are certainly not stored do
+/// not count toward the quota.
+async fn admit_and_push(
     ctx: &PushContext,
+    caller: &Caller,
     request: PushRequest,
     deadline: Instant,
 ) -> Result<(AckLevel, Vec<MessageResult>), PushError> {
     let name = validate::topic(request.topic).map_err(PushError::Invalid)?;
     let level = validate::ack_level(request.ack_level).map_err(PushError::Invalid)?;
+    ctx.authorizer.check(caller, Permission::Push, &name)?;
     validate::messages(&request.messages).map_err(PushError::Invalid)?;
-    let mut topic = ctx.topics.for_push(&name, deadline).await?;
+    // Only principals have quotas.
+    let counted = caller.principal().map_or(&[][..], |_| &request.messages);
+    let sizes: Vec<u64> = counted.iter().map(|message| validate::size(message) as u64).collect();
+    ctx.quotas.admit(caller, sizes.len() as u64, sizes.iter().sum())?;
+    let pushed = push_messages(ctx, caller, &name, level, request.messages, deadline).await;
+    for (index, bytes) in sizes.into_iter().enumerate() {
+        if pushed.as_ref().map_or(true, |(_, results)| results[index].is_not_stored()) {
+            ctx.quotas.refund(caller, 1, bytes);
+        }
+    }
+    pushed
+}
+
+/// Returns the effective ack level and the results.
+async fn push_messages(
+    ctx: &PushContext,
+    caller: &Caller,
+    name: &TopicName,
+    level: AckLevel,
+    messages: Vec<Message>,
+    deadline: Instant,
+) -> Result<(AckLevel, Vec<MessageResult>), PushError> {
+    let mut topic = ctx.topics.for_push(name, caller, deadline).await?;
     let level = topic.effective_level(level);
-    let permit = ctx.admission.try_acquire(topic.id, level, &request.messages)?;
-    ctx.metrics.record_bytes(request.messages.iter().map(validate::size).sum());
-    let largest = largest(&request.messages);
+    let permit = ctx.admission.try_acquire(topic.id, level, &messages)?;
+    ctx.metrics.record_bytes(messages.iter().map(validate::size).sum());
+    let largest = largest(&messages);
     let now = ctx.node.process.wall_clock_ms();
+    let mut producers = ProducerScope::new(caller);
     let records: Vec<_> =
-        request.messages.into_iter().map(|message| EncodedRecord::new(message, None, now)).collect();
+        messages.into_iter().map(|message| EncodedRecord::new(message, None, now, &mut producers)).collect();
 
     let push = UnaryPush { ctx, level, permit, deadline };
     let mut attempts = Attempts::default();
@@ -73,7 +103,7 @@ async fn push_messages(
                 _ if attempts_left == 0 => return Err(cause),
                 Recovery::None => return Err(cause),
                 Recovery::Retry => {}
-                Recovery::LookUpTopic => ctx.topics.mark_deleted(&name, topic.id),
+                Recovery::LookUpTopic => ctx.topics.mark_deleted(name, topic.id),
                 Recovery::FailOver => {
                     fallback = Some(
                         ctx.coordinators
@@ -82,7 +112,7 @@ async fn push_messages(
                     );
                 }
             }
-            topic = ctx.topics.for_push(&name, deadline).await?;
+            topic = ctx.topics.for_push(name, caller, deadline).await?;
         }
     };
     match attempting.await {

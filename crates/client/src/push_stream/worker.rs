@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_api::Status;
 use trunkline_api::check::size;
-use trunkline_api::status::{is_not_stored, metadata_of, not_stored, reason_of};
+use trunkline_api::status::{is_not_stored, metadata_of, not_stored, reason, reason_of, retry_after};
 use trunkline_api::v1::{
     AckLevel, LargeMessage, Message, PushStreamRequest, PushStreamResponse, push_service,
 };
@@ -167,7 +167,17 @@ impl Worker {
                     large: None,
                 },
             };
-            if (end.in_flight.len() as u64) < end.sent_count || end.large.is_some() {
+            let has_results = (end.in_flight.len() as u64) < end.sent_count;
+            if let Some(delay) = self.quota_delay(&end.status).filter(|_| has_results) {
+                // The endpoint works and the stream makes progress, so this is neither a reason to fail over nor a
+                // retry that the budget must limit.
+                self.requeue_or_fail(end);
+                sleep(delay + self.client.inner.backoff(1) / 2).await;
+                (attempts, retry_deadline) =
+                    (self.client.new_attempt_counts(), self.client.deadline(Duration::ZERO));
+                continue;
+            }
+            if has_results || end.large.is_some() {
                 // A result or a partial upload shows that this endpoint worked, so treat this as a new
                 // failure.
                 (attempts, retry_deadline) =
@@ -182,6 +192,13 @@ impl Worker {
                 return self.fail_all(&status);
             }
         }
+    }
+
+    /// Returns the time after which to continue on a new stream, if a quota has ended the stream with `status`.
+    fn quota_delay(&self, status: &Status) -> Option<Duration> {
+        let is_quota = reason_of(status).as_deref() == Some(reason::QUOTA_EXCEEDED);
+        let delay = retry_after(status).filter(|&delay| delay < self.client.inner.options.deadline);
+        delay.filter(|_| is_quota && self.options.reopen)
     }
 
     /// Handles the in-flight messages of an ended stream. A message is queued again if it was certainly not

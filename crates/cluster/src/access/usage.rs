@@ -105,6 +105,14 @@ impl QuotaTracker {
         self.with_rates(caller, admit).unwrap_or(Ok(()))
     }
 
+    /// Takes back an earlier charge, for messages that were rejected after they had been counted.
+    pub fn refund(&self, caller: &Caller, messages: u64, bytes: u64) {
+        self.with_rates(caller, |_, usage| {
+            usage.messages.iter_mut().for_each(|rate| rate.refund(messages));
+            usage.bytes.iter_mut().for_each(|rate| rate.refund(bytes));
+        });
+    }
+
     /// Counts a new stream of `caller`.
     ///
     /// # Errors
@@ -232,6 +240,13 @@ impl Rate {
         self.started.elapsed() >= self.clock() + Duration::from_secs(1)
     }
 
+    /// Credits the time in which `amount` is paid off, as if it had passed.
+    fn refund(&mut self, amount: u64) {
+        let Some(count) = units(amount / self.unit) else { return };
+        let time = Quota::per_second(self.units_per_second).replenish_interval().saturating_mul(count.get());
+        self.started = self.started.checked_sub(time).unwrap_or(self.started);
+    }
+
     fn charge(&mut self, amount: u64) {
         let amount = amount.saturating_add(self.remainder);
         self.remainder = amount % self.unit;
@@ -282,6 +297,19 @@ mod tests {
         tracker.check(&alice).unwrap_err();
         advance(Duration::from_secs(1)).await;
         tracker.check(&alice).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refund_reduces_debt_but_not_the_burst_limit() {
+        let tracker =
+            tracker(PrincipalQuota { messages_per_second: NonZeroU64::new(10), ..Default::default() });
+        let alice = caller("alice");
+        tracker.admit(&alice, 100, 0).unwrap();
+        tracker.refund(&alice, 60, 0);
+        assert_eq!(tracker.check(&alice).unwrap_err().retry_after, Duration::from_secs(3));
+        tracker.refund(&alice, 1_000, 0);
+        tracker.admit(&alice, 20, 0).unwrap();
+        tracker.check(&alice).unwrap_err();
     }
 
     #[tokio::test(start_paused = true)]

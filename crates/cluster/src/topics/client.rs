@@ -1,10 +1,14 @@
 //! Topic requests to the voters of the ordering groups.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::time::Instant;
-use trunkline_ports::NodeContext;
+use futures::future::try_join_all;
+use tokio::sync::{OwnedMutexGuard, oneshot};
+use tokio::time::{Instant, timeout_at};
+use trunkline_ports::{NodeContext, trace};
+use trunkline_types::access::TopicPrefix;
+use trunkline_types::limits::{DEADLINE_DEFAULT, PAGE_SIZE_MAX};
 use trunkline_types::{GroupId, TopicId, TopicName};
 use trunkline_wire::Status;
 use trunkline_wire::internal::order_service::{
@@ -15,8 +19,10 @@ use trunkline_wire::internal::{
     OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse,
     OrderUpdateTopicRequest, OrderUpdateTopicResponse,
 };
+use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::TopicOptions;
 
+use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits, differs};
 use crate::metadata::{ChangeLog, Watcher};
 use crate::peers::{PeerSelector, local};
 
@@ -37,15 +43,33 @@ pub enum Reach {
 pub struct TopicClient {
     peers: PeerSelector,
     changes: Watcher,
-    /// For each group (packed ID), the index of the last change made through this client. Listings wait for it.
-    last_written: Mutex<BTreeMap<u32, u64>>,
+    last_written: Arc<LastWritten>,
+    creation_locks: CreationLocks,
+}
+
+/// For each group (packed ID), the index of the last change made through a client. Listings wait for it.
+#[derive(Debug, Default)]
+struct LastWritten(Mutex<BTreeMap<u32, u64>>);
+
+impl LastWritten {
+    fn record(&self, group: u32, index: u64) {
+        self.indexes().entry(group).and_modify(|last| *last = index.max(*last)).or_insert(index);
+    }
+
+    fn get(&self, group: GroupId) -> u64 {
+        self.indexes().get(&group.to_u32()).copied().unwrap_or(0)
+    }
+
+    fn indexes(&self) -> MutexGuard<'_, BTreeMap<u32, u64>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl TopicClient {
     /// Creates a client that selects voters through `peers`. `changes` supplies the recent changes to topics, and
     /// must watch all ordering groups.
     pub fn new(peers: PeerSelector, changes: Watcher) -> Self {
-        Self { peers, changes, last_written: Mutex::default() }
+        Self { peers, changes, last_written: Arc::default(), creation_locks: CreationLocks::default() }
     }
 
     pub(super) fn peers(&self) -> &PeerSelector {
@@ -110,7 +134,17 @@ impl TopicClient {
         (response.commit_time_ms > 0).then_some(response.commit_time_ms)
     }
 
-    async fn find_by_id(
+    /// Looks up a topic by ID with a linearizable read.
+    pub(super) async fn confirm_id(
+        &self,
+        topic: TopicId,
+        deadline: Instant,
+    ) -> Result<OrderFindTopicResponse, Status> {
+        let request = OrderFindTopicRequest { topic_id: topic.0, confirmed: true, ..Default::default() };
+        self.query(self.group_of_id(topic), request, Reach::Cluster, deadline).await
+    }
+
+    pub(super) async fn find_by_id(
         &self,
         topic: TopicId,
         reach: Reach,
@@ -168,10 +202,12 @@ impl TopicClient {
     /// Creates a topic unless it exists.
     ///
     /// If `options` is `None`, as for a topic that is created on first use, a new topic gets the default options,
-    /// and an existing topic is accepted whatever its options are.
+    /// and an existing topic is accepted whatever its options are. A prefix quota lowers the defaults of the retention
+    /// options to its limits.
     ///
     /// # Errors
-    /// `ALREADY_EXISTS` if the topic exists with other options.
+    /// - `ALREADY_EXISTS` if the topic exists with other options.
+    /// - `RESOURCE_EXHAUSTED` with reason `QUOTA_EXCEEDED` if a prefix quota does not allow the new topic.
     pub async fn create(
         &self,
         name: &TopicName,
@@ -181,28 +217,135 @@ impl TopicClient {
         let (envelope, automatic) = (Some(self.ctx().envelope()), options.is_none());
         let request =
             OrderCreateTopicRequest { envelope, name: name.as_str().to_owned(), options, automatic };
+        let limits = TopicLimits::new(&self.ctx().map().policy, name);
+        if limits.limits_retention() || !limits.counts.is_empty() {
+            return Box::pin(self.create_within(&limits, name, request, deadline)).await;
+        }
         let response = self.peers.call_voters(self.group(name), CREATE_TOPIC, &request, deadline).await?;
-        self.record_write(response.group, response.index);
+        self.last_written.record(response.group, response.index);
         Ok(response)
+    }
+
+    /// Creates a topic to which prefix quotas apply.
+    ///
+    /// This server counts and creates one topic of a prefix at a time. Other servers can do so concurrently, so each
+    /// of them can exceed the limit by one topic.
+    async fn create_within(
+        &self,
+        limits: &TopicLimits,
+        name: &TopicName,
+        mut request: OrderCreateTopicRequest,
+        deadline: Instant,
+    ) -> Result<OrderCreateTopicResponse, Status> {
+        let requested = request.options.take().unwrap_or_default();
+        let mut limited = requested.clone();
+        let is_allowed = limits.apply(&mut limited, |_| true);
+        // An existing topic may be older than the quota, so the quota does not apply to it.
+        let found = self.find_confirmed(name, deadline).await?;
+        if let Some(topic) = found.topic {
+            let options = topic.options.clone().unwrap_or_default();
+            if !request.automatic && options != requested && (is_allowed.is_err() || options != limited) {
+                return Err(status::already_exists(format!("topic \"{name}\" exists with other options")));
+            }
+            let (group, index) = (self.group(name).to_u32(), found.index);
+            return Ok(OrderCreateTopicResponse { topic: Some(topic), created: false, group, index });
+        }
+        is_allowed?;
+        request.options = Some(limited);
+        let timed_out = || {
+            status::unavailable(
+                reason::NO_QUORUM,
+                format!("topic {name} was not created before the deadline"),
+            )
+        };
+        let reserved = timeout_at(deadline, self.reserve(limits, name, deadline)).await;
+        let locks = reserved.map_err(|_| status::not_stored(&timed_out()))??;
+        // A task holds the locks until the outcome is known. Otherwise a caller could exceed the limit by cancelling
+        // its calls.
+        let (peers, last_written, group) = (self.peers.clone(), self.last_written.clone(), self.group(name));
+        let (result_tx, result) = oneshot::channel();
+        let task = async move {
+            let until = deadline.max(Instant::now() + DEADLINE_DEFAULT);
+            let result = peers.call_voters(group, CREATE_TOPIC, &request, until).await;
+            result.iter().for_each(|response| last_written.record(response.group, response.index));
+            drop(locks);
+            // The caller may be gone.
+            let _ = result_tx.send(result);
+        };
+        self.ctx().process.spawn("create-topic", trace::scope(trace::current(), task));
+        timeout_at(deadline, result).await.ok().and_then(Result::ok).unwrap_or_else(|| Err(timed_out()))
+    }
+
+    /// Locks each prefix that limits the number of topics, and checks that it has room for the topic `name`.
+    async fn reserve(
+        &self,
+        limits: &TopicLimits,
+        name: &TopicName,
+        deadline: Instant,
+    ) -> Result<Vec<OwnedMutexGuard<()>>, Status> {
+        let mut locks = Vec::new();
+        for (limit, prefix) in limits.counts.iter().cloned() {
+            locks.push(self.creation_locks.lock(&prefix).await);
+            let groups = (0..self.ctx().map().ordering_groups).map(GroupId::ordering);
+            let counts =
+                try_join_all(groups.map(|group| self.count_others(group, &prefix, name, deadline))).await?;
+            if counts.into_iter().sum::<u64>() >= limit {
+                return Err(PrefixQuotaError::Topics { topic: name.clone(), prefix, limit }.into());
+            }
+        }
+        Ok(locks)
+    }
+
+    /// Counts the topics of one group that have `prefix`. Omits `name`, which a concurrent call may have created.
+    async fn count_others(
+        &self,
+        group: GroupId,
+        prefix: &TopicPrefix,
+        name: &TopicName,
+        deadline: Instant,
+    ) -> Result<u64, Status> {
+        let (mut count, mut after) = (0, String::new());
+        let page_size = u32::try_from(PAGE_SIZE_MAX).unwrap_or(u32::MAX);
+        loop {
+            let mut page = self.list(group, prefix.as_str(), &after, page_size, deadline).await?;
+            count += page.topics.iter().filter(|topic| topic.name != name.as_str()).count() as u64;
+            match page.topics.pop() {
+                Some(last) if page.more => after = last.name,
+                _ => return Ok(count),
+            }
+        }
     }
 
     /// Changes a topic's options to the values in `options`. Changes only the fields that `update_mask` names, or
     /// all fields if the mask is empty.
     ///
+    /// Prefix quotas apply to the fields that the mask names or, if it is empty, to those whose values change. The
+    /// other options of a topic that exceeds a newer quota can therefore still be updated.
+    ///
     /// # Errors
-    /// `NOT_FOUND` if the topic does not exist, or `INVALID_ARGUMENT`.
+    /// - `NOT_FOUND` if the topic does not exist, or `INVALID_ARGUMENT`.
+    /// - `RESOURCE_EXHAUSTED` with reason `QUOTA_EXCEEDED` if a prefix quota does not allow the new retention.
     pub async fn update(
         &self,
         name: &TopicName,
-        options: TopicOptions,
+        mut options: TopicOptions,
         update_mask: Vec<String>,
         deadline: Instant,
     ) -> Result<OrderUpdateTopicResponse, Status> {
+        let limits = TopicLimits::new(&self.ctx().map().policy, name);
+        if limits.limits_retention() && update_mask.is_empty() {
+            let topic = self.find_confirmed(name, deadline).await?.topic;
+            let topic = topic.ok_or_else(|| status::not_found(format!("there is no topic {name}")))?;
+            let (old, new) = (topic.options.unwrap_or_default(), options.clone());
+            limits.apply(&mut options, |field| differs(field, &old, &new))?;
+        } else {
+            limits.apply(&mut options, |field| update_mask.iter().any(|path| path == field))?;
+        }
         let (envelope, options) = (Some(self.ctx().envelope()), Some(options));
         let request =
             OrderUpdateTopicRequest { envelope, name: name.as_str().to_owned(), options, update_mask };
         let response = self.peers.call_voters(self.group(name), UPDATE_TOPIC, &request, deadline).await?;
-        self.record_write(response.group, response.index);
+        self.last_written.record(response.group, response.index);
         Ok(response)
     }
 
@@ -218,7 +361,7 @@ impl TopicClient {
         let request =
             OrderDeleteTopicRequest { envelope: Some(self.ctx().envelope()), name: name.as_str().to_owned() };
         let response = self.peers.call_voters(self.group(name), DELETE_TOPIC, &request, deadline).await?;
-        self.record_write(response.group, response.index);
+        self.last_written.record(response.group, response.index);
         Ok(response)
     }
 
@@ -243,23 +386,14 @@ impl TopicClient {
         limit: u32,
         deadline: Instant,
     ) -> Result<OrderListTopicsResponse, Status> {
-        let last_written = self.last_written().get(&group.to_u32()).copied().unwrap_or(0);
         let request = OrderListTopicsRequest {
             envelope: Some(self.ctx().envelope()),
             group: group.to_u32(),
             prefix: prefix.to_owned(),
             after: after.to_owned(),
             limit,
-            at_least: last_written.max(self.changes.listing_index(group)),
+            at_least: self.last_written.get(group).max(self.changes.listing_index(group)),
         };
         self.peers.call_voters(group, LIST_TOPICS, &request, deadline).await
-    }
-
-    fn record_write(&self, group: u32, index: u64) {
-        self.last_written().entry(group).and_modify(|last| *last = index.max(*last)).or_insert(index);
-    }
-
-    fn last_written(&self) -> MutexGuard<'_, BTreeMap<u32, u64>> {
-        self.last_written.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

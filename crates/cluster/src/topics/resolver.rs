@@ -14,11 +14,13 @@ use lru::LruCache;
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
-use trunkline_ports::{Caller, trace};
+use trunkline_ports::{Authentication, Caller, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX};
-use trunkline_types::{TopicId, TopicName};
-use trunkline_wire::internal::{MetadataChange, StoreFindTopicRequest, store_service};
+use trunkline_types::{Bucket, TopicId, TopicName};
+use trunkline_wire::internal::{
+    MetadataChange, StoreFindTopicRequest, StoreFindTopicResponse, store_service,
+};
 use trunkline_wire::v1::{AckLevel, Topic, TopicOptions};
 use trunkline_wire::{Message as _, Status, status};
 
@@ -37,6 +39,8 @@ const SLOW_VOTER_CHECK_WAIT: Duration = Duration::from_millis(150);
 const REFRESH_WAIT: Duration = Duration::from_millis(300);
 /// Maximum number of deleted topic IDs that are remembered while the deletion propagates.
 const TOMBSTONES_MAX: NonZeroUsize = NonZeroUsize::new(1_024).expect("not zero");
+/// The action in the audit record of an automatic creation.
+const AUTOMATIC_CREATION: &str = "TopicService/CreateTopic (automatic)";
 
 /// The ID of a topic, and the options that a push needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +79,20 @@ pub enum LookupError {
     /// The topic does not exist, and automatic creation is off.
     #[error("there is no topic {0}")]
     NotFound(TopicName),
+    /// The topic does not exist, and the caller may not create it.
+    #[error(
+        "topic {topic} does not exist, and creating it needs the manage permission, which {caller} does not have; \
+         see `trunkline acl grant`"
+    )]
+    CreationDenied {
+        /// The identity of the caller.
+        caller: Authentication,
+        /// The missing topic.
+        topic: TopicName,
+    },
+    /// The topic does not exist, and a prefix quota does not allow its creation.
+    #[error(transparent)]
+    OverQuota(Status),
     /// The deadline has passed. The lookup continues in the background.
     #[error("topic {0} could not be found or created before the deadline")]
     TimedOut(TopicName),
@@ -125,7 +143,9 @@ type SharedLookup = watch::Receiver<Option<Result<TopicInfo, LookupError>>>;
 #[derive(Debug)]
 struct State {
     cache: LruCache<TopicName, CachedTopic>,
-    lookups: BTreeMap<TopicName, SharedLookup>,
+    /// The lookups in flight, by name and by whether they may create the topic. Callers share a lookup only if they
+    /// agree in both, so that one caller's permission never decides another's result.
+    lookups: BTreeMap<(TopicName, bool), SharedLookup>,
     /// Topics that a store has reported as deleted. A voter or replica that still returns one of them is ignored.
     tombstones: LruCache<TopicId, ()>,
 }
@@ -149,7 +169,7 @@ pub struct TopicResolver {
 
 impl TopicResolver {
     /// Creates a resolver that caches up to `cached_max` topics. If `auto_create` is set, [`Self::for_push`] and
-    /// [`Self::find_or_create`] create topics that do not exist.
+    /// [`Self::find_or_create`] create topics that do not exist, for callers that have the manage permission.
     pub fn new(client: TopicClient, cached_max: usize, auto_create: bool) -> Arc<Self> {
         let cache = LruCache::sparse(NonZeroUsize::new(cached_max).unwrap_or(NonZeroUsize::MIN));
         let state = State { cache, lookups: BTreeMap::new(), tombstones: LruCache::sparse(TOMBSTONES_MAX) };
@@ -212,7 +232,10 @@ impl TopicResolver {
     /// on. Returns the ID, and whether this call created the topic.
     ///
     /// # Errors
-    /// `NOT_FOUND` if the topic is missing and automatic creation is off.
+    /// If the topic is missing:
+    /// - `NOT_FOUND` if automatic creation is off.
+    /// - `PERMISSION_DENIED` if `caller` does not have the manage permission on it.
+    /// - `RESOURCE_EXHAUSTED` if a prefix quota does not allow it.
     pub async fn find_or_create(
         &self,
         name: &TopicName,
@@ -221,16 +244,45 @@ impl TopicResolver {
     ) -> Result<(TopicId, bool), Status> {
         match self.find(name, deadline).await? {
             Some(id) => Ok((id, false)),
-            None if self.auto_create => {
-                self.authorizer.check(caller, Permission::Manage, name)?;
-                self.create(name, deadline).await.map(|(topic, is_new)| (topic.id, is_new))
+            None if self.may_create(name, caller) => {
+                self.create(name, caller, deadline).await.map(|(topic, is_new)| (topic.id, is_new))
             }
-            None => Err(status::not_found(LookupError::NotFound(name.clone()).to_string())),
+            None => Err(match self.not_created(name, caller) {
+                denied @ LookupError::CreationDenied { .. } => status::permission_denied(denied.to_string()),
+                missing => status::not_found(missing.to_string()),
+            }),
         }
     }
 
-    /// Returns the ID and options of the topic `name` for a push. Creates the topic if it is missing and automatic
-    /// creation is on. Concurrent calls for one name share a lookup.
+    /// Returns the name of the topic `id`, or `None` if it has never existed or its name was forgotten after its
+    /// deletion. Calls no other datacenter for a topic that this datacenter knows.
+    ///
+    /// # Errors
+    /// See [`TopicResolver`].
+    pub async fn name_of(&self, id: TopicId, deadline: Instant) -> Result<Option<TopicName>, Status> {
+        let until = deadline.min(Instant::now() + LOCAL_TIMEOUT);
+        let at_voter = pin!(async {
+            let response = self.client.find_by_id(id, Reach::Datacenter, until).await.ok()?;
+            TopicName::new(response.topic?.name).ok()
+        });
+        let at_replicas = pin!(async {
+            let request = StoreFindTopicRequest { topic_id: id.0, ..Default::default() };
+            TopicName::new(self.query_replicas(id.bucket(), request, until).await?.name).ok()
+        });
+        let nearby = match select(at_voter, at_replicas).await {
+            Either::Left((None, other)) => other.await,
+            Either::Right((None, other)) => other.await,
+            Either::Left((name, _)) | Either::Right((name, _)) => name,
+        };
+        if nearby.is_some() || self.client.is_known_deleted(id) {
+            return Ok(nearby);
+        }
+        let topic = self.client.confirm_id(id, deadline).await?.topic;
+        Ok(topic.and_then(|topic| TopicName::new(topic.name).ok()))
+    }
+
+    /// Returns the ID and options of the topic `name` for a push. Creates the topic if it is missing, automatic
+    /// creation is on, and `caller` has the manage permission on it. Concurrent calls for one name share a lookup.
     ///
     /// Pushes to existing topics must work during a partition (invariant I7). This method therefore calls no other
     /// datacenter for a topic that this datacenter knows. If a cache entry is stale and cannot be refreshed in
@@ -241,16 +293,21 @@ impl TopicResolver {
     pub async fn for_push(
         self: &Arc<Self>,
         name: &TopicName,
+        caller: &Caller,
         deadline: Instant,
     ) -> Result<TopicInfo, LookupError> {
         let mut is_retry = false;
         loop {
             let topic = match self.check_cache(name).await {
                 CacheState::Fresh(topic) => return Ok(topic),
-                CacheState::Missing => self.join_lookup(name, deadline).await?,
+                CacheState::Missing => self.join_lookup(name, caller, deadline).await?,
                 CacheState::Stale(last_known) => {
-                    match self.join_lookup(name, deadline.min(Instant::now() + REFRESH_WAIT)).await {
-                        Err(error @ LookupError::NotFound(_)) => return Err(error),
+                    match self.join_lookup(name, caller, deadline.min(Instant::now() + REFRESH_WAIT)).await {
+                        Err(
+                            error @ (LookupError::NotFound(_)
+                            | LookupError::CreationDenied { .. }
+                            | LookupError::OverQuota(_)),
+                        ) => return Err(error),
                         refreshed => refreshed.unwrap_or(last_known),
                     }
                 }
@@ -284,6 +341,19 @@ impl TopicResolver {
             state.cache.pop(name);
         }
         state.tombstones.put(id, ());
+    }
+
+    fn may_create(&self, name: &TopicName, caller: &Caller) -> bool {
+        self.auto_create && self.authorizer.check(caller, Permission::Manage, name).is_ok()
+    }
+
+    /// Returns the error for a missing topic that `caller` may not create.
+    fn not_created(&self, name: &TopicName, caller: &Caller) -> LookupError {
+        if self.auto_create {
+            LookupError::CreationDenied { caller: caller.authentication.clone(), topic: name.clone() }
+        } else {
+            LookupError::NotFound(name.clone())
+        }
     }
 
     fn is_tombstoned(&self, id: TopicId) -> bool {
@@ -321,39 +391,50 @@ impl TopicResolver {
     async fn join_lookup(
         self: &Arc<Self>,
         name: &TopicName,
+        caller: &Caller,
         deadline: Instant,
     ) -> Result<TopicInfo, LookupError> {
-        let mut lookup = self.start_lookup(name)?;
+        let mut lookup = self.start_lookup(name, caller)?;
         let result = timeout_at(deadline, lookup.wait_for(Option::is_some)).await;
-        result
-            .ok()
-            .and_then(|result| result.ok()?.clone())
-            .unwrap_or_else(|| Err(LookupError::TimedOut(name.clone())))
+        match result.ok().and_then(|result| result.ok()?.clone()) {
+            Some(Err(LookupError::NotFound(_))) => Err(self.not_created(name, caller)),
+            Some(result) => result,
+            None => Err(LookupError::TimedOut(name.clone())),
+        }
     }
 
-    fn start_lookup(self: &Arc<Self>, name: &TopicName) -> Result<SharedLookup, LookupError> {
+    fn start_lookup(
+        self: &Arc<Self>,
+        name: &TopicName,
+        caller: &Caller,
+    ) -> Result<SharedLookup, LookupError> {
+        let creator = self.may_create(name, caller).then(|| caller.clone());
+        let key = (name.clone(), creator.is_some());
         let mut state = self.state();
-        if let Some(lookup) = state.lookups.get(name) {
+        if let Some(lookup) = state.lookups.get(&key) {
             return Ok(lookup.clone());
         }
         let permit = self.local_lookups.clone().try_acquire_owned();
         let permit = permit.map_err(|_| LookupError::Overloaded("topic lookups"))?;
         let (result_tx, lookup) = watch::channel(None);
-        state.lookups.insert(name.clone(), lookup.clone());
+        state.lookups.insert(key.clone(), lookup.clone());
         drop(state);
-        let (resolver, name) = (self.clone(), name.clone());
+        let resolver = self.clone();
         let task = async move {
-            let result = resolver.run_lookup(&name, permit, Instant::now() + DEADLINE_DEFAULT).await;
-            resolver.state().lookups.remove(&name);
+            let result =
+                resolver.run_lookup(&key.0, creator, permit, Instant::now() + DEADLINE_DEFAULT).await;
+            resolver.state().lookups.remove(&key);
             result_tx.send_replace(Some(result));
         };
         self.client.peers().ctx().process.spawn("find-topic", trace::scope(trace::current(), task));
         Ok(lookup)
     }
 
+    /// Looks the topic up. If it is missing and there is a `creator`, creates it for that caller.
     async fn run_lookup(
         &self,
         name: &TopicName,
+        creator: Option<Caller>,
         local_permit: OwnedSemaphorePermit,
         deadline: Instant,
     ) -> Result<TopicInfo, LookupError> {
@@ -365,9 +446,16 @@ impl TopicResolver {
         let _remote_permit =
             remote_permit.map_err(|_| LookupError::Overloaded("lookups of unknown topics"))?;
         drop(local_permit);
-        if self.auto_create {
+        if let Some(creator) = creator {
             // A voter confirms with a quorum that a topic exists, so this cannot return a deleted one.
-            return Ok(self.create(name, deadline).await?.0);
+            return match self.create(name, &creator, deadline).await {
+                Err(error)
+                    if status::reason_of(&error).as_deref() == Some(status::reason::QUOTA_EXCEEDED) =>
+                {
+                    Err(LookupError::OverQuota(error))
+                }
+                created => Ok(created?.0),
+            };
         }
         self.find_confirmed(name, deadline).await?.ok_or_else(|| LookupError::NotFound(name.clone()))
     }
@@ -382,8 +470,21 @@ impl TopicResolver {
     }
 
     /// Creates the topic with default options unless it exists. Also returns whether it is new.
-    async fn create(&self, name: &TopicName, deadline: Instant) -> Result<(TopicInfo, bool), Status> {
-        let response = self.client.create(name, None, deadline).await?;
+    ///
+    /// Writes an audit record if a principal has, or may have, created the topic.
+    async fn create(
+        &self,
+        name: &TopicName,
+        caller: &Caller,
+        deadline: Instant,
+    ) -> Result<(TopicInfo, bool), Status> {
+        let result = self.client.create(name, None, deadline).await;
+        let may_be_new =
+            result.as_ref().map_or_else(|error| !status::is_not_stored(error), |response| response.created);
+        if may_be_new && caller.principal().is_some() {
+            caller.audit(AUTOMATIC_CREATION, &format!("topic {name}"), result.as_ref().map(drop));
+        }
+        let response = result?;
         let topic = response.topic.ok_or_else(|| Status::internal("malformed message: topic"))?;
         Ok((self.insert(name, CachedTopic::new(&topic, response.index)), response.created))
     }
@@ -425,21 +526,30 @@ impl TopicResolver {
 
     async fn find_at_replicas(&self, name: &TopicName, until: Instant) -> Option<CachedTopic> {
         // A replica reports no index. Assume that it has applied the changes that are too old for the change log.
-        let (index, peers) = (self.client.floor(name), self.client.peers());
-        let replicas = local(&peers.stores(name.bucket(peers.ctx().map().buckets)));
-        let request =
-            StoreFindTopicRequest { envelope: Some(peers.ctx().envelope()), name: name.as_str().to_owned() };
+        let (index, bucket) = (self.client.floor(name), name.bucket(self.client.peers().ctx().map().buckets));
+        let request = StoreFindTopicRequest { name: name.as_str().to_owned(), ..Default::default() };
+        let response = self.query_replicas(bucket, request, until).await?;
+        let options = TopicOptions::decode(response.options).unwrap_or_default();
+        Some(CachedTopic { topic: TopicInfo::new(TopicId(response.topic_id), &options), index })
+    }
+
+    /// Returns the first response of a replica in this datacenter that has the topic.
+    async fn query_replicas(
+        &self,
+        bucket: Bucket,
+        request: StoreFindTopicRequest,
+        until: Instant,
+    ) -> Option<StoreFindTopicResponse> {
+        let peers = self.client.peers();
+        let replicas = local(&peers.stores(bucket));
+        let request = StoreFindTopicRequest { envelope: Some(peers.ctx().envelope()), ..request };
         // Query all replicas in parallel, so that an unresponsive one does not block the others.
         let query =
             |replica| peers.call(std::slice::from_ref(replica), store_service::FIND_TOPIC, &request, until);
         let mut responses: FuturesUnordered<_> = replicas.iter().map(query).collect();
         while let Some(response) = responses.next().await {
             if let Some(response) = response.ok().filter(|response| response.found) {
-                let options = TopicOptions::decode(response.options).unwrap_or_default();
-                return Some(CachedTopic {
-                    topic: TopicInfo::new(TopicId(response.topic_id), &options),
-                    index,
-                });
+                return Some(response);
             }
         }
         None

@@ -13,8 +13,8 @@ use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::{
     Accepted, AppendRecord, AppendRequest, AppendResponse, AppendResult, Duplicate, Everywhere, Ordered,
     ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse, ReadResult, ReadsRequest,
-    ReadsResponse, ResolveResponse, StoreFindTopicResponse, Stored, TaggedRead, UploadRequest,
-    UploadResponse, read_payload_request, read_result, store_service,
+    ReadsResponse, ResolveResponse, StoreFindTopicRequest, StoreFindTopicResponse, Stored, TaggedRead,
+    UploadRequest, UploadResponse, read_payload_request, read_result, store_service,
 };
 use trunkline_wire::v1::AckLevel;
 use trunkline_wire::{Status, status};
@@ -180,19 +180,18 @@ impl FakeStore {
             })
             .unary(store_service::RESOLVE, move |_, _| ready(Ok(resolve.state().resolved)))
             .unary(store_service::FIND_TIME, move |_, request| ready(Ok(time.topics.find_time(&request))))
-            .unary(store_service::FIND_TOPIC, move |_, request| ready(Ok(find.find_topic(&request.name))))
+            .unary(store_service::FIND_TOPIC, move |_, request| ready(Ok(find.find_topic(&request))))
     }
 
-    fn find_topic(&self, name: &str) -> StoreFindTopicResponse {
-        let id = match &self.state().known_topics {
-            Some(known) => known.get(name).copied(),
-            None => self.topics.find(name),
-        };
-        StoreFindTopicResponse {
-            found: id.is_some(),
-            topic_id: id.unwrap_or_default().0,
+    fn find_topic(&self, request: &StoreFindTopicRequest) -> StoreFindTopicResponse {
+        let known = self.state().known_topics.clone().unwrap_or_else(|| self.topics.ids());
+        let found = known.into_iter().find(|(name, id)| *name == request.name || id.0 == request.topic_id);
+        found.map_or_else(StoreFindTopicResponse::default, |(name, id)| StoreFindTopicResponse {
+            found: true,
+            topic_id: id.0,
+            name,
             ..Default::default()
-        }
+        })
     }
 
     async fn serve_append(

@@ -12,10 +12,10 @@ use trunkline_ports::{NodeContext, Router};
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName, checksum};
 use trunkline_wire::internal::{
-    ChunkedPayload, MetadataChange, OrderCreateTopicResponse, OrderDeleteTopicResponse,
-    OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest, StoreFindTimeResponse,
-    order_service,
+    ChunkedPayload, MetadataChange, OrderCreateTopicRequest, OrderCreateTopicResponse,
+    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest,
+    OrderListTopicsResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse, ReadRequest, ReadResponse,
+    Record, RecordBody, StoreFindTimeRequest, StoreFindTimeResponse, order_service,
 };
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::{Topic, TopicOptions};
@@ -48,6 +48,8 @@ struct State {
     /// All topics that were ever created.
     messages: BTreeMap<TopicId, Messages>,
     options: TopicOptions,
+    /// The options that a request has set for one topic. They take precedence over `options`.
+    own_options: BTreeMap<TopicId, TopicOptions>,
     commit_time_ms: u64,
     declared_lost: Option<u64>,
     lookups: u64,
@@ -119,7 +121,9 @@ impl FakeTopics {
 
     /// Sets the options of every topic.
     pub fn set_options(&self, options: TopicOptions) {
-        self.state().options = options;
+        let mut state = self.state();
+        state.options = options;
+        state.own_options.clear();
     }
 
     /// Makes every creation at a voter fail with `NO_QUORUM`, just before the caller's deadline.
@@ -209,14 +213,17 @@ impl FakeTopics {
     /// Returns the router of one voter, with the change feed and the topic calls of `OrderService`.
     pub fn voter(&self, ctx: &NodeContext) -> Router {
         self.groups().for_each(|group| self.feed.attach_fake(group, self.index.subscribe()));
-        let [find, create, delete, list] = std::array::from_fn(|_| self.clone());
+        let [find, create, update, delete, list] = std::array::from_fn(|_| self.clone());
         self.feed
             .router(ctx)
             .unary(order_service::FIND_TOPIC, move |_, request| {
                 std::future::ready(Ok(find.serve_find(&request)))
             })
             .unary(order_service::CREATE_TOPIC, move |context, request| {
-                create.clone().serve_create(request.name, context.deadline)
+                create.clone().serve_create(request, context.deadline)
+            })
+            .unary(order_service::UPDATE_TOPIC, move |_, request| {
+                std::future::ready(update.serve_update(request))
             })
             .unary(order_service::DELETE_TOPIC, move |_, request| {
                 let deleted = delete.delete_unreported(&request.name);
@@ -228,9 +235,14 @@ impl FakeTopics {
     }
 
     fn serve_find(&self, request: &OrderFindTopicRequest) -> OrderFindTopicResponse {
-        let id = self.find(&request.name);
-        let (topic, next_id) =
-            (id.map(|id| self.describe(&request.name, id)), id.map_or(0, |id| self.next_id(id)));
+        let found = self
+            .state()
+            .ids
+            .iter()
+            .find(|&(name, id)| *name == request.name || id.0 == request.topic_id)
+            .map(|(name, &id)| (name.clone(), id));
+        let next_id = found.as_ref().map_or(0, |&(_, id)| self.next_id(id));
+        let topic = found.map(|(name, id)| self.describe(&name, id));
         let mut state = self.state();
         state.lookups += u64::from(!request.name.is_empty());
         OrderFindTopicResponse {
@@ -243,15 +255,40 @@ impl FakeTopics {
         }
     }
 
-    async fn serve_create(self, name: String, deadline: Instant) -> Result<OrderCreateTopicResponse, Status> {
+    async fn serve_create(
+        self,
+        request: OrderCreateTopicRequest,
+        deadline: Instant,
+    ) -> Result<OrderCreateTopicResponse, Status> {
         if self.state().lacks_quorum {
             sleep_until(deadline - DEADLINE_MARGIN / 4).await;
             return Err(status::not_stored(&status::unavailable(reason::NO_QUORUM, "there is no quorum")));
         }
-        let created = self.find(&name).is_none();
-        let topic = Some(self.describe(&name, self.create(&name)));
+        let created = self.find(&request.name).is_none();
+        let id = self.create(&request.name);
+        self.state().own_options.extend(request.options.filter(|_| created).map(|options| (id, options)));
+        let topic = Some(self.describe(&request.name, id));
         sleep(CREATE_DELAY).await;
         Ok(OrderCreateTopicResponse { topic, created, index: *self.index.borrow(), ..Default::default() })
+    }
+
+    /// Updates a topic. In a mask, supports only `labels`, `retention_age` and `retention_bytes`.
+    fn serve_update(&self, request: OrderUpdateTopicRequest) -> Result<OrderUpdateTopicResponse, Status> {
+        let id = self.find(&request.name).ok_or_else(|| status::not_found("there is no such topic"))?;
+        let requested = request.options.unwrap_or_default();
+        let current = self.describe(&request.name, id).options.filter(|_| !request.update_mask.is_empty());
+        let mut options = current.unwrap_or_else(|| requested.clone());
+        for field in &request.update_mask {
+            match field.as_str() {
+                "labels" => options.labels.clone_from(&requested.labels),
+                "retention_age" => options.retention_age = requested.retention_age,
+                "retention_bytes" => options.retention_bytes = requested.retention_bytes,
+                _ => return Err(status::invalid("update_mask", "is not supported by the fake voter")),
+            }
+        }
+        self.state().own_options.insert(id, options);
+        let topic = Some(self.describe(&request.name, id));
+        Ok(OrderUpdateTopicResponse { topic, index: *self.index.borrow(), ..Default::default() })
     }
 
     fn serve_list(&self, request: &OrderListTopicsRequest) -> OrderListTopicsResponse {
@@ -269,7 +306,11 @@ impl FakeTopics {
         OrderListTopicsResponse { topics, more: matching.next().is_some(), ..Default::default() }
     }
 
-    pub(super) fn find(&self, name: &str) -> Option<TopicId> {
+    pub(super) fn ids(&self) -> BTreeMap<String, TopicId> {
+        self.state().ids.clone()
+    }
+
+    fn find(&self, name: &str) -> Option<TopicId> {
         self.state().ids.get(name).copied()
     }
 
@@ -354,7 +395,9 @@ impl FakeTopics {
     }
 
     fn describe(&self, name: &str, id: TopicId) -> Topic {
-        Topic { name: name.to_owned(), topic_id: id.0, options: Some(self.state().options.clone()) }
+        let state = self.state();
+        let options = state.own_options.get(&id).unwrap_or(&state.options).clone();
+        Topic { name: name.to_owned(), topic_id: id.0, options: Some(options) }
     }
 
     fn groups(&self) -> impl Iterator<Item = GroupId> {

@@ -137,6 +137,8 @@ pub(crate) async fn resolve(
     }
     if seq < location.ordered
         && let Some(run) = read_ordered_run(storage, location.log, seq).await?
+        // Topics share logs, so a forged receipt can point to a record of a topic that its sender may not see.
+        && (run.topic.0 == request.topic_id || run.topic == TRIMMED_TOPIC)
     {
         // A trimmed run no longer identifies its topic or IDs. For a deleted topic, only the deletion is
         // known.

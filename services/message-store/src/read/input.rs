@@ -4,7 +4,9 @@ use tokio::sync::oneshot;
 use trunkline_ordering::store::{IndexRun, LogNo};
 use trunkline_ports::Span;
 use trunkline_types::{LogId, MessageId, Sequence, TopicId};
-use trunkline_wire::internal::{ReadRequest, ReadResponse, TaggedRead};
+use trunkline_wire::internal::{
+    ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse, TaggedRead,
+};
 
 use crate::error::StoreError;
 use crate::read::disk_permits::DiskReadPermit;
@@ -23,8 +25,8 @@ pub(crate) enum ReadInput {
     Times { query: TimesQuery, reply: oneshot::Sender<Result<Option<TopicTimes>, StoreError>> },
     /// Returns the state of a log that is in the catalog.
     Locate { log: LogId, reply: oneshot::Sender<Option<LogLocation>> },
-    /// Returns the ID and encoded options of a topic.
-    FindTopic { name: String, reply: oneshot::Sender<Option<(TopicId, Vec<u8>)>> },
+    /// Looks up a topic by name or ID.
+    FindTopic { request: Box<StoreFindTopicRequest>, reply: oneshot::Sender<Option<StoreFindTopicResponse>> },
     /// Returns the topic's `declared_lost_below` option.
     DeclaredLostBelow { topic: TopicId, reply: oneshot::Sender<MessageId> },
     /// Returns the topic's lowest retained ID.

@@ -5,7 +5,7 @@ use trunkline_ordering::store::{IndexRun, TopicIndex};
 use trunkline_types::limits::{READ_BYTES_MAX, READ_MESSAGES_MAX};
 use trunkline_types::{LogId, MessageId, TopicId};
 use trunkline_wire::Message as _;
-use trunkline_wire::internal::{ReadRequest, ReadResponse};
+use trunkline_wire::internal::{ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse};
 use trunkline_wire::v1::TopicOptions;
 
 use crate::error::StoreError;
@@ -80,10 +80,18 @@ pub(super) fn locate_message(store: &StoreState, topic: TopicId, id: MessageId) 
     (topic.earliest()..=topic.watermark()).contains(&id).then(|| topic.runs_from(id, 1))
 }
 
-/// Returns the ID and encoded options of the topic with this name.
-pub(super) fn find_topic(store: &StoreState, name: &str) -> Option<(TopicId, Vec<u8>)> {
-    let id = store.catalog.topics().find(name)?;
-    store.catalog.topic(id).map(|topic| (id, topic.options.clone()))
+/// Looks up a topic by name, or by ID if the name is empty.
+pub(super) fn find_topic(
+    store: &StoreState,
+    request: &StoreFindTopicRequest,
+) -> Option<StoreFindTopicResponse> {
+    let id = match request.name.as_str() {
+        "" => TopicId(request.topic_id),
+        name => store.catalog.topics().find(name)?,
+    };
+    let topic = store.catalog.topic(id)?;
+    let (name, options) = (topic.name.clone(), topic.options.clone().into());
+    Some(StoreFindTopicResponse { found: true, topic_id: id.0, options, name })
 }
 
 /// Returns the state for a time lookup, or `None` if the topic is unknown here.

@@ -126,6 +126,9 @@ async fn restart_recovers_acknowledged_records() {
         assert_eq!(own("b-"), bodies("b", 0..50));
         let resolved = cluster.resolve(store, topic, &stored[7], "a-7").await;
         assert_eq!((resolved.on_disk, resolved.sequenced, resolved.message_id), (true, true, 8));
+        let other_topic = trunkline_types::TopicId::new(topic.counter() + 1, topic.bucket());
+        let forged = cluster.resolve(store, other_topic, &stored[7], "a-7").await;
+        assert_eq!((forged.on_disk, forged.sequenced, forged.message_id), (false, false, 0));
     }
     assert!(cluster.is_alive(ONE) && cluster.is_alive(TWO));
 }

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
+use trunkline_cluster::access::QuotaExceeded;
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_ports::Receiver;
 use trunkline_types::TopicName;
@@ -16,22 +17,33 @@ use trunkline_wire::Status;
 use trunkline_wire::status::invalid;
 use trunkline_wire::v1::{AckLevel, LargeMessage, Message, PayloadChunk, PushStreamRequest};
 
+use super::access::StreamAccess;
 use super::submitter::{OrderBroken, StreamBatch, Submitter};
 use super::window::StreamWindow;
 use crate::append::EncodedRecord;
 use crate::context::PushContext;
 use crate::coordinator::Coordinator;
 use crate::error::PushError;
+use crate::producers::ProducerScope;
 use crate::upload::Upload;
 use crate::validate;
 
 /// Time for a large message to reach its ack level, counted from its last chunk. It is long because replicating the
 /// payload is slow.
 const LARGE_ACK_TIMEOUT: Duration = DEADLINE_MAX;
+/// Minimum retry delay of a stream that has exceeded a rate quota. Messages are admitted one at a time, so after only
+/// the exact delay, the next stream would have room for a single message.
+const QUOTA_RETRY_MIN: Duration = Duration::from_millis(500);
+/// The longest time that a chunk waits for the caller's quota. It is well below the time after which the store abandons
+/// an upload. A large message may also begin while the quota is exceeded by this much, because other pushes of the same
+/// principal could otherwise keep it out forever.
+const UPLOAD_QUOTA_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Reads the requests of one PushStream. A method that returns an error ends the stream.
 pub(super) struct Reader<'a> {
     ctx: &'a PushContext,
+    access: &'a StreamAccess<'a>,
+    producers: ProducerScope<'a>,
     /// The deadline of the whole call.
     deadline: Instant,
     window: &'a StreamWindow,
@@ -68,18 +80,46 @@ struct ActiveUpload<'a> {
 impl<'a> Reader<'a> {
     pub(super) fn new(
         ctx: &'a PushContext,
+        access: &'a StreamAccess<'a>,
         deadline: Instant,
         window: &'a StreamWindow,
         submitter: Submitter<'a>,
         broken: &'a CancellationToken,
     ) -> Self {
         let (level, chunks) = (AckLevel::Unspecified, Chunks::Unexpected);
-        Self { ctx, deadline, window, submitter, broken, next: 0, topic: None, level, chunks }
+        let producers = ProducerScope::new(access.caller());
+        Self {
+            ctx,
+            access,
+            producers,
+            deadline,
+            window,
+            submitter,
+            broken,
+            next: 0,
+            topic: None,
+            level,
+            chunks,
+        }
     }
 
     pub(super) async fn run(mut self, requests: Receiver<PushStreamRequest>) {
-        let ended = self.read_all(requests).await;
-        self.abandon_upload().await;
+        let access = self.access;
+        // A revocation interrupts every wait of the reader. Messages that it has not submitted yet are dropped.
+        let ended = tokio::select! {
+            biased;
+            denied = access.revoked() => Err(denied.into()),
+            ended = self.read_all(requests) => ended,
+        };
+        let ended = match ended {
+            Err(cause) if cause.is_policy_error() => {
+                Err(PushError::StreamStopped { cause: Box::new(cause), accepted: self.submitter.submitted() })
+            }
+            ended => {
+                self.abandon_upload().await;
+                ended
+            }
+        };
         self.submitter.end(ended).await;
     }
 
@@ -114,6 +154,7 @@ impl<'a> Reader<'a> {
             return self.on_chunk(chunk).await;
         }
         let name = self.apply_settings(&request).map_err(PushError::Invalid)?;
+        self.access.check(&name)?;
         if count > 0 {
             self.abandon_upload().await;
             self.chunks = if request.large.is_some() { Chunks::Dropped } else { Chunks::Unexpected };
@@ -121,10 +162,17 @@ impl<'a> Reader<'a> {
         validate::batch(&request.messages).map_err(PushError::Invalid)?;
         let since = Instant::now();
         let deadline = self.deadline.min(since + self.ctx.options.stream_deadline);
-        let topic = match self.ctx.topics.for_push(&name, deadline).await {
+        let topic = match self
+            .ctx
+            .topics
+            .for_push(&name, self.access.caller(), deadline)
+            .await
+            .map_err(PushError::from)
+        {
             Ok(topic) => topic,
+            Err(error) if error.is_policy_error() => return Err(error),
             Err(error) => {
-                self.reject_next(count, &error.into()).await;
+                self.reject_next(count, &error).await;
                 return Ok(());
             }
         };
@@ -141,10 +189,17 @@ impl<'a> Reader<'a> {
             bytes: 0,
         };
         let sent = self.on_small_messages(request.messages, new_batch).await;
-        sent.map_err(|broken| self.order_not_kept(broken))?;
+        if let Some(exceeded) = sent.map_err(|broken| self.order_not_kept(broken))? {
+            return Err(
+                QuotaExceeded { retry_after: exceeded.retry_after.max(QUOTA_RETRY_MIN), ..exceeded }.into()
+            );
+        }
         if let Some(large) = request.large
             && let Err(error) = self.begin_upload(large, new_batch(self.next)).await
         {
+            if error.is_policy_error() {
+                return Err(error);
+            }
             self.reject_next(1, &error).await;
         }
         Ok(())
@@ -163,13 +218,15 @@ impl<'a> Reader<'a> {
     }
 
     /// Sends consecutive valid messages as one batch. An invalid message ends the batch and is rejected individually.
+    ///
+    /// Stops before the first message that exceeds the caller's quota, and returns that quota.
     async fn on_small_messages(
         &mut self,
         messages: Vec<Message>,
         new_batch: impl Fn(u64) -> StreamBatch<'a>,
-    ) -> Result<(), OrderBroken> {
+    ) -> Result<Option<QuotaExceeded>, OrderBroken> {
         let now = self.ctx.node.process.wall_clock_ms();
-        let mut batch = new_batch(self.next);
+        let (mut batch, mut exceeded) = (new_batch(self.next), None);
         for (index, message) in messages.into_iter().enumerate() {
             if let Err(status) = check(index, &message, batch.topic) {
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next + 1))).await?;
@@ -181,15 +238,20 @@ impl<'a> Reader<'a> {
                 // Send the current batch first, because only its results free the window for this message.
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next))).await?;
             }
-            batch.permits.push(self.window.acquire(bytes).await);
-            batch.records.push(EncodedRecord::new(message, None, now));
+            exceeded = self.ctx.quotas.admit(self.access.caller(), 1, bytes as u64).err();
+            if exceeded.is_some() {
+                break;
+            }
+            batch.permits.push(self.window.acquire(bytes, bytes as u64).await);
+            batch.records.push(EncodedRecord::new(message, None, now, &mut self.producers));
             batch.bytes += bytes;
             self.next += 1;
         }
-        self.submitter.send_small(batch).await
+        self.submitter.send_small(batch).await.map(|()| exceeded)
     }
 
-    /// Starts a large message, before any of its chunks is read. An error concerns only this message.
+    /// Starts a large message, before any of its chunks is read. Any error other than a policy error concerns only
+    /// this message.
     async fn begin_upload(
         &mut self,
         large: LargeMessage,
@@ -199,12 +261,20 @@ impl<'a> Reader<'a> {
         validate::large(&large, options.inline_bytes_max.as_u64()).map_err(PushError::Invalid)?;
         validate::large_of_topic(large.payload_bytes, batch.topic.message_bytes_max)
             .map_err(PushError::Invalid)?;
+        let (quotas, caller) = (&self.ctx.quotas, self.access.caller());
+        match quotas.check(caller) {
+            Err(exceeded) if exceeded.retry_after > UPLOAD_QUOTA_WAIT_MAX => return Err(exceeded.into()),
+            Ok(()) | Err(_) => {}
+        }
+        let message = large.message.unwrap_or_default();
+        let header_bytes = validate::size(&message) as u64;
         // Only a few chunks are in memory at a time, so only their size is reserved.
         batch.bytes = options.chunk_bytes() as usize * UPLOAD_CHUNKS_AHEAD as usize;
-        batch.permits.push(self.window.acquire(batch.bytes).await);
+        batch.permits.push(self.window.acquire(batch.bytes, header_bytes).await);
         let (coordinator, upload) = self.submitter.open_upload(&batch, large.payload_bytes).await?;
         self.next += 1;
-        let (message, idle_deadline) = (large.message.unwrap_or_default(), Instant::now() + PAYLOAD_IDLE_MAX);
+        quotas.charge(caller, 1, header_bytes);
+        let idle_deadline = Instant::now() + PAYLOAD_IDLE_MAX;
         self.chunks =
             Chunks::Uploading(Box::new(ActiveUpload { message, coordinator, upload, batch, idle_deadline }));
         Ok(())
@@ -216,9 +286,18 @@ impl<'a> Reader<'a> {
             Chunks::Dropped => return Ok(()),
             Chunks::Uploading(active) => active,
         };
+        self.access.check(&active.batch.name)?;
+        let (quotas, caller, bytes) = (&self.ctx.quotas, self.access.caller(), chunk.data.len() as u64);
+        if let Err(exceeded) = quotas.check(caller) {
+            sleep(exceeded.retry_after.min(UPLOAD_QUOTA_WAIT_MAX)).await;
+        }
         if let Err(error) = active.upload.send(chunk).await {
             self.submitter.reject_batch(&active.batch, &error).await;
-        } else if active.upload.is_sent() {
+            return Ok(());
+        }
+        // The store writes the chunk to disk, so it counts even if the message is abandoned later.
+        quotas.charge(caller, 0, bytes);
+        if active.upload.is_sent() {
             self.chunks = Chunks::Unexpected;
             self.finish_upload(*active).await.map_err(|broken| self.order_not_kept(broken))?;
         } else {
@@ -240,7 +319,8 @@ impl<'a> Reader<'a> {
         };
         batch.since = Instant::now();
         batch.deadline = self.deadline.min(batch.since + LARGE_ACK_TIMEOUT);
-        batch.records.push(EncodedRecord::new(message, Some(payload), self.ctx.node.process.wall_clock_ms()));
+        let now = self.ctx.node.process.wall_clock_ms();
+        batch.records.push(EncodedRecord::new(message, Some(payload), now, &mut self.producers));
         self.submitter.send(batch, &coordinator, Some(Box::new(upload))).await
     }
 

@@ -11,6 +11,7 @@ use trunkline_cluster::topics::TopicInfo;
 use trunkline_types::{Bucket, Lane, TopicName};
 use trunkline_wire::v1::AckLevel;
 
+use super::access::StreamAccess;
 use super::window::{StreamWindow, WindowPermit};
 use super::writer::{InFlightMessage, StreamEvent};
 use crate::admission::Permit;
@@ -58,23 +59,32 @@ pub(super) struct OrderBroken;
 /// Passes every message of a stream to the writer exactly once, either as sent or as rejected.
 pub(super) struct Submitter<'a> {
     ctx: &'a PushContext,
+    access: &'a StreamAccess<'a>,
     window: &'a StreamWindow,
     events: mpsc::Sender<StreamEvent<'a>>,
     updates: mpsc::Sender<AppendUpdate>,
     broken: &'a CancellationToken,
     /// For each bucket used so far, the Append stream and the lane of its last message.
     last_sent: BTreeMap<Bucket, (AppendStreamId, Lane)>,
+    /// The number of messages passed to the writer. They are passed in index order.
+    submitted: u64,
 }
 
 impl<'a> Submitter<'a> {
     pub(super) fn new(
         ctx: &'a PushContext,
+        access: &'a StreamAccess<'a>,
         window: &'a StreamWindow,
         events: mpsc::Sender<StreamEvent<'a>>,
         updates: mpsc::Sender<AppendUpdate>,
         broken: &'a CancellationToken,
     ) -> Self {
-        Self { ctx, window, events, updates, broken, last_sent: BTreeMap::new() }
+        Self { ctx, access, window, events, updates, broken, last_sent: BTreeMap::new(), submitted: 0 }
+    }
+
+    /// Returns the number of messages that have a result or will get one. No later message has been sent to a store.
+    pub(super) fn submitted(&self) -> u64 {
+        self.submitted
     }
 
     /// Sends a batch of small messages to its bucket's coordinator.
@@ -188,13 +198,15 @@ impl<'a> Submitter<'a> {
 
     /// Registers the messages with the writer, and then queues them on the coordinator's link.
     async fn append(
-        &self,
+        &mut self,
         batch: StreamBatch<'a>,
         level: AckLevel,
         coordinator: &Coordinator,
         permit: Arc<Permit>,
         mut upload: Option<Box<Upload>>,
     ) {
+        // A message that the writer knows must also reach the link, or it would have no result before its deadline.
+        let _deferred = self.access.defer_revocation().await;
         let (indexes, topic, upload_id) =
             (batch.indexes(), batch.topic.id, upload.as_ref().map(|upload| upload.id()));
         let StreamBatch { name, since, deadline, records, permits, bytes, .. } = batch;
@@ -208,12 +220,13 @@ impl<'a> Submitter<'a> {
                 progress: MessageProgress::new(cluster, topic, record.checksum, level),
                 since,
                 deadline,
-                _permit: permit,
+                permit,
                 _span: span.clone(),
                 _upload: upload.take(),
             };
             self.notify(StreamEvent::Sent(index, message)).await;
         }
+        self.submitted = indexes.end;
         let batch = AppendBatch {
             content: BatchContent::Records { topic, records, upload: upload_id },
             first_index: indexes.start,
@@ -234,15 +247,18 @@ impl<'a> Submitter<'a> {
         }
     }
 
-    pub(super) async fn reject_batch(&self, batch: &StreamBatch<'a>, error: &PushError) {
+    pub(super) async fn reject_batch(&mut self, batch: &StreamBatch<'a>, error: &PushError) {
+        let bytes = batch.permits.iter().map(|permit| permit.charged_bytes).sum();
+        self.ctx.quotas.refund(self.access.caller(), batch.permits.len() as u64, bytes);
         self.reject(batch.indexes(), batch.requested_level, error).await;
     }
 
     /// Rejects the messages with these stream indexes. `level` is the label for the metrics.
-    pub(super) async fn reject(&self, indexes: Range<u64>, level: AckLevel, error: &PushError) {
+    pub(super) async fn reject(&mut self, indexes: Range<u64>, level: AckLevel, error: &PushError) {
         self.ctx.metrics.record_rejected(level, indexes.clone().count());
         for index in indexes {
             self.notify(StreamEvent::Rejected(index, error.clone())).await;
+            self.submitted = index + 1;
         }
     }
 

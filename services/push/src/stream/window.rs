@@ -16,6 +16,8 @@ pub(super) struct StreamWindow {
 /// The capacity that one message occupies in its stream's window.
 #[derive(Debug)]
 pub(super) struct WindowPermit<'a> {
+    /// The bytes to refund to the caller's quota if the message is rejected.
+    pub(super) charged_bytes: u64,
     _message: SemaphorePermit<'a>,
     _bytes: SemaphorePermit<'a>,
 }
@@ -31,10 +33,14 @@ impl StreamWindow {
     }
 
     /// Waits until one more message of `bytes` bytes fits.
-    pub(super) async fn acquire(&self, bytes: usize) -> WindowPermit<'_> {
+    pub(super) async fn acquire(&self, bytes: usize, charged_bytes: u64) -> WindowPermit<'_> {
         let bytes = u32::try_from(bytes.min(BYTES_MAX)).unwrap_or(u32::MAX);
         let _message = self.messages.acquire().await.expect("never closed");
-        WindowPermit { _message, _bytes: self.bytes.acquire_many(bytes).await.expect("never closed") }
+        WindowPermit {
+            charged_bytes,
+            _message,
+            _bytes: self.bytes.acquire_many(bytes).await.expect("never closed"),
+        }
     }
 
     /// Returns whether no message is in flight, apart from `unsent` messages that already have permits.

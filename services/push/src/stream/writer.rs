@@ -8,7 +8,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use trunkline_ports::{Responder, Span};
+use trunkline_ports::{Caller, Responder, Span};
 use trunkline_types::{NodeId, TopicId, TopicName};
 use trunkline_wire::Status;
 use trunkline_wire::v1::{PushStreamResponse, PushStreamResult};
@@ -44,7 +44,7 @@ pub(super) struct InFlightMessage<'a> {
     pub(super) progress: MessageProgress,
     pub(super) since: Instant,
     pub(super) deadline: Instant,
-    pub(super) _permit: WindowPermit<'a>,
+    pub(super) permit: WindowPermit<'a>,
     /// The span of the message's batch, which ends with the batch's last message.
     pub(super) _span: Option<Span>,
     /// The upload of a large payload. The store keeps the chunks while it is open.
@@ -54,6 +54,7 @@ pub(super) struct InFlightMessage<'a> {
 /// Tracks the messages in flight on one PushStream and sends their results.
 pub(super) struct Writer<'a> {
     ctx: &'a PushContext,
+    caller: &'a Caller,
     events: mpsc::Receiver<StreamEvent<'a>>,
     updates: mpsc::Receiver<AppendUpdate>,
     broken: &'a CancellationToken,
@@ -71,12 +72,14 @@ pub(super) struct Writer<'a> {
 impl<'a> Writer<'a> {
     pub(super) fn new(
         ctx: &'a PushContext,
+        caller: &'a Caller,
         events: mpsc::Receiver<StreamEvent<'a>>,
         updates: mpsc::Receiver<AppendUpdate>,
         broken: &'a CancellationToken,
     ) -> Self {
         Self {
             ctx,
+            caller,
             events,
             updates,
             broken,
@@ -179,6 +182,9 @@ impl<'a> Writer<'a> {
         let Some(message) = self.in_flight.remove(&index) else { return };
         self.deadlines.remove(&(message.deadline, index));
         self.ctx.metrics.record_result(message.progress.level(), &result, message.since);
+        if result.is_not_stored() {
+            self.ctx.quotas.refund(self.caller, 1, message.permit.charged_bytes);
+        }
         let (name, topic) = &message.topic;
         match result.error.as_ref().map_or(Recovery::None, PushError::recovery) {
             Recovery::LookUpTopic => self.ctx.topics.mark_deleted(name, *topic),

@@ -100,7 +100,8 @@ async fn has_applied(
     expired_below: MessageId,
 ) -> Option<bool> {
     let call_options = || trace::call_options(Instant::now() + STORE_TIMEOUT);
-    let find = StoreFindTopicRequest { envelope: Some(ctx.envelope()), name: topic.name.clone() };
+    let find =
+        StoreFindTopicRequest { envelope: Some(ctx.envelope()), name: topic.name.clone(), topic_id: 0 };
     let found = ctx.network.call(store, store_service::FIND_TOPIC, &find, call_options()).await.ok()?;
     if found.topic_id != topic.topic_id {
         return None;

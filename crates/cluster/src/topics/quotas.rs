@@ -1,0 +1,145 @@
+//! The rules of prefix quotas for the creation and the update of topics. [`TopicClient`](super::TopicClient) applies
+//! them to every caller.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use thiserror::Error;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use trunkline_types::TopicName;
+use trunkline_types::access::{AccessPolicy, PrefixQuota, TopicPrefix};
+use trunkline_types::limits::{RETENTION_AGE_DEFAULT, RETENTION_BYTES_MAX};
+use trunkline_wire::convert::duration::to_std;
+use trunkline_wire::v1::TopicOptions;
+use trunkline_wire::{Status, status};
+
+/// The suggested retry delay. It is long, because only an administrator or a deletion can remove the cause.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+/// The reason why a prefix quota does not allow the creation or the update of a topic.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub(super) enum PrefixQuotaError {
+    #[error(
+        "topic {topic} cannot be created, because prefix \"{prefix}\" has reached its quota of {limit} topics"
+    )]
+    Topics { topic: TopicName, prefix: TopicPrefix, limit: u64 },
+    #[error("options.{field} is {value:?}, but the quota of prefix \"{prefix}\" allows at most {limit:?}")]
+    Age { field: &'static str, value: Duration, prefix: TopicPrefix, limit: Duration },
+    #[error(
+        "options.retention_bytes is {value}, but the quota of prefix \"{prefix}\" allows at most {limit}"
+    )]
+    Bytes { value: u64, prefix: TopicPrefix, limit: u64 },
+    #[error(
+        "options.retain_until_acknowledged cannot be set, because it overrides retention_bytes, which the quota of \
+         prefix \"{prefix}\" limits to {limit}"
+    )]
+    BytesOverridden { prefix: TopicPrefix, limit: u64 },
+}
+
+impl From<PrefixQuotaError> for Status {
+    fn from(error: PrefixQuotaError) -> Self {
+        status::quota_exceeded(error.to_string(), RETRY_AFTER)
+    }
+}
+
+/// The limits that apply to one topic, each with the prefix whose quota sets it.
+#[derive(Debug)]
+pub(super) struct TopicLimits {
+    /// The limits on the number of topics, sorted by prefix.
+    pub(super) counts: Vec<(u64, TopicPrefix)>,
+    /// The lowest limit on the retention age.
+    age: Option<(Duration, TopicPrefix)>,
+    /// The lowest limit on the retained bytes.
+    bytes: Option<(u64, TopicPrefix)>,
+}
+
+impl TopicLimits {
+    pub(super) fn new(policy: &AccessPolicy, topic: &TopicName) -> Self {
+        Self {
+            counts: limits(policy, topic, |quota| quota.topics).collect(),
+            age: limits(policy, topic, |quota| quota.retention_age).min(),
+            bytes: limits(policy, topic, |quota| quota.retention_bytes).min(),
+        }
+    }
+
+    pub(super) fn limits_retention(&self) -> bool {
+        self.age.is_some() || self.bytes.is_some()
+    }
+
+    /// Checks the retention options whose names `is_changed` accepts. If such an option is unset and its default
+    /// exceeds the limit, sets it to the limit.
+    pub(super) fn apply(
+        &self,
+        options: &mut TopicOptions,
+        is_changed: impl Fn(&str) -> bool,
+    ) -> Result<(), PrefixQuotaError> {
+        if let Some((limit, prefix)) = self.age.clone() {
+            if is_changed("retention_age") && options.retention_age.is_none() && limit < RETENTION_AGE_DEFAULT
+            {
+                options.retention_age = limit.try_into().ok();
+            }
+            for (field, age) in [
+                ("retention_age", options.retention_age),
+                ("retain_until_acknowledged", options.retain_until_acknowledged),
+            ] {
+                // The voter rejects a negative age.
+                if let Some(value) = age.and_then(to_std).filter(|&value| value > limit && is_changed(field))
+                {
+                    return Err(PrefixQuotaError::Age { field, value, prefix, limit });
+                }
+            }
+        }
+        if let Some((limit, prefix)) = self.bytes.clone() {
+            if is_changed("retention_bytes") {
+                match options.retention_bytes {
+                    0 => options.retention_bytes = limit.min(RETENTION_BYTES_MAX),
+                    value if value > limit => return Err(PrefixQuotaError::Bytes { value, prefix, limit }),
+                    _ => {}
+                }
+            }
+            if is_changed("retain_until_acknowledged") && options.retain_until_acknowledged.is_some() {
+                return Err(PrefixQuotaError::BytesOverridden { prefix, limit });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the limit that `field` selects from each quota of `topic`, with the quota's prefix.
+fn limits<'a, T: 'a>(
+    policy: &'a AccessPolicy,
+    topic: &'a TopicName,
+    field: fn(&PrefixQuota) -> Option<T>,
+) -> impl Iterator<Item = (T, TopicPrefix)> + 'a {
+    policy
+        .quotas_of_topic(topic.as_str())
+        .filter_map(move |(prefix, quota)| Some((field(quota)?, prefix.clone())))
+}
+
+/// Returns whether the retention option named `field` has different values in `old` and `new`.
+pub(super) fn differs(field: &str, old: &TopicOptions, new: &TopicOptions) -> bool {
+    match field {
+        "retention_age" => old.retention_age != new.retention_age,
+        "retention_bytes" => old.retention_bytes != new.retention_bytes,
+        _ => old.retain_until_acknowledged != new.retain_until_acknowledged,
+    }
+}
+
+/// One lock for each prefix under which this server is counting and creating topics.
+#[derive(Debug, Default)]
+pub(super) struct CreationLocks(Mutex<BTreeMap<TopicPrefix, Weak<AsyncMutex<()>>>>);
+
+impl CreationLocks {
+    /// Waits for the lock of `prefix`. To avoid a deadlock, take several locks in the order of their prefixes.
+    pub(super) async fn lock(&self, prefix: &TopicPrefix) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(prefix).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(prefix.clone(), Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
+    }
+}
