@@ -2,6 +2,9 @@
 
 mod backlogs;
 mod large;
+mod permissions;
+mod prefix_quotas;
+mod principal_quotas;
 mod producers;
 mod pushing;
 mod streaming;
@@ -16,9 +19,10 @@ use trunkline_placement::{replicas, replicas_in};
 use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::Shutdown;
 use trunkline_testkit::fakes::{FakeStore, FakeTopics};
-use trunkline_testkit::fixture::node;
+use trunkline_testkit::fixture::{node, principal};
 use trunkline_testkit::{MapBuilder, Random, RecordedTraces, SimulatedNetwork, SimulatedNode};
 use trunkline_types::{ClusterMap, Role, TopicName};
+use trunkline_wire::method::Unary;
 use trunkline_wire::v1::{AckLevel, Message, PushRequest, PushResponse, push_service};
 use trunkline_wire::{Code, Status};
 
@@ -34,6 +38,7 @@ struct Cluster {
     server: SimulatedNode,
     client: Network,
     traces: RecordedTraces,
+    registry: Registry,
     shutdown: Shutdown,
     drained: futures::future::BoxFuture<'static, ()>,
 }
@@ -65,8 +70,19 @@ impl Cluster {
         let process = network.process("client", &"nyc".into());
         let client = network.network(&process);
         let drained = service.drained;
-        let cluster =
-            Self { map, network, stores, topics, voters, server, client, traces, shutdown, drained };
+        let cluster = Self {
+            map,
+            network,
+            stores,
+            topics,
+            voters,
+            server,
+            client,
+            traces,
+            registry,
+            shutdown,
+            drained,
+        };
         // Wait until the links are up.
         while !(service.ready)() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -96,6 +112,20 @@ impl Cluster {
         self.client.call(&self.peer(), push_service::PUSH, &request, options).await
     }
 
+    /// Returns a client in nyc that is authenticated as the principal `name`.
+    fn login(&self, name: &str) -> Session {
+        let process = self.network.process(name, &"nyc".into());
+        Session { network: self.network.network_as(&process, principal(name)), peer: self.peer() }
+    }
+
+    /// Returns the value of the metric `push_quota_rejections_total`.
+    fn quota_rejections(&self) -> u64 {
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("encoded");
+        let value = text.lines().find_map(|line| line.strip_prefix("push_quota_rejections_total "));
+        value.expect("the series exists").parse().expect("a number")
+    }
+
     /// Returns the replicas of the topic's bucket in nyc, in rank order.
     fn ranked(&self, topic: &str) -> [&FakeStore; 2] {
         let bucket = TopicName::new(topic).expect("a valid name").bucket(self.map.buckets);
@@ -110,6 +140,33 @@ impl Cluster {
     fn replicas_of(&self, topic: &str) -> Vec<&FakeStore> {
         let bucket = TopicName::new(topic).expect("a valid name").bucket(self.map.buckets);
         replicas(&self.map, bucket).into_iter().map(|node| self.store(node.id)).collect()
+    }
+}
+
+/// A client of the push server with its own identity.
+struct Session {
+    network: Network,
+    peer: Peer,
+}
+
+impl Session {
+    async fn call<Q: trunkline_wire::Message, A: trunkline_wire::Message + Default>(
+        &self,
+        method: Unary<Q, A>,
+        request: Q,
+    ) -> Result<A, Status> {
+        let options = CallOptions::until(Instant::now() + Duration::from_secs(10));
+        self.network.call(&self.peer, method, &request, options).await
+    }
+
+    /// Pushes one message for each payload size.
+    async fn push(&self, topic: &str, payloads: &[usize]) -> Result<PushResponse, Status> {
+        let messages = streaming::request(topic, AckLevel::Local, payloads).messages;
+        self.call(push_service::PUSH, PushRequest { topic: topic.to_owned(), messages, ack_level: 0 }).await
+    }
+
+    async fn open(&self) -> streaming::Stream {
+        self.network.open(&self.peer, push_service::PUSH_STREAM, CallOptions::default()).await.expect("open")
     }
 }
 

@@ -482,7 +482,7 @@ impl TopicResolver {
         let may_be_new =
             result.as_ref().map_or_else(|error| !status::is_not_stored(error), |response| response.created);
         if may_be_new && caller.principal().is_some() {
-            caller.audit(AUTOMATIC_CREATION, &format!("topic {name}"), result.as_ref().map(drop));
+            caller.audit(AUTOMATIC_CREATION, &format!("topic={name}"), result.as_ref().map(drop));
         }
         let response = result?;
         let topic = response.topic.ok_or_else(|| Status::internal("malformed message: topic"))?;

@@ -12,14 +12,14 @@ use trunkline_wire::{Code, Status};
 
 use super::Cluster;
 
-type Stream = (Sender<PushStreamRequest>, Receiver<PushStreamResponse>);
+pub(super) type Stream = (Sender<PushStreamRequest>, Receiver<PushStreamResponse>);
 
 async fn open(cluster: &Cluster) -> Stream {
     let options = CallOptions::default();
     cluster.client.open(&cluster.peer(), push_service::PUSH_STREAM, options).await.expect("open")
 }
 
-fn request(topic: &str, level: AckLevel, payloads: &[usize]) -> PushStreamRequest {
+pub(super) fn request(topic: &str, level: AckLevel, payloads: &[usize]) -> PushStreamRequest {
     let message = |&bytes: &usize| Message { payload: vec![1; bytes].into(), ..Message::default() };
     let messages = payloads.iter().map(message).collect();
     PushStreamRequest {
@@ -31,7 +31,7 @@ fn request(topic: &str, level: AckLevel, payloads: &[usize]) -> PushStreamReques
 }
 
 /// Receives at least `count` results, in arrival order.
-async fn results(stream: &mut Stream, count: usize) -> Vec<PushStreamResult> {
+pub(super) async fn results(stream: &mut Stream, count: usize) -> Vec<PushStreamResult> {
     let mut all = Vec::new();
     while all.len() < count {
         let response = stream.1.next().await.expect("no error").expect("not the end");
@@ -40,12 +40,12 @@ async fn results(stream: &mut Stream, count: usize) -> Vec<PushStreamResult> {
     all
 }
 
-fn error(result: &PushStreamResult) -> Option<Status> {
+pub(super) fn error(result: &PushStreamResult) -> Option<Status> {
     result.result.as_ref().expect("a result").error.as_ref().map(from_message)
 }
 
 /// Reads the stream to its end, and returns the remaining results and the final status.
-async fn end(stream: &mut Stream) -> (Vec<PushStreamResult>, Result<(), Status>) {
+pub(super) async fn end(stream: &mut Stream) -> (Vec<PushStreamResult>, Result<(), Status>) {
     let mut remaining = Vec::new();
     loop {
         match stream.1.next().await {

@@ -1,0 +1,158 @@
+//! Tests of the quotas on the number and the retention of the topics with a prefix. They apply without authentication.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use prost_types::FieldMask;
+use trunkline_types::access::{AccessPolicy, PrefixQuota};
+use trunkline_wire::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
+use trunkline_wire::v1::{
+    AckLevel, CreateTopicRequest, DeleteTopicRequest, TopicOptions, UpdateTopicRequest, topic_service,
+};
+use trunkline_wire::{Code, Status};
+
+use super::streaming::{end, request};
+use super::{Cluster, Session};
+
+const MIB: u64 = 1 << 20;
+
+/// Starts a cluster, and returns it with a client that is not authenticated.
+async fn start() -> (Cluster, Session) {
+    let cluster = Cluster::start().await;
+    let session = Session { network: cluster.client.clone(), peer: cluster.peer() };
+    (cluster, session)
+}
+
+fn set_quotas(cluster: &Cluster, quotas: &[(&str, PrefixQuota)]) {
+    let prefix_quotas =
+        quotas.iter().map(|(prefix, quota)| (prefix.parse().expect("a prefix"), *quota)).collect();
+    cluster.server.set_policy(AccessPolicy { prefix_quotas, ..AccessPolicy::default() });
+}
+
+fn topics_quota(limit: u64) -> PrefixQuota {
+    PrefixQuota { topics: Some(limit), ..PrefixQuota::default() }
+}
+
+fn retention_quota(seconds: u64, bytes: u64) -> PrefixQuota {
+    PrefixQuota {
+        retention_age: Some(Duration::from_secs(seconds)),
+        retention_bytes: Some(bytes),
+        ..PrefixQuota::default()
+    }
+}
+
+/// Returns options with this retention. 0 leaves an option unset.
+fn retention(seconds: i64, retention_bytes: u64) -> TopicOptions {
+    let retention_age = (seconds > 0).then_some(prost_types::Duration { seconds, nanos: 0 });
+    TopicOptions { retention_age, retention_bytes, ..TopicOptions::default() }
+}
+
+async fn create(session: &Session, topic: &str, options: TopicOptions) -> Result<TopicOptions, Status> {
+    let request = CreateTopicRequest { topic: topic.to_owned(), options: Some(options) };
+    let response = session.call(topic_service::CREATE_TOPIC, request).await?;
+    Ok(response.topic.and_then(|topic| topic.options).expect("options"))
+}
+
+async fn update(session: &Session, options: TopicOptions, mask: &[&str]) -> Result<TopicOptions, Status> {
+    let update_mask = Some(FieldMask { paths: mask.iter().map(|&path| path.to_owned()).collect() });
+    let request = UpdateTopicRequest { topic: "a.1".to_owned(), options: Some(options), update_mask };
+    let response = session.call(topic_service::UPDATE_TOPIC, request).await?;
+    Ok(response.topic.and_then(|topic| topic.options).expect("options"))
+}
+
+fn assert_exceeded(error: Option<Status>, expected: &str) {
+    let error = error.expect("over the quota");
+    assert_eq!(reason_of(&error).as_deref(), Some(reason::QUOTA_EXCEEDED), "{error:?}");
+    assert_eq!((retry_after(&error), is_not_stored(&error)), (Some(Duration::from_secs(60)), true));
+    assert!(error.message().contains(expected), "{error:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn topic_count_limits_every_way_to_create() {
+    let (cluster, session) = start().await;
+    set_quotas(&cluster, &[("a.", topics_quota(2)), ("a.x", topics_quota(5))]);
+    create(&session, "a.1", retention(0, 0)).await.expect("the first");
+    session.push("a.2", &[1]).await.expect("the second");
+    let expected = "prefix \"a.\" has reached its quota of 2 topics";
+    assert_exceeded(create(&session, "a.x", retention(0, 0)).await.err(), expected);
+    assert_exceeded(session.push("a.3", &[1]).await.err(), expected);
+    let mut stream = session.open().await;
+    stream.0.send(&request("a.3", AckLevel::Local, &[1])).await.expect("sent");
+    let ended = end(&mut stream).await.1.err();
+    assert_eq!(ended.as_ref().and_then(|error| metadata_of(error, "accepted")).as_deref(), Some("0"));
+    assert_exceeded(ended, expected);
+    assert_eq!((cluster.topics.created(), cluster.quota_rejections()), (2, 3));
+
+    create(&session, "a.1", retention(0, 0)).await.expect("it exists");
+    create(&session, "b.1", retention(0, 0)).await.expect("no quota matches");
+    session
+        .call(topic_service::DELETE_TOPIC, DeleteTopicRequest { topic: "a.1".to_owned() })
+        .await
+        .expect("deleted");
+    create(&session, "a.3", retention(0, 0)).await.expect("there is room again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_creations_stay_within_the_count() {
+    let (cluster, session) = start().await;
+    set_quotas(&cluster, &[("a.", topics_quota(3)), ("b.", topics_quota(1))]);
+    let names: Vec<_> = (0..20).map(|number| format!("a.{number}")).collect();
+    join_all(names.iter().map(|name| create(&session, name, retention(0, 0)))).await;
+    assert_eq!(cluster.topics.created(), 3);
+    let repeated = join_all((0..3).map(|_| create(&session, "b.1", retention(0, 0)))).await;
+    assert!(repeated.iter().all(Result::is_ok), "{repeated:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_topics_get_the_lowest_retention_quota() {
+    let (cluster, session) = start().await;
+    set_quotas(&cluster, &[("", retention_quota(60, 8 * MIB)), ("a.", retention_quota(90, 2 * MIB))]);
+    session.push("a.automatic", &[1]).await.expect("created");
+    for topic in ["a.1", "a.1", "a.automatic"] {
+        assert_eq!(
+            create(&session, topic, retention(0, 0)).await.expect("idempotent"),
+            retention(60, 2 * MIB)
+        );
+    }
+    assert_eq!(
+        create(&session, "a.1", retention(30, 0)).await.expect_err("other options").code(),
+        Code::AlreadyExists
+    );
+    assert_eq!(create(&session, "a.2", retention(30, MIB)).await.expect("lower"), retention(30, MIB));
+    let retain = |seconds| TopicOptions {
+        retain_until_acknowledged: retention(seconds, 0).retention_age,
+        ..retention(30, 0)
+    };
+    for (options, expected) in [
+        (retention(61, 0), "options.retention_age is 61s, but the quota of prefix \"\" allows at most 60s"),
+        (
+            retention(0, 3 * MIB),
+            "options.retention_bytes is 3145728, but the quota of prefix \"a.\" allows at most 2097152",
+        ),
+        (retain(61), "options.retain_until_acknowledged is 61s"),
+        (retain(40), "options.retain_until_acknowledged cannot be set"),
+    ] {
+        assert_exceeded(create(&session, "a.3", options).await.err(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn quota_applies_only_to_changed_options_of_an_older_topic() {
+    let (cluster, session) = start().await;
+    let old = create(&session, "a.1", retention(600, 0)).await.expect("no quota yet");
+    set_quotas(&cluster, &[("a.", retention_quota(60, 2 * MIB))]);
+    assert_eq!(create(&session, "a.1", old.clone()).await.expect("idempotent"), old);
+    let labeled = TopicOptions { labels: [("team".to_owned(), "a".to_owned())].into(), ..old };
+    for mask in [&["labels"][..], &[]] {
+        assert_eq!(update(&session, labeled.clone(), mask).await.expect("unrelated"), labeled);
+    }
+    for mask in [&["retention_age"][..], &[]] {
+        assert_exceeded(
+            update(&session, retention(601, 0), mask).await.err(),
+            "options.retention_age is 601s",
+        );
+    }
+    let limited = update(&session, retention(0, 0), &["retention_bytes"]).await.expect("unset");
+    assert_eq!(limited, TopicOptions { retention_bytes: 2 * MIB, ..labeled });
+    assert_eq!(update(&session, retention(0, 0), &[]).await.expect("unset"), retention(60, 2 * MIB));
+}

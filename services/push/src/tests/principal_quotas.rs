@@ -1,0 +1,168 @@
+//! Tests of the quotas on a principal's messages, bytes and streams.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+use trunkline_client::{Client, Endpoint, Endpoints, PendingPush, StreamOptions};
+use trunkline_testkit::fakes::AppendBehavior;
+use trunkline_testkit::fixture::{policy, principal};
+use trunkline_types::access::{AccessPolicy, Permission, PrincipalQuota};
+use trunkline_wire::Status;
+use trunkline_wire::status::{is_not_stored, metadata_of, producer_limit, reason, reason_of, retry_after};
+use trunkline_wire::v1::{AckLevel, Message};
+
+use super::Cluster;
+use super::streaming::{end, error, request, results};
+
+/// Starts a cluster with the topic `a`, in which `quota` applies to Alice and to Bob.
+async fn cluster(quota: PrincipalQuota) -> Cluster {
+    let cluster = Cluster::start().await;
+    let grants = policy(&[("alice", Permission::Push, ""), ("bob", Permission::Push, "")]);
+    cluster.server.set_policy(AccessPolicy { default_quota: quota, ..grants });
+    cluster.topics.create("a");
+    cluster
+}
+
+fn messages_per_second(rate: u64) -> PrincipalQuota {
+    PrincipalQuota { messages_per_second: NonZeroU64::new(rate), ..PrincipalQuota::default() }
+}
+
+fn bytes_per_second(rate: u64) -> PrincipalQuota {
+    PrincipalQuota { bytes_per_second: NonZeroU64::new(rate), ..PrincipalQuota::default() }
+}
+
+fn quota_delay(error: &Status) -> Duration {
+    assert_eq!(reason_of(error).as_deref(), Some(reason::QUOTA_EXCEEDED), "{error:?}");
+    retry_after(error).expect("a retry delay")
+}
+
+fn rust_client(cluster: &Cluster) -> Client {
+    let endpoint = Endpoint {
+        datacenter: "nyc".to_owned(),
+        address: cluster.server.ctx.identity.address.as_str().to_owned(),
+    };
+    let (endpoints, process) =
+        (Endpoints::new(vec![endpoint]).expect("one"), cluster.network.process("rust", &"nyc".into()));
+    let network = cluster.network.network_as(&process, principal("alice"));
+    Client::with_network(network, process.process(), &endpoints, trunkline_client::Options::default())
+}
+
+#[tokio::test(start_paused = true)]
+async fn excess_is_rejected_until_the_retry_delay() {
+    for quota in [messages_per_second(1), bytes_per_second(1_024)] {
+        let cluster = cluster(quota).await;
+        let alice = cluster.login("alice");
+        alice.push("a", &[1_024; 3]).await.expect("the first request is served in full");
+        assert_eq!(cluster.quota_rejections(), 0);
+        let rejected = alice.push("a", &[1]).await.expect_err("over the quota");
+        assert!(is_not_stored(&rejected));
+        assert_eq!((cluster.ranked("a")[0].received_count(), cluster.quota_rejections()), (3, 1));
+        cluster.login("bob").push("a", &[1]).await.expect("Bob has his own quota");
+        sleep(quota_delay(&rejected)).await;
+        alice.push("a", &[1]).await.expect("the excess is paid off");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_messages_are_not_charged() {
+    let cluster = cluster(messages_per_second(10)).await;
+    let (alice, store) = (cluster.login("alice"), cluster.ranked("a")[0]);
+    store.set_behavior(AppendBehavior::Reject(producer_limit("too many")));
+    for (topic, payloads, expected) in [
+        ("a", &[1; 1_001][..], reason::INVALID),
+        ("missing", &[1; 100], reason::PERMISSION_DENIED),
+        ("a", &[1; 100], reason::PRODUCER_LIMIT),
+    ] {
+        let rejected = alice.push(topic, payloads).await.expect_err("rejected");
+        assert_eq!(reason_of(&rejected).as_deref(), Some(expected));
+    }
+    let mut stream = alice.open().await;
+    for _ in 0..5 {
+        stream.0.send(&request("a", AckLevel::Local, &[1; 8])).await.expect("sent");
+        assert!(results(&mut stream, 8).await.iter().all(|result| error(result).is_some()));
+    }
+    store.set_behavior(AppendBehavior::Normal);
+    alice.push("a", &[1]).await.expect("within the quota");
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_stores_nothing_after_the_first_excess_message() {
+    let cluster = cluster(messages_per_second(10)).await;
+    let mut stream = cluster.login("alice").open().await;
+    for payloads in [(0..50).collect::<Vec<_>>(), vec![50]] {
+        stream.0.send(&request("a", AckLevel::Ordered, &payloads)).await.expect("sent");
+    }
+    let (results, ended) = end(&mut stream).await;
+    let ended = ended.expect_err("over the quota");
+    assert_eq!(quota_delay(&ended), Duration::from_millis(500));
+    assert_eq!((metadata_of(&ended, "accepted").as_deref(), is_not_stored(&ended)), (Some("11"), false));
+    assert!(results.len() == 11 && results.iter().all(|result| error(result).is_none()));
+    let stored: Vec<_> = cluster.topics.bodies("a").iter().map(|body| body.payload.len()).collect();
+    assert_eq!((stored, cluster.quota_rejections()), ((0..11).collect(), 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_streams_are_limited() {
+    let cluster = cluster(PrincipalQuota { streams: Some(1), ..PrincipalQuota::default() }).await;
+    let alice = cluster.login("alice");
+    for _ in 0..2 {
+        let mut first = alice.open().await;
+        first.0.send(&request("a", AckLevel::Local, &[1])).await.expect("sent");
+        results(&mut first, 1).await;
+        let rejected = end(&mut alice.open().await).await.1.expect_err("one too many");
+        assert!(is_not_stored(&rejected) && !quota_delay(&rejected).is_zero());
+        drop(first.0);
+        assert!(first.1.next().await.expect("no error").is_none());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rust_client_streams_in_order_at_the_quota() {
+    let cluster = cluster(messages_per_second(20)).await;
+    let options = StreamOptions { level: AckLevel::Ordered, reopen: true, ..StreamOptions::default() };
+    let (stream, started) = (rust_client(&cluster).push_stream("a", options), Instant::now());
+    let mut pending = Vec::new();
+    for bytes in 0..1_200 {
+        pending.push(
+            stream
+                .send(Message { payload: vec![1; bytes].into(), ..Message::default() })
+                .await
+                .expect("queued"),
+        );
+    }
+    for outcome in join_all(pending.into_iter().map(PendingPush::outcome)).await {
+        outcome.expect("pushed");
+    }
+    assert!((58..62).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+    assert!(cluster.topics.bodies("a").iter().map(|body| body.payload.len()).eq(0..1_200));
+}
+
+#[tokio::test(start_paused = true)]
+async fn upload_is_slowed_but_not_starved() {
+    let cluster = cluster(bytes_per_second(512 << 10)).await;
+    let (alice, client) = (cluster.login("alice"), rust_client(&cluster));
+    // These pushes keep the quota exceeded nearly all the time.
+    let competing = async {
+        loop {
+            if let Err(rejected) = alice.push("a", &[100_000]).await {
+                sleep(quota_delay(&rejected)).await;
+            }
+        }
+    };
+    let uploading = async {
+        let exhausted = async || (cluster.quota_rejections() > 0).then_some(());
+        trunkline_testkit::wait::eventually(Duration::from_secs(5), "a rejection", exhausted).await;
+        let (message, started) =
+            (Message { payload: vec![1; 4 << 20].into(), ..Message::default() }, Instant::now());
+        client.push_one("a", message, AckLevel::Local).await.expect("uploaded");
+        started.elapsed()
+    };
+    let elapsed = tokio::select! {
+        biased;
+        elapsed = uploading => elapsed,
+        () = competing => unreachable!("it never ends"),
+    };
+    assert!((7..=16).contains(&elapsed.as_secs()), "{elapsed:?}");
+}
