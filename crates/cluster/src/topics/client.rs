@@ -241,7 +241,7 @@ impl TopicClient {
         let mut limited = requested.clone();
         let is_allowed = limits.apply(&mut limited, |_| true);
         // An existing topic may be older than the quota, so the quota does not apply to it.
-        let found = self.find_confirmed(name, deadline).await?;
+        let found = self.find_confirmed(name, deadline).await.map_err(|error| status::not_stored(&error))?;
         if let Some(topic) = found.topic {
             let options = topic.options.clone().unwrap_or_default();
             if !request.automatic && options != requested && (is_allowed.is_err() || options != limited) {
@@ -259,7 +259,8 @@ impl TopicClient {
             )
         };
         let reserved = timeout_at(deadline, self.reserve(limits, name, deadline)).await;
-        let locks = reserved.map_err(|_| status::not_stored(&timed_out()))??;
+        let locks =
+            reserved.unwrap_or_else(|_| Err(timed_out())).map_err(|error| status::not_stored(&error))?;
         // A task holds the locks until the outcome is known. Otherwise a caller could exceed the limit by cancelling
         // its calls.
         let (peers, last_written, group) = (self.peers.clone(), self.last_written.clone(), self.group(name));

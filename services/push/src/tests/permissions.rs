@@ -5,7 +5,6 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use trunkline_ports::AUDIT_TARGET;
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_testkit::fixture::policy;
 use trunkline_testkit::network::Side;
@@ -129,7 +128,7 @@ impl io::Write for AuditWriter {
 
 #[tokio::test(start_paused = true)]
 async fn automatic_creation_is_audited_once() {
-    let subscriber = tracing_subscriber::fmt().with_env_filter(AUDIT_TARGET).with_ansi(false);
+    let subscriber = tracing_subscriber::fmt().with_env_filter("audit").with_ansi(false);
     tracing::subscriber::set_global_default(subscriber.with_writer(|| AuditWriter).finish())
         .expect("the first");
     tracing::callsite::rebuild_interest_cache();
