@@ -163,7 +163,7 @@ impl<'a> ConsumeStream<'a> {
             let has_capacity = self.pending_acks.len() < ACK_BATCHES_MAX && outbox.len() < OUTBOX_MAX;
             tokio::select! {
                 biased;
-                sent = outbox.sent() => _ = sent?,
+                sent = outbox.sent() => sent.map(drop)?,
                 () = &mut draining => {
                     self.pending_pop = None;
                     // Give pending acks and queued responses a chance to reach the client.
@@ -199,7 +199,7 @@ impl<'a> ConsumeStream<'a> {
         while !self.pending_acks.is_empty() || !outbox.is_empty() {
             tokio::select! {
                 biased;
-                sent = outbox.sent() => _ = sent?,
+                sent = outbox.sent() => sent.map(drop)?,
                 Some(results) = self.pending_acks.next() => {
                     outbox.push(ack_response(results));
                 }

@@ -166,7 +166,7 @@ pub async fn start(
         metrics: metrics.clone(),
     };
     let fetcher = FetchHandler { access: access.clone(), topics, peers };
-    let internal = PeerServer { ctx: ctx.clone(), dispatch: dispatch.clone() };
+    let internal = PeerServer { ctx: ctx.clone(), dispatch };
     let public = PopServer {
         ctx,
         access,
@@ -178,8 +178,13 @@ pub async fn start(
         fetcher,
         metrics,
     };
-    let ready = shutdown.clone();
-    Ok(Service {
+    Ok(into_service(public, internal, shutdown))
+}
+
+/// Returns the routers of both gRPC services, and the hook that releases all subscriptions when the server drains.
+fn into_service(public: PopServer, internal: PeerServer, shutdown: Shutdown) -> Service {
+    let (ready, dispatch) = (shutdown.clone(), internal.dispatch.clone());
+    Service {
         internal: Arc::new(internal).into_router(),
         public: Arc::new(public).into_router(),
         status: Arc::new(GetStatusResponse::default),
@@ -188,5 +193,5 @@ pub async fn start(
             shutdown.draining().await;
             dispatch.release_all().await;
         }),
-    })
+    }
 }

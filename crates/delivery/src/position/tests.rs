@@ -254,7 +254,6 @@ fn snapshot_round_trips() {
 
 #[test]
 fn encoding_is_stable_and_versioned() {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     for (entry, golden) in [
         (create("c", Start::Id(MessageId(5)), 5), "040085801c066f72646572730163020500b0ea01000000050708"),
         (
@@ -286,6 +285,10 @@ fn encoding_is_stable_and_versioned() {
     assert!(matches!(Entry::decode(&[4, 99]), Err(DecodeError::Malformed(_))));
     let too_long = [administration::delete(9).encode(), vec![0]].concat();
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
 }
 
 fn create_with_dead_letter(owner: Option<&str>) -> Entry {
