@@ -25,8 +25,8 @@ MINUTES ?= 2
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build build-optimized run install dist clean image up smoke drill down test test-api test-slow \
-	test-all chaos sim mutants fuzz verify format lint clippy doc tidy manifests deny alerts build-bench bench \
-	bench-full-load profile plan verify-plan reference proto-baseline rules faults picture
+	test-all chaos sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts build-bench \
+	bench bench-full-load profile plan verify-plan reference proto-baseline rules faults picture
 
 help:
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -61,13 +61,13 @@ clean: ## Delete target/ and dist/; the compiled RocksDB stays in ~/.cache/trunk
 image: build-optimized ## Build the container images; works without a registry
 	deploy/image "$(OPTIMIZED)"
 
-up: ## Start three datacenters in containers (WAN=real|150ms|none; FULL=1: the production number of nodes)
+up: ## Start three datacenters in containers, with TLS and tokens (WAN=real|150ms|none; FULL=1: the production number of nodes)
 	@FULL=$(FULL) WAN=$(WAN) deploy/compose/all up
 
 smoke: ## Push in one container datacenter and pop in the others
 	@deploy/compose/all smoke
 
-drill: setup ## Under load: lose a datacenter, upgrade, roll back, lose a machine, restore a backup (ONLY=1,3 RATE=100)
+drill: setup ## Under load: lose a datacenter, upgrade, roll back, lose a machine, restore a backup, rotate the CA (ONLY=1,3 RATE=100)
 	@deploy/earlier
 	@ONLY=$(ONLY) RATE=$(RATE) SLOW=$(SLOW) deploy/compose/all drill
 
@@ -126,12 +126,11 @@ tidy: ## Check the repository's conventions (tests/tidy)
 manifests: ## Check deploy/kubernetes and deploy/systemd
 	@tests/manifests/run
 
-deny:
-	@if cargo deny --version >/dev/null 2>&1; then \
-		cargo deny --offline check bans licenses sources; \
-	else \
-		echo "cargo-deny is not installed: the licenses of dependencies were not checked"; \
-	fi
+deny: ## Check the licenses and sources of the dependencies with cargo-deny
+	@tests/lint/run cargo-deny --locked check --hide-inclusion-graph bans licenses sources
+
+advisories: ## Check the dependencies for known vulnerabilities; downloads the RustSec database
+	@tests/lint/run cargo-deny --locked check advisories
 
 alerts: ## Test the alerting rules, if promtool is installed (`deploy/setup prometheus`)
 	@if command -v promtool >/dev/null; then \

@@ -8,12 +8,12 @@ ARG BASE=debian:bookworm-slim
 
 # The proxy that gives a datacenter's clients one address: see compose/config/edge.cfg.
 FROM ${BASE} AS edge
-RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends haproxy >/dev/null \
+RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends haproxy socat >/dev/null \
     && apt-get clean && rm -rf /var/lib/apt/lists/*
-USER haproxy
-# Stops gracefully. SIGTERM would abort the calls in flight.
-STOPSIGNAL SIGUSR1
-ENTRYPOINT ["haproxy", "-db", "-f"]
+COPY deploy/edge /usr/local/bin/edge
+# The same IDs as the nodes, so that one group can read all certificate directories.
+USER 10001:10001
+ENTRYPOINT ["edge"]
 CMD ["/etc/trunkline/edge.cfg"]
 # Healthy while at least one push node and one pop node are available.
 HEALTHCHECK --interval=15s --timeout=5s --start-period=2m --retries=3 \

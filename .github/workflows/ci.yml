@@ -41,3 +41,15 @@ jobs:
           name: chaos
           path: target/chaos/
           if-no-files-found: ignore
+
+  # A separate job, because a new advisory can fail it without any change to the code.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install micromamba, which installs cargo-deny
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+      - run: make advisories

@@ -1,4 +1,9 @@
 # Shared definitions of the services. nyc.yml, mci.yml and sea.yml list the nodes of each datacenter.
+#
+# Each container mounts only the certificate directory of its own role. It mounts the directory and not the files, because
+# a renewal replaces the files by renaming.
+
+x-config: &config ./config:/etc/trunkline:ro
 
 x-process: &process
   restart: unless-stopped
@@ -8,7 +13,6 @@ x-process: &process
   security_opt: ["no-new-privileges:true"]
   ulimits: { nofile: "${OPEN_FILES:-65536}" }
   cpus: "${CPUS:-2}"
-  volumes: ["./config:/etc/trunkline:ro"]
   networks: { datacenter: {}, wan: {} }
   logging: { driver: json-file, options: { max-size: 50m, max-file: "5" } }
 
@@ -24,31 +28,38 @@ services:
   push:
     <<: *node
     command: serve push --config /etc/trunkline/push.toml
+    volumes: [*config, "${CERTS:-./certs}/push:/etc/trunkline-certs:ro"]
     mem_limit: 1g
     # The edge proxy discovers all push nodes by this name.
     networks: { datacenter: { aliases: [push] }, wan: {} }
   pop:
     <<: *node
     command: serve pop --config /etc/trunkline/pop.toml
+    volumes: [*config, "${CERTS:-./certs}/pop:/etc/trunkline-certs:ro"]
     mem_limit: 2g
     networks: { datacenter: { aliases: [pop] }, wan: {} }
   message-id:
     <<: *node
     command: serve message-id --config /etc/trunkline/message-id.toml
+    volumes: [*config, "${CERTS:-./certs}/message-id:/etc/trunkline-certs:ro"]
     mem_limit: 3g
+    networks: { datacenter: { aliases: [message-id] }, wan: {} }
   subscription-position:
     <<: *node
     command: serve subscription-position --config /etc/trunkline/subscription-position.toml
+    volumes: [*config, "${CERTS:-./certs}/subscription-position:/etc/trunkline-certs:ro"]
     mem_limit: 3g
   message-store:
     <<: *node
     command: serve message-store --config /etc/trunkline/message-store.toml
+    volumes: [*config, "${CERTS:-./certs}/message-store:/etc/trunkline-certs:ro"]
     mem_limit: 6g
 
   # Measures the SLOs as a client. Its status page is at / on this address.
   probe:
     <<: *node
     command: serve probe --config /etc/trunkline/probe.toml
+    volumes: [*config, "${CERTS:-./certs}/probe:/etc/trunkline-certs:ro"]
     mem_limit: 512m
     ports: ["${PROBE:?use --env-file}:7120"]
 
@@ -58,6 +69,11 @@ services:
   cluster-init:
     <<: *node
     command: cluster init --map /etc/trunkline/map-${COMPOSE_PROFILES:-small}.toml
+    volumes: [*config, "${CERTS:-./certs}/operator:/etc/trunkline-certs:ro"]
+    environment:
+      TRUNKLINE_CA: /etc/trunkline-certs/ca.pem
+      TRUNKLINE_CERT: /etc/trunkline-certs/tls.crt
+      TRUNKLINE_KEY: /etc/trunkline-certs/tls.key
     restart: on-failure
     mem_limit: 256m
     healthcheck: { disable: true }
@@ -66,6 +82,7 @@ services:
   edge:
     <<: *process
     image: "${EDGE_IMAGE:-trunkline-edge}"
+    volumes: [*config, "${CERTS:-./certs}/edge:/etc/trunkline-certs:ro"]
     mem_limit: 512m
     stop_grace_period: 30s
     ports: ["${CLIENTS:?use --env-file}:7101", "${ADMIN:?use --env-file}:7120"]

@@ -2,19 +2,22 @@
 
 `make manifests` skips this, because it needs root, Podman with netavark and aardvark-dns, and the images of `make image`.
 Podman runs only Pods, so this script expands StatefulSets, Deployments and references between environment variables itself.
-gRPC probes are omitted. The cluster map contains only nyc.
+It merges the sources of each projected volume into one ConfigMap. gRPC probes are omitted, and `cluster init` runs in a plain
+container. The cluster map contains only nyc.
 """
 
+import base64
 import copy
 import re
 import subprocess
 import tempfile
 import time
 import unittest
+from pathlib import Path
 
 import yaml
 
-from test_manifests import ROOT, render
+from test_manifests import ROOT, print_secrets, render
 
 NETWORK = "trunkline-play"
 DOMAIN = "trunkline.svc.cluster.local"
@@ -74,6 +77,16 @@ def names(datacenter, pod):
     return [name for service in services for name in (service["metadata"]["name"], f"{service['metadata']['name']}.{DOMAIN}")]
 
 
+def merge_projected(pod, secrets):
+    """Replaces the pod's projected volumes by ConfigMaps with the same files, and yields these."""
+    for volume in pod["spec"]["volumes"]:
+        if sources := volume.pop("projected", {}).get("sources"):
+            name = f"{pod['metadata']['name']}-{volume['name']}"
+            files = {file: base64.b64decode(data).decode() for source in sources for file, data in secrets[source["secret"]["name"]].items()}
+            volume["configMap"] = {"name": name}
+            yield {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": files}
+
+
 def map_of_one():
     """Returns the cluster map without the other datacenters."""
     lines = (ROOT / "deploy/compose/config/map-full.toml").read_text().splitlines()
@@ -85,6 +98,7 @@ class Play(unittest.TestCase):
     def setUp(self):
         self.datacenter = render("nyc")
         self.pods = list(pods(self.datacenter))
+        self.certs = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.addCleanup(self.clean)
         self.clean()
         podman("network", "create", NETWORK)
@@ -100,16 +114,20 @@ class Play(unittest.TestCase):
         subprocess.run(["podman", "network", "rm", NETWORK], capture_output=True)
 
     def trunkline(self, *arguments, text=None):
-        return podman("exec", "--interactive", "nyc-message-id-1-node", "trunkline", *arguments, text=text)
+        container = ("--rm", "--interactive", "--user=0", f"--network={NETWORK}", f"--volume={self.certs}:/certs", "--workdir=/certs")
+        return podman("run", *container, "localhost/trunkline:latest", *arguments, text=text)
 
     def test_a_datacenter_runs(self):
+        self.trunkline("certs", "init", "--dir", "/certs", "--host", "nyc-edge")
+        secrets = {secret["metadata"]["name"]: secret["data"] for secret in print_secrets(self.certs)}
         settings = self.datacenter.of_kind("ConfigMap")
         for pod in self.pods:
             aliases = ",".join(f"alias={name}" for name in names(self.datacenter, pod))
-            text = yaml.safe_dump_all([*settings, pod])
+            text = yaml.safe_dump_all([*settings, *merge_projected(pod, secrets), pod])
             podman("kube", "play", "--network", f"{NETWORK}:{aliases}", "-", text=text)
-        self.trunkline("cluster", "init", "--map", "/dev/stdin", "--timeout", "3m", text=map_of_one())
-        clients = ("--endpoints", "nyc=nyc-edge:7101")
+        operator = ("--ca", "ca.pem", "--cert", "operator/tls.crt", "--key", "operator/tls.key")
+        self.trunkline("cluster", "init", "--map", "/dev/stdin", "--timeout", "3m", *operator, text=map_of_one())
+        clients = ("--endpoints", "nyc=nyc-edge:7101", "--ca", "ca.pem", "--token", "admin.token")
         deadline = time.monotonic() + PATIENCE_SECONDS
         while True:
             try:

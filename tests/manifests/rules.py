@@ -9,6 +9,9 @@ from dataclasses import dataclass
 
 COMPONENT = "app.kubernetes.io/name"
 WORKLOADS = ("Deployment", "StatefulSet")
+CERTS = "/etc/trunkline-certs"
+# The Secrets that a pod may have besides `trust` and its role's certificate.
+EXTRA_SECRETS = {"probe": {"probe-token"}}
 UNITS = {"Mi": 2**20, "Gi": 2**30, "m": 2**20, "g": 2**30}
 
 
@@ -22,9 +25,9 @@ class Datacenter:
     def of_kind(self, *kinds):
         return [document for document in self.documents if document["kind"] in kinds]
 
-    def workloads(self):
+    def workloads(self, kinds=WORKLOADS):
         """Yields each workload with its pod and its only container."""
-        for workload in self.of_kind(*WORKLOADS):
+        for workload in self.of_kind(*kinds):
             pod = workload["spec"]["template"]["spec"]
             yield workload, pod, pod["containers"][0]
 
@@ -87,7 +90,7 @@ def probes(datacenter):
 
 
 def security(datacenter):
-    for workload, pod, container in datacenter.workloads():
+    for workload, pod, container in datacenter.workloads((*WORKLOADS, "Job")):
         of_pod, own = pod.get("securityContext", {}), container.get("securityContext", {})
         rules = {
             "must not be root": of_pod.get("runAsNonRoot") and of_pod.get("runAsUser"),
@@ -98,6 +101,52 @@ def security(datacenter):
             "must not mount a service account token": pod.get("automountServiceAccountToken") is False,
         }
         yield from (f"{named(workload)}: {rule}" for rule, holds in rules.items() if not holds)
+
+
+def weaknesses(config):
+    """Yields the reasons why a node with this configuration would accept plaintext or anonymous calls."""
+    tls = config.get("tls", {})
+    rules = {
+        "must not set node.insecure": "insecure" not in config.get("node", {}),
+        "must have a CA, a certificate and a key": {"ca", "cert", "key"} <= tls.keys(),
+        "must require TLS": tls.get("mode", "require") == "require",
+        "must not serve anonymous metrics": not config.get("auth", {}).get("anonymous-metrics"),
+    }
+    yield from (rule for rule, holds in rules.items() if not holds)
+
+
+def overrides_security(variable):
+    return variable.startswith(("TRUNKLINE_NODE__INSECURE", "TRUNKLINE_TLS__", "TRUNKLINE_AUTH__"))
+
+
+def tls(datacenter):
+    """Every node requires TLS and authentication."""
+    for workload, pod, container in datacenter.workloads():
+        if (config := datacenter.config(pod, container)) is not None:
+            yield from (f"{named(workload)}: {weakness}" for weakness in weaknesses(config))
+        yield from (f"{named(workload)}: sets {variable['name']}" for variable in container["env"] if overrides_security(variable["name"]))
+
+
+def certificate(workload):
+    """Returns the name of the certificate that a workload needs."""
+    name = labels(workload)[COMPONENT]
+    return "operator" if name == "cluster-init" else name
+
+
+def secrets(pod):
+    """Returns the names of the Secrets in a pod's volumes."""
+    sources = [source for volume in pod["volumes"] for source in volume.get("projected", {}).get("sources", [volume])]
+    return {source["secret"].get("name") or source["secret"]["secretName"] for source in sources if "secret" in source}
+
+
+def keys(datacenter):
+    """Each pod has the key of its own role and no other, mounted so that it follows a renewal."""
+    for workload, pod, container in datacenter.workloads((*WORKLOADS, "Job")):
+        wanted = {"trust", f"{certificate(workload)}-tls"} | EXTRA_SECRETS.get(certificate(workload), set())
+        if secrets(pod) != wanted:
+            yield f"{named(workload)}: has the Secrets {sorted(secrets(pod))}, but needs {sorted(wanted)}"
+        if {"name": "certs", "mountPath": CERTS, "readOnly": True} not in container["volumeMounts"]:
+            yield f"{named(workload)}: must mount its certificates at {CERTS}, read-only and without subPath"
 
 
 def ports(datacenter):
@@ -219,7 +268,7 @@ def names(datacenter):
             yield f"{name}: no Service has its name and port {port}"
 
 
-RULES = [resources, probes, security, ports, environment, termination, budgets, anti_affinity, services, default_deny, names]
+RULES = [resources, probes, security, tls, keys, ports, environment, termination, budgets, anti_affinity, services, default_deny, names]
 
 
 def check(datacenter):

@@ -1,4 +1,4 @@
-"""Checks the limits of the containers in deploy/compose, and that the datacenters differ only in their names."""
+"""Checks the limits and keys of the containers in deploy/compose, and that the datacenters differ only in their names."""
 
 import copy
 import itertools
@@ -10,6 +10,8 @@ import unittest
 from pathlib import Path
 
 import yaml
+
+import rules as shared
 
 FOLDER = Path(__file__).resolve().parents[2] / "deploy/compose"
 DATACENTERS = ("nyc", "mci", "sea")
@@ -67,6 +69,22 @@ class Compose(unittest.TestCase):
         for file in FOLDER.glob("config/*.toml"):
             drain = tomllib.loads(file.read_text()).get("node", {}).get("drain-timeout", f"{DRAIN_SECONDS}s")
             self.assertEqual(drain, f"{DRAIN_SECONDS}s", file.name)
+
+    def test_each_kind_mounts_only_its_own_key(self):
+        for name, service in kinds().items():
+            role = "operator" if name == ONE_SHOT else name
+            self.assertEqual(service["volumes"], ["./config:/etc/trunkline:ro", f"${{CERTS:-./certs}}/{role}:{shared.CERTS}:ro"])
+        for name, service in yaml.safe_load((FOLDER / "nyc.yml").read_text())["services"].items():
+            for volume in service.get("volumes", []):
+                self.assertRegex(volume, r"^[a-z0-9-]+:/var/lib/trunkline$", name)
+
+    def test_every_configuration_requires_tls(self):
+        files = [file for file in FOLDER.parent.rglob("*.toml") if not file.name.startswith("map") and FOLDER / "certs" not in file.parents]
+        self.assertEqual({file.parent.name for file in files}, {"config", "examples", "systemd"})
+        for file in files:
+            self.assertEqual(list(shared.weaknesses(tomllib.loads(file.read_text()))), [], file)
+        for name, service in (kinds() | yaml.safe_load((FOLDER / "nyc.yml").read_text())["services"]).items():
+            self.assertEqual(list(filter(shared.overrides_security, service.get("environment", {}))), [], name)
 
     def test_datacenters_differ_by_their_names_only(self):
         of_nyc = (FOLDER / "nyc.yml").read_text().replace("New York", "CITY").replace("nyc", "NAME")

@@ -1,13 +1,15 @@
 # The Services that nodes and clients connect to.
 
-# The entry point for all clients.
+# The entry point for all clients and operators.
 apiVersion: v1
 kind: Service
 metadata: { name: edge, labels: { reached-from: everywhere } }
 spec:
   type: LoadBalancer
   loadBalancerSourceRanges: [NETWORK]
-  ports: [{ name: clients, port: 7101, targetPort: clients, appProtocol: kubernetes.io/h2c }]
+  ports:
+    - { name: clients, port: 7101, targetPort: clients }
+    - { name: admin, port: 7120, targetPort: operators }
   selector: { app.kubernetes.io/name: edge }
 ---
 # The edge proxy discovers all these pods and runs its own health checks.
@@ -28,6 +30,15 @@ spec:
   publishNotReadyAddresses: true
   ports: [{ name: clients, port: 7101 }]
   selector: { app.kubernetes.io/name: pop }
+---
+apiVersion: v1
+kind: Service
+metadata: { name: message-id }
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  ports: [{ name: admin, port: 7120 }]
+  selector: { app.kubernetes.io/name: message-id }
 ---
 # All nodes, for monitoring.
 apiVersion: v1

@@ -12,6 +12,7 @@ resources:
   - pop.yaml
   - probe.yaml
   - edge.yaml
+  - cluster-init.yaml
   - names.yaml
   - addresses.yaml
   - budgets.yaml
@@ -19,6 +20,6 @@ resources:
 labels:
   - { pairs: { app.kubernetes.io/part-of: trunkline }, includeTemplates: true }
 patches:
-  - { path: pod.yaml, target: { kind: StatefulSet|Deployment } }
+  - { path: pod.yaml, target: { kind: StatefulSet|Deployment|Job } }
   - { path: node.yaml, target: { kind: StatefulSet|Deployment, name: push|pop|probe|message-id|subscription-position|message-store } }
   - { path: lasting-name.yaml, target: { kind: StatefulSet } }

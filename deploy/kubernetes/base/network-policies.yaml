@@ -41,7 +41,7 @@ spec:
     - to: [{ podSelector: { matchLabels: { app.kubernetes.io/name: edge } } }, { ipBlock: { cidr: NETWORK } }]
       ports: [{ port: 7101 }]
 ---
-# Clients connect through the edge proxy.
+# Clients and operators connect through the edge proxy.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: { name: clients }
@@ -49,10 +49,12 @@ spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: edge } }
   policyTypes: [Ingress, Egress]
   ingress:
-    - ports: [{ port: clients }]
+    - ports: [{ port: clients }, { port: operators }]
   egress:
     - to: [{ podSelector: { matchExpressions: [{ key: app.kubernetes.io/name, operator: In, values: [push, pop] }] } }]
       ports: [{ port: clients }, { port: admin }]
+    - to: [{ podSelector: { matchLabels: { app.kubernetes.io/name: message-id } } }]
+      ports: [{ port: admin }]
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -64,3 +66,14 @@ spec:
   ingress:
     - from: [{ podSelector: { matchLabels: { app.kubernetes.io/name: edge } } }]
       ports: [{ port: clients }, { port: admin }]
+---
+# The edge proxy passes admin connections through to the message-id nodes.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: { name: admin }
+spec:
+  podSelector: { matchLabels: { app.kubernetes.io/name: message-id } }
+  policyTypes: [Ingress]
+  ingress:
+    - from: [{ podSelector: { matchLabels: { app.kubernetes.io/name: edge } } }]
+      ports: [{ port: admin }]

@@ -18,6 +18,7 @@ spec:
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['datacenter']" } }
           ports:
             - { name: admin, containerPort: 7120 }
+          # The kubelet's probes are plaintext, which nodes allow for health checks only.
           # A node responds once its database is open. A store may first have to replay 512 MiB of log.
           startupProbe: { grpc: { service: alive }, periodSeconds: 5, timeoutSeconds: 3, failureThreshold: 120 }
           # Checks only that the process responds, regardless of its peers.
@@ -30,3 +31,5 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: config, mountPath: /etc/trunkline, readOnly: true }
+            # Without subPath, so that the files follow changes of the Secrets.
+            - { name: certs, mountPath: /etc/trunkline-certs, readOnly: true }

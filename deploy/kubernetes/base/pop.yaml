@@ -24,3 +24,9 @@ spec:
             limits: { memory: 2Gi }
       volumes:
         - { name: config, configMap: { name: pop } }
+        - name: certs
+          projected:
+            defaultMode: 288 # 0440
+            sources:
+              - secret: { name: trust }
+              - secret: { name: pop-tls, items: [{ key: tls.crt, path: tls.crt }, { key: tls.key, path: tls.key }] }

@@ -26,3 +26,10 @@ spec:
             limits: { memory: 512Mi }
       volumes:
         - { name: config, configMap: { name: probe } }
+        - name: certs
+          projected:
+            defaultMode: 288 # 0440
+            sources:
+              - secret: { name: trust }
+              - secret: { name: probe-tls, items: [{ key: tls.crt, path: tls.crt }, { key: tls.key, path: tls.key }] }
+              - secret: { name: probe-token }

@@ -25,3 +25,9 @@ spec:
             limits: { memory: 1Gi }
       volumes:
         - { name: config, configMap: { name: push } }
+        - name: certs
+          projected:
+            defaultMode: 288 # 0440
+            sources:
+              - secret: { name: trust }
+              - secret: { name: push-tls, items: [{ key: tls.crt, path: tls.crt }, { key: tls.key, path: tls.key }] }

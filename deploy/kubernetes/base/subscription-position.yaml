@@ -31,6 +31,12 @@ spec:
             - { name: data, mountPath: /var/lib/trunkline }
       volumes:
         - { name: config, configMap: { name: subscription-position } }
+        - name: certs
+          projected:
+            defaultMode: 288 # 0440
+            sources:
+              - secret: { name: trust }
+              - secret: { name: subscription-position-tls, items: [{ key: tls.crt, path: tls.crt }, { key: tls.key, path: tls.key }] }
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:

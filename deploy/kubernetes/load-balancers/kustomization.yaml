@@ -14,4 +14,4 @@ patches:
 replacements:
   - source: { kind: ConfigMap, name: settings, fieldPath: data.network }
     targets:
-      - { select: { kind: Service }, reject: [{ name: push }, { name: pop }, { name: nodes }], fieldPaths: [spec.loadBalancerSourceRanges.0] }
+      - { select: { kind: Service }, reject: [{ name: push }, { name: pop }, { name: message-id }, { name: nodes }], fieldPaths: [spec.loadBalancerSourceRanges.0] }

@@ -257,3 +257,37 @@ spec:
           annotations:
             summary: "{{ $labels.node }} has found messages that are corrupt on every replica"
             runbook: docs/operations/alerts.md#trunklinerecordslost
+        # An automatic issuer must renew earlier than this. deploy/kubernetes/cert-manager renews with 45 days left.
+        - alert: TrunklineCertificateExpiresInAMonth
+          expr: >-
+            trunkline_tls_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+          for: 1h
+          labels: { severity: ticket }
+          annotations:
+            summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 30 days"
+            runbook: docs/operations/alerts.md#trunklinecertificateexpiresinamonth
+        - alert: TrunklineCertificateExpiresInAWeek
+          expr: >-
+            trunkline_tls_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+          for: 5m
+          labels: { severity: page }
+          annotations:
+            summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 7 days"
+            runbook: docs/operations/alerts.md#trunklinecertificateexpiresinaweek
+        # A single failure is normal: a process can read a new certificate before its key has been replaced.
+        - alert: TrunklineCertificateReloadFails
+          expr: >-
+            increase(trunkline_tls_reload_failures_total[5m]) > 0
+          for: 10m
+          labels: { severity: ticket }
+          annotations:
+            summary: "{{ $labels.instance }} cannot load its changed TLS files, and still uses the previous ones"
+            runbook: docs/operations/alerts.md#trunklinecertificatereloadfails
+        - alert: TrunklineTokenKeysStale
+          expr: >-
+            increase(trunkline_auth_key_refresh_failures_total[15m]) > 0
+          for: 30m
+          labels: { severity: ticket }
+          annotations:
+            summary: "{{ $labels.instance }} cannot refresh the keys that verify tokens, and still uses the previous ones"
+            runbook: docs/operations/alerts.md#trunklinetokenkeysstale

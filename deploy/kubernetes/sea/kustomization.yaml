@@ -7,6 +7,8 @@ components:
   - ../settings
   # Enable if datacenters cannot reach each other's pods:
   # - ../load-balancers
+  # Enable if cert-manager issues the certificates:
+  # - ../cert-manager
   # Enable if you use the Prometheus Operator:
   # - ../monitoring
 labels:

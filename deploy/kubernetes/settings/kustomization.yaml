@@ -21,6 +21,7 @@ replacements:
     targets:
       - { select: { kind: StatefulSet }, fieldPaths: [spec.template.spec.dnsConfig.searches.0] }
       - { select: { kind: Deployment }, fieldPaths: [spec.template.spec.dnsConfig.searches.0] }
+      - { select: { kind: Job }, fieldPaths: [spec.template.spec.dnsConfig.searches.0] }
   - source: { kind: ConfigMap, name: settings, fieldPath: data.network }
     targets:
       - { select: { kind: Service, name: edge }, fieldPaths: [spec.loadBalancerSourceRanges.0] }

@@ -7,6 +7,5 @@ metadata:
 data:
   # The DNS domain that has the nodes of all datacenters, for example nyc-message-id-1.trunkline.example.
   domain: trunkline.example
-  # The private network of all nodes and clients. Trunkline has no TLS and no authentication, so anyone who can reach
-  # a node can read and write all data.
+  # The network of all nodes and clients. The load balancers and network policies reject other addresses.
   network: 10.0.0.0/8
