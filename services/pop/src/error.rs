@@ -48,8 +48,8 @@ pub(crate) enum PopError {
     #[error(transparent)]
     QuotaExceeded(Box<QuotaExceeded>),
     #[error(
-        "the topics with the prefix \"{prefix}\" have reached their quota of {limit} subscriptions; delete a subscription, \
-         or see `trunkline quota set`"
+        "the topics with the prefix \"{prefix}\" have reached their quota of {limit} subscriptions; delete a \
+         subscription, or see `trunkline quota set`"
     )]
     SubscriptionQuota { prefix: TopicPrefix, limit: u64 },
 

@@ -80,7 +80,11 @@ impl Metrics {
             "Deliveries that clients returned unprocessed, by releasing their tokens",
             metrics.releases.clone(),
         );
-        to.register("quota_rejections", "Calls rejected by the quota of a principal, or by the quota on the subscriptions of a topic prefix", metrics.quota_rejections.clone());
+        to.register(
+            "quota_rejections",
+            "Calls rejected by a principal's quota or by a quota on subscriptions",
+            metrics.quota_rejections.clone(),
+        );
         to.register("streams", "Open Consume streams", metrics.streams.clone());
         to.register(
             "dead_letters",

@@ -17,7 +17,8 @@ pub enum Client {
     /// A Pop with this principal and client ID.
     Named(Option<PrincipalTag>, Arc<str>),
     /// The Consume stream with this ID. The stream holds a message until it acks, nacks or releases the message,
-    /// the ack deadline passes, or the stream ends. The ID is random and chosen by the server, so it needs no principal.
+    /// the ack deadline passes, or the stream ends. The ID is random and chosen by the server, so it needs no
+    /// principal.
     Stream(Arc<str>),
 }
 

@@ -146,7 +146,10 @@ impl DeadLetters {
                     error.code() == Code::PermissionDenied || error.is_rpc_with(reason::QUOTA_EXCEEDED);
                 if is_blocked && self.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
                     self.warned_at = Some(Instant::now());
-                    warn!(%topic, consumer = %key.consumer, %id, %error, "the access policy blocks a dead letter; the message is kept");
+                    warn!(
+                        %topic, consumer = %key.consumer, %id, %error,
+                        "the access policy blocks a dead letter; the message is kept"
+                    );
                 } else {
                     debug!(%topic, %id, %error, "dead letter push failed, retrying");
                 }
