@@ -40,7 +40,7 @@ impl Connection {
 
 /// The flags that select a cluster's admin addresses and the output format.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct AdminConnection {
+pub struct AdminConnection {
     #[command(flatten)]
     pub(crate) admin: Admin,
     /// Print one JSON object per line

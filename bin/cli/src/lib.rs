@@ -8,6 +8,7 @@
 //! Each command has its own module. Output is human-readable by default, and one JSON object per line with
 //! `--json`.
 
+mod acl;
 mod admin;
 mod args;
 pub mod bench;
@@ -23,8 +24,10 @@ mod nodes;
 mod oldest;
 mod operator;
 mod output;
+mod policy;
 mod pop;
 mod push;
+mod quota;
 mod seek;
 mod status;
 mod subscribe;
@@ -77,6 +80,12 @@ pub enum Command {
     /// Show how far consumers are behind
     #[command(after_help = lag::EXAMPLES)]
     Lag(lag::Args),
+    /// Grant, revoke and list the permissions of principals
+    #[command(subcommand)]
+    Acl(acl::Command),
+    /// Limit the traffic of principals, and the topics, subscriptions and retention of topic prefixes
+    #[command(subcommand)]
+    Quota(quota::Command),
     /// Show nodes, Raft leaders and replication between datacenters
     #[command(after_help = status::EXAMPLES)]
     Status(status::Args),
@@ -120,6 +129,8 @@ pub async fn run(command: Command, mut context: Context) -> Exit {
         Command::Oldest(args) => oldest::run(args, &mut context).await,
         Command::Subscriptions(command) => subscriptions::run(command, &mut context).await,
         Command::Lag(args) => lag::run(args, &mut context).await,
+        Command::Acl(command) => acl::run(command, &mut context).await,
+        Command::Quota(command) => quota::run(command, &mut context).await,
         Command::Status(args) => status::run(args, &mut context).await,
         Command::Nodes(command) => nodes::run(command, &mut context).await,
         Command::Cut(args) => admin::cut(args, &mut context).await,

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::io;
+use std::time::Duration;
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
@@ -60,6 +61,16 @@ pub(crate) fn escape(text: &str) -> Cow<'_, str> {
 fn needs_escape(character: char) -> bool {
     character.is_control()
         || matches!(character, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Formats a number of seconds. Uses days rather than months, so that the value can be passed back as a flag.
+pub(crate) fn age(seconds: u64) -> String {
+    const DAY: u64 = 24 * 3_600;
+    match (seconds / DAY, seconds % DAY) {
+        (0, _) => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
+        (days, 0) => format!("{days}days"),
+        (days, rest) => format!("{days}days {}", humantime::format_duration(Duration::from_secs(rest))),
+    }
 }
 
 /// Rounds to three decimal places.

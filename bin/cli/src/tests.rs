@@ -1,5 +1,6 @@
 //! Runs commands from their arguments to their output, against a fake server.
 
+mod access;
 mod outcomes;
 mod parsing;
 mod popping;

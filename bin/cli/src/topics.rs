@@ -11,9 +11,6 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output;
 
-/// In seconds.
-const DAY: u64 = 24 * 3_600;
-
 /// The subcommands of `trunkline topics`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
@@ -265,18 +262,12 @@ fn describe(
         ("default ack level", line.default_ack_level.to_owned()),
         ("largest message", format!("{} bytes", line.message_bytes_max)),
     ];
-    // Use days rather than months, so that the value can be passed back as a flag.
-    let time = |seconds| match (seconds / DAY, seconds % DAY) {
-        (0, _) => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
-        (days, 0) => format!("{days}days"),
-        (days, rest) => format!("{days}days {}", humantime::format_duration(Duration::from_secs(rest))),
-    };
-    rows.push(("retention age", time(line.retention_age_seconds)));
+    rows.push(("retention age", output::age(line.retention_age_seconds)));
     if line.retention_bytes > 0 {
         rows.push(("retention size", format!("{} bytes", line.retention_bytes)));
     }
     if line.retain_until_acknowledged_seconds > 0 {
-        rows.push(("retention if unacknowledged", time(line.retain_until_acknowledged_seconds)));
+        rows.push(("retention if unacknowledged", output::age(line.retain_until_acknowledged_seconds)));
     }
     if let Some(id) = line.declared_lost_below {
         rows.push(("declared lost", format!("corrupt messages below message {id}")));

@@ -1,6 +1,7 @@
-//! The admin listener. One port serves AdminService, `/metrics`, `/health` and, if a probe runs, its status
+//! The admin listener. One port serves AdminService, AccessService, `/metrics`, `/health` and, if a probe runs, its status
 //! page at `/`.
 
+mod access;
 mod fan_out;
 mod operator;
 mod pages;
@@ -10,8 +11,8 @@ mod state;
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use trunkline_ports::CallContext;
-use trunkline_ports::services::AdminService;
+use trunkline_ports::services::{AccessService, AdminService};
+use trunkline_ports::{CallContext, Router};
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{BindError, BoundSocket, Listener, ListenerKind, Routes, Wan};
 use trunkline_types::DatacenterName;
@@ -44,7 +45,7 @@ impl AdminListener {
         let routes = Routes::default();
         let healthy = state.healthy.clone();
         let kind = ListenerKind::Admin(pages::pages(&state));
-        routes.replace(Arc::new(state).into_router());
+        routes.replace(router(state));
         let listener = Listener::serve(bound, kind, routes, healthy, &os_process.process());
         Ok(Self { listener, os_process })
     }
@@ -53,6 +54,12 @@ impl AdminListener {
         self.listener.drain(deadline).await;
         self.os_process.kill().await;
     }
+}
+
+/// Returns the handlers of the admin listener's gRPC services.
+pub(crate) fn router(state: AdminState) -> Router {
+    let state = Arc::new(state);
+    AdminService::into_router(state.clone()).merge(AccessService::into_router(state))
 }
 
 impl AdminService for AdminState {

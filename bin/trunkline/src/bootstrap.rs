@@ -11,8 +11,8 @@ use trunkline_wire::status::{self, reason};
 
 use crate::map_cache::MapCache;
 
-/// Installs the map from the request, unless this node or a peer already has a map, which then takes
-/// precedence. Idempotent.
+/// Installs the map from the request, without any access policy, unless this node or a peer already has a map, which
+/// then takes precedence. Idempotent.
 ///
 /// # Errors
 /// - `FAILED_PRECONDITION` if the map belongs to another cluster or does not list this node.
@@ -35,7 +35,7 @@ pub(crate) async fn bootstrap(
             return Err(rejected(format!("the map does not list this node, {}", ctx.identity.node)));
         }
         let peers = newest_peer_map(ctx, &proposed, &context).await?;
-        cache.offer(peers.unwrap_or(proposed.clone())).await.map_err(rejected)?;
+        cache.offer(peers.unwrap_or_else(|| proposed.without_policy())).await.map_err(rejected)?;
     }
     let current = cache.get();
     if current.cluster != proposed.cluster {
@@ -52,7 +52,7 @@ async fn newest_peer_map(
 ) -> Result<Option<ClusterMap>, Status> {
     let others = proposed.nodes_of(Role::MessageId).filter(|node| node.id != ctx.identity.node);
     let maps = try_join_all(others.map(|node| fetch_map(ctx, node, context))).await?;
-    Ok(maps.into_iter().flatten().max_by_key(|map| map.version))
+    Ok(maps.into_iter().flatten().max_by_key(|map| map.versions()))
 }
 
 async fn fetch_map(

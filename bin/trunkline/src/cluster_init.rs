@@ -118,7 +118,7 @@ impl Bootstrapper {
         let voters = file.nodes.iter().filter(|node| node.role == Role::MessageId);
         let maps = join_all(voters.map(|node| self.fetch_map(node))).await;
         let maps: Result<Vec<_>, _> = maps.into_iter().collect();
-        let newest = maps?.into_iter().flatten().max_by_key(|map| map.version);
+        let newest = maps?.into_iter().flatten().max_by_key(|map| map.versions());
         match newest {
             Some(map) if map.name != file.name => Err(StartupError::new(format!(
                 "these nodes belong to cluster {:?}, not to {:?}",

@@ -15,7 +15,7 @@ const DOCUMENT: &str = "cluster-map";
 /// Round trips that replace those of the map: in `dev` they are this run's `--wan`, not the first run's.
 pub(crate) type RoundTrips = BTreeMap<DatacenterName, BTreeMap<DatacenterName, u32>>;
 
-/// A node's copy of the cluster map. Only [`MapCache::offer`] changes it. The version never decreases and the
+/// A node's copy of the cluster map. Only [`MapCache::offer`] changes it. Its versions never decrease and the
 /// cluster never changes.
 #[derive(Debug)]
 pub(crate) struct MapCache {
@@ -70,7 +70,7 @@ impl MapCache {
     pub(crate) async fn offer(&self, map: ClusterMap) -> Result<(), StartupError> {
         let _guard = self.save_lock.lock().await;
         self.check(&map)?;
-        if map.version <= self.get().version {
+        if !map.is_newer_than(self.get().versions()) {
             return Ok(());
         }
         let map = self.with_round_trips(map);
@@ -78,7 +78,7 @@ impl MapCache {
             let bytes = serde_json::to_vec_pretty(&map).map_err(StartupError::new)?;
             directory.save_in_background(DOCUMENT, bytes).await?;
         }
-        tracing::info!(node = self.owner, version = map.version, cluster = %map.cluster, "cluster map");
+        tracing::info!(node = self.owner, version = map.version, policy_version = map.policy.version, cluster = %map.cluster, "cluster map");
         self.current.send_replace(Arc::new(map));
         Ok(())
     }

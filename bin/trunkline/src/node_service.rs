@@ -7,8 +7,8 @@ use trunkline_ports::{CallContext, NodeContext, Router};
 use trunkline_runtime::map_sync::serve_poll;
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    BootstrapRequest, BootstrapResponse, GetMapRequest, GetMapResponse, GetStatusRequest, GetStatusResponse,
-    IdentifyRequest, IdentifyResponse,
+    AwaitPolicyRequest, AwaitPolicyResponse, BootstrapRequest, BootstrapResponse, GetMapRequest,
+    GetMapResponse, GetStatusRequest, GetStatusResponse, IdentifyRequest, IdentifyResponse,
 };
 
 use crate::bootstrap::bootstrap;
@@ -54,6 +54,18 @@ impl NodeService for NodeServer {
 
     async fn get_map(&self, context: CallContext, request: GetMapRequest) -> Result<GetMapResponse, Status> {
         Ok(serve_poll(self.cache.watch(), &*self.is_ready, request, context.deadline).await)
+    }
+
+    async fn await_policy(
+        &self,
+        _: CallContext,
+        request: AwaitPolicyRequest,
+    ) -> Result<AwaitPolicyResponse, Status> {
+        let mut map = self.cache.watch();
+        let has_policy = map.wait_for(|map| map.policy.version >= request.version).await.is_ok();
+        has_policy
+            .then_some(AwaitPolicyResponse {})
+            .ok_or_else(|| Status::unavailable("the node is stopping"))
     }
 
     async fn bootstrap(

@@ -3,17 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_ports::services::AdminService as _;
 use trunkline_ports::{NodeContext, Router};
 use trunkline_transport::Wan;
 
-use crate::admin::AdminState;
+use crate::admin::{self, AdminState};
 use crate::map_cache::MapCache;
 use crate::node_service;
 use crate::startup_error::StartupError;
 
-/// Returns the handlers of the gRPC services `NodeService` and `AdminService` for a node in the test simulator.
-/// Such a node has no listener or data directory.
+/// Returns the handlers of the gRPC services `NodeService`, `AdminService` and `AccessService` for a node in the test
+/// simulator. Such a node has no listener or data directory.
 ///
 /// The node starts with the cluster map in `ctx`. If that map has version 0, the node has not joined a cluster yet.
 /// The RPCs `StopNode` and `StartNode` are rejected, because only `trunkline dev` supports them.
@@ -40,5 +39,5 @@ pub async fn router(ctx: &NodeContext, cluster_name: &str) -> Result<Router, Sta
     };
     let node_routes =
         node_service::router(ctx, &cache, cluster_name, Arc::new(Default::default), Arc::new(|| true));
-    Ok(node_routes.merge(Arc::new(state).into_router()))
+    Ok(node_routes.merge(admin::router(state)))
 }

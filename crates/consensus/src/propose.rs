@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_ports::{Committed, ProposeError};
 use trunkline_types::NodeId;
-use trunkline_types::limits::FRAME_BYTES_MAX;
+use trunkline_types::limits::{FRAME_BYTES_MAX, POLICY_BYTES_MAX};
 use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::raft_proposed::Outcome;
 use trunkline_wire::internal::{RaftCommitted, RaftLeaderHint, RaftProposal, RaftProposed};
@@ -26,6 +26,8 @@ pub(crate) const HOPS_MAX: u32 = 2;
 const ENTRY_BYTES_MAX: usize = 2 << 20;
 
 const _: () = assert!(2 * ENTRY_BYTES_MAX < FRAME_BYTES_MAX);
+// An entry of group 0 can be a whole cluster map, including its access policy.
+const _: () = assert!(POLICY_BYTES_MAX + (768 << 10) <= ENTRY_BYTES_MAX);
 
 /// The outcome of one attempt to propose an entry.
 enum AttemptOutcome {

@@ -95,21 +95,26 @@ impl MapPoller {
     async fn poll(&self, map: &ClusterMap, source: &str) -> Result<Option<ClusterMap>, Status> {
         let wait = if map.version == 0 { WAIT_WITHOUT_MAP } else { WAIT };
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
-        let request = GetMapRequest { known_version: map.version, wait_ms };
+        let request = GetMapRequest {
+            known_version: map.version,
+            known_policy_version: Some(map.policy.version),
+            wait_ms,
+        };
         let options = CallOptions::until(Instant::now() + wait + MARGIN);
         let peer = Peer::new(source, TrafficClass::Calls);
         let response = self.network.call(&peer, node_service::GET_MAP, &request, options).await?;
         let newer = decode(&response.map)?;
-        Ok(newer.filter(|newer| newer.version > map.version))
+        Ok(newer.filter(|newer| newer.is_newer_than(map.versions())))
     }
 }
 
-/// Handles another node's long poll for the cluster map. Waits until one of the following happens, and then
-/// responds with this node's current map:
+/// Handles another node's long poll for the cluster map. Responds when one of the following happens:
 ///
 /// - This node's map is newer than the caller's.
 /// - The wait time in `request` has passed, or `deadline` is near.
 /// - `is_ready`, which is called once per second, returns `false`. The caller then polls another node.
+///
+/// The response has this node's map, unless the request shows that the caller would discard it.
 pub async fn serve_poll(
     mut map: watch::Receiver<Arc<ClusterMap>>,
     is_ready: impl Fn() -> bool,
@@ -118,12 +123,21 @@ pub async fn serve_poll(
 ) -> GetMapResponse {
     let wait = Duration::from_millis(request.wait_ms.into());
     let until = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline).min(Instant::now() + wait);
+    let is_newer = |map: &Arc<ClusterMap>| match request.known_policy_version {
+        Some(policy_version) => map.is_newer_than((request.known_version, policy_version)),
+        None => map.version > request.known_version,
+    };
     loop {
         let check_at = until.min(Instant::now() + READINESS_CHECK_INTERVAL);
-        let has_newer =
-            timeout_at(check_at, map.wait_for(|map| map.version > request.known_version)).await.is_ok();
+        let has_newer = timeout_at(check_at, map.wait_for(is_newer)).await.is_ok();
         if has_newer || check_at == until || !is_ready() {
-            return GetMapResponse { map: encode(&map.borrow()).into() };
+            let map = map.borrow().clone();
+            let is_needed = is_newer(&map) || request.known_policy_version.is_none();
+            return if is_needed {
+                GetMapResponse { map: encode(&map).into() }
+            } else {
+                GetMapResponse::default()
+            };
         }
     }
 }
@@ -147,4 +161,26 @@ pub fn encode(map: &ClusterMap) -> Vec<u8> {
         return Vec::new();
     }
     serde_json::to_vec(map).expect("a map has string keys only")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn newer_policy_ends_only_polls_that_ask_for_it() {
+        let mut map = ClusterMap { version: 4, ..ClusterMap::default() };
+        map.policy.version = 2;
+        let (_sender, receiver) = watch::channel(Arc::new(map));
+        // The known policy version, whether the poll waits, and whether it returns a map.
+        for (known_policy_version, waits, has_map) in
+            [(Some(1), false, true), (Some(2), true, false), (None, true, true)]
+        {
+            let (request, start) =
+                (GetMapRequest { known_version: 4, known_policy_version, wait_ms: 5_000 }, Instant::now());
+            let response = serve_poll(receiver.clone(), || true, request, start + WAIT).await;
+            let found = (start.elapsed() >= Duration::from_secs(5), !response.map.is_empty());
+            assert_eq!(found, (waits, has_map), "{known_policy_version:?}");
+        }
+    }
 }

@@ -3,6 +3,8 @@
 //! The policy is part of the cluster map, so every node has a copy and decides about a call without asking another
 //! node.
 
+mod change;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::NonZeroU64;
@@ -15,6 +17,8 @@ use thiserror::Error;
 use crate::ids::ProducerId;
 use crate::limits::NAME_BYTES_MAX;
 use crate::names::{InvalidName, TopicName};
+
+pub use change::{InvalidPolicy, LimitChange, PolicyChange};
 
 /// The principal of the probes. It has every topic permission on [`PROBE_TOPIC_PREFIX`] without a grant.
 pub const PROBE_PRINCIPAL: &str = "system:probe";
@@ -201,10 +205,13 @@ pub struct Grant {
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct PrincipalQuota {
     /// Bytes of payloads, keys and attributes per second. At least [`Self::BYTES_PER_SECOND_MIN`].
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<NonZeroU64>,
     /// Messages per second.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub messages_per_second: Option<NonZeroU64>,
     /// Streaming calls that are open at the same time.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub streams: Option<u64>,
 }
 
@@ -218,12 +225,16 @@ impl PrincipalQuota {
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct PrefixQuota {
     /// The number of topics.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub topics: Option<u64>,
     /// The number of subscriptions of all these topics together.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub subscriptions: Option<u64>,
     /// The highest `retention_age` and `retain_until_acknowledged` of each topic.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_age: Option<Duration>,
     /// The highest `retention_bytes` of each topic.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_bytes: Option<u64>,
 }
 

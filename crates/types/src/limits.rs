@@ -168,6 +168,13 @@ pub const TOPICS_PER_GROUP_MAX: usize = 1 << 20;
 pub const BUCKETS_MAX: u32 = 1 << 16;
 /// Maximum number of replaced nodes. The cluster map lists them permanently.
 pub const REPLACED_NODES_MAX: usize = 4_096;
+/// Maximum number of grants in the access policy. Each permission of one principal on one prefix counts as one.
+pub const GRANTS_MAX: usize = 10_000;
+/// Maximum number of quotas in the access policy, of principals and of topic prefixes together.
+pub const QUOTAS_MAX: usize = 10_000;
+/// Maximum size of the access policy as JSON. With long names, this limit is reached before [`GRANTS_MAX`] and
+/// [`QUOTAS_MAX`]. It leaves room for the rest of the cluster map in one Raft entry, and so in one gRPC message.
+pub const POLICY_BYTES_MAX: usize = 1_280 * KIB;
 
 // Ordering.
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::access::AccessPolicy;
+use crate::access::{AccessPolicy, InvalidPolicy};
 use crate::ids::{Bucket, ClusterId, GroupId, NodeId};
 use crate::limits::{BUCKETS_MAX, PEER_NUMBER_MAX};
 
@@ -157,7 +157,7 @@ pub struct ClusterMap {
     pub cluster: ClusterId,
     /// The cluster's human-readable name. A node that is configured with another name does not join.
     pub name: String,
-    /// Increases with each change. 0 means that the cluster has not been initialized.
+    /// Increases with each change, except those of [`Self::policy`]. 0 means that the cluster has not been initialized.
     pub version: u64,
     /// All datacenters, including those that are still joining.
     pub datacenters: Vec<Datacenter>,
@@ -219,9 +219,40 @@ pub enum InvalidMap {
     /// A numeric setting is out of range. The fields are its key, its value and the rule that it violates.
     #[error("{0}: {1} is not {2}")]
     OutOfRange(&'static str, u64, &'static str),
+    /// The access policy is invalid.
+    #[error("policy: {0}")]
+    Policy(#[from] InvalidPolicy),
 }
 
 impl ClusterMap {
+    /// Returns the version of the map and that of its policy. Group 0 commits the changes of both in one log, so of
+    /// two maps of one cluster, the later has the greater pair.
+    pub fn versions(&self) -> (u64, u64) {
+        (self.version, self.policy.version)
+    }
+
+    /// Returns whether this map is newer than one with these [`versions`](Self::versions): neither of its versions
+    /// is lower, and one is higher.
+    pub fn is_newer_than(&self, (version, policy_version): (u64, u64)) -> bool {
+        self.version >= version
+            && self.policy.version >= policy_version
+            && self.versions() != (version, policy_version)
+    }
+
+    /// Returns a copy of this map with an empty policy. It is cheap even if the policy is large.
+    #[must_use]
+    pub fn without_policy(&self) -> Self {
+        Self {
+            name: self.name.clone(),
+            datacenters: self.datacenters.clone(),
+            nodes: self.nodes.clone(),
+            replacing: self.replacing.clone(),
+            replaced: self.replaced.clone(),
+            policy: AccessPolicy::default(),
+            ..*self
+        }
+    }
+
     /// Checks that the map is complete and consistent.
     ///
     /// # Errors
@@ -257,6 +288,7 @@ impl ClusterMap {
         )?;
         check_number("ordering-groups", self.ordering_groups.into(), self.ordering_groups > 0, "at least 1")?;
         check_number("position-groups", self.position_groups.into(), self.position_groups > 0, "at least 1")?;
+        self.policy.validate()?;
         self.validate_nodes()
     }
 
@@ -410,6 +442,17 @@ mod tests {
         assert_eq!(map.round_trip(&"sea".into(), &"mci".into()), Duration::from_millis(72));
         assert_eq!(map.round_trip(&"sea".into(), &"sea".into()), Duration::ZERO);
         assert_eq!(map.round_trip_worst(), Duration::from_millis(72));
+    }
+
+    #[test]
+    fn newer_map_has_no_lower_version() {
+        let mut map = ClusterMap { version: 5, ..three_datacenters() };
+        map.policy.version = 3;
+        for (other, is_newer) in
+            [((4, 3), true), ((5, 2), true), ((5, 3), false), ((4, 4), false), ((6, 2), false)]
+        {
+            assert_eq!(map.is_newer_than(other), is_newer, "{other:?}");
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! A field that is missing or out of range yields [`Malformed`]. Because the message comes from a peer, that
 //! error ends the call or stream, and never the process.
 
+mod access;
 pub mod chunked_payload;
 mod dead_letter_keys;
 mod envelope;
@@ -10,6 +11,7 @@ mod log_id;
 mod malformed;
 mod producer_seq;
 
+pub use access::permission;
 pub use dead_letter_keys::{dead_letter_keys, from_dead_letter_keys};
 pub use malformed::{Malformed, number};
 pub use producer_seq::{from_producer_seq, producer, producer_seq, producer_seq_run};

@@ -11,8 +11,9 @@ use trunkline_types::NodeId;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    AddDatacentersRequest, AddDatacentersResponse, ConfirmCommitTimeRequest, ConfirmCommitTimeResponse,
-    Fence, ForwardReportsRequest, ForwardReportsResponse, GetFencesRequest, GetFencesResponse,
+    AddDatacentersRequest, AddDatacentersResponse, ChangePolicyRequest, ChangePolicyResponse,
+    ConfirmCommitTimeRequest, ConfirmCommitTimeResponse, Fence, ForwardReportsRequest,
+    ForwardReportsResponse, GetFencesRequest, GetFencesResponse, GetPolicyRequest, GetPolicyResponse,
     OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeclareDatacenterRequest,
     OrderDeclareDatacenterResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest,
     OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse, OrderUpdateTopicRequest,
@@ -22,7 +23,7 @@ use trunkline_wire::internal::{
 use crate::clocks::Clocks;
 use crate::error::{MapError, PeerError};
 use crate::forward::ForwardServer;
-use crate::map::{MapGroup, growth, lost, replacement};
+use crate::map::{MapGroup, growth, lost, policy, replacement};
 use crate::member::Members;
 use crate::session::SessionServer;
 use crate::topics::Topics;
@@ -151,6 +152,22 @@ impl MapService for Server {
         request: AddDatacentersRequest,
     ) -> Result<AddDatacentersResponse, Status> {
         Ok(growth::add(&self.ctx, self.map_group()?, &request, response_deadline(&context)).await?)
+    }
+
+    async fn change_policy(
+        &self,
+        context: CallContext,
+        request: ChangePolicyRequest,
+    ) -> Result<ChangePolicyResponse, Status> {
+        Ok(policy::change(self.map_group()?, &request, response_deadline(&context)).await?)
+    }
+
+    async fn get_policy(
+        &self,
+        context: CallContext,
+        request: GetPolicyRequest,
+    ) -> Result<GetPolicyResponse, Status> {
+        Ok(policy::get(self.map_group()?, request, response_deadline(&context)).await?)
     }
 
     async fn get_fences(

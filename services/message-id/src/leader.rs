@@ -87,6 +87,8 @@ pub(crate) struct LeaderDriver {
     leadership: watch::Receiver<Leadership>,
     applied: watch::Receiver<u64>,
     map: watch::Receiver<Arc<ClusterMap>>,
+    /// The last map that was received from `map`, without its access policy.
+    last_map: ClusterMap,
     /// Version of the cluster map from which the leader's replica set was built. Proposals carry this
     /// version, even if a newer map has arrived since.
     map_version: u64,
@@ -119,6 +121,7 @@ impl LeaderDriver {
             leadership: member.raft().leadership(),
             applied: member.view().applied(),
             map: ctx.map.clone(),
+            last_map: ctx.map().without_policy(),
             map_version: 0,
             confirmations: clocks.confirmations(),
             clock: GroupClock::new(clocks, member.id(), &metrics),
@@ -216,13 +219,17 @@ impl LeaderDriver {
     }
 
     fn map_changed(&mut self) {
-        let map = self.map.borrow_and_update().clone();
+        let map = self.map.borrow_and_update().without_policy();
+        if map == self.last_map {
+            return; // Only the access policy has changed.
+        }
         self.map_version = map.version;
         if let Some((_, leader)) = &mut self.leading {
             leader.set_replicas(replicas(&map, self.layout));
             self.clock.forget(); // A fence may reject the assignment that carried the time.
             self.periodic_tasks_at = Instant::now(); // A fence may be due.
         }
+        self.last_map = map;
     }
 
     /// Updates the clock and the leader state after entries were applied.

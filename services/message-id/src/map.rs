@@ -8,6 +8,7 @@ mod group;
 pub(crate) mod growth;
 pub(crate) mod lost;
 mod membership;
+pub(crate) mod policy;
 pub(crate) mod replacement;
 
 use std::time::Duration;

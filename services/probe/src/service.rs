@@ -96,7 +96,7 @@ pub async fn start(
 }
 
 /// Runs the probe until the node starts draining. The topics are kept for the next start. A new cluster map
-/// restarts the probe, because there may be new nodes to cover.
+/// restarts the probe, because there may be new nodes to cover. A new access policy does not.
 async fn run(
     mut target: ProbeConfig,
     mut map: watch::Receiver<Arc<ClusterMap>>,
@@ -107,11 +107,13 @@ async fn run(
     let (schedule, clients) = target.schedule(0);
     metrics.init_series(&schedule, &clients);
     loop {
-        target.map = Some(map.borrow_and_update().clone());
+        let current = map.borrow_and_update().clone();
+        let version = current.version;
+        target.map = Some(current);
         tokio::select! {
             biased;
             () = shutdown.draining() => return,
-            Ok(()) = map.changed() => {}
+            Ok(_) = map.wait_for(|newest| newest.version != version) => {}
             () = probe(&target, &metrics, &page_data) => {}
         }
     }

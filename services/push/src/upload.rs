@@ -43,10 +43,12 @@ impl Upload {
         chunk_bytes: u32,
     ) -> Result<Self, PushError> {
         let mut map = ctx.map.clone();
-        map.mark_unchanged();
+        let version = map.borrow().version;
         let mut opened = Self::try_begin(ctx, address, topic, bytes, chunk_bytes).await;
         let is_stale = |cause: &Status| status::reason_of(cause).as_deref() == Some(reason::STALE);
-        if opened.as_ref().is_err_and(is_stale) && timeout(CONNECT_TIMEOUT, map.changed()).await.is_ok() {
+        if opened.as_ref().is_err_and(is_stale)
+            && timeout(CONNECT_TIMEOUT, map.wait_for(|map| map.version != version)).await.is_ok()
+        {
             opened = Self::try_begin(ctx, address, topic, bytes, chunk_bytes).await;
         }
         opened.map_err(PushError::Rejected)

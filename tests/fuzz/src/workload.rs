@@ -8,7 +8,7 @@ use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_types::{ClusterMap, Datacenter, Node, Role};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{self, admin_service, map_service, node_service};
+use trunkline_wire::internal::{self, access_service, admin_service, map_service, node_service};
 use trunkline_wire::method::Unary;
 use trunkline_wire::v1::{self, AckLevel, pop_service, push_service, topic_service};
 
@@ -186,8 +186,8 @@ pub(crate) fn grown(map: &ClusterMap) -> ClusterMap {
     grown
 }
 
-/// Returns samples of the calls that change the cluster map. The workload does not make them.
-pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 4] {
+/// Returns samples of the calls that change the cluster map or its policy. The workload does not make them.
+pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 12] {
     fn call<Q: prost::Message, A>(to: &Node, method: Unary<Q, A>, request: &Q) -> Call {
         let requests = vec![request.encode_to_vec().into()];
         Call { path: method.path(), address: to.address.clone(), requests, responses: Vec::new() }
@@ -208,7 +208,24 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 4] {
         address: new.address.clone(),
     };
     let add = internal::AddDatacentersRequest { cluster, map: json(&grown(map)) };
+    let (shop, push) = ("shop", [i32::from(internal::Permission::Push)]);
+    let grant =
+        internal::GrantRequest { principal: shop.into(), permissions: push.into(), prefix: TOPIC.into() };
+    let revoke = internal::RevokeRequest { principal: shop.into(), all: true, ..Default::default() };
+    let limit = Some(internal::LimitUpdate { value: Some(1 << 20) });
+    let traffic =
+        internal::SetPrincipalQuotaRequest { principal: shop.into(), streams: limit, ..Default::default() };
+    let topics = internal::SetPrefixQuotaRequest { prefix: shop.into(), topics: limit, ..Default::default() };
+    let change = Bytes::from_static(br#"{"grant":["shop",[{"permission":"consume","prefix":"a."}]]}"#);
     [
+        call(&admin, access_service::GRANT, &grant),
+        call(&admin, access_service::REVOKE, &revoke),
+        call(&admin, access_service::LIST_GRANTS, &internal::ListGrantsRequest { principal: shop.into() }),
+        call(&admin, access_service::SET_PRINCIPAL_QUOTA, &traffic),
+        call(&admin, access_service::SET_PREFIX_QUOTA, &topics),
+        call(&admin, node_service::AWAIT_POLICY, &internal::AwaitPolicyRequest { version: 0 }),
+        call(voter, map_service::CHANGE_POLICY, &internal::ChangePolicyRequest { cluster, change }),
+        call(voter, map_service::GET_POLICY, &internal::GetPolicyRequest { cluster }),
         call(&new, node_service::BOOTSTRAP, &internal::BootstrapRequest { map: json(&founded) }),
         call(&admin, admin_service::REPLACE, &replace),
         call(voter, map_service::REPLACE_NODE, &replace_node),

@@ -70,7 +70,8 @@ fn every_help_has_an_example() {
         let name = command.get_name().to_owned();
         pending.extend(subcommands(&command));
         let help = command.render_help().to_string();
-        let is_group = ["topics", "subscriptions", "commit-time", "datacenters"].contains(&name.as_str());
+        let is_group = ["topics", "subscriptions", "commit-time", "datacenters", "acl", "quota"]
+            .contains(&name.as_str());
         assert!(is_group || help.contains("Examples:\n  trunkline "), "{name}: {help}");
     }
 }

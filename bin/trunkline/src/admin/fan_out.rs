@@ -46,7 +46,7 @@ pub(super) async fn status(state: &AdminState, deadline: Instant) -> StatusRespo
         cluster: map.cluster.to_string(),
         cut_off,
         wan,
-        map: encode(&map).into(),
+        map: encode(&map.without_policy()).into(),
     }
 }
 

@@ -116,7 +116,7 @@ impl EmbeddedNodes {
             return Err(StartupError::new(format!("{name} is running")));
         }
         let routes = client_routes_for(&self.client_routes, &plan);
-        let newest_map = nodes.values().map(Node::map).max_by_key(|map| map.version);
+        let newest_map = nodes.values().map(Node::map).max_by_key(|map| map.versions());
         let env = Environment { newest_map, ..self.env.clone() };
         let node = Node::start(plan, &env, routes).await?;
         nodes.insert(name.to_owned(), node);

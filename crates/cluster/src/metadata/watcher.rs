@@ -101,7 +101,7 @@ impl Watcher {
                 let map: Arc<ClusterMap> = maps.borrow_and_update().clone();
                 tokio::select! {
                     biased;
-                    Ok(()) = maps.changed() => {}
+                    Ok(_) = maps.wait_for(|newest| newest.version != map.version) => {}
                     () = running.poll_voters(&map, &invalidate) => return,
                 }
             }

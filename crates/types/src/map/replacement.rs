@@ -140,12 +140,12 @@ impl ClusterMap {
     }
 
     /// Returns the map as it will be once any node replacement and any addition of datacenters in progress have
-    /// finished. The result keeps this map's version number.
+    /// finished. The result keeps this map's version number, and has no policy.
     pub fn target(&self) -> Self {
         self.with_new_node().with_join_stage(JoinStage::Since(self.version + 1))
     }
 
-    /// Returns a copy of this map from which to compute the voters of the Raft groups.
+    /// Returns a copy of this map, without its policy, from which to compute the voters of the Raft groups.
     ///
     /// When a node is replaced or a datacenter is added, the new voters must join their groups before that change
     /// finishes. The copy therefore already lists them as full members. This applies to a replacement node at once,
@@ -157,7 +157,7 @@ impl ClusterMap {
     }
 
     fn with_new_node(&self) -> Self {
-        let mut target = self.clone();
+        let mut target = self.without_policy();
         let Some(Replacement { old, new, since }) = self.replacing.clone() else { return target };
         target.replacing = None;
         target.replaced.push(Replaced { node: old, role: new.role, by: new.id, since });
@@ -224,7 +224,11 @@ impl ClusterMap {
     /// Completes the node replacement in progress. Returns the next map version, in which the new node takes over
     /// the old node's buckets and groups. Returns `None` if no replacement is in progress.
     pub fn finish_replacement(&self) -> Option<Self> {
-        self.replacing.is_some().then(|| Self { version: self.version + 1, ..self.with_new_node() })
+        self.replacing.is_some().then(|| Self {
+            version: self.version + 1,
+            policy: self.policy.clone(),
+            ..self.with_new_node()
+        })
     }
 
     pub(super) fn validate_replacements(&self) -> Result<(), InvalidMap> {

@@ -1,16 +1,23 @@
-//! Group 0, the Raft group that stores the cluster map. Each entry is a complete map as JSON, and takes
-//! effect only if its version is newer than the current one.
+//! Group 0, the Raft group that stores the cluster map. Its entries are JSON, and of two kinds:
+//!
+//! - A complete map. It takes effect only if its version is newer than the current one, and keeps the current access
+//!   policy. Only the group's first map brings its own policy.
+//! - A [`PolicyEntry`], which changes only the access policy.
+//!
+//! A change of the nodes and a concurrent change of the policy therefore cannot undo or delay each other.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::watch;
-use tokio::time::Instant;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, timeout_at};
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Backoff, Group, NodeContext, Process, StateMachine};
 use trunkline_runtime::Shutdown;
 use trunkline_types::ClusterMap;
+use trunkline_types::access::{AccessPolicy, PolicyChange};
 
 use crate::error::MapError;
 
@@ -22,17 +29,30 @@ pub(super) const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
 /// Number of attempts at a map change, which can lose a race against another change.
 const CHANGE_ATTEMPTS: usize = 5;
 
+/// A Raft entry that changes the access policy. It holds the change and not the result, so that the log does not grow
+/// by the size of the whole policy with each grant.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+struct PolicyEntry {
+    /// The entry has no effect unless the policy has this version. The proposer has checked the limits against that
+    /// version, and a delayed entry must not undo a later change.
+    policy_version: u64,
+    change: PolicyChange,
+}
+
 /// A handle to group 0 on one of its voters.
 #[derive(Clone)]
 pub(crate) struct MapGroup {
     raft: Arc<dyn Group>,
     committed_map: watch::Receiver<CommittedMap>,
+    /// Held during a change of the policy, so that the changes on this voter do not conflict with each other.
+    policy_lock: Arc<Mutex<()>>,
 }
 
 impl MapGroup {
     /// `committed_map` comes from the [`MapMachine`] that `raft` runs.
     pub(crate) fn new(raft: Arc<dyn Group>, committed_map: watch::Receiver<CommittedMap>) -> Self {
-        Self { raft, committed_map }
+        Self { raft, committed_map, policy_lock: Arc::default() }
     }
 
     pub(crate) fn raft(&self) -> &dyn Group {
@@ -48,7 +68,43 @@ impl MapGroup {
         self.committed_map.borrow().clone()
     }
 
-    /// Updates the cluster map by compare-and-swap. `next` derives the new map from the current one, or
+    /// Returns a map that includes every change that was committed before the call. Needs a quorum.
+    pub(super) async fn confirmed_map(&self, deadline: Instant) -> Result<Arc<ClusterMap>, MapError> {
+        self.raft.confirm(deadline).await?;
+        self.map().ok_or(MapError::NoMap)
+    }
+
+    /// Commits `change`, and retries until `deadline` while changes through other voters are committed first.
+    ///
+    /// Returns the resulting policy, and whether this call changed it.
+    pub(super) async fn change_policy(
+        &self,
+        change: &PolicyChange,
+        deadline: Instant,
+    ) -> Result<(AccessPolicy, bool), MapError> {
+        let _guard = timeout_at(deadline, self.policy_lock.lock()).await.map_err(|_| MapError::Conflict)?;
+        // The first attempt saves a round trip by using this voter's state. If that is outdated, the entry has no
+        // effect. A result without an entry is valid only for a confirmed state.
+        let (mut map, mut is_confirmed) = (self.map().ok_or(MapError::NoMap)?, false);
+        while Instant::now() < deadline {
+            let mut policy = map.policy.clone();
+            let is_changed = policy.apply(change);
+            let validity = policy.validate();
+            if is_changed && validity.is_ok() {
+                let entry = PolicyEntry { policy_version: map.policy.version, change: change.clone() };
+                if self.propose(&entry, deadline).await? {
+                    return Ok((policy, true));
+                }
+            } else if is_confirmed {
+                validity?;
+                return Ok((policy, false));
+            }
+            (map, is_confirmed) = (self.confirmed_map(deadline).await?, true);
+        }
+        Err(MapError::Conflict)
+    }
+
+    /// Updates the cluster map, except its policy, by compare-and-swap. `next` derives the new map from the current one, or
     /// returns `None` if no change is needed.
     ///
     /// Returns the resulting map, and whether this call changed it.
@@ -58,8 +114,7 @@ impl MapGroup {
         next: impl Fn(&ClusterMap) -> Result<Option<ClusterMap>, MapError>,
     ) -> Result<(Arc<ClusterMap>, bool), MapError> {
         for _ in 0..CHANGE_ATTEMPTS {
-            self.raft.confirm(deadline).await?;
-            let map = self.map().ok_or(MapError::NoMap)?;
+            let map = self.confirmed_map(deadline).await?;
             let Some(newer) = next(&map)? else { return Ok((map, false)) };
             if self.commit(&newer, deadline).await? {
                 return Ok((Arc::new(newer), true));
@@ -70,7 +125,12 @@ impl MapGroup {
 
     /// Commits `next`. Returns `false` if it had no effect because another map was committed first.
     pub(super) async fn commit(&self, next: &ClusterMap, deadline: Instant) -> Result<bool, MapError> {
-        let entry = serde_json::to_vec(next).expect("a cluster map always serializes");
+        self.propose(&next.without_policy(), deadline).await
+    }
+
+    /// Commits `entry`, and returns whether it had an effect.
+    async fn propose(&self, entry: &(impl Serialize + Sync), deadline: Instant) -> Result<bool, MapError> {
+        let entry = serde_json::to_vec(entry).expect("an entry always serializes");
         let committed = self.raft.propose(entry.into(), deadline).await?;
         Ok(committed.result[..] == [1])
     }
@@ -78,7 +138,7 @@ impl MapGroup {
     /// Proposes the map that this node was started with, whenever this node leads group 0, until the group has a
     /// map.
     pub(crate) async fn seed(self, ctx: NodeContext, shutdown: Shutdown) {
-        let Self { raft, mut committed_map } = self;
+        let Self { raft, mut committed_map, .. } = self;
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         let mut leadership = raft.leadership();
         let seeding = async {
@@ -122,28 +182,43 @@ impl MapMachine {
 
     /// Adopts `newer` if it is the first map, or a later version for the same cluster. Returns whether it
     /// did.
-    fn adopt(&mut self, newer: ClusterMap) -> bool {
-        let adopted = self
-            .map
-            .borrow()
-            .as_ref()
-            .is_none_or(|current| current.version < newer.version && current.cluster == newer.cluster);
-        if adopted {
-            self.map.send_replace(Some(Arc::new(newer)));
-        }
-        adopted
+    fn adopt(&mut self, mut newer: ClusterMap) -> bool {
+        self.map.send_if_modified(|committed| {
+            if let Some(current) = committed {
+                newer.policy = current.policy.clone();
+                if newer.cluster != current.cluster || !newer.is_newer_than(current.versions()) {
+                    return false;
+                }
+            }
+            *committed = Some(Arc::new(newer));
+            true
+        })
+    }
+
+    /// Applies `entry` if it was proposed for the current policy. Returns whether the policy has changed.
+    fn change_policy(&mut self, entry: &PolicyEntry) -> bool {
+        self.map.send_if_modified(|committed| {
+            let current = committed.as_mut().filter(|map| map.policy.version == entry.policy_version);
+            current.is_some_and(|map| Arc::make_mut(map).policy.apply(&entry.change))
+        })
     }
 }
 
 impl StateMachine for MapMachine {
     fn validator(&self) -> EntryValidator {
         |entry| {
+            if let Ok(PolicyEntry { change, .. }) = serde_json::from_slice(entry) {
+                return change.validate().map_err(|error| error.to_string());
+            }
             let map: ClusterMap = serde_json::from_slice(entry).map_err(|error| error.to_string())?;
             map.validate().map_err(|error| error.to_string())
         }
     }
 
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {
+        if let Ok(entry) = serde_json::from_slice(entry) {
+            return Bytes::copy_from_slice(&[u8::from(self.change_policy(&entry))]);
+        }
         let adopted = match serde_json::from_slice(entry) {
             Ok(map) => self.adopt(map),
             Err(error) => {
@@ -168,8 +243,9 @@ impl StateMachine for MapMachine {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_testkit::{MapBuilder, SimulatedProcess};
+    use trunkline_testkit::{MapBuilder, SimulatedProcess, fixture};
     use trunkline_types::ClusterId;
+    use trunkline_types::access::Permission;
 
     use super::*;
 
@@ -191,6 +267,35 @@ mod tests {
         restored.restore(5, &machine.snapshot()).unwrap();
         assert_eq!(restored_map.borrow().as_deref(), Some(&map(3, 7)));
         assert!(restored.restore(6, b"{\"of\": \"a later version\"}").is_err());
+    }
+
+    #[tokio::test]
+    async fn map_and_policy_changes_are_independent() {
+        let process = SimulatedProcess::standalone(1);
+        let (mut machine, committed_map) = MapMachine::new(process.process());
+        let grant = |policy_version, name: &str| {
+            let (name, grants) = fixture::policy(&[(name, Permission::Push, "")]).grants.pop_first().unwrap();
+            serde_json::to_vec(&PolicyEntry { policy_version, change: PolicyChange::Grant(name, grants) })
+                .unwrap()
+        };
+        let foreign = AccessPolicy { version: 9, ..fixture::policy(&[("eve", Permission::Admin, "")]) };
+        let entries = [
+            (grant(0, "before-the-first-map"), false),
+            (serde_json::to_vec(&map(1, 7)).unwrap(), true),
+            (grant(0, "alice"), true),
+            (grant(0, "delayed"), false),
+            (serde_json::to_vec(&map(2, 7)).unwrap(), true),
+            (serde_json::to_vec(&ClusterMap { policy: foreign.clone(), ..map(2, 7) }).unwrap(), false),
+            (serde_json::to_vec(&ClusterMap { policy: foreign, ..map(3, 7) }).unwrap(), true),
+            (grant(1, "bob"), true),
+        ];
+        for (index, (entry, has_effect)) in (1..).zip(entries) {
+            assert_eq!(machine.validator()(&entry), Ok(()));
+            assert_eq!(machine.apply(index, &entry).as_ref(), [u8::from(has_effect)], "entry {index}");
+        }
+        let policy = fixture::policy(&[("alice", Permission::Push, ""), ("bob", Permission::Push, "")]);
+        let expected = ClusterMap { policy: AccessPolicy { version: 2, ..policy }, ..map(3, 7) };
+        assert_eq!(committed_map.borrow().as_deref(), Some(&expected));
     }
 
     #[tokio::test]

@@ -8,6 +8,7 @@ mod cluster;
 mod commit_clock;
 mod entries;
 mod groups;
+mod policy;
 mod producers;
 mod replace;
 mod sessions;

@@ -41,7 +41,7 @@ impl StoredMap {
 impl MapUpdater {
     fn update(&self, map: &ClusterMap) {
         let mut on_disk = self.stored.on_disk.lock().unwrap_or_else(PoisonError::into_inner);
-        if on_disk.version < map.version {
+        if map.is_newer_than(on_disk.versions()) {
             *on_disk = map.clone();
             self.running.send_replace(Arc::new(map.clone()));
         }

@@ -1,0 +1,181 @@
+//! `trunkline acl`: grants, revokes and lists permissions.
+
+use clap::ValueEnum;
+use serde_json::json;
+use trunkline_types::access::{Permission, PrincipalName};
+use trunkline_wire::convert::permission;
+use trunkline_wire::internal::{
+    self, AccessGrant, GrantRequest, ListGrantsRequest, RevokeRequest, access_service,
+};
+
+use crate::admin::call;
+use crate::args::AdminConnection;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output;
+use crate::policy::{TopicsArgs, describe_topics, note_stale, print_change};
+
+/// The subcommands of `trunkline acl`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Command {
+    /// Give a principal permissions on topics, or make it a cluster administrator. Safe to repeat
+    #[command(after_help = "Examples:
+  trunkline acl grant shop push,manage --prefix orders.
+  trunkline acl grant corp:auditor consume --all-topics
+  trunkline acl grant alice admin")]
+    Grant {
+        /// The subject of a token, or the common name of a client certificate
+        principal: PrincipalName,
+        /// One or more permissions, separated by commas. Only admin includes others
+        #[arg(value_enum, value_delimiter = ',', required = true)]
+        permissions: Vec<PermissionArg>,
+        #[command(flatten)]
+        topics: TopicsArgs,
+        #[command(flatten)]
+        connection: AdminConnection,
+    },
+    /// Remove grants, and end the open streams that need them. The prefix must be exactly that of the grant
+    #[command(after_help = "Examples:
+  trunkline acl revoke shop manage --prefix orders.
+  trunkline acl revoke shop --all")]
+    Revoke {
+        /// The principal, as shown by `trunkline acl list`
+        principal: PrincipalName,
+        /// One or more permissions, separated by commas
+        #[arg(value_enum, value_delimiter = ',', required_unless_present = "all")]
+        permissions: Vec<PermissionArg>,
+        #[command(flatten)]
+        topics: TopicsArgs,
+        /// Remove every grant of the principal
+        #[arg(long, conflicts_with_all = ["permissions", "prefix", "all_topics"])]
+        all: bool,
+        #[command(flatten)]
+        connection: AdminConnection,
+    },
+    /// List grants. The superusers in the servers' configuration need none, and are not listed
+    #[command(after_help = "Examples:\n  trunkline acl list\n  trunkline acl list shop --json")]
+    List {
+        /// Show only the grants of this principal
+        principal: Option<PrincipalName>,
+        #[command(flatten)]
+        connection: AdminConnection,
+    },
+}
+
+/// A permission on the command line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum PermissionArg {
+    /// Push messages, and look up their receipts
+    Push,
+    /// Subscribe, receive and acknowledge messages, and read without a subscription
+    Consume,
+    /// Create, update and delete topics; seek, update and delete subscriptions
+    Manage,
+    /// Make every call on every topic, and change grants, quotas and nodes
+    Admin,
+}
+
+impl From<PermissionArg> for internal::Permission {
+    fn from(permission: PermissionArg) -> Self {
+        match permission {
+            PermissionArg::Push => Self::Push,
+            PermissionArg::Consume => Self::Consume,
+            PermissionArg::Manage => Self::Manage,
+            PermissionArg::Admin => Self::Admin,
+        }
+    }
+}
+
+pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
+    match command {
+        Command::Grant { principal, permissions, topics, connection } => {
+            let request = grant_request(&principal, &permissions, &topics)?;
+            let response = call(context, &connection, access_service::GRANT, &request).await?;
+            let verb = if response.changed { "now has" } else { "already has" };
+            let text = format!("{principal} {verb} {}", describe(&request.permissions, &request.prefix));
+            print_change(context, &connection, &response, &text)
+        }
+        Command::Revoke { principal, permissions, topics, all, connection } => {
+            let GrantRequest { permissions, prefix, .. } =
+                if all { GrantRequest::default() } else { grant_request(&principal, &permissions, &topics)? };
+            let grants = if all { "any grant".to_owned() } else { describe(&permissions, &prefix) };
+            let request = RevokeRequest { principal: principal.to_string(), permissions, prefix, all };
+            let response = call(context, &connection, access_service::REVOKE, &request).await?;
+            let text = match response.changed {
+                true => format!("{principal} no longer has {grants}"),
+                false => format!("nothing was revoked: {principal} has no such grant"),
+            };
+            print_change(context, &connection, &response, &text)?;
+            for AccessGrant { permission, prefix, .. } in &response.overlapping {
+                context.note(&format!("warning: {principal} still has {}", describe(&[*permission], prefix)));
+            }
+            Ok(())
+        }
+        Command::List { principal, connection } => list(principal, &connection, context).await,
+    }
+}
+
+/// Checks that topics are given with the topic permissions, and only with them.
+fn grant_request(
+    principal: &PrincipalName,
+    permissions: &[PermissionArg],
+    topics: &TopicsArgs,
+) -> Result<GrantRequest, Failure> {
+    let prefix = match (permissions.contains(&PermissionArg::Admin), topics.prefix()) {
+        (false, Some(prefix)) => prefix,
+        (false, None) => {
+            return Err(Failure::Usage("select the topics with --prefix or --all-topics".to_owned()));
+        }
+        (true, None) if permissions.len() == 1 => "",
+        (true, _) => {
+            let problem = "admin applies to the whole cluster; give it without other permissions, --prefix or --all-topics";
+            return Err(Failure::Usage(problem.to_owned()));
+        }
+    };
+    let permissions =
+        permissions.iter().map(|&permission| internal::Permission::from(permission).into()).collect();
+    Ok(GrantRequest { principal: principal.to_string(), permissions, prefix: prefix.to_owned() })
+}
+
+async fn list(
+    principal: Option<PrincipalName>,
+    connection: &AdminConnection,
+    context: &mut Context,
+) -> Result<(), Failure> {
+    let request = ListGrantsRequest { principal: principal.map(String::from).unwrap_or_default() };
+    let response = call(context, connection, access_service::LIST_GRANTS, &request).await?;
+    note_stale(context, response.stale);
+    let mut table = output::table(&["principal", "permission", "topic prefix"], &[]);
+    for AccessGrant { principal, permission, prefix } in &response.grants {
+        let permission = permission_name(*permission);
+        if connection.json {
+            output::json(
+                context,
+                &json!({ "principal": principal, "permission": permission, "prefix": prefix }),
+            )?;
+        } else {
+            table.add_row([
+                principal.as_str(),
+                &permission,
+                if prefix.is_empty() { "(all topics)" } else { prefix },
+            ]);
+        }
+    }
+    if !connection.json {
+        output::print(context, &table)?;
+    }
+    Ok(())
+}
+
+fn permission_name(number: i32) -> String {
+    permission(number).map_or_else(|| format!("unknown ({number})"), |permission| permission.to_string())
+}
+
+/// Returns a phrase such as `push, manage on all topics`.
+fn describe(permissions: &[i32], prefix: &str) -> String {
+    if permissions.iter().any(|&number| permission(number) == Some(Permission::Admin)) {
+        return "admin on the cluster".to_owned();
+    }
+    let names: Vec<String> = permissions.iter().copied().map(permission_name).collect();
+    format!("{} on {}", names.join(", "), describe_topics(prefix))
+}

@@ -1,0 +1,225 @@
+//! `trunkline quota`: sets, deletes and lists the quotas of principals and topic prefixes.
+
+use clap::ArgGroup;
+use serde_json::json;
+use trunkline_types::ByteSize;
+use trunkline_types::access::PrincipalName;
+use trunkline_wire::internal::{
+    LimitUpdate, ListQuotasRequest, ListQuotasResponse, SetPrefixQuotaRequest, SetPrincipalQuotaRequest,
+    access_service,
+};
+
+use crate::admin::call;
+use crate::args::{AdminConnection, duration, size};
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output;
+use crate::policy::{TopicsArgs, describe_topics, note_stale, print_change};
+
+const UNLIMITED: &str = "unlimited";
+
+/// The subcommands of `trunkline quota`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Command {
+    /// Change limits of a principal or a topic prefix. Limits that are not given keep their values, and the value
+    /// `unlimited` removes a limit
+    #[command(after_help = "Examples:
+  trunkline quota set --default --bytes-per-second 1MiB --streams 100
+  trunkline quota set --principal shop --bytes-per-second 50MiB --streams unlimited
+  trunkline quota set --prefix orders. --topics 100 --retention-age 7d --retention-bytes 10GiB")]
+    Set {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        limits: Limits,
+        #[command(flatten)]
+        connection: AdminConnection,
+    },
+    /// Delete a quota. A principal without a quota of its own has the default quota
+    #[command(
+        after_help = "Examples:\n  trunkline quota delete --principal shop\n  trunkline quota delete --prefix orders."
+    )]
+    Delete {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        connection: AdminConnection,
+    },
+    /// List all quotas
+    #[command(after_help = "Examples:\n  trunkline quota list\n  trunkline quota list --json")]
+    List {
+        #[command(flatten)]
+        connection: AdminConnection,
+    },
+}
+
+/// The flags that select one quota.
+#[derive(Clone, Debug, clap::Args)]
+#[command(group = ArgGroup::new("target").required(true).args(["principal", "default", "prefix", "all_topics"]))]
+pub struct Target {
+    /// The quota of this principal. It starts as a copy of the default quota, and then replaces it
+    #[arg(long)]
+    principal: Option<PrincipalName>,
+    /// The quota of each principal that has none of its own, except superusers
+    #[arg(long)]
+    default: bool,
+    #[command(flatten)]
+    topics: TopicsArgs,
+}
+
+/// The flags that change the limits of a quota.
+#[derive(Clone, Debug, Default, clap::Args)]
+#[group(required = true, multiple = true)]
+pub struct Limits {
+    /// For a principal: bytes per second on each server, at least 1KiB
+    #[arg(long, value_name = "SIZE", value_parser = size_limit, conflicts_with_all = ["prefix", "all_topics"])]
+    bytes_per_second: Option<LimitUpdate>,
+    /// For a principal: messages per second on each server
+    #[arg(long, value_name = "COUNT", value_parser = count_limit, conflicts_with_all = ["prefix", "all_topics"])]
+    messages_per_second: Option<LimitUpdate>,
+    /// For a principal: open streams on each server
+    #[arg(long, value_name = "COUNT", value_parser = count_limit, conflicts_with_all = ["prefix", "all_topics"])]
+    streams: Option<LimitUpdate>,
+    /// For a prefix: the number of topics
+    #[arg(long, value_name = "COUNT", value_parser = count_limit, conflicts_with_all = ["principal", "default"])]
+    topics: Option<LimitUpdate>,
+    /// For a prefix: the number of subscriptions of all its topics
+    #[arg(long, value_name = "COUNT", value_parser = count_limit, conflicts_with_all = ["principal", "default"])]
+    subscriptions: Option<LimitUpdate>,
+    /// For a prefix: the highest retention age that each topic may be given
+    #[arg(long, value_name = "TIME", value_parser = age_limit, conflicts_with_all = ["principal", "default"])]
+    retention_age: Option<LimitUpdate>,
+    /// For a prefix: the highest retention size that each topic may be given, at least 1MiB
+    #[arg(long, value_name = "SIZE", value_parser = size_limit, conflicts_with_all = ["principal", "default"])]
+    retention_bytes: Option<LimitUpdate>,
+}
+
+fn limit(text: &str, parse: impl FnOnce(&str) -> Result<u64, String>) -> Result<LimitUpdate, String> {
+    Ok(LimitUpdate { value: (text != UNLIMITED).then(|| parse(text)).transpose()? })
+}
+
+fn count_limit(text: &str) -> Result<LimitUpdate, String> {
+    limit(text, |text| text.parse().map_err(|_| format!("must be a whole number, or `{UNLIMITED}`")))
+}
+
+fn size_limit(text: &str) -> Result<LimitUpdate, String> {
+    limit(text, size)
+}
+
+fn age_limit(text: &str) -> Result<LimitUpdate, String> {
+    limit(text, |text| duration(text).map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)))
+}
+
+pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
+    match command {
+        Command::Set { target, limits, connection } => {
+            change(target, Some(limits), &connection, context).await
+        }
+        Command::Delete { target, connection } => change(target, None, &connection, context).await,
+        Command::List { connection } => {
+            let response =
+                call(context, &connection, access_service::LIST_QUOTAS, &ListQuotasRequest {}).await?;
+            note_stale(context, response.stale);
+            if connection.json { print_json(context, &response) } else { print_tables(context, &response) }
+        }
+    }
+}
+
+/// Sets `limits`, or deletes the quota if there are none.
+async fn change(
+    target: Target,
+    limits: Option<Limits>,
+    connection: &AdminConnection,
+    context: &mut Context,
+) -> Result<(), Failure> {
+    let (delete, limits) = (limits.is_none(), limits.unwrap_or_default());
+    let (quota, response) = if let Some(prefix) = target.topics.prefix() {
+        let request = SetPrefixQuotaRequest {
+            prefix: prefix.to_owned(),
+            topics: limits.topics,
+            subscriptions: limits.subscriptions,
+            retention_age_ms: limits.retention_age,
+            retention_bytes: limits.retention_bytes,
+            delete,
+        };
+        let response = call(context, connection, access_service::SET_PREFIX_QUOTA, &request).await?;
+        (format!("the quota of {}", describe_topics(prefix)), response)
+    } else {
+        let request = SetPrincipalQuotaRequest {
+            principal: target.principal.map(String::from).unwrap_or_default(),
+            bytes_per_second: limits.bytes_per_second,
+            messages_per_second: limits.messages_per_second,
+            streams: limits.streams,
+            delete,
+        };
+        let response = call(context, connection, access_service::SET_PRINCIPAL_QUOTA, &request).await?;
+        let quota = if target.default {
+            "the default quota".to_owned()
+        } else {
+            format!("the quota of {}", request.principal)
+        };
+        (quota, response)
+    };
+    let outcome = match (delete, response.changed) {
+        (false, true) => "is set",
+        (false, false) => "already has these limits",
+        (true, true) => "is deleted",
+        (true, false) => "does not exist",
+    };
+    print_change(context, connection, &response, &format!("{quota} {outcome}"))
+}
+
+fn print_json(context: &mut Context, response: &ListQuotasResponse) -> Result<(), Failure> {
+    for quota in &response.principals {
+        let line = json!({
+            "kind": if quota.principal.is_empty() { "default" } else { "principal" },
+            "principal": Some(&quota.principal).filter(|name| !name.is_empty()),
+            "bytes_per_second": quota.bytes_per_second,
+            "messages_per_second": quota.messages_per_second,
+            "streams": quota.streams,
+        });
+        output::json(context, &line)?;
+    }
+    for quota in &response.prefixes {
+        let line = json!({
+            "kind": "prefix",
+            "prefix": quota.prefix,
+            "topics": quota.topics,
+            "subscriptions": quota.subscriptions,
+            "retention_age_seconds": quota.retention_age_ms.map(|ms| ms / 1_000),
+            "retention_bytes": quota.retention_bytes,
+        });
+        output::json(context, &line)?;
+    }
+    Ok(())
+}
+
+fn print_tables(context: &mut Context, response: &ListQuotasResponse) -> Result<(), Failure> {
+    fn cell(limit: Option<impl ToString>) -> String {
+        limit.map_or_else(|| UNLIMITED.to_owned(), |limit| limit.to_string())
+    }
+    let name = |name: &str, if_empty: &str| if name.is_empty() { if_empty } else { name }.to_owned();
+    let mut principals = output::table(&["principal", "bytes/s", "messages/s", "streams"], &[1, 2, 3]);
+    for quota in &response.principals {
+        principals.add_row([
+            name(&quota.principal, "(default)"),
+            cell(quota.bytes_per_second.map(ByteSize::b)),
+            cell(quota.messages_per_second),
+            cell(quota.streams),
+        ]);
+    }
+    let headings = ["topic prefix", "topics", "subscriptions", "retention age", "retention bytes"];
+    let mut prefixes = output::table(&headings, &[1, 2, 3, 4]);
+    for quota in &response.prefixes {
+        prefixes.add_row([
+            name(&quota.prefix, "(all topics)"),
+            cell(quota.topics),
+            cell(quota.subscriptions),
+            cell(quota.retention_age_ms.map(|ms| output::age(ms / 1_000))),
+            cell(quota.retention_bytes.map(ByteSize::b)),
+        ]);
+    }
+    output::print(context, &principals)?;
+    writeln!(context.stdout)?;
+    Ok(output::print(context, &prefixes)?)
+}

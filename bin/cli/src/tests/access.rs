@@ -1,0 +1,136 @@
+//! The commands `acl` and `quota`.
+
+use trunkline_wire::internal::{
+    AccessChangeResponse, AccessGrant, GrantRequest, LimitUpdate, ListGrantsResponse, ListQuotasResponse,
+    Permission, PrefixQuota, PrincipalQuota, RevokeRequest, SetPrefixQuotaRequest, SetPrincipalQuotaRequest,
+    access_service,
+};
+use trunkline_wire::method::Unary;
+
+use super::*;
+
+/// Runs a command against an admin listener that serves only `method`. Returns the request, the standard output and
+/// the standard error.
+async fn exchange<Q, A>(args: &str, method: Unary<Q, A>, response: A) -> (Q, String, String)
+where
+    Q: trunkline_wire::Message + Default + 'static,
+    A: trunkline_wire::Message + Clone + 'static,
+{
+    let (fixture, received) = (Fixture::new(), Arc::new(Mutex::new(None)));
+    let sink = received.clone();
+    let router = Router::new().unary(method, move |_, request| {
+        *sink.lock().unwrap() = Some(request);
+        std::future::ready(Ok(response.clone()))
+    });
+    fixture.network.listen(&fixture.server.process, "127.0.0.1:7120", router);
+    let (exit, out, err) = fixture.run(args).await;
+    assert_eq!(exit, Exit::Done, "{args}: {err}");
+    let request = received.lock().unwrap().take().expect("the command made the call");
+    (request, out, err)
+}
+
+fn changed() -> AccessChangeResponse {
+    AccessChangeResponse { changed: true, policy_version: 3, ..Default::default() }
+}
+
+fn push_everywhere() -> AccessGrant {
+    AccessGrant { principal: "shop".to_owned(), permission: Permission::Push.into(), prefix: String::new() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ambiguous_commands_are_rejected() {
+    for args in [
+        "acl grant shop --prefix a.",
+        "acl grant shop write --prefix a.",
+        "acl grant shop push --prefix=",
+        "acl grant shop push --prefix a.*",
+        "acl grant shop push --prefix a. --all-topics",
+        "acl revoke shop",
+        "acl revoke shop push --all",
+        "acl revoke shop --all --prefix a.",
+        "quota set --streams 1",
+        "quota set --default",
+        "quota set --principal= --streams 1",
+        "quota set --default --principal shop --streams 1",
+        "quota set --default --topics 1",
+        "quota set --prefix a. --streams 1",
+        "quota delete",
+    ] {
+        assert_eq!(parse(args).expect_err(args).exit_code(), 2, "{args}");
+    }
+    for args in ["acl grant shop push", "acl revoke shop admin --prefix a.", "acl grant shop admin,push"] {
+        assert_eq!(Fixture::new().run(args).await.0, Exit::Usage, "{args}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn grant_notes_where_it_is_not_enforced() {
+    let response = AccessChangeResponse {
+        unconfirmed_datacenters: vec!["sea".to_owned()],
+        unauthenticated: true,
+        ..changed()
+    };
+    let (request, out, err) =
+        exchange("acl grant shop push,manage --prefix a.", access_service::GRANT, response).await;
+    let permissions = vec![Permission::Push.into(), Permission::Manage.into()];
+    assert_eq!(request, GrantRequest { principal: "shop".to_owned(), permissions, prefix: "a.".to_owned() });
+    assert_eq!(out, "shop now has push, manage on the topics that start with \"a.\"\n");
+    assert!(err.contains("not confirmed in sea") && err.contains("plaintext"), "{err}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn revoke_warns_of_remaining_grants() {
+    let response = AccessChangeResponse { overlapping: vec![push_everywhere()], ..Default::default() };
+    let (_, out, err) = exchange("acl revoke shop push --prefix a.", access_service::REVOKE, response).await;
+    assert_eq!(out, "nothing was revoked: shop has no such grant\n");
+    assert_eq!(err, "warning: shop still has push on all topics\n");
+    let (request, out, _) = exchange("acl revoke shop --all --json", access_service::REVOKE, changed()).await;
+    assert_eq!(request, RevokeRequest { principal: "shop".to_owned(), all: true, ..Default::default() });
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&out).unwrap()["changed"], true);
+}
+
+#[tokio::test(start_paused = true)]
+async fn quota_set_sends_only_the_given_limits() {
+    let (set, unlimited) =
+        (|value| Some(LimitUpdate { value: Some(value) }), Some(LimitUpdate { value: None }));
+    let args = "quota set --default --bytes-per-second 1MiB --streams unlimited";
+    let (request, ..) = exchange(args, access_service::SET_PRINCIPAL_QUOTA, changed()).await;
+    assert_eq!(
+        request,
+        SetPrincipalQuotaRequest { bytes_per_second: set(1 << 20), streams: unlimited, ..Default::default() }
+    );
+    let args = "quota set --all-topics --topics 0 --retention-age 2m";
+    let (request, ..) = exchange(args, access_service::SET_PREFIX_QUOTA, changed()).await;
+    assert_eq!(
+        request,
+        SetPrefixQuotaRequest { topics: set(0), retention_age_ms: set(120_000), ..Default::default() }
+    );
+    let (request, ..) =
+        exchange("quota delete --prefix a.", access_service::SET_PREFIX_QUOTA, changed()).await;
+    assert_eq!(
+        request,
+        SetPrefixQuotaRequest { prefix: "a.".to_owned(), delete: true, ..Default::default() }
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn lists_are_tables() {
+    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let grants = ListGrantsResponse { grants: vec![push_everywhere()], policy_version: 1, stale: true };
+    let (_, out, err) = exchange("acl list", access_service::LIST_GRANTS, grants).await;
+    assert_eq!(words(&out), "PRINCIPAL PERMISSION TOPIC PREFIX shop push (all topics)");
+    assert!(err.contains("may be outdated"), "{err}");
+    let quotas = ListQuotasResponse {
+        principals: vec![PrincipalQuota { streams: Some(5), ..Default::default() }],
+        prefixes: vec![PrefixQuota {
+            prefix: "a.".to_owned(),
+            retention_age_ms: Some(7 * 86_400_000),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let (_, out, _) = exchange("quota list", access_service::LIST_QUOTAS, quotas).await;
+    for row in ["(default) unlimited unlimited 5", "a. unlimited unlimited 7days unlimited"] {
+        assert!(words(&out).contains(row), "{out}");
+    }
+}

@@ -1,0 +1,318 @@
+//! Implements `AccessService`: validates changes of the access policy, submits them to group 0, and waits until the
+//! datacenters have received them.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::num::NonZeroU64;
+use std::str::FromStr;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::Instant;
+use trunkline_ports::services::AccessService;
+use trunkline_ports::{Authentication, CallContext, CallOptions, Peer, TrafficClass};
+use trunkline_types::access::{
+    self, AccessPolicy, Grant, LimitChange, PolicyChange, PrincipalName, TopicPrefix,
+};
+use trunkline_types::limits::DEADLINE_MARGIN;
+use trunkline_types::{ClusterMap, Role};
+use trunkline_wire::convert::permission;
+use trunkline_wire::internal::map_service::{CHANGE_POLICY, GET_POLICY};
+use trunkline_wire::internal::node_service::AWAIT_POLICY;
+use trunkline_wire::internal::{
+    AccessChangeResponse, AccessGrant, AwaitPolicyRequest, ChangePolicyRequest, GetPolicyRequest,
+    GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest, ListQuotasResponse,
+    PrefixQuota, PrincipalQuota, RevokeRequest, SetPrefixQuotaRequest, SetPrincipalQuotaRequest,
+};
+use trunkline_wire::retry::is_retryable_elsewhere;
+use trunkline_wire::{Status, status};
+
+use super::state::{AdminState, NodeInfo};
+use crate::map_voters;
+
+/// How long a committed change waits for the nodes to confirm it.
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
+/// How long a list call waits for each voter, before it tries the next one or returns the last known policy.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl AccessService for AdminState {
+    type Error = Status;
+
+    async fn grant(
+        &self,
+        context: CallContext,
+        request: GrantRequest,
+    ) -> Result<AccessChangeResponse, Status> {
+        let grants = grants(&request.permissions, &request.prefix)?;
+        submit(self, &context, PolicyChange::Grant(parse("principal", &request.principal)?, grants)).await
+    }
+
+    async fn revoke(
+        &self,
+        context: CallContext,
+        request: RevokeRequest,
+    ) -> Result<AccessChangeResponse, Status> {
+        submit(self, &context, revocation(&request)?).await
+    }
+
+    async fn list_grants(
+        &self,
+        context: CallContext,
+        request: ListGrantsRequest,
+    ) -> Result<ListGrantsResponse, Status> {
+        let only = optional_principal(&request.principal)?;
+        let (policy, stale) = read(self, &context).await;
+        let selected =
+            policy.grants.iter().filter(|(name, _)| only.as_ref().is_none_or(|only| only == *name));
+        let grants =
+            selected.flat_map(|(name, grants)| grants.iter().map(move |grant| AccessGrant::new(name, grant)));
+        Ok(ListGrantsResponse { grants: grants.collect(), policy_version: policy.version, stale })
+    }
+
+    async fn set_principal_quota(
+        &self,
+        context: CallContext,
+        request: SetPrincipalQuotaRequest,
+    ) -> Result<AccessChangeResponse, Status> {
+        submit(self, &context, principal_quota_change(&request)?).await
+    }
+
+    async fn set_prefix_quota(
+        &self,
+        context: CallContext,
+        request: SetPrefixQuotaRequest,
+    ) -> Result<AccessChangeResponse, Status> {
+        submit(self, &context, prefix_quota_change(&request)?).await
+    }
+
+    async fn list_quotas(
+        &self,
+        context: CallContext,
+        _: ListQuotasRequest,
+    ) -> Result<ListQuotasResponse, Status> {
+        let (policy, stale) = read(self, &context).await;
+        let default = (policy.default_quota != access::PrincipalQuota::default())
+            .then_some(("", &policy.default_quota));
+        let own = policy.principal_quotas.iter().map(|(name, quota)| (name.as_str(), quota));
+        let principals = default.into_iter().chain(own).map(|(name, quota)| PrincipalQuota {
+            principal: name.to_owned(),
+            bytes_per_second: quota.bytes_per_second.map(NonZeroU64::get),
+            messages_per_second: quota.messages_per_second.map(NonZeroU64::get),
+            streams: quota.streams,
+        });
+        let prefixes = policy.prefix_quotas.iter().map(|(prefix, quota)| PrefixQuota {
+            prefix: prefix.to_string(),
+            topics: quota.topics,
+            subscriptions: quota.subscriptions,
+            retention_age_ms: quota
+                .retention_age
+                .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            retention_bytes: quota.retention_bytes,
+        });
+        let (principals, prefixes) = (principals.collect(), prefixes.collect());
+        Ok(ListQuotasResponse { principals, prefixes, policy_version: policy.version, stale })
+    }
+}
+
+/// Commits `change` through the first voter of group 0 that has a quorum. Every admin listener tries the voters in
+/// the same order, so concurrent changes normally queue on one voter and do not conflict.
+async fn submit(
+    state: &AdminState,
+    context: &CallContext,
+    change: PolicyChange,
+) -> Result<AccessChangeResponse, Status> {
+    let deadline = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
+    let map = state.map.borrow().clone();
+    let change = serde_json::to_vec(&change).expect("a change always serializes").into();
+    let request = ChangePolicyRequest { cluster: map.cluster.0, change };
+    // Each voter gets half of the remaining time, so that one without a quorum leaves time for the others.
+    let options = || CallOptions::until(deadline - deadline.saturating_duration_since(Instant::now()) / 2);
+    let is_final = |error: &Status| !is_retryable_elsewhere(error);
+    let committed =
+        map_voters::call_any(&state.network, &map, CHANGE_POLICY, &request, options, is_final).await?;
+    let until = deadline.min(Instant::now() + CONFIRMATION_WAIT);
+    Ok(AccessChangeResponse {
+        policy_version: committed.policy_version,
+        changed: committed.changed,
+        overlapping: committed.overlapping,
+        unconfirmed_datacenters: unconfirmed_datacenters(state, &map, committed.policy_version, until).await,
+        unauthenticated: context.caller.authentication == Authentication::Disabled,
+    })
+}
+
+/// Waits for the policy `version` to reach the message-id nodes, and the push and pop servers of this process.
+/// Returns the datacenters of those that do not have it by `until`.
+///
+/// The cluster map does not list other push and pop servers. They get the policy from a message-id node, through a
+/// long poll that is already open.
+async fn unconfirmed_datacenters(
+    state: &AdminState,
+    map: &ClusterMap,
+    version: u64,
+    until: Instant,
+) -> Vec<String> {
+    let servers = state.nodes.iter().filter(|node| node.role.serves_clients()).cloned();
+    let nodes = map.nodes_of(Role::MessageId).map(NodeInfo::from).chain(servers);
+    let calls = nodes.map(|node| async move {
+        let (peer, request) =
+            (Peer::new(node.address.as_str(), TrafficClass::Calls), AwaitPolicyRequest { version });
+        let response = state.network.call(&peer, AWAIT_POLICY, &request, CallOptions::until(until)).await;
+        response.is_err().then_some(node.datacenter.0)
+    });
+    let names: BTreeSet<String> = join_all(calls).await.into_iter().flatten().collect();
+    names.into_iter().collect()
+}
+
+/// Returns the committed policy and `false`, or without a quorum the last known policy and `true`.
+async fn read(state: &AdminState, context: &CallContext) -> (AccessPolicy, bool) {
+    let deadline = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
+    let map = state.map.borrow().clone();
+    let request = GetPolicyRequest { cluster: map.cluster.0 };
+    let options = || CallOptions::until(deadline.min(Instant::now() + READ_TIMEOUT));
+    let response = map_voters::call_any(&state.network, &map, GET_POLICY, &request, options, |_| false).await;
+    match response.ok().and_then(|response| serde_json::from_slice(&response.policy).ok()) {
+        Some(policy) => (policy, false),
+        None => (state.map.borrow().policy.clone(), true),
+    }
+}
+
+fn parse<T: FromStr<Err: Display>>(field: &'static str, text: &str) -> Result<T, Status> {
+    text.parse().map_err(|error: T::Err| status::invalid(field, error.to_string()))
+}
+
+fn optional_principal(name: &str) -> Result<Option<PrincipalName>, Status> {
+    (!name.is_empty()).then(|| parse("principal", name)).transpose()
+}
+
+fn grants(permissions: &[i32], prefix: &str) -> Result<BTreeSet<Grant>, Status> {
+    let prefix: TopicPrefix = parse("prefix", prefix)?;
+    let grant = |&number: &i32| match permission(number) {
+        Some(permission) => Ok(Grant { permission, prefix: prefix.clone() }),
+        None => Err(status::invalid("permissions", "must be push, consume, manage or admin")),
+    };
+    permissions.iter().map(grant).collect()
+}
+
+fn revocation(request: &RevokeRequest) -> Result<PolicyChange, Status> {
+    let principal = parse("principal", &request.principal)?;
+    if !request.all {
+        return Ok(PolicyChange::Revoke(principal, grants(&request.permissions, &request.prefix)?));
+    }
+    if !request.permissions.is_empty() || !request.prefix.is_empty() {
+        return Err(status::invalid("all", "must not be combined with permissions or a prefix"));
+    }
+    Ok(PolicyChange::RevokeAll(principal))
+}
+
+fn principal_quota_change(request: &SetPrincipalQuotaRequest) -> Result<PolicyChange, Status> {
+    let principal = optional_principal(&request.principal)?;
+    check_deletion(
+        request.delete,
+        &[request.bytes_per_second, request.messages_per_second, request.streams],
+    )?;
+    if request.delete {
+        return Ok(PolicyChange::DeletePrincipalQuota(principal));
+    }
+    Ok(PolicyChange::SetPrincipalQuota {
+        principal,
+        bytes_per_second: rate("bytes_per_second", request.bytes_per_second)?,
+        messages_per_second: rate("messages_per_second", request.messages_per_second)?,
+        streams: limit(request.streams, u64::from),
+    })
+}
+
+fn prefix_quota_change(request: &SetPrefixQuotaRequest) -> Result<PolicyChange, Status> {
+    let prefix = parse("prefix", &request.prefix)?;
+    let limits = [request.topics, request.subscriptions, request.retention_age_ms, request.retention_bytes];
+    check_deletion(request.delete, &limits)?;
+    if request.delete {
+        return Ok(PolicyChange::DeletePrefixQuota(prefix));
+    }
+    Ok(PolicyChange::SetPrefixQuota {
+        prefix,
+        topics: limit(request.topics, u64::from),
+        subscriptions: limit(request.subscriptions, u64::from),
+        retention_age: limit(request.retention_age_ms, Duration::from_millis),
+        retention_bytes: limit(request.retention_bytes, u64::from),
+    })
+}
+
+/// Checks that a request either deletes a quota or changes some of its limits.
+fn check_deletion(delete: bool, limits: &[Option<LimitUpdate>]) -> Result<(), Status> {
+    if delete == limits.iter().all(Option::is_none) {
+        return Ok(());
+    }
+    Err(status::invalid("delete", "must be set if the request has no limit, and only then"))
+}
+
+fn limit<T>(update: Option<LimitUpdate>, convert: impl FnOnce(u64) -> T) -> LimitChange<T> {
+    match update.map(|update| update.value) {
+        None => LimitChange::Keep,
+        Some(None) => LimitChange::Unlimited,
+        Some(Some(value)) => LimitChange::Set(convert(value)),
+    }
+}
+
+fn rate(field: &'static str, update: Option<LimitUpdate>) -> Result<LimitChange<NonZeroU64>, Status> {
+    match limit(update, NonZeroU64::new) {
+        LimitChange::Keep => Ok(LimitChange::Keep),
+        LimitChange::Unlimited => Ok(LimitChange::Unlimited),
+        LimitChange::Set(Some(rate)) => Ok(LimitChange::Set(rate)),
+        LimitChange::Set(None) => {
+            Err(status::invalid(field, "must not be 0; revoke the grants to stop all traffic"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ambiguous_requests_are_rejected() {
+        let (principal, zero) = ("alice".to_owned(), Some(LimitUpdate { value: Some(0) }));
+        let revoke = RevokeRequest { principal, ..Default::default() };
+        let rejected = [
+            (revocation(&RevokeRequest { all: true, prefix: "a.".to_owned(), ..revoke.clone() }), "all"),
+            (revocation(&RevokeRequest { permissions: vec![0], ..revoke }), "permissions"),
+            (revocation(&RevokeRequest { all: true, ..Default::default() }), "principal"),
+            (principal_quota_change(&SetPrincipalQuotaRequest::default()), "delete"),
+            (
+                principal_quota_change(&SetPrincipalQuotaRequest {
+                    messages_per_second: zero,
+                    ..Default::default()
+                }),
+                "messages_per_second",
+            ),
+            (
+                prefix_quota_change(&SetPrefixQuotaRequest {
+                    delete: true,
+                    topics: zero,
+                    ..Default::default()
+                }),
+                "delete",
+            ),
+        ];
+        for (result, field) in rejected {
+            let error = result.expect_err(field);
+            assert!(error.message().starts_with(field), "{error}");
+        }
+    }
+
+    #[test]
+    fn absent_limits_are_kept() {
+        let request = SetPrefixQuotaRequest {
+            topics: Some(LimitUpdate { value: None }),
+            retention_age_ms: Some(LimitUpdate { value: Some(2_000) }),
+            ..Default::default()
+        };
+        let expected = PolicyChange::SetPrefixQuota {
+            prefix: TopicPrefix::default(),
+            topics: LimitChange::Unlimited,
+            subscriptions: LimitChange::Keep,
+            retention_age: LimitChange::Set(Duration::from_secs(2)),
+            retention_bytes: LimitChange::Keep,
+        };
+        assert_eq!(prefix_quota_change(&request).unwrap(), expected);
+    }
+}

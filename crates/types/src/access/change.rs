@@ -1,0 +1,354 @@
+//! Changes of the access policy, and the limits that a policy must satisfy.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use super::{AccessPolicy, Grant, Permission, PrefixQuota, PrincipalName, PrincipalQuota, TopicPrefix};
+use crate::limits::{
+    GRANTS_MAX, PEER_NUMBER_MAX, POLICY_BYTES_MAX, QUOTAS_MAX, RETENTION_AGE_MAX, RETENTION_AGE_MIN,
+    RETENTION_BYTES_MAX, RETENTION_BYTES_MIN,
+};
+
+/// The change of one limit of a quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LimitChange<T> {
+    /// Leaves the limit as it is.
+    Keep,
+    /// Removes the limit.
+    Unlimited,
+    /// Sets the limit.
+    Set(T),
+}
+
+impl<T: Copy> LimitChange<T> {
+    fn applied_to(self, limit: Option<T>) -> Option<T> {
+        match self {
+            Self::Keep => limit,
+            Self::Unlimited => None,
+            Self::Set(value) => Some(value),
+        }
+    }
+}
+
+/// An idempotent change of an [`AccessPolicy`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case", deny_unknown_fields)]
+pub enum PolicyChange {
+    /// Gives the principal these grants.
+    Grant(PrincipalName, BTreeSet<Grant>),
+    /// Removes exactly these grants. Grants on longer or shorter prefixes remain.
+    Revoke(PrincipalName, BTreeSet<Grant>),
+    /// Removes all grants of the principal.
+    RevokeAll(PrincipalName),
+    /// Changes a principal's quota. Its first quota starts as a copy of the default quota, so that the limits that
+    /// the change does not mention stay in effect.
+    SetPrincipalQuota {
+        /// `None` for the default quota.
+        principal: Option<PrincipalName>,
+        /// See [`PrincipalQuota::bytes_per_second`].
+        bytes_per_second: LimitChange<NonZeroU64>,
+        /// See [`PrincipalQuota::messages_per_second`].
+        messages_per_second: LimitChange<NonZeroU64>,
+        /// See [`PrincipalQuota::streams`].
+        streams: LimitChange<u64>,
+    },
+    /// Deletes a principal's quota, so that the default quota applies. `None` clears the default quota.
+    DeletePrincipalQuota(Option<PrincipalName>),
+    /// Changes the quota of a prefix. A quota that is left without a limit is deleted.
+    SetPrefixQuota {
+        /// The topics to which the quota applies.
+        prefix: TopicPrefix,
+        /// See [`PrefixQuota::topics`].
+        topics: LimitChange<u64>,
+        /// See [`PrefixQuota::subscriptions`].
+        subscriptions: LimitChange<u64>,
+        /// See [`PrefixQuota::retention_age`].
+        retention_age: LimitChange<Duration>,
+        /// See [`PrefixQuota::retention_bytes`].
+        retention_bytes: LimitChange<u64>,
+    },
+    /// Deletes the quota of a prefix.
+    DeletePrefixQuota(TopicPrefix),
+}
+
+/// The reason why a policy, or a change of it, is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum InvalidPolicy {
+    /// The value of a field (first) violates a rule (second).
+    #[error("{0} {1}")]
+    Value(&'static str, &'static str),
+    /// The policy exceeds a maximum number (first) of these items (second).
+    #[error("the access policy may have at most {0} {1}; remove grants or quotas that are no longer needed")]
+    Full(usize, &'static str),
+}
+
+impl PolicyChange {
+    /// Checks the values in this change, independently of any policy.
+    ///
+    /// # Errors
+    /// Returns an [`InvalidPolicy`] for the first problem found.
+    pub fn validate(&self) -> Result<(), InvalidPolicy> {
+        if let Self::Grant(_, grants) | Self::Revoke(_, grants) = self {
+            require(!grants.is_empty(), "permissions", "must not be empty")?;
+            grants.iter().try_for_each(validate_grant)?;
+        }
+        let mut policy = AccessPolicy::default();
+        policy.apply(self);
+        policy.validate()
+    }
+}
+
+impl AccessPolicy {
+    /// Applies `change`. If it has an effect, increases the version and returns `true`. Does not check any limit.
+    pub fn apply(&mut self, change: &PolicyChange) -> bool {
+        let is_changed = match change {
+            PolicyChange::Grant(principal, grants) => {
+                self.edit_grants(principal, |held| held.extend(grants.iter().cloned()))
+            }
+            PolicyChange::Revoke(principal, grants) => {
+                self.edit_grants(principal, |held| held.retain(|grant| !grants.contains(grant)))
+            }
+            PolicyChange::RevokeAll(principal) => self.edit_grants(principal, BTreeSet::clear),
+            PolicyChange::SetPrincipalQuota { principal, bytes_per_second, messages_per_second, streams } => {
+                let own = principal.as_ref().and_then(|principal| self.principal_quotas.get(principal));
+                let old = own.copied().unwrap_or(self.default_quota);
+                let new = PrincipalQuota {
+                    bytes_per_second: bytes_per_second.applied_to(old.bytes_per_second),
+                    messages_per_second: messages_per_second.applied_to(old.messages_per_second),
+                    streams: streams.applied_to(old.streams),
+                };
+                match principal {
+                    Some(principal) => self.principal_quotas.insert(principal.clone(), new) != Some(new),
+                    None => std::mem::replace(&mut self.default_quota, new) != new,
+                }
+            }
+            PolicyChange::DeletePrincipalQuota(Some(principal)) => {
+                self.principal_quotas.remove(principal).is_some()
+            }
+            PolicyChange::DeletePrincipalQuota(None) => {
+                std::mem::take(&mut self.default_quota) != PrincipalQuota::default()
+            }
+            PolicyChange::SetPrefixQuota {
+                prefix,
+                topics,
+                subscriptions,
+                retention_age,
+                retention_bytes,
+            } => {
+                let old = self.prefix_quotas.remove(prefix).unwrap_or_default();
+                let new = PrefixQuota {
+                    topics: topics.applied_to(old.topics),
+                    subscriptions: subscriptions.applied_to(old.subscriptions),
+                    retention_age: retention_age.applied_to(old.retention_age),
+                    retention_bytes: retention_bytes.applied_to(old.retention_bytes),
+                };
+                if new != PrefixQuota::default() {
+                    self.prefix_quotas.insert(prefix.clone(), new);
+                }
+                new != old
+            }
+            PolicyChange::DeletePrefixQuota(prefix) => self.prefix_quotas.remove(prefix).is_some(),
+        };
+        self.version += u64::from(is_changed);
+        is_changed
+    }
+
+    /// Calls `edit`, which must either add or remove grants, and returns whether it did.
+    fn edit_grants(&mut self, principal: &PrincipalName, edit: impl FnOnce(&mut BTreeSet<Grant>)) -> bool {
+        let mut grants = self.grants.remove(principal).unwrap_or_default();
+        let count_before = grants.len();
+        edit(&mut grants);
+        let is_changed = grants.len() != count_before;
+        if !grants.is_empty() {
+            self.grants.insert(principal.clone(), grants);
+        }
+        is_changed
+    }
+
+    /// Returns the grants of `principal` that give one of the `revoked` permissions on some topics of its prefix.
+    pub fn overlapping_grants<'a>(
+        &'a self,
+        principal: &PrincipalName,
+        revoked: &'a BTreeSet<Grant>,
+    ) -> impl Iterator<Item = &'a Grant> + use<'a> {
+        let overlaps = |held: &Grant, revoked: &Grant| {
+            (held.permission == revoked.permission || held.permission == Permission::Admin)
+                && (held.prefix.matches(revoked.prefix.as_str())
+                    || revoked.prefix.matches(held.prefix.as_str()))
+        };
+        let held = self.grants.get(principal).into_iter().flatten();
+        held.filter(move |held| revoked.iter().any(|revoked| overlaps(held, revoked)))
+    }
+
+    /// Checks the size of the policy and the values of its grants and quotas.
+    ///
+    /// # Errors
+    /// Returns an [`InvalidPolicy`] for the first problem found.
+    pub fn validate(&self) -> Result<(), InvalidPolicy> {
+        require(self.version <= PEER_NUMBER_MAX, "version", "must be at most 2^48")?;
+        self.grants.values().flatten().try_for_each(validate_grant)?;
+        for quota in self.principal_quotas.values().chain([&self.default_quota]) {
+            let is_valid =
+                quota.bytes_per_second.is_none_or(|rate| rate.get() >= PrincipalQuota::BYTES_PER_SECOND_MIN);
+            require(is_valid, "bytes_per_second", "must be at least 1024")?;
+        }
+        for quota in self.prefix_quotas.values() {
+            let (ages, sizes) =
+                (RETENTION_AGE_MIN..=RETENTION_AGE_MAX, RETENTION_BYTES_MIN..=RETENTION_BYTES_MAX);
+            let is_valid = quota.retention_age.is_none_or(|age| ages.contains(&age));
+            require(is_valid, "retention_age", "must be from 1 s to 3650 days")?;
+            let is_valid = quota.retention_bytes.is_none_or(|bytes| sizes.contains(&bytes));
+            require(is_valid, "retention_bytes", "must be from 1 MiB to 1 PiB")?;
+        }
+        let sizes = [
+            (self.grants.values().map(BTreeSet::len).sum(), GRANTS_MAX, "grants"),
+            (self.principal_quotas.len() + self.prefix_quotas.len(), QUOTAS_MAX, "quotas"),
+            (serde_json::to_vec(self).map_or(usize::MAX, |json| json.len()), POLICY_BYTES_MAX, "bytes"),
+        ];
+        let exceeded = sizes.into_iter().find(|(size, max, _)| size > max);
+        exceeded.map_or(Ok(()), |(_, max, items)| Err(InvalidPolicy::Full(max, items)))
+    }
+}
+
+fn validate_grant(grant: &Grant) -> Result<(), InvalidPolicy> {
+    let is_valid = grant.permission != Permission::Admin || grant.prefix.as_str().is_empty();
+    require(is_valid, "prefix", "must be empty for the admin permission, which applies to the whole cluster")
+}
+
+fn require(is_valid: bool, field: &'static str, rule: &'static str) -> Result<(), InvalidPolicy> {
+    if is_valid { Ok(()) } else { Err(InvalidPolicy::Value(field, rule)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::LimitChange::{Keep, Set, Unlimited};
+    use super::Permission::{Admin, Consume, Push};
+    use super::*;
+
+    fn alice() -> PrincipalName {
+        "alice".parse().unwrap()
+    }
+
+    fn grants(grants: &[(Permission, &str)]) -> BTreeSet<Grant> {
+        grants
+            .iter()
+            .map(|&(permission, prefix)| Grant { permission, prefix: prefix.parse().unwrap() })
+            .collect()
+    }
+
+    fn rate(bytes: u64) -> LimitChange<NonZeroU64> {
+        Set(NonZeroU64::new(bytes).unwrap())
+    }
+
+    fn traffic(
+        principal: Option<PrincipalName>,
+        bytes_per_second: LimitChange<NonZeroU64>,
+        streams: LimitChange<u64>,
+    ) -> PolicyChange {
+        PolicyChange::SetPrincipalQuota { principal, bytes_per_second, messages_per_second: Keep, streams }
+    }
+
+    fn retention(retention_age: LimitChange<Duration>, retention_bytes: LimitChange<u64>) -> PolicyChange {
+        let prefix = "a.".parse().unwrap();
+        PolicyChange::SetPrefixQuota {
+            prefix,
+            topics: Keep,
+            subscriptions: Keep,
+            retention_age,
+            retention_bytes,
+        }
+    }
+
+    #[test]
+    fn changes_are_idempotent_and_reversible() {
+        let changes = [
+            PolicyChange::Grant(alice(), grants(&[(Push, "a."), (Consume, "a.")])),
+            PolicyChange::Revoke(alice(), grants(&[(Push, "a."), (Push, "never-granted")])),
+            PolicyChange::RevokeAll(alice()),
+            traffic(None, rate(2_048), Keep),
+            traffic(Some(alice()), Keep, Keep),
+            PolicyChange::DeletePrincipalQuota(Some(alice())),
+            PolicyChange::DeletePrincipalQuota(None),
+            retention(Keep, Set(1 << 30)),
+            retention(Keep, Unlimited),
+            retention(Set(Duration::from_secs(60)), Keep),
+            PolicyChange::DeletePrefixQuota("a.".parse().unwrap()),
+        ];
+        let mut policy = AccessPolicy::default();
+        for change in &changes {
+            assert_eq!(change.validate(), Ok(()));
+            let decoded = serde_json::from_slice(&serde_json::to_vec(change).unwrap()).unwrap();
+            assert_eq!((policy.apply(change), policy.apply(&decoded)), (true, false), "{change:?}");
+        }
+        assert_eq!(policy, AccessPolicy { version: changes.len() as u64, ..AccessPolicy::default() });
+    }
+
+    #[test]
+    fn first_quota_keeps_the_default_limits() {
+        let mut policy = AccessPolicy::default();
+        policy.apply(&traffic(None, rate(2_048), Set(1)));
+        policy.apply(&traffic(Some(alice()), Keep, Set(5)));
+        assert_eq!(
+            policy.principal_quotas[&alice()],
+            PrincipalQuota { streams: Some(5), ..policy.default_quota }
+        );
+        policy.apply(&traffic(Some(alice()), Unlimited, Unlimited));
+        assert_eq!(policy.principal_quotas[&alice()], PrincipalQuota::default());
+    }
+
+    #[test]
+    fn overlapping_grants_are_broader_or_narrower() {
+        let overlapping = [(Push, "a"), (Push, "a.b.c"), (Admin, "")];
+        let mut policy = AccessPolicy::default();
+        policy.apply(&PolicyChange::Grant(alice(), grants(&overlapping)));
+        policy.apply(&PolicyChange::Grant(alice(), grants(&[(Push, "a.c"), (Consume, "a.b")])));
+        let revoked = grants(&[(Push, "a.b")]);
+        let found: BTreeSet<_> = policy.overlapping_grants(&alice(), &revoked).cloned().collect();
+        assert_eq!(found, grants(&overlapping));
+    }
+
+    #[test]
+    fn invalid_changes_name_the_field() {
+        for (change, field) in [
+            (PolicyChange::Grant(alice(), grants(&[])), "permissions"),
+            (PolicyChange::Grant(alice(), grants(&[(Admin, "a.")])), "prefix"),
+            (PolicyChange::Revoke(alice(), grants(&[(Admin, "a.")])), "prefix"),
+            (traffic(None, rate(1_023), Keep), "bytes_per_second"),
+            (traffic(Some(alice()), rate(1_023), Keep), "bytes_per_second"),
+            (retention(Set(Duration::from_millis(999)), Keep), "retention_age"),
+            (retention(Keep, Set(RETENTION_BYTES_MAX + 1)), "retention_bytes"),
+        ] {
+            assert!(
+                matches!(change.validate(), Err(InvalidPolicy::Value(found, _)) if found == field),
+                "{change:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn policy_size_is_limited() {
+        let with_grants = |count: usize, name_bytes: usize| {
+            let entry = |number| {
+                (format!("{number:0name_bytes$}").parse().unwrap(), grants(&[(Consume, "orders.eu.")]))
+            };
+            AccessPolicy { grants: (0..count).map(entry).collect(), ..AccessPolicy::default() }
+        };
+        assert_eq!(with_grants(GRANTS_MAX, 64).validate(), Ok(()));
+        assert_eq!(with_grants(GRANTS_MAX + 1, 8).validate(), Err(InvalidPolicy::Full(GRANTS_MAX, "grants")));
+        assert_eq!(
+            with_grants(GRANTS_MAX, 255).validate(),
+            Err(InvalidPolicy::Full(POLICY_BYTES_MAX, "bytes"))
+        );
+        let entry = |number: usize| (number.to_string().parse().unwrap(), PrincipalQuota::default());
+        let policy = AccessPolicy {
+            principal_quotas: (0..=QUOTAS_MAX).map(entry).collect(),
+            ..AccessPolicy::default()
+        };
+        assert_eq!(policy.validate(), Err(InvalidPolicy::Full(QUOTAS_MAX, "quotas")));
+    }
+}
