@@ -5,24 +5,27 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
+use http::uri::Scheme;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::io::InspectReader;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::client::GrpcService;
-use trunkline_api::status::{self, reason};
+use trunkline_api::status;
 use trunkline_rpc::Process;
 use trunkline_types::limits::{
     CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, STREAM_RESETS_MAX, STREAM_WINDOW_BYTES,
 };
 
 use crate::coalescer::coalesce_writes;
+use crate::error::{tls_failure, unreachable};
 use crate::executor::ClientExecutor;
+use crate::monitor::{FirstRead, MonitoredSocket};
+use crate::security::ServerNode;
 use crate::socket::Socket;
 
 /// The maximum HTTP/2 frame size. It exceeds the default of 16 KiB because most messages between stores are
@@ -37,11 +40,10 @@ pub(crate) struct Connection {
     address: Arc<str>,
     /// The time of the last read from the socket. Receivers are woken only by the first read.
     last_read: watch::Receiver<Option<Instant>>,
+    first_read: Arc<OnceLock<FirstRead>>,
     timed_out_at: Arc<OnceLock<Instant>>,
-}
-
-pub(crate) fn unreachable(address: &str, cause: impl std::fmt::Display) -> Status {
-    status::unavailable(reason::UNREACHABLE, format!("{address} cannot be reached: {cause}"))
+    /// The server, on a TLS connection between nodes.
+    server: Option<Arc<ServerNode>>,
 }
 
 impl Connection {
@@ -49,12 +51,17 @@ impl Connection {
     pub(crate) async fn over(
         socket: Box<dyn Socket>,
         address: Arc<str>,
+        server: Option<Arc<ServerNode>>,
         process: &Process,
     ) -> Result<Self, Status> {
         let (reads, last_read) = watch::channel(None);
-        let socket = InspectReader::new(socket, move |_: &[u8]| {
-            reads.send_if_modified(|last| last.replace(Instant::now()).is_none());
-        });
+        let first_read = Arc::<OnceLock<FirstRead>>::default();
+        let socket = MonitoredSocket {
+            socket,
+            first_read: first_read.clone(),
+            last_read: reads,
+            server: server.clone().map(|server| (server, Instant::now())),
+        };
         let (socket, coalescer) = coalesce_writes(Box::new(socket) as Box<dyn Socket>);
         let keepalive_timeout = process.failure_timeout().saturating_sub(KEEPALIVE_INTERVAL);
         let mut builder = Builder::new(ClientExecutor::new(process.clone(), coalescer));
@@ -69,7 +76,7 @@ impl Connection {
             .max_concurrent_reset_streams(STREAM_RESETS_MAX);
         let (requests, connection) =
             builder.handshake(TokioIo::new(socket)).await.map_err(|error| unreachable(&address, error))?;
-        let handle = Self { requests, address, last_read, timed_out_at: Arc::default() };
+        let handle = Self { requests, address, last_read, first_read, timed_out_at: Arc::default(), server };
         let Self { address: to, last_read, timed_out_at, .. } = handle.clone();
         let opened = Instant::now();
         process.spawn("connection", async move {
@@ -89,6 +96,19 @@ impl Connection {
     /// Waits for the peer's first bytes. Returns false if the connection ends before.
     pub(crate) async fn peer_responds(&self) -> bool {
         self.last_read.clone().wait_for(Option::is_some).await.is_ok()
+    }
+
+    /// Returns the error for a connection that ended before [`Self::peer_responds`].
+    pub(crate) fn rejection(&self) -> Status {
+        match self.first_read.get() {
+            Some(FirstRead::TlsFailure(explanation)) => tls_failure(&self.address, explanation),
+            _ => unreachable(&self.address, "it closed the connection after the TLS handshake"),
+        }
+    }
+
+    /// Fails if the server is a node whose roles do not serve the method at `path`.
+    pub(crate) fn check_method(&self, path: &str) -> Result<(), Status> {
+        self.server.as_ref().map_or(Ok(()), |server| server.check_method(&self.address, path))
     }
 
     /// Returns the time at which the connection was closed by a keepalive timeout, if it was.
@@ -111,12 +131,26 @@ impl GrpcService<Body> for Connection {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let is_plaintext = request.uri().scheme() != Some(&Scheme::HTTPS);
         let response = self.requests.try_send_request(request);
-        let address = self.address.clone();
+        let (address, first_read) = (self.address.clone(), self.first_read.clone());
         Box::pin(async move {
             let response = response.await.map_err(|mut error| {
                 let unsent = error.take_message().is_some();
-                let cause = unreachable(&address, error.into_error());
+                let error = error.into_error();
+                let cause = match first_read.get() {
+                    Some(FirstRead::TlsFailure(explanation)) if is_plaintext => {
+                        tls_failure(&address, explanation)
+                    }
+                    // The handshake had succeeded, so the server may have received the request.
+                    Some(FirstRead::TlsFailure(explanation)) => unreachable(&address, explanation),
+                    // Some proxies close a plaintext connection to a TLS port without an alert.
+                    Some(FirstRead::Closed) if is_plaintext => unreachable(
+                        &address,
+                        "it closed the connection without a response; if it requires TLS, pass --ca",
+                    ),
+                    _ => unreachable(&address, error),
+                };
                 // The connection ended before the request was sent, because the peer is draining or down.
                 if unsent { status::not_stored(&cause) } else { cause }
             })?;
@@ -166,7 +200,7 @@ mod tests {
         let writes = Arc::new(AtomicUsize::new(0));
         let counted = writes.clone();
         let near = InspectWriter::new(near, move |_| _ = counted.fetch_add(1, Ordering::Relaxed));
-        let mut connection = Connection::over(Box::new(near), "peer".into(), &process).await.unwrap();
+        let mut connection = Connection::over(Box::new(near), "peer".into(), None, &process).await.unwrap();
         // The first call also exchanges settings, so it is not counted.
         connection.call(request()).await.unwrap();
         writes.store(0, Ordering::Relaxed);

@@ -1,37 +1,73 @@
-//! Opens a connection to an address: the socket, then the HTTP/2 handshake.
+//! Opens a connection to an address: the socket, then TLS if it is configured, then the HTTP/2 handshake.
 
 use std::sync::Arc;
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 use trunkline_rpc::Process;
 use trunkline_types::limits::CONNECT_TIMEOUT;
 
-use crate::connection::{Connection, unreachable};
-use crate::socket::Dial;
+use crate::connection::Connection;
+use crate::error::unreachable;
+use crate::security::{Secured, Security};
+use crate::socket::{Dial, Socket};
 
 /// Opens HTTP/2 connections on sockets from `dial`. Their tasks belong to `process`.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     pub(crate) process: Process,
-    pub(crate) dial: Arc<dyn Dial>,
+    dial: Arc<dyn Dial>,
+    /// `None` for plaintext.
+    pub(crate) security: Option<Security>,
 }
 
 impl Dialer {
+    /// Creates a dialer without TLS.
+    pub(crate) fn new(process: Process, dial: Arc<dyn Dial>) -> Self {
+        Self { process, dial, security: None }
+    }
+
     /// Connects to `address`. With `verify`, also waits for the peer's first bytes, because the kernel accepts
     /// connections for a paused process.
     pub(crate) async fn connect(&self, address: &Arc<str>, verify: bool) -> Result<Connection, DialError> {
-        let attempt = async {
-            let socket = self.dial.dial(address).await.map_err(|error| unreachable(address, error));
-            let socket = socket.map_err(DialError::Failed)?;
-            let connection = Connection::over(socket, address.clone(), &self.process).await;
-            let connection = connection.map_err(DialError::Failed)?;
-            if verify && !connection.peer_responds().await {
-                return Err(DialError::TimedOut);
-            }
-            Ok(connection)
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
+        let socket = timeout_at(deadline, self.dial.dial(address)).await.map_err(|_| DialError::TimedOut)?;
+        let socket = socket.map_err(|error| unreachable(address, error))?;
+        let connection = match &self.security {
+            None => timeout_at(deadline, self.over_plaintext(socket, address, verify)).await,
+            // TLS adds up to two round trips. They get their own timeout, so that a host that drops all packets is
+            // detected as early as without TLS.
+            Some(security) => timeout(CONNECT_TIMEOUT, self.over_tls(security, socket, address)).await,
         };
-        timeout(CONNECT_TIMEOUT, attempt).await.unwrap_or(Err(DialError::TimedOut))
+        connection.unwrap_or(Err(DialError::TimedOut))
+    }
+
+    async fn over_plaintext(
+        &self,
+        socket: Box<dyn Socket>,
+        address: &Arc<str>,
+        verify: bool,
+    ) -> Result<Connection, DialError> {
+        let connection = Connection::over(socket, address.clone(), None, &self.process).await?;
+        if verify && !connection.peer_responds().await {
+            return Err(DialError::TimedOut);
+        }
+        Ok(connection)
+    }
+
+    async fn over_tls(
+        &self,
+        security: &Security,
+        socket: Box<dyn Socket>,
+        address: &Arc<str>,
+    ) -> Result<Connection, DialError> {
+        let Secured { socket, server, has_certificate } = security.secure(socket, address).await?;
+        let connection = Connection::over(socket, address.clone(), server, &self.process).await?;
+        // In TLS 1.3, only the server's first bytes show that it has accepted the client certificate.
+        if has_certificate && !connection.peer_responds().await {
+            return Err(connection.rejection().into());
+        }
+        Ok(connection)
     }
 }
 
@@ -42,4 +78,10 @@ pub(crate) enum DialError {
     TimedOut,
     /// Any other reason, such as a refused connection.
     Failed(Status),
+}
+
+impl From<Status> for DialError {
+    fn from(error: Status) -> Self {
+        Self::Failed(error)
+    }
 }

@@ -3,6 +3,7 @@
 //!
 //! - [`GrpcTransport`] makes calls and opens streams. It keeps one connection per address and traffic class,
 //!   and reconnects with backoff.
+//! - [`Credentials`] make a client use TLS, and authenticate it. Nodes use [`GrpcTransport::with_node_tls`].
 //! - [`Dial`] provides the sockets: TCP, unless a simulation supplies its own.
 //! - [`http2`] has the parts of an HTTP/2 connection that the server side uses too.
 //!
@@ -12,12 +13,19 @@
 mod coalescer;
 mod codec;
 mod connection;
+mod credentials;
 mod dial;
+mod error;
 mod executor;
 mod link;
+mod monitor;
+mod security;
 mod socket;
 mod transport;
 
+pub use credentials::{Credentials, CredentialsError, is_token_replaced};
+pub use error::{is_tls_failure, tls_failure_address};
+pub use security::MayServe;
 pub use socket::{Dial, Socket, connect_tcp};
 pub use transport::GrpcTransport;
 

@@ -20,11 +20,15 @@ use trunkline_types::limits::{
     OVERLOAD_RETRY, RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, STREAMS_PER_CONNECTION_MAX,
 };
 
-use crate::connection::{Connection, unreachable};
+use crate::connection::Connection;
 use crate::dial::{DialError, Dialer};
+use crate::error::{is_tls_failure, unreachable};
 
 /// A timeout is remembered for this long after the last call to the peer.
 const TIMEOUT_REMEMBERED_FOR: Duration = Duration::from_secs(10);
+
+/// One in this many consecutive TLS failures is logged, which is about one per minute.
+const FAILURES_PER_WARNING: u32 = 64;
 
 /// The result of a connection attempt, or `None` while it is running.
 type DialOutcome = Option<Result<Connection, Status>>;
@@ -67,12 +71,13 @@ impl Link {
         let state = State::Down { failures: 0, retry_at: Instant::now(), error: None };
         let slots = Arc::new(Semaphore::new(STREAMS_PER_CONNECTION_MAX as usize));
         let authority = address.parse().unwrap_or_else(|_| Authority::from_static("invalid"));
-        let origin = Uri::builder().scheme(Scheme::HTTP).authority(authority).path_and_query("/").build();
+        let scheme = if dialer.security.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
+        let origin = Uri::builder().scheme(scheme).authority(authority).path_and_query("/").build();
         let origin = origin.expect("all three parts of a URI are there");
         Self { address, origin, dialer, state: Mutex::new(state), slots }
     }
 
-    /// Returns `http://HOST:PORT/`, the origin of requests to the peer.
+    /// Returns `http://HOST:PORT/` or `https://HOST:PORT/`, the origin of requests to the peer.
     pub(crate) fn origin(&self) -> Uri {
         self.origin.clone()
     }
@@ -173,6 +178,9 @@ impl Link {
     }
 
     fn down(&self, failures: u32, error: Status) -> State {
+        if failures.is_multiple_of(FAILURES_PER_WARNING) && is_tls_failure(&error) {
+            tracing::warn!(error = error.message(), "cannot connect");
+        }
         let retry_at = Instant::now() + self.backoff(failures);
         State::Down { failures: failures.saturating_add(1), retry_at, error: Some(error) }
     }
@@ -228,7 +236,7 @@ mod tests {
     }
 
     fn link(dial: Arc<dyn Dial>) -> Arc<Link> {
-        Arc::new(Link::new("peer:1".into(), Dialer { process: OsProcess::new(|_| ()).process(), dial }))
+        Arc::new(Link::new("peer:1".into(), Dialer::new(OsProcess::new(|_| ()).process(), dial)))
     }
 
     async fn assert_fails_fast(link: &Arc<Link>) {
@@ -259,7 +267,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn failure_timeout_is_configurable() {
         let process = OsProcess::new(|_| ()).with_failure_timeout(Duration::from_secs(7)).process();
-        let dialer = Dialer { process: process.clone(), dial: Arc::new(Paused::default()) };
+        let dialer = Dialer::new(process.clone(), Arc::new(Paused::default()));
         let connection = dialer.connect(&"peer:1".into(), false).await.unwrap();
         sleep(Duration::from_millis(6_900)).await;
         assert!(!connection.is_closed());

@@ -19,12 +19,15 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 use trunkline_api::status::{deadline_exceeded, not_stored};
 use trunkline_rpc::{CallOptions, Peer, Process, RawStream, Transport};
+use trunkline_tls::NodeTls;
 use trunkline_types::limits::{DEADLINE_DEFAULT, FRAME_BYTES_MAX, STREAM_QUEUE_MAX};
 
 use crate::codec::RawCodec;
 use crate::connection::Connection;
+use crate::credentials::{CallToken, Credentials, CredentialsError, Token};
 use crate::dial::Dialer;
 use crate::link::Link;
+use crate::security::{MayServe, Security};
 use crate::socket::{Dial, Tcp};
 
 /// A [`Transport`] over gRPC. It keeps one connection per address and class of traffic (such as Raft or
@@ -32,6 +35,7 @@ use crate::socket::{Dial, Tcp};
 #[derive(Clone, Debug)]
 pub struct GrpcTransport {
     dialer: Dialer,
+    token: Option<Token>,
     links: Arc<RwLock<BTreeMap<Peer, Arc<Link>>>>,
 }
 
@@ -43,7 +47,32 @@ impl GrpcTransport {
 
     /// Creates a transport whose connections are opened by `dial`. Their tasks belong to `process`.
     pub fn over(process: Process, dial: Arc<dyn Dial>) -> Self {
-        Self { dialer: Dialer { process, dial }, links: Arc::default() }
+        Self { dialer: Dialer::new(process, dial), token: None, links: Arc::default() }
+    }
+
+    /// Returns a transport that connects as a client with `credentials`. If they are empty, it is unchanged.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid, or if the token is malformed.
+    pub fn with_credentials(self, credentials: &Credentials) -> Result<Self, CredentialsError> {
+        if credentials.is_empty() {
+            return Ok(self);
+        }
+        let token = credentials.load_token()?;
+        Ok(self.secured(Security::Client(credentials.load_tls()?), token))
+    }
+
+    /// Returns a transport that connects as a node, with mutual TLS. A server must be a node of the same cluster. A call
+    /// is not sent unless `may_serve` accepts the server's roles for its method.
+    #[must_use]
+    pub fn with_node_tls(self, tls: NodeTls, may_serve: MayServe) -> Self {
+        self.secured(Security::Node(tls, may_serve), None)
+    }
+
+    /// Starts without links, because existing ones have other settings.
+    fn secured(mut self, security: Security, token: Option<Token>) -> Self {
+        self.dialer.security = Some(security);
+        Self { dialer: self.dialer, token, links: Arc::default() }
     }
 
     fn link(&self, peer: &Peer) -> Arc<Link> {
@@ -64,7 +93,7 @@ impl Transport for GrpcTransport {
         request: Bytes,
         options: CallOptions,
     ) -> BoxFuture<'static, Result<Bytes, Status>> {
-        let link = self.link(to);
+        let (link, token) = (self.link(to), self.token.as_ref().map(Token::current));
         let deadline = options.deadline.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT);
         let options = CallOptions { deadline: Some(deadline), ..options };
         Box::pin(async move {
@@ -74,12 +103,14 @@ impl Transport for GrpcTransport {
                 .unwrap_or_else(|_| Err(link.connect_timed_out()))
                 .map_err(|status| not_stored(&status))?;
             let response = async {
+                connection.check_method(path)?;
                 let _slot = link.slot()?;
-                let request = with_options(Request::new(request), &options)?;
+                let request = with_options(Request::new(request), &options, token.as_ref())?;
                 let path = PathAndQuery::from_static(path);
                 client(connection, &link).unary(request, path, RawCodec).await.map(Response::into_inner)
             };
-            timeout_at(deadline, response).await.unwrap_or_else(|_| Err(deadline_exceeded()))
+            let response = timeout_at(deadline, response).await.unwrap_or_else(|_| Err(deadline_exceeded()));
+            response.map_err(|error| annotate(token.as_ref(), error))
         })
     }
 
@@ -89,9 +120,9 @@ impl Transport for GrpcTransport {
         path: &'static str,
         options: CallOptions,
     ) -> BoxFuture<'static, Result<RawStream, Status>> {
-        let link = self.link(to);
+        let (link, token) = (self.link(to), self.token.as_ref().map(Token::current));
         Box::pin(async move {
-            let opening = open(link, path, &options);
+            let opening = open(link, path, &options, token);
             match options.deadline {
                 None => opening.await,
                 Some(deadline) => {
@@ -105,19 +136,25 @@ impl Transport for GrpcTransport {
 type ResponseFuture = BoxFuture<'static, Result<Response<Streaming<Bytes>>, Status>>;
 
 /// Opens a stream. Does not wait for the response headers, which may arrive only with the first message.
-async fn open(link: Arc<Link>, path: &'static str, options: &CallOptions) -> Result<RawStream, Status> {
+async fn open(
+    link: Arc<Link>,
+    path: &'static str,
+    options: &CallOptions,
+    token: Option<CallToken>,
+) -> Result<RawStream, Status> {
     let connection = link.connection().await?;
+    connection.check_method(path)?;
     let slot = link.slot()?;
     let (sender, frames) = mpsc::channel(STREAM_QUEUE_MAX);
     let (ended, end) = oneshot::channel();
     // Stop reading the queue once the peer has ended the stream, so that the sender sees it as closed.
     let frames = ReceiverStream::new(frames).take_until(ended_explicitly(end));
-    let request = with_options(Request::new(frames), options)?;
+    let request = with_options(Request::new(frames), options, token.as_ref())?;
     let mut grpc = client(connection, &link);
     let mut response: ResponseFuture =
         Box::pin(async move { grpc.streaming(request, PathAndQuery::from_static(path), RawCodec).await });
     let frames = match response.as_mut().now_or_never() {
-        Some(response) => response?.into_inner().boxed(),
+        Some(response) => response.map_err(|error| annotate(token.as_ref(), error))?.into_inner().boxed(),
         None => response.map_ok(Response::into_inner).try_flatten_stream().boxed(),
     };
     let frames = ResponseFrames {
@@ -125,6 +162,7 @@ async fn open(link: Arc<Link>, path: &'static str, options: &CallOptions) -> Res
         deadline: options.deadline.map(|deadline| Box::pin(sleep_until(deadline))),
         ended: Some(ended),
         slot: Some(slot),
+        token,
     };
     Ok(RawStream { sender, receiver: frames.boxed() })
 }
@@ -142,6 +180,7 @@ struct ResponseFrames {
     deadline: Option<Pin<Box<Sleep>>>,
     ended: Option<oneshot::Sender<()>>,
     slot: Option<OwnedSemaphorePermit>,
+    token: Option<CallToken>,
 }
 
 impl ResponseFrames {
@@ -169,7 +208,7 @@ impl futures::Stream for ResponseFrames {
         if matches!(polled, Poll::Ready(None | Some(Err(_)))) {
             self.end();
         }
-        polled
+        polled.map_err(|error| annotate(self.token.as_ref(), error))
     }
 }
 
@@ -178,7 +217,18 @@ fn client(connection: Connection, link: &Link) -> Grpc<Connection> {
     grpc.max_decoding_message_size(FRAME_BYTES_MAX).max_encoding_message_size(FRAME_BYTES_MAX)
 }
 
-fn with_options<T>(mut request: Request<T>, options: &CallOptions) -> Result<Request<T>, Status> {
+fn annotate(token: Option<&CallToken>, error: Status) -> Status {
+    match token {
+        Some(token) => token.annotate(error),
+        None => error,
+    }
+}
+
+fn with_options<T>(
+    mut request: Request<T>,
+    options: &CallOptions,
+    token: Option<&CallToken>,
+) -> Result<Request<T>, Status> {
     if let Some(deadline) = options.deadline {
         let remaining = deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
@@ -188,6 +238,9 @@ fn with_options<T>(mut request: Request<T>, options: &CallOptions) -> Result<Req
     }
     if let Some(trace) = options.trace.as_deref().and_then(|trace| MetadataValue::try_from(trace).ok()) {
         request.metadata_mut().insert("traceparent", trace);
+    }
+    if let Some(token) = token {
+        request.metadata_mut().insert("authorization", token.header.clone());
     }
     Ok(request)
 }
