@@ -79,7 +79,7 @@ down: ## Stop the containers and keep their data (WIPE=1: delete it)
 test: build ## Run the unit, conformance, simulator and integration tests
 	$(TEST) --workspace -- --skip slow::
 
-test-api: build ## Test the binary from outside with stock grpcio, directly and through HAProxy (ARGS="-k seek")
+test-api: build ## Test the binary from outside with stock grpcio, in plaintext and with TLS through HAProxy (ARGS="-k seek")
 	TRUNKLINE_BIN="$(BINARY)" tests/api/run $(ARGS)
 
 test-slow: build ## Install Prometheus and Chromium, and run the tests that need them

@@ -9,6 +9,7 @@ import time
 
 import grpc
 import pytest
+from credentials import PLAINTEXT
 from google.rpc import code_pb2, error_details_pb2, status_pb2
 from trunkline.v1 import pop_pb2, pop_pb2_grpc, push_pb2, push_pb2_grpc, topic_pb2, topic_pb2_grpc
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
@@ -81,6 +82,15 @@ def wait_until(condition, timeout=TIMEOUT):
         time.sleep(0.05)
 
 
+def outcome(call):
+    """The status code of a call, such as "OK". UNAVAILABLE is returned too."""
+    try:
+        call()
+        return "OK"
+    except ApiError as error:
+        return error.code
+
+
 def stays(condition, duration):
     """Asserts that `condition` is true for `duration` seconds. A slow machine cannot make this fail."""
     deadline = time.monotonic() + duration
@@ -118,9 +128,9 @@ class Client:
     `topic`, `consumer` and `client_id` have defaults, and `from_` stands for the field `from`.
     """
 
-    def __init__(self, address, topic="t", **channel_options):
-        self.address = address
-        self.channel = grpc.insecure_channel(address, **channel_options)
+    def __init__(self, address, topic="t", credential=PLAINTEXT, **channel_options):
+        self.address, self.credential = address, credential
+        self.channel = credential.channel(address, **channel_options)
         self.defaults = {"topic": topic, "consumer": "c", "client_id": "worker"}
         self.stubs = [(module, stub(self.channel)) for module, stub in SERVICES]
 
@@ -208,6 +218,16 @@ class Client:
 
         wait_until(attempt)
         return received
+
+    def push_large(self, payload):
+        """Pushes a payload of more than 1 MiB in chunks, and returns its ID."""
+        with self.push_stream() as stream:
+            stream.send(topic=self.topic, ack_level=ACK_LEVEL_ORDERED, large={"message": {}, "payload_bytes": len(payload)})
+            for offset in range(0, len(payload), MIB // 4):
+                stream.send(chunk={"data": payload[offset : offset + MIB // 4]})
+            [result] = stream.results(1)
+        assert not result.HasField("error"), result.error
+        return result.message_id
 
     def update_topic(self, **options):
         return self.UpdateTopic(options=options, update_mask={"paths": list(options)}).topic

@@ -8,12 +8,16 @@ import random
 import re
 import signal
 import socket
+import ssl
 import subprocess
+import urllib.error
 import urllib.request
+import uuid
 from pathlib import Path
 
-import grpc
-from client import TIMEOUT, Client, api_errors, wait_until
+from client import TIMEOUT, Client, api_errors, outcome, wait_until
+from credentials import PLAINTEXT, Certs, Credential
+from cryptography import x509
 from trunkline.internal.v1 import node_pb2, node_pb2_grpc
 
 BINARY = os.environ["TRUNKLINE_BIN"]
@@ -36,10 +40,27 @@ def reserve_ports():
     raise RuntimeError("no block of free ports between 20000 and 32000")
 
 
+def http_get(address, path, credential=PLAINTEXT, headers=None):
+    """Returns the status code and the text of a page."""
+    handlers = [urllib.request.HTTPSHandler(context=credential.ssl_context())] if credential.ca else []
+    headers = headers or ({"Authorization": f"Bearer {credential.token}"} if credential.token else {})
+    request = urllib.request.Request(f"{'https' if credential.ca else 'http'}://{address}{path}", headers=headers)
+    try:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({}), *handlers).open(request, timeout=5) as page:
+            return page.status, page.read().decode()
+    except urllib.error.HTTPError as error:
+        return error.code, error.read().decode()
+
+
+def presented_certificate(address):
+    """The certificate with which a listener answers a TLS handshake."""
+    host, port = address.split(":")
+    return x509.load_pem_x509_certificate(ssl.get_server_certificate((host, int(port)), timeout=TIMEOUT).encode())
+
+
 def is_healthy(address):
     try:
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/health", timeout=5):
-            return True
+        return http_get(address, "/health")[0] == 200
     except OSError:
         return False
 
@@ -56,6 +77,10 @@ class Cluster:
     def __init__(self, directory):
         self.directory, self.processes, self.channels = directory, {}, []
         self.endpoints, self.admins = {}, {}
+        # With TLS: the keys and certificates, and the CA file with which clients verify servers.
+        self.certs = self.ca = None
+        # The client address and the admin address of HAProxy, if it runs.
+        self.edge = self.edge_admin = None
         self.port_lock = reserve_ports()
         self.base_port = self.port_lock.getsockname()[1]
         # `trunkline dev` leaves these ports of the block unused.
@@ -100,45 +125,81 @@ class Cluster:
         fields = Path(f"/proc/{self.processes[name].pid}/stat").read_text().split()
         return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
 
-    def client(self, datacenter="nyc", topic="t", address=None, **channel_options):
-        client = Client(address or self.endpoints[datacenter], topic, **channel_options)
+    def admin(self):
+        """The credential that tests use unless they pass another one."""
+        return Credential(self.ca, (self.certs.path / "admin.token").read_text().strip()) if self.ca else PLAINTEXT
+
+    def principal(self, name, **claims):
+        """A credential with a new token."""
+        return Credential(self.ca, self.certs.token(name, **claims))
+
+    def client(self, datacenter="nyc", topic="t", address=None, credential=None, **channel_options):
+        client = Client(address or self.endpoints[datacenter], topic, credential or self.admin(), **channel_options)
         self.channels.append(client.channel)
         return client
 
     def clients(self, topic="t"):
         return [self.client(datacenter, topic) for datacenter in self.endpoints]
 
-    def cli_env(self):
+    def cli_env(self, credential=None):
         endpoints = ",".join(f"{datacenter}={address}" for datacenter, address in self.endpoints.items())
-        return os.environ | {"TRUNKLINE_ENDPOINTS": endpoints, "TRUNKLINE_ADMIN": self.admins["nyc"]}
+        addresses = {"TRUNKLINE_ENDPOINTS": endpoints, "TRUNKLINE_ADMIN": self.admins["nyc"]}
+        return os.environ | addresses | (credential or self.admin()).env()
 
-    def cli(self, *arguments, check=True):
-        done = subprocess.run([BINARY, *arguments], env=self.cli_env(), capture_output=True, text=True, timeout=3 * TIMEOUT)
+    def cli(self, *arguments, check=True, credential=None, input=None, env=None):
+        env = self.cli_env(credential) | (env or {})
+        done = subprocess.run([BINARY, *arguments], env=env, input=input, capture_output=True, text=True, timeout=3 * TIMEOUT)
         assert not check or done.returncode == 0, done.stderr
         return done
 
+    def change_policy(self, *commands):
+        """Runs `acl` and `quota` commands, and waits until every push and pop server has applied them."""
+        for command in commands:
+            self.cli(*command.split())
+        # A server applies changes in order, so it has all of them once it has this one.
+        marker = f"marker-{uuid.uuid4().hex}"
+        self.cli("acl", "grant", "marker", "consume", "--prefix", marker)
+        for address in self.endpoints.values():
+            client = Client(address, marker, self.principal("marker"))
+            with client.channel:
+                wait_until(lambda: outcome(client.GetTopic) == outcome(client.Read) == "NOT_FOUND")
+
+    def metrics(self, address, credential=None):
+        """The samples of an admin listener, by name and labels."""
+        status, page = http_get(address, "/metrics", credential or self.admin())
+        assert status == 200, page
+        samples = (line.rsplit(" ", 1) for line in page.splitlines() if not line.startswith("#"))
+        return {name: float(value) for name, value in samples}
+
     def start_edge(self, datacenter="nyc"):
-        """Starts HAProxy with the shipped configuration, changing only its ports. Returns its address for clients."""
+        """Starts HAProxy with the shipped configuration, changing only its ports. The cluster must use TLS."""
         own = {port: self.free_address() for port in ("7101", "7120", "7121")}
         servers = {"7101": self.endpoints[datacenter], "7120": self.admins[datacenter]}
         config = (ROOT / "deploy/compose/config/edge.cfg").read_text()
         config = re.sub(r"bind :(\d+)", lambda match: f"bind {own[match[1]]}", config)
         config = re.sub(r"\b(7101|7120)\b", lambda match: servers[match[1]].split(":")[1], config)
         (self.directory / "edge.cfg").write_text(config)
-        self.spawn("edge", ["haproxy", "-db", "-f", self.directory / "edge.cfg"], {"PUSH": "127.0.0.1", "POP": "127.0.0.1"})
+        env = dict.fromkeys(("PUSH", "POP", "MESSAGE_ID"), "127.0.0.1")
+        env |= {"CLUSTER": self.certs.cluster, "CERTS": str(self.certs.path / "edge")}
+        self.spawn("edge", [ROOT / "deploy/edge", self.directory / "edge.cfg"], env)
         wait_until(lambda: is_healthy(own["7121"]))
-        return own["7101"]
+        self.edge, self.edge_admin = own["7101"], own["7120"]
+        return self
 
 
 class Dev(Cluster):
     """`trunkline dev`: three datacenters in one process, named "dev"."""
 
-    def launch(self, wan):
+    def launch(self, wan, *flags):
+        """Starts the cluster, or starts it again on its data."""
         for index, datacenter in enumerate(DATACENTERS):
             self.endpoints[datacenter] = f"127.0.0.1:{self.base_port + 100 * index + 1}"
             self.admins[datacenter] = f"127.0.0.1:{self.base_port + 100 * index + 20}"
-        self.spawn("dev", [BINARY, "dev", "--data", self.directory / "data", "--wan", wan, "--base-port", str(self.base_port)])
-        wait_until(lambda: "Trunkline runs" in self.log("dev") or self.exit_code("dev") is not None, 3 * TIMEOUT)
+        data, starts = self.directory / "data", self.log("dev").count("Trunkline runs") if self.processes else 0
+        if "--secure" in flags:
+            self.certs, self.ca = Certs(data / "certs", "dev"), data / "certs/ca.pem"
+        self.spawn("dev", [BINARY, "dev", "--data", data, "--wan", wan, "--base-port", str(self.base_port), *flags])
+        wait_until(lambda: self.log("dev").count("Trunkline runs") > starts or self.exit_code("dev") is not None, 3 * TIMEOUT)
         assert self.exit_code("dev") is None, self.log("dev")
         return self
 
@@ -154,9 +215,9 @@ class Processes(Cluster):
         "store2": "message-store",
     }
 
-    def launch(self, datacenters=DATACENTERS, settings=""):
+    def launch(self, datacenters=DATACENTERS, settings="", secure=False):
         """Starts the cluster. `settings` is TOML for the configuration file of every process."""
-        self.listen = {}
+        self.listen, self.flags = {}, {}
         cluster_map = 'name = "test"\nbuckets = 16\nordering-groups = 1\nposition-groups = 1\n'
         for index, datacenter in enumerate(datacenters):
             round_trips = ", ".join(f"{other} = 70" for other in datacenters[:index])
@@ -177,10 +238,46 @@ class Processes(Cluster):
             config += "[listen]\n" + "".join(f'{listener} = "{address}"\n' for listener, address in listeners.items())
             (self.directory / f"{name}.toml").write_text(config + settings)
         (self.directory / "map.toml").write_text(cluster_map)
+        if secure:
+            self.configure_tls()
         self.start(*self.listen)
-        self.cli("cluster", "init", "--map", self.directory / "map.toml")
+        self.cli("cluster", "init", "--map", self.directory / "map.toml", credential=self.operator())
         self.wait_healthy(*self.listen)
         return self
+
+    def configure_tls(self, mode="require"):
+        """Gives each process a certificate for only its own roles. It takes effect when the process starts."""
+        if not self.certs:
+            self.certs = Certs(self.directory / "certs", "test")
+            self.certs_command("certs", "init", "--cluster", "test")
+        for name in self.listen:
+            trusted = self.certs.path / self.role(name).split(",")[0]
+            own = self.certificate(name)
+            settings = {"tls.ca": trusted / "ca.pem", "tls.cert": own / "tls.crt", "tls.key": own / "tls.key", "tls.mode": mode}
+            settings["auth.jwks-file"] = trusted / "jwks.json"
+            self.flags[name] = [f"--set={key}={value}" for key, value in settings.items()]
+        if mode == "require":
+            self.use_tls()
+
+    def use_tls(self):
+        """Makes new clients use TLS."""
+        self.ca = self.certs.ca
+        # Only a message-id process can change the map and the policy.
+        self.admins = {datacenter: self.listen[f"{datacenter}-id"]["admin"] for datacenter in self.admins}
+
+    def certs_command(self, *arguments, env=None):
+        """Runs a `certs` or `token` command. Reissues the one certificate that they do not write: push and pop together."""
+        self.cli(*arguments, "--dir", self.certs.path, credential=PLAINTEXT, env=env)
+        if {"init", "renew"} & {*arguments} or arguments[1:3] == ("rotate-ca", "switch"):
+            self.certs.authority().issue_node(self.certificate("nyc-front"), "test", ["push", "pop"])
+
+    def certificate(self, name):
+        """The directory with the certificate of a process."""
+        return self.directory / "front" if name.endswith("front") else self.certs.path / self.role(name)
+
+    def operator(self):
+        """The credential for internal listeners."""
+        return self.certs.node("operator") if self.ca else PLAINTEXT
 
     def listen_address(self, name):
         """An unused address for one listener of a process."""
@@ -202,7 +299,8 @@ class Processes(Cluster):
 
     def start(self, *names, env=None):
         for name in names:
-            self.spawn(name, [BINARY, "serve", self.role(name), "--config", self.directory / f"{name}.toml"], env)
+            config = self.directory / f"{name}.toml"
+            self.spawn(name, [BINARY, "serve", self.role(name), "--config", config, *self.flags.get(name, ())], env)
 
     def restart(self, *names, env=None):
         self.kill(*names)
@@ -227,5 +325,5 @@ class Processes(Cluster):
 
     def node_call(self, name, method):
         """Calls the internal NodeService of a voter or store with an empty request."""
-        with grpc.insecure_channel(self.address(name)) as channel, api_errors():
+        with self.operator().channel(self.address(name)) as channel, api_errors():
             return getattr(node_pb2_grpc.NodeServiceStub(channel), method)(getattr(node_pb2, f"{method}Request")(), TIMEOUT)

@@ -12,17 +12,31 @@ from cluster import Dev, Processes  # noqa: E402
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory):
     with Dev(tmp_path_factory.mktemp("shared")) as cluster:
-        cluster.launch(wan="none")
-        cluster.edge = cluster.start_edge()
-        yield cluster
+        yield cluster.launch(wan="none")
+
+
+@pytest.fixture(scope="session")
+def secured_cluster(tmp_path_factory):
+    with Dev(tmp_path_factory.mktemp("secured")) as cluster:
+        yield cluster.launch("none", "--secure").start_edge()
+
+
+def checked(cluster):
+    yield cluster
+    assert cluster.exit_code("dev") is None, cluster.log("dev")[-2000:]
+    cluster.assert_no_panic()
 
 
 @pytest.fixture
 def shared(shared_cluster):
     """The shared cluster, without WAN delay."""
-    yield shared_cluster
-    assert shared_cluster.exit_code("dev") is None, shared_cluster.log("dev")[-2000:]
-    shared_cluster.assert_no_panic()
+    yield from checked(shared_cluster)
+
+
+@pytest.fixture
+def secured(secured_cluster):
+    """The shared cluster with TLS and HAProxy. Its clients are the superuser, unless a test passes a credential."""
+    yield from checked(secured_cluster)
 
 
 @pytest.fixture(scope="module")
@@ -55,9 +69,14 @@ def topic():
 
 
 @pytest.fixture(params=["direct", "edge"])
-def client(request, shared, topic):
-    """A client of nyc. The test runs twice: connected directly, and through HAProxy."""
-    return shared.client("nyc", topic, address=shared.edge if request.param == "edge" else None)
+def cluster_of_client(request):
+    return request.getfixturevalue("secured" if request.param == "edge" else "shared")
+
+
+@pytest.fixture
+def client(cluster_of_client, topic):
+    """A client of nyc. The test runs twice: directly in plaintext, and with TLS and a token through HAProxy."""
+    return cluster_of_client.client("nyc", topic, address=cluster_of_client.edge)
 
 
 @pytest.fixture

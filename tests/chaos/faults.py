@@ -16,15 +16,15 @@ from pathlib import Path
 
 from client import Client
 from cluster import DATACENTERS
-from machines import DISK_BYTES, NODES, STATEFUL
+from credentials import DAY
+from machines import DISK_BYTES, LIFETIME, NODES, STATEFUL
 from trunkline.v1.pop_pb2 import ConsumeRequest
-from workload import TOPICS
+from workload import PRINCIPAL, TOKEN_SECONDS, TOPICS
 
 ROUND_SECONDS = 30
 # The first seconds of a round are free of faults, so that peers can record writes that a backup lacks. Without that
 # evidence a restored voter is not detected (docs/operations/damaged-state.md).
 QUIET_SECONDS = 3
-DAY = 86_400
 
 
 def some_nodes(rng):
@@ -43,6 +43,7 @@ class Faults:
         self.target = None
         # The file, offset, mask and damaged file content of a flipped bit that the node may not have read yet.
         self.flipped = None
+        self.rotation_steps = itertools.cycle([["start"], ["switch", *LIFETIME], ["finish"]])
 
     @contextlib.contextmanager
     def _affecting(self, counter, nodes):
@@ -146,8 +147,9 @@ class Faults:
     def unread_streams(self, rng):
         """A client asks for whole topics and for the messages of a subscription, and reads nothing."""
         datacenter, closed = rng.choice(DATACENTERS), threading.Event()
+        credential = self.machines.principal(PRINCIPAL, ttl=TOKEN_SECONDS)
         # Without BDP probing, grpcio does not buffer the responses itself.
-        client = Client(self.machines.endpoints[datacenter], options=[("grpc.http2.bdp_probe", 0)])
+        client = Client(self.machines.endpoints[datacenter], credential=credential, options=[("grpc.http2.bdp_probe", 0)])
 
         def requests(**start):
             yield ConsumeRequest(start=start, credit_messages=100_000, credit_bytes=1 << 30)
@@ -158,6 +160,12 @@ class Faults:
         yield f"{len(calls)} streams in {datacenter}"
         client.channel.close()
         closed.set()
+
+    def rotate_ca(self, rng):
+        """Takes the next step of a rotation. Each round has one, so every node loads the files between two steps."""
+        step = next(self.rotation_steps)
+        self.machines.certs_command("certs", "rotate-ca", *step)
+        yield step[0]
 
     def _damage(self, node):
         self.machines.damaged, self.machines.in_repair = node, {node}
@@ -243,4 +251,4 @@ def plan(seed):
     while True:
         transient = rng.sample(TRANSIENT, len(TRANSIENT))
         for index, damaging in enumerate(rng.sample(DAMAGING, ROUNDS_PER_CYCLE)):
-            yield rng.choice(STATEFUL), [schedule(kind) for kind in [damaging, *transient[index::ROUNDS_PER_CYCLE]]]
+            yield rng.choice(STATEFUL), [schedule(kind) for kind in [damaging, "rotate_ca", *transient[index::ROUNDS_PER_CYCLE]]]

@@ -13,10 +13,12 @@ import threading
 from pathlib import Path
 
 from cluster import DATACENTERS, Processes, faketime_env
+from credentials import SERVER, Authority, Certs
 
 NODES = [f"{datacenter}-{kind}" for datacenter in DATACENTERS for kind in Processes.ROLES]
 STATEFUL = [node for node in NODES if not node.endswith("front")]
 DISK_BYTES = 4 << 30
+LIFETIME = "--ttl", "1000d"
 # Small buffers make RocksDB flush and compact during a short run, and let unread responses reach their limit.
 SETTINGS = """
 [storage]
@@ -137,12 +139,26 @@ class Machines(Processes):
     def listen_address(self, name):
         return f"{subnet(name)}.2:{next(self.ports)}"
 
+    def configure_tls(self):
+        """Clients verify the servers with a separate CA, so that their connections do not depend on the rotation."""
+        self.certs = Certs(self.directory / "certs", "test")
+        self.certs_command("certs", "init", "--cluster", "test", *LIFETIME)
+        super().configure_tls()
+        public = Authority.generate().issue(self.directory / "public", "chaos", [f"{subnet(node)}.2" for node in NODES], [SERVER])
+        for node in NODES:
+            self.flags[node] += [f"--set=tls.public-cert={public / 'tls.crt'}", f"--set=tls.public-key={public / 'tls.key'}"]
+        self.ca = public / "ca.pem"
+
+    def certs_command(self, *arguments):
+        """Backdates the certificates and tokens, so that they are valid at every time to which a clock jumps."""
+        super().certs_command(*arguments, env=faketime_env(FAKETIME="-500d", NO_FAKE_STAT="1"))
+
     def spawn(self, name, command, env=None):
         env = faketime_env(FAKETIME_TIMESTAMP_FILE=f"/run/{name}.clock", FAKETIME_CACHE_DURATION="1", NO_FAKE_STAT="1")
         variables = [f"{key}={value}" for key, value in env.items()]
         log = self.directory / f"{name}.log"
         self.log_offsets[name] = log.stat().st_size if log.exists() else 0
-        super().spawn(name, ["nsenter", f"--net=/run/netns/{name}", "env", "TRUNKLINE_NODE__INSECURE=true", *variables, *command])
+        super().spawn(name, ["nsenter", f"--net=/run/netns/{name}", "env", *variables, *command])
         self.killed.discard(name)
         self.starting.add(name)
 

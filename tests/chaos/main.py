@@ -129,7 +129,7 @@ def main():
         print(f"The chaos test needs XFS, loop devices, veth and nftables in the kernel: {error}", file=sys.stderr)
         return 2
     with machines:
-        Run(machines.launch(settings=SETTINGS), arguments.seed).execute(arguments.minutes)
+        Run(machines.launch(settings=SETTINGS, secure=True), arguments.seed).execute(arguments.minutes)
 
     recorded = checker.History(history.load(output / "history.jsonl"))
     violations = checker.check(recorded)

@@ -11,6 +11,7 @@ import time
 
 from client import MIB, ApiError, ids, seconds, tokens
 from cluster import DATACENTERS
+from credentials import DAY
 from history import ACKED, CORRUPT, EVERYWHERE, LOCAL, NONE, NOT_STORED, ORDERED, STORED, UNKNOWN
 from trunkline.v1.pop_pb2 import Delivery
 from trunkline.v1.push_pb2 import ReceiptState
@@ -18,6 +19,9 @@ from xxhash import xxh3_64_intdigest
 
 # These names are in different buckets.
 TOPICS = ("orders", "events")
+PRINCIPAL = "workload"
+# Longer than any jump of a clock.
+TOKEN_SECONDS = 1_000 * DAY
 BATCH = 30
 CHUNK_BYTES = 256 << 10
 DEADLINE_SECONDS = 4
@@ -56,7 +60,9 @@ class Workload:
     def __init__(self, machines, seed, spawn):
         """Creates the topics and subscriptions. `spawn` runs a function in a new thread."""
         self.recorder, self.seed, self.spawn = machines.recorder, seed, spawn
-        self.clients = {name: machines.client(name, options=CHANNEL_OPTIONS) for name in DATACENTERS}
+        machines.change_policy(*(f"acl grant {PRINCIPAL} push,consume,manage --prefix {prefix}" for prefix in (*TOPICS, "temporary-")))
+        credential = machines.principal(PRINCIPAL, ttl=TOKEN_SECONDS)
+        self.clients = {name: machines.client(name, credential=credential, options=CHANNEL_OPTIONS) for name in DATACENTERS}
         self.batches, self.streams = itertools.count(), itertools.count(1)
         self.stopping = {"producers": threading.Event(), "consumers": threading.Event()}
         self.threads = {"producers": [], "consumers": []}

@@ -65,8 +65,8 @@ def test_error_does_not_echo_a_huge_field(client):
             call(update_mask={"paths": ["x" * 100_000]})
 
 
-def test_gzip_requests_are_accepted(shared, client):
-    compressing = shared.client(topic=client.topic, address=client.address, compression=grpc.Compression.Gzip)
+def test_gzip_requests_are_accepted(cluster_of_client, client):
+    compressing = cluster_of_client.client(topic=client.topic, address=client.address, compression=grpc.Compression.Gzip)
     compressing.push(b"x" * 10_000)
     assert payloads(compressing.read(1)) == [b"x" * 10_000]
 

@@ -1,0 +1,230 @@
+"""Every RPC of the proto descriptors, a well-formed request for it, and a way to call it on any listener."""
+
+import importlib
+import json
+import os
+import pkgutil
+import time
+import uuid
+
+import grpc
+import trunkline.internal.v1
+import trunkline.v1
+from client import MIB, TIMEOUT, ApiError, messages, seconds, tokens
+from cluster import ORDERING_GROUP
+from google.protobuf.message_factory import GetMessageClass
+from grpc_health.v1 import health_pb2
+from grpc_reflection.v1alpha import reflection_pb2
+from trunkline.internal.v1.envelope_pb2 import RecordBody
+from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
+from xxhash import xxh3_64_intdigest
+
+# A Raft term that no election reaches.
+FORGED_TERM = 1 << 20
+
+
+class Method:
+    def __init__(self, descriptor, service=None):
+        service = service or descriptor.containing_service.full_name
+        self.path = f"/{service}/{descriptor.name}"
+        self.name = f"{service.rsplit('.', 1)[1]}/{descriptor.name}"
+        self.request_type, self.response_type = map(GetMessageClass, (descriptor.input_type, descriptor.output_type))
+
+    def call(self, channel, fields, timeout=TIMEOUT):
+        """Sends one request and returns the first response, or None if the call succeeds without one.
+
+        On the wire, every kind of RPC can be called like this. Raises the error of the call, or that of its first message.
+        """
+        invoke = channel.unary_stream(self.path, self.request_type.SerializeToString, self.response_type.FromString)
+        responses = invoke(self.request_type(**fields), timeout=timeout)
+        try:
+            response = next(responses, None)
+        except grpc.RpcError as error:
+            raise ApiError.from_rpc(error) from None
+        finally:
+            responses.cancel()
+        if response and self.name in ("PushService/Push", "PushService/PushStream"):
+            for result in (getattr(one, "result", one) for one in response.results):
+                if result.HasField("error"):
+                    raise ApiError(result.error)
+        return response
+
+
+def methods_of(*modules):
+    services = [service for module in modules for service in module.DESCRIPTOR.services_by_name.values()]
+    return [Method(method) for service in services for method in service.methods]
+
+
+def modules_of(package):
+    names = [module.name for module in pkgutil.iter_modules(package.__path__) if module.name.endswith("_pb2")]
+    return [importlib.import_module(f"{package.__name__}.{name}") for name in names]
+
+
+PUBLIC_METHODS = methods_of(*modules_of(trunkline.v1))
+METHODS = [
+    *PUBLIC_METHODS,
+    *methods_of(*modules_of(trunkline.internal.v1), health_pb2, reflection_pb2),
+    # grpcio has no descriptor for version 1 of reflection, which has the same messages.
+    Method(reflection_pb2.DESCRIPTOR.services_by_name["ServerReflection"].methods[0], "grpc.reflection.v1.ServerReflection"),
+]
+BY_NAME = {method.name: method for method in METHODS}
+
+# The permissions of which a caller needs one on the topic. A list shows only the topics that pass this test.
+PERMISSIONS = {
+    **dict.fromkeys(["PushService/Push", "PushService/PushStream", "PushService/GetReceipt"], {"push"}),
+    **{f"PopService/{name}": {"consume"} for name in "Subscribe Pop Ack Nack Release ExtendDeadline Consume Read Fetch".split()},
+    **{f"PopService/{name}": {"manage"} for name in ("Seek", "UpdateSubscription", "DeleteSubscription")},
+    **{f"PopService/{name}": {"consume", "manage"} for name in ("GetSubscription", "ListSubscriptions")},
+    **{f"TopicService/{name}": {"manage"} for name in ("CreateTopic", "UpdateTopic", "DeleteTopic")},
+    **{f"TopicService/{name}": {"push", "consume", "manage"} for name in ("GetTopic", "ListTopics")},
+}
+LISTS = ("TopicService/ListTopics", "PopService/ListSubscriptions")
+
+
+def call(credential, address, name, **fields):
+    """Calls a method on a new connection."""
+    with credential.channel(address) as channel:
+        return BY_NAME[name].call(channel, fields)
+
+
+class Target:
+    """A topic with messages and a subscription, and requests that read or change them.
+
+    One message is delivered to `owner` and not acknowledged. The others wait.
+    """
+
+    def __init__(self, cluster, prefix="", owner=None, with_large_message=True):
+        self.cluster, self.topic = cluster, f"{prefix}{uuid.uuid4().hex[:12]}"
+        self.client = cluster.client(topic=self.topic)
+        self.client.subscribe()
+        self.topic_id = self.client.GetTopic().topic.topic_id
+        self.receipt = self.client.Push(messages=messages(b"a", b"b"), ack_level=ACK_LEVEL_ORDERED).results[0].receipt
+        self.large_id = self.client.push_large(os.urandom(MIB + 1)) if with_large_message else 1
+        self.tokens = tokens((owner or self.client).using(topic=self.topic).pop())
+
+    def public_requests(self):
+        topic = {"topic": self.topic}
+        subscription = topic | {"consumer": "c"}
+        deliveries = subscription | {"tokens": self.tokens}
+        push = topic | {"messages": messages(b"intruder"), "ack_level": ACK_LEVEL_ORDERED}
+        return {
+            "PushService/Push": push,
+            "PushService/PushStream": push,
+            "PushService/GetReceipt": {"receipt": self.receipt},
+            "PopService/Subscribe": topic | {"consumer": "new"},
+            "PopService/Pop": subscription | {"client_id": "new", "wait": seconds(5)},
+            "PopService/Ack": deliveries,
+            "PopService/Nack": deliveries,
+            "PopService/Release": deliveries,
+            "PopService/ExtendDeadline": deliveries | {"deadline": seconds(600)},
+            "PopService/Consume": {"start": subscription | {"client_id": "new"}, "credit_messages": 1, "credit_bytes": MIB},
+            "PopService/Read": topic | {"from": 1, "max_messages": 1},
+            "PopService/Fetch": topic | {"message_id": self.large_id},
+            "PopService/GetSubscription": subscription,
+            "PopService/ListSubscriptions": topic,
+            "PopService/Seek": subscription | {"to": {"latest": {}}},
+            "PopService/UpdateSubscription": subscription
+            | {"options": {"ack_deadline": seconds(599)}, "update_mask": {"paths": ["ack_deadline"]}},
+            "PopService/DeleteSubscription": subscription,
+            "TopicService/CreateTopic": {"topic": f"{self.topic}.new"},
+            "TopicService/GetTopic": topic,
+            "TopicService/ListTopics": {"prefix": self.topic},
+            "TopicService/UpdateTopic": topic | {"options": {"labels": {"a": "b"}}, "update_mask": {"paths": ["labels"]}},
+            "TopicService/DeleteTopic": topic,
+        }
+
+    def requests(self, position_address):
+        """The requests for all methods, by name. Each has the cluster's envelope, if it has a field for one."""
+        cluster_map = self.cluster_map()
+        cluster_id = int(cluster_map["cluster"], 16)
+        envelope = {"cluster": cluster_id, "map_version": cluster_map["version"], "node": 1}
+        key = {"topic_id": self.topic_id, "consumer": "c"}
+        find = {"envelope": envelope, "confirmed": True, **key}
+        stored = call(self.cluster.certs.node("pop"), position_address, "PositionService/FindSubscription", **find).subscription
+        instance = key | {"instance": stored.instance}
+        changed_options = type(stored.options)()
+        changed_options.CopyFrom(stored.options)
+        changed_options.ack_deadline.seconds -= 1
+        commit = instance | {"generation": stored.generation, "fencing_token": stored.fencing_token}
+        dispatcher = key | {"node": stored.dispatcher.node, "fencing_token": stored.fencing_token}
+        body = RecordBody(payload=b"intruder", push_time_ms=int(time.time() * 1000)).SerializeToString()
+        record = {"topic_id": self.topic_id, "body": body, "checksum": xxh3_64_intdigest(body)}
+        store = next(node for node in cluster_map["nodes"] if node["role"] == "message-store")
+        replacement = {name: store[name] for name in ("role", "datacenter", "name", "address")}
+        vote = {"vote": {"leader": {"term": FORGED_TERM, "node": 1}}, "leadership_transfer": True}
+        public = self.public_requests()
+        requests = public | {
+            "AdminService/Cut": {"datacenter": "sea"},
+            "AdminService/StopNode": {"node": "sea-store-2"},
+            "AdminService/DeclareDatacenter": {"datacenter": "sea", "lost": True},
+            "AdminService/Replace": {"old": store["name"], "new": store["name"]},
+            "AccessService/Grant": {"principal": self.topic, "permissions": ["PERMISSION_ADMIN"]},
+            "AccessService/Revoke": {"principal": "marker", "all": True},
+            "AccessService/SetPrincipalQuota": {"principal": self.topic, "streams": {"value": 1}},
+            "AccessService/SetPrefixQuota": {"prefix": self.topic, "topics": {"value": 1}},
+            "MapService/ChangePolicy": {"change": json.dumps({"grant": [self.topic, [{"permission": "admin", "prefix": ""}]]}).encode()},
+            "MapService/ReplaceNode": {"old": int(store["id"], 16), "new": 1, **replacement},
+            "MapService/AddDatacenters": {"map": json.dumps(cluster_map).encode()},
+            "NodeService/Bootstrap": {"map": json.dumps(cluster_map).encode()},
+            "OrderService/CreateTopic": {"name": f"{self.topic}.new"},
+            "OrderService/UpdateTopic": {"name": self.topic, "options": {"labels": {"a": "b"}}, "update_mask": ["labels"]},
+            "OrderService/DeleteTopic": {"name": self.topic},
+            "OrderService/FindTopic": {"name": self.topic},
+            "OrderService/ListTopics": {"group": ORDERING_GROUP, "limit": 10},
+            "OrderService/DeclareDatacenter": {"datacenter": "sea", "lost": True},
+            "PositionService/CreateSubscription": key | {"topic": self.topic, "consumer": "new", "options": stored.options, "start_id": 1},
+            "PositionService/FindSubscription": key,
+            "PositionService/CommitAll": {"commits": [commit | {"acknowledged": [{"from": 1, "to": 2}]}]},
+            "PositionService/SeekSubscription": instance | {"generation_seen": stored.generation, "seek_id": 1, "start_id": 2},
+            "PositionService/UpdateSubscription": instance | {"seen": stored.options, "options": changed_options},
+            "PositionService/DeleteSubscription": instance,
+            "PopPeerService/ForwardPop": {"target": dispatcher, "pop": public["PopService/Pop"], "datacenter": "nyc", "timeout_ms": 9000},
+            "PopPeerService/ForwardAck": {"target": dispatcher, "ack": public["PopService/Ack"], "timeout_ms": 9000},
+            "StoreService/Append": {"records": [{"tag": 1, "record": record, "level": ACK_LEVEL_ORDERED, "timeout_ms": 9000}]},
+            "StoreService/Read": {"topic_id": self.topic_id, "from": 1, "max_messages": 1, "max_bytes": MIB},
+            "StoreService/FindTopic": {"name": self.topic},
+            "RaftService/Exchange": {"frames": [{"id": 1, "group": ORDERING_GROUP, "vote": vote}]},
+            "ServerReflection/ServerReflectionInfo": {"list_services": "*"},
+        }
+        common = {"envelope": envelope, "hello": envelope, "cluster": cluster_id}
+        return {
+            method.name: {name: value for name, value in common.items() if name in method.request_type.DESCRIPTOR.fields_by_name}
+            | requests.get(method.name, {})
+            for method in METHODS
+        }
+
+    def status(self):
+        return call(self.cluster.admin(), self.cluster.admins["nyc"], "AdminService/Status")
+
+    def cluster_map(self):
+        return json.loads(self.status().map)
+
+    def topic_state(self):
+        """The topics, the number of messages, and the subscriptions with their deliveries."""
+        topics = list(self.client.ListTopics(prefix=self.topic).topics)
+        if self.topic not in [topic.name for topic in topics]:
+            return {"topics": topics}
+        listed = self.client.ListSubscriptions(consumer="", with_status=True)
+        return {
+            "topics": topics,
+            "messages": self.client.GetTopic().watermark,
+            "subscriptions": list(listed.subscriptions),
+            "outstanding": [status.outstanding for status in listed.statuses],
+        }
+
+    def state(self):
+        """The state of the topic and of the cluster. The map includes its version and the policy."""
+        status = self.status()
+        return self.topic_state() | {
+            "map": json.loads(status.map),
+            "cut off": list(status.cut_off),
+            "stopped": [node.name for node in status.nodes if node.error],
+            "forged vote": any(group.term >= FORGED_TERM for node in status.nodes for group in node.status.groups),
+        }
+
+    def assert_unchanged(self, before, state):
+        """Compares `state()` with its earlier result. A further message is ordered after any that is still on its way."""
+        count = before["messages"] + 1
+        assert self.client.push(b"barrier") == [count]
+        self.client.read(1, first=count)
+        assert state() == before | {"messages": count}

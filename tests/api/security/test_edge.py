@@ -1,0 +1,107 @@
+"""Stock clients over TLS through the edge proxy. The tests in `contract/` also run through it, as the superuser."""
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from client import TIMEOUT, api_errors, fails, ids, messages, outcome, payloads, tokens, wait_until
+from cluster import presented_certificate
+from credentials import HOUR, PLAINTEXT, Credential
+
+GRPCURL_VERSION = "1.9.3"
+
+
+@pytest.fixture(scope="module")
+def grpcurl_path():
+    """With micromamba, grpcurl is installed from conda-forge on first use, outside of the checkout."""
+    if not shutil.which("micromamba"):
+        if not shutil.which("grpcurl") and "TRUNKLINE_SKIP_NOTHING" not in os.environ:
+            pytest.skip("needs grpcurl, or micromamba to install it")
+        return "grpcurl"
+    prefix = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / f"trunkline/grpcurl-{GRPCURL_VERSION}"
+    if not (prefix / "bin/grpcurl").exists():
+        flags = ["--quiet", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge"]
+        subprocess.run(["micromamba", "create", *flags, f"grpcurl={GRPCURL_VERSION}"], check=True)
+    return prefix / "bin/grpcurl"
+
+
+def test_grpcurl_works_through_the_edge(secured, tenant, grpcurl_path):
+    def grpcurl(*arguments, token=secured.certs.token(tenant.principal("push,consume,manage")), **request):
+        flags = ["-cacert", secured.ca, *(["-H", f"authorization: Bearer {token}"] if token else [])]
+        flags += ["-d", json.dumps(request)] if request else []
+        command = [grpcurl_path, *flags, secured.edge, *arguments]
+        return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT).stdout
+
+    assert "trunkline.v1.PopService" in grpcurl("list")
+    push = {"messages": [{"payload": "aGVsbG8="}], "ack_level": "ACK_LEVEL_ORDERED"}
+    assert json.loads(grpcurl("trunkline.v1.PushService/Push", topic=tenant.topic, **push))["results"][0]["messageId"] == "1"
+    assert "aGVsbG8=" in grpcurl("trunkline.v1.PopService/Read", topic=tenant.topic, wait="10s")
+    assert "PermissionDenied" in grpcurl("trunkline.v1.PushService/Push", topic="forbidden", **push)
+    assert "Unauthenticated" in grpcurl("list", token=None)
+
+
+def test_grpcio_works_through_the_edge(secured, tenant):
+    client = tenant.client(tenant.principal("push,consume,manage"), address=secured.edge)
+    client.subscribe()
+    client.push(b"hello")
+    with client.consume() as stream:
+        deliveries = stream.take(1)
+        stream.send(acks=tokens(deliveries))
+        stream.take(1, "acked")
+    assert payloads(deliveries) == [b"hello"]
+    with fails("PERMISSION_DENIED", "PERMISSION_DENIED", not_stored=True):
+        client.Push(topic="forbidden", messages=messages(b"x"))
+
+
+def test_edge_adds_no_identity(secured, tenant, tmp_path):
+    certificate = Credential(secured.ca, certificate=secured.certs.authority().issue(tmp_path, "admin"))
+    # The edge sends the calls of several clients over one connection.
+    secured.client(address=secured.edge).ListTopics()
+    for credential in (Credential(secured.ca), secured.principal("admin", ttl=-HOUR), certificate):
+        client = secured.client(topic=tenant.topic, address=secured.edge, credential=credential)
+        assert outcome(client.CreateTopic) == outcome(client.Subscribe) == "UNAUTHENTICATED"
+    assert outcome(secured.client(topic=tenant.topic, address=secured.edge, credential=PLAINTEXT).CreateTopic) == "UNAVAILABLE"
+    assert tenant.topics() == []
+
+
+def test_large_token_passes_the_edge(secured):
+    credential = secured.principal("admin", groups=["a-group-name"] * 360)
+    assert 7_000 < len(credential.token) < 8_000
+    secured.client(address=secured.edge, credential=credential).ListTopics()
+
+
+def test_cli_works_through_the_edge(secured, topic):
+    addresses = {"TRUNKLINE_ENDPOINTS": f"nyc={secured.edge}", "TRUNKLINE_ADMIN": secured.edge_admin}
+    secured.cli("acl", "grant", topic, "push", "--prefix", topic, env=addresses)
+    assert topic in secured.cli("acl", "list", topic).stdout
+    secured.cli("push", topic, "hello", "--ack", "ordered", env=addresses)
+    assert payloads(secured.client(topic=topic).read(1)) == [b"hello"]
+
+
+def test_client_cannot_choose_its_audited_address(secured, topic):
+    client = secured.client(topic=topic, address=secured.edge)
+    with api_errors():
+        client.method("CreateTopic")[0](client.request("CreateTopic"), metadata=[("x-forwarded-for", "192.0.2.1")])
+    [record] = wait_until(lambda: [line for line in secured.log("dev").splitlines() if topic in line and "forwarded_for" in line])
+    assert "192.0.2.1" not in record
+
+
+def test_edge_follows_a_ca_rotation(secured_dev):
+    def rotate(step):
+        cluster.cli("certs", "rotate-ca", step, "--dir", cluster.certs.path)
+
+    cluster = secured_dev.start_edge()
+    client = cluster.client(address=cluster.edge)
+    client.subscribe()
+    with client.consume() as stream:
+        client.push(b"before")
+        rotate("start")
+        rotate("switch")
+        rotate("finish")
+        new_ca = cluster.certs.authority().certificate.subject
+        wait_until(lambda: all(presented_certificate(one).issuer == new_ca for one in (cluster.edge, cluster.endpoints["nyc"])))
+        cluster.client(address=cluster.edge).push(b"after")
+        assert ids(stream.take(2)) == [1, 2]

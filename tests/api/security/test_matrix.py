@@ -1,0 +1,316 @@
+"""Calls every RPC on every listener with every kind of wrong credential.
+
+The RPCs come from the proto descriptors. The tables in this file are written by hand, and not derived from the server's.
+"""
+
+import pytest
+from client import ApiError, fails, outcome, wait_until
+from cluster import Dev, Processes, http_get
+from credentials import DAY, HOUR, PLAINTEXT, Authority, Credential, TokenKey
+from rpcs import BY_NAME, LISTS, METHODS, PERMISSIONS, Target, call
+
+ROLES = PUSH, POP, ID, POSITION, STORE, PROBE = "push", "pop", "message-id", "subscription-position", "message-store", "probe"
+OPERATOR = "operator"
+VOTERS, EVERY_NODE = {ID, POSITION}, {*ROLES, OPERATOR}
+# Stands for the role of the server.
+PEER = "peer"
+
+
+def rows(service, servers, *groups):
+    return {f"{service}/{name}": (servers, callers) for names, callers in groups for name in names.split()}
+
+
+# For each internal RPC: the roles that serve it, and the only roles that may call it.
+INTERNAL = {
+    **rows("NodeService", {*ROLES}, ("GetMap GetStatus", EVERY_NODE), ("Identify", {ID, OPERATOR}), ("AwaitPolicy", {ID})),
+    **rows("NodeService", {ID}, ("Bootstrap", {OPERATOR})),
+    **rows("RaftService", VOTERS, ("Exchange InstallSnapshot", {PEER}), ("GetMembership", {PEER, ID})),
+    **rows("MetadataService", VOTERS, ("WatchChanges AwaitVisible", {PUSH, POP})),
+    **rows("MapService", {ID}, ("ReplaceNode GetFences ChangePolicy GetPolicy", {ID}), ("AddDatacenters", {OPERATOR})),
+    **rows(
+        "OrderService",
+        {ID},
+        ("Session", {STORE}),
+        ("ForwardReports ConfirmCommitTime DeclareDatacenter", {ID}),
+        ("CreateTopic ListTopics", {PUSH, POP}),
+        ("UpdateTopic DeleteTopic", {PUSH}),
+        ("FindTopic", {PUSH, POP, POSITION}),
+    ),
+    **rows(
+        "PositionService",
+        {POSITION},
+        ("CreateSubscription FindSubscription Acquire CommitAll ListSubscriptions", {POP}),
+        ("SeekSubscription UpdateSubscription DeleteSubscription", {POP}),
+        ("LowestPositions", {ID}),
+    ),
+    **rows("PopPeerService", {POP}, ("ForwardPop ForwardAck DescribeDispatch SubscriptionChanged Ping", {POP})),
+    **rows("ReplicationService", {STORE}, ("Replicate CopyIndex CopyLog FetchRecord", {STORE})),
+    **rows(
+        "StoreService",
+        {STORE},
+        ("Append Upload FindTopic Read", {PUSH, POP}),
+        ("Resolve", {PUSH}),
+        ("Reads FindTime", {POP}),
+        ("ReadPayload", {POP, STORE}),
+    ),
+}
+ADMIN = {
+    *(f"AdminService/{name}" for name in "Status Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Replace".split()),
+    *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas".split()),
+}
+HEALTH = {"Health/Check", "Health/Watch"}
+REFLECTION = "ServerReflection/ServerReflectionInfo"
+
+# Outcomes. A client sees a failed TLS handshake as UNAVAILABLE.
+UNAUTHENTICATED, DENIED, NO_HANDSHAKE = "UNAUTHENTICATED", "PERMISSION_DENIED", "UNAVAILABLE"
+
+
+def is_served(name, listener):
+    if listener == "clients":
+        return name in PERMISSIONS or name == REFLECTION
+    if listener == "admin":
+        return name in ADMIN
+    return name in INTERNAL and listener in INTERNAL[name][0]
+
+
+def may_call(name, listener, role):
+    callers = INTERNAL[name][1]
+    return is_served(name, listener) and (role in callers or (PEER in callers and role == listener))
+
+
+def test_every_rpc_has_an_expectation():
+    assert {method.name for method in METHODS} == {*PERMISSIONS, *ADMIN, *INTERNAL, *HEALTH, REFLECTION}
+
+
+class Matrix:
+    """A cluster, its listeners as pairs of kind and address, and a target."""
+
+    def __init__(self, cluster, listeners):
+        self.cluster, self.listeners = cluster, listeners
+        cluster.change_policy("acl grant neighbor push,consume,manage --prefix elsewhere.", "acl grant root admin")
+        self.target = Target(cluster)
+        self.requests = self.target.requests(self.address(POSITION))
+
+    def address(self, kind):
+        return next(address for other, address in self.listeners if other == kind)
+
+    def assert_rejected(self, credential, expected):
+        """Makes every call for which `expected(name, listener)` returns outcomes. None may have an effect."""
+        before, unexpected = self.target.state(), []
+        for listener, address in self.listeners:
+            with credential.channel(address) as channel:
+                for method in METHODS:
+                    if codes := expected(method.name, listener):
+                        try:
+                            response = method.call(channel, self.requests[method.name])
+                            code = "OK" if self.target.topic not in str(response) else "OK, and reveals the topic"
+                        except ApiError as error:
+                            code = error.code
+                        if code not in codes:
+                            unexpected.append(f"{method.name} on {listener}: {code}")
+        assert not unexpected, "\n".join(unexpected)
+        self.target.assert_unchanged(before, self.target.state)
+
+
+@pytest.fixture(scope="module")
+def dev_matrix(tmp_path_factory):
+    with Dev(tmp_path_factory.mktemp("dev")) as cluster:
+        cluster.launch("none", "--secure", "--probe")
+        offsets = {1: "clients", 2: PUSH, 3: POP, 4: ID, 5: POSITION, 6: STORE, 8: PROBE, 20: "admin"}
+        yield Matrix(cluster, [(kind, f"127.0.0.1:{cluster.base_port + offset}") for offset, kind in offsets.items()])
+        cluster.assert_no_panic()
+
+
+@pytest.fixture(scope="module")
+def serve_matrix(tmp_path_factory):
+    with Processes(tmp_path_factory.mktemp("serve")) as cluster:
+        cluster.launch(["nyc"], secure=True)
+        names = ("nyc-front", "nyc-id", "nyc-position", "nyc-store1")
+        yield Matrix(cluster, [listener for name in names for listener in cluster.listen[name].items()])
+        cluster.assert_no_panic()
+
+
+@pytest.fixture(params=["dev_matrix", "serve_matrix"])
+def matrix(request):
+    return request.getfixturevalue(request.param)
+
+
+def unless_health(*codes):
+    return lambda name, listener: {"OK"} if name in HEALTH else {*codes}
+
+
+def test_plaintext_is_rejected(matrix):
+    matrix.assert_rejected(PLAINTEXT, unless_health(UNAUTHENTICATED))
+
+
+def test_anonymous_caller_is_rejected(matrix):
+    matrix.assert_rejected(Credential(matrix.cluster.ca), unless_health(UNAUTHENTICATED))
+
+
+# Each token names the superuser, and has one defect.
+INVALID_TOKENS = {
+    "expired": lambda certs: certs.token("admin", ttl=-HOUR),
+    "another issuer": lambda certs: certs.token("admin", iss="https://id.example.com"),
+    "another audience": lambda certs: certs.token("admin", aud="billing"),
+    "another cluster": lambda certs: certs.token("admin", iss="trunkline:other", aud="trunkline:other"),
+    "another key": lambda certs: certs.token("admin", TokenKey(key_id=certs.token_key().id)),
+}
+
+
+@pytest.mark.parametrize("defect", INVALID_TOKENS)
+def test_invalid_token_is_rejected(matrix, defect):
+    token = INVALID_TOKENS[defect](matrix.cluster.certs)
+    matrix.assert_rejected(Credential(matrix.cluster.ca, token), unless_health(UNAUTHENTICATED))
+
+
+@pytest.mark.parametrize("holder", ["client", "node"])
+@pytest.mark.parametrize("defect", ["expired", "another CA"])
+def test_invalid_certificate_is_rejected(matrix, defect, holder, tmp_path):
+    certs, options = matrix.cluster.certs, {"valid": (-2 * DAY, -DAY)} if defect == "expired" else {}
+    authority = certs.authority() if defect == "expired" else Authority.generate(certs.authority().certificate.subject)
+    if holder == "client":
+        authority.issue(tmp_path, "admin", **options)
+    else:
+        authority.issue_node(tmp_path, certs.cluster, EVERY_NODE, **options)
+    matrix.assert_rejected(Credential(certs.ca, certificate=tmp_path), lambda name, listener: {NO_HANDSHAKE})
+
+
+def test_node_of_another_cluster_is_rejected(matrix, tmp_path):
+    certs = matrix.cluster.certs
+    certs.authority().issue_node(tmp_path, "other", EVERY_NODE, subject="admin")
+    matrix.assert_rejected(Credential(certs.ca, certificate=tmp_path), unless_health(UNAUTHENTICATED))
+
+
+def for_principal_without_permission(name, listener):
+    if name in HEALTH or (name, listener) == (REFLECTION, "clients"):
+        return {"OK"}
+    if listener in ROLES:
+        return {UNAUTHENTICATED, DENIED}
+    if listener == "clients" and name in LISTS:
+        return {DENIED, "OK"}
+    return {DENIED} if is_served(name, listener) else {DENIED, "UNIMPLEMENTED"}
+
+
+@pytest.mark.parametrize("principal", ["stranger", "neighbor", "system:probe"])
+def test_principal_without_permission_is_rejected(matrix, principal):
+    matrix.assert_rejected(matrix.cluster.principal(principal), for_principal_without_permission)
+
+
+def test_client_certificate_without_permission_is_rejected(matrix, tmp_path):
+    certs = matrix.cluster.certs
+    # A common name does not make a node.
+    certs.authority().issue(tmp_path, f"{ID}.{certs.cluster}.trunkline.internal")
+    matrix.assert_rejected(Credential(certs.ca, certificate=tmp_path), for_principal_without_permission)
+
+
+@pytest.mark.parametrize("kind", ["token", "certificate"])
+def test_superuser_cannot_make_internal_calls(matrix, kind, tmp_path):
+    def expected(name, listener):
+        if name in HEALTH or is_served(name, listener) and listener not in ROLES:
+            return None
+        return {UNAUTHENTICATED, DENIED} if listener in ROLES else {DENIED, "UNIMPLEMENTED"}
+
+    certificate = Credential(matrix.cluster.ca, certificate=matrix.cluster.certs.authority().issue(tmp_path, "admin"))
+    matrix.assert_rejected(matrix.cluster.admin() if kind == "token" else certificate, expected)
+
+
+@pytest.mark.parametrize("role", sorted(EVERY_NODE))
+def test_wrong_role_is_rejected(matrix, role):
+    def expected(name, listener):
+        if name in HEALTH or name in INTERNAL and may_call(name, listener, role):
+            return None
+        if listener not in ROLES:
+            return {UNAUTHENTICATED, DENIED}
+        return {DENIED} if is_served(name, listener) else {DENIED, "UNIMPLEMENTED"}
+
+    matrix.assert_rejected(matrix.cluster.certs.node(role), expected)
+
+
+def test_node_named_like_the_superuser_is_no_principal(matrix, tmp_path):
+    def expected(name, listener):
+        return None if name in HEALTH or listener in ROLES else {UNAUTHENTICATED, DENIED}
+
+    certs = matrix.cluster.certs
+    certs.authority().issue_node(tmp_path, certs.cluster, EVERY_NODE, subject="admin")
+    matrix.assert_rejected(certs.node(tmp_path), expected)
+
+
+def test_push_role_cannot_read_messages(matrix):
+    def records(role):
+        credential, request = matrix.cluster.certs.node(role), matrix.requests["StoreService/Read"]
+        return call(credential, matrix.address(STORE), "StoreService/Read", **request).records
+
+    assert len(wait_until(lambda: records(POP))) == 1
+    assert not records(PUSH)
+
+
+def test_right_credential_passes_the_check(matrix):
+    """The control for the tests above. Empty requests keep most of these calls from doing anything."""
+    cluster, rejected = matrix.cluster, []
+    for listener, address in matrix.listeners:
+        for caller in sorted(EVERY_NODE) if listener in ROLES else ["admin", "root"]:
+            credential = cluster.certs.node(caller) if listener in ROLES else cluster.principal(caller)
+            with credential.channel(address) as channel:
+                BY_NAME["Health/Check"].call(channel, {})
+                for method in METHODS:
+                    if is_served(method.name, listener) and (listener not in ROLES or may_call(method.name, listener, caller)):
+                        code = outcome(lambda: method.call(channel, {}, timeout=2))
+                        if code in (UNAUTHENTICATED, DENIED, "UNIMPLEMENTED"):
+                            rejected.append(f"{method.name} on {listener} as {caller}: {code}")
+    assert not rejected, "\n".join(rejected)
+
+
+CHANGES = {
+    "PushService": "Push PushStream",
+    "PopService": "Subscribe Pop Ack Nack Release Seek UpdateSubscription DeleteSubscription",
+    "TopicService": "CreateTopic UpdateTopic DeleteTopic",
+    "AccessService": "Grant Revoke SetPrincipalQuota SetPrefixQuota",
+    "MapService": "ChangePolicy",
+    "PositionService": "CreateSubscription CommitAll SeekSubscription UpdateSubscription DeleteSubscription",
+    "PopPeerService": "ForwardPop ForwardAck",
+    "StoreService": "Append",
+    "OrderService": "CreateTopic UpdateTopic DeleteTopic DeclareDatacenter",
+    "AdminService": "DeclareDatacenter Cut StopNode",
+}
+UNDO = {
+    "DeclareDatacenter": ("datacenters", "declare-recovered", "sea"),
+    "Cut": ("heal", "sea"),
+    "StopNode": ("start", "sea-store-2"),
+}
+
+
+@pytest.mark.parametrize("name", [f"{service}/{name}" for service, names in CHANGES.items() for name in names.split()])
+def test_accepted_request_has_a_visible_effect(dev_matrix, name):
+    """The control for "without effect": the same requests change the compared state if the caller may make them."""
+    cluster, target = dev_matrix.cluster, Target(dev_matrix.cluster, with_large_message=False)
+    request, before = target.requests(dev_matrix.address(POSITION))[name], target.state()
+    listener, address = next(one for one in dev_matrix.listeners if is_served(name, one[0]))
+    credential = cluster.certs.node(min(INTERNAL[name][1])) if name in INTERNAL else cluster.admin()
+    # Only one of the two stores is the topic's coordinator.
+    addresses = [address, f"127.0.0.1:{cluster.base_port + 7}"] if listener == STORE else [address]
+    outcomes = [outcome(lambda: call(credential, address, name, **request)) for address in addresses]
+    assert "OK" in outcomes
+    wait_until(lambda: target.state() != before)
+    if undo := UNDO.get(name.split("/")[1]):
+        cluster.cli(*undo)
+        wait_until(lambda: not target.state()["stopped"])
+
+
+def test_only_the_health_page_is_anonymous(matrix):
+    cluster = matrix.cluster
+    callers = [PLAINTEXT, Credential(cluster.ca), cluster.principal("admin", ttl=-HOUR)]
+    for address in (address for listener, address in matrix.listeners if listener == "admin"):
+        assert [http_get(address, "/health", caller)[0] for caller in callers] == [200, 200, 200]
+        for path in ("/", "/metrics"):
+            assert [http_get(address, path, caller)[0] for caller in callers] == [400, 401, 401]
+        assert http_get(address, "/metrics", cluster.principal("stranger"))[0] == 200
+
+
+def test_policy_changes_need_the_message_id_role(serve_matrix):
+    cluster = serve_matrix.cluster
+    front, voter = (cluster.listen[name]["admin"] for name in ("nyc-front", "nyc-id"))
+    with fails("UNAVAILABLE") as raised:
+        call(cluster.admin(), front, "AccessService/Grant", principal="late", permissions=["PERMISSION_ADMIN"])
+    assert "message-id" in raised.value.message
+    cluster.cli("acl", "grant", "late", "push", "--prefix", "late.", "--admin", f"{front},{voter}")
+    assert "late." in cluster.cli("acl", "list", "late").stdout

@@ -1,0 +1,115 @@
+"""Tokens of an external identity provider, whose keys the nodes find by OpenID Connect discovery."""
+
+import http.server
+import json
+import threading
+
+import pytest
+from client import outcome, wait_until
+from cluster import Processes
+from credentials import HOUR, Credential, TokenKey
+
+
+class Provider(http.server.ThreadingHTTPServer):
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url, self.keys, self.is_down, self.requests = f"http://127.0.0.1:{self.server_port}", [TokenKey.rsa()], False, 0
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        provider = self.server
+        provider.requests += 1
+        documents = {
+            "/.well-known/openid-configuration": {"issuer": provider.url, "jwks_uri": f"{provider.url}/keys"},
+            "/keys": {"keys": [key.jwk for key in provider.keys]},
+        }
+        if provider.is_down:
+            return self.send_error(503)
+        body = json.dumps(documents[self.path]).encode()
+        self.send_response(200)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture(scope="module")
+def provider():
+    with Provider() as server:
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture(scope="module")
+def cluster(provider, tmp_path_factory):
+    settings = f'[[auth.issuers]]\nname = "corp"\nissuer = "{provider.url}"\naudience = "trunkline"\n'
+    with Processes(tmp_path_factory.mktemp("oidc")) as cluster:
+        cluster.launch(["nyc"], settings, secure=True).change_policy("acl grant corp:alice push --prefix t")
+        cluster.client().CreateTopic()
+        yield cluster
+        cluster.assert_no_panic()
+
+
+@pytest.fixture
+def attempt(cluster, provider):
+    """Returns the status code of a call with a new token. By default, it is a valid token of the provider."""
+
+    def call(key=None, **claims):
+        token = (key or provider.keys[0]).sign(**{"iss": provider.url, "aud": "trunkline", "sub": "alice"} | claims)
+        client = cluster.client(credential=Credential(cluster.ca, token))
+        with client.channel:
+            return outcome(client.GetTopic)
+
+    wait_until(lambda: call() == "OK")
+    return call
+
+
+def test_claims_are_checked(attempt):
+    assert attempt(aud=["billing", "trunkline"]) == "OK"
+    assert attempt(sub="bob") == "PERMISSION_DENIED"
+    for claims in ({"aud": "billing"}, {"ttl": -HOUR}, {"iss": "https://id.example.com"}):
+        assert attempt(**claims) == "UNAUTHENTICATED", claims
+
+
+def test_issuers_cannot_speak_for_each_other(cluster, attempt, tmp_path):
+    own = cluster.certs.issuer
+    assert attempt(sub="admin") == "PERMISSION_DENIED"
+    assert attempt(sub="admin", iss=own, aud=own) == "UNAUTHENTICATED"
+    assert attempt(cluster.certs.token_key()) == "UNAUTHENTICATED"
+    certificate = Credential(cluster.ca, certificate=cluster.certs.authority().issue(tmp_path, "corp:alice"))
+    assert outcome(cluster.client(credential=certificate).GetTopic) == "UNAUTHENTICATED"
+
+
+def test_tokens_are_verified_locally(provider, attempt):
+    before = provider.requests
+    for number in range(30):
+        assert [attempt(jti=str(number)), attempt(TokenKey())] == ["OK", "UNAUTHENTICATED"]
+    assert provider.requests - before < 15
+
+
+def test_provider_can_rotate_its_key(provider, attempt):
+    [old], new = provider.keys, TokenKey()
+    provider.keys = [new]
+    wait_until(lambda: attempt(new) == "OK", 90)
+    assert attempt(old) == "UNAUTHENTICATED"
+
+
+def test_known_keys_work_while_the_provider_is_down(cluster, provider, attempt):
+    def failures():
+        return cluster.metrics(cluster.listen["nyc-front"]["admin"])["trunkline_auth_key_refresh_failures_total"]
+
+    before, provider.is_down = failures(), True
+    try:
+        # An unknown key makes the server ask for the provider's keys.
+        wait_until(lambda: attempt(TokenKey()) != "OK" and failures() > before, 90)
+        assert attempt(jti="while down") == "OK"
+        cluster.restart("nyc-front")
+        wait_until(lambda: attempt(jti="after a restart") == "OK")
+        assert cluster.client().push(b"x") == [1]
+    finally:
+        provider.is_down = False

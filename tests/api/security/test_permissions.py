@@ -1,0 +1,267 @@
+"""The permission that each call needs, also for the topics that it reaches indirectly."""
+
+import base64
+import os
+
+import pytest
+from client import MIB, ApiError, fails, ids, messages, outcome, payloads, seconds, stays, tokens, wait_until
+from rpcs import LISTS, PERMISSIONS, PUBLIC_METHODS, Target
+from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_ORDERED
+from trunkline.v1.pop_pb2 import ACK_MODE_ON_NEXT_POP
+
+DENIED = "PERMISSION_DENIED", "PERMISSION_DENIED"
+
+
+@pytest.fixture(scope="module")
+def holders(secured_cluster):
+    """For each permission, a client that has only this one, on the prefix `table.`."""
+    permissions = ("push", "consume", "manage")
+    secured_cluster.change_policy(*(f"acl grant only-{one} {one} --prefix table." for one in permissions))
+    return {one: secured_cluster.client(credential=secured_cluster.principal(f"only-{one}")) for one in permissions}
+
+
+@pytest.mark.parametrize("method", PUBLIC_METHODS, ids=lambda method: method.name)
+def test_call_needs_its_permission(secured, holders, method):
+    def result(client):
+        try:
+            response = method.call(client.channel, target.public_requests()[method.name])
+        except ApiError as error:
+            return error.code
+        return "PERMISSION_DENIED" if method.name in LISTS and target.topic not in str(response) else "OK"
+
+    target = Target(secured, "table.", holders["consume"], with_large_message=method.name == "PopService/Fetch")
+    before = target.topic_state()
+    for permission in holders.keys() - PERMISSIONS[method.name]:
+        assert result(holders[permission]) == "PERMISSION_DENIED", permission
+    target.assert_unchanged(before, target.topic_state)
+    for permission in PERMISSIONS[method.name]:
+        assert result(holders[permission]) == "OK", permission
+
+
+def test_denial_does_not_reveal_whether_a_topic_exists(secured, tenant):
+    def error(method, request):
+        with fails(*DENIED) as raised:
+            method.call(outsider.channel, request)
+        return raised.value.message
+
+    outsider, target = tenant.user("push,consume,manage"), Target(secured, with_large_message=False)
+    methods = [method for method in PUBLIC_METHODS if method.name not in (*LISTS, "PushService/GetReceipt")]
+    existing = [error(method, target.public_requests()[method.name]) for method in methods]
+    target.client.DeleteTopic()
+    assert [error(method, target.public_requests()[method.name]) for method in methods] == existing
+
+
+def test_grant_covers_only_names_with_its_prefix(tenant):
+    user = tenant.user("push,manage")
+    user.push(b"x")
+    for topic in (tenant.name, f"{tenant.name}-orders", tenant.topic.upper(), f"x{tenant.topic}"):
+        with fails(*DENIED, not_stored=True) as raised:
+            user.Push(topic=topic, messages=messages(b"x"))
+        assert all(word in raised.value.message for word in (user.name, "push", topic))
+
+
+def test_push_creates_a_topic_only_with_manage(tenant):
+    user = tenant.user("push")
+    with fails(*DENIED, not_stored=True):
+        user.Push(messages=messages(b"x"))
+    with user.push_stream() as stream, fails(*DENIED):
+        stream.send(topic=user.topic, messages=messages(b"x"))
+        stream.finish()
+    assert tenant.topics() == []
+    assert tenant.user("push,manage").push(b"x") == [1]
+    assert user.push(b"y") == [2]
+
+
+def test_subscribe_creates_a_topic_only_with_manage(tenant):
+    with fails(*DENIED):
+        tenant.user("consume").Subscribe()
+    assert tenant.topics() == []
+    tenant.user("consume,manage").Subscribe()
+    assert tenant.topics() == ["orders"]
+
+
+@pytest.mark.parametrize("large", [False, True])
+def test_push_stream_checks_every_topic(tenant, neighbor, large):
+    neighbor.admin.CreateTopic()
+    content = {"large": {"message": {}, "payload_bytes": 2 * MIB}} if large else {"messages": messages(b"intruder")}
+    with tenant.user("push,manage").push_stream() as stream:
+        stream.send(topic=tenant.topic, messages=messages(b"own"), ack_level=ACK_LEVEL_ORDERED)
+        assert ids(stream.results(1)) == [1]
+        stream.send(topic=neighbor.topic, **content)
+        with fails(*DENIED, not_stored=False) as raised:
+            stream.wait_for_end()
+    assert raised.value.metadata["accepted"] == "1"
+    assert neighbor.admin.push(b"first") == [1]
+
+
+def test_dead_letter_target_needs_push(secured, tenant, neighbor):
+    user, policy = tenant.user("consume,manage"), {"dead_letter": {"topic": neighbor.topic}}
+    neighbor.admin.CreateTopic()
+    user.subscribe()
+    update = {"options": policy, "update_mask": {"paths": ["dead_letter"]}}
+    for attempt in (
+        lambda: user.Subscribe(consumer="new", options=policy),
+        lambda: user.UpdateSubscription(**update),
+        lambda: user.UpdateSubscription(options=policy),
+    ):
+        with fails(*DENIED):
+            attempt()
+    [subscription] = user.ListSubscriptions(consumer="").subscriptions
+    assert not subscription.options.dead_letter.topic
+
+    secured.change_policy(f"acl grant {user.name} push --prefix {neighbor.prefix}")
+    user.Subscribe(consumer="new", options=policy)
+    user.UpdateSubscription(**update)
+
+
+def test_dead_letter_target_is_created_only_with_manage(tenant):
+    tenant.admin.CreateTopic()
+    with fails(*DENIED):
+        tenant.user("push,consume").subscribe(dead_letter={"topic": f"{tenant.prefix}dead"})
+    assert tenant.topics() == ["orders"]
+
+
+@pytest.mark.parametrize("missing", ["push", "manage"])
+def test_dead_letters_wait_while_a_permission_is_revoked(secured, tenant, neighbor, missing):
+    def failures():
+        samples = secured.metrics(secured.admins["nyc"]).items()
+        return sum(value for name, value in samples if name.startswith("trunkline_pop_dead_letters_total") and "failed" in name)
+
+    user, dead, before = tenant.user("consume,manage"), neighbor.admin, failures()
+    secured.change_policy(f"acl grant {user.name} push,manage --prefix {neighbor.prefix}")
+    user.subscribe(dead_letter={"topic": dead.topic, "attempts": 1})
+    secured.change_policy(f"acl revoke {user.name} {missing} --prefix {neighbor.prefix}")
+    if missing == "manage":
+        dead.DeleteTopic()
+    tenant.admin.push(b"poison")
+    # The permissions of the principal that set the policy count, and not those of the consumer.
+    tenant.admin.Nack(tokens=tokens(tenant.admin.pop()))
+
+    wait_until(lambda: not user.poll() and failures() > before)
+    stays(lambda: neighbor.topics() == [] if missing == "manage" else dead.GetTopic().watermark == 0, 1)
+    assert user.position() == 0
+    secured.change_policy(f"acl grant {user.name} {missing} --prefix {neighbor.prefix}")
+    wait_until(lambda: not user.poll() and user.position() == 1)
+    assert payloads(dead.read(1)) == [b"poison"]
+
+
+def pages(list_call, **fields):
+    found = [list_call(page_size=1, **fields)]
+    while found[-1].next_page_token:
+        found.append(list_call(page_size=1, page_token=found[-1].next_page_token, **fields))
+    return found
+
+
+def readings(page_token):
+    """The text of a page token, and its decodings as hexadecimal and as base64."""
+    yield page_token.encode()
+    for decode in (bytes.fromhex, lambda text: base64.urlsafe_b64decode(text + "==")):
+        try:
+            yield decode(page_token)
+        except ValueError:
+            pass
+
+
+def test_lists_and_page_tokens_hide_other_topics(secured, tenant):
+    names = ["a-hidden", "b-1", "b-2", "c-hidden", "d-1", "e-hidden"]
+    for name in names:
+        tenant.admin.using(topic=tenant.prefix + name).subscribe()
+    user = tenant.user("consume", f"{tenant.prefix}b")
+    secured.change_policy(f"acl grant {user.name} manage --prefix {tenant.prefix}d")
+    visible = [tenant.prefix + name for name in names if "hidden" not in name]
+
+    for prefix in ("", tenant.prefix):
+        topic_pages = pages(user.ListTopics, prefix=prefix)
+        assert [topic.name for page in topic_pages for topic in page.topics] == visible
+    subscription_pages = pages(user.ListSubscriptions, topic="", consumer="", with_status=True)
+    assert [one.topic for page in subscription_pages for one in page.subscriptions] == visible
+    assert sum(len(page.statuses) for page in subscription_pages) == len(visible)
+    for page in topic_pages + subscription_pages:
+        assert not any(b"hidden" in text for text in readings(page.next_page_token))
+
+    # The page token of another principal gives no access.
+    token = tenant.admin.ListTopics(prefix=tenant.prefix, page_size=3).next_page_token
+    assert [topic.name for topic in user.ListTopics(prefix=tenant.prefix, page_token=token).topics] == visible[2:]
+
+
+def test_receipt_needs_push_on_its_topic(tenant, neighbor):
+    user = tenant.user("push,manage")
+    own, foreign = (one.Push(messages=messages(b"x"), ack_level=ACK_LEVEL_EVERYWHERE).results[0] for one in (user, neighbor.admin))
+    assert tenant.client(user.name, "sea").GetReceipt(receipt=own.receipt).message_id == 1
+    with fails(*DENIED) as raised:
+        user.GetReceipt(receipt=foreign.receipt)
+    assert neighbor.name not in raised.value.message
+    neighbor.admin.DeleteTopic()
+    with fails(*DENIED, message=raised.value.message):
+        user.GetReceipt(receipt=foreign.receipt)
+
+
+def test_topic_id_does_not_select_another_topic(tenant, neighbor):
+    user = tenant.user("push,consume,manage")
+    user.push(b"own")
+    neighbor.admin.push(b"secret")
+    own_id, foreign_id = (one.GetTopic().topic.topic_id for one in (user, neighbor.admin))
+    for topic, topic_id, code in ((user.topic, foreign_id, "NOT_FOUND"), (neighbor.topic, own_id, "PERMISSION_DENIED")):
+        with fails(code):
+            user.Read(topic=topic, topic_id=topic_id)
+        with user.consume(topic=topic, consumer="", client_id="", topic_id=topic_id) as stream, fails(code):
+            stream.take(1)
+
+
+@pytest.mark.parametrize("datacenter", ["nyc", "sea"])
+def test_ack_token_works_only_for_its_principal(tenant, datacenter):
+    owner, other = tenant.user("push,consume,manage"), tenant.client(tenant.principal("consume"), datacenter)
+    owner.subscribe()
+    owner.push(b"x")
+    held = tokens(owner.pop())
+    for attempt in (
+        lambda: other.Ack(tokens=held),
+        lambda: other.Nack(tokens=held),
+        lambda: other.Release(tokens=held),
+        lambda: other.ExtendDeadline(tokens=held, deadline=seconds(1)),
+        lambda: other.Pop(ack_tokens=held),
+    ):
+        with fails("FAILED_PRECONDITION", "DELIVERY_EXPIRED"):
+            attempt()
+    with other.consume() as stream:
+        stream.send(acks=held)
+        assert tokens(stream.take(1, "errors")) == held
+    assert not other.poll() and owner.position() == 0
+    tenant.client(owner.name, datacenter).Ack(tokens=held)
+    wait_until(lambda: owner.position() == 1)
+
+
+@pytest.mark.parametrize("datacenter", ["nyc", "sea"])
+def test_client_id_is_private_to_its_principal(tenant, datacenter):
+    owner, other = tenant.user("push,consume,manage"), tenant.client(tenant.principal("consume"), datacenter)
+    owner.subscribe(ack_mode=ACK_MODE_ON_NEXT_POP)
+    owner.push(b"x")
+    assert ids(owner.pop()) == [1]
+    # A next Pop of the same client that does not acknowledge the message makes it available again.
+    assert not other.poll()
+    assert ids(owner.pop()) == [1]
+
+
+def test_producer_id_is_private_to_its_principal(tenant):
+    def push(client, payload):
+        message = {"payload": payload, "producer_id": producer, "producer_sequence": 1}
+        [result] = client.Push(messages=[message], ack_level=ACK_LEVEL_ORDERED).results
+        return result.message_id, result.duplicate
+
+    producer, first, second = os.urandom(16), tenant.user("push,manage"), tenant.user("push")
+    assert [push(first, b"first"), push(second, b"second"), push(second, b"again")] == [(1, False), (2, False), (2, True)]
+    with tenant.user("push").push_stream() as stream:
+        message = {"payload": b"third", "producer_id": producer, "producer_sequence": 1}
+        stream.send(topic=tenant.topic, messages=[message], ack_level=ACK_LEVEL_ORDERED)
+        assert ids(stream.results(1)) == [3]
+    assert payloads(tenant.admin.read(3)) == [b"first", b"second", b"third"]
+
+
+def test_admin_grant_can_be_revoked(secured, tenant):
+    name, credential = tenant.name, secured.principal(tenant.name)
+    secured.change_policy(f"acl grant {name} admin")
+    secured.cli("acl", "grant", f"{name}-2", "push", "--prefix", tenant.prefix, credential=credential)
+    tenant.client(name).push(b"x")
+    secured.change_policy(f"acl revoke {name} --all")
+    assert secured.cli("acl", "grant", name, "admin", credential=credential, check=False).returncode
+    assert outcome(tenant.client(name).GetTopic) == "PERMISSION_DENIED"

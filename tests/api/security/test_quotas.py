@@ -1,0 +1,181 @@
+"""Each quota rejects the excess with a retry delay, and affects only its own principal or prefix."""
+
+import time
+
+import pytest
+from client import MIB, fails, ids, messages, outcome, payloads, seconds, wait_until
+from credentials import DAY, HOUR
+from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
+
+EXCEEDED = "RESOURCE_EXHAUSTED", "QUOTA_EXCEEDED"
+# Each allows 10 messages of 1 KiB per second.
+RATES = ["--messages-per-second 10", "--bytes-per-second 10KiB"]
+KIB = b"x" * 1024
+
+
+def limited_user(tenant, limit):
+    user = tenant.user("push,consume,manage")
+    tenant.cluster.change_policy(f"quota set --principal {user.name} {limit}")
+    return user
+
+
+def assert_exceeded(call):
+    """Returns the retry delay in seconds."""
+    with fails(*EXCEEDED) as raised:
+        call()
+    assert raised.value.retry_delay > 0
+    return raised.value.retry_delay
+
+
+@pytest.mark.parametrize("rate", RATES)
+def test_push_rate_is_limited(tenant, rate):
+    user, other = limited_user(tenant, rate), tenant.user("push")
+    remote = tenant.client(user.name, "sea")
+    user.CreateTopic()
+    # The request that exceeds the quota is served. This one uses the quota of the next two seconds.
+    user.push(*[KIB] * 30)
+    with fails(*EXCEEDED, not_stored=True) as raised:
+        user.Push(messages=messages(b"rejected"))
+    retry_at = time.monotonic() + raised.value.retry_delay
+    assert 0 < raised.value.retry_delay <= 3
+    assert other.push(*[KIB] * 30)[0] == 31
+    # Each server counts separately.
+    assert remote.push(b"x") == [61]
+    time.sleep(max(0, retry_at - time.monotonic()))
+    assert user.push(b"x") == [62]
+
+
+def test_push_stream_rate_is_limited(tenant):
+    user = limited_user(tenant, RATES[0])
+    user.CreateTopic()
+    with user.push_stream() as stream, fails(*EXCEEDED) as raised:
+        for _ in range(100):
+            stream.send(topic=user.topic, messages=messages(KIB), ack_level=ACK_LEVEL_ORDERED)
+        stream.finish()
+    accepted = int(raised.value.metadata["accepted"])
+    assert 10 <= accepted < 100 and raised.value.retry_delay > 0
+    assert ids(stream.results(accepted)) == list(range(1, accepted + 1))
+    assert tenant.admin.push(b"x") == [accepted + 1]
+
+
+@pytest.mark.parametrize("rate", RATES)
+@pytest.mark.parametrize("method", ["Pop", "Read"])
+def test_read_rate_is_limited(tenant, rate, method):
+    user, other = limited_user(tenant, rate), tenant.user("consume")
+    user.subscribe()
+    tenant.admin.push(*[KIB] * 500)
+    wait_until(lambda: outcome(lambda: getattr(user, method)(max_messages=40)) == "RESOURCE_EXHAUSTED", 5)
+    assert_exceeded(lambda: getattr(user, method)(max_messages=40))
+    assert len(other.read(500)) == 500
+
+
+def test_consume_is_slowed_down(tenant):
+    user = limited_user(tenant, "--messages-per-second 20")
+    user.subscribe()
+    tenant.admin.push(*[KIB] * 60)
+    start = time.monotonic()
+    with user.consume(credit=5) as stream:
+        for _ in range(12):
+            stream.take(5)
+            stream.send(credit_messages=5)
+    # The first 20 messages are free, and the last five may exceed the quota.
+    assert time.monotonic() - start > 1.5
+
+
+def test_cli_makes_progress_under_a_rate_quota(secured, tenant):
+    user, lines = limited_user(tenant, "--messages-per-second 50"), [str(number) for number in range(150)]
+    user.subscribe()
+    start = time.monotonic()
+    secured.cli("push", user.topic, "--lines", "--ack", "ordered", input="\n".join(lines), credential=user.credential)
+    assert time.monotonic() - start > 1.5
+    secured.cli("push", user.topic, "last", "--ack", "ordered", credential=user.credential)
+    assert payloads(tenant.admin.read(151)) == [line.encode() for line in [*lines, "last"]]
+    assert len(secured.cli("consume", user.topic, "c", "--max", "151", "--json", credential=user.credential).stdout.splitlines()) == 151
+
+
+def open_stream(client, kind):
+    """Returns a stream that the server has accepted."""
+    if kind == "Consume":
+        stream = client.consume(consumer="", client_id="")
+        stream.take(1)
+    else:
+        stream = client.push_stream()
+        stream.send(topic=client.topic, messages=messages(b"x"))
+        stream.results(1)
+    return stream
+
+
+@pytest.mark.parametrize("kind", ["Consume", "PushStream"])
+def test_open_streams_are_limited(tenant, kind):
+    user, other = limited_user(tenant, "--streams 2"), tenant.user("push,consume")
+    tenant.admin.push_large(bytes(MIB + 1))
+    with open_stream(user, kind):
+        with open_stream(user, kind):
+            # The quota counts all connections of the principal.
+            assert_exceeded(lambda: open_stream(tenant.client(user.name), kind))
+            if kind == "Consume":
+                assert_exceeded(lambda: user.Fetch(message_id=1))
+            with open_stream(other, kind):
+                user.push(b"unary calls are not streams")
+        wait_until(lambda: outcome(lambda: open_stream(user, kind).__exit__()) == "OK")
+
+
+def test_default_quota_applies_without_an_own_quota(secured, tenant):
+    user, exempt = tenant.user("push,manage"), limited_user(tenant, "--streams 1")
+    secured.change_policy("quota set --default --streams 0")
+    try:
+        assert_exceeded(lambda: open_stream(user, "PushStream"))
+        with open_stream(exempt, "PushStream"), open_stream(tenant.admin, "PushStream"):
+            pass
+    finally:
+        secured.change_policy("quota delete --default")
+    with open_stream(user, "PushStream"):
+        pass
+
+
+def test_topics_of_a_prefix_are_limited(secured, tenant, neighbor):
+    user = tenant.user("push,consume,manage")
+    secured.change_policy(f"quota set --prefix {tenant.prefix} --topics 2")
+    second, third = (user.using(topic=tenant.prefix + name) for name in ("second", "third"))
+    user.CreateTopic()
+    second.push(b"x")
+    assert_exceeded(third.CreateTopic)
+    assert_exceeded(lambda: third.Push(messages=messages(b"x")))
+    assert_exceeded(third.Subscribe)
+    assert_exceeded(lambda: user.subscribe(dead_letter={"topic": third.topic}))
+    assert tenant.topics() == ["orders", "second"]
+    user.CreateTopic()
+    neighbor.admin.CreateTopic()
+    second.DeleteTopic()
+    wait_until(lambda: outcome(third.CreateTopic) == "OK")
+
+
+def test_subscriptions_of_a_prefix_are_limited(secured, tenant, neighbor):
+    user = tenant.user("consume,manage")
+    secured.change_policy(f"quota set --prefix {tenant.prefix} --subscriptions 2")
+    user.Subscribe()
+    user.Subscribe(topic=f"{tenant.prefix}second")
+    assert_exceeded(lambda: user.Subscribe(consumer="third"))
+    assert [one.consumer for one in user.ListSubscriptions(consumer="").subscriptions] == ["c"]
+    user.Subscribe()
+    neighbor.admin.Subscribe()
+    user.DeleteSubscription()
+    wait_until(lambda: outcome(lambda: user.Subscribe(consumer="third")) == "OK")
+
+
+def test_retention_of_a_prefix_is_limited(secured, tenant, neighbor):
+    user = tenant.user("push,consume,manage")
+    secured.change_policy(f"quota set --prefix {tenant.prefix} --retention-age 1d --retention-bytes 10MiB")
+    user.CreateTopic()
+    user.using(topic=f"{tenant.prefix}pushed").push(b"x")
+    user.Subscribe(topic=f"{tenant.prefix}subscribed")
+    for excess in ({"retention_age": seconds(2 * DAY)}, {"retain_until_acknowledged": seconds(2 * DAY)}, {"retention_bytes": 11 * MIB}):
+        assert_exceeded(lambda: user.CreateTopic(topic=f"{tenant.prefix}large", options=excess))
+        assert_exceeded(lambda: user.update_topic(**excess))
+    # An unset option would otherwise mean 100 days, or no limit on the size.
+    outcome(lambda: user.update_topic(retention_bytes=0))
+    outcome(lambda: user.UpdateTopic(options={}))
+    limits = [(topic.options.retention_age.seconds, topic.options.retention_bytes) for topic in user.ListTopics().topics]
+    assert limits == [(DAY, 10 * MIB)] * 3
+    user.update_topic(retention_age=seconds(HOUR))
+    neighbor.admin.CreateTopic(options={"retention_age": seconds(2 * DAY)})
