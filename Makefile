@@ -26,7 +26,7 @@ MINUTES ?= 2
 .DEFAULT_GOAL := help
 .PHONY: help setup build build-optimized run install dist clean image up smoke drill down test test-api test-slow \
 	test-all chaos sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts build-bench \
-	bench bench-full-load profile plan verify-plan reference proto-baseline rules faults picture
+	bench bench-full-load bench-security profile plan verify-plan reference proto-baseline rules faults picture
 
 help:
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -149,6 +149,9 @@ bench: build-bench ## Run the benchmarks and update docs/benchmarks (CASES=local
 
 bench-full-load: build-bench ## The same for the full planned load, 40 minutes (CASES=full-real; DURATION=90s RATE=900: a trial)
 	$(BENCH) full-load $(BENCH_ARGS)
+
+bench-security: build-bench ## Compare the CPU time per message with and without TLS and authentication (DURATION=5s: a trial)
+	$(BENCH) security $(if $(DURATION),--duration $(DURATION))
 
 profile: build-bench ## Profile the full load with perf, as root, and draw target/profile.svg
 	@deploy/setup perf flamegraph pgrep python3

@@ -1,14 +1,41 @@
-"""The four calls, from server reflection alone: pip install grpcio grpcio-reflection; python3 reflection_client.py [HOST:PORT]"""
-import sys
+"""The four calls, from server reflection alone:
+
+pip install grpcio grpcio-reflection
+python3 reflection_client.py [HOST:PORT] [--ca FILE] [--token TOKEN|FILE] [--cert FILE --key FILE]
+"""
+import argparse
+import os
+from pathlib import Path
+
 import grpc
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 
+def open_channel(address, ca=None, token=None, cert=None, key=None):
+    """Any of the credentials turns TLS on. `token` is a token or a file; the others are PEM files."""
+    if not (ca or token or cert or key):
+        return grpc.insecure_channel(address)
+    credentials = grpc.ssl_channel_credentials(*(Path(file).read_bytes() if file else None for file in (ca, key, cert)))
+    if token:
+        token = Path(token).read_text().strip() if os.path.exists(token) else token
+        credentials = grpc.composite_channel_credentials(credentials, grpc.access_token_call_credentials(token))
+    return grpc.secure_channel(address, credentials)
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("address", nargs="?", default="127.0.0.1:7101")
+    for name in ("ca", "token", "cert", "key"):
+        variable = f"TRUNKLINE_{name.upper()}"
+        parser.add_argument(f"--{name}", default=os.environ.get(variable), help=f"default: ${variable}")
+    return vars(parser.parse_args())
+
+
 class Trunkline:
-    def __init__(self, address):
-        self.channel = grpc.insecure_channel(address)
+    def __init__(self, address, **credentials):
+        self.channel = open_channel(address, **credentials)
         self.pool = DescriptorPool(ProtoReflectionDescriptorDatabase(self.channel))
 
     def call(self, service, method, **fields):
@@ -32,7 +59,7 @@ class Trunkline:
 
 
 if __name__ == "__main__":
-    trunkline = Trunkline(sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:7101")
+    trunkline = Trunkline(**parse_arguments())
     trunkline.subscribe("greetings", "python")
     print("receipt:", trunkline.push("greetings", b"hello from Python").receipt)
     received = trunkline.pop("greetings", "python")

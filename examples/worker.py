@@ -2,13 +2,15 @@
 
 pip install grpcio-tools googleapis-common-protos
 mkdir stubs; python3 -m grpc_tools.protoc -I proto --python_out=stubs --grpc_python_out=stubs proto/trunkline/v1/*.proto
-PYTHONPATH=stubs python3 examples/worker.py [HOST:PORT]
+PYTHONPATH=stubs python3 examples/worker.py [HOST:PORT] [--ca FILE] [--token TOKEN|FILE] [--cert FILE --key FILE]
 """
+import argparse
+import os
 import queue
 import signal
-import sys
 import threading
 import uuid
+from pathlib import Path
 
 import grpc
 from trunkline.v1.message_pb2 import Message
@@ -77,8 +79,28 @@ def work(channel):
             stop()
 
 
+def open_channel(address, ca=None, token=None, cert=None, key=None):
+    """Any of the credentials turns TLS on. `token` is a token or a file; the others are PEM files."""
+    if not (ca or token or cert or key):
+        return grpc.insecure_channel(address)
+    credentials = grpc.ssl_channel_credentials(*(Path(file).read_bytes() if file else None for file in (ca, key, cert)))
+    if token:
+        token = Path(token).read_text().strip() if os.path.exists(token) else token
+        credentials = grpc.composite_channel_credentials(credentials, grpc.access_token_call_credentials(token))
+    return grpc.secure_channel(address, credentials)
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("address", nargs="?", default="127.0.0.1:7101")
+    for name in ("ca", "token", "cert", "key"):
+        variable = f"TRUNKLINE_{name.upper()}"
+        parser.add_argument(f"--{name}", default=os.environ.get(variable), help=f"default: ${variable}")
+    return vars(parser.parse_args())
+
+
 if __name__ == "__main__":
-    with grpc.insecure_channel(sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:7101") as channel:
+    with open_channel(**parse_arguments()) as channel:
         options = SubscriptionOptions(ack_mode=ACK_MODE_EXPLICIT)
         PopServiceStub(channel).Subscribe(SubscribeRequest(topic=TOPIC, consumer=CONSUMER, options=options), timeout=10)
         push(channel)

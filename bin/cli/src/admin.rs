@@ -89,7 +89,8 @@ pub(crate) async fn call<Q: Message, A: Message + Default>(
     method: Unary<Q, A>,
     request: &Q,
 ) -> Result<A, Failure> {
-    call_first(&context.network, &connection.addresses()?, method, request).await
+    call_first(&context.network_for(&connection.credentials)?, &connection.addresses()?, method, request)
+        .await
 }
 
 /// Calls the admin RPC `method` on each address in turn, and returns the response of the first node that is

@@ -1,17 +1,54 @@
 //! Arguments and value parsers that several commands share.
 
+use std::fmt;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use trunkline_client::Endpoints;
 use trunkline_client::api::{AckLevel, StartPosition, start_position};
+use trunkline_client::{Credentials, Endpoints};
 use trunkline_types::ProducerId;
 use trunkline_types::limits::PRODUCER_ID_BYTES;
 use trunkline_wire::convert::timestamp;
 
 use crate::failure::Failure;
 
-/// The flags that select a cluster's client endpoints and the output format.
+/// The flags with which a command connects to a secured cluster. Any of them turns TLS on.
+// The values are strings, because clap rejects an empty path, but an empty environment variable counts as unset.
+#[derive(Clone, Default, Args)]
+pub struct CredentialArgs {
+    /// Use TLS, and trust the CAs in this PEM file [default with --token or --cert: those of the system]
+    #[arg(long, env = "TRUNKLINE_CA", value_name = "FILE", hide_env_values = true, help_heading = SECURITY)]
+    pub ca: Option<String>,
+    /// Bearer token, or a file that contains it. Prefer a file, because other users can see arguments
+    #[arg(long, env = "TRUNKLINE_TOKEN", value_name = "TOKEN|FILE", hide_env_values = true, help_heading = SECURITY)]
+    pub token: Option<String>,
+    /// Client certificate, as a PEM file
+    #[arg(long, env = "TRUNKLINE_CERT", value_name = "FILE", hide_env_values = true, help_heading = SECURITY)]
+    pub cert: Option<String>,
+    /// Private key of the client certificate, as a PEM file
+    #[arg(long = "key", alias = "cert-key", env = "TRUNKLINE_KEY", value_name = "FILE")]
+    #[arg(hide_env_values = true, help_heading = SECURITY)]
+    pub cert_key: Option<String>,
+}
+
+const SECURITY: &str = "Security";
+
+impl CredentialArgs {
+    /// Returns the credentials that the flags describe. Reads no file.
+    pub fn credentials(&self) -> Credentials {
+        let Self { ca, token, cert, cert_key } = self;
+        Credentials::from_arguments(ca.as_deref(), token.as_deref(), cert.as_deref(), cert_key.as_deref())
+    }
+}
+
+/// Does not show the token.
+impl fmt::Debug for CredentialArgs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.credentials().fmt(f)
+    }
+}
+
+/// The flags that select a cluster's client endpoints, the credentials and the output format.
 #[derive(Clone, Debug, Args)]
 pub struct Connection {
     /// Client addresses of the datacenters [default: those of `trunkline dev`]
@@ -23,6 +60,9 @@ pub struct Connection {
     /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
+    /// The CA, and the token or certificate
+    #[command(flatten)]
+    pub credentials: CredentialArgs,
 }
 
 impl Connection {
@@ -38,7 +78,7 @@ impl Connection {
     }
 }
 
-/// The flags that select a cluster's admin addresses and the output format.
+/// The flags that select a cluster's admin addresses, the credentials and the output format.
 #[derive(Clone, Debug, Args)]
 pub struct AdminConnection {
     #[command(flatten)]
@@ -49,6 +89,8 @@ pub struct AdminConnection {
     /// The client endpoints. If they are set, the admin addresses must be set too
     #[arg(long, env = "TRUNKLINE_ENDPOINTS", hide = true)]
     endpoints: Option<String>,
+    #[command(flatten)]
+    pub(crate) credentials: CredentialArgs,
 }
 
 impl AdminConnection {

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use trunkline_channel::GrpcTransport;
 use trunkline_client::{Client, Options};
 use trunkline_ports::{Network, Process};
 
-use crate::args::Connection;
+use crate::args::{Connection, CredentialArgs};
 use crate::failure::Failure;
 
 /// The outcome of a command, which determines the exit code of the process.
@@ -46,7 +47,7 @@ impl From<Exit> for std::process::ExitCode {
 /// The I/O resources of a command. The binary supplies real ones, and tests supply buffers and a simulated
 /// network.
 pub struct Context {
-    /// The network over which the cluster is called.
+    /// The network of commands without credentials. Use [`Context::network_for`].
     pub network: Network,
     /// Task spawning, the wall clock and randomness.
     pub process: Process,
@@ -72,17 +73,31 @@ impl fmt::Debug for Context {
 }
 
 impl Context {
+    /// Returns a network that connects with `credentials`. Unless they are empty, it opens its own connections.
+    ///
+    /// # Errors
+    /// Fails if the credentials cannot be loaded.
+    pub fn network_for(&self, credentials: &CredentialArgs) -> Result<Network, Failure> {
+        let credentials = credentials.credentials();
+        if credentials.is_empty() {
+            return Ok(self.network.clone());
+        }
+        let transport = GrpcTransport::new(self.process.clone()).with_credentials(&credentials);
+        transport.map(Network::new).map_err(|error| Failure::Usage(error.to_string()))
+    }
+
     /// Returns a client of the cluster that `connection` selects.
     ///
     /// # Errors
-    /// Fails if `connection` selects a datacenter that has no endpoint.
+    /// Fails if `connection` selects a datacenter that has no endpoint, or if its credentials cannot be loaded.
     pub fn client(&self, connection: &Connection) -> Result<Client, Failure> {
-        let client = Client::with_network(
-            self.network.clone(),
-            self.process.clone(),
-            &connection.endpoints,
-            Options::default(),
-        );
+        self.client_over(self.network_for(&connection.credentials)?, connection)
+    }
+
+    /// Like [`Self::client`], for a command that makes other calls over the same `network`.
+    pub(crate) fn client_over(&self, network: Network, connection: &Connection) -> Result<Client, Failure> {
+        let client =
+            Client::with_network(network, self.process.clone(), &connection.endpoints, Options::default());
         match &connection.datacenter {
             Some(datacenter) => Ok(client.only(datacenter)?),
             None => Ok(client),

@@ -40,7 +40,7 @@ mod topics;
 use clap::Subcommand;
 
 pub use admin::call_first as call_admin;
-pub use args::{AckArgs, AckLevelArg, Admin, Connection, duration};
+pub use args::{AckArgs, AckLevelArg, Admin, Connection, CredentialArgs, duration};
 pub use context::{Context, Exit};
 pub use failure::Failure;
 

@@ -41,15 +41,17 @@ impl Probe {
     /// Runs the probe and prints its summary. If the measurement fails, prints the reason to standard error.
     pub(crate) async fn run(self, mut context: Context) -> ExitCode {
         let Self { duration, large, connection, admin } = self;
-        let endpoints = match connection.selected_endpoints() {
-            Ok(endpoints) => endpoints,
-            Err(why) => {
-                eprintln!("trunkline: {why}");
-                return Exit::Usage.into();
-            }
-        };
+        let network = context.network_for(&connection.credentials).map_err(|error| error.to_string());
+        let (network, endpoints) =
+            match network.and_then(|network| Ok((network, connection.selected_endpoints()?))) {
+                Ok(target) => target,
+                Err(why) => {
+                    eprintln!("trunkline: {why}");
+                    return Exit::Usage.into();
+                }
+            };
         let run = ProbeRun {
-            network: context.network.clone(),
+            network,
             process: context.process.clone(),
             admin: admin.addresses_for(&connection),
             endpoints,

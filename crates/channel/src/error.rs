@@ -5,7 +5,7 @@ use std::fmt::Display;
 use tonic::Status;
 use trunkline_api::status::{metadata_of, not_stored, reason, unavailable, with_metadata};
 
-/// The `ErrorInfo` key that marks a TLS failure. Its value is the server's address.
+/// The `ErrorInfo` key that marks a TLS failure.
 const TLS_FAILED: &str = "tls-failed";
 
 pub(crate) fn unreachable(address: &str, cause: impl Display) -> Status {
@@ -15,16 +15,11 @@ pub(crate) fn unreachable(address: &str, cause: impl Display) -> Status {
 /// Returns the error for a connection that one side has rejected before the call reached the server.
 pub(crate) fn tls_failure(address: &str, explanation: &str) -> Status {
     let error = unavailable(reason::UNREACHABLE, format!("TLS with {address} failed: {explanation}"));
-    not_stored(&with_metadata(&error, TLS_FAILED, address))
+    not_stored(&with_metadata(&error, TLS_FAILED, "yes"))
 }
 
-/// Returns the address of the server with which TLS failed, if that is the cause of `error`. The message then names the
-/// certificate or setting that is wrong. Retrying at that address does not help until it is corrected.
-pub fn tls_failure_address(error: &Status) -> Option<String> {
-    metadata_of(error, TLS_FAILED)
-}
-
-/// Returns whether TLS is the cause of `error`. See [`tls_failure_address`].
+/// Returns whether TLS is the cause of `error`. The message then names the certificate or setting that is wrong.
+/// Retrying at the same server does not help until that is corrected.
 pub fn is_tls_failure(error: &Status) -> bool {
-    tls_failure_address(error).is_some()
+    metadata_of(error, TLS_FAILED).is_some()
 }

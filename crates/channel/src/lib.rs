@@ -24,7 +24,7 @@ mod socket;
 mod transport;
 
 pub use credentials::{Credentials, CredentialsError, is_token_replaced};
-pub use error::{is_tls_failure, tls_failure_address};
+pub use error::is_tls_failure;
 pub use security::MayServe;
 pub use socket::{Dial, Socket, connect_tcp};
 pub use transport::GrpcTransport;

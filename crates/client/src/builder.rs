@@ -1,11 +1,15 @@
 //! Creates clients that connect over gRPC.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::future::{BoxFuture, err};
 use tokio::runtime::Handle;
-use trunkline_api::Status;
-use trunkline_channel::GrpcTransport;
-use trunkline_rpc::{Network, Process};
+use trunkline_api::status::not_stored;
+use trunkline_api::{Code, Status};
+use trunkline_channel::{Credentials, CredentialsError, GrpcTransport, is_tls_failure};
+use trunkline_rpc::{CallOptions, Network, Peer, Process, RawStream, Transport};
 
 use crate::client::Client;
 use crate::endpoints::{Endpoints, InvalidEndpoints};
@@ -22,6 +26,29 @@ pub enum ConnectError {
     /// No endpoint responded within 2 s. Contains the error of the endpoint that failed last.
     #[error("no endpoint is reachable: {}", .0.message())]
     Unreachable(Status),
+    /// The CA, token or certificate cannot be loaded.
+    #[error(transparent)]
+    InvalidCredentials(#[from] CredentialsError),
+    /// TLS failed, and no other endpoint responded. The message names the certificate or setting that is wrong.
+    #[error("{}", .0.message())]
+    Tls(Status),
+    /// A server rejected the token or certificate, or requires one. No other endpoint accepted the client.
+    #[error("the server rejected the client: {}", .0.message())]
+    Rejected(Status),
+}
+
+impl ConnectError {
+    /// Returns the most specific of the endpoints' errors. `errors` must not be empty.
+    fn from_pings(errors: Vec<Status>) -> Self {
+        let is_rejection =
+            |error: &Status| matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied);
+        let error = errors.into_iter().max_by_key(|error| (is_rejection(error), is_tls_failure(error)));
+        match error.expect("there is an endpoint") {
+            error if is_rejection(&error) => Self::Rejected(error),
+            error if is_tls_failure(&error) => Self::Tls(error),
+            error => Self::Unreachable(error),
+        }
+    }
 }
 
 /// Configures a [`Client`]. Created by [`Client::builder`].
@@ -33,6 +60,8 @@ pub enum ConnectError {
 ///
 /// # async fn connect() -> Result<(), Box<dyn std::error::Error>> {
 /// let client = Client::builder("nyc=10.0.0.1:7101,sea=10.2.0.1:7101".parse()?)
+///     .ca("ca.pem")
+///     .token_file("billing.token")
 ///     .deadline(Duration::from_secs(30))
 ///     .connect()
 ///     .await?;
@@ -44,11 +73,15 @@ pub enum ConnectError {
 pub struct ClientBuilder {
     endpoints: Endpoints,
     options: Options,
+    credentials: Credentials,
 }
 
 impl Client {
     /// Connects to a cluster with the default options. `endpoints` lists the client address of each datacenter,
     /// as in `nyc=HOST:PORT,sea=HOST:PORT`.
+    ///
+    /// Takes the CA, token and certificate from the environment, as [`Credentials::from_env`] describes. Without any, it
+    /// connects in plaintext.
     ///
     /// Returns as soon as one datacenter responds. The client runs its background tasks on the current Tokio
     /// runtime.
@@ -56,18 +89,47 @@ impl Client {
     /// # Errors
     /// - [`ConnectError::InvalidEndpoints`] if `endpoints` is malformed.
     /// - [`ConnectError::Unreachable`] if no datacenter responds. Retry, or use [`ClientBuilder::connect_lazy`].
+    /// - [`ConnectError::InvalidCredentials`], [`ConnectError::Tls`] or [`ConnectError::Rejected`] if the CA, token or
+    ///   certificate is wrong or missing. Do not retry.
     pub async fn connect(endpoints: &str) -> Result<Self, ConnectError> {
-        Self::builder(endpoints.parse()?).connect().await
+        Self::builder(endpoints.parse()?).credentials(Credentials::from_env()).connect().await
     }
 
     /// Returns a builder for a client of `endpoints`. Use it instead of [`Client::connect`] to change the default
-    /// options.
+    /// options. The builder does not read the environment.
     pub fn builder(endpoints: Endpoints) -> ClientBuilder {
-        ClientBuilder { endpoints, options: Options::default() }
+        ClientBuilder { endpoints, options: Options::default(), credentials: Credentials::default() }
     }
 }
 
 impl ClientBuilder {
+    /// Uses TLS, and trusts only the CAs in this PEM file instead of those of the operating system.
+    pub fn ca(self, path: impl Into<PathBuf>) -> Self {
+        Self { credentials: self.credentials.ca(path), ..self }
+    }
+
+    /// Uses TLS, and authenticates with this bearer token. Streams end when it expires.
+    pub fn token(self, token: impl Into<String>) -> Self {
+        Self { credentials: self.credentials.token(token), ..self }
+    }
+
+    /// Uses TLS, and authenticates with the bearer token in this file. The file is read again when it changes. A call or
+    /// consumer whose token expires continues with the newer one.
+    pub fn token_file(self, path: impl Into<PathBuf>) -> Self {
+        Self { credentials: self.credentials.token_file(path), ..self }
+    }
+
+    /// Uses TLS, and authenticates with the certificate and private key in these PEM files. Each new connection uses
+    /// their current contents.
+    pub fn client_certificate(self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        Self { credentials: self.credentials.client_certificate(cert, key), ..self }
+    }
+
+    /// Replaces the CA, the token and the certificate, for example with [`Credentials::from_env`].
+    pub fn credentials(self, credentials: Credentials) -> Self {
+        Self { credentials, ..self }
+    }
+
     /// Sets the time limit for one call, including all retries. See [`Options::deadline`].
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.options.deadline = deadline;
@@ -95,7 +157,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Replaces all options, including those set before.
+    /// Replaces all [`Options`], including those set before.
     pub fn options(self, options: Options) -> Self {
         Self { options, ..self }
     }
@@ -103,20 +165,52 @@ impl ClientBuilder {
     /// Creates the client, and waits until one datacenter responds.
     ///
     /// # Errors
-    /// [`ConnectError::Unreachable`] if none does.
+    /// Fails like [`Client::connect`].
     pub async fn connect(self) -> Result<Client, ConnectError> {
-        let client = self.connect_lazy();
-        ping_any(&client.inner).await.map_err(ConnectError::Unreachable)?;
+        let process = Process::new(TokioProcess(Handle::current()));
+        let client = Client::with_network(self.network(&process)?, process, &self.endpoints, self.options);
+        ping_any(&client.inner).await.map_err(ConnectError::from_pings)?;
         Ok(client)
     }
 
-    /// Creates the client without waiting for a connection. If the cluster is unreachable, its calls fail.
+    /// Creates the client without waiting for a connection. If the cluster is unreachable, its calls fail. If the
+    /// credentials cannot be loaded, all its calls fail with `FAILED_PRECONDITION`.
     ///
     /// # Panics
     /// If it is called outside a Tokio runtime.
     pub fn connect_lazy(self) -> Client {
         let process = Process::new(TokioProcess(Handle::current()));
-        let network = Network::new(GrpcTransport::new(process.clone()));
+        let network = self.network(&process).unwrap_or_else(|error| {
+            Network::new(FailingTransport(not_stored(&Status::failed_precondition(error.to_string()))))
+        });
         Client::with_network(network, process, &self.endpoints, self.options)
+    }
+
+    fn network(&self, process: &Process) -> Result<Network, CredentialsError> {
+        GrpcTransport::new(process.clone()).with_credentials(&self.credentials).map(Network::new)
+    }
+}
+
+/// A transport that fails every call with the same error.
+struct FailingTransport(Status);
+
+impl Transport for FailingTransport {
+    fn call(
+        &self,
+        _: &Peer,
+        _: &'static str,
+        _: Bytes,
+        _: CallOptions,
+    ) -> BoxFuture<'static, Result<Bytes, Status>> {
+        Box::pin(err(self.0.clone()))
+    }
+
+    fn open(
+        &self,
+        _: &Peer,
+        _: &'static str,
+        _: CallOptions,
+    ) -> BoxFuture<'static, Result<RawStream, Status>> {
+        Box::pin(err(self.0.clone()))
     }
 }

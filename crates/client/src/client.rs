@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use trunkline_api::method::Unary;
 use trunkline_api::retry::{ErrorClass, classify};
-use trunkline_api::status::{reason_of, unavailable};
+use trunkline_api::status::{reason, reason_of, unavailable};
 use trunkline_api::{Code, Message, Status};
 use trunkline_rpc::{CallOptions, Network, Process, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
@@ -212,6 +212,19 @@ impl Client {
         response
     }
 
+    /// Returns whether a TLS failure is final: every endpoint that the client may use has been tried, and none has ever
+    /// responded. Otherwise one server has a bad certificate, or a rotation is in progress, and a retry can succeed.
+    pub(crate) fn is_misconfigured(&self, attempts: &[u32]) -> bool {
+        let has_only_failed = |endpoint: usize| attempts[endpoint] > 0 && !self.inner.has_responded(endpoint);
+        self.pinned_endpoint.map_or_else(|| (0..attempts.len()).all(has_only_failed), has_only_failed)
+    }
+
+    /// Returns whether `error` reports a quota whose retry `delay` exceeds the deadline of a call. Streams, which have no
+    /// deadline, then return the error instead of waiting.
+    pub(crate) fn is_lasting_quota(&self, error: &Status, delay: Duration) -> bool {
+        delay >= self.inner.options.deadline && reason_of(error).as_deref() == Some(reason::QUOTA_EXCEEDED)
+    }
+
     /// Sleeps for the backoff and returns true if the call should be retried. Returns false if the error is
     /// final or the deadline or retry budget does not allow a retry.
     pub(crate) async fn wait_for_retry(
@@ -225,8 +238,9 @@ impl Client {
         let rounds = if self.can_fail_over() { attempts.iter().min() } else { attempts.get(endpoint) };
         let pause = match decision {
             RetryDecision::Final => return false,
-            RetryDecision::FailOver { suspect } => {
-                if suspect {
+            RetryDecision::TlsFailed if self.is_misconfigured(attempts) => return false,
+            RetryDecision::FailOver { .. } | RetryDecision::TlsFailed => {
+                if decision != (RetryDecision::FailOver { suspect: false }) {
                     self.inner.record_failure(endpoint);
                 }
                 rounds.map_or(Duration::ZERO, |&failures| self.inner.backoff(failures))

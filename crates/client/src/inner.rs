@@ -32,6 +32,8 @@ struct State {
     /// The endpoint that served the last call that could have gone to any of them.
     serving: Option<usize>,
     failovers: u64,
+    /// For each endpoint, whether a ping or a call has ever succeeded there.
+    has_responded: Vec<bool>,
 }
 
 impl Inner {
@@ -42,6 +44,7 @@ impl Inner {
             budget: RetryBudget::new(Instant::now()),
             serving: None,
             failovers: 0,
+            has_responded: vec![false; endpoints.len()],
         };
         Self { network, process, options, endpoints, state: Mutex::new(state) }
     }
@@ -61,7 +64,13 @@ impl Inner {
     /// Records the round-trip time of a successful ping.
     pub(crate) fn record_ping(&self, endpoint: usize, round_trip: Duration) {
         let round_trip = if self.options.prefer_configured_order { Duration::ZERO } else { round_trip };
-        self.state().ranking.record_ping(endpoint, round_trip);
+        let mut state = self.state();
+        state.ranking.record_ping(endpoint, round_trip);
+        state.has_responded[endpoint] = true;
+    }
+
+    pub(crate) fn has_responded(&self, endpoint: usize) -> bool {
+        self.state().has_responded[endpoint]
     }
 
     /// Records a failure, which moves the endpoint to the end of the ranking for a while.
@@ -74,6 +83,7 @@ impl Inner {
     pub(crate) fn record_success(&self, endpoint: usize, could_fail_over: bool) {
         let mut state = self.state();
         state.ranking.record_success(endpoint);
+        state.has_responded[endpoint] = true;
         if could_fail_over && state.serving.replace(endpoint).is_some_and(|last| last != endpoint) {
             state.failovers += 1;
         }

@@ -31,6 +31,8 @@
 //! # Overview
 //!
 //! - [`Client::connect`] creates a client, and [`Client::builder`] one with other options.
+//! - [`Credentials`] are the CA and the token or certificate for a secured cluster. [`Client::connect`] takes them from
+//!   `TRUNKLINE_CA` and `TRUNKLINE_TOKEN`. `UNAUTHENTICATED` and `PERMISSION_DENIED` are not retried.
 //! - [`Client`] makes each call at the best available endpoint, and retries failures within a retry budget.
 //!   Pushes are retried too, because the cluster deduplicates them by producer ID and sequence number. A
 //!   message without a producer ID is retried only if it was certainly not stored.
@@ -78,8 +80,10 @@ pub use subscriber::Subscriber;
 /// The protobuf messages of the public API.
 pub use trunkline_api::v1 as api;
 pub use trunkline_api::{Code, Status};
+pub use trunkline_channel::{Credentials, CredentialsError};
 
 /// Inspects the details of a [`Status`].
 pub mod status {
     pub use trunkline_api::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
+    pub use trunkline_channel::is_tls_failure;
 }

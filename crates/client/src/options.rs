@@ -57,6 +57,8 @@ pub struct StreamOptions {
     /// again; those without a producer ID only if they were certainly not stored. A stream that exceeds the
     /// principal's rate quota then continues at the quota's rate.
     ///
+    /// A stream also fails when its token expires. With this option, it continues if the token file has a newer token.
+    ///
     /// Reopening can reorder messages: one that was acknowledged below ORDERED on the old stream may be
     /// ordered after one sent on the new stream. Defaults to false, which leaves the decision to the caller.
     pub reopen: bool,

@@ -4,7 +4,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::future::select_ok;
 use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -33,10 +32,16 @@ pub(crate) async fn run(client: Weak<Inner>, measured: watch::Sender<bool>) {
     }
 }
 
-/// Pings all endpoints, and returns as soon as one responds. If none does, returns the error of the last one.
-pub(crate) async fn ping_any(inner: &Inner) -> Result<(), Status> {
-    let pings = (0..inner.endpoint_count()).map(|endpoint| Box::pin(ping(inner, endpoint)));
-    select_ok(pings).await.map(drop)
+/// Pings all endpoints, and returns as soon as one responds. If none does, returns all errors, in the order of their arrival.
+pub(crate) async fn ping_any(inner: &Inner) -> Result<(), Vec<Status>> {
+    let mut pings: FuturesUnordered<_> =
+        (0..inner.endpoint_count()).map(|endpoint| ping(inner, endpoint)).collect();
+    let mut errors = Vec::new();
+    while let Some(outcome) = pings.next().await {
+        let Err(error) = outcome else { return Ok(()) };
+        errors.push(error);
+    }
+    Err(errors)
 }
 
 async fn ping_all(inner: &Arc<Inner>, measured: &watch::Sender<bool>) {

@@ -7,6 +7,7 @@ use trunkline_api::retry::{ErrorClass, classify};
 use trunkline_api::status::{is_not_stored, reason_of, unavailable};
 use trunkline_api::v1::Message;
 use trunkline_api::{Code, Status};
+use trunkline_channel::{is_tls_failure, is_token_replaced};
 
 /// Describes whether a call is safe to repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +38,8 @@ pub(crate) enum RetryDecision {
     FailOver { suspect: bool },
     /// Retry after this delay, at any endpoint.
     After(Duration),
+    /// Fail over, unless the client's own settings seem to be wrong. See `Client::is_misconfigured`.
+    TlsFailed,
 }
 
 /// Removes the "not stored" marker from an error, because an earlier attempt may have stored the messages.
@@ -56,6 +59,8 @@ pub(crate) fn retry_decision(safety: RetrySafety, error: &Status) -> RetryDecisi
         return RetryDecision::Final;
     }
     match classify(error) {
+        ErrorClass::Unreachable if is_tls_failure(error) => RetryDecision::TlsFailed,
+        ErrorClass::Permanent if is_token_replaced(error) => RetryDecision::After(Duration::ZERO),
         ErrorClass::Unreachable | ErrorClass::NoResponse | ErrorClass::Draining => {
             RetryDecision::FailOver { suspect: true }
         }
@@ -111,7 +116,8 @@ impl RetryBudget {
 #[cfg(test)]
 mod tests {
     use trunkline_api::status::{
-        disk_full, failed_precondition, invalid, not_found, not_stored, overloaded, reason, unavailable,
+        disk_full, failed_precondition, invalid, not_found, not_stored, overloaded, permission_denied,
+        quota_exceeded, reason, unauthenticated, unavailable,
     };
 
     use super::*;
@@ -139,6 +145,9 @@ mod tests {
             (overloaded("full", wait), RetryDecision::After(wait), RetryDecision::After(wait)),
             (not_stored(&disk_full("full")), failover, failover),
             (Status::resource_exhausted("too many topics"), RetryDecision::Final, RetryDecision::Final),
+            (quota_exceeded("too fast", wait), RetryDecision::After(wait), RetryDecision::After(wait)),
+            (unauthenticated("expired"), RetryDecision::Final, RetryDecision::Final),
+            (permission_denied("no grant"), RetryDecision::Final, RetryDecision::Final),
             (Status::deadline_exceeded("late"), RetryDecision::Final, suspect_failover),
             (Status::unknown("a proxy failed"), RetryDecision::Final, suspect_failover),
             (Status::unimplemented("wrong port"), RetryDecision::Final, RetryDecision::Final),

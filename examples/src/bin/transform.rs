@@ -16,18 +16,18 @@ use trunkline_client::api::{
     AckLevel, AckMode, Earliest, Message, StartPosition, SubscriptionOptions, start_position,
 };
 use trunkline_client::{ConsumeOptions, Event, StreamOptions};
-use trunkline_examples::{connect, message_with_payload};
+use trunkline_examples::{connect, message_with_payload, parse_arguments};
 
 /// The first half of the producer ID. Each program that pushes to the output topic needs its own prefix.
 const PRODUCER_PREFIX: [u8; 8] = *b"capitals";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
-    let mut arguments = std::env::args().skip(1);
+    let (credentials, mut arguments) = parse_arguments();
     let (Some(from), Some(to)) = (arguments.next(), arguments.next()) else {
         bail!("usage: transform FROM TO");
     };
-    let (client, name) = (connect().await?, format!("transform-to-{to}"));
+    let (client, name) = (connect(credentials).await?, format!("transform-to-{to}"));
     let options = SubscriptionOptions {
         start: Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) }),
         ack_mode: AckMode::Explicit.into(),

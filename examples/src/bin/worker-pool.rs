@@ -21,14 +21,14 @@ use trunkline_client::api::{
     start_position,
 };
 use trunkline_client::{Client, ConsumeOptions, Event};
-use trunkline_examples::{connect, message_with_payload};
+use trunkline_examples::{connect, message_with_payload, parse_arguments};
 
 /// The consumer name. Pools with the same name share the work.
 const CONSUMER: &str = "worker-pool";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
-    let mut arguments = std::env::args().skip(1);
+    let (credentials, mut arguments) = parse_arguments();
     let (topic, workers) = (arguments.next(), arguments.next().and_then(|workers| workers.parse().ok()));
     let (Some(topic), Some(workers), command) = (topic, workers, arguments.collect::<Vec<_>>()) else {
         bail!("usage: worker-pool TOPIC WORKERS COMMAND [ARGUMENT ...]");
@@ -36,7 +36,7 @@ async fn main() -> anyhow::Result<()> {
     if command.is_empty() {
         bail!("COMMAND is missing");
     }
-    let client = connect().await?;
+    let client = connect(credentials).await?;
     client.subscribe(&topic, CONSUMER, options(&topic)).await?;
     let mut pool = JoinSet::new();
     for _ in 0_usize..workers {

@@ -1,4 +1,6 @@
 //! Samples the lag of all clients' subscriptions, one page at a time, and counts them by trend.
+//!
+//! In a secured cluster, the list contains only the subscriptions of topics on which the probe may consume or manage.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,6 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use trunkline_client::api::{ListSubscriptionsRequest, ListSubscriptionsResponse};
 use trunkline_slo::{LagSample, LagTrend};
+use trunkline_types::access::PROBE_TOPIC_PREFIX;
 
 use crate::context::ProbeContext;
 use crate::metrics::Metrics;
@@ -17,9 +20,6 @@ const PAGE_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum time between two samples of one subscription. A round takes longer if there are many
 /// subscriptions.
 const ROUND_MIN: Duration = Duration::from_secs(600);
-/// The prefix of all probe topics. Their subscriptions are ignored, because a lagging one is only a leftover
-/// of an earlier probe.
-const PROBE_TOPIC_PREFIX: &str = "trunkline-probe.";
 
 type LagSamples = BTreeMap<(String, String), LagSample>;
 
@@ -62,7 +62,8 @@ async fn sample_all(ctx: &ProbeContext) -> LagSamples {
     }
 }
 
-/// Returns the samples in a page, skipping probe topics and subscriptions with unknown lag.
+/// Returns the samples in a page, skipping subscriptions with unknown lag. Also skips probe topics, because a lagging
+/// subscription there is only a leftover of an earlier probe.
 fn page_samples(page: ListSubscriptionsResponse) -> impl Iterator<Item = ((String, String), LagSample)> {
     page.subscriptions.into_iter().zip(page.statuses).filter_map(|(subscription, status)| {
         let lag = status.lag_time.and_then(|lag| lag.try_into().ok())?;

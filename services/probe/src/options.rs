@@ -1,9 +1,10 @@
 //! The probe's configuration.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use trunkline_client::{Endpoints, InvalidEndpoints};
+use trunkline_client::{Credentials, Endpoints, InvalidEndpoints};
 
 /// The settings of the probe, from the `[probe]` section of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,11 +15,16 @@ pub struct Options {
     /// The time between two test messages, from 100 ms to 60 s. Default: 1 s.
     #[serde(with = "humantime_serde")]
     pub interval: Duration,
+    /// The file with the probe's token, for the principal `system:probe`. Required if the cluster requires TLS. It is read
+    /// again when it changes.
+    pub token_file: Option<PathBuf>,
+    /// The CAs that sign the certificates of `endpoints`, as a PEM file. Default: `tls.ca`.
+    pub ca: Option<PathBuf>,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { endpoints: String::new(), interval: Duration::from_secs(1) }
+        Self { endpoints: String::new(), interval: Duration::from_secs(1), token_file: None, ca: None }
     }
 }
 
@@ -32,6 +38,19 @@ impl Options {
             return Err("interval: must be between 100ms and 60s".to_owned());
         }
         if self.endpoints.is_empty() { Ok(()) } else { self.parse_endpoints().map(drop) }
+    }
+
+    /// Returns the credentials of the probe's client. `tls_ca` is the default of `ca`. They are empty, which selects
+    /// plaintext, if neither `token_file` nor `ca` is set.
+    pub fn credentials(&self, tls_ca: Option<&Path>) -> Credentials {
+        let mut credentials = Credentials::default();
+        if let Some(path) = &self.token_file {
+            credentials = credentials.token_file(path);
+        }
+        match self.ca.as_deref().or(tls_ca.filter(|_| self.token_file.is_some())) {
+            Some(ca) => credentials.ca(ca),
+            None => credentials,
+        }
     }
 
     /// Parses `endpoints`.

@@ -75,6 +75,8 @@ const PEAK: Workload = Workload {
     topics: 4,
     subscribers: Subscribers::Eager(1),
 };
+/// The highest load that the cluster accepts, with 5 kB messages.
+pub(crate) const SATURATED: Workload = Workload { rate: None, ..PEAK };
 /// A load that does not saturate a small machine, so latencies include no queueing.
 const LIGHT: Workload = Workload { rate: Some(200), ..PEAK };
 /// The peak load with the planned topics and subscriptions: 7,230 messages popped per second, about nine per
@@ -150,7 +152,7 @@ pub(crate) const SUITE: &[Case] = &[
         "maximum rate, 5 kB, LOCAL, 3 subscribers, real WAN",
         "real",
         HALF_MINUTE,
-        Workload { rate: None, ..PEAK },
+        SATURATED,
     ),
     load(
         "subscriptions",

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, interval, timeout};
 use trunkline_cli::bench::LoadSpec;
-use trunkline_cli::{Connection, Failure};
+use trunkline_cli::{Connection, CredentialArgs, Failure};
 use trunkline_client::Endpoints;
 
 use crate::cases::Workload;
@@ -35,6 +35,8 @@ pub(crate) struct Site {
     data: PathBuf,
     endpoints: Endpoints,
     pub(crate) admin: Vec<String>,
+    /// Whether the clusters run with `--secure`.
+    is_secured: bool,
 }
 
 impl Site {
@@ -57,7 +59,18 @@ impl Site {
             endpoints.collect::<Vec<_>>().join(",").parse().expect("three addresses are endpoints");
         let admin = (0..DATACENTERS.len()).map(|index| address(index, ADMIN_PORT_OFFSET)).collect();
         // Use a subdirectory, because it is deleted with all its contents.
-        Ok(Self { binary, base_port, data: data.join("bench-cluster"), endpoints, admin })
+        Ok(Self { binary, base_port, data: data.join("bench-cluster"), endpoints, admin, is_secured: false })
+    }
+
+    /// Returns the same site, with clusters that use TLS and authenticate every call.
+    pub(crate) fn secured(&self) -> Self {
+        Self { is_secured: true, ..self.clone() }
+    }
+
+    /// Returns the administrator's credentials, which are also needed to read the cluster's resource usage.
+    fn credentials(&self) -> CredentialArgs {
+        let file = |name| self.is_secured.then(|| self.data.join(name).display().to_string());
+        CredentialArgs { ca: file("ca.pem"), token: file("admin.token"), ..CredentialArgs::default() }
     }
 
     /// Returns the commit that the binary was built from, as its `--version` prints it in parentheses.
@@ -81,7 +94,12 @@ impl Site {
             subscribers: workload.subscribers,
             settle_timeout: SETTLE_TIMEOUT,
             probe_dir: self.data.clone(),
-            connection: Connection { endpoints: self.endpoints.clone(), datacenter: None, json: false },
+            connection: Connection {
+                endpoints: self.endpoints.clone(),
+                datacenter: None,
+                json: false,
+                credentials: self.credentials(),
+            },
             failover: false,
             admin: self.admin.clone(),
             acked_max: None,
@@ -157,6 +175,7 @@ impl Cluster {
         command
             .args(["dev", "--wan", wan, "--base-port", &site.base_port.to_string(), "--data"])
             .arg(&site.data);
+        command.args(site.is_secured.then_some("--secure"));
         match caches {
             Caches::Standard => {}
             Caches::Small => drop(command.arg("--small-caches")),

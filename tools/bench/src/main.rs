@@ -7,6 +7,7 @@
 //! - `cluster` starts and stops the `trunkline dev` child process.
 //! - `outcome` holds the measured values of a case, and `page` renders them as Markdown.
 //! - `verify_plan` compares a run with the predictions of the capacity planner.
+//! - `security` compares the CPU time of a secured cluster with that of a plaintext one.
 //! - `environment` connects the load generator to the network, the terminal and signals.
 
 mod cases;
@@ -17,6 +18,7 @@ mod outcome;
 mod page;
 mod replay;
 mod runner;
+mod security;
 mod start;
 mod suite;
 mod targets;
@@ -40,6 +42,7 @@ const EXAMPLES: &str = "Examples:
   trunkline-bench suite --cases idle,start --duration 5s      # a short trial of two cases
   trunkline-bench suite --save docs/benchmarks                # make bench
   trunkline-bench full-load --save docs/benchmarks            # make bench-full-load, about 40 minutes
+  trunkline-bench security                                    # make bench-security, about 3 minutes
   trunkline-bench verify-plan --page docs/capacity.md         # make verify-plan, about 12 minutes";
 
 /// Run benchmarks against fresh local clusters and compare the results with their targets.
@@ -67,6 +70,8 @@ enum Command {
     FullLoad(suite::Args),
     /// Run the capacity plan's load, scaled to this machine, and compare the results with the plan
     VerifyPlan(verify_plan::Args),
+    /// Compare the CPU time per message of `dev --secure` and `dev`, with 5 kB messages at saturation
+    Security(security::Args),
     /// Rewrite the results page from the saved results, for example after changing a target
     Render {
         /// The directory with results.json and README.md
@@ -85,6 +90,7 @@ impl Cli {
             Command::Suite(args) => suite::run(args, cases::SUITE, &site, context).await,
             Command::FullLoad(args) => suite::run(args, cases::FULL_LOAD, &site, context).await,
             Command::VerifyPlan(args) => verify_plan::run(args, &site, context).await,
+            Command::Security(args) => security::run(args, &site, context).await,
             Command::Render { directory } => suite::save(&directory, &suite::load(&directory)?),
         }
     }

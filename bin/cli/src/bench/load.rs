@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 use trunkline_client::api::{AckLevel, SubscriptionOptions, TopicOptions};
 use trunkline_client::{Client, Code, Endpoints, Options};
-use trunkline_ports::Network;
 use trunkline_ports::process::TaskGuard;
+use trunkline_ports::{Network};
 
 use super::cpu::CpuTicks;
 use super::disk::DiskProbe;
@@ -96,7 +96,8 @@ pub async fn run_load_with(
         let problem = format!("--topics is at most {STREAMED_TOPICS_MAX} without --rate");
         return Err(Failure::Usage(problem));
     }
-    let client = context.client(&load.connection)?;
+    let network = context.network_for(&load.connection.credentials)?;
+    let client = context.client_over(network.clone(), &load.connection)?;
     let datacenters = match &load.connection.datacenter {
         Some(name) => vec![name.clone()],
         None => client.datacenters(),
@@ -104,7 +105,7 @@ pub async fn run_load_with(
     let bound: Result<Vec<Client>, _> = datacenters.iter().map(|name| client.only(name)).collect();
     let bound = bound?;
     let clients = if load.failover {
-        datacenters.iter().map(|name| failover_client(load, context, name)).collect()
+        datacenters.iter().map(|name| failover_client(load, context, &network, name)).collect()
     } else {
         bound.clone()
     };
@@ -125,7 +126,7 @@ pub async fn run_load_with(
         started: Instant::now(),
         level: load.level,
     };
-    let outcome = measure(load, bench.clone(), context, interrupted, meanwhile).await;
+    let outcome = measure(load, bench.clone(), &network, context, interrupted, meanwhile).await;
     let deleted = if load.keep_topics { Ok(()) } else { delete(&bench).await };
     let mut report = outcome?;
     report
@@ -135,18 +136,19 @@ pub async fn run_load_with(
 }
 
 /// Returns a client that prefers `datacenter` and fails over to the others.
-fn failover_client(load: &LoadSpec, context: &Context, datacenter: &str) -> Client {
+fn failover_client(load: &LoadSpec, context: &Context, network: &Network, datacenter: &str) -> Client {
     let mut endpoints: Vec<_> = load.connection.endpoints.iter().cloned().collect();
     endpoints.sort_by_key(|endpoint| endpoint.datacenter != datacenter);
     let endpoints = Endpoints::new(endpoints).expect("the same ones in another order");
     // Keep the configured order, because on one machine all endpoints are equally near.
     let options = Options { prefer_configured_order: true, ..Options::default() };
-    Client::with_network(context.network.clone(), context.process.clone(), &endpoints, options)
+    Client::with_network(network.clone(), context.process.clone(), &endpoints, options)
 }
 
 async fn measure(
     load: &LoadSpec,
     mut bench: RunState,
+    network: &Network,
     context: &mut Context,
     interrupted: &mut Interrupted,
     meanwhile: impl Future<Output = Result<(), Failure>>,
@@ -159,7 +161,7 @@ async fn measure(
         prepared = prepare(load, &bench) => prepared?,
         () = &mut *interrupted => return Err(Failure::Interrupted),
     }
-    let before = ClusterUsage::read(&context.network, &load.admin).await;
+    let before = ClusterUsage::read(network, &load.admin).await;
     let bar = context.progress_bar(load.duration);
     let cpu = CpuTicks::read();
     bench.started = Instant::now();
@@ -188,7 +190,7 @@ async fn measure(
     let pushed = tokio::select! {
         biased;
         () = &mut *interrupted => None,
-        never = memory.watch(&context.network, &load.admin) => match never {},
+        never = memory.watch(network, &load.admin) => match never {},
         both = async { tokio::try_join!(pushing, meanwhile) } => Some(both?.0),
     };
     let cpu = cpu.and_then(|before| CpuTicks::read()?.since(before));
@@ -196,22 +198,18 @@ async fn measure(
     sending.finish().await;
     let Some(pushed) = pushed else { return Err(Failure::Interrupted) };
     // An open loop leaves no backlog, so read the CPU time now and exclude the final sweep of all topics.
-    let used = if is_closed_loop {
-        None
-    } else {
-        ClusterUsage::read(&context.network, &load.admin).await.cpu_seconds
-    };
+    let used = if is_closed_loop { None } else { ClusterUsage::read(network, &load.admin).await.cpu_seconds };
     let settled = async {
         settle(&bench, &bar, load.settle_timeout).await;
         let until = Instant::now() + load.settle_timeout;
-        wait_for_replication(&context.network, &load.admin, until).await.then(|| bench.started.elapsed())
+        wait_for_replication(network, &load.admin, until).await.then(|| bench.started.elapsed())
     };
     let replicated_for = tokio::select! {
         biased;
         () = &mut *interrupted => return Err(Failure::Interrupted),
         replicated_for = settled => replicated_for,
     };
-    let mut after = ClusterUsage::read(&context.network, &load.admin).await;
+    let mut after = ClusterUsage::read(network, &load.admin).await;
     after.cpu_seconds = used.or(after.cpu_seconds);
     bar.finish_and_clear();
     drop::<Vec<TaskGuard>>(tasks);

@@ -114,6 +114,16 @@ impl Worker {
                     }
                     attempts[endpoint] += 1;
                 }
+                RetryDecision::TlsFailed => {
+                    self.client.inner.record_failure(endpoint);
+                    attempts[endpoint] += 1;
+                    if self.client.is_misconfigured(&attempts) {
+                        return self.fail(status).await;
+                    }
+                }
+                RetryDecision::After(delay) if self.client.is_lasting_quota(&status, delay) => {
+                    return self.fail(status).await;
+                }
                 RetryDecision::After(delay) => sleep_until(Instant::now() + delay).await,
             }
             failures = (failures + 1).min(BACKOFF_STEPS_MAX);

@@ -443,8 +443,10 @@ impl Worker {
                     pending.maybe_stored |= !is_not_stored(&failure.status);
                     // Fail over only on a repeated failure: the first time, the server may just not have
                     // noticed yet that a store is down.
-                    let is_cut_off =
-                        reopen_decision(&failure.status) == RetryDecision::FailOver { suspect: true };
+                    let is_cut_off = matches!(
+                        reopen_decision(&failure.status),
+                        RetryDecision::FailOver { suspect: true } | RetryDecision::TlsFailed
+                    );
                     if pending.retries > 0 && is_cut_off && self.client.can_fail_over() {
                         failover_error = Some(failure.status);
                     }
@@ -499,7 +501,8 @@ impl Worker {
         let pause = self.client.inner.backoff(pending.retries + 1);
         match retry_decision(pending.kind(), &failure.status) {
             RetryDecision::Final => None,
-            RetryDecision::FailOver { .. } => Some(pause),
+            RetryDecision::FailOver { .. } | RetryDecision::TlsFailed => Some(pause),
+            RetryDecision::After(delay) if self.client.is_lasting_quota(&failure.status, delay) => None,
             RetryDecision::After(delay) => Some(delay + pause),
         }
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use ledger::Ledger;
-use trunkline_examples::connect;
+use trunkline_examples::{connect, parse_arguments};
 
 /// The maximum number of messages in one transaction.
 const BATCH_SIZE: u32 = 100;
@@ -23,11 +23,11 @@ const WAIT: Duration = Duration::from_secs(20);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
-    let mut arguments = std::env::args().skip(1);
+    let (credentials, mut arguments) = parse_arguments();
     let (Some(topic), Some(file)) = (arguments.next(), arguments.next()) else {
         bail!("usage: exactly-once-sqlite TOPIC DATABASE");
     };
-    let client = connect().await?;
+    let client = connect(credentials).await?;
     let mut ledger = Ledger::open(&file)?;
     loop {
         let position = ledger.position(&topic)?;
