@@ -10,7 +10,9 @@
 //! - `entries`, `duplicates`: bugs in proposing and applying Raft entries.
 //! - `streams`: bugs in appending, replicating and forwarding.
 //! - `delivery`: bugs in delivery and acknowledgement.
+//! - `access`: bugs in enforcing the access policy.
 
+mod access;
 mod delivery;
 mod destroyed_disks;
 mod duplicates;
@@ -109,11 +111,15 @@ pub enum Mutant {
     AgeByTheAgreedClock,
     /// Commit time stays ahead after a forward clock jump has been corrected.
     CommitTimeNeverGoesBack,
+    /// Push and pop servers apply new grants, but keep those that were revoked.
+    RevocationsIgnored,
+    /// A stream is authorized only when it opens, so it outlives its permission.
+    StreamsAuthorizedOnce,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 33] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -145,6 +151,8 @@ impl Mutant {
         Self::UnreadResponsesUncounted,
         Self::AgeByTheAgreedClock,
         Self::CommitTimeNeverGoesBack,
+        Self::RevocationsIgnored,
+        Self::StreamsAuthorizedOnce,
     ];
 
     /// Returns the human-readable name that `docs/internals/mutants.md` uses.
@@ -181,6 +189,8 @@ impl Mutant {
             Self::UnreadResponsesUncounted => "leave unread responses out of the memory budget",
             Self::AgeByTheAgreedClock => "expire messages by the voters' agreed wall clock",
             Self::CommitTimeNeverGoesBack => "keep commit time ahead after a clock is corrected",
+            Self::RevocationsIgnored => "keep grants after they are revoked",
+            Self::StreamsAuthorizedOnce => "authorize a stream only when it opens",
         }
     }
 }
@@ -250,6 +260,8 @@ impl MutantHooks {
             | Mutant::UnreadResponsesUncounted
             | Mutant::AgeByTheAgreedClock
             | Mutant::CommitTimeNeverGoesBack
+            | Mutant::RevocationsIgnored
+            | Mutant::StreamsAuthorizedOnce
             | Mutant::AgeByTheLeadersClock => None,
         };
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
@@ -261,12 +273,15 @@ impl PortHooks for MutantHooks {
     fn ctx(&self, ctx: NodeContext) -> NodeContext {
         let ctx = match self.mutant {
             Mutant::OrderAtOneDatacenter if ctx.identity.role == Role::MessageId => {
-                with_misplaced_stores(ctx)
+                with_edited_map(ctx, with_stores_moved)
             }
             Mutant::UnreachableStoreCountsAsDurable => self.silence.filter_map_of(ctx),
             Mutant::DestroyedDiskBelieved => self.destroyed.ctx(ctx),
             Mutant::OldLogContinued if ctx.identity.role == Role::MessageStore => {
                 without_incarnation_nonce(ctx)
+            }
+            Mutant::RevocationsIgnored if ctx.identity.role.serves_clients() => {
+                access::ignoring_revocations(ctx)
             }
             _ => ctx,
         };
@@ -325,6 +340,9 @@ impl PortHooks for MutantHooks {
                 return router.unary(AWAIT_VISIBLE, |_, _| async { Ok(AwaitVisibleResponse {}) });
             }
             (Mutant::UnreadResponsesUncounted, _) => return without_response_meter(router),
+            (Mutant::StreamsAuthorizedOnce, _) => {
+                return access::authorizing_streams_once(&lock(&self.contexts)[&identity.node], router);
+            }
             (_, Some(tamper)) => tamper,
             (_, None) => return router,
         };
@@ -350,21 +368,24 @@ fn without_incarnation_nonce(mut ctx: NodeContext) -> NodeContext {
     ctx
 }
 
-/// Makes a voter count two stores of one datacenter as two datacenters, by moving all but the first store of
-/// each datacenter to the next datacenter in the voter's cluster map.
-fn with_misplaced_stores(mut ctx: NodeContext) -> NodeContext {
-    let (sender, moved) = watch::channel(Arc::new(with_stores_moved(&ctx.map.borrow())));
-    let mut real_map = ctx.map.clone();
-    ctx.map = moved;
+/// Passes every cluster map through `edit` before the node's service sees it.
+fn with_edited_map(
+    mut ctx: NodeContext,
+    mut edit: impl FnMut(&ClusterMap) -> ClusterMap + Send + 'static,
+) -> NodeContext {
+    let (sender, edited) = watch::channel(Arc::new(edit(&ctx.map())));
+    let mut real_map = std::mem::replace(&mut ctx.map, edited);
     ctx.process.spawn("map", async move {
         while real_map.changed().await.is_ok() {
             let map = real_map.borrow_and_update().clone();
-            sender.send_replace(Arc::new(with_stores_moved(&map)));
+            sender.send_replace(Arc::new(edit(&map)));
         }
     });
     ctx
 }
 
+/// Makes a voter count two stores of one datacenter as two datacenters, by moving all but the first store of
+/// each datacenter to the next datacenter in the voter's cluster map.
 fn with_stores_moved(map: &ClusterMap) -> ClusterMap {
     let mut moved = map.clone();
     let names: Vec<DatacenterName> =

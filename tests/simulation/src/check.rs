@@ -1,5 +1,5 @@
 //! One checker per invariant, named after the constants in `crates/types/src/invariants.rs`, plus checkers
-//! for the guarantees G1 to G3 below. Each checker reads the oracle's record, and each has a test that shows
+//! for the guarantees G1 to G3 and G5 below. Each checker reads the oracle's record, and each has a test that shows
 //! that it can fail.
 
 #[cfg(test)]
@@ -7,6 +7,7 @@ mod fixtures;
 mod g1_read_your_writes;
 mod g2_stale_voter_stops;
 mod g3_time_recovers;
+mod g5_access_follows_policy;
 mod i10_explicit_deletion;
 mod i1_durability;
 mod i2_datacenter_redundancy;
@@ -65,8 +66,13 @@ pub(crate) const SLOW_CLIENTS_ARE_BOUNDED: Invariant = Invariant {
     name: "slow clients are bounded",
     description: "Clients that do not read hold at most the response budget, and do not starve other clients.",
 };
+const ACCESS_FOLLOWS_POLICY: Invariant = Invariant {
+    id: "G5",
+    name: "access follows the policy",
+    description: "Only granted calls have an effect, a revoke ends calls and streams, and no committed change is lost.",
+};
 
-const CHECKS: [(Invariant, Check); 14] = [
+const CHECKS: [(Invariant, Check); 15] = [
     (invariants::DURABILITY, i1_durability::check),
     (invariants::DATACENTER_REDUNDANCY, i2_datacenter_redundancy::check),
     (invariants::TOTAL_ORDER, i3_total_order::check),
@@ -81,6 +87,7 @@ const CHECKS: [(Invariant, Check); 14] = [
     (READ_YOUR_WRITES, g1_read_your_writes::check),
     (STALE_VOTER_STOPS, g2_stale_voter_stops::check),
     (TIME_RECOVERS, g3_time_recovers::check),
+    (ACCESS_FOLLOWS_POLICY, g5_access_follows_policy::check),
 ];
 
 /// Runs all checkers on `record` and returns the violations.

@@ -1,6 +1,7 @@
 //! The simulated clients: unary and streaming publishers, retrying producers, Pop and Consume subscribers in
-//! all ack modes, and readers. They record everything that they observe in the oracle.
+//! all ack modes, readers, and principals whose grants change. They record everything that they observe in the oracle.
 
+mod access;
 mod consumer;
 mod dead_letters;
 mod ephemeral;
@@ -23,11 +24,13 @@ use trunkline_ports::process::TaskGuard;
 use trunkline_testkit::{Client, Random, eventually};
 use trunkline_wire::v1::{ReadRequest, ReceiptState, pop_service};
 
+use self::access::AccessLoad;
 use crate::cluster::Cluster;
 use crate::oracle::{MessageNumber, Oracle, PushOutcome};
 use crate::plan::Plan;
 use crate::simulation::World;
 
+pub use access::initial_policy;
 pub use ephemeral::FIRST_EPHEMERAL_MESSAGE;
 
 /// Timeout of one push.
@@ -42,6 +45,7 @@ const RECEIPTS: usize = 30;
 /// The clients of a run. They stop when this is dropped.
 pub struct Load {
     shared: Arc<LoadContext>,
+    access: Arc<AccessLoad>,
     _tasks: Vec<TaskGuard>,
 }
 
@@ -72,7 +76,7 @@ impl LoadContext {
 }
 
 impl Load {
-    /// Creates the topics and starts all clients.
+    /// Creates the topics and starts all clients. The cluster must have the [`initial_policy`].
     ///
     /// # Panics
     /// Panics if a topic cannot be created.
@@ -141,7 +145,14 @@ impl Load {
             let task = reader::run(shared.clone(), datacenter);
             tasks.push(process.spawn("reader", task).abort_on_drop());
         }
-        Self { shared, _tasks: tasks }
+        let access = AccessLoad::start(&shared, cluster, &mut tasks);
+        Self { shared, access, _tasks: tasks }
+    }
+
+    /// Grants and revokes permissions once more, and waits until every datacenter has applied both changes. All nodes
+    /// must have recovered.
+    pub async fn finish_access(&self) {
+        self.access.finish().await;
     }
 
     /// Stops new pushes. Pushes in flight run to completion.

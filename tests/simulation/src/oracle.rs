@@ -4,6 +4,7 @@
 //! guarantee, its outcome is unknown and its message may or may not appear. The checkers in `check` use only
 //! this record.
 
+mod access;
 mod deletions;
 mod disks;
 mod ephemeral;
@@ -17,6 +18,7 @@ use trunkline_wire::Status;
 use trunkline_wire::status::{is_not_stored, reason_of};
 use trunkline_wire::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
 
+pub use access::{AccessCall, AccessHistory, Decision, Tenant};
 pub use deletions::{Deletion, Deletions, TopicUse};
 pub use disks::{Copies, Disks};
 pub use ephemeral::{EphemeralPush, EphemeralTopics};

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use tracing::Level;
 use trunkline_testkit::Random;
 use trunkline_testkit::network::Side;
-use trunkline_types::{Node, Role};
+use trunkline_types::{ClusterMap, Node, Role};
 
 use crate::check;
 use crate::cluster::Cluster;
 use crate::faults::{FaultKind, Injector};
-use crate::load::{FIRST_EPHEMERAL_MESSAGE, Load};
+use crate::load::{FIRST_EPHEMERAL_MESSAGE, Load, initial_policy};
 use crate::oracle::{
     Copies, Deployment, Disks, Fault, MessageNumber, Oracle, PushAttempt, PushOutcome, RunRecord,
 };
@@ -99,7 +99,7 @@ pub(crate) struct Run {
 
 impl Run {
     async fn start(world: &World, plan: &Arc<Plan>, hooks: Arc<dyn PortHooks>) -> Self {
-        let map = plan.map();
+        let map = ClusterMap { policy: initial_policy(), ..plan.map() };
         let mut cluster = Cluster::new(world, &map, hooks, plan.options());
         world.network.set_jitter(plan.topology.jitter);
         cluster.start_all().await;
@@ -171,7 +171,7 @@ impl Run {
             self.stop_load().await;
         }
         self.settle("after recovery").await;
-        self.load.read_by_time(QUIESCE_TIME).await;
+        tokio::join!(biased; self.load.read_by_time(QUIESCE_TIME), self.load.finish_access());
         self.load.read_everything(Duration::from_secs(60)).await;
         let copies = self.wait_for_purge().await;
         self.oracle.with(|record| record.final_copies = copies);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use trunkline_types::ProducerSeq;
 use trunkline_wire::v1::{AckLevel, ReceiptState};
 
+use super::access::AccessHistory;
 use super::deletions::Deletions;
 use super::disks::{Copies, StoreIndex};
 use super::ephemeral::EphemeralTopics;
@@ -399,6 +400,8 @@ pub struct RunRecord {
     pub ephemeral: EphemeralTopics,
     /// The deletions and uses of the recreated topic.
     pub deletions: Deletions,
+    /// The changes of the access policy, and the calls of principals.
+    pub access: AccessHistory,
     /// The voters that were restored from a copy of their directory.
     pub voter_restores: Vec<VoterRestore>,
     /// The result of the read by time at the end of the run, or why it failed.

@@ -1,0 +1,40 @@
+//! Bugs in enforcing the access policy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use trunkline_ports::{CallContext, Caller, Handler, NodeContext, Router};
+
+use super::with_edited_map;
+
+/// Makes a server add the grants of each new policy to those that it already has.
+pub(super) fn ignoring_revocations(ctx: NodeContext) -> NodeContext {
+    let mut grants = BTreeMap::<_, BTreeSet<_>>::new();
+    with_edited_map(ctx, move |map| {
+        let mut map = map.clone();
+        for (principal, current) in map.policy.grants {
+            grants.entry(principal).or_default().extend(current);
+        }
+        map.policy.grants = grants.clone();
+        map
+    })
+}
+
+/// Lifts all restrictions from a stream whose principal has a grant when the stream opens.
+pub(super) fn authorizing_streams_once(ctx: &NodeContext, router: Router) -> Router {
+    router.map(|_, handler| match handler {
+        Handler::Streaming(handler) => {
+            let map = ctx.map.clone();
+            Handler::Streaming(Arc::new(move |mut context: CallContext, requests, responses| {
+                let principal = context.caller.principal();
+                if principal
+                    .is_some_and(|principal| map.borrow().policy.grants.contains_key(principal.name()))
+                {
+                    context.caller = Caller::UNRESTRICTED;
+                }
+                handler(context, requests, responses)
+            }))
+        }
+        unary @ Handler::Unary(_) => unary,
+    })
+}
