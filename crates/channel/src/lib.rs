@@ -21,6 +21,8 @@ mod link;
 mod monitor;
 mod security;
 mod socket;
+#[cfg(test)]
+mod tests;
 mod transport;
 
 pub use credentials::{Credentials, CredentialsError, is_token_replaced};

@@ -3,6 +3,7 @@
 mod calls;
 mod connecting;
 mod consuming;
+mod credentials;
 mod large;
 mod producers;
 mod streams;

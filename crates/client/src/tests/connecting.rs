@@ -1,15 +1,17 @@
 //! Tests of [`Client::connect`] over TCP.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use trunkline_api::status::invalid;
 use trunkline_api::v1::{DeleteTopicResponse, push_service, topic_service};
+use trunkline_auth::issue::Authority;
 use trunkline_rpc::{Process, Router};
 use trunkline_transport::{BoundSocket, Listener, ListenerKind, Routes};
 
 use crate::tokio_process::TokioProcess;
-use crate::{Client, ConnectError};
+use crate::{Client, ConnectError, ConsumeOptions};
 
 /// An address that refuses connections.
 const CLOSED: &str = "127.0.0.1:1";
@@ -36,4 +38,26 @@ async fn connect_reports_invalid_and_unreachable_endpoints() {
     assert!(matches!(Client::connect("nyc").await, Err(ConnectError::InvalidEndpoints(_))));
     let error = Client::connect(&format!("nyc={CLOSED}")).await.unwrap_err();
     assert!(error.to_string().starts_with(&format!("no endpoint is reachable: {CLOSED}")), "{error}");
+}
+
+#[tokio::test]
+async fn tls_failure_is_reported_before_the_deadline() {
+    let bound = BoundSocket::bind("127.0.0.1:0").await.unwrap();
+    let endpoints = format!("nyc={},sea={CLOSED}", bound.address().unwrap());
+    let process = Process::new(TokioProcess(Handle::current()));
+    let _plaintext =
+        Listener::serve(bound, ListenerKind::Internal, Routes::default(), Arc::new(|| true), &process);
+    let ca = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&ca, Authority::generate("c").unwrap().pem()).unwrap();
+
+    let builder = Client::builder(endpoints.parse().unwrap()).ca(ca.path()).deadline(Duration::from_secs(60));
+    let error = builder.clone().connect().await.unwrap_err();
+    assert!(matches!(error, ConnectError::Tls(_)), "{error}");
+    let client = builder.connect_lazy();
+    let mut consumer = client.consume("t", "c", ConsumeOptions::default());
+    let errors =
+        async { [client.delete_topic("t").await.unwrap_err(), consumer.next().await.unwrap().unwrap_err()] };
+    for error in tokio::time::timeout(Duration::from_secs(5), errors).await.unwrap() {
+        assert!(error.message().contains("the server does not use TLS"), "{error:?}");
+    }
 }
