@@ -35,6 +35,9 @@ fn invalid_arguments_fail_at_parsing() {
         "push orders hello --key k --attribute a=b --attribute c=d --ack everywhere --dc sea --json",
         "push orders --file /dev/null",
         "push orders --lines",
+        "push orders hello --key k --ca ca.pem --cert tls.crt --cert-key tls.key",
+        "pop orders billing --ca ca.pem --cert tls.crt --key tls.key",
+        "status --ca= --token admin.token",
         "pop orders billing --max 5000 --wait 200ms --no-ack",
         "tail orders --from 7 --max 3",
         "subscribe orders billing --from earliest --ack-deadline 1m",
@@ -70,7 +73,8 @@ fn every_help_has_an_example() {
         let name = command.get_name().to_owned();
         pending.extend(subcommands(&command));
         let help = command.render_help().to_string();
-        let is_group = ["topics", "subscriptions", "commit-time", "datacenters"].contains(&name.as_str());
+        let is_group = ["topics", "subscriptions", "commit-time", "datacenters", "acl", "quota"]
+            .contains(&name.as_str());
         assert!(is_group || help.contains("Examples:\n  trunkline "), "{name}: {help}");
     }
 }

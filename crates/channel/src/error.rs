@@ -1,0 +1,25 @@
+//! The errors of connections.
+
+use std::fmt::Display;
+
+use tonic::Status;
+use trunkline_api::status::{metadata_of, not_stored, reason, unavailable, with_metadata};
+
+/// The `ErrorInfo` key that marks a TLS failure.
+const TLS_FAILED: &str = "tls-failed";
+
+pub(crate) fn unreachable(address: &str, cause: impl Display) -> Status {
+    unavailable(reason::UNREACHABLE, format!("{address} cannot be reached: {cause}"))
+}
+
+/// Returns the error for a connection that one side has rejected before the call reached the server.
+pub(crate) fn tls_failure(address: &str, explanation: &str) -> Status {
+    let error = unavailable(reason::UNREACHABLE, format!("TLS with {address} failed: {explanation}"));
+    not_stored(&with_metadata(&error, TLS_FAILED, "yes"))
+}
+
+/// Returns whether TLS is the cause of `error`. The message then names the certificate or setting that is wrong.
+/// Retrying at the same server does not help until that is corrected.
+pub fn is_tls_failure(error: &Status) -> bool {
+    metadata_of(error, TLS_FAILED).is_some()
+}
