@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use trunkline_api::Status;
+use trunkline_types::Role;
 use trunkline_types::access::Principal;
 
 /// The `tracing` target of audit records.
@@ -31,7 +32,7 @@ pub enum Authentication {
     Anonymous,
     /// A client with a valid token or certificate.
     Principal(Arc<Principal>),
-    /// A node of this cluster, described by its certificate. It has no permissions on topics.
+    /// A node of this cluster, described by the comma-separated roles of its certificate. It has no permissions on topics.
     Node(Arc<str>),
 }
 
@@ -50,6 +51,11 @@ impl Caller {
             Authentication::Principal(principal) => Some(principal),
             _ => None,
         }
+    }
+
+    /// Returns whether the caller is a node whose certificate does not name `role`.
+    pub fn is_node_without(&self, role: Role) -> bool {
+        matches!(&self.authentication, Authentication::Node(roles) if roles.split(',').all(|name| name != role.as_str()))
     }
 
     /// Writes an audit record. `action` is a method such as `TopicService/DeleteTopic`, and `resource` describes its

@@ -8,6 +8,7 @@
 //! Logs go to standard error, which leaves standard output to commands. Tracing is off unless an endpoint is
 //! configured. While it is off, no spans are created and no trace context is sent.
 
+mod audit_file;
 pub mod options;
 pub mod panics;
 pub mod setup;

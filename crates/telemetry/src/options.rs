@@ -1,5 +1,7 @@
 //! The `[telemetry]` section of the configuration file.
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::EnvFilter;
 
@@ -39,6 +41,9 @@ pub struct Options {
     /// Filter directives in the syntax of `tracing_subscriber::EnvFilter`, such as
     /// `info,trunkline_push=debug`. The environment variable `RUST_LOG` overrides this option.
     pub log_filter: String,
+    /// The file to which audit records are appended, as one JSON object per line. It is created again after log
+    /// rotation has renamed it. If this is not set, audit records go to the log, regardless of the log filter.
+    pub audit_file: Option<PathBuf>,
     /// The OTLP/gRPC collector that receives traces, as `http://HOST:4317`. Tracing is off if this is not
     /// set.
     pub otlp_endpoint: Option<String>,
@@ -52,6 +57,7 @@ impl Default for Options {
         Self {
             log_format: LogFormat::default(),
             log_filter: DEFAULT_FILTER.into(),
+            audit_file: None,
             otlp_endpoint: None,
             trace_sample_ratio: 1.0,
         }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io::{self, IsTerminal as _};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -14,7 +15,9 @@ use tracing_subscriber::filter::{EnvFilter, FilterExt as _, LevelFilter, filter_
 use tracing_subscriber::layer::{Layer, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
+use trunkline_rpc::caller::AUDIT_TARGET;
 
+use crate::audit_file::AuditFile;
 use crate::options::{LogFormat, Options, filter};
 use crate::trace;
 
@@ -48,7 +51,8 @@ impl Drop for Guard {
 /// Tokio runtime.
 ///
 /// # Errors
-/// Fails if the log filter or the endpoint is invalid, or if it has already been called.
+/// Fails if the log filter or the endpoint is invalid, if the audit file cannot be opened, or if it has already been
+/// called.
 pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
     let filter = match std::env::var("RUST_LOG") {
         Ok(directives) if !directives.is_empty() => {
@@ -60,7 +64,12 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
         Some(endpoint) => Some(provider(endpoint, options.trace_sample_ratio, service)?),
         None => None,
     };
-    let subscriber = tracing_subscriber::registry().with(log_layer(options.log_format, filter));
+    let mut layers = vec![log_layer(options.log_format, filter, options.audit_file.is_none())];
+    if let Some(path) = &options.audit_file {
+        let file = AuditFile::open(path).with_context(|| format!("telemetry.audit-file {}", path.display()))?;
+        layers.push(audit_layer(file));
+    }
+    let subscriber = tracing_subscriber::registry().with(layers);
     // `with(None)` would be shorter, but an absent layer enables every span of every dependency.
     match &traces {
         Some(provider) => subscriber.with(trace_layer(provider, service)).try_init(),
@@ -86,17 +95,28 @@ fn provider_builder(sample_ratio: f64, service: &'static str) -> TracerProviderB
         .with_resource(Resource::builder().with_service_name(service).build())
 }
 
-fn log_layer<S>(format: LogFormat, filter: EnvFilter) -> Box<dyn Layer<S> + Send + Sync>
+/// Returns the layer that writes to standard error. `filter` does not apply to audit records: the layer writes all of
+/// them if `has_audit` is true, and none otherwise.
+fn log_layer<S>(format: LogFormat, filter: EnvFilter, has_audit: bool) -> Box<dyn Layer<S> + Send + Sync>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
     let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr);
-    let no_traces = filter_fn(|metadata| !is_trace(metadata)).with_max_level_hint(LevelFilter::TRACE);
-    let filter = filter.and(no_traces);
+    let logs = filter_fn(|metadata| !is_trace(metadata) && !is_audit(metadata));
+    let audit = filter_fn(move |metadata| has_audit && is_audit(metadata));
+    let filter = filter.and(logs.with_max_level_hint(LevelFilter::TRACE)).or(audit.with_max_level_hint(LevelFilter::INFO));
     match format {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).with_filter(filter).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).with_filter(filter).boxed(),
     }
+}
+
+fn audit_layer<S>(file: AuditFile) -> Box<dyn Layer<S> + Send + Sync>
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+{
+    let lines = tracing_subscriber::fmt::layer().with_writer(Mutex::new(file)).json().flatten_event(true);
+    lines.with_filter(filter_fn(is_audit).with_max_level_hint(LevelFilter::INFO)).boxed()
 }
 
 fn trace_layer<S>(provider: &SdkTracerProvider, service: &'static str) -> impl Layer<S> + Send + Sync + use<S>
@@ -108,6 +128,10 @@ where
         .with_location(false)
         .with_threads(false)
         .with_filter(filter_fn(is_trace).with_max_level_hint(LevelFilter::INFO))
+}
+
+fn is_audit(metadata: &Metadata<'_>) -> bool {
+    metadata.target() == AUDIT_TARGET
 }
 
 fn is_trace(metadata: &Metadata<'_>) -> bool {

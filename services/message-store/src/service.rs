@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use trunkline_ports::services::{ReplicationService, StoreService};
 use trunkline_ports::{CallContext, Receiver, Responder, Router};
-use trunkline_types::{Sequence, TopicId};
+use trunkline_types::{Role, Sequence, TopicId};
 use trunkline_wire::convert::number;
 use trunkline_wire::internal::{
     AppendRequest, AppendResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
@@ -71,14 +71,19 @@ impl StoreService for Server {
         blobs::serve::serve(&self.rpc, requests, responses).await
     }
 
-    async fn read(&self, _: CallContext, request: ReadRequest) -> Result<ReadResponse, StoreError> {
+    async fn read(&self, context: CallContext, request: ReadRequest) -> Result<ReadResponse, StoreError> {
         self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
         if request.from == 0 {
             return Err(StoreError::Invalid("from", "must be at least 1"));
         }
         self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
         let lookup = self.rpc.handle.request(|reply| ReadInput::Read { request, reply }).await?;
-        self.rpc.complete_read(&request, lookup).await
+        let mut response = self.rpc.complete_read(&request, lookup).await?;
+        if context.caller.is_node_without(Role::Pop) {
+            // Push nodes call this method for a topic's range of IDs, and must not see its messages.
+            response.records.clear();
+        }
+        Ok(response)
     }
 
     async fn resolve(&self, _: CallContext, request: ResolveRequest) -> Result<ResolveResponse, StoreError> {

@@ -30,7 +30,7 @@ fn record(sample_ratio: f64, work: impl FnOnce()) -> Vec<SpanData> {
     let provider =
         provider_builder(sample_ratio, "trunkline-test").with_simple_exporter(recorded.clone()).build();
     let subscriber = tracing_subscriber::registry()
-        .with(log_layer(LogFormat::Text, EnvFilter::new("off")))
+        .with(log_layer(LogFormat::Text, EnvFilter::new("off"), true))
         .with(trace_layer(&provider, "trunkline-test"));
     tracing::subscriber::with_default(subscriber, work);
     provider.shutdown().unwrap();
@@ -107,7 +107,7 @@ fn exports_only_trace_spans() {
 fn disabled_tracing_creates_no_spans() {
     let _serial = serialize();
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-    let subscriber = tracing_subscriber::registry().with(log_layer(LogFormat::Json, EnvFilter::new("trace")));
+    let subscriber = tracing_subscriber::registry().with(log_layer(LogFormat::Json, EnvFilter::new("trace"), true));
     tracing::subscriber::with_default(subscriber, || {
         let span = server_span(Some(parent), MissingParent::StartTrace, "push", "nyc-push");
         assert!(span.is_disabled());
@@ -115,4 +115,32 @@ fn disabled_tracing_creates_no_spans() {
         span.in_scope(|| assert_eq!(current_traceparent(), None));
         tracing::info_span!("of the logs").in_scope(|| assert_eq!(current_traceparent(), None));
     });
+}
+
+#[test]
+fn audit_records_bypass_the_log_filter() {
+    let _serial = serialize();
+    for (filter, has_audit) in [("off", true), ("trace", false)] {
+        let subscriber = tracing_subscriber::registry().with(log_layer(LogFormat::Text, EnvFilter::new(filter), has_audit));
+        let is_logged = || tracing::enabled!(target: AUDIT_TARGET, tracing::Level::INFO);
+        assert_eq!(tracing::subscriber::with_default(subscriber, is_logged), has_audit);
+    }
+}
+
+#[test]
+fn audit_file_has_one_line_per_record_and_follows_rotation() {
+    let _serial = serialize();
+    let directory = tempfile::tempdir().unwrap();
+    let [path, rotated] = ["audit.log", "audit.log.1"].map(|name| directory.path().join(name));
+    let subscriber = tracing_subscriber::registry().with(audit_layer(AuditFile::open(&path).unwrap()));
+    tracing::subscriber::with_default(subscriber, || {
+        tracing::warn!("not an audit record");
+        trunkline_rpc::Caller::UNRESTRICTED.audit("first", "two\nlines", Ok(()));
+        std::fs::rename(&path, &rotated).unwrap();
+        trunkline_rpc::Caller::UNRESTRICTED.audit("second", "", Ok(()));
+    });
+    for (file, action) in [(rotated, r#""action":"first""#), (path, r#""action":"second""#)] {
+        let text = std::fs::read_to_string(file).unwrap();
+        assert!(text.lines().count() == 1 && text.contains(action), "{text}");
+    }
 }
