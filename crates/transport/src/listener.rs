@@ -19,23 +19,32 @@ use crate::listener::connections::Connections;
 use crate::listener::dispatch::RequestDispatcher;
 use crate::routes::Routes;
 
+mod audit;
 mod connections;
+mod credential;
 mod dispatch;
 mod framing;
 mod health;
 mod kind;
 mod layers;
 mod limits;
+mod peer;
 mod preface_timeout;
+mod protection;
 mod read_ahead;
 mod request;
 mod serving;
 
+pub use audit::AuditLog;
+pub use protection::{Audience, Protection, Security};
 pub use kind::{ListenerKind, Page, Pages};
 pub use limits::{ClientLimits, ClientOptions};
 
 /// Pause after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// An incoming connection, and the address of its other end if it has one.
+pub type Accepted = (Box<dyn Socket>, Option<SocketAddr>);
 
 /// A source of incoming connections for a [`Listener`], such as a bound TCP socket.
 pub trait Accept: Send + 'static {
@@ -43,7 +52,7 @@ pub trait Accept: Send + 'static {
     ///
     /// # Errors
     /// Returns the I/O error of a failed accept. The listener pauses and tries again.
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Socket>>>;
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<Accepted>>;
 
     /// Returns how many accepted connections the whole process may keep open; `None` if they need no file descriptors.
     fn connections_max(&self) -> Option<usize> {
@@ -93,11 +102,11 @@ impl BoundSocket {
 }
 
 impl Accept for BoundSocket {
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Socket>>> {
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<Accepted>> {
         Box::pin(async {
-            let (stream, _) = self.0.accept().await?;
+            let (stream, address) = self.0.accept().await?;
             stream.set_nodelay(true)?;
-            Ok(Box::new(stream) as Box<dyn Socket>)
+            Ok((Box::new(stream) as Box<dyn Socket>, Some(address)))
         })
     }
 
@@ -119,9 +128,23 @@ pub fn raise_open_files_limit() -> io::Result<u64> {
 impl Listener {
     /// Starts a gRPC server that accepts connections from `bound` and serves the methods in `routes`. The standard
     /// gRPC health service reports the result of `healthy`. Connections and handlers run as tasks of `process`.
+    ///
+    /// The server accepts only plaintext, and allows every call.
     pub fn serve(
         bound: impl Accept,
         kind: ListenerKind,
+        routes: Routes,
+        healthy: Arc<dyn Fn() -> bool + Send + Sync>,
+        process: &Process,
+    ) -> Self {
+        Self::serve_protected(bound, kind, Protection::default(), routes, healthy, process)
+    }
+
+    /// Like [`Listener::serve`], but with the access control and the audit log of `protection`.
+    pub fn serve_protected(
+        bound: impl Accept,
+        kind: ListenerKind,
+        protection: Protection,
         routes: Routes,
         healthy: Arc<dyn Fn() -> bool + Send + Sync>,
         process: &Process,
@@ -132,7 +155,7 @@ impl Listener {
         let open = Connections::new(process.clone(), limits);
         let dispatcher = Arc::new(RequestDispatcher::new(kind, routes, healthy, process.clone()));
         let accepting =
-            accept(bound, dispatcher, open, connections.clone(), draining.subscribe(), process.clone());
+            accept(bound, protection, dispatcher, open, connections.clone(), draining.subscribe(), process.clone());
         let accepting = Some(process.spawn("listener", accepting).abort_on_drop());
         Self { draining, connections, accepting }
     }
@@ -148,6 +171,7 @@ impl Listener {
 
 async fn accept(
     mut listener: impl Accept,
+    protection: Protection,
     dispatcher: Arc<RequestDispatcher>,
     open: Arc<Connections>,
     connections: Arc<Semaphore>,
@@ -157,7 +181,7 @@ async fn accept(
     loop {
         let Ok(connection) = connections.clone().acquire_owned().await else { return };
         let socket = match listener.accept().await {
-            Ok(socket) => socket,
+            Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "accept failed");
                 sleep(ACCEPT_PAUSE).await;
@@ -169,7 +193,7 @@ async fn accept(
             continue;
         };
         let served =
-            serving::serve(socket, dispatcher.clone(), registration.connection.clone(), draining.clone());
+            serving::serve(socket, protection.clone(), dispatcher.clone(), registration.connection.clone(), draining.clone());
         process.spawn("served connection", async move {
             tokio::select! {
                 biased;

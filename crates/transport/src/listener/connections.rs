@@ -1,8 +1,8 @@
 //! The open connections of a listener, and the resources that their calls hold.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,9 +12,11 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use trunkline_api::{Status, status};
 use trunkline_rpc::{Budget, Process, Reservation, ResponseMeter};
-use trunkline_types::limits::OVERLOAD_RETRY;
+use trunkline_types::limits::{CONNECTIONS_PER_LISTENER_MAX, OVERLOAD_RETRY};
 
+use super::health::{WATCH, is_health_method};
 use super::limits::{CallClass, ClientLimits};
+use super::peer::Peer;
 
 /// How long the request side of a finished call stays open. See [`Call::close_request`].
 const LINGER: Duration = Duration::from_secs(5);
@@ -24,6 +26,10 @@ const LINGERING_MAX: usize = 16_384;
 const REQUEST_WAIT: Duration = Duration::from_secs(1);
 /// Maximum bytes of incomplete request messages at an internal or admin listener.
 const INCOMPLETE_BYTES_MAX: usize = 256 << 20;
+/// Concurrent anonymous health calls of one connection. They take no slot that other connections need for their checks.
+const ANONYMOUS_CALLS_MAX: usize = 128;
+/// Concurrent anonymous health watches of one listener.
+const ANONYMOUS_WATCHES_MAX: usize = 1_024;
 
 /// Accepted connections of all listeners, which share the file descriptors of the process.
 static OPEN_IN_PROCESS: AtomicUsize = AtomicUsize::new(0);
@@ -36,6 +42,7 @@ pub(crate) struct Connections {
     limits: Option<ClientLimits>,
     /// The request budget of a listener without `limits`.
     incomplete: Budget,
+    anonymous_watches: Budget,
     open: Mutex<BTreeMap<u64, Arc<AcceptedConnection>>>,
     next_id: AtomicU64,
     lingering: Arc<Semaphore>,
@@ -46,6 +53,11 @@ pub(crate) struct Connections {
 pub(crate) struct AcceptedConnection {
     id: u64,
     all: Arc<Connections>,
+    /// Set after the TLS handshake.
+    peer: OnceLock<Peer>,
+    /// Whether a call other than an anonymous health check has been accepted.
+    is_authorized: AtomicBool,
+    anonymous_calls: Budget,
     calls_started: AtomicU64,
     calls_in_flight: AtomicUsize,
     close: watch::Sender<bool>,
@@ -66,6 +78,7 @@ impl Connections {
             process,
             limits,
             incomplete,
+            anonymous_watches: Budget::new(ANONYMOUS_WATCHES_MAX),
             open: Mutex::default(),
             next_id: AtomicU64::new(0),
             lingering,
@@ -75,13 +88,13 @@ impl Connections {
     /// Registers a new connection, or returns `None` if it must be refused.
     ///
     /// All listeners together keep at most `process_max` connections. One listener takes at most 3/4 of what the others
-    /// leave, so that a flood on one port does not block the other ports. At the limit, an idle connection is closed
-    /// to make room.
+    /// leave, so that a flood on one port does not block the other ports. At the limit, an anonymous or idle
+    /// connection is closed to make room.
     pub(super) async fn admit(self: &Arc<Self>, process_max: Option<usize>) -> Option<Registration> {
         let free = process_max.map(|max| max.saturating_sub(OPEN_IN_PROCESS.load(Ordering::Relaxed)));
         let own = self.open().len();
-        if free.is_some_and(|free| own >= free.saturating_mul(3)) {
-            let idle = self.least_used_idle()?;
+        if own + 1 >= CONNECTIONS_PER_LISTENER_MAX as usize || free.is_some_and(|free| own >= free.saturating_mul(3)) {
+            let idle = self.oldest_anonymous().or_else(|| self.least_used_idle())?;
             idle.close.send_replace(true);
             idle.close.closed().await;
         }
@@ -89,6 +102,9 @@ impl Connections {
         let connection = Arc::new(AcceptedConnection {
             id: self.next_id.fetch_add(1, Ordering::Relaxed),
             all: self.clone(),
+            peer: OnceLock::new(),
+            is_authorized: AtomicBool::new(false),
+            anonymous_calls: Budget::new(ANONYMOUS_CALLS_MAX),
             calls_started: AtomicU64::new(0),
             calls_in_flight: AtomicUsize::new(0),
             close: sender,
@@ -96,6 +112,15 @@ impl Connections {
         self.open().insert(connection.id, connection.clone());
         OPEN_IN_PROCESS.fetch_add(1, Ordering::Relaxed);
         Some(Registration { connection, close })
+    }
+
+    /// Returns the oldest connection that needs a credential and has made no authorized call. Its health watches do not
+    /// protect it, because anonymous callers could otherwise occupy every connection.
+    fn oldest_anonymous(&self) -> Option<Arc<AcceptedConnection>> {
+        let is_anonymous = |connection: &&Arc<AcceptedConnection>| {
+            connection.peer.get().is_none_or(Peer::is_checked) && !connection.is_authorized.load(Ordering::Relaxed)
+        };
+        self.open().values().find(is_anonymous).cloned()
     }
 
     /// Returns the idle connection that has made the fewest calls, or the oldest one in a tie. A connection is idle if it
@@ -139,6 +164,11 @@ impl ResponseMeter for AcceptedConnection {
 }
 
 impl AcceptedConnection {
+    /// Sets the result of the handshake, before the first call.
+    pub(super) fn set_peer(&self, peer: Peer) -> &Peer {
+        self.peer.get_or_init(|| peer)
+    }
+
     /// Counts `bytes` against the response budget, and closes the connections that hold the most if it is exceeded.
     /// Returns `None` if the listener is not for clients.
     pub(crate) fn reserve_response(&self, bytes: usize) -> Option<Reservation> {
@@ -172,6 +202,8 @@ pub(crate) fn counted(bytes: Bytes, reservation: impl Send + 'static) -> Bytes {
 pub(crate) struct Call {
     connection: Arc<AcceptedConnection>,
     class: CallClass,
+    /// Whether this is a health check or watch on a connection whose other calls need a credential.
+    is_anonymous: bool,
 }
 
 /// Counts a call as in flight. The response body owns it.
@@ -179,6 +211,7 @@ pub(crate) struct Call {
 pub(crate) struct InFlight {
     pub(crate) call: Call,
     slot: Option<Reservation>,
+    watch_slot: Option<Reservation>,
     _finished: oneshot::Sender<()>,
 }
 
@@ -188,13 +221,24 @@ impl InFlight {
         connection.calls_started.fetch_add(1, Ordering::Relaxed);
         connection.calls_in_flight.fetch_add(1, Ordering::Relaxed);
         let (_finished, finished) = oneshot::channel();
-        (Self { call: Call { connection, class: CallClass::of(path) }, slot: None, _finished }, finished)
+        let mut call = Call { connection, class: CallClass::of(path), is_anonymous: false };
+        if call.peer().is_checked() && is_health_method(path) {
+            // Anonymous watches must not use the budgets of the polls.
+            (call.class, call.is_anonymous) = (CallClass::HealthCheck, true);
+        }
+        (Self { call, slot: None, watch_slot: None, _finished }, finished)
     }
 
-    /// Takes one of the listener's slots for calls of this class, until the call has finished. Does nothing if the
-    /// listener is not for clients.
-    pub(crate) fn take_slot(&mut self) -> Result<(), Status> {
-        if let Some(limits) = self.call.limits() {
+    /// Takes one of the listener's slots for calls of this class, until the call has finished. A listener that
+    /// is not for clients limits only anonymous calls.
+    pub(crate) fn take_slot(&mut self, path: &str) -> Result<(), Status> {
+        if self.call.is_anonymous {
+            let connection = &self.call.connection;
+            let full = || status::overloaded("too many health checks are in flight; retry later", OVERLOAD_RETRY);
+            let take = |budget: &Budget| budget.try_reserve(connection.id, 1).ok_or_else(full);
+            self.slot = Some(take(&connection.anonymous_calls)?);
+            self.watch_slot = (path == WATCH).then(|| take(&connection.all.anonymous_watches)).transpose()?;
+        } else if let Some(limits) = self.call.limits() {
             self.slot = Some(limits.slot(self.call.class, self.call.connection.id)?);
         }
         Ok(())
@@ -208,6 +252,19 @@ impl Drop for InFlight {
 }
 
 impl Call {
+    pub(super) fn peer(&self) -> &Peer {
+        self.connection.peer.get().expect("calls start after the handshake")
+    }
+
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.is_anonymous
+    }
+
+    /// Protects the connection from being closed in favor of a new one, except while it is idle.
+    pub(crate) fn mark_authorized(&self) {
+        self.connection.is_authorized.store(true, Ordering::Relaxed);
+    }
+
     pub(crate) fn process(&self) -> &Process {
         &self.connection.all.process
     }

@@ -3,27 +3,31 @@
 use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::Either;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::{Frame, Incoming};
-use tokio::time::Instant;
+use hyper::body::{Body as _, Frame, Incoming};
+use tokio::time::{Instant, timeout};
 use tonic::body::Body;
 use tonic_reflection::server::Builder;
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceExt as _, service_fn};
-use trunkline_api::{Status, status};
-use trunkline_rpc::{CallContext, Caller, Handler, Process};
+use trunkline_api::{Code, Status, status};
+use trunkline_rpc::{CallContext, Handler, Process};
 use trunkline_types::limits::STREAM_QUEUE_MAX;
 
 use crate::bounds::NO_DEADLINE_TIMEOUT;
 use crate::listener::connections::{AcceptedConnection, InFlight};
 use crate::listener::framing::{self, RequestReader};
 use crate::listener::health::Health;
-use crate::listener::kind::{ListenerKind, Pages};
+use crate::listener::kind::{ListenerKind, Page, Pages};
 use crate::listener::layers;
+use crate::listener::credential::{Credential, while_valid};
+use crate::listener::limits::CallClass;
+use crate::listener::peer::{Peer, TLS_REQUIRED};
 use crate::listener::request::Request;
 use crate::response_stream::ResponseStream;
 use crate::routes::Routes;
@@ -33,6 +37,9 @@ type TonicService = BoxCloneSyncService<http::Request<Body>, Response, Infallibl
 
 /// The largest request of the health and reflection services. Their errors repeat parts of it.
 const TONIC_REQUEST_BYTES_MAX: usize = 1_024;
+
+/// How long an anonymous caller may take to send the request of a health check.
+const ANONYMOUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Responses that wait in the queue of a client's stream. A longer queue would only hold more of a slow client's data.
 const CLIENT_STREAM_QUEUE_MAX: usize = 1;
@@ -92,10 +99,18 @@ impl RequestDispatcher {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
         let (in_flight, finished) = InFlight::start(connection, path);
+        let peer = in_flight.call.peer();
         if let Some(pages) = &self.pages
             && head.method == http::Method::GET
         {
-            return Either::Left(ready(page(pages, path)));
+            let page = match peer.check_page(&head) {
+                Ok(()) => pages.find(path).unwrap_or_else(|| text_page(404, "not found")),
+                Err(error) => denial_page(peer, &error),
+            };
+            return Either::Left(ready(page_response(page)));
+        }
+        if peer.lacks_tls() && head.version < http::Version::HTTP_2 {
+            return Either::Left(ready(page_response(text_page(400, TLS_REQUIRED))));
         }
         let reader = RequestReader::new(in_flight.call.clone(), &head, body, finished);
         let target = self.target(path);
@@ -119,10 +134,16 @@ impl RequestDispatcher {
 
 /// The innermost service: reads the messages of a call that all layers have accepted, and runs its handler.
 async fn call_target(request: Request<(Target, RequestReader)>) -> Result<Response, Status> {
-    let Request { head, in_flight, deadline, trace, body: (target, reader), .. } = request;
+    let Request { head, in_flight, record, caller, credential, deadline, trace, body: (target, reader), .. } = request;
     let handler = match target {
         Target::Handler(handler) => handler,
-        Target::Tonic(service) => return Ok(Box::pin(call_tonic(service, in_flight, head, reader)).await),
+        Target::Tonic(service) => {
+            let response = Box::pin(call_tonic(service, in_flight, head, reader)).await?;
+            return Ok(match credential {
+                Some(credential) => end_when_invalidated(response, credential),
+                None => response,
+            });
+        }
         Target::Missing(error) => return Err(error),
     };
     // A long poll must not keep its headers in memory.
@@ -132,16 +153,31 @@ async fn call_target(request: Request<(Target, RequestReader)>) -> Result<Respon
         deadline: deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE_TIMEOUT),
         trace,
         meter: call.meter(),
-        caller: Caller::UNRESTRICTED,
+        caller,
     };
     let messages = match handler {
         Handler::Unary(handler) => {
             let (request, _reservation) = reader.unary().await?;
-            let response = handler(context, request).await?;
+            if let Some(record) = &record {
+                record.set_request(&request);
+            }
+            // The caller may have sent the request long after the headers.
+            credential.as_ref().map_or(Ok(()), Credential::check)?;
+            // A client's other calls end soon, so they are not worth a timer.
+            let may_wait = call.class() == CallClass::Poll || !call.is_from_client();
+            let response = while_valid(credential.as_ref().filter(|_| may_wait), handler(context, request)).await?;
             futures::stream::iter([Ok(response)]).boxed()
         }
         Handler::Streaming(handler) => {
-            let handled = |responder| handler(context, reader.stream(), responder);
+            let handled = |responder| {
+                let stream = handler(context, reader.stream(), responder);
+                let Some(credential) = credential else { return stream };
+                Box::pin(async move {
+                    let outcome = while_valid(Some(&credential), stream).await;
+                    record.inspect(|record| record.finish(outcome.as_ref().copied()));
+                    outcome
+                })
+            };
             let queue_max = if call.is_from_client() { CLIENT_STREAM_QUEUE_MAX } else { STREAM_QUEUE_MAX };
             ResponseStream::spawn(handled, deadline, queue_max, call.process()).boxed()
         }
@@ -155,9 +191,16 @@ async fn call_tonic(
     in_flight: InFlight,
     mut head: http::request::Parts,
     reader: RequestReader,
-) -> Response {
+) -> Result<Response, Status> {
     head.headers.remove("grpc-encoding");
-    let frames = reader.stream().and_then(|message| async move {
+    let messages = if in_flight.call.is_anonymous() {
+        let request = timeout(ANONYMOUS_REQUEST_TIMEOUT, reader.unary()).await;
+        let (message, _) = request.map_err(|_| status::deadline_exceeded())??;
+        futures::stream::iter([Ok(message)]).boxed()
+    } else {
+        reader.stream()
+    };
+    let frames = messages.and_then(|message| async move {
         if message.len() > TONIC_REQUEST_BYTES_MAX {
             let problem = format!("is too large: at most {TONIC_REQUEST_BYTES_MAX} bytes are allowed");
             return Err(status::invalid("request", problem));
@@ -168,25 +211,58 @@ async fn call_tonic(
     });
     let Ok(response) =
         service.oneshot(http::Request::from_parts(head, Body::new(StreamBody::new(frames)))).await;
-    response.map(|body| {
+    Ok(response.map(|body| {
         Body::new(body.map_frame(move |frame| {
             // Naming the whole guard makes the closure own it.
             let in_flight = &in_flight;
             frame.map_data(|data| in_flight.call.count_response(data))
         }))
+    }))
+}
+
+/// Ends a streaming `response` with `UNAUTHENTICATED` when `credential` becomes invalid.
+fn end_when_invalidated(response: Response, credential: Credential) -> Response {
+    if response.body().is_end_stream() {
+        return response;
+    }
+    let invalidated = Box::pin(async move { credential.invalidated().await });
+    response.map(|body| {
+        Body::new(StreamBody::new(futures::stream::unfold(Some((body, invalidated)), |state| async move {
+            let (mut body, mut invalidated) = state?;
+            tokio::select! {
+                biased;
+                error = &mut invalidated => Some((Ok(framing::trailers(error)), None)),
+                frame = body.frame() => Some((frame?, Some((body, invalidated)))),
+            }
+        })))
     })
 }
 
-fn page(pages: &Pages, path: &str) -> Response {
-    let (status, content_type, body) = match pages.find(path) {
-        Some(page) => (page.status, page.content_type, page.body),
-        None => (404, "text/plain; charset=utf-8", "not found\n".into()),
+fn text_page(status: u16, text: &str) -> Page {
+    Page { status, content_type: "text/plain; charset=utf-8", body: format!("{text}\n").into() }
+}
+
+fn denial_page(peer: &Peer, error: &Status) -> Page {
+    let status = match error.code() {
+        _ if peer.lacks_tls() => 400,
+        Code::Unauthenticated => 401,
+        Code::PermissionDenied => 403,
+        _ => 503,
     };
-    let mut response = http::Response::new(Body::new(http_body_util::Full::new(body)));
+    text_page(status, error.message())
+}
+
+fn page_response(page: Page) -> Response {
+    let mut response = http::Response::new(Body::new(http_body_util::Full::new(page.body)));
     *response.status_mut() =
-        http::StatusCode::from_u16(status).unwrap_or(http::StatusCode::INTERNAL_SERVER_ERROR);
-    let content_type = http::HeaderValue::from_static(content_type);
-    response.headers_mut().insert(http::header::CONTENT_TYPE, content_type);
+        http::StatusCode::from_u16(page.status).unwrap_or(http::StatusCode::INTERNAL_SERVER_ERROR);
+    let headers = response.headers_mut();
+    headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static(page.content_type));
+    if page.status == http::StatusCode::UNAUTHORIZED {
+        for challenge in [r#"Bearer realm="trunkline""#, r#"Basic realm="trunkline: enter a token as the password""#] {
+            headers.append(http::header::WWW_AUTHENTICATE, http::HeaderValue::from_static(challenge));
+        }
+    }
     response
 }
 

@@ -33,6 +33,8 @@ const PREFIX_BYTES: usize = 5;
 const BATCH_BYTES: usize = 64 * 1024;
 /// The approximate memory of an HTTP/2 stream whose response is queued, apart from the response's content.
 const QUEUED_STREAM_BYTES: usize = 1024;
+/// The largest request of an anonymous health check.
+const ANONYMOUS_REQUEST_BYTES_MAX: usize = 256;
 const ACCEPT_ENCODING: (&str, &str) = ("grpc-accept-encoding", "identity,gzip");
 
 /// The reservations for one request message: its encoded size, and the memory that decoding adds.
@@ -104,6 +106,10 @@ impl RequestReader {
         let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
         if length > FRAME_BYTES_MAX {
             return Err(status::invalid("request", too_large()));
+        }
+        if self.call.is_anonymous() && (length > ANONYMOUS_REQUEST_BYTES_MAX || prefix[0] != 0) {
+            let problem = format!("must be uncompressed and have at most {ANONYMOUS_REQUEST_BYTES_MAX} bytes");
+            return Err(status::invalid("request", problem));
         }
         let mut reservation = self.call.reserve_request(length, is_stream).await?;
         let mut message = if is_stream && self.unread.len() < length {
@@ -208,6 +214,15 @@ pub(crate) fn response(
     with_headers(http::Response::new(Body::new(body)))
 }
 
+/// Returns the frame that ends a response with `status`.
+pub(crate) fn trailers(status: Status) -> Frame<Bytes> {
+    let mut trailers = HeaderMap::new();
+    if let Err(invalid) = status::fit_in_trailers(status).add_header(&mut trailers) {
+        let _ = invalid.add_header(&mut trailers);
+    }
+    Frame::trailers(trailers)
+}
+
 fn with_headers(mut response: http::Response<Body>) -> http::Response<Body> {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -268,11 +283,7 @@ impl hyper::body::Body for ResponseBody {
             return Poll::Pending;
         }
         Poll::Ready(self.status.take().map(|status| {
-            let mut trailers = HeaderMap::new();
-            if let Err(invalid) = status::fit_in_trailers(status).add_header(&mut trailers) {
-                let _ = invalid.add_header(&mut trailers);
-            }
-            Ok(Frame::trailers(trailers))
+Ok(trailers(status))
         }))
     }
 }

@@ -18,6 +18,13 @@ const ALIVE: &str = "alive";
 /// How often `Watch` checks for a change.
 const WATCH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+pub(super) const WATCH: &str = "/grpc.health.v1.Health/Watch";
+
+/// Returns whether `path` is a method of the health service. These methods need no credential.
+pub(super) fn is_health_method(path: &str) -> bool {
+    matches!(path, "/grpc.health.v1.Health/Check" | WATCH)
+}
+
 #[derive(Clone)]
 pub(super) struct Health {
     routes: Routes,

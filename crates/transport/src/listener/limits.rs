@@ -64,7 +64,7 @@ impl CallClass {
             pop_service::READ.path(),
             pop_service::CONSUME.path(),
             pop_service::FETCH.path(),
-            "/grpc.health.v1.Health/Watch",
+            super::health::WATCH,
         ];
         match path {
             _ if path == push_service::PUSH.path() => Self::Push,

@@ -1,8 +1,14 @@
 //! An incoming call on its way through the layers.
 
-use tokio::time::Instant;
+use std::sync::Arc;
 
+use tokio::time::Instant;
+use trunkline_rpc::{Authentication, Caller};
+
+use super::audit::CallRecord;
 use super::connections::InFlight;
+use super::credential::Credential;
+use super::peer::Peer;
 
 /// An incoming call whose messages have not been read yet. Layers read `head` and record their results in the
 /// other fields.
@@ -13,6 +19,12 @@ pub(super) struct Request<B> {
     pub(super) in_flight: InFlight,
     /// Whether the call has a handler of ours that takes one request and returns one response.
     pub(super) is_unary: bool,
+    /// The call's audit record. `None` if no outcome of the call would be recorded.
+    pub(super) record: Option<Arc<CallRecord>>,
+    /// The caller, which has no permissions until it is authenticated.
+    pub(super) caller: Caller,
+    /// The caller's token or certificate. `None` if the call needs none.
+    pub(super) credential: Option<Credential>,
     /// The time at which the call is cancelled. `None` for a stream without a deadline.
     pub(super) deadline: Option<Instant>,
     /// The caller's W3C `traceparent`.
@@ -23,7 +35,12 @@ pub(super) struct Request<B> {
 
 impl<B> Request<B> {
     pub(super) fn new(head: http::request::Parts, in_flight: InFlight, is_unary: bool, body: B) -> Self {
-        Self { head, in_flight, is_unary, deadline: None, trace: None, body }
+        let caller = Caller::new(Authentication::Anonymous);
+        Self { head, in_flight, is_unary, record: None, caller, credential: None, deadline: None, trace: None, body }
+    }
+
+    pub(super) fn peer(&self) -> &Peer {
+        self.in_flight.call.peer()
     }
 
     /// Returns the method, in the form `/package.Service/Method`.

@@ -32,10 +32,10 @@ type RequestBody = StreamBody<futures::channel::mpsc::Receiver<Result<BodyFrame<
 struct Pipes(mpsc::Receiver<DuplexStream>, Option<usize>);
 
 impl Accept for Pipes {
-    fn accept(&mut self) -> BoxFuture<'_, std::io::Result<Box<dyn Socket>>> {
+    fn accept(&mut self) -> BoxFuture<'_, std::io::Result<trunkline_transport::Accepted>> {
         Box::pin(async {
             let Some(pipe) = self.0.recv().await else { return std::future::pending().await };
-            Ok(Box::new(pipe) as Box<dyn Socket>)
+            Ok((Box::new(pipe) as Box<dyn Socket>, None))
         })
     }
 

@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
-use trunkline_transport::{Accept, Dial, Socket};
+use trunkline_transport::{Accept, Accepted, Dial, Socket};
 
 use super::end::PipeSocket;
 use super::half::Half;
@@ -45,10 +45,10 @@ impl AcceptQueue {
 }
 
 impl Accept for AcceptQueue {
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Socket>>> {
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<Accepted>> {
         async {
             match self.0.recv().await {
-                Some(socket) => Ok(socket),
+                Some(socket) => Ok((socket, None)),
                 None => std::future::pending().await,
             }
         }

@@ -29,7 +29,12 @@ where
         // Only calls that need no credential have passed `Authenticate` without one.
         let authorize = |credential| request.peer().authorize(credential, request.path());
         match request.credential.as_ref().map_or(Ok(()), authorize) {
-            Ok(()) => Either::Left(self.0.call(request)),
+            Ok(()) => {
+                if request.credential.is_some() || !request.peer().is_checked() {
+                    request.in_flight.call.mark_authorized();
+                }
+                Either::Left(self.0.call(request))
+            }
             Err(denied) => Either::Right(ready(Err(denied))),
         }
     }

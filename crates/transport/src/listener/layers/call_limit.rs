@@ -28,7 +28,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        match request.in_flight.take_slot() {
+        match request.in_flight.take_slot(request.head.uri.path()) {
             Ok(()) => Either::Left(self.0.call(request)),
             Err(overloaded) => Either::Right(ready(Err(overloaded))),
         }

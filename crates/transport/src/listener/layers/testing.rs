@@ -9,12 +9,15 @@ use trunkline_runtime::OsProcess;
 
 use crate::listener::connections::{AcceptedConnection, Connections, InFlight};
 use crate::listener::limits::{ClientLimits, ClientOptions};
+use crate::listener::peer::Peer;
 use crate::listener::request::Request;
 
 /// Returns a connection to a new listener, which is for clients if `options` is set.
 pub(super) async fn connection(options: Option<ClientOptions>) -> Arc<AcceptedConnection> {
     let connections = Connections::new(OsProcess::new(|_| ()).process(), options.map(ClientLimits::new));
-    connections.admit(None).await.expect("connections are unlimited").connection.clone()
+    let connection = connections.admit(None).await.expect("connections are unlimited").connection.clone();
+    connection.set_peer(Peer::default());
+    connection
 }
 
 /// Returns a unary request.

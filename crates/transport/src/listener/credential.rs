@@ -1,0 +1,124 @@
+//! The verified token or certificate of a caller, which can become invalid while it is in use.
+
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use trunkline_api::{Status, status};
+use trunkline_auth::VerifiedToken;
+use trunkline_rpc::{Authentication, Process};
+use trunkline_tls::rustls::pki_types::CertificateDer;
+use trunkline_tls::{Identity, NodeRole, NodeTls, PeerCertificate};
+
+use super::protection::Security;
+
+/// How often the credential of a call in flight is checked. A check verifies no signature.
+const CALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest time between two verifications of a connection's certificate. It covers changes of the wall clock.
+const VERIFY_INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// The proof of identity with which a call was accepted.
+#[derive(Clone, Debug)]
+pub(super) enum Credential {
+    Token(VerifiedToken),
+    Certificate(Arc<Certificate>),
+}
+
+impl Credential {
+    pub(super) fn authentication(&self) -> Authentication {
+        match self {
+            Self::Token(token) => Authentication::Principal(token.principal.clone()),
+            Self::Certificate(certificate) => certificate.authentication.clone(),
+        }
+    }
+
+    /// Returns the roles of a node. A principal has none.
+    pub(super) fn roles(&self) -> &[NodeRole] {
+        match self {
+            Self::Token(_) => &[],
+            Self::Certificate(certificate) => &certificate.roles,
+        }
+    }
+
+    /// Fails with `UNAUTHENTICATED` if the credential has expired, or its key or CA has been withdrawn.
+    pub(super) fn check(&self) -> Result<(), Status> {
+        let problem = match self {
+            Self::Token(token) => token.check().err().map(|error| error.to_string()),
+            Self::Certificate(certificate) => certificate.problem.get().cloned(),
+        };
+        problem.map_or(Ok(()), |problem| Err(status::unauthenticated(problem)))
+    }
+
+    /// Waits until the credential is invalid, and returns the error for a call in flight, which may have had an effect.
+    pub(super) async fn invalidated(&self) -> Status {
+        loop {
+            sleep(CALL_CHECK_INTERVAL).await;
+            if let Err(error) = self.check() {
+                return status::maybe_stored(&error);
+            }
+        }
+    }
+}
+
+/// Runs `call`, and cancels it when `credential` becomes invalid.
+pub(super) async fn while_valid<T>(
+    credential: Option<&Credential>,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let Some(credential) = credential else { return call.await };
+    // The credential comes first, so that a busy stream cannot use up the task's turn before it is checked.
+    futures::future::select(pin!(async { Err(credential.invalidated().await) }), pin!(call)).await.factor_first().0
+}
+
+/// The certificate that the caller has presented in the handshake of a connection.
+#[derive(Debug)]
+pub(super) struct Certificate {
+    chain: Vec<CertificateDer<'static>>,
+    /// The end of the chain's validity, since the Unix epoch.
+    not_after: Duration,
+    authentication: Authentication,
+    roles: Vec<NodeRole>,
+    /// Set when the certificate has become invalid.
+    problem: OnceLock<String>,
+}
+
+impl Certificate {
+    /// Determines the holder of a chain that the handshake has verified.
+    ///
+    /// # Errors
+    /// Returns the text for the caller if the holder is neither a principal nor a node of this cluster.
+    pub(super) fn identify(chain: &[CertificateDer<'static>], security: &Security) -> Result<Self, String> {
+        let parsed = PeerCertificate::parse(chain)?;
+        let (authentication, roles) = match parsed.identity {
+            Identity::Node(node) if node.cluster != security.tls.cluster() => {
+                let (theirs, ours) = (node.cluster, security.tls.cluster());
+                return Err(format!("the certificate belongs to cluster {theirs}, but this is cluster {ours}"));
+            }
+            Identity::Node(node) => {
+                let names: Vec<&str> = node.roles.iter().map(|role| role.as_str()).collect();
+                (Authentication::Node(names.join(",").into()), node.roles)
+            }
+            Identity::Client(name) => {
+                let principal = security.tokens.certificate_principal(name.as_str());
+                (Authentication::Principal(principal.map_err(|error| error.to_string())?), Vec::new())
+            }
+        };
+        let not_after = Duration::from_secs(parsed.not_after);
+        Ok(Self { chain: chain.to_vec(), not_after, authentication, roles, problem: OnceLock::new() })
+    }
+
+    /// Verifies the certificate now, at its expiry and after each change of the CAs. Returns when it is invalid.
+    pub(super) async fn monitor(&self, tls: &NodeTls, process: &Process) {
+        let mut changes = tls.changes();
+        loop {
+            if let Err(problem) = tls.verify_client(&self.chain) {
+                self.problem.get_or_init(|| format!("the certificate of this connection is no longer valid: {problem}"));
+                return;
+            }
+            // A certificate is still valid during the second `not_after`.
+            let time_left = (self.not_after + Duration::from_secs(1)).saturating_sub(Duration::from_millis(process.wall_clock_ms()));
+            let _ = timeout(time_left.clamp(Duration::from_millis(100), VERIFY_INTERVAL_MAX), changes.changed()).await;
+        }
+    }
+}

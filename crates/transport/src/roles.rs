@@ -1,0 +1,146 @@
+//! The roles that may call and serve each method of the internal listeners. Any other method is denied.
+//!
+//! A listener checks the caller's certificate with [`may_call`]. The caller checks the listener's certificate with
+//! [`may_serve`], so that a node cannot obtain data or spread a forged map by taking another node's address.
+
+use trunkline_tls::NodeRole;
+use trunkline_types::Role;
+use trunkline_wire::internal::{
+    map_service as map, metadata_service as metadata, node_service as node, order_service as order,
+    pop_peer_service as pop_peer, position_service as position, raft_service as raft,
+    replication_service as replication, store_service as store,
+};
+
+const PUSH: NodeRole = NodeRole::Service(Role::Push);
+const POP: NodeRole = NodeRole::Service(Role::Pop);
+const ID: NodeRole = NodeRole::Service(Role::MessageId);
+const POSITION: NodeRole = NodeRole::Service(Role::SubscriptionPosition);
+const STORE: NodeRole = NodeRole::Service(Role::MessageStore);
+const PROBE: NodeRole = NodeRole::Service(Role::Probe);
+const OPERATOR: NodeRole = NodeRole::Operator;
+
+const NODES: &[NodeRole] = &[PUSH, POP, ID, POSITION, STORE, PROBE];
+const ANY: &[NodeRole] = &[PUSH, POP, ID, POSITION, STORE, PROBE, OPERATOR];
+const VOTERS: &[NodeRole] = &[ID, POSITION];
+
+/// A method, the roles that may call it, and the roles that may serve it.
+type Rule = (&'static str, &'static [NodeRole], &'static [NodeRole]);
+
+/// The admin listener calls with the certificate of its process. The methods behind its commands that change the cluster
+/// are therefore limited to the message-id role, which holds the cluster map anyway.
+const RULES: &[Rule] = &[
+    (store::APPEND.path(), &[PUSH, POP], &[STORE]),
+    (store::RESOLVE.path(), &[PUSH], &[STORE]),
+    (store::READS.path(), &[POP], &[STORE]),
+    // A push node receives only the range of IDs, because the store removes the records.
+    (store::READ.path(), &[PUSH, POP], &[STORE]),
+    (store::FIND_TOPIC.path(), &[PUSH, POP], &[STORE]),
+    (store::FIND_TIME.path(), &[POP], &[STORE]),
+    (store::UPLOAD.path(), &[PUSH, POP], &[STORE]),
+    (store::READ_PAYLOAD.path(), &[POP, STORE], &[STORE]),
+    (replication::REPLICATE.path(), &[STORE], &[STORE]),
+    (replication::COPY_INDEX.path(), &[STORE], &[STORE]),
+    (replication::COPY_LOG.path(), &[STORE], &[STORE]),
+    (replication::FETCH_RECORD.path(), &[STORE], &[STORE]),
+    (pop_peer::FORWARD_POP.path(), &[POP], &[POP]),
+    (pop_peer::FORWARD_ACK.path(), &[POP], &[POP]),
+    (pop_peer::DESCRIBE_DISPATCH.path(), &[POP], &[POP]),
+    (pop_peer::SUBSCRIPTION_CHANGED.path(), &[POP], &[POP]),
+    (pop_peer::PING.path(), &[POP], &[POP]),
+    (position::CREATE_SUBSCRIPTION.path(), &[POP], &[POSITION]),
+    (position::FIND_SUBSCRIPTION.path(), &[POP], &[POSITION]),
+    (position::ACQUIRE.path(), &[POP], &[POSITION]),
+    (position::COMMIT_ALL.path(), &[POP], &[POSITION]),
+    (position::LIST_SUBSCRIPTIONS.path(), &[POP], &[POSITION]),
+    (position::SEEK_SUBSCRIPTION.path(), &[POP], &[POSITION]),
+    (position::UPDATE_SUBSCRIPTION.path(), &[POP], &[POSITION]),
+    (position::DELETE_SUBSCRIPTION.path(), &[POP], &[POSITION]),
+    (position::LOWEST_POSITIONS.path(), &[ID], &[POSITION]),
+    (order::SESSION.path(), &[STORE], &[ID]),
+    (order::FORWARD_REPORTS.path(), &[ID], &[ID]),
+    (order::CREATE_TOPIC.path(), &[PUSH, POP], &[ID]),
+    (order::UPDATE_TOPIC.path(), &[PUSH], &[ID]),
+    (order::DELETE_TOPIC.path(), &[PUSH], &[ID]),
+    (order::FIND_TOPIC.path(), &[PUSH, POP, POSITION], &[ID]),
+    (order::LIST_TOPICS.path(), &[PUSH, POP], &[ID]),
+    (order::CONFIRM_COMMIT_TIME.path(), &[ID], &[ID]),
+    (order::DECLARE_DATACENTER.path(), &[ID], &[ID]),
+    (metadata::WATCH_CHANGES.path(), &[PUSH, POP], VOTERS),
+    (metadata::AWAIT_VISIBLE.path(), &[PUSH, POP], VOTERS),
+    (raft::EXCHANGE.path(), VOTERS, VOTERS),
+    (raft::INSTALL_SNAPSHOT.path(), VOTERS, VOTERS),
+    (raft::GET_MEMBERSHIP.path(), VOTERS, VOTERS),
+    (map::REPLACE_NODE.path(), &[ID], &[ID]),
+    (map::ADD_DATACENTERS.path(), &[OPERATOR], &[ID]),
+    (map::GET_FENCES.path(), &[ID], &[ID]),
+    (map::CHANGE_POLICY.path(), &[ID], &[ID]),
+    (map::GET_POLICY.path(), &[ID], &[ID]),
+    (node::IDENTIFY.path(), &[ID, OPERATOR], NODES),
+    (node::GET_MAP.path(), ANY, &[ID, POSITION, STORE]),
+    (node::AWAIT_POLICY.path(), &[ID], NODES),
+    (node::BOOTSTRAP.path(), &[OPERATOR], &[ID]),
+    // Every process serves `trunkline status`.
+    (node::GET_STATUS.path(), ANY, NODES),
+];
+
+fn rule(path: &str) -> Option<&'static Rule> {
+    RULES.iter().find(|(method, ..)| *method == path)
+}
+
+/// Returns whether a certificate with the roles `caller` may call the method at `path` on a node of the role `server`.
+pub fn may_call(path: &str, caller: &[NodeRole], server: Role) -> bool {
+    let Some((_, callers, _)) = rule(path) else { return false };
+    // Two roles run Raft groups, and neither is a member of the other's groups.
+    let is_raft = path.starts_with("/trunkline.internal.v1.RaftService/");
+    caller.iter().any(|role| callers.contains(role) && (!is_raft || *role == NodeRole::Service(server)))
+}
+
+/// Returns whether a certificate with the roles `server` may serve the method at `path`.
+pub fn may_serve(path: &str, server: &[NodeRole]) -> bool {
+    rule(path).is_some_and(|(_, _, servers)| server.iter().any(|role| servers.contains(role)))
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_types::FileDescriptorSet;
+    use trunkline_wire::{ALL_DESCRIPTORS, Message as _};
+
+    use super::*;
+
+    #[test]
+    fn every_internal_method_has_one_rule() {
+        let mut methods = Vec::new();
+        let files = FileDescriptorSet::decode(ALL_DESCRIPTORS).unwrap().file;
+        for file in files.iter().filter(|file| file.package() == "trunkline.internal.v1") {
+            let admin_listener = ["AdminService", "AccessService"];
+            for service in file.service.iter().filter(|service| !admin_listener.contains(&service.name())) {
+                let prefix = format!("/{}.{}", file.package(), service.name());
+                methods.extend(service.method.iter().map(|method| format!("{prefix}/{}", method.name())));
+            }
+        }
+        let mut listed: Vec<&str> = RULES.iter().map(|(method, ..)| *method).collect();
+        methods.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(listed, methods);
+    }
+
+    #[test]
+    fn voters_join_only_the_groups_of_their_role() {
+        let vote = |caller, server| may_call(raft::EXCHANGE.path(), caller, server);
+        assert!(vote(&[ID], Role::MessageId) && vote(&[PUSH, POSITION], Role::SubscriptionPosition));
+        assert!(!vote(&[POSITION], Role::MessageId) && !vote(&[ID], Role::SubscriptionPosition));
+        assert!(!vote(&[PUSH], Role::MessageId) && !vote(&[PUSH], Role::Push));
+    }
+
+    #[test]
+    fn probe_only_observes() {
+        let allowed = RULES.iter().map(|(path, ..)| *path).filter(|path| may_call(path, &[PROBE], Role::MessageId));
+        assert_eq!(allowed.collect::<Vec<_>>(), [node::GET_MAP.path(), node::GET_STATUS.path()]);
+    }
+
+    #[test]
+    fn stateless_roles_cannot_supply_the_map() {
+        assert!(!may_serve(node::GET_MAP.path(), &[PUSH, POP, PROBE, OPERATOR]));
+        assert!(may_serve(node::GET_MAP.path(), &[STORE]));
+    }
+}
