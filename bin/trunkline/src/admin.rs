@@ -11,20 +11,26 @@ mod state;
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use trunkline_ports::Handler;
 use trunkline_ports::services::{AccessService, AdminService};
 use trunkline_ports::{CallContext, Router};
 use trunkline_runtime::OsProcess;
-use trunkline_transport::{BindError, BoundSocket, Listener, ListenerKind, Routes, Wan};
-use trunkline_types::DatacenterName;
+use trunkline_runtime::map_sync::MapPoller;
+use trunkline_transport::{Audience, BoundSocket, Listener, ListenerKind, Routes, Wan};
+use trunkline_types::{DatacenterName, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
     AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CutRequest, CutResponse,
     DeclareDatacenterRequest, DeclareDatacenterResponse, HealRequest, HealResponse, ReplaceRequest,
     ReplaceResponse, StartNodeRequest, StartNodeResponse, StatusRequest, StatusResponse, StopNodeRequest,
-    StopNodeResponse,
+    StopNodeResponse, access_service, admin_service,
 };
+use trunkline_wire::status::{self, reason};
 
 use self::state::rejected;
+use crate::environment::Environment;
+use crate::map_cache::MapCache;
+use crate::startup_error::StartupError;
 
 pub(crate) use state::{AdminState, NodeControls, NodeInfo};
 
@@ -35,18 +41,50 @@ pub(crate) struct AdminListener {
     os_process: OsProcess,
 }
 
+/// The settings of one admin listener.
+pub(crate) struct AdminSpec {
+    pub(crate) address: String,
+    pub(crate) datacenter: DatacenterName,
+    /// The role whose certificate the listener presents, and with which it calls other nodes.
+    pub(crate) role: Role,
+    /// The addresses from which the listener requests the cluster map until it knows the voters.
+    pub(crate) seeds: Vec<String>,
+    /// See [`AdminState::nodes`].
+    pub(crate) nodes: Arc<[NodeInfo]>,
+    pub(crate) healthy: Arc<dyn Fn() -> bool + Send + Sync>,
+    pub(crate) controls: Option<Arc<dyn NodeControls>>,
+}
+
 impl AdminListener {
-    pub(crate) async fn open(
-        address: &str,
-        state: AdminState,
-        os_process: OsProcess,
-    ) -> Result<Self, BindError> {
-        let bound = BoundSocket::bind(address).await?;
-        let routes = Routes::default();
-        let healthy = state.healthy.clone();
+    /// Opens the listener, and starts to follow the cluster map.
+    pub(crate) async fn open(spec: AdminSpec, env: &Environment) -> Result<Self, StartupError> {
+        let AdminSpec { address, datacenter, role, seeds, nodes, healthy, controls } = spec;
+        let bound = BoundSocket::bind(&address).await?;
+        let os_process = OsProcess::new(|_| ());
+        let process = os_process.process();
+        let network = env.node_network(&process, &datacenter, role);
+        let cache = Arc::new(MapCache::open("admin", None, &env.cluster_name, env.round_trips.clone())?);
+        let poller = MapPoller {
+            map: cache.watch(),
+            network: network.clone(),
+            process: process.clone(),
+            datacenter: datacenter.clone(),
+            own_address: None,
+            seeds,
+        };
+        process.spawn("follow map", poller.run(cache.sink()));
+        let (map, metrics, wan) = (cache.watch(), env.metrics.clone(), env.wan.clone());
+        let state =
+            AdminState { network, map, nodes, metrics, datacenter, healthy: healthy.clone(), wan, controls };
         let kind = ListenerKind::Admin(pages::pages(&state));
-        routes.replace(router(state));
-        let listener = Listener::serve(bound, kind, routes, healthy, &os_process.process());
+        let mut router = router(state);
+        if role != Role::MessageId && env.security.as_ref().is_some_and(|security| security.dials_tls()) {
+            router = router.map(reject_cluster_change);
+        }
+        let routes = Routes::default();
+        routes.replace(router);
+        let protection = env.protection(role, Audience::Administrators(cache.watch()));
+        let listener = Listener::serve_protected(bound, kind, protection, routes, healthy, &process);
         Ok(Self { listener, os_process })
     }
 
@@ -60,6 +98,28 @@ impl AdminListener {
 pub(crate) fn router(state: AdminState) -> Router {
     let state = Arc::new(state);
     AdminService::into_router(state.clone()).merge(AccessService::into_router(state))
+}
+
+/// Replaces the handler of a method that needs the certificate of the message-id role. The error is `UNAVAILABLE`, so that
+/// the CLI tries its next address.
+fn reject_cluster_change(path: &'static str, handler: Handler) -> Handler {
+    const CHANGES: [&str; 7] = [
+        admin_service::REPLACE.path(),
+        admin_service::DECLARE_DATACENTER.path(),
+        admin_service::CONFIRM_COMMIT_TIME.path(),
+        access_service::GRANT.path(),
+        access_service::REVOKE.path(),
+        access_service::SET_PRINCIPAL_QUOTA.path(),
+        access_service::SET_PREFIX_QUOTA.path(),
+    ];
+    if !CHANGES.contains(&path) {
+        return handler;
+    }
+    Handler::Unary(Arc::new(|_, _| {
+        let message = "this process does not run the message-id role, so its certificate may not change the cluster; \
+                       pass the admin address of a message-id process to --admin";
+        Box::pin(std::future::ready(Err(status::not_stored(&status::unavailable(reason::REFUSED, message)))))
+    }))
 }
 
 impl AdminService for AdminState {

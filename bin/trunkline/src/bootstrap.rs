@@ -15,7 +15,8 @@ use crate::map_cache::MapCache;
 /// then takes precedence. Idempotent.
 ///
 /// # Errors
-/// - `FAILED_PRECONDITION` if the map belongs to another cluster or does not list this node.
+/// - `FAILED_PRECONDITION` if the map belongs to another cluster or does not list this node, or if it would be
+///   installed although it is not a first map.
 /// - `UNAVAILABLE` if a peer is unreachable, because that peer might have a map.
 pub(crate) async fn bootstrap(
     ctx: &NodeContext,
@@ -35,6 +36,10 @@ pub(crate) async fn bootstrap(
             return Err(rejected(format!("the map does not list this node, {}", ctx.identity.node)));
         }
         let peers = newest_peer_map(ctx, &proposed, &context).await?;
+        // A first map cannot supersede one that this node receives in the meantime, and it grants nothing.
+        if peers.is_none() && (proposed.version != 1 || !proposed.policy.is_initial()) {
+            return Err(rejected("the first map of a cluster must have version 1, and no grants or quotas"));
+        }
         cache.offer(peers.unwrap_or_else(|| proposed.without_policy())).await.map_err(rejected)?;
     }
     let current = cache.get();

@@ -8,7 +8,9 @@ use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_ports::{Process, Router};
 use trunkline_runtime::OsProcess;
-use trunkline_transport::{BindError, BoundSocket, ClientLimits, Listener, ListenerKind, Routes, in_process};
+use trunkline_transport::{
+    Audience, BindError, BoundSocket, ClientLimits, Listener, ListenerKind, Routes, in_process,
+};
 use trunkline_types::Role;
 
 use crate::environment::Environment;
@@ -51,6 +53,7 @@ impl ClientListener {
         os_process: OsProcess,
     ) -> Result<Self, BindError> {
         let bound = BoundSocket::bind(address).await?;
+        let protection = env.protection(roles[0], Audience::Principals);
         let routes = Routes::starting(Router::new());
         let client_routes = Arc::new(ClientRoutes {
             routes: routes.clone(),
@@ -65,8 +68,14 @@ impl ClientListener {
         let mut registry = Registry::with_prefix_and_labels("trunkline", labels.into_iter());
         limits.register(&mut registry);
         env.metrics.put(format!("clients of {datacenter}"), registry);
-        let listener =
-            Listener::serve(bound, ListenerKind::Clients(limits), routes, healthy, &os_process.process());
+        let listener = Listener::serve_protected(
+            bound,
+            ListenerKind::Clients(limits),
+            protection,
+            routes,
+            healthy,
+            &os_process.process(),
+        );
         Ok(Self { client_routes, listener, os_process })
     }
 

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use trunkline_cli::Context;
 use trunkline_ports::{Network, Process};
 use trunkline_runtime::OsProcess;
+use trunkline_tls::NodeRole;
 use trunkline_transport::GrpcTransport;
 
 use crate::certs::Certs;
@@ -18,6 +19,7 @@ use crate::dev::Dev;
 use crate::health::Health;
 use crate::manual::{Completions, ManPages};
 use crate::map_file::MapFile;
+use crate::node_credentials::NodeCredentials;
 use crate::probe::{self, Probe};
 use crate::serve::Serve;
 use crate::signals::interrupted;
@@ -80,6 +82,8 @@ struct Init {
     /// How long to wait for unreachable nodes.
     #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
     timeout: Duration,
+    #[command(flatten)]
+    credentials: NodeCredentials,
 }
 
 /// Add datacenters to a running cluster. The command adds every datacenter in the map file that the cluster
@@ -93,6 +97,8 @@ struct Add {
     /// How long to wait for completion. The expansion continues after a timeout.
     #[arg(long, default_value = "10m", value_parser = humantime::parse_duration)]
     timeout: Duration,
+    #[command(flatten)]
+    credentials: NodeCredentials,
 }
 
 impl Trunkline {
@@ -121,7 +127,7 @@ impl Trunkline {
             Command::Cluster(Cluster { command: ClusterCommand::Add(add) }) => add.run().await,
             Command::Certs(certs) => certs.run(),
             Command::Token(token) => token.run(),
-            Command::Health(health) => health.check(&network().0).await,
+            Command::Health(health) => health.check(&command_process()).await,
             Command::Probe(probe_args) => return probe_args.run(context()).await,
             Command::Client(command) => return trunkline_cli::run(command, context()).await.into(),
             Command::Completions(completions) => completions.print(Self::command()),
@@ -139,15 +145,21 @@ fn report_failure(error: &anyhow::Error) -> ExitCode {
     if error.is::<StartupError>() { ExitCode::from(STARTUP_ERROR_EXIT_CODE) } else { ExitCode::FAILURE }
 }
 
-fn bootstrapper(timeout: Duration) -> Bootstrapper {
-    let (network, process) = network();
-    Bootstrapper { network, process, deadline: Instant::now() + timeout }
+fn bootstrapper(timeout: Duration, credentials: &NodeCredentials) -> Result<Bootstrapper, StartupError> {
+    let process = command_process();
+    let network = credentials.network(&process, &[NodeRole::Operator])?;
+    Ok(Bootstrapper { network, process, deadline: Instant::now() + timeout })
+}
+
+/// Creates the process handle for commands that run no node.
+fn command_process() -> Process {
+    OsProcess::new(|_| std::process::abort()).process()
 }
 
 impl Add {
     async fn run(self) -> anyhow::Result<()> {
         let file = MapFile::read(&self.map)?;
-        let version = bootstrapper(self.timeout).add(&file).await?;
+        let version = bootstrapper(self.timeout, &self.credentials)?.add(&file).await?;
         let names: Vec<&str> = file.datacenters.iter().map(|datacenter| datacenter.name.0.as_str()).collect();
         eprintln!("{} are active and hold all data as of map version {version}", names.join(", "));
         Ok(())
@@ -157,7 +169,7 @@ impl Add {
 impl Init {
     async fn run(self) -> anyhow::Result<()> {
         let file = MapFile::read(&self.map)?;
-        let map = bootstrapper(self.timeout).init(&file).await?;
+        let map = bootstrapper(self.timeout, &self.credentials)?.init(&file).await?;
         eprintln!("cluster {} ({}) runs with map version {}", map.name, map.cluster, map.version);
         Ok(())
     }
@@ -181,7 +193,7 @@ fn context() -> Context {
 
 /// Creates the gRPC network and the process handle for client commands.
 fn network() -> (Network, Process) {
-    let process = OsProcess::new(|_| std::process::abort()).process();
+    let process = command_process();
     let transport = GrpcTransport::new(process.clone());
     (Network::new(transport), process)
 }

@@ -3,6 +3,7 @@
 
 mod embedded;
 mod layout;
+mod secure;
 mod welcome;
 
 use std::io::Write as _;
@@ -13,21 +14,21 @@ use std::time::Duration;
 use clap::Args;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
-use trunkline_ports::Network;
 use trunkline_runtime::OsProcess;
-use trunkline_runtime::map_sync::MapPoller;
 use trunkline_storage::SharedMemory;
-use trunkline_transport::{GrpcTransport, InProcessTransport};
-use trunkline_types::{ByteSize, DatacenterName};
+use trunkline_tls::NodeRole;
+use trunkline_transport::{AuditLog, InProcessTransport};
+use trunkline_types::{ByteSize, DatacenterName, Role};
 
 use self::embedded::{EmbeddedControls, EmbeddedNodes};
 use self::layout::{CLUSTER, Layout, WanLatency};
-use crate::admin::{AdminListener, AdminState, NodeControls, NodeInfo};
+use self::secure::DevCerts;
+use crate::admin::{AdminListener, AdminSpec, NodeInfo};
 use crate::client_listener::ClientListener;
 use crate::cluster_init::Bootstrapper;
 use crate::environment::Environment;
-use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
+use crate::node_credentials::node_network;
 use crate::options::Options;
 use crate::signals::Signals;
 use crate::startup_error::StartupError;
@@ -46,6 +47,7 @@ const SMALL_BLOCK_CACHE: ByteSize = ByteSize::mib(8);
 
 const EXAMPLES: &str = "Examples:
   trunkline dev
+  trunkline dev --secure                                             # with TLS, tokens and an audit log
   trunkline dev --base-port 8100 --data /tmp/trunkline-second        # a second cluster on the same machine";
 
 /// Run a complete development cluster in one process. The cluster has three datacenters, named nyc, mci and sea. Each
@@ -68,6 +70,10 @@ pub struct Dev {
     /// at the admin address.
     #[arg(long)]
     probe: bool,
+    /// Use TLS, and authenticate and authorize every call. Writes the CA certificate `ca.pem`, the administrator's
+    /// token `admin.token` and the audit log `audit.log` to the data directory.
+    #[arg(long)]
+    secure: bool,
     /// Use small caches and direct I/O, to simulate data that is far larger than memory. For benchmarks.
     #[arg(long, hide = true)]
     small_caches: bool,
@@ -97,10 +103,12 @@ impl Dev {
             ))
             .into());
         }
+        let certs = self.secure.then(|| DevCerts::prepare(&layout)).transpose()?;
         let telemetry = trunkline_telemetry::Options {
             // Log only warnings, to keep the terminal readable.
             log_filter: trunkline_telemetry::options::WARNINGS_FILTER.to_owned(),
             otlp_endpoint: self.otlp_endpoint,
+            audit_file: self.secure.then(|| layout.data.join("audit.log")),
             ..trunkline_telemetry::Options::default()
         };
         telemetry.validate().map_err(StartupError::new)?;
@@ -114,10 +122,12 @@ impl Dev {
         let databases = layout.plans().iter().filter(|plan| plan.role.is_stateful()).count();
         crate::serve::limit_open_files(&mut options.storage, databases);
         options.probe.endpoints = layout.endpoints();
+        options.probe.ca = certs.as_ref().map(|certs| certs.probe_file("ca.pem"));
+        options.probe.token_file = certs.as_ref().map(|certs| certs.probe_file("token"));
         let cluster = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
-            cluster = Cluster::start(layout, options, traced) => cluster?,
+            cluster = Cluster::start(layout, certs, options, traced) => cluster?,
         };
         let outcome = tokio::select! {
             biased;
@@ -145,13 +155,20 @@ fn options(small_caches: bool, record_cache_bytes: ByteSize) -> Options {
 /// The running nodes and listeners of the development cluster.
 struct Cluster {
     layout: Layout,
+    /// Set with `--secure`.
+    certs: Option<DevCerts>,
     embedded: Arc<EmbeddedNodes>,
     client_listeners: Vec<ClientListener>,
     admins: Vec<AdminListener>,
 }
 
 impl Cluster {
-    async fn start(layout: Layout, options: Options, traced: bool) -> Result<Self, StartupError> {
+    async fn start(
+        layout: Layout,
+        certs: Option<DevCerts>,
+        options: Options,
+        traced: bool,
+    ) -> Result<Self, StartupError> {
         let env = Environment {
             cluster_name: CLUSTER.to_owned(),
             seeds: layout.seeds(),
@@ -163,14 +180,17 @@ impl Cluster {
             round_trips: Some(layout.round_trips()),
             traced,
             newest_map: None,
+            audit: certs.is_some().then(AuditLog::default),
+            security: certs.as_ref().map(DevCerts::load).transpose()?.map(Arc::new),
         };
+        env.start_security();
         let (embedded, client_listeners) = EmbeddedNodes::start(&layout, env.clone()).await?;
         let mut admins = Vec::new();
         for datacenter in layout.datacenters() {
             let admin = open_admin(&layout, datacenter, &env, &embedded).await?;
             admins.push(admin);
         }
-        Ok(Self { layout, embedded, client_listeners, admins })
+        Ok(Self { layout, certs, embedded, client_listeners, admins })
     }
 
     /// Initializes the cluster if necessary, and prints the welcome text once it is ready. Returns only on
@@ -179,7 +199,8 @@ impl Cluster {
         let os_process = OsProcess::new(|_| ());
         let process = os_process.process();
         let deadline = Instant::now() + START_TIMEOUT;
-        let network = Network::new(GrpcTransport::new(process.clone()));
+        let operator = self.certs.as_ref().map(DevCerts::operator).unwrap_or_default();
+        let network = node_network(&process, &operator, CLUSTER, &[NodeRole::Operator])?;
         let bootstrapper = Bootstrapper { network, process, deadline };
         let file = self.layout.map_file();
         let init = bootstrapper.ensure_cluster(&file);
@@ -202,7 +223,7 @@ impl Cluster {
         let mut stdout = std::io::stdout().lock();
         // Ignore write errors, because standard output may be closed.
         let _ = stdout
-            .write_all(welcome::welcome(&self.layout, &waiting).as_bytes())
+            .write_all(welcome::welcome(&self.layout, self.certs.is_some(), &waiting).as_bytes())
             .and_then(|()| stdout.flush());
         drop(stdout);
         std::future::pending().await
@@ -220,26 +241,14 @@ async fn open_admin(
     env: &Environment,
     embedded: &Arc<EmbeddedNodes>,
 ) -> Result<AdminListener, StartupError> {
-    let os_process = OsProcess::new(|_| ());
-    let process = os_process.process();
-    let wan = env.wan.clone();
-    let network = Network::new(env.grpc_transport(&process, &datacenter));
-    let cache = Arc::new(MapCache::open("admin", None, CLUSTER, env.round_trips.clone())?);
-    let map = cache.watch();
-    let poller = MapPoller {
-        map: cache.watch(),
-        network: network.clone(),
-        process: process.clone(),
-        datacenter: datacenter.clone(),
-        own_address: None,
+    let spec = AdminSpec {
+        address: layout.admin(&datacenter),
+        datacenter,
+        role: Role::MessageId,
         seeds: env.seeds.clone(),
+        nodes: layout.plans().iter().filter(|plan| !plan.role.is_stateful()).map(NodeInfo::from).collect(),
+        healthy: embedded.readiness(),
+        controls: Some(Arc::new(EmbeddedControls(embedded.clone()))),
     };
-    process.spawn("follow map", poller.run(cache.sink()));
-    let nodes = layout.plans().iter().filter(|plan| !plan.role.is_stateful()).map(NodeInfo::from).collect();
-    let healthy = embedded.readiness();
-    let controls = Some(Arc::new(EmbeddedControls(embedded.clone())) as Arc<dyn NodeControls>);
-    let metrics = env.metrics.clone();
-    let address = layout.admin(&datacenter);
-    let state = AdminState { network, map, nodes, metrics, datacenter, healthy, wan, controls };
-    Ok(AdminListener::open(&address, state, os_process).await?)
+    AdminListener::open(spec, env).await
 }

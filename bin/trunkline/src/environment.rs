@@ -2,14 +2,19 @@
 
 use std::sync::Arc;
 
-use trunkline_ports::Process;
+use prometheus_client::registry::Registry;
+use trunkline_ports::{Network, Process};
+use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
-use trunkline_transport::{GrpcTransport, InProcessTransport, Wan, WanDialer};
+use trunkline_transport::{
+    Audience, AuditLog, GrpcTransport, InProcessTransport, Protection, RetryableDenials, Wan, WanDialer,
+};
 use trunkline_types::{ClusterMap, DatacenterName, Role};
 
 use crate::map_cache::RoundTrips;
 use crate::metrics::Metrics;
 use crate::options::Options;
+use crate::security::ProcessSecurity;
 
 /// The settings that are specific to one node.
 #[derive(Clone, Debug)]
@@ -41,10 +46,43 @@ pub(crate) struct Environment {
     pub(crate) traced: bool,
     /// The newest map that other nodes of this process have, used as the starting map.
     pub(crate) newest_map: Option<Arc<ClusterMap>>,
+    pub(crate) audit: Option<AuditLog>,
+    /// `None` if the process has no certificate.
+    pub(crate) security: Option<Arc<ProcessSecurity>>,
 }
 
 impl Environment {
-    /// Returns a gRPC transport for a caller in `datacenter`. It passes through the emulated WAN, if there is one.
+    /// Starts the tasks of the audit log and those that reload credentials, and registers their metrics. The tasks run
+    /// until the process exits.
+    pub(crate) fn start_security(&self) {
+        let Some(audit) = &self.audit else { return };
+        let process = OsProcess::new(|_| ()).process();
+        process.spawn("audit", audit.clone().run());
+        let Some(security) = &self.security else { return };
+        security.spawn_reloading(&process);
+        let mut registry = Registry::with_prefix("trunkline");
+        audit.register(&mut registry);
+        security.register(&mut registry);
+        self.metrics.put("security of the process".to_owned(), registry);
+    }
+
+    /// Returns the protection of a listener that presents the certificate of `role`.
+    pub(crate) fn protection(&self, role: Role, audience: Audience) -> Protection {
+        let security = self.security.as_ref().map(|security| Arc::new(security.listener(role, audience)));
+        Protection { audit: self.audit.clone(), security }
+    }
+
+    /// Returns the network on which a caller in `datacenter` reaches nodes, with the certificate of `role`.
+    pub(crate) fn node_network(&self, process: &Process, datacenter: &DatacenterName, role: Role) -> Network {
+        let mut remote = self.grpc_transport(process, datacenter);
+        if let Some(security) = &self.security {
+            remote = security.secure_transport(remote, role);
+        }
+        Network::new(self.in_process.transport(datacenter.clone(), RetryableDenials(remote)))
+    }
+
+    /// Returns a gRPC transport without credentials for a caller in `datacenter`. It passes through the emulated WAN, if
+    /// there is one.
     pub(crate) fn grpc_transport(&self, process: &Process, datacenter: &DatacenterName) -> GrpcTransport {
         let Some(wan) = self.wan.clone() else { return GrpcTransport::new(process.clone()) };
         GrpcTransport::over(

@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use clap::Args;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
+use trunkline_transport::GrpcTransport;
 use trunkline_wire::method::Unary;
+
+use crate::node_credentials::NodeCredentials;
 
 /// The subset of the `grpc.health.v1` messages that this command needs.
 mod proto {
@@ -40,12 +43,15 @@ pub struct Health {
     service: String,
     /// Check whether the node can be stopped safely, instead of whether it is serving. Exits with 0 if,
     /// without this node, its Raft groups keep a majority and its buckets keep enough replicas. --address
-    /// must be the node's internal listener.
+    /// must be the node's internal listener. With TLS, this check needs a node or operator certificate; the others need
+    /// no credentials.
     #[arg(long, conflicts_with = "service")]
     can_drain: bool,
     /// How long to wait for a response.
     #[arg(long, default_value = "3s", value_parser = humantime::parse_duration)]
     timeout: Duration,
+    #[command(flatten)]
+    credentials: NodeCredentials,
 }
 
 impl Health {
@@ -54,12 +60,14 @@ impl Health {
     ///
     /// # Errors
     /// Fails if the node is unreachable, is not serving or, with `--can-drain`, cannot be stopped safely.
-    pub async fn check(&self, network: &Network) -> anyhow::Result<()> {
+    pub async fn check(&self, process: &Process) -> anyhow::Result<()> {
         let request = proto::HealthCheckRequest { service: self.service.clone() };
         let options = CallOptions::until(Instant::now() + self.timeout);
         if self.can_drain {
-            return can_drain::check(network, &self.address, options).await;
+            return can_drain::check(&self.credentials.network(process, &[])?, &self.address, options).await;
         }
+        // Every listener accepts health checks in plaintext.
+        let network = Network::new(GrpcTransport::new(process.clone()));
         let peer = Peer::new(self.address.as_str(), TrafficClass::Calls);
         let response = network.call(&peer, CHECK, &request, options).await;
         match response {

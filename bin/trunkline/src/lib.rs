@@ -9,6 +9,7 @@
 //! - `node`: one running node of any role, with its identity, data directory, listener and service.
 //!   `environment` has the settings from which it starts.
 //! - `map_cache`, `bootstrap`, `node_service`: how a node obtains the cluster map.
+//! - [`security`]: the certificates and token keys of a process. `node_credentials` has those of a command.
 //! - `map_voters`: calls to the voters that change the map.
 //! - `client_listener` and `admin`: the listeners for clients and operators. The latter serves `metrics` and
 //!   `status_pages`.
@@ -32,9 +33,11 @@ pub mod map_file;
 mod map_voters;
 mod metrics;
 mod node;
+mod node_credentials;
 mod node_service;
 pub mod options;
 pub mod probe;
+pub mod security;
 pub mod serve;
 mod signals;
 pub mod simulated;

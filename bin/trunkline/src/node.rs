@@ -16,7 +16,7 @@ use trunkline_ports::{Identity, NodeContext};
 use trunkline_runtime::map_sync::MapPoller;
 use trunkline_runtime::{KillOnDrop, OsProcess, Shutdown};
 use trunkline_storage::{Directory, RocksStorage};
-use trunkline_transport::{BoundSocket, InProcessRegistration, Listener, ListenerKind, Routes};
+use trunkline_transport::{Audience, BoundSocket, InProcessRegistration, Listener, ListenerKind, Routes};
 use trunkline_types::{ClusterMap, Role};
 
 use self::hooks::{Getter, ServiceHooks};
@@ -188,8 +188,15 @@ async fn launch(
         healthy.clone(),
     );
     let routes = Routes::starting(node_routes.clone());
-    let listener =
-        Listener::serve(bound, ListenerKind::Internal, routes.clone(), healthy, &process.process());
+    let protection = env.protection(spec.role, Audience::Nodes(spec.role));
+    let listener = Listener::serve_protected(
+        bound,
+        ListenerKind::Internal,
+        protection,
+        routes.clone(),
+        healthy,
+        &process.process(),
+    );
     let (datacenter, in_process) = (spec.datacenter.clone(), &env.in_process);
     let joined = in_process.join(datacenter, &spec.advertise, routes.clone(), process.process());
     let poller = MapPoller {

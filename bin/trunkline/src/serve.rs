@@ -8,21 +8,20 @@ use std::sync::Arc;
 use clap::Args;
 use futures::future::{join_all, select_all};
 use tokio::time::Instant;
-use trunkline_ports::Network;
 use trunkline_runtime::OsProcess;
-use trunkline_runtime::map_sync::MapPoller;
 use trunkline_storage::SharedMemory;
-use trunkline_transport::{GrpcTransport, InProcessTransport, raise_open_files_limit};
+use trunkline_tls::NodeRole;
+use trunkline_transport::{AuditLog, InProcessTransport, raise_open_files_limit};
 use trunkline_types::{DatacenterName, Role};
 
 pub use self::config::Config;
 use self::config::serves_clients;
-use crate::admin::{AdminListener, AdminState, NodeInfo};
+use crate::admin::{AdminListener, AdminSpec, NodeInfo};
 use crate::client_listener::ClientListener;
 use crate::environment::Environment;
-use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
 use crate::node::{Node, stop_all};
+use crate::security::{ProcessSecurity, TlsMode};
 use crate::signals::Signals;
 use crate::startup_error::{Kind, StartupError};
 
@@ -106,7 +105,10 @@ impl Server {
             round_trips: None,
             traced: config.telemetry.otlp_endpoint.is_some(),
             newest_map: None,
+            audit: Some(AuditLog::default()),
+            security: load_security(config, roles)?.map(Arc::new),
         };
+        env.start_security();
         let client_listener = open_client_listener(config, roles, &env).await?;
         let starts = roles.iter().map(|role| {
             let routes =
@@ -173,38 +175,36 @@ async fn open_client_listener(
 
 async fn open_admin(
     config: &Config,
-    shared: &Environment,
+    env: &Environment,
     nodes: &[Node],
 ) -> Result<AdminListener, StartupError> {
-    let os_process = OsProcess::new(|_| ());
-    let process = os_process.process();
-    let datacenter = DatacenterName(config.node.datacenter.clone());
-    let network = Network::new(GrpcTransport::new(process.clone()));
-    let cache = Arc::new(MapCache::open("admin", None, &shared.cluster_name, None)?);
-    let map = cache.watch();
-    // This process's own nodes are also sources of the map.
-    let local_nodes: Vec<NodeInfo> = nodes.iter().map(NodeInfo::from).collect();
-    let seeds =
-        local_nodes.iter().map(|node| node.address.clone()).chain(shared.seeds.iter().cloned()).collect();
-    let poller = MapPoller {
-        map: cache.watch(),
-        network: network.clone(),
-        process: process.clone(),
-        datacenter: datacenter.clone(),
-        own_address: None,
-        seeds,
-    };
-    process.spawn("follow map", poller.run(cache.sink()));
+    let local_nodes: Arc<[NodeInfo]> = nodes.iter().map(NodeInfo::from).collect();
+    let has_message_id = local_nodes.iter().any(|node| node.role == Role::MessageId);
     let readiness: Vec<_> = nodes.iter().map(Node::readiness).collect();
-    let state = AdminState {
-        network,
-        map,
-        nodes: local_nodes.into(),
-        metrics: shared.metrics.clone(),
-        datacenter,
+    let spec = AdminSpec {
+        address: config.listen.admin.clone(),
+        datacenter: DatacenterName(config.node.datacenter.clone()),
+        role: if has_message_id { Role::MessageId } else { local_nodes[0].role },
+        // This process's own nodes are also sources of the map.
+        seeds: local_nodes.iter().map(|node| node.address.clone()).chain(env.seeds.iter().cloned()).collect(),
+        nodes: local_nodes,
         healthy: Arc::new(move || readiness.iter().all(|ready| ready())),
-        wan: None,
         controls: None,
     };
-    Ok(AdminListener::open(&config.listen.admin, state, os_process).await?)
+    AdminListener::open(spec, env).await
+}
+
+/// Loads the certificate and the token keys. Returns `None` if the configuration has no certificate.
+fn load_security(config: &Config, roles: &[Role]) -> Result<Option<ProcessSecurity>, StartupError> {
+    let (cluster, mode) = (&config.cluster.name, config.tls.mode);
+    let required: Vec<NodeRole> = roles.iter().copied().map(NodeRole::from).collect();
+    let Some(tls) = config.tls.load(cluster, &required)? else { return Ok(None) };
+    if mode != TlsMode::Require {
+        tracing::warn!(
+            ?mode,
+            "plaintext callers may make every call without credentials; finish the migration with tls.mode = \"require\""
+        );
+    }
+    let key_cache = config.node.data_dir.join("issuer-keys");
+    ProcessSecurity::new(vec![(roles.to_vec(), tls)], mode, &config.auth, cluster, Some(&key_cache)).map(Some)
 }

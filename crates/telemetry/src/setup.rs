@@ -66,7 +66,8 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
     };
     let mut layers = vec![log_layer(options.log_format, filter, options.audit_file.is_none())];
     if let Some(path) = &options.audit_file {
-        let file = AuditFile::open(path).with_context(|| format!("telemetry.audit-file {}", path.display()))?;
+        let file =
+            AuditFile::open(path).with_context(|| format!("telemetry.audit-file {}", path.display()))?;
         layers.push(audit_layer(file));
     }
     let subscriber = tracing_subscriber::registry().with(layers);
@@ -104,7 +105,9 @@ where
     let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr);
     let logs = filter_fn(|metadata| !is_trace(metadata) && !is_audit(metadata));
     let audit = filter_fn(move |metadata| has_audit && is_audit(metadata));
-    let filter = filter.and(logs.with_max_level_hint(LevelFilter::TRACE)).or(audit.with_max_level_hint(LevelFilter::INFO));
+    let filter = filter
+        .and(logs.with_max_level_hint(LevelFilter::TRACE))
+        .or(audit.with_max_level_hint(LevelFilter::INFO));
     match format {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).with_filter(filter).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).with_filter(filter).boxed(),

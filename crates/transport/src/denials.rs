@@ -42,7 +42,8 @@ impl<T: Transport> Transport for RetryableDenials<T> {
     ) -> BoxFuture<'static, Result<RawStream, Status>> {
         let (opening, address) = (self.0.open(to, path, options), to.address.clone());
         Box::pin(async move {
-            let RawStream { sender, receiver } = opening.await.map_err(|error| convert(&address, path, error))?;
+            let RawStream { sender, receiver } =
+                opening.await.map_err(|error| convert(&address, path, error))?;
             let receiver = receiver.map_err(move |error| convert(&address, path, error)).boxed();
             Ok(RawStream { sender, receiver })
         })

@@ -30,8 +30,8 @@ pub use denials::RetryableDenials;
 pub use handler_task::in_process;
 pub use in_process::{InProcessRegistration, InProcessTransport};
 pub use listener::{
-    Accept, Accepted, Audience, AuditLog, Protection, Security, BindError, BoundSocket, ClientLimits, ClientOptions, Listener, ListenerKind, Page, Pages,
-    raise_open_files_limit,
+    Accept, Accepted, Audience, AuditLog, BindError, BoundSocket, ClientLimits, ClientOptions, Listener,
+    ListenerKind, Page, Pages, Protection, Security, raise_open_files_limit,
 };
 pub use routes::Routes;
 pub use trunkline_channel::{Dial, GrpcTransport, Socket};

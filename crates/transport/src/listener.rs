@@ -36,9 +36,9 @@ mod request;
 mod serving;
 
 pub use audit::AuditLog;
-pub use protection::{Audience, Protection, Security};
 pub use kind::{ListenerKind, Page, Pages};
 pub use limits::{ClientLimits, ClientOptions};
+pub use protection::{Audience, Protection, Security};
 
 /// Pause after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -154,8 +154,15 @@ impl Listener {
         let limits = if let ListenerKind::Clients(limits) = &kind { Some(limits.clone()) } else { None };
         let open = Connections::new(process.clone(), limits);
         let dispatcher = Arc::new(RequestDispatcher::new(kind, routes, healthy, process.clone()));
-        let accepting =
-            accept(bound, protection, dispatcher, open, connections.clone(), draining.subscribe(), process.clone());
+        let accepting = accept(
+            bound,
+            protection,
+            dispatcher,
+            open,
+            connections.clone(),
+            draining.subscribe(),
+            process.clone(),
+        );
         let accepting = Some(process.spawn("listener", accepting).abort_on_drop());
         Self { draining, connections, accepting }
     }
@@ -192,8 +199,13 @@ async fn accept(
             tracing::debug!("connection refused: the file descriptor limit is reached");
             continue;
         };
-        let served =
-            serving::serve(socket, protection.clone(), dispatcher.clone(), registration.connection.clone(), draining.clone());
+        let served = serving::serve(
+            socket,
+            protection.clone(),
+            dispatcher.clone(),
+            registration.connection.clone(),
+            draining.clone(),
+        );
         process.spawn("served connection", async move {
             tokio::select! {
                 biased;

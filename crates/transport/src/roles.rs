@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn probe_only_observes() {
-        let allowed = RULES.iter().map(|(path, ..)| *path).filter(|path| may_call(path, &[PROBE], Role::MessageId));
+        let allowed =
+            RULES.iter().map(|(path, ..)| *path).filter(|path| may_call(path, &[PROBE], Role::MessageId));
         assert_eq!(allowed.collect::<Vec<_>>(), [node::GET_MAP.path(), node::GET_STATUS.path()]);
     }
 

@@ -8,7 +8,7 @@ use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use super::layout::Layout;
 
 /// Returns a table of endpoints and a list of commands to try.
-pub(super) fn welcome(layout: &Layout, waiting: &[String]) -> String {
+pub(super) fn welcome(layout: &Layout, is_secure: bool, waiting: &[String]) -> String {
     let mut table = Table::new();
     table.load_preset(UTF8_HORIZONTAL_ONLY).set_header([
         "datacenter",
@@ -32,13 +32,19 @@ pub(super) fn welcome(layout: &Layout, waiting: &[String]) -> String {
             "{node} is new and has not joined the cluster; run: trunkline nodes replace {node} {node}"
         );
     }
+    let (scheme, login) = if is_secure { ("https", " (the password is a token)") } else { ("http", "") };
     for datacenter in layout.datacenters().filter(|_| layout.has_probes) {
-        let _ = writeln!(text, "SLO status as seen from {datacenter}: http://{}/", layout.admin(&datacenter));
+        let _ = writeln!(
+            text,
+            "SLO status as seen from {datacenter}: {scheme}://{}/{login}",
+            layout.admin(&datacenter)
+        );
     }
     let endpoints = if layout.base_port == super::BASE_PORT { String::new() } else { export(layout) };
+    let credentials = if is_secure { export_credentials(layout) } else { String::new() };
     let _ = write!(
         text,
-        "Try, in another terminal:\n{endpoints}  \
+        "Try, in another terminal:\n{endpoints}{credentials}  \
          trunkline subscribe orders billing\n  \
          trunkline push orders 'hello, world' --ack ordered\n  \
          trunkline pop orders billing\n  \
@@ -48,6 +54,19 @@ pub(super) fn welcome(layout: &Layout, waiting: &[String]) -> String {
          Stop with Ctrl-C; pushed messages are kept across restarts.\n"
     );
     text
+}
+
+/// Returns the shell command that gives clients the paths of the CA certificate and of the administrator's token.
+fn export_credentials(layout: &Layout) -> String {
+    let data = std::path::absolute(&layout.data).unwrap_or_else(|_| layout.data.clone());
+    let [ca, token] = ["ca.pem", "admin.token"].map(|name| shell_word(&data.join(name).to_string_lossy()));
+    format!("  export TRUNKLINE_CA={ca} TRUNKLINE_TOKEN={token}\n")
+}
+
+/// Quotes `text` for a POSIX shell, if necessary.
+fn shell_word(text: &str) -> String {
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 /// Returns the shell command that points clients at non-default ports.

@@ -7,9 +7,9 @@ use futures::future::join_all;
 use trunkline_placement::{replicas_in, voters};
 use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::map_sync::decode;
-use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId};
+use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId, Role};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, IdentifyRequest, node_service};
+use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, node_service};
 
 /// Checks the node whose internal listener is at `address`.
 ///
@@ -18,14 +18,18 @@ use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, IdentifyRequest,
 pub(super) async fn check(network: &Network, address: &str, options: CallOptions) -> anyhow::Result<()> {
     let peer = Peer::new(address, TrafficClass::Calls);
     let query = async {
-        let identity =
-            network.call(&peer, node_service::IDENTIFY, &IdentifyRequest {}, options.clone()).await?;
+        let status =
+            network.call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, options.clone()).await?;
+        let stopped = NodeId(status.node);
+        if status.role.parse().is_ok_and(|role: Role| !role.is_stateful()) {
+            return Ok((stopped, None));
+        }
         let map =
             network.call(&peer, node_service::GET_MAP, &GetMapRequest::default(), options.clone()).await?;
-        Ok::<_, Status>((NodeId(identity.node), decode(&map.map)?))
+        Ok::<_, Status>((stopped, decode(&map.map)?))
     };
     let (stopped, map) = query.await.map_err(|error| anyhow::anyhow!("{address}: {}", error.message()))?;
-    // Without a map there is no cluster yet.
+    // The node holds no data, or there is no cluster yet.
     let Some(map) = map else { return Ok(()) };
     let others = map.nodes.iter().filter(|node| node.id != stopped);
     let healthy = join_all(others.map(|node| healthy_id(network, node, options.clone()))).await;
@@ -96,7 +100,6 @@ fn replica_shortfall(
 #[cfg(test)]
 mod tests {
     use trunkline_testkit::MapBuilder;
-    use trunkline_types::Role;
 
     use super::*;
 

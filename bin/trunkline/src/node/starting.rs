@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
-use trunkline_ports::{Identity, Network, NodeContext, Router, Traces};
+use trunkline_ports::{Identity, NodeContext, Router, Traces};
 use trunkline_runtime::metrics::NODE_LABELS;
 use trunkline_runtime::{OsProcess, Shutdown};
 use trunkline_storage::RocksStorage;
@@ -87,16 +87,9 @@ pub(super) fn node_context(
         address: spec.advertise.clone(),
         name: spec.name.clone(),
     };
-    let remote = env.grpc_transport(&process, &spec.datacenter);
-    let transport = env.in_process.transport(spec.datacenter.clone(), remote);
+    let network = env.node_network(&process, &spec.datacenter, spec.role);
     let traces = if env.traced { trunkline_telemetry::traces(&spec.name) } else { Traces::default() };
-    NodeContext {
-        identity: Arc::new(identity),
-        process,
-        network: Network::new(transport),
-        traces,
-        map: cache.watch(),
-    }
+    NodeContext { identity: Arc::new(identity), process, network, traces, map: cache.watch() }
 }
 
 pub(super) fn status_getter(

@@ -13,6 +13,7 @@ use trunkline_types::{ByteSize, DatacenterName, Role};
 
 use crate::environment::NodeSpec;
 use crate::options::{Clients, Options};
+use crate::security::{Tls, TlsMode};
 use crate::startup_error::StartupError;
 
 const ENVIRONMENT: &str = "TRUNKLINE_";
@@ -22,7 +23,8 @@ const COUNT_MAX: u64 = 100_000_000;
 const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 const SIZE_MAX: ByteSize = ByteSize::pib(100);
 /// The sections that hold names, addresses and paths, which may look like durations or sizes.
-const TEXT_SECTIONS: [&str; 6] = ["cluster", "node", "listen", "advertise", "data", "telemetry"];
+const TEXT_SECTIONS: [&str; 8] =
+    ["cluster", "node", "listen", "advertise", "data", "tls", "auth", "telemetry"];
 
 /// The contents of the configuration file.
 ///
@@ -42,7 +44,12 @@ pub struct Config {
     /// The data directory of each role. Defaults to a subdirectory of `node.data-dir`, named after the role.
     /// The roles push, pop and probe store nothing.
     pub data: PerRole<PathBuf>,
-    /// Logs and traces.
+    /// The certificate of this process. With it, all listeners use TLS, and every call is authenticated and
+    /// authorized. The files are reloaded when they change. `trunkline certs init` creates them.
+    pub tls: Tls,
+    /// Authentication of clients. It needs `[tls]`.
+    pub auth: trunkline_auth::Options,
+    /// Logs, audit records and traces.
     pub telemetry: trunkline_telemetry::Options,
     /// Settings of the push role.
     pub push: trunkline_push::Options,
@@ -92,7 +99,8 @@ pub struct NodeSection {
     pub name: Option<String>,
     /// The parent of the roles' data directories. Default: `data`.
     pub data_dir: PathBuf,
-    /// Allows listening on non-loopback addresses, although traffic is neither encrypted nor authenticated.
+    /// Allows listening on non-loopback addresses, although traffic is neither encrypted nor authenticated. Not
+    /// needed with a `[tls]` certificate in the mode `require`.
     pub insecure: bool,
     /// How long work in flight may take to finish after SIGTERM. Default: 10 s.
     #[serde(with = "humantime_serde")]
@@ -238,7 +246,21 @@ impl Config {
         self.validate_upper_limits()?;
         self.options().validate().map_err(StartupError::new)?;
         self.telemetry.validate().map_err(StartupError::new)?;
+        self.validate_security()?;
         self.validate_listeners(roles)
+    }
+
+    /// Checks the sections `[tls]` and `[auth]`, without reading their files.
+    fn validate_security(&self) -> Result<(), StartupError> {
+        if self.tls.files()?.is_some() {
+            let invalid = |error| StartupError::new(format!("cluster.name: {error}"));
+            trunkline_tls::check_cluster_name(&self.cluster.name).map_err(invalid)?;
+        } else if self.auth != trunkline_auth::Options::default() {
+            return Err(StartupError::new(
+                "auth: needs the section [tls], because no caller is authenticated without a certificate",
+            ));
+        }
+        self.auth.validate().map_err(StartupError::new)
     }
 
     /// Returns the `section.key` and value of every count, duration and size.
@@ -280,6 +302,10 @@ impl Config {
     }
 
     fn validate_listeners(&self, roles: &[Role]) -> Result<(), StartupError> {
+        let (is_secured, remedy) = match self.tls.cert {
+            Some(_) => (self.tls.mode == TlsMode::Require, "set tls.mode = \"require\""),
+            None => (false, "configure [tls] with the files of `trunkline certs init`"),
+        };
         for (name, address) in self.listeners(roles) {
             let bound: Vec<SocketAddr> = match address.to_socket_addrs() {
                 Ok(bound) => bound.collect(),
@@ -287,10 +313,10 @@ impl Config {
                     return Err(StartupError::from(error).with_prefix(&format!("listen.{name}: {address}")));
                 }
             };
-            if !self.node.insecure && bound.iter().any(|address| !address.ip().is_loopback()) {
+            if !is_secured && !self.node.insecure && bound.iter().any(|address| !address.ip().is_loopback()) {
                 return Err(StartupError::new(format!(
-                    "listen.{name}: {address} is not loopback, and traffic is neither encrypted nor \
-                     authenticated; set node.insecure = true to allow it"
+                    "listen.{name}: {address} is not loopback, and plaintext traffic is neither encrypted nor \
+                     authenticated; {remedy}, or set node.insecure = true to allow it"
                 )));
             }
         }

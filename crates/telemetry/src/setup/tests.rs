@@ -107,7 +107,8 @@ fn exports_only_trace_spans() {
 fn disabled_tracing_creates_no_spans() {
     let _serial = serialize();
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-    let subscriber = tracing_subscriber::registry().with(log_layer(LogFormat::Json, EnvFilter::new("trace"), true));
+    let subscriber =
+        tracing_subscriber::registry().with(log_layer(LogFormat::Json, EnvFilter::new("trace"), true));
     tracing::subscriber::with_default(subscriber, || {
         let span = server_span(Some(parent), MissingParent::StartTrace, "push", "nyc-push");
         assert!(span.is_disabled());
@@ -121,7 +122,11 @@ fn disabled_tracing_creates_no_spans() {
 fn audit_records_bypass_the_log_filter() {
     let _serial = serialize();
     for (filter, has_audit) in [("off", true), ("trace", false)] {
-        let subscriber = tracing_subscriber::registry().with(log_layer(LogFormat::Text, EnvFilter::new(filter), has_audit));
+        let subscriber = tracing_subscriber::registry().with(log_layer(
+            LogFormat::Text,
+            EnvFilter::new(filter),
+            has_audit,
+        ));
         let is_logged = || tracing::enabled!(target: AUDIT_TARGET, tracing::Level::INFO);
         assert_eq!(tracing::subscriber::with_default(subscriber, is_logged), has_audit);
     }

@@ -82,7 +82,8 @@ impl AuditLog {
         for labels in [UNAUTHENTICATED, PERMISSION_DENIED] {
             self.0.calls.get_or_create(&labels).inc_by(0);
         }
-        let help = "Calls and page requests that were denied. `reason` is `unauthenticated` or `permission-denied`";
+        let help =
+            "Calls and page requests that were denied. `reason` is `unauthenticated` or `permission-denied`";
         registry.register("auth_denials", help, self.0.calls.clone());
         let help = "Incoming connections whose TLS handshake failed or timed out";
         registry.register("tls_handshake_failures", help, self.0.handshakes.clone());
@@ -92,7 +93,8 @@ impl AuditLog {
     pub(super) fn denied(&self, caller: &Caller, action: &str, resource: &str, error: &Status) {
         let labels = if error.code() == Code::Unauthenticated { UNAUTHENTICATED } else { PERMISSION_DENIED };
         self.0.calls.get_or_create(&labels).inc();
-        if self.admits((caller.address.map(|address| address.ip()), Some(caller.authentication.to_string()))) {
+        if self.admits((caller.address.map(|address| address.ip()), Some(caller.authentication.to_string())))
+        {
             write(caller, action, resource, Err(error));
         }
     }
@@ -172,7 +174,9 @@ impl CallRecord {
 
     /// Writes the record, if the call needs one. Only the first outcome counts.
     pub(super) fn finish(&self, outcome: Result<(), &Status>) {
-        let denial = outcome.err().filter(|error| matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied));
+        let denial = outcome
+            .err()
+            .filter(|error| matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied));
         if (denial.is_none() && !self.is_administrative) || self.is_finished.set(()).is_err() {
             return;
         }

@@ -93,7 +93,9 @@ impl Connections {
     pub(super) async fn admit(self: &Arc<Self>, process_max: Option<usize>) -> Option<Registration> {
         let free = process_max.map(|max| max.saturating_sub(OPEN_IN_PROCESS.load(Ordering::Relaxed)));
         let own = self.open().len();
-        if own + 1 >= CONNECTIONS_PER_LISTENER_MAX as usize || free.is_some_and(|free| own >= free.saturating_mul(3)) {
+        if own + 1 >= CONNECTIONS_PER_LISTENER_MAX as usize
+            || free.is_some_and(|free| own >= free.saturating_mul(3))
+        {
             let idle = self.oldest_anonymous().or_else(|| self.least_used_idle())?;
             idle.close.send_replace(true);
             idle.close.closed().await;
@@ -118,7 +120,8 @@ impl Connections {
     /// protect it, because anonymous callers could otherwise occupy every connection.
     fn oldest_anonymous(&self) -> Option<Arc<AcceptedConnection>> {
         let is_anonymous = |connection: &&Arc<AcceptedConnection>| {
-            connection.peer.get().is_none_or(Peer::is_checked) && !connection.is_authorized.load(Ordering::Relaxed)
+            connection.peer.get().is_none_or(Peer::is_checked)
+                && !connection.is_authorized.load(Ordering::Relaxed)
         };
         self.open().values().find(is_anonymous).cloned()
     }
@@ -234,7 +237,8 @@ impl InFlight {
     pub(crate) fn take_slot(&mut self, path: &str) -> Result<(), Status> {
         if self.call.is_anonymous {
             let connection = &self.call.connection;
-            let full = || status::overloaded("too many health checks are in flight; retry later", OVERLOAD_RETRY);
+            let full =
+                || status::overloaded("too many health checks are in flight; retry later", OVERLOAD_RETRY);
             let take = |budget: &Budget| budget.try_reserve(connection.id, 1).ok_or_else(full);
             self.slot = Some(take(&connection.anonymous_calls)?);
             self.watch_slot = (path == WATCH).then(|| take(&connection.all.anonymous_watches)).transpose()?;

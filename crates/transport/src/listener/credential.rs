@@ -68,7 +68,10 @@ pub(super) async fn while_valid<T>(
 ) -> Result<T, Status> {
     let Some(credential) = credential else { return call.await };
     // The credential comes first, so that a busy stream cannot use up the task's turn before it is checked.
-    futures::future::select(pin!(async { Err(credential.invalidated().await) }), pin!(call)).await.factor_first().0
+    futures::future::select(pin!(async { Err(credential.invalidated().await) }), pin!(call))
+        .await
+        .factor_first()
+        .0
 }
 
 /// The certificate that the caller has presented in the handshake of a connection.
@@ -93,7 +96,9 @@ impl Certificate {
         let (authentication, roles) = match parsed.identity {
             Identity::Node(node) if node.cluster != security.tls.cluster() => {
                 let (theirs, ours) = (node.cluster, security.tls.cluster());
-                return Err(format!("the certificate belongs to cluster {theirs}, but this is cluster {ours}"));
+                return Err(format!(
+                    "the certificate belongs to cluster {theirs}, but this is cluster {ours}"
+                ));
             }
             Identity::Node(node) => {
                 let names: Vec<&str> = node.roles.iter().map(|role| role.as_str()).collect();
@@ -113,12 +118,17 @@ impl Certificate {
         let mut changes = tls.changes();
         loop {
             if let Err(problem) = tls.verify_client(&self.chain) {
-                self.problem.get_or_init(|| format!("the certificate of this connection is no longer valid: {problem}"));
+                self.problem.get_or_init(|| {
+                    format!("the certificate of this connection is no longer valid: {problem}")
+                });
                 return;
             }
             // A certificate is still valid during the second `not_after`.
-            let time_left = (self.not_after + Duration::from_secs(1)).saturating_sub(Duration::from_millis(process.wall_clock_ms()));
-            let _ = timeout(time_left.clamp(Duration::from_millis(100), VERIFY_INTERVAL_MAX), changes.changed()).await;
+            let time_left = (self.not_after + Duration::from_secs(1))
+                .saturating_sub(Duration::from_millis(process.wall_clock_ms()));
+            let _ =
+                timeout(time_left.clamp(Duration::from_millis(100), VERIFY_INTERVAL_MAX), changes.changed())
+                    .await;
         }
     }
 }

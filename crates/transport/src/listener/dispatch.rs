@@ -21,11 +21,11 @@ use trunkline_types::limits::STREAM_QUEUE_MAX;
 
 use crate::bounds::NO_DEADLINE_TIMEOUT;
 use crate::listener::connections::{AcceptedConnection, InFlight};
+use crate::listener::credential::{Credential, while_valid};
 use crate::listener::framing::{self, RequestReader};
 use crate::listener::health::Health;
 use crate::listener::kind::{ListenerKind, Page, Pages};
 use crate::listener::layers;
-use crate::listener::credential::{Credential, while_valid};
 use crate::listener::limits::CallClass;
 use crate::listener::peer::{Peer, TLS_REQUIRED};
 use crate::listener::request::Request;
@@ -134,7 +134,9 @@ impl RequestDispatcher {
 
 /// The innermost service: reads the messages of a call that all layers have accepted, and runs its handler.
 async fn call_target(request: Request<(Target, RequestReader)>) -> Result<Response, Status> {
-    let Request { head, in_flight, record, caller, credential, deadline, trace, body: (target, reader), .. } = request;
+    let Request {
+        head, in_flight, record, caller, credential, deadline, trace, body: (target, reader), ..
+    } = request;
     let handler = match target {
         Target::Handler(handler) => handler,
         Target::Tonic(service) => {
@@ -165,7 +167,8 @@ async fn call_target(request: Request<(Target, RequestReader)>) -> Result<Respon
             credential.as_ref().map_or(Ok(()), Credential::check)?;
             // A client's other calls end soon, so they are not worth a timer.
             let may_wait = call.class() == CallClass::Poll || !call.is_from_client();
-            let response = while_valid(credential.as_ref().filter(|_| may_wait), handler(context, request)).await?;
+            let response =
+                while_valid(credential.as_ref().filter(|_| may_wait), handler(context, request)).await?;
             futures::stream::iter([Ok(response)]).boxed()
         }
         Handler::Streaming(handler) => {
@@ -259,7 +262,9 @@ fn page_response(page: Page) -> Response {
     let headers = response.headers_mut();
     headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static(page.content_type));
     if page.status == http::StatusCode::UNAUTHORIZED {
-        for challenge in [r#"Bearer realm="trunkline""#, r#"Basic realm="trunkline: enter a token as the password""#] {
+        for challenge in
+            [r#"Bearer realm="trunkline""#, r#"Basic realm="trunkline: enter a token as the password""#]
+        {
             headers.append(http::header::WWW_AUTHENTICATE, http::HeaderValue::from_static(challenge));
         }
     }

@@ -108,7 +108,8 @@ impl RequestReader {
             return Err(status::invalid("request", too_large()));
         }
         if self.call.is_anonymous() && (length > ANONYMOUS_REQUEST_BYTES_MAX || prefix[0] != 0) {
-            let problem = format!("must be uncompressed and have at most {ANONYMOUS_REQUEST_BYTES_MAX} bytes");
+            let problem =
+                format!("must be uncompressed and have at most {ANONYMOUS_REQUEST_BYTES_MAX} bytes");
             return Err(status::invalid("request", problem));
         }
         let mut reservation = self.call.reserve_request(length, is_stream).await?;
@@ -282,8 +283,6 @@ impl hyper::body::Body for ResponseBody {
         if self.messages.is_some() {
             return Poll::Pending;
         }
-        Poll::Ready(self.status.take().map(|status| {
-Ok(trailers(status))
-        }))
+        Poll::Ready(self.status.take().map(|status| Ok(trailers(status))))
     }
 }

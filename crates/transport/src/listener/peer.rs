@@ -26,8 +26,7 @@ use crate::roles;
 /// The content type of a TLS handshake record (RFC 8446, section 5.1). No HTTP request starts with this byte.
 const TLS_FIRST_BYTE: u8 = 0x16;
 
-pub(super) const TLS_REQUIRED: &str =
-    "this port requires TLS; connect with https or with the cluster's CA (--ca), and present a token or a certificate";
+pub(super) const TLS_REQUIRED: &str = "this port requires TLS; connect with https or with the cluster's CA (--ca), and present a token or a certificate";
 
 /// The caller's end of one connection. The default is a peer that may make every call.
 #[derive(Debug, Default)]
@@ -49,7 +48,8 @@ impl Peer {
         address: Option<SocketAddr>,
         protection: Protection,
     ) -> Option<(Self, Box<dyn Socket>)> {
-        let mut peer = Self { address, protection, is_tls: false, certificate: None, is_counted: OnceLock::new() };
+        let mut peer =
+            Self { address, protection, is_tls: false, certificate: None, is_counted: OnceLock::new() };
         let Some(security) = &peer.protection.security else { return Some((peer, socket)) };
         let deadline = Instant::now() + LISTENER_FIRST_BYTES_TIMEOUT;
         let mut socket = ReadAhead::new(socket);
@@ -71,9 +71,16 @@ impl Peer {
                 Some((peer, Box::new(stream)))
             }
             // The checks of load balancers end with a reset.
-            Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) => None,
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) =>
+            {
+                None
+            }
             Err(error) => {
-                peer.protection.audit.as_ref()?.handshake_failed(address, &trunkline_tls::explain_accept(&error));
+                peer.protection
+                    .audit
+                    .as_ref()?
+                    .handshake_failed(address, &trunkline_tls::explain_accept(&error));
                 None
             }
         }
@@ -96,7 +103,8 @@ impl Peer {
 
     /// Returns whether no token could permit a call other than a health check.
     pub(super) fn is_limited_to_health(&self) -> bool {
-        let is_internal = self.security().is_some_and(|security| matches!(security.audience, Audience::Nodes(_)));
+        let is_internal =
+            self.security().is_some_and(|security| matches!(security.audience, Audience::Nodes(_)));
         self.lacks_tls() || (is_internal && !matches!(self.certificate, Some(Ok(_))))
     }
 
@@ -112,7 +120,8 @@ impl Peer {
     pub(super) fn start_record(&self, path: &str) -> Option<Arc<CallRecord>> {
         let log = self.protection.audit.as_ref()?;
         let is_administrative = is_administrative(path);
-        (is_administrative || self.is_checked()).then(|| CallRecord::new(log.clone(), path, is_administrative))
+        (is_administrative || self.is_checked())
+            .then(|| CallRecord::new(log.clone(), path, is_administrative))
     }
 
     /// Describes the caller of a request that has presented `credential`.
@@ -123,7 +132,8 @@ impl Peer {
             None => Authentication::Disabled,
         };
         let forwarded = head.headers.get_all("x-forwarded-for").iter().next_back();
-        let forwarded_for = forwarded.and_then(|list| list.to_str().ok()?.rsplit(',').next()?.trim().parse().ok());
+        let forwarded_for =
+            forwarded.and_then(|list| list.to_str().ok()?.rsplit(',').next()?.trim().parse().ok());
         Caller { authentication, address: self.address, forwarded_for }
     }
 
@@ -140,14 +150,19 @@ impl Peer {
             self.is_counted.get_or_init(|| _ = security.plaintext_connections.inc());
             return Ok(None);
         }
-        self.authenticate(security, head.headers.get(AUTHORIZATION).map(http::HeaderValue::as_bytes)).map(Some)
+        self.authenticate(security, head.headers.get(AUTHORIZATION).map(http::HeaderValue::as_bytes))
+            .map(Some)
     }
 
     /// Verifies the token in `authorization` or, if there is none, checks the connection's certificate.
     fn authenticate(&self, security: &Security, authorization: Option<&[u8]>) -> Result<Credential, Status> {
         match (authorization, &self.certificate) {
             _ if !self.is_tls => Err(status::unauthenticated(TLS_REQUIRED)),
-            (Some(header), _) => security.tokens.verify_header(header).map(Credential::Token).map_err(|error| token_status(&error)),
+            (Some(header), _) => security
+                .tokens
+                .verify_header(header)
+                .map(Credential::Token)
+                .map_err(|error| token_status(&error)),
             (None, Some(Ok(certificate))) => {
                 let credential = Credential::Certificate(certificate.clone());
                 credential.check().map(|()| credential)
@@ -165,9 +180,15 @@ impl Peer {
         let Some(security) = self.security() else { return Ok(()) };
         let caller = credential.authentication();
         let problem = match (&security.audience, &caller) {
-            (Audience::Nodes(server), _) if roles::may_call(path, credential.roles(), *server) => return Ok(()),
-            (Audience::Nodes(server), Authentication::Node(_)) => format!("may not call this method on a {server} node"),
-            (Audience::Nodes(_), _) => "is not a node; this port is only for nodes, so use the client or admin port".into(),
+            (Audience::Nodes(server), _) if roles::may_call(path, credential.roles(), *server) => {
+                return Ok(());
+            }
+            (Audience::Nodes(server), Authentication::Node(_)) => {
+                format!("may not call this method on a {server} node")
+            }
+            (Audience::Nodes(_), _) => {
+                "is not a node; this port is only for nodes, so use the client or admin port".into()
+            }
             (Audience::Principals, Authentication::Principal(_)) => return Ok(()),
             (Audience::Administrators(map), Authentication::Principal(principal)) => {
                 let map = map.borrow();
@@ -180,7 +201,9 @@ impl Peer {
                 }
                 "does not have the admin permission; see `trunkline acl grant`".into()
             }
-            _ => "is not a principal; use a token or a client certificate instead of a node certificate".into(),
+            _ => {
+                "is not a principal; use a token or a client certificate instead of a node certificate".into()
+            }
         };
         Err(status::permission_denied(format!("{caller} {problem}")))
     }
@@ -197,7 +220,10 @@ impl Peer {
         let header = head.headers.get(AUTHORIZATION).map(http::HeaderValue::as_bytes);
         let converted = header.and_then(basic_to_bearer);
         let credential = self.authenticate(security, converted.as_deref().or(header));
-        let outcome = credential.as_ref().map_err(Status::clone).and_then(|credential| self.authorize(credential, path));
+        let outcome = credential
+            .as_ref()
+            .map_err(Status::clone)
+            .and_then(|credential| self.authorize(credential, path));
         if let (Err(error), Some(log)) = (&outcome, &self.protection.audit)
             && error.code() != Code::Unavailable
         {

@@ -36,7 +36,17 @@ pub(super) struct Request<B> {
 impl<B> Request<B> {
     pub(super) fn new(head: http::request::Parts, in_flight: InFlight, is_unary: bool, body: B) -> Self {
         let caller = Caller::new(Authentication::Anonymous);
-        Self { head, in_flight, is_unary, record: None, caller, credential: None, deadline: None, trace: None, body }
+        Self {
+            head,
+            in_flight,
+            is_unary,
+            record: None,
+            caller,
+            credential: None,
+            deadline: None,
+            trace: None,
+            body,
+        }
     }
 
     pub(super) fn peer(&self) -> &Peer {

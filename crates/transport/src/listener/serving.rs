@@ -23,8 +23,8 @@ use crate::listener::connections::AcceptedConnection;
 use crate::listener::dispatch::RequestDispatcher;
 use crate::listener::framing::count_head;
 use crate::listener::peer::Peer;
-use crate::listener::{Accepted, Protection};
 use crate::listener::preface_timeout::{PREFACE_BYTES, PrefaceTimeout};
+use crate::listener::{Accepted, Protection};
 
 /// The receive window of a client's connection. The budget for unread data limits the memory. This window exceeds one
 /// connection's default share of that budget, so that stalled streams do not block the other calls on their connection.
@@ -107,7 +107,12 @@ fn http_settings(dispatcher: &RequestDispatcher, peer: &Peer) -> auto::Builder<P
     let (window, connection_window, streams, resets) = if peer.is_limited_to_health() {
         (HEALTH_WINDOW_BYTES, HEALTH_WINDOW_BYTES, HEALTH_STREAMS_MAX, HEALTH_STREAMS_MAX as usize)
     } else if dispatcher.is_for_clients() {
-        (CLIENT_STREAM_WINDOW_BYTES, CLIENT_CONNECTION_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX, STREAM_RESETS_MAX)
+        (
+            CLIENT_STREAM_WINDOW_BYTES,
+            CLIENT_CONNECTION_WINDOW_BYTES,
+            STREAMS_PER_CONNECTION_MAX,
+            STREAM_RESETS_MAX,
+        )
     } else if dispatcher.serves_http1() && peer.is_checked() {
         (STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES, ADMIN_STREAMS_MAX, STREAM_RESETS_MAX)
     } else {

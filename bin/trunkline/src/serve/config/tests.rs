@@ -89,6 +89,27 @@ fn validation_errors_name_the_key() {
 }
 
 #[test]
+fn only_required_tls_permits_public_listeners() {
+    let validate = |sections: &str| {
+        let config = read(&format!("{NYC}[listen]\nadmin = \"0.0.0.0:7120\"\n{sections}")).expect("readable");
+        config.validate(&[Role::Push]).map_err(|error| error.to_string())
+    };
+    let tls = "[tls]\nca = \"ca.pem\"\ncert = \"tls.crt\"\nkey = \"tls.key\"\n";
+    assert_eq!(validate(tls), Ok(()));
+    for (sections, expected) in [
+        (String::new(), "trunkline certs init"),
+        (format!("{tls}mode = \"prefer\""), "set tls.mode = \"require\""),
+        (format!("{tls}public-cert = \"public.crt\""), "tls.public-key: must be set"),
+        ("[tls]\nca = \"ca.pem\"".to_owned(), "tls.cert: must be set"),
+        ("[tls]\nmode = \"allow\"".to_owned(), "tls.ca: must be set"),
+        ("[auth]\njwks-file = \"jwks.json\"".to_owned(), "auth: needs the section [tls]"),
+    ] {
+        let error = validate(&sections).expect_err("refused");
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn failure_timeout_is_read_and_bounded() {
     let config = |value: &str| read(&format!("{NYC}[timeouts]\nfailure = \"{value}\"")).expect("readable");
     assert_eq!(config("5s").options().timeouts.failure.as_secs(), 5);

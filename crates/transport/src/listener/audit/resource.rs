@@ -13,7 +13,8 @@ use super::truncate;
 /// A larger request is not decoded for its audit record.
 const ADMIN_REQUEST_BYTES_MAX: usize = 16 << 10;
 
-const ADMIN_SERVICES: [&str; 2] = ["/trunkline.internal.v1.AdminService/", "/trunkline.internal.v1.AccessService/"];
+const ADMIN_SERVICES: [&str; 2] =
+    ["/trunkline.internal.v1.AdminService/", "/trunkline.internal.v1.AccessService/"];
 const OTHER_METHODS: [&str; 9] = [
     topic_service::CREATE_TOPIC.path(),
     topic_service::UPDATE_TOPIC.path(),
@@ -36,17 +37,24 @@ pub(crate) fn is_administrative(path: &str) -> bool {
 pub(super) fn describe(path: &str, request: &[u8]) -> Option<String> {
     let call = EncodedCall { path, request };
     let topic = |topic: &str| field("topic", topic);
-    let subscription = |name: &str, consumer: &str| format!("{} {}", topic(name), field("consumer", consumer));
+    let subscription =
+        |name: &str, consumer: &str| format!("{} {}", topic(name), field("consumer", consumer));
     None.or_else(|| call.decode(topic_service::CREATE_TOPIC).map(|r| topic(&r.topic)))
         .or_else(|| call.decode(topic_service::UPDATE_TOPIC).map(|r| topic(&r.topic)))
         .or_else(|| call.decode(topic_service::DELETE_TOPIC).map(|r| topic(&r.topic)))
         .or_else(|| call.decode(pop_service::SUBSCRIBE).map(|r| subscription(&r.topic, &r.consumer)))
         .or_else(|| call.decode(pop_service::SEEK).map(|r| subscription(&r.topic, &r.consumer)))
-        .or_else(|| call.decode(pop_service::UPDATE_SUBSCRIPTION).map(|r| subscription(&r.topic, &r.consumer)))
-        .or_else(|| call.decode(pop_service::DELETE_SUBSCRIPTION).map(|r| subscription(&r.topic, &r.consumer)))
+        .or_else(|| {
+            call.decode(pop_service::UPDATE_SUBSCRIPTION).map(|r| subscription(&r.topic, &r.consumer))
+        })
+        .or_else(|| {
+            call.decode(pop_service::DELETE_SUBSCRIPTION).map(|r| subscription(&r.topic, &r.consumer))
+        })
         .or_else(|| call.decode(node_service::BOOTSTRAP).map(|_| "cluster map".to_owned()))
         .or_else(|| call.decode(map_service::ADD_DATACENTERS).map(|_| "cluster map".to_owned()))
-        .or_else(|| call.decode(access_service::GRANT).map(|r| grant(&r.principal, r.permissions(), &r.prefix)))
+        .or_else(|| {
+            call.decode(access_service::GRANT).map(|r| grant(&r.principal, r.permissions(), &r.prefix))
+        })
         .or_else(|| {
             call.decode(access_service::REVOKE).map(|r| match r.all {
                 true => format!("{} all", field("principal", &r.principal)),
@@ -86,7 +94,8 @@ impl EncodedCall<'_> {
 }
 
 fn grant(principal: &str, permissions: impl Iterator<Item: Debug>, prefix: &str) -> String {
-    let names: std::collections::BTreeSet<_> = permissions.map(|name| format!("{name:?}").to_lowercase()).collect();
+    let names: std::collections::BTreeSet<_> =
+        permissions.map(|name| format!("{name:?}").to_lowercase()).collect();
     let names = Vec::from_iter(names).join(",");
     format!("{} permissions={names} {}", field("principal", principal), field("prefix", prefix))
 }
@@ -116,14 +125,19 @@ mod tests {
         assert_eq!(describe_call(pop_service::SUBSCRIBE, &request), "topic=orders consumer=billing");
         let permissions = vec![Permission::Push.into(), Permission::Manage.into()];
         let request = GrantRequest { principal: "alice".into(), permissions, prefix: "a.".into() };
-        assert_eq!(describe_call(access_service::GRANT, &request), "principal=alice permissions=manage,push prefix=a.");
+        assert_eq!(
+            describe_call(access_service::GRANT, &request),
+            "principal=alice permissions=manage,push prefix=a."
+        );
         let request = CutRequest { datacenter: "sea".into() };
         assert_eq!(describe_call(admin_service::CUT, &request), r#"datacenter: "sea""#);
     }
 
     #[test]
     fn names_are_quoted_and_bounded() {
-        let delete = |topic: &str| describe_call(topic_service::DELETE_TOPIC, &DeleteTopicRequest { topic: topic.into() });
+        let delete = |topic: &str| {
+            describe_call(topic_service::DELETE_TOPIC, &DeleteTopicRequest { topic: topic.into() })
+        };
         assert_eq!(delete("a consumer=b\n"), r#"topic="a consumer=b\n""#);
         assert!(delete(&"é".repeat(10_000)).len() < 2 * NAME_BYTES_MAX);
     }

@@ -27,7 +27,8 @@ where
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
         let credential = request.peer().authenticate_call(&request.head);
-        request.caller = request.peer().caller(&request.head, credential.as_ref().ok().and_then(Option::as_ref));
+        request.caller =
+            request.peer().caller(&request.head, credential.as_ref().ok().and_then(Option::as_ref));
         if let Some(record) = &request.record {
             record.set_caller(&request.caller);
         }
