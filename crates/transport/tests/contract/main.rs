@@ -3,6 +3,7 @@
 mod in_process;
 mod limits;
 mod over_tcp;
+mod protection;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
