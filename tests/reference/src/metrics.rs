@@ -1,4 +1,4 @@
-//! metrics.md, from the `/metrics` page of a running `trunkline dev`.
+//! metrics.md, from the `/metrics` page of a running `trunkline dev`, and of a process that has a certificate.
 //!
 //! A registry omits a metric with labels until it has a series. Services therefore create their series at
 //! startup.
@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use trunkline_integration::{Dev, eventually};
+use trunkline_integration::child::{Child, command};
+use trunkline_integration::{Dev, eventually, http, ports};
 
 use crate::markdown::{Markdown, code};
 use crate::page::{self, description};
 
 /// The title of each section and the name prefix of its metrics. The first match counts.
-const SECTIONS: [(&str, &str); 9] = [
+const SECTIONS: [(&str, &str); 12] = [
     ("Client listener", "trunkline_client_"),
     ("Push", "trunkline_push_"),
     ("Pop", "trunkline_pop_"),
@@ -21,6 +22,9 @@ const SECTIONS: [(&str, &str); 9] = [
     ("Subscription position", "trunkline_position_"),
     ("Storage", "trunkline_storage_"),
     ("Probe", "trunkline_probe_"),
+    ("TLS", "trunkline_tls_"),
+    ("Migration to TLS", "trunkline_plaintext_"),
+    ("Authentication and authorization", "trunkline_auth_"),
     ("Raft and process", ""),
 ];
 /// The labels that identify the node, and the histogram bound.
@@ -75,6 +79,33 @@ fn parse(text: &str) -> BTreeMap<&str, Metric<'_>> {
     metrics
 }
 
+/// Returns the `/metrics` page of a process that has certificates. Its mode `allow` permits a plaintext request.
+async fn secured_metrics() -> String {
+    let directory = tempfile::tempdir().expect("a temporary directory can be made");
+    let [certs, config, log] = ["certs", "config.toml", "log"].map(|name| directory.path().join(name));
+    let init = command().args(["certs", "init", "--dir"]).arg(&certs).output().expect("trunkline can be run");
+    assert!(init.status.success(), "{init:?}");
+    let (certs, port) = (certs.display(), ports::free(2));
+    let (internal, admin) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+    let text = format!(
+        r#"
+        cluster.seeds = ["{internal}"]
+        node.datacenter = "nyc"
+        listen = {{ probe = "{internal}", admin = "{admin}" }}
+        [tls]
+        mode = "allow"
+        ca = "{certs}/ca.pem"
+        cert = "{certs}/probe/tls.crt"
+        key = "{certs}/probe/tls.key"
+        public-cert = "{certs}/edge/tls.crt"
+        public-key = "{certs}/edge/tls.key"
+        "#
+    );
+    std::fs::write(&config, text).expect("the directory is writable");
+    let _child = Child::start("trunkline serve", ["serve", "probe", "--config", &config.to_string_lossy()], &log);
+    eventually(Duration::from_secs(60), "the admin listener to open", async || http::get(&admin, "/metrics")).await
+}
+
 #[tokio::test]
 async fn page_is_current() {
     let dev = Dev::start_with("none", &["--probe"]).await;
@@ -85,7 +116,9 @@ async fn page_is_current() {
     })
     .await;
 
-    let mut metrics = parse(&text);
+    let secured = secured_metrics().await;
+    let mut metrics = parse(&secured);
+    metrics.extend(parse(&text));
     let mut page = Markdown::default();
     for (title, prefix) in SECTIONS {
         let rows: Vec<_> = metrics.extract_if(.., |name, _| name.starts_with(prefix)).collect();
