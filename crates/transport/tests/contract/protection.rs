@@ -76,7 +76,7 @@ fn router(ended: mpsc::Sender<&'static str>) -> Router {
 impl Secured {
     async fn start(audience: Audience, allows_plaintext: bool) -> Self {
         let (files, process) = (tempfile::tempdir().expect("a directory"), OsProcess::new(|_| ()).process());
-        let certs = Directory::init(&files.path().join("certs"), CLUSTER, &["127.0.0.1".into()], LEAF_TTL)
+        let certs = Directory::init(files.path().join("certs"), CLUSTER, &["127.0.0.1".into()], LEAF_TTL)
             .expect("written");
         let auth =
             trunkline_auth::Options { jwks_file: Some(certs.path().join("jwks.json")), ..Default::default() };
