@@ -177,7 +177,8 @@ impl Init {
 
 /// Returns the context for client commands, connected to the real network and standard streams.
 fn context() -> Context {
-    let (network, process) = network();
+    let process = command_process();
+    let network = Network::new(GrpcTransport::new(process.clone()));
     let signal_process = process.clone();
     Context {
         network,
@@ -189,11 +190,4 @@ fn context() -> Context {
         commit: COMMIT.to_owned(),
         interrupted: Box::new(move || interrupted(&signal_process)),
     }
-}
-
-/// Creates the gRPC network and the process handle for client commands.
-fn network() -> (Network, Process) {
-    let process = command_process();
-    let transport = GrpcTransport::new(process.clone());
-    (Network::new(transport), process)
 }

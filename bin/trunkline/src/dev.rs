@@ -173,6 +173,7 @@ impl Cluster {
             cluster_name: CLUSTER.to_owned(),
             seeds: layout.seeds(),
             memory: SharedMemory::new(&options.storage),
+            probe_credentials: options.probe.credentials(None),
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             wan: Some(Arc::new(layout.wan())),

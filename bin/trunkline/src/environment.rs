@@ -7,7 +7,8 @@ use trunkline_ports::{Network, Process};
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
 use trunkline_transport::{
-    Audience, AuditLog, GrpcTransport, InProcessTransport, Protection, RetryableDenials, Wan, WanDialer,
+    Audience, AuditLog, Credentials, GrpcTransport, InProcessTransport, Protection, RetryableDenials, Wan,
+    WanDialer,
 };
 use trunkline_types::{ClusterMap, DatacenterName, Role};
 
@@ -49,6 +50,8 @@ pub(crate) struct Environment {
     pub(crate) audit: Option<AuditLog>,
     /// `None` if the process has no certificate.
     pub(crate) security: Option<Arc<ProcessSecurity>>,
+    /// The credentials with which a probe calls the client listeners.
+    pub(crate) probe_credentials: Credentials,
 }
 
 impl Environment {

@@ -164,15 +164,7 @@ async fn launch(
     let process = os_process(&spec, env);
     let opened = open::open(&spec, env, process.process()).await?;
     let (directory, storage) = opened.unzip();
-    let (cluster, round_trips) = (&env.cluster_name, env.round_trips.clone());
-    let cache = MapCache::open(&spec.name, directory.clone(), cluster, round_trips)?;
-    if let Some(newest) = &env.newest_map {
-        cache.offer((**newest).clone()).await?;
-    }
-    if let (Some(directory), map) = (&directory, cache.get()) {
-        ensure_not_replaced(&spec.name, directory.node(), &map)?;
-    }
-    let cache = Arc::new(cache);
+    let cache = open_map_cache(&spec, env, directory.as_ref()).await?;
     let ctx = node_context(&spec, env, &process, directory.as_ref(), &cache);
     let (shutdown, hooks) = (Shutdown::new(), Arc::new(ServiceHooks::default()));
 
@@ -243,6 +235,22 @@ async fn launch(
         stage,
         metrics: env.metrics.clone(),
     })
+}
+
+/// Loads the node's cluster map. Fails if the map lists the node as replaced.
+async fn open_map_cache(
+    spec: &NodeSpec,
+    env: &Environment,
+    directory: Option<&Directory>,
+) -> Result<Arc<MapCache>, StartupError> {
+    let cache = MapCache::open(&spec.name, directory.cloned(), &env.cluster_name, env.round_trips.clone())?;
+    if let Some(newest) = &env.newest_map {
+        cache.offer((**newest).clone()).await?;
+    }
+    if let Some(directory) = directory {
+        ensure_not_replaced(&spec.name, directory.node(), &cache.get())?;
+    }
+    Ok(Arc::new(cache))
 }
 
 async fn tear_down(

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
 use trunkline_tls::NodeRole;
-use trunkline_transport::{AuditLog, InProcessTransport, raise_open_files_limit};
+use trunkline_transport::{AuditLog, Credentials, InProcessTransport, raise_open_files_limit};
 use trunkline_types::{DatacenterName, Role};
 
 pub use self::config::Config;
@@ -107,6 +107,11 @@ impl Server {
             newest_map: None,
             audit: Some(AuditLog::default()),
             security: load_security(config, roles)?.map(Arc::new),
+            // In the mode `allow`, other processes may not accept TLS yet.
+            probe_credentials: match config.tls.mode {
+                TlsMode::Allow => Credentials::default(),
+                _ => config.probe.credentials(config.tls.ca.as_deref()),
+            },
         };
         env.start_security();
         let client_listener = open_client_listener(config, roles, &env).await?;

@@ -34,6 +34,6 @@ pub use listener::{
     ListenerKind, Page, Pages, Protection, Security, raise_open_files_limit,
 };
 pub use routes::Routes;
-pub use trunkline_channel::{Dial, GrpcTransport, Socket};
+pub use trunkline_channel::{Credentials, Dial, GrpcTransport, Socket};
 pub use wan::{Wan, WanBytes};
 pub use wan_dialer::WanDialer;

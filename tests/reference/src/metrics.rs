@@ -102,8 +102,10 @@ async fn secured_metrics() -> String {
         "#
     );
     std::fs::write(&config, text).expect("the directory is writable");
-    let _child = Child::start("trunkline serve", ["serve", "probe", "--config", &config.to_string_lossy()], &log);
-    eventually(Duration::from_secs(60), "the admin listener to open", async || http::get(&admin, "/metrics")).await
+    let _child =
+        Child::start("trunkline serve", ["serve", "probe", "--config", &config.to_string_lossy()], &log);
+    eventually(Duration::from_secs(60), "the admin listener to open", async || http::get(&admin, "/metrics"))
+        .await
 }
 
 #[tokio::test]

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_consensus::RaftNode as Voter;
-use trunkline_ports::{NodeContext, Router};
+use trunkline_ports::{Network, NodeContext, Router};
 use trunkline_runtime::metrics::computed_counter;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_storage::{Directory, RocksStorage};
 use trunkline_types::{ClusterMap, Role};
 
-use crate::options::Options;
+use crate::environment::Environment;
 use crate::startup_error::StartupError;
 use crate::status_pages::StatusPage;
 
@@ -31,7 +31,7 @@ pub(super) struct ServiceDeps<'a> {
     pub(super) ctx: &'a NodeContext,
     pub(super) storage: Option<Arc<RocksStorage>>,
     pub(super) directory: Option<Directory>,
-    pub(super) options: &'a Options,
+    pub(super) env: &'a Environment,
     pub(super) shutdown: &'a Shutdown,
     pub(super) registry: &'a mut Registry,
 }
@@ -42,11 +42,13 @@ impl ServiceDeps<'_> {
         let (ctx, shutdown) = (self.ctx.clone(), self.shutdown.clone());
         let service = match self.ctx.identity.role {
             Role::Push => {
-                trunkline_push::start(ctx, self.options.push.clone(), shutdown, self.registry).await?
+                trunkline_push::start(ctx, self.env.options.push.clone(), shutdown, self.registry).await?
             }
-            Role::Pop => trunkline_pop::start(ctx, self.options.pop.clone(), shutdown, self.registry).await?,
+            Role::Pop => {
+                trunkline_pop::start(ctx, self.env.options.pop.clone(), shutdown, self.registry).await?
+            }
             Role::MessageStore => {
-                let (storage, options) = (self.storage()?, self.options.message_store.clone());
+                let (storage, options) = (self.storage()?, self.env.options.message_store.clone());
                 trunkline_message_store::start(ctx, storage, options, shutdown, self.registry).await?
             }
             Role::SubscriptionPosition => {
@@ -61,14 +63,18 @@ impl ServiceDeps<'_> {
     }
 
     async fn start_probe(self) -> Result<StartedService, StartupError> {
-        let (ctx, options, shutdown) = (self.ctx.clone(), self.options.probe.clone(), self.shutdown.clone());
+        // The probe is a client, so it does not call with the node's certificate.
+        let transport = self.env.grpc_transport(&self.ctx.process, &self.ctx.identity.datacenter);
+        let transport = transport.with_credentials(&self.env.probe_credentials).map_err(StartupError::new)?;
+        let ctx = NodeContext { network: Network::new(transport), ..self.ctx.clone() };
+        let (options, shutdown) = (self.env.options.probe.clone(), self.shutdown.clone());
         let started = trunkline_probe::start(ctx, options, shutdown, self.registry).await?;
         Ok(StartedService { service: started.service, map_committed: None, status_page: Some(started.page) })
     }
 
     async fn start_message_id(mut self) -> Result<StartedService, StartupError> {
         let (ctx, shutdown) = (self.ctx.clone(), self.shutdown.clone());
-        let ((consensus, raft), options) = (self.consensus().await?, self.options.message_id.clone());
+        let ((consensus, raft), options) = (self.consensus().await?, self.env.options.message_id.clone());
         let started = trunkline_message_id::start(ctx, consensus, options, shutdown, self.registry).await?;
         let service = with_raft(raft, started.service);
         Ok(StartedService { service, map_committed: Some(started.map), status_page: None })
@@ -82,7 +88,7 @@ impl ServiceDeps<'_> {
     async fn consensus(&mut self) -> Result<(Arc<Voter>, Router), StartupError> {
         let shutdown = self.shutdown.clone();
         let stopped = async move { shutdown.stopped().await };
-        let options = self.options.consensus.clone();
+        let options = self.env.options.consensus.clone();
         let (node, raft) =
             trunkline_consensus::open(self.ctx.clone(), self.storage()?, options, stopped).await?;
         node.register(self.registry);

@@ -158,7 +158,7 @@ impl ServiceStarter {
             ctx: &self.ctx,
             storage: self.storage.clone(),
             directory: self.directory.clone(),
-            options: &self.env.options,
+            env: &self.env,
             shutdown: &self.shutdown,
             registry: &mut registry,
         };
