@@ -16,7 +16,7 @@ use trunkline_ports::{Identity, NodeContext};
 use trunkline_runtime::map_sync::MapPoller;
 use trunkline_runtime::{KillOnDrop, OsProcess, Shutdown};
 use trunkline_storage::{Directory, RocksStorage};
-use trunkline_transport::{BoundSocket, InProcessRegistration, Listener, ListenerKind, Routes};
+use trunkline_transport::{Audience, BoundSocket, InProcessRegistration, Listener, ListenerKind, Routes};
 use trunkline_types::{ClusterMap, Role};
 
 use self::hooks::{Getter, ServiceHooks};
@@ -164,15 +164,7 @@ async fn launch(
     let process = os_process(&spec, env);
     let opened = open::open(&spec, env, process.process()).await?;
     let (directory, storage) = opened.unzip();
-    let (cluster, round_trips) = (&env.cluster_name, env.round_trips.clone());
-    let cache = MapCache::open(&spec.name, directory.clone(), cluster, round_trips)?;
-    if let Some(newest) = &env.newest_map {
-        cache.offer((**newest).clone()).await?;
-    }
-    if let (Some(directory), map) = (&directory, cache.get()) {
-        ensure_not_replaced(&spec.name, directory.node(), &map)?;
-    }
-    let cache = Arc::new(cache);
+    let cache = open_map_cache(&spec, env, directory.as_ref()).await?;
     let ctx = node_context(&spec, env, &process, directory.as_ref(), &cache);
     let (shutdown, hooks) = (Shutdown::new(), Arc::new(ServiceHooks::default()));
 
@@ -188,8 +180,15 @@ async fn launch(
         healthy.clone(),
     );
     let routes = Routes::starting(node_routes.clone());
-    let listener =
-        Listener::serve(bound, ListenerKind::Internal, routes.clone(), healthy, &process.process());
+    let protection = env.protection(spec.role, Audience::Nodes(spec.role));
+    let listener = Listener::serve_protected(
+        bound,
+        ListenerKind::Internal,
+        protection,
+        routes.clone(),
+        healthy,
+        &process.process(),
+    );
     let (datacenter, in_process) = (spec.datacenter.clone(), &env.in_process);
     let joined = in_process.join(datacenter, &spec.advertise, routes.clone(), process.process());
     let poller = MapPoller {
@@ -236,6 +235,22 @@ async fn launch(
         stage,
         metrics: env.metrics.clone(),
     })
+}
+
+/// Loads the node's cluster map. Fails if the map lists the node as replaced.
+async fn open_map_cache(
+    spec: &NodeSpec,
+    env: &Environment,
+    directory: Option<&Directory>,
+) -> Result<Arc<MapCache>, StartupError> {
+    let cache = MapCache::open(&spec.name, directory.cloned(), &env.cluster_name, env.round_trips.clone())?;
+    if let Some(newest) = &env.newest_map {
+        cache.offer((**newest).clone()).await?;
+    }
+    if let Some(directory) = directory {
+        ensure_not_replaced(&spec.name, directory.node(), &cache.get())?;
+    }
+    Ok(Arc::new(cache))
 }
 
 async fn tear_down(
