@@ -253,7 +253,10 @@ impl Rate {
         let clock = self.limiter.clock();
         clock.advance(self.started.elapsed().saturating_sub(self.clock()));
         let mut unpaid = amount / self.unit;
-        while let Some(part) = units(unpaid).map(|part| part.min(self.units_per_second)) {
+        // Take the minimum of plain integers. At opt-level 1, Rust 1.95 removes the exit of a `while let` loop over an
+        // `Option<NonZeroU32>` that is mapped with `min`.
+        while unpaid > 0 {
+            let part = units(unpaid.min(self.units_per_second.get().into())).expect("both are positive");
             match self.limiter.check_n(part).expect("a part is at most the burst size") {
                 Ok(()) => unpaid -= u64::from(part.get()),
                 Err(not_until) => clock.advance(not_until.wait_time_from(clock.now())),

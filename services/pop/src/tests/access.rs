@@ -141,7 +141,7 @@ async fn revoke_frees_deliveries_of_unread_stream() {
 #[tokio::test(start_paused = true)]
 async fn revoke_ends_fetch() {
     let cluster = shared_subscription(v1::AckMode::Explicit).await;
-    cluster.topics.push_large("t", &[7; 5_000 * CHUNK_BYTES]);
+    cluster.topics.push_large("t", &[7; 4_000 * CHUNK_BYTES]);
     let to = Peer::new(node(Role::Pop, &"nyc".into(), 1).address.as_str(), TrafficClass::Payloads);
     let (sender, mut receiver) =
         cluster.caller.open(&to, pop_service::FETCH, CallOptions::default()).await.unwrap();
