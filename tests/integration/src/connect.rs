@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_client::{Endpoint, Endpoints, Options};
+use trunkline_client::{Credentials, Endpoint, Endpoints, Options};
 use trunkline_ports::Network;
 use trunkline_runtime::OsProcess;
 use trunkline_testkit::{Client, Load};
@@ -20,6 +20,15 @@ fn process() -> OsProcess {
 pub fn client(name: &str, push: &str, pop: &str) -> Client {
     let network = Network::new(GrpcTransport::new(process().process()));
     Client::new(name, network, push, pop)
+}
+
+/// Returns a test client that connects to `address` with TLS and `credentials`.
+///
+/// # Panics
+/// Panics if the files of `credentials` cannot be read.
+pub fn secure_client(name: &str, address: &str, credentials: &Credentials) -> Client {
+    let transport = GrpcTransport::new(process().process()).with_credentials(credentials);
+    Client::new(name, Network::new(transport.expect("valid credentials")), address, address)
 }
 
 /// Returns an SDK client that connects to the push addresses of `clients`.

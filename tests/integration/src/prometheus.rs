@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::fs;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -28,11 +29,29 @@ impl Prometheus {
     /// # Panics
     /// Panics if Prometheus does not become ready.
     pub async fn start(targets: &[String], rules: &str) -> Option<Self> {
+        Self::launch(targets, rules, "").await
+    }
+
+    /// Like [`Prometheus::start`], for `trunkline dev --secure` with the data directory `data`.
+    ///
+    /// # Panics
+    /// Panics if Prometheus does not become ready.
+    pub async fn start_secure(targets: &[String], rules: &str, data: &Path) -> Option<Self> {
+        let data = data.display();
+        let settings = format!(
+            "scheme: https, tls_config: {{ ca_file: '{data}/ca.pem', server_name: node.dev.trunkline.internal }}, \
+             authorization: {{ credentials_file: '{data}/admin.token' }}, "
+        );
+        Self::launch(targets, rules, &settings).await
+    }
+
+    /// `settings` are more keys of the scrape job, each followed by a comma.
+    async fn launch(targets: &[String], rules: &str, settings: &str) -> Option<Self> {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let config = directory.path().join("prometheus.yml");
         let text = format!(
             "global: {{ scrape_interval: 1s, evaluation_interval: 1s }}\nrule_files: [rules.yml]\n\
-             scrape_configs: [{{ job_name: trunkline, static_configs: [{{ targets: {targets:?} }}] }}]\n"
+             scrape_configs: [{{ job_name: trunkline, {settings}static_configs: [{{ targets: {targets:?} }}] }}]\n"
         );
         fs::write(&config, text).expect("a configuration can be written");
         fs::write(directory.path().join("rules.yml"), rules).expect("rules can be written");

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Command, Output};
 use std::time::Duration;
 
 use tempfile::TempDir;
+use trunkline_client::Credentials;
 use trunkline_integration::child::{Child, assert_clean, command};
-use trunkline_integration::connect::{client, load};
+use trunkline_integration::connect::{load, secure_client};
 use trunkline_integration::ports::free;
 use trunkline_integration::{Client, DATACENTERS, eventually};
 use trunkline_wire::v1::AckLevel;
@@ -35,9 +36,14 @@ impl Machines {
     async fn start(datacenters: &[&'static str], map: &str) -> Self {
         let base_port = free(300);
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
+        let certs = directory.path().join("certs");
+        let created = command().args(["certs", "init", "--host", "127.0.0.1", "--dir"]).arg(&certs).output();
+        let created = created.expect("trunkline can be run");
+        assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
+        let credentials = Credentials::default().ca(certs.join("ca.pem")).token_file(certs.join("admin.token"));
         let clients = DATACENTERS.iter().zip(0..).map(|(datacenter, index)| {
             let address = format!("127.0.0.1:{}", base_port + 100 * index + 1);
-            client(datacenter, &address, &address)
+            secure_client(datacenter, &address, &credentials)
         });
         let clients = clients.collect();
         let mut machines = Self { directory, base_port, processes: BTreeMap::new(), clients };
@@ -52,21 +58,24 @@ impl Machines {
             self.launch(datacenter, "first");
         }
         let map = self.install_file(map).display().to_string();
-        let joined = self.run(&["cluster", subcommand, "--map", &map]);
+        let operator = ["--ca", "ca.pem", "--cert", "operator/tls.crt", "--key", "operator/tls.key"];
+        let joined = self.command().args(["cluster", subcommand, "--map", &map]).args(operator).output();
+        let joined = joined.expect("trunkline can be run");
         assert!(joined.status.success(), "{}", String::from_utf8_lossy(&joined.stderr));
         for datacenter in datacenters {
             self.wait_until_healthy(datacenter).await;
         }
     }
 
-    /// Copies a file from deploy/systemd, substituting this test's addresses. Returns the path of the copy.
+    /// Copies a file from deploy/systemd, substituting this test's addresses and directory. Returns the path of the copy.
     fn install_file(&self, name: &str) -> PathBuf {
         let folder = Path::new("../../deploy/systemd");
-        let mut text = fs::read_to_string(folder.join(name)).expect("it is shipped");
+        let text = fs::read_to_string(folder.join(name)).expect("it is shipped");
+        let mut text = text.replace("/etc/trunkline", &self.directory.path().display().to_string());
         for (datacenter, index) in DATACENTERS.iter().zip(0..) {
             // The hundreds of a port identify the datacenter: nyc uses 71xx, mci uses 72xx.
             let (hundreds, own) = (71 + index, self.base_port / 100 + index);
-            text = text.replace(&format!("{datacenter}.trunkline.internal:"), "127.0.0.1:");
+            text = text.replace(&format!("{datacenter}.trunkline.example:"), "127.0.0.1:");
             text = text.replace(&format!("127.0.0.1:{hundreds}"), &format!("127.0.0.1:{own}"));
         }
         let path = self.directory.path().join(name);
@@ -102,10 +111,18 @@ impl Machines {
         .await;
     }
 
-    /// Runs an admin command against nyc.
+    /// Returns a command that runs in the directory of the certificates, and calls nyc.
+    fn command(&self) -> Command {
+        let mut command = command();
+        command.current_dir(self.directory.path().join("certs"));
+        command.env("TRUNKLINE_ADMIN", format!("127.0.0.1:{}", self.base_port + 20));
+        command
+    }
+
+    /// Runs a command as the cluster's administrator.
     fn run(&self, args: &[&str]) -> Output {
-        let admin = format!("127.0.0.1:{}", self.base_port + 20);
-        command().args(args).env("TRUNKLINE_ADMIN", admin).output().expect("trunkline can be run")
+        let administrator = ["--ca", "ca.pem", "--token", "admin.token"];
+        self.command().args(args).args(administrator).output().expect("trunkline can be run")
     }
 
     /// Returns whether `store` is reachable and has finished copying.

@@ -32,8 +32,8 @@ fn queries(dashboard: &str) -> Vec<(String, String)> {
 
 #[tokio::test]
 async fn no_panel_is_empty() {
-    let mut dev = Dev::start_with("none", &["--probe"]).await;
-    if let Some(prometheus) = Prometheus::start(&[dev.admin(0)], RULES).await {
+    let mut dev = Dev::start_with("none", &["--probe", "--secure"]).await;
+    if let Some(prometheus) = Prometheus::start_secure(&[dev.admin(0)], RULES, &dev.data()).await {
         for (title, expression) in ["slo.json", "system.json"].into_iter().flat_map(queries) {
             if title == EXPECTED_EMPTY {
                 // The query must still be valid.
