@@ -40,7 +40,8 @@ impl Machines {
         let created = command().args(["certs", "init", "--host", "127.0.0.1", "--dir"]).arg(&certs).output();
         let created = created.expect("trunkline can be run");
         assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
-        let credentials = Credentials::default().ca(certs.join("ca.pem")).token_file(certs.join("admin.token"));
+        let credentials =
+            Credentials::default().ca(certs.join("ca.pem")).token_file(certs.join("admin.token"));
         let clients = DATACENTERS.iter().zip(0..).map(|(datacenter, index)| {
             let address = format!("127.0.0.1:{}", base_port + 100 * index + 1);
             secure_client(datacenter, &address, &credentials)

@@ -59,7 +59,8 @@ async fn partition_delays_only_affected_pairs() {
     let metrics = dev.page("/metrics");
     for file in ["alerts/trunkline.yml", "dashboards/slo.json", "dashboards/system.json"] {
         // These exist only with TLS. `slow::dashboards` checks them against a secured cluster.
-        let needs_tls = |name: &String| name.starts_with("trunkline_tls_") || name.starts_with("trunkline_auth_");
+        let needs_tls =
+            |name: &String| name.starts_with("trunkline_tls_") || name.starts_with("trunkline_auth_");
         for name in metrics_used_by(file).into_iter().filter(|name| !needs_tls(name)) {
             assert!(metrics.lines().any(|line| line.starts_with(&name)), "{file} names {name}");
         }
