@@ -69,8 +69,6 @@ pub(crate) fn print_change(
 /// Warns if a list was not confirmed by a quorum.
 pub(crate) fn note_stale(context: &mut Context, is_stale: bool) {
     if is_stale {
-        context.note(
-            "warning: this server cannot reach a quorum of message-id nodes, so the list may be outdated",
-        );
+        context.note("warning: no quorum of message-id nodes confirmed this list, so it may be outdated");
     }
 }
