@@ -23,7 +23,9 @@ pub(crate) fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
         if let Ok(old) = fs::metadata(path) {
             let new = file.metadata()?;
             if (old.uid(), old.gid()) != (new.uid(), new.gid()) {
-                fchown(&file, Some(old.uid()), Some(old.gid()))?;
+                fchown(&file, Some(old.uid()), Some(old.gid())).map_err(|error| {
+                    io::Error::new(error.kind(), format!("its owner and group cannot be kept: {error}"))
+                })?;
             }
             permissions = old.permissions();
         }

@@ -54,6 +54,10 @@ pub enum IssueError {
 
 type Result<T> = std::result::Result<T, IssueError>;
 
+fn generate_key() -> Result<rcgen::KeyPair> {
+    Ok(rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
+}
+
 /// The period in which a certificate or token is accepted. Both ends are rounded down to whole seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {

@@ -14,7 +14,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
 use x509_parser::x509::AttributeTypeAndValue;
 
-use super::{IssueError, Result, TTL_MAX, Validity};
+use super::{IssueError, Result, TTL_MAX, Validity, generate_key};
 
 /// The names that every server certificate has, so that tools on the same machine can connect.
 const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -71,7 +71,7 @@ impl Authority {
     /// # Errors
     /// Fails unless `cluster` is a DNS label in lower case.
     pub fn generate(cluster: &str) -> Result<Self> {
-        Self::self_signed(cluster, KeyPair::generate()?)
+        Self::self_signed(cluster, generate_key()?)
     }
 
     pub(super) fn self_signed(cluster: &str, key: KeyPair) -> Result<Self> {
@@ -123,7 +123,7 @@ impl Authority {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         Ok(Issued { certificate: params.signed_by(&key, &self.issuer)?.pem(), key: key.serialize_pem() })
     }
 }

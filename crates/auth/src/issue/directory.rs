@@ -24,7 +24,9 @@ use trunkline_types::access::{PROBE_PRINCIPAL, PrincipalName};
 
 use super::authority::with_loopback;
 use super::token_key::format_jwks;
-use super::{Authority, CertificateSummary, IssueError, LEAF_TTL, Leaf, Result, TokenKey, Validity};
+use super::{
+    Authority, CertificateSummary, IssueError, LEAF_TTL, Leaf, Result, TokenKey, Validity, generate_key,
+};
 use crate::atomic_file::{self, PUBLIC, SECRET};
 use crate::{ADMIN_PRINCIPAL, clock};
 
@@ -324,7 +326,7 @@ impl Directory {
     /// Returns the key in the file `name`, which it generates if it is missing.
     fn next_key(&self, name: &str) -> Result<KeyPair> {
         if !self.path.join(name).exists() {
-            self.write(name, &KeyPair::generate()?.serialize_pem(), SECRET)?;
+            self.write(name, &generate_key()?.serialize_pem(), SECRET)?;
         }
         self.read_key(name)
     }

@@ -7,7 +7,7 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use rcgen::KeyPair;
 use serde_json::{Value, json};
 
-use super::{Result, Validity};
+use super::{Result, Validity, generate_key};
 use crate::clock::{self, unix_seconds};
 use crate::own_issuer;
 
@@ -30,7 +30,7 @@ impl TokenKey {
     /// # Errors
     /// Fails if the system provides no random numbers.
     pub fn generate() -> Result<Self> {
-        Self::from_key(&KeyPair::generate()?)
+        Self::from_key(&generate_key()?)
     }
 
     pub(super) fn from_key(pair: &KeyPair) -> Result<Self> {
