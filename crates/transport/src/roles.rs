@@ -92,7 +92,10 @@ pub fn may_call(path: &str, caller: &[NodeRole], server: Role) -> bool {
     let Some((_, callers, _)) = rule(path) else { return false };
     // Two roles run Raft groups, and neither is a member of the other's groups.
     let is_raft = path.starts_with("/trunkline.internal.v1.RaftService/");
-    caller.iter().any(|role| callers.contains(role) && (!is_raft || *role == NodeRole::Service(server)))
+    // Message-id nodes check the voters of every group while they replace a node or add a datacenter.
+    let is_peer =
+        |role| role == NodeRole::Service(server) || (role == ID && path == raft::GET_MEMBERSHIP.path());
+    caller.iter().any(|role| callers.contains(role) && (!is_raft || is_peer(*role)))
 }
 
 /// Returns whether a certificate with the roles `server` may serve the method at `path`.
@@ -130,6 +133,12 @@ mod tests {
         assert!(vote(&[ID], Role::MessageId) && vote(&[PUSH, POSITION], Role::SubscriptionPosition));
         assert!(!vote(&[POSITION], Role::MessageId) && !vote(&[ID], Role::SubscriptionPosition));
         assert!(!vote(&[PUSH], Role::MessageId) && !vote(&[PUSH], Role::Push));
+    }
+
+    #[test]
+    fn message_id_sees_the_voters_of_position_groups() {
+        assert!(may_call(raft::GET_MEMBERSHIP.path(), &[ID], Role::SubscriptionPosition));
+        assert!(!may_call(raft::GET_MEMBERSHIP.path(), &[POSITION], Role::MessageId));
     }
 
     #[test]

@@ -59,6 +59,8 @@ ADMIN = {
     *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas".split()),
 }
 HEALTH = {"Health/Check", "Health/Watch"}
+# No listener serves this RPC.
+UNSERVED = "Health/List"
 REFLECTION = "ServerReflection/ServerReflectionInfo"
 
 # Outcomes. A client sees a failed TLS handshake as UNAVAILABLE.
@@ -79,7 +81,7 @@ def may_call(name, listener, role):
 
 
 def test_every_rpc_has_an_expectation():
-    assert {method.name for method in METHODS} == {*PERMISSIONS, *ADMIN, *INTERNAL, *HEALTH, REFLECTION}
+    assert {method.name for method in METHODS} == {*PERMISSIONS, *ADMIN, *INTERNAL, *HEALTH, UNSERVED, REFLECTION}
 
 
 class Matrix:
