@@ -2,6 +2,7 @@
 
 mod growth;
 mod maps;
+mod roles;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -239,7 +240,8 @@ impl Cluster {
         storage.crash_with(&started.process, disk.random.clone());
         let (service, is_copy) = (Arc::new(Mutex::new(None)), disk.is_copy.clone());
         // Start the service in a task of the node's process, as production does.
-        let (ctx, hooks, options) = (started.ctx.clone(), self.hooks.clone(), self.options.clone());
+        let (mut ctx, hooks, options) = (started.ctx.clone(), self.hooks.clone(), self.options.clone());
+        ctx.network = self.world.network.network_as(&started.process, roles::authentication(node.role));
         let (node, running) = (started.listener(), service.clone());
         let voters = self.map.nodes_of(Role::MessageId).map(|node| node.address.clone()).collect();
         started.ctx.process.spawn("follow map", learner.clone().poll(ctx.clone(), address, voters));
@@ -253,7 +255,8 @@ impl Cluster {
             let started = services::start(hooks.as_ref(), options, ctx, Arc::new(storage), is_copy).await;
             let services::Started { service, router, map_committed } =
                 started.unwrap_or_else(|error| panic!("{name}: {error}"));
-            node.listen(router.merge(maps::router(map, &service)).merge(maps::status(&service)));
+            let router = router.merge(maps::router(map, &service)).merge(maps::status(&service));
+            node.listen(roles::checked(router, role));
             if let Some(committed) = map_committed {
                 process.spawn("committed map", learner.apply_committed(committed));
             }
