@@ -20,7 +20,8 @@ use crate::names::{InvalidName, TopicName};
 
 pub use change::{InvalidPolicy, LimitChange, PolicyChange};
 
-/// The principal of the probes. It has every topic permission on [`PROBE_TOPIC_PREFIX`] without a grant.
+/// The principal of the probes. Without a grant, it has every topic permission on [`PROBE_TOPIC_PREFIX`], and it may list
+/// all subscriptions in order to monitor their lag.
 pub const PROBE_PRINCIPAL: &str = "system:probe";
 /// The start of the names of all topics that probes use.
 pub const PROBE_TOPIC_PREFIX: &str = "trunkline-probe.";
@@ -275,10 +276,17 @@ impl AccessPolicy {
     /// Returns the prefixes of the topics on which `principal` has any permission. They are sorted, and none starts
     /// with another.
     pub fn visible_prefixes(&self, principal: &Principal) -> Vec<&str> {
-        let mut prefixes: Vec<&str> = self.scopes(principal).map(|(_, prefix)| prefix).collect();
-        prefixes.sort_unstable();
-        prefixes.dedup_by(|longer, shorter| longer.starts_with(*shorter));
-        prefixes
+        shortest(self.scopes(principal).map(|(_, prefix)| prefix))
+    }
+
+    /// Returns the prefixes of the topics whose subscriptions `principal` may list. They are sorted, and none starts with
+    /// another.
+    pub fn subscription_prefixes(&self, principal: &Principal) -> Vec<&str> {
+        if principal.name.as_str() == PROBE_PRINCIPAL {
+            return vec![""];
+        }
+        let scopes = self.scopes(principal).filter(|(permission, _)| *permission != Permission::Push);
+        shortest(scopes.map(|(_, prefix)| prefix))
     }
 
     /// Returns the quota of `principal`. The default quota does not apply to superusers and probes.
@@ -309,6 +317,14 @@ impl AccessPolicy {
         let granted = self.grants.get(&principal.name).into_iter().flatten();
         built_in.iter().copied().chain(granted.map(|grant| (grant.permission, grant.prefix.as_str())))
     }
+}
+
+/// Sorts `prefixes`, and removes those that start with another one.
+fn shortest<'a>(prefixes: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut prefixes: Vec<&str> = prefixes.collect();
+    prefixes.sort_unstable();
+    prefixes.dedup_by(|longer, shorter| longer.starts_with(*shorter));
+    prefixes
 }
 
 #[cfg(test)]

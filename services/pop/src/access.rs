@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use trunkline_cluster::access::{Authorizer, QuotaExceeded, QuotaTracker, StreamPermit};
-use trunkline_ports::{Authentication, Caller, NodeContext};
+use trunkline_ports::{Caller, NodeContext};
 use trunkline_types::TopicName;
-use trunkline_types::access::{PROBE_TOPIC_PREFIX, Permission, PrincipalQuota};
+use trunkline_types::access::{Permission, PrincipalQuota};
 use trunkline_types::limits::POP_BYTES_MAX;
 use trunkline_wire::v1;
 
@@ -74,21 +74,8 @@ impl AccessControl {
         if visible.is_empty() {
             return Err(PopError::NoGrants(caller.authentication.clone()));
         }
-        let Authentication::Principal(principal) = &caller.authentication else { return Ok(visible) };
-        // `visible` is not enough, because a short prefix with the push permission hides the longer ones.
-        let policy = &self.ctx.map().policy;
-        let granted =
-            policy.grants.get(principal.name()).into_iter().flatten().map(|grant| grant.prefix.as_str());
-        let is_listable = |prefix: &&str| {
-            [Permission::Consume, Permission::Manage]
-                .into_iter()
-                .any(|needed| policy.allows(principal, needed, prefix))
-        };
-        let mut prefixes: Vec<String> =
-            granted.chain(["", PROBE_TOPIC_PREFIX]).filter(is_listable).map(String::from).collect();
-        prefixes.sort_unstable();
-        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter.as_str()));
-        Ok(prefixes)
+        let Some(principal) = caller.principal() else { return Ok(visible) };
+        Ok(self.ctx.map().policy.subscription_prefixes(principal).into_iter().map(String::from).collect())
     }
 
     /// Counts a stream of `caller` as open until the permit is dropped.

@@ -1,6 +1,4 @@
 //! Samples the lag of all clients' subscriptions, one page at a time, and counts them by trend.
-//!
-//! In a secured cluster, the list contains only the subscriptions of topics on which the probe may consume or manage.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

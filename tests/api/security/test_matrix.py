@@ -193,9 +193,17 @@ def for_principal_without_permission(name, listener):
     return {DENIED} if is_served(name, listener) else {DENIED, "UNIMPLEMENTED"}
 
 
-@pytest.mark.parametrize("principal", ["stranger", "neighbor", "system:probe"])
+@pytest.mark.parametrize("principal", ["stranger", "neighbor"])
 def test_principal_without_permission_is_rejected(matrix, principal):
     matrix.assert_rejected(matrix.cluster.principal(principal), for_principal_without_permission)
+
+
+def test_probe_can_only_list_foreign_subscriptions(matrix):
+    def expected(name, listener):
+        is_allowed = (name, listener) == ("PopService/ListSubscriptions", "clients")
+        return None if is_allowed else for_principal_without_permission(name, listener)
+
+    matrix.assert_rejected(matrix.cluster.principal("system:probe"), expected)
 
 
 def test_client_certificate_without_permission_is_rejected(matrix, tmp_path):

@@ -219,6 +219,8 @@ async fn listing_shows_only_permitted_topics() {
     ] {
         assert_eq!(list(&cluster, topic, token, 1).await.unwrap(), expected, "{topic} {token}");
     }
+    cluster.act_as(principal("system:probe"));
+    assert_eq!(list(&cluster, "", "", 0).await.unwrap(), "a b b.1 b.2 c d.1 d.2 e");
     cluster.act_as(principal("bob"));
     assert!(is_denied(list(&cluster, "", "", 0).await));
 }
