@@ -68,10 +68,17 @@ impl MapGroup {
         self.committed_map.borrow().clone()
     }
 
+    /// Like [`Self::map`], but waits until `deadline` for the first map, which a new cluster commits after its first
+    /// election.
+    pub(super) async fn wait_for_map(&self, deadline: Instant) -> Result<Arc<ClusterMap>, MapError> {
+        let _ = timeout_at(deadline, self.watch().wait_for(Option::is_some)).await;
+        self.map().ok_or(MapError::NoMap)
+    }
+
     /// Returns a map that includes every change that was committed before the call. Needs a quorum.
     pub(super) async fn confirmed_map(&self, deadline: Instant) -> Result<Arc<ClusterMap>, MapError> {
         self.raft.confirm(deadline).await?;
-        self.map().ok_or(MapError::NoMap)
+        self.wait_for_map(deadline).await
     }
 
     /// Commits `change`, and retries until `deadline` while changes through other voters are committed first.

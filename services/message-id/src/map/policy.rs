@@ -18,7 +18,7 @@ pub(crate) async fn change(
     let change: PolicyChange = serde_json::from_slice(&request.change)
         .map_err(|error| InvalidField::new("change", error.to_string()))?;
     change.validate()?;
-    check_cluster(&*group.map().ok_or(MapError::NoMap)?, request.cluster)?;
+    check_cluster(&*group.wait_for_map(deadline).await?, request.cluster)?;
     let (policy, changed) = group.change_policy(&change, deadline).await?;
     if changed {
         tracing::info!(version = policy.version, "changed the access policy");
