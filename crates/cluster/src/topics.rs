@@ -9,4 +9,5 @@ mod quotas;
 mod resolver;
 
 pub use client::{Reach, TopicClient};
+pub use quotas::CreationLocks;
 pub use resolver::{LookupError, TopicInfo, TopicResolver};

@@ -17,7 +17,7 @@
 //! - Handlers: `deliveries` (Pop, Ack, Nack, Release, ExtendDeadline), `subscriptions` (Subscribe,
 //!   GetSubscription, ListSubscriptions), `administration` (Seek, UpdateSubscription, DeleteSubscription),
 //!   `consume`, `reading` and `fetching`. `starts` resolves start positions to message IDs.
-//! - Permissions and quotas: `access`, and `creation_locks` for the quota on subscriptions.
+//! - Permissions and quotas: `access`.
 //! - Routing: `table` and `handle` (local dispatchers), `routes` and `peers` (remote dispatchers),
 //!   `dispatcher_call` and `reply` (the calls and their results).
 //! - Worker state: `ownership`, `memory` and `worker_context`.
@@ -28,7 +28,6 @@ mod access;
 mod administration;
 mod change;
 mod consume;
-mod creation_locks;
 mod dead_letters;
 mod deliveries;
 mod dispatch;
@@ -65,7 +64,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_cluster::peers::PeerSelector;
-use trunkline_cluster::topics::{TopicClient, TopicResolver};
+use trunkline_cluster::topics::{CreationLocks, TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{PopPeerService as _, PopService as _};
 use trunkline_runtime::{Service, Shutdown};
@@ -77,7 +76,6 @@ pub use options::Options;
 use access::AccessControl;
 use administration::SubscriptionAdmin;
 use consume::ConsumeHandler;
-use creation_locks::CreationLocks;
 use dead_letters::DeadLetterPublisher;
 use deliveries::DeliveryHandler;
 use dispatch::DispatchRouter;

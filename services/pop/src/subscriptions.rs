@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
-use trunkline_cluster::topics::{Reach, TopicResolver};
-use trunkline_ports::{Caller, NodeContext};
+use trunkline_cluster::topics::{CreationLocks, Reach, TopicResolver};
+use trunkline_ports::{Caller, NodeContext, trace};
 use trunkline_types::access::{Permission, TopicPrefix};
+use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::{ConsumerName, GroupId, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::{status, v1};
 
 use crate::access::AccessControl;
-use crate::creation_locks::CreationLocks;
 use crate::dispatch::DispatchRouter;
 use crate::error::PopError;
 use crate::metrics::Metrics;
@@ -97,7 +97,7 @@ impl SubscriptionHandler {
             }
         }
         may_push?;
-        let _lock = self.check_quotas(&quotas, name, consumer, deadline).await?;
+        let lock = self.check_quotas(&quotas, name, consumer, deadline).await?;
         let (topic, is_new) = match found {
             Some(found) => found,
             None => self.topics.find_or_create(name, caller, deadline).await?,
@@ -113,8 +113,27 @@ impl SubscriptionHandler {
         };
         let (key, owner) =
             (SubscriptionKey { topic, consumer: consumer.clone() }, dead_letter_owner_name(caller));
-        let stored = self.positions.create(&key, name, options, owner, start_id, deadline).await?;
-        Ok(to_public(&stored))
+        if lock.is_none() {
+            let stored = self.positions.create(&key, name, options, owner, start_id, deadline).await?;
+            return Ok(to_public(&stored));
+        }
+        // A task holds the lock until the outcome is known. Otherwise a caller could exceed the quota by cancelling
+        // its calls.
+        let (positions, name, owner) = (self.positions.clone(), name.clone(), owner.to_owned());
+        let (result_tx, result) = oneshot::channel();
+        let task = async move {
+            let until = deadline.max(Instant::now() + DEADLINE_DEFAULT);
+            let created = positions.create(&key, &name, options, &owner, start_id, until).await;
+            drop(lock);
+            // The caller may be gone.
+            let _ = result_tx.send(created);
+        };
+        self.ctx.process.spawn("create-subscription", trace::scope(trace::current(), task));
+        let Ok(Ok(created)) = timeout_at(deadline, result).await else {
+            let message = "the subscription was not created before the deadline; it may still be created, and a retry is safe";
+            return Err(status::unavailable(status::reason::NO_QUORUM, message).into());
+        };
+        Ok(to_public(&created?))
     }
 
     /// Returns the prefixes of `topic` that have a quota on subscriptions, shortest first, each with its limit.

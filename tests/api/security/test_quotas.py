@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from client import MIB, fails, ids, messages, outcome, payloads, seconds, wait_until
+from client import MIB, fails, ids, messages, outcome, payloads, seconds, stays, wait_until
 from credentials import DAY, HOUR
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 
@@ -161,6 +161,18 @@ def test_subscriptions_of_a_prefix_are_limited(secured, tenant, neighbor):
     neighbor.admin.Subscribe()
     user.DeleteSubscription()
     wait_until(lambda: outcome(lambda: user.Subscribe(consumer="third")) == "OK")
+
+
+def test_cancelled_calls_do_not_exceed_the_subscription_quota(secured, tenant):
+    user = tenant.user("consume,manage")
+    user.CreateTopic()
+    secured.change_policy(f"quota set --prefix {tenant.prefix} --subscriptions 1")
+    for call in [user.begin("Subscribe", consumer=f"c{number}") for number in range(60)]:
+        # The pause is shorter than a commit, so that some call is cancelled while its subscription is being created.
+        time.sleep(0.008)
+        call.cancel()
+    wait_until(lambda: outcome(lambda: user.Subscribe(consumer="last")) and user.ListSubscriptions(consumer="").subscriptions)
+    stays(lambda: len(user.ListSubscriptions(consumer="").subscriptions) == 1, 1)
 
 
 def test_retention_of_a_prefix_is_limited(secured, tenant, neighbor):

@@ -126,13 +126,13 @@ pub(super) fn differs(field: &str, old: &TopicOptions, new: &TopicOptions) -> bo
     }
 }
 
-/// One lock for each prefix under which this server is counting and creating topics.
+/// One lock for each prefix under which this server is counting and creating topics or subscriptions.
 #[derive(Debug, Default)]
-pub(super) struct CreationLocks(Mutex<BTreeMap<TopicPrefix, Weak<AsyncMutex<()>>>>);
+pub struct CreationLocks(Mutex<BTreeMap<TopicPrefix, Weak<AsyncMutex<()>>>>);
 
 impl CreationLocks {
     /// Waits for the lock of `prefix`. To avoid a deadlock, take several locks in the order of their prefixes.
-    pub(super) async fn lock(&self, prefix: &TopicPrefix) -> OwnedMutexGuard<()> {
+    pub async fn lock(&self, prefix: &TopicPrefix) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             locks.retain(|_, lock| lock.strong_count() > 0);
