@@ -98,6 +98,10 @@ impl DeadLetterPublisher {
         if outcome.is_err() {
             // The topic may have been deleted or re-created.
             self.topics.evict(&dead_letter.to);
+        } else if let Some(large) = &dead_letter.message.received().large {
+            // A delivery counts only the description of a large payload. Without this charge, a principal could copy
+            // payloads at any rate by nacking them.
+            self.access.charge_bytes(&dead_letter.owner, usize::try_from(large.bytes).unwrap_or(usize::MAX));
         }
         outcome
     }

@@ -3,10 +3,11 @@
 use std::num::NonZeroU64;
 
 use futures::future::join_all;
-use trunkline_testkit::fixture::policy;
+use trunkline_testkit::fixture::{policy, principal};
 use trunkline_types::access::{Permission, PrefixQuota, PrincipalQuota};
 
 use super::access::{read, shared_subscription, start};
+use super::dead_letters::with_dead_letters;
 use super::fetching::fetch;
 use super::modes::ack;
 use super::*;
@@ -79,6 +80,26 @@ async fn rate_quota_paces_fetch() {
     cluster.topics.push_large("t", &payload);
     assert_eq!(fetch(&cluster, 1, 0).await.unwrap().1, payload);
     assert!(started.elapsed() >= Duration::from_secs(4), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_dead_letter_counts_toward_rate_of_owner() {
+    let mut cluster = TestCluster::new().await;
+    cluster.topics.create("dead");
+    cluster.topics.push_large("t", &[7; 10 * 1_024]);
+    let mut policy = policy(&[("alice", Permission::Consume, "t"), ("alice", Permission::Push, "dead")]);
+    policy.default_quota.bytes_per_second = NonZeroU64::new(1_024);
+    cluster.set_policy(&policy);
+    cluster.act_as(principal("alice"));
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    for _ in 1..=2 {
+        assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap().len(), 1);
+        tokio::time::sleep(Duration::from_millis(2_100)).await;
+    }
+    // The quota rejects this Pop if the payload has already been copied.
+    let _ = cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await;
+    assert_eq!(cluster.topics.bodies("dead").len(), 1);
+    assert!(is_exceeded(&read(&cluster, 0, 0).await));
 }
 
 #[tokio::test(start_paused = true)]
