@@ -22,6 +22,9 @@ use trunkline_wire::{Status, status};
 const STREAM_RETRY: Duration = Duration::from_secs(1);
 /// Higher rates are counted in larger units, because governor rounds the time per unit down to whole nanoseconds.
 const UNITS_PER_SECOND_MAX: u64 = 1_000_000;
+/// A limiter is replaced when its clock passes this value. Rejected pushes are charged and refunded, which advances the
+/// clock much faster than time passes, and the clock overflows after 584 years.
+const CLOCK_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// How often principals without recent usage are forgotten.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -248,6 +251,9 @@ impl Rate {
     }
 
     fn charge(&mut self, amount: u64) {
+        if self.clock() > CLOCK_MAX && self.debt().is_zero() {
+            *self = Self::new(self.per_second);
+        }
         let amount = amount.saturating_add(self.remainder);
         self.remainder = amount % self.unit;
         let clock = self.limiter.clock();
@@ -313,6 +319,18 @@ mod tests {
         tracker.refund(&alice, 1_000, 0);
         tracker.admit(&alice, 20, 0).unwrap();
         tracker.check(&alice).unwrap_err();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refunded_charges_do_not_overflow_the_clock() {
+        let mut rate = Rate::new(NonZeroU64::MIN);
+        for _ in 0..600 {
+            // Has the effect of charging a year's worth, which would be slow.
+            rate.limiter.clock().advance(CLOCK_MAX);
+            rate.refund(CLOCK_MAX.as_secs() + 1);
+            rate.charge(1);
+            assert!(rate.clock() < 3 * CLOCK_MAX && rate.debt().is_zero(), "{rate:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
