@@ -139,7 +139,7 @@ impl ProcessSecurity {
     /// Makes `transport` call other nodes with the certificate of `role`, unless the mode is `allow`.
     pub(crate) fn secure_transport(&self, transport: GrpcTransport, role: Role) -> GrpcTransport {
         match self.dials_tls() {
-            true => transport.with_node_tls(self.certificate(role).clone(), roles::may_serve),
+            true => transport.with_node_tls(self.certificate(role).clone(), roles::server_check(role)),
             false => transport,
         }
     }

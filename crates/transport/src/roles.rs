@@ -1,7 +1,7 @@
 //! The roles that may call and serve each method of the internal listeners. Any other method is denied.
 //!
 //! A listener checks the caller's certificate with [`may_call`]. The caller checks the listener's certificate with
-//! [`may_serve`], so that a node cannot obtain data or spread a forged map by taking another node's address.
+//! [`server_check`], so that a node cannot obtain data, vote or spread a forged map by taking another node's address.
 
 use trunkline_tls::NodeRole;
 use trunkline_types::Role;
@@ -22,6 +22,8 @@ const OPERATOR: NodeRole = NodeRole::Operator;
 const NODES: &[NodeRole] = &[PUSH, POP, ID, POSITION, STORE, PROBE];
 const ANY: &[NodeRole] = &[PUSH, POP, ID, POSITION, STORE, PROBE, OPERATOR];
 const VOTERS: &[NodeRole] = &[ID, POSITION];
+
+const RAFT_SERVICE: &str = "/trunkline.internal.v1.RaftService/";
 
 /// A method, the roles that may call it, and the roles that may serve it.
 type Rule = (&'static str, &'static [NodeRole], &'static [NodeRole]);
@@ -76,6 +78,7 @@ const RULES: &[Rule] = &[
     (map::CHANGE_POLICY.path(), &[ID], &[ID]),
     (map::GET_POLICY.path(), &[ID], &[ID]),
     (node::IDENTIFY.path(), &[ID, OPERATOR], NODES),
+    // Only commands accept a map from roles other than message-id; see `server_check`.
     (node::GET_MAP.path(), ANY, &[ID, POSITION, STORE]),
     (node::AWAIT_POLICY.path(), &[ID], NODES),
     (node::BOOTSTRAP.path(), &[OPERATOR], &[ID]),
@@ -91,7 +94,7 @@ fn rule(path: &str) -> Option<&'static Rule> {
 pub fn may_call(path: &str, caller: &[NodeRole], server: Role) -> bool {
     let Some((_, callers, _)) = rule(path) else { return false };
     // Two roles run Raft groups, and neither is a member of the other's groups.
-    let is_raft = path.starts_with("/trunkline.internal.v1.RaftService/");
+    let is_raft = path.starts_with(RAFT_SERVICE);
     // Message-id nodes check the voters of every group while they replace a node or add a datacenter.
     let is_peer =
         |role| role == NodeRole::Service(server) || (role == ID && path == raft::GET_MEMBERSHIP.path());
@@ -101,6 +104,24 @@ pub fn may_call(path: &str, caller: &[NodeRole], server: Role) -> bool {
 /// Returns whether a certificate with the roles `server` may serve the method at `path`.
 pub fn may_serve(path: &str, server: &[NodeRole]) -> bool {
     rule(path).is_some_and(|(_, _, servers)| server.iter().any(|role| servers.contains(role)))
+}
+
+/// Returns the check of a server's roles for the calls of a node of the role `caller`.
+///
+/// It is stricter than [`may_serve`], which commands use, because a node acts on the responses. A cluster map contains
+/// the grants, so it must come from a message-id node. Raft responses contain votes, so they must come from a voter of
+/// the caller's own role.
+pub fn server_check(caller: Role) -> fn(path: &str, server: &[NodeRole]) -> bool {
+    fn check(path: &str, server: &[NodeRole], voter: NodeRole) -> bool {
+        let has_votes = path.starts_with(RAFT_SERVICE) && path != raft::GET_MEMBERSHIP.path();
+        may_serve(path, server)
+            && (path != node::GET_MAP.path() || server.contains(&ID))
+            && (!has_votes || server.contains(&voter))
+    }
+    match caller {
+        Role::SubscriptionPosition => |path, server| check(path, server, POSITION),
+        _ => |path, server| check(path, server, ID),
+    }
 }
 
 #[cfg(test)]
@@ -152,5 +173,23 @@ mod tests {
     fn stateless_roles_cannot_supply_the_map() {
         assert!(!may_serve(node::GET_MAP.path(), &[PUSH, POP, PROBE, OPERATOR]));
         assert!(may_serve(node::GET_MAP.path(), &[STORE]));
+    }
+
+    #[test]
+    fn nodes_accept_the_map_only_from_message_id() {
+        for caller in Role::ALL {
+            assert!(server_check(caller)(node::GET_MAP.path(), &[ID]));
+            assert!(!server_check(caller)(node::GET_MAP.path(), &[STORE, POSITION]));
+        }
+    }
+
+    #[test]
+    fn voters_accept_votes_only_from_their_role() {
+        let (id, position) = (server_check(Role::MessageId), server_check(Role::SubscriptionPosition));
+        for path in [raft::EXCHANGE.path(), raft::INSTALL_SNAPSHOT.path()] {
+            assert!(id(path, &[ID]) && position(path, &[POSITION]));
+            assert!(!id(path, &[POSITION]) && !position(path, &[ID]));
+        }
+        assert!(id(raft::GET_MEMBERSHIP.path(), &[POSITION]));
     }
 }

@@ -78,7 +78,8 @@ pub struct Cluster {
     /// The cluster's name. A node never joins a cluster with a different name.
     pub name: String,
     /// The nodes from which this process requests the cluster map at startup, as the `HOST:PORT` of their
-    /// internal listeners. DNS names are resolved at each connection. At least one is required.
+    /// internal listeners. DNS names are resolved at each connection. At least one is required. With TLS, they must
+    /// be message-id nodes.
     pub seeds: Vec<String>,
 }
 
