@@ -6,7 +6,7 @@ use std::{io, str};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::header::AUTHORIZATION;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::status::{self, reason};
@@ -150,8 +150,17 @@ impl Peer {
             self.is_counted.get_or_init(|| _ = security.plaintext_connections.inc());
             return Ok(None);
         }
-        self.authenticate(security, head.headers.get(AUTHORIZATION).map(http::HeaderValue::as_bytes))
-            .map(Some)
+        let header = |name: http::HeaderName| head.headers.get(name).map(http::HeaderValue::as_bytes);
+        let credential = self.authenticate(security, header(AUTHORIZATION))?;
+        // A browser presents its certificate also for a request that another site has made. Such a request cannot have
+        // this content type, because the listener grants no CORS preflight.
+        let is_grpc = header(CONTENT_TYPE).is_some_and(|value| value.starts_with(b"application/grpc"));
+        if !is_grpc && matches!(credential, Credential::Certificate(_)) {
+            return Err(status::unauthenticated(
+                "a certificate authenticates only calls with the content type application/grpc",
+            ));
+        }
+        Ok(Some(credential))
     }
 
     /// Verifies the token in `authorization` or, if there is none, checks the connection's certificate.

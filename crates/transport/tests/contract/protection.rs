@@ -141,10 +141,16 @@ impl Secured {
 
     /// Returns the response to an HTTP/1.1 request for `path`.
     async fn get(&self, is_tls: bool, path: &str, authorization: &str) -> String {
+        let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n{authorization}\r\n");
+        self.http1(is_tls, None, &request).await
+    }
+
+    /// Returns the response to an HTTP/1.1 `request` that closes its connection.
+    async fn http1(&self, is_tls: bool, certificate: Option<KeyPairFiles>, request: &str) -> String {
         let mut socket: Box<dyn trunkline_channel::Socket> =
             Box::new(connect_tcp(&self.peer.address).await.expect("open"));
         if is_tls {
-            let client = ClientTls::load(Some(self.certs.path().join("ca.pem")), None).expect("valid");
+            let client = ClientTls::load(Some(self.certs.path().join("ca.pem")), certificate).expect("valid");
             let mut config = (*client.connector().config()).clone();
             config.alpn_protocols.clear();
             let connector = trunkline_tls::tokio_rustls::TlsConnector::from(Arc::new(config));
@@ -152,7 +158,6 @@ impl Secured {
                 connector.connect("127.0.0.1".try_into().expect("a name"), socket).await.expect("TLS"),
             );
         }
-        let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n{authorization}\r\n");
         socket.write_all(request.as_bytes()).await.expect("sent");
         let mut response = Vec::new();
         let _ = socket.read_to_end(&mut response).await;
@@ -218,6 +223,23 @@ async fn admin_listener_needs_an_administrator_except_for_monitoring() {
         let response = server.get(is_tls, path, authorization).await;
         assert!(response.starts_with(&format!("HTTP/1.1 {expected}")), "{path}: {response}");
         assert_eq!(response.contains("www-authenticate: Basic"), expected == 401);
+    }
+}
+
+#[tokio::test]
+async fn certificate_does_not_authenticate_cross_site_requests() {
+    let server = Secured::admin().await;
+    let out = server.files.path().join("admin");
+    server.certs.create_client(&"admin".parse().unwrap(), LEAF_TTL, &out).unwrap();
+    let certificate = KeyPairFiles { cert: out.join("tls.crt"), key: out.join("tls.key") };
+    for (content_type, expected) in [("application/grpc", "admin"), ("text/plain", "grpc-status: 16")] {
+        let request = format!(
+            "POST {} HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-type: {content_type}\r\n\
+             content-length: 5\r\n\r\n\0\0\0\0\0",
+            DELETE_TOPIC.path()
+        );
+        let response = server.http1(true, Some(certificate.clone()), &request).await;
+        assert!(response.contains(expected), "{content_type}: {response}");
     }
 }
 
