@@ -13,7 +13,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use tokio::time::sleep;
-use trunkline_api::{Code, Status};
+use trunkline_api::{Code, Status, status};
 use trunkline_rpc::caller::AUDIT_TARGET;
 use trunkline_rpc::{Authentication, Caller};
 
@@ -91,11 +91,20 @@ impl AuditLog {
 
     /// Records a call that ended with `UNAUTHENTICATED` or `PERMISSION_DENIED`.
     pub(super) fn denied(&self, caller: &Caller, action: &str, resource: &str, error: &Status) {
+        self.count_denial(error);
+        self.write_limited(caller, action, resource, Err(error));
+    }
+
+    fn count_denial(&self, error: &Status) {
         let labels = if error.code() == Code::Unauthenticated { UNAUTHENTICATED } else { PERMISSION_DENIED };
         self.0.calls.get_or_create(&labels).inc();
+    }
+
+    /// Writes a record unless `caller` has exceeded its rate.
+    fn write_limited(&self, caller: &Caller, action: &str, resource: &str, outcome: Result<(), &Status>) {
         if self.admits((caller.address.map(|address| address.ip()), Some(caller.authentication.to_string())))
         {
-            write(caller, action, resource, Err(error));
+            write(caller, action, resource, outcome);
         }
     }
 
@@ -186,7 +195,16 @@ impl CallRecord {
         let action = &self.path[package_end.map_or(0, |dot| dot + 1)..];
         let resource = self.resource.get().map_or("", String::as_str);
         match denial {
+            // The credential became invalid during the call, which may have taken effect.
+            Some(error) if self.is_administrative && !status::is_not_stored(error) => {
+                self.log.count_denial(error);
+                write(caller, action, resource, outcome);
+            }
             Some(error) => self.log.denied(caller, action, resource, error),
+            // The token could not be verified, for example because the keys of its issuer are unavailable.
+            None if caller.authentication == Authentication::Anonymous => {
+                self.log.write_limited(caller, action, resource, outcome);
+            }
             None => write(caller, action, resource, outcome),
         }
     }
@@ -221,5 +239,27 @@ mod tests {
             log.admits((Some(std::net::Ipv4Addr::from_bits(address).into()), None));
         }
         assert_eq!(log.0.by_source.len(), SOURCES_MAX);
+    }
+
+    #[test]
+    fn only_calls_without_effect_are_suppressed() {
+        // Without a subscriber, tracing could disable the audit event for the tests on other threads.
+        let _guard = tracing::subscriber::set_default(tracing_subscriber::registry());
+        let operator = Authentication::Node("operator".into());
+        let expired = status::unauthenticated("expired");
+        for (authentication, error, is_limited) in [
+            (Authentication::Anonymous, Status::unavailable("no keys"), true),
+            (operator.clone(), expired.clone(), true),
+            (operator.clone(), status::maybe_stored(&expired), false),
+            (operator, Status::unavailable("no quorum"), false),
+        ] {
+            let (log, caller) = (AuditLog::default(), Caller::new(authentication));
+            for _ in 0..1_000 {
+                let record = CallRecord::new(log.clone(), "/a.Service/Method", true);
+                record.set_caller(&caller);
+                record.finish(Err(&error));
+            }
+            assert_eq!(log.0.suppressed.load(Ordering::Relaxed) > 0, is_limited, "{error}");
+        }
     }
 }
