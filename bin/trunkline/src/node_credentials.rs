@@ -13,18 +13,19 @@ use crate::security::Tls;
 use crate::startup_error::StartupError;
 
 /// A node or operator certificate. Without one, the command connects in plaintext.
+// The values are strings, because clap rejects an empty path, but an empty environment variable counts as unset.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Credentials")]
 pub(crate) struct NodeCredentials {
     /// The CA certificates of a cluster that uses TLS.
     #[arg(long, env = "TRUNKLINE_CA", value_name = "FILE")]
-    ca: Option<PathBuf>,
+    ca: Option<String>,
     /// The certificate for calls to the internal listeners, such as certs/operator/tls.crt. A token does not work there.
     #[arg(long, env = "TRUNKLINE_CERT", value_name = "FILE")]
-    cert: Option<PathBuf>,
+    cert: Option<String>,
     /// The private key of --cert.
     #[arg(long, env = "TRUNKLINE_KEY", value_name = "FILE")]
-    key: Option<PathBuf>,
+    key: Option<String>,
 }
 
 impl NodeCredentials {
@@ -33,7 +34,8 @@ impl NodeCredentials {
     /// # Errors
     /// Fails if only some of the flags are set, or if a file is invalid.
     pub(crate) fn network(&self, process: &Process, required: &[NodeRole]) -> Result<Network, StartupError> {
-        let Self { ca, cert, key } = self.clone();
+        let [ca, cert, key] = [&self.ca, &self.cert, &self.key]
+            .map(|path| path.as_deref().filter(|path| !path.is_empty()).map(PathBuf::from));
         let cluster = match (&ca, &cert, &key) {
             (None, None, None) => String::new(),
             (Some(_), Some(cert), Some(_)) => cluster_of(cert)?,
@@ -70,5 +72,21 @@ fn cluster_of(path: &Path) -> Result<String, StartupError> {
     match PeerCertificate::parse(&[leaf]).map_err(|error| invalid(&error))?.identity {
         Identity::Node(node) => Ok(node.cluster),
         Identity::Client(_) => Err(invalid(&"is a client certificate; use the operator certificate")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches as _;
+    use trunkline_runtime::OsProcess;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn empty_values_count_as_unset() {
+        let command = NodeCredentials::augment_args(clap::Command::new("test"));
+        let matches = command.try_get_matches_from(["test", "--ca", "", "--cert", "", "--key", ""]).unwrap();
+        let credentials = NodeCredentials::from_arg_matches(&matches).unwrap();
+        assert!(credentials.network(&OsProcess::new(|_| ()).process(), &[]).is_ok());
     }
 }
