@@ -80,3 +80,43 @@ async fn fetch_map(
 fn rejected(why: impl std::fmt::Display) -> Status {
     status::failed_precondition(reason::REFUSED, why.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::Instant;
+    use trunkline_ports::Caller;
+    use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedNode, fixture};
+    use trunkline_types::access::Permission;
+    use trunkline_wire::Code;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn installs_only_a_first_map_without_policy() {
+        let first = MapBuilder::with_datacenters(&["nyc"]).build();
+        let network = SimulatedNetwork::new(&Random::new(1));
+        let node = SimulatedNode::start(&network, &first, first.nodes_of(Role::MessageId).next().unwrap(), 1);
+        let cache = MapCache::open("test", None, &first.name, None).unwrap();
+        let policy = fixture::policy(&[("eve", Permission::Admin, "")]);
+        let mut later_policy = first.clone();
+        later_policy.policy.version = 1;
+        for (map, expected) in [
+            (ClusterMap { version: 2, ..first.clone() }, Err(Code::FailedPrecondition)),
+            (ClusterMap { policy: policy.clone(), ..first.clone() }, Err(Code::FailedPrecondition)),
+            (later_policy, Err(Code::FailedPrecondition)),
+            (first.clone(), Ok(())),
+            // An installed map is never replaced.
+            (ClusterMap { version: 2, policy, ..first.clone() }, Ok(())),
+        ] {
+            let deadline = Instant::now() + Duration::from_secs(5);
+            let context = CallContext { deadline, trace: None, meter: None, caller: Caller::UNRESTRICTED };
+            let request = BootstrapRequest { map: encode(&map).into() };
+            let outcome = bootstrap(&node.ctx, &cache, context, request).await;
+            assert_eq!(outcome.map(drop).map_err(|error| error.code()), expected);
+            let installed = if expected.is_ok() { first.clone() } else { ClusterMap::default() };
+            assert_eq!(*cache.get(), installed);
+        }
+    }
+}

@@ -3,11 +3,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_message_store::Options;
+use trunkline_ports::{Authentication, CallOptions, Peer, TrafficClass};
 use trunkline_testkit::MapBuilder;
 use trunkline_types::ByteSize;
 use trunkline_wire::Code;
+use trunkline_wire::internal::{ReadRequest, store_service};
 
-use crate::cluster::{Cluster, bodies};
+use crate::cluster::{Cluster, LONG, bodies};
 
 const ONE: &str = "nyc-message-store-1";
 const TWO: &str = "nyc-message-store-2";
@@ -38,6 +40,31 @@ async fn read_reports_unknown_topic() {
     assert!(read.unknown_topic && !read.topic_deleted);
     let rejected = cluster.try_read(ONE, trunkline_types::TopicId(99 << 16), 0, Duration::ZERO).await;
     assert_eq!(rejected.unwrap_err().code(), Code::InvalidArgument);
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_returns_records_only_to_pop_nodes() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut pusher = cluster.pusher(ONE).await;
+    pusher.push(topic, &bodies("a", 0..2)).await;
+    cluster.read_all(ONE, topic, 2).await;
+    let (ctx, address) = cluster.client_context(ONE);
+    let peer = Peer::new(address, TrafficClass::Records);
+    let process = cluster.network.process("caller", &ctx.identity.datacenter);
+    let request = ReadRequest {
+        envelope: Some(ctx.envelope()),
+        topic_id: topic.0,
+        from: 1,
+        max_messages: 10,
+        max_bytes: 0,
+    };
+    for (roles, records) in [("push", 0), ("push,probe", 0), ("pop", 2), ("push,pop", 2)] {
+        let network = cluster.network.network_as(&process, Authentication::Node(roles.into()));
+        let options = CallOptions::until(Instant::now() + LONG);
+        let read = network.call(&peer, store_service::READ, &request, options).await.unwrap();
+        assert_eq!((read.records.len(), read.earliest, read.watermark), (records, 1, 2), "{roles}");
+    }
 }
 
 /// Interleaves two topics in one log, so that each message is its own run. Reads them all, and returns the
