@@ -259,8 +259,8 @@ impl Rate {
         let clock = self.limiter.clock();
         clock.advance(self.started.elapsed().saturating_sub(self.clock()));
         let mut unpaid = amount / self.unit;
-        // Take the minimum of plain integers. At opt-level 1, Rust 1.95 removes the exit of a `while let` loop over an
-        // `Option<NonZeroU32>` that is mapped with `min`.
+        // Take the minimum of plain integers. At opt-level 1, Rust 1.95 turns `None` into `Some(0)` when an
+        // `Option<NonZeroU32>` is mapped with `min` (findings/rustc-nonzero-min-loses-none.sh).
         while unpaid > 0 {
             let part = units(unpaid.min(self.units_per_second.get().into())).expect("both are positive");
             match self.limiter.check_n(part).expect("a part is at most the burst size") {
