@@ -205,7 +205,8 @@ pub struct Grant {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct PrincipalQuota {
-    /// Bytes of payloads, keys and attributes per second. At least [`Self::BYTES_PER_SECOND_MIN`].
+    /// Bytes of payloads, keys and attributes per second. At least [`Self::BYTES_PER_SECOND_MIN`]. A message counts as
+    /// at least 100 bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<NonZeroU64>,
     /// Messages per second.

@@ -115,11 +115,8 @@ impl AccessControl {
         caller: &Caller,
         messages: impl Iterator<Item = &'a v1::ReceivedMessage>,
     ) {
-        if caller.principal().is_some() {
-            let sizes = messages.map(|received| received.message.as_ref().map_or(0, content_bytes));
-            let (count, bytes) = sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
-            self.quotas.charge(caller, count, bytes);
-        }
+        self.quotas
+            .charge(caller, messages.map(|received| received.message.as_ref().map_or(0, content_bytes)));
     }
 
     /// Like [`Self::charge`], for deliveries.
@@ -129,7 +126,7 @@ impl AccessControl {
 
     /// Like [`Self::charge`], for a part of a large payload.
     pub(crate) fn charge_bytes(&self, caller: &Caller, bytes: usize) {
-        self.quotas.charge(caller, 0, bytes as u64);
+        self.quotas.charge_bytes(caller, bytes as u64);
     }
 
     fn reject(&self, exceeded: QuotaExceeded) -> PopError {

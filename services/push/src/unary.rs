@@ -52,11 +52,11 @@ async fn admit_and_push(
     // Only principals have quotas.
     let counted = caller.principal().map_or(&[][..], |_| &request.messages);
     let sizes: Vec<u64> = counted.iter().map(|message| validate::size(message) as u64).collect();
-    ctx.quotas.admit(caller, sizes.len() as u64, sizes.iter().sum())?;
+    ctx.quotas.admit(caller, sizes.iter().copied())?;
     let pushed = push_messages(ctx, caller, &name, level, request.messages, deadline).await;
     for (index, bytes) in sizes.into_iter().enumerate() {
         if pushed.as_ref().map_or(true, |(_, results)| results[index].is_not_stored()) {
-            ctx.quotas.refund(caller, 1, bytes);
+            ctx.quotas.refund(caller, [bytes]);
         }
     }
     pushed

@@ -45,6 +45,13 @@ def test_push_rate_is_limited(tenant, rate):
     assert user.push(b"x") == [62]
 
 
+def test_empty_messages_count_toward_the_byte_rate(tenant):
+    user = limited_user(tenant, "--bytes-per-second 1KiB")
+    user.CreateTopic()
+    user.push(*[b""] * 200)
+    assert 10 < assert_exceeded(lambda: user.Push(messages=messages(b""))) < 20
+
+
 def test_push_stream_rate_is_limited(tenant):
     user = limited_user(tenant, RATES[0])
     user.CreateTopic()

@@ -18,6 +18,8 @@ use trunkline_types::ClusterMap;
 use trunkline_types::access::{PrincipalName, PrincipalQuota};
 use trunkline_wire::{Status, status};
 
+/// The least that one message counts toward a byte rate, because an empty message also takes disk space and work.
+const MESSAGE_BYTES_MIN: u64 = 100;
 /// The suggested delay before another attempt to open a stream.
 const STREAM_RETRY: Duration = Duration::from_secs(1);
 /// Higher rates are counted in larger units, because governor rounds the time per unit down to whole nanoseconds.
@@ -53,6 +55,8 @@ impl From<QuotaExceeded> for Status {
 /// A principal may use one second's worth of its rate at once. As in Kafka, the request that exceeds the quota is
 /// served in full, and later requests are rejected until the excess is paid off. A message that is larger than the
 /// rate can therefore still be pushed and received.
+///
+/// Messages are given as their `sizes` in bytes. Each counts as at least 100 bytes.
 #[derive(Clone, Debug)]
 pub struct QuotaTracker {
     map: watch::Receiver<Arc<ClusterMap>>,
@@ -95,22 +99,28 @@ impl QuotaTracker {
     }
 
     /// Counts messages that `caller` has transferred, even if they exceed its quota.
-    pub fn charge(&self, caller: &Caller, messages: u64, bytes: u64) {
-        self.with_rates(caller, |_, usage| usage.charge(messages, bytes));
+    pub fn charge(&self, caller: &Caller, sizes: impl IntoIterator<Item = u64>) {
+        self.with_rates(caller, |_, usage| usage.charge(cost(sizes)));
+    }
+
+    /// Like [`Self::charge`], for a part of a large payload, which is not a message of its own.
+    pub fn charge_bytes(&self, caller: &Caller, bytes: u64) {
+        self.with_rates(caller, |_, usage| usage.charge((0, bytes)));
     }
 
     /// Runs [`Self::check`] and then [`Self::charge`], as one step.
     ///
     /// # Errors
     /// The same as [`Self::check`]. Nothing is counted then.
-    pub fn admit(&self, caller: &Caller, messages: u64, bytes: u64) -> Result<(), QuotaExceeded> {
-        let admit = |name: &_, usage: &mut Usage| usage.check(name).map(|()| usage.charge(messages, bytes));
+    pub fn admit(&self, caller: &Caller, sizes: impl IntoIterator<Item = u64>) -> Result<(), QuotaExceeded> {
+        let admit = |name: &_, usage: &mut Usage| usage.check(name).map(|()| usage.charge(cost(sizes)));
         self.with_rates(caller, admit).unwrap_or(Ok(()))
     }
 
     /// Takes back an earlier charge, for messages that were rejected after they had been counted.
-    pub fn refund(&self, caller: &Caller, messages: u64, bytes: u64) {
+    pub fn refund(&self, caller: &Caller, sizes: impl IntoIterator<Item = u64>) {
         self.with_rates(caller, |_, usage| {
+            let (messages, bytes) = cost(sizes);
             usage.messages.iter_mut().for_each(|rate| rate.refund(messages));
             usage.bytes.iter_mut().for_each(|rate| rate.refund(bytes));
         });
@@ -165,6 +175,13 @@ impl QuotaTracker {
     }
 }
 
+/// Returns the number of messages, and the bytes that they count as.
+fn cost(sizes: impl IntoIterator<Item = u64>) -> (u64, u64) {
+    sizes
+        .into_iter()
+        .fold((0, 0), |(messages, bytes), size| (messages + 1, bytes + size.max(MESSAGE_BYTES_MIN)))
+}
+
 impl State {
     fn usage(&mut self, name: &PrincipalName) -> &mut Usage {
         if self.swept_at.elapsed() >= SWEEP_INTERVAL {
@@ -198,7 +215,7 @@ impl Usage {
         }
     }
 
-    fn charge(&mut self, messages: u64, bytes: u64) {
+    fn charge(&mut self, (messages, bytes): (u64, u64)) {
         self.messages.iter_mut().for_each(|rate| rate.charge(messages));
         self.bytes.iter_mut().for_each(|rate| rate.charge(bytes));
     }
@@ -265,7 +282,15 @@ impl Rate {
             let part = units(unpaid.min(self.units_per_second.get().into())).expect("both are positive");
             match self.limiter.check_n(part).expect("a part is at most the burst size") {
                 Ok(()) => unpaid -= u64::from(part.get()),
-                Err(not_until) => clock.advance(not_until.wait_time_from(clock.now())),
+                Err(not_until) => {
+                    // Whole bursts before the last are paid in one step, so that a large charge costs no more work.
+                    let burst = u64::from(self.units_per_second.get());
+                    let skipped = (unpaid / burst).saturating_sub(1);
+                    let burst_time = Quota::per_second(self.units_per_second).burst_size_replenished_in();
+                    let skipped_time = burst_time.saturating_mul(u32::try_from(skipped).unwrap_or(u32::MAX));
+                    clock.advance(not_until.wait_time_from(clock.now()) + skipped_time);
+                    unpaid -= skipped * burst;
+                }
             }
         }
     }
@@ -299,9 +324,9 @@ mod tests {
         let tracker =
             tracker(PrincipalQuota { messages_per_second: NonZeroU64::new(10), ..Default::default() });
         let alice = caller("alice");
-        tracker.admit(&alice, 1_000, 0).unwrap();
-        assert_eq!(tracker.admit(&alice, 1, 0).unwrap_err().retry_after, Duration::from_secs(99));
-        tracker.admit(&caller("bob"), 1, 0).unwrap();
+        tracker.admit(&alice, [0; 1_000]).unwrap();
+        assert_eq!(tracker.admit(&alice, [0; 1]).unwrap_err().retry_after, Duration::from_secs(99));
+        tracker.admit(&caller("bob"), [0; 1]).unwrap();
         advance(Duration::from_secs(98)).await;
         tracker.check(&alice).unwrap_err();
         advance(Duration::from_secs(1)).await;
@@ -313,19 +338,30 @@ mod tests {
         let tracker =
             tracker(PrincipalQuota { messages_per_second: NonZeroU64::new(10), ..Default::default() });
         let alice = caller("alice");
-        tracker.admit(&alice, 100, 0).unwrap();
-        tracker.refund(&alice, 60, 0);
+        tracker.admit(&alice, [0; 100]).unwrap();
+        tracker.refund(&alice, [0; 60]);
         assert_eq!(tracker.check(&alice).unwrap_err().retry_after, Duration::from_secs(3));
-        tracker.refund(&alice, 1_000, 0);
-        tracker.admit(&alice, 20, 0).unwrap();
+        tracker.refund(&alice, [0; 1_000]);
+        tracker.admit(&alice, [0; 20]).unwrap();
         tracker.check(&alice).unwrap_err();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_messages_are_charged_and_refunded_the_minimum() {
+        let tracker =
+            tracker(PrincipalQuota { bytes_per_second: NonZeroU64::new(1_000), ..Default::default() });
+        let alice = caller("alice");
+        tracker.admit(&alice, [0; 30].into_iter().chain([2_000])).unwrap();
+        assert_eq!(tracker.check(&alice).unwrap_err().retry_after, Duration::from_secs(4));
+        tracker.refund(&alice, [0; 30]);
+        assert_eq!(tracker.check(&alice).unwrap_err().retry_after, Duration::from_secs(1));
     }
 
     #[tokio::test(start_paused = true)]
     async fn refunded_charges_do_not_overflow_the_clock() {
         let mut rate = Rate::new(NonZeroU64::MIN);
         for _ in 0..600 {
-            // Has the effect of charging a year's worth, which would be slow.
+            // Has the effect of charging a year's worth.
             rate.limiter.clock().advance(CLOCK_MAX);
             rate.refund(CLOCK_MAX.as_secs() + 1);
             rate.charge(1);
@@ -340,7 +376,7 @@ mod tests {
                 tracker(PrincipalQuota { bytes_per_second: NonZeroU64::new(rate), ..Default::default() });
             let (alice, started, size) = (caller("alice"), Instant::now(), rate / 3);
             for _ in 0..303 {
-                while let Err(exceeded) = tracker.admit(&alice, 1, size) {
+                while let Err(exceeded) = tracker.admit(&alice, [size]) {
                     advance(exceeded.retry_after).await;
                 }
             }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use trunkline_cluster::access::QuotaExceeded;
 use trunkline_cluster::topics::TopicInfo;
@@ -34,10 +34,6 @@ const LARGE_ACK_TIMEOUT: Duration = DEADLINE_MAX;
 /// Minimum retry delay of a stream that has exceeded a rate quota. Messages are admitted one at a time, so after only
 /// the exact delay, the next stream would have room for a single message.
 const QUOTA_RETRY_MIN: Duration = Duration::from_millis(500);
-/// The longest time that a chunk waits for the caller's quota. It is well below the time after which the store abandons
-/// an upload. A large message may also begin while the quota is exceeded by this much, because other pushes of the same
-/// principal could otherwise keep it out forever.
-const UPLOAD_QUOTA_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Reads the requests of one PushStream. A method that returns an error ends the stream.
 pub(super) struct Reader<'a> {
@@ -238,7 +234,7 @@ impl<'a> Reader<'a> {
                 // Send the current batch first, because only its results free the window for this message.
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next))).await?;
             }
-            exceeded = self.ctx.quotas.admit(self.access.caller(), 1, bytes as u64).err();
+            exceeded = self.ctx.quotas.admit(self.access.caller(), [bytes as u64]).err();
             if exceeded.is_some() {
                 break;
             }
@@ -250,8 +246,8 @@ impl<'a> Reader<'a> {
         self.submitter.send_small(batch).await.map(|()| exceeded)
     }
 
-    /// Starts a large message, before any of its chunks is read. Any error other than a policy error concerns only
-    /// this message.
+    /// Starts a large message and charges its declared size, before any of its chunks is read. Any error other than a
+    /// policy error concerns only this message.
     async fn begin_upload(
         &mut self,
         large: LargeMessage,
@@ -262,18 +258,15 @@ impl<'a> Reader<'a> {
         validate::large_of_topic(large.payload_bytes, batch.topic.message_bytes_max)
             .map_err(PushError::Invalid)?;
         let (quotas, caller) = (&self.ctx.quotas, self.access.caller());
-        match quotas.check(caller) {
-            Err(exceeded) if exceeded.retry_after > UPLOAD_QUOTA_WAIT_MAX => return Err(exceeded.into()),
-            Ok(()) | Err(_) => {}
-        }
         let message = large.message.unwrap_or_default();
-        let header_bytes = validate::size(&message) as u64;
+        let charged_bytes = validate::size(&message) as u64 + large.payload_bytes;
+        quotas.admit(caller, [charged_bytes])?;
         // Only a few chunks are in memory at a time, so only their size is reserved.
         batch.bytes = options.chunk_bytes() as usize * UPLOAD_CHUNKS_AHEAD as usize;
-        batch.permits.push(self.window.acquire(batch.bytes, header_bytes).await);
-        let (coordinator, upload) = self.submitter.open_upload(&batch, large.payload_bytes).await?;
+        batch.permits.push(self.window.acquire(batch.bytes, charged_bytes).await);
+        let opened = self.submitter.open_upload(&batch, large.payload_bytes).await;
+        let (coordinator, upload) = opened.inspect_err(|_| quotas.refund(caller, [charged_bytes]))?;
         self.next += 1;
-        quotas.charge(caller, 1, header_bytes);
         let idle_deadline = Instant::now() + PAYLOAD_IDLE_MAX;
         self.chunks =
             Chunks::Uploading(Box::new(ActiveUpload { message, coordinator, upload, batch, idle_deadline }));
@@ -287,16 +280,13 @@ impl<'a> Reader<'a> {
             Chunks::Uploading(active) => active,
         };
         self.access.check(&active.batch.name)?;
-        let (quotas, caller, bytes) = (&self.ctx.quotas, self.access.caller(), chunk.data.len() as u64);
-        if let Err(exceeded) = quotas.check(caller) {
-            sleep(exceeded.retry_after.min(UPLOAD_QUOTA_WAIT_MAX)).await;
-        }
+        let bytes = chunk.data.len() as u64;
         if let Err(error) = active.upload.send(chunk).await {
             self.submitter.reject_batch(&active.batch, &error).await;
             return Ok(());
         }
-        // The store writes the chunk to disk, so it counts even if the message is abandoned later.
-        quotas.charge(caller, 0, bytes);
+        // The store writes the chunk to disk, so it is not refunded if the message is abandoned later.
+        active.batch.permits[0].charged_bytes -= bytes;
         if active.upload.is_sent() {
             self.chunks = Chunks::Unexpected;
             self.finish_upload(*active).await.map_err(|broken| self.order_not_kept(broken))?;

@@ -248,8 +248,7 @@ impl<'a> Submitter<'a> {
     }
 
     pub(super) async fn reject_batch(&mut self, batch: &StreamBatch<'a>, error: &PushError) {
-        let bytes = batch.permits.iter().map(|permit| permit.charged_bytes).sum();
-        self.ctx.quotas.refund(self.access.caller(), batch.permits.len() as u64, bytes);
+        self.ctx.quotas.refund(self.access.caller(), batch.permits.iter().map(|permit| permit.charged_bytes));
         self.reject(batch.indexes(), batch.requested_level, error).await;
     }
 

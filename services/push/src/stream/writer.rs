@@ -183,7 +183,7 @@ impl<'a> Writer<'a> {
         self.deadlines.remove(&(message.deadline, index));
         self.ctx.metrics.record_result(message.progress.level(), &result, message.since);
         if result.is_not_stored() {
-            self.ctx.quotas.refund(self.caller, 1, message.permit.charged_bytes);
+            self.ctx.quotas.refund(self.caller, [message.permit.charged_bytes]);
         }
         let (name, topic) = &message.topic;
         match result.error.as_ref().map_or(Recovery::None, PushError::recovery) {

@@ -11,7 +11,7 @@ use trunkline_testkit::fixture::{policy, principal};
 use trunkline_types::access::{AccessPolicy, Permission, PrincipalQuota};
 use trunkline_wire::Status;
 use trunkline_wire::status::{is_not_stored, metadata_of, producer_limit, reason, reason_of, retry_after};
-use trunkline_wire::v1::{AckLevel, Message};
+use trunkline_wire::v1::{AckLevel, LargeMessage, Message, PushStreamRequest};
 
 use super::Cluster;
 use super::streaming::{end, error, request, results};
@@ -140,29 +140,34 @@ async fn rust_client_streams_in_order_at_the_quota() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn upload_is_slowed_but_not_starved() {
+async fn upload_is_charged_in_full() {
     let cluster = cluster(bytes_per_second(512 << 10)).await;
-    let (alice, client) = (cluster.login("alice"), rust_client(&cluster));
-    // These pushes keep the quota exceeded nearly all the time.
-    let competing = async {
-        loop {
-            if let Err(rejected) = alice.push("a", &[100_000]).await {
-                sleep(quota_delay(&rejected)).await;
-            }
-        }
-    };
-    let uploading = async {
-        let exhausted = async || (cluster.quota_rejections() > 0).then_some(());
-        trunkline_testkit::wait::eventually(Duration::from_secs(5), "a rejection", exhausted).await;
-        let (message, started) =
-            (Message { payload: vec![1; 4 << 20].into(), ..Message::default() }, Instant::now());
-        client.push_one("a", message, AckLevel::Local).await.expect("uploaded");
-        started.elapsed()
-    };
-    let elapsed = tokio::select! {
-        biased;
-        elapsed = uploading => elapsed,
-        () = competing => unreachable!("it never ends"),
-    };
-    assert!((7..=16).contains(&elapsed.as_secs()), "{elapsed:?}");
+    let message = Message { payload: vec![1; 4 << 20].into(), ..Message::default() };
+    rust_client(&cluster).push_one("a", message, AckLevel::Local).await.expect("uploaded");
+    let rejected = cluster.login("alice").push("a", &[1]).await.expect_err("over the quota");
+    assert!((6..=7).contains(&quota_delay(&rejected).as_secs()), "{rejected:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_upload_counts_until_it_is_abandoned() {
+    let cluster = cluster(bytes_per_second(1_024)).await;
+    let alice = cluster.login("alice");
+    let large = Some(LargeMessage { message: Some(Message::default()), payload_bytes: 4 << 20 });
+    let begin = PushStreamRequest { large, ..request("a", AckLevel::Local, &[]) };
+    let mut first = alice.open().await;
+    first.0.send(&begin).await.expect("sent");
+    let exceeded =
+        async || alice.push("a", &[1]).await.err().filter(|error| quota_delay(error).as_secs() > 60);
+    trunkline_testkit::wait::eventually(Duration::from_secs(5), "the charge", exceeded).await;
+
+    let mut second = alice.open().await;
+    second.0.send(&begin).await.expect("sent");
+    let rejected = end(&mut second).await.1.expect_err("over the quota");
+    assert!(quota_delay(&rejected) > Duration::from_secs(4_000), "{rejected:?}");
+
+    drop(first.0);
+    let abandoned = first.1.next().await.expect("no error").expect("a result");
+    assert!(error(&abandoned.results[0]).is_some());
+    sleep(Duration::from_secs(1)).await;
+    alice.push("a", &[1]).await.expect("the unsent payload is refunded");
 }
