@@ -1,4 +1,5 @@
-//! Writes the audit records of listeners: one for each administrative call, and rate-limited ones for denials.
+//! Writes the audit records of listeners: one for each administrative call, and rate-limited ones for denials and for
+//! calls that were rejected without a permission check.
 
 mod resource;
 
@@ -201,12 +202,20 @@ impl CallRecord {
                 write(caller, action, resource, outcome);
             }
             Some(error) => self.log.denied(caller, action, resource, error),
-            // The token could not be verified, for example because the keys of its issuer are unavailable.
-            None if caller.authentication == Authentication::Anonymous => {
+            None if outcome.is_err_and(|error| self.may_be_unchecked(error)) => {
                 self.log.write_limited(caller, action, resource, outcome);
             }
             None => write(caller, action, resource, outcome),
         }
+    }
+
+    /// Returns whether the call has failed without effect, in a way that a caller without grants can also cause.
+    fn may_be_unchecked(&self, error: &Status) -> bool {
+        // Administrative methods are unary, so no handler has run unless `set_request` was called.
+        self.resource.get().is_none()
+            || matches!(error.code(), Code::InvalidArgument | Code::Unimplemented)
+            || (status::is_not_stored(error)
+                && status::reason_of(error).as_deref() == Some(status::reason::OVERLOADED))
     }
 }
 
@@ -247,18 +256,29 @@ mod tests {
         let _guard = tracing::subscriber::set_default(tracing_subscriber::registry());
         let operator = Authentication::Node("operator".into());
         let expired = status::unauthenticated("expired");
-        for (authentication, error, is_limited) in [
-            (Authentication::Anonymous, Status::unavailable("no keys"), true),
-            (operator.clone(), expired.clone(), true),
-            (operator.clone(), status::maybe_stored(&expired), false),
-            (operator, Status::unavailable("no quorum"), false),
+        for (authentication, error, has_request, is_limited) in [
+            (Authentication::Anonymous, Status::unavailable("no keys"), false, true),
+            (operator.clone(), Status::unimplemented("not served"), false, true),
+            (operator.clone(), Status::cancelled("disconnected"), false, true),
+            (operator.clone(), status::invalid("topic", "is empty"), true, true),
+            (operator.clone(), status::overloaded("busy", SUMMARY_INTERVAL), true, true),
+            (operator.clone(), expired.clone(), true, true),
+            (operator.clone(), status::maybe_stored(&expired), true, false),
+            (operator.clone(), Status::cancelled("disconnected"), true, false),
+            (operator, Status::unavailable("no quorum"), true, false),
         ] {
             let (log, caller) = (AuditLog::default(), Caller::new(authentication));
             for _ in 0..1_000 {
                 let record = CallRecord::new(log.clone(), "/a.Service/Method", true);
                 record.set_caller(&caller);
+                if has_request {
+                    record.set_request(&[]);
+                }
                 record.finish(Err(&error));
             }
+            let denials =
+                [UNAUTHENTICATED, PERMISSION_DENIED].map(|labels| log.0.calls.get_or_create(&labels).get());
+            assert_eq!(denials != [0, 0], error.code() == Code::Unauthenticated, "{error}");
             assert_eq!(log.0.suppressed.load(Ordering::Relaxed) > 0, is_limited, "{error}");
         }
     }

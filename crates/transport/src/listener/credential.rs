@@ -17,6 +17,8 @@ use super::protection::Security;
 const CALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time between two verifications of a connection's certificate. It covers changes of the wall clock.
 const VERIFY_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The time between two verifications of a chain that is valid although it contains an expired, unused certificate.
+const VERIFY_INTERVAL_AFTER_EXPIRY: Duration = Duration::from_secs(5);
 
 /// The proof of identity with which a call was accepted.
 #[derive(Clone, Debug)]
@@ -117,18 +119,37 @@ impl Certificate {
     pub(super) async fn monitor(&self, tls: &NodeTls, process: &Process) {
         let mut changes = tls.changes();
         loop {
+            // The clock is read first, so that an expiry during the verification is not taken for an unused certificate.
+            let delay = verify_delay(self.not_after, Duration::from_millis(process.wall_clock_ms()));
             if let Err(problem) = tls.verify_client(&self.chain) {
                 self.problem.get_or_init(|| {
                     format!("the certificate of this connection is no longer valid: {problem}")
                 });
                 return;
             }
-            // A certificate is still valid during the second `not_after`.
-            let time_left = (self.not_after + Duration::from_secs(1))
-                .saturating_sub(Duration::from_millis(process.wall_clock_ms()));
-            let _ =
-                timeout(time_left.clamp(Duration::from_millis(100), VERIFY_INTERVAL_MAX), changes.changed())
-                    .await;
+            let _ = timeout(delay, changes.changed()).await;
         }
+    }
+}
+
+/// Returns the time until the next verification of a chain that is valid at `now`. Both times are since the Unix epoch.
+fn verify_delay(not_after: Duration, now: Duration) -> Duration {
+    // A certificate is still valid during the second `not_after`.
+    match (not_after + Duration::from_secs(1)).checked_sub(now) {
+        Some(time_left) => time_left.clamp(Duration::from_millis(100), VERIFY_INTERVAL_MAX),
+        None => VERIFY_INTERVAL_AFTER_EXPIRY,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn valid_chain_with_an_expired_certificate_is_verified_rarely() {
+        let delay = |now| verify_delay(Duration::from_secs(1_000), Duration::from_secs(now));
+        assert_eq!(delay(0), VERIFY_INTERVAL_MAX);
+        assert_eq!(delay(1_000), Duration::from_secs(1));
+        assert_eq!(delay(1_002), VERIFY_INTERVAL_AFTER_EXPIRY);
     }
 }
