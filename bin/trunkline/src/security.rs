@@ -34,8 +34,8 @@ pub struct Tls {
     pub public_key: Option<PathBuf>,
     /// The step of a rolling migration from plaintext. `allow` accepts TLS and plaintext, and connects to other nodes
     /// in plaintext. `prefer` accepts both, and connects with TLS. `require` accepts plaintext only for health checks.
-    /// With `allow` and `prefer`, plaintext callers may make every call.
-    pub mode: TlsMode,
+    /// With `allow` and `prefer`, plaintext callers may make every call. Default: `require`.
+    pub mode: Option<TlsMode>,
 }
 
 /// The extent to which a process with a certificate uses TLS.
@@ -56,6 +56,11 @@ impl Tls {
     pub(crate) fn in_directory(directory: &Path) -> Self {
         let [ca, cert, key] = ["ca.pem", "tls.crt", "tls.key"].map(|name| Some(directory.join(name)));
         Self { ca, cert, key, ..Self::default() }
+    }
+
+    /// Returns the configured mode, or the default.
+    pub(crate) fn mode(&self) -> TlsMode {
+        self.mode.unwrap_or_default()
     }
 
     /// Returns the configured files, or `None` if the section is empty.
@@ -185,7 +190,7 @@ impl ProcessSecurity {
         registry.register(
             "auth_key_refresh_failures",
             "Failed attempts to reload or fetch the keys of a token issuer. The previous keys stay in use",
-            computed_counter(move || tokens.status().iter().map(|issuer| issuer.refresh_failures).sum()),
+            computed_counter(move || tokens.refresh_failures()),
         );
     }
 

@@ -108,7 +108,7 @@ impl Server {
             audit: Some(AuditLog::default()),
             security: load_security(config, roles)?.map(Arc::new),
             // In the mode `allow`, other processes may not accept TLS yet.
-            probe_credentials: match config.tls.mode {
+            probe_credentials: match config.tls.mode() {
                 TlsMode::Allow => Credentials::default(),
                 _ => config.probe.credentials(config.tls.ca.as_deref()),
             },
@@ -201,7 +201,7 @@ async fn open_admin(
 
 /// Loads the certificate and the token keys. Returns `None` if the configuration has no certificate.
 fn load_security(config: &Config, roles: &[Role]) -> Result<Option<ProcessSecurity>, StartupError> {
-    let (cluster, mode) = (&config.cluster.name, config.tls.mode);
+    let (cluster, mode) = (&config.cluster.name, config.tls.mode());
     let required: Vec<NodeRole> = roles.iter().copied().map(NodeRole::from).collect();
     let Some(tls) = config.tls.load(cluster, &required)? else { return Ok(None) };
     if mode != TlsMode::Require {

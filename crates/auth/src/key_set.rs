@@ -2,15 +2,12 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::SystemTime;
 
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey, Header};
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::sync::{Notify, watch};
-
-use crate::clock;
+use tokio::sync::Notify;
 
 /// The most keys of one issuer. A token without a key ID is tried against all of them.
 const KEYS_MAX: usize = 100;
@@ -89,19 +86,6 @@ impl Key {
     }
 }
 
-/// The state of one issuer's keys, for metrics.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct IssuerStatus {
-    /// The configured name, or `system` for the cluster's own issuer.
-    pub name: String,
-    /// The number of usable keys.
-    pub keys: usize,
-    /// The number of failed reloads and fetches since the process started.
-    pub refresh_failures: u64,
-    /// The time of the last successful reload or fetch.
-    pub refreshed_at: Option<SystemTime>,
-}
-
 /// The keys of one issuer. The verifier reads them, and a key source replaces them.
 #[derive(Debug)]
 pub(crate) struct KeySet {
@@ -109,7 +93,6 @@ pub(crate) struct KeySet {
     /// Signaled when a token suggests that the issuer has a new key.
     pub(crate) refresh_wanted: Notify,
     state: Mutex<State>,
-    changes: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
@@ -117,12 +100,11 @@ struct State {
     /// `None` until keys have been obtained for the first time.
     keys: Option<Arc<[Arc<Key>]>>,
     refresh_failures: u64,
-    refreshed_at: Option<SystemTime>,
 }
 
 impl KeySet {
-    pub(crate) fn new(name: &str, changes: watch::Sender<()>) -> Self {
-        Self { name: name.to_owned(), refresh_wanted: Notify::new(), state: Mutex::default(), changes }
+    pub(crate) fn new(name: &str) -> Self {
+        Self { name: name.to_owned(), refresh_wanted: Notify::new(), state: Mutex::default() }
     }
 
     pub(crate) fn keys(&self) -> Option<Arc<[Arc<Key>]>> {
@@ -155,26 +137,15 @@ impl KeySet {
         }
         if is_changed {
             tracing::info!(issuer = self.name, keys = count, "loaded token keys");
-            self.changes.send_replace(());
         }
-    }
-
-    pub(crate) fn record_refresh(&self) {
-        self.state().refreshed_at = Some(clock::now());
     }
 
     pub(crate) fn record_failure(&self) {
         self.state().refresh_failures += 1;
     }
 
-    pub(crate) fn status(&self) -> IssuerStatus {
-        let state = self.state();
-        IssuerStatus {
-            name: self.name.clone(),
-            keys: state.keys.as_ref().map_or(0, |keys| keys.len()),
-            refresh_failures: state.refresh_failures,
-            refreshed_at: state.refreshed_at,
-        }
+    pub(crate) fn refresh_failures(&self) -> u64 {
+        self.state().refresh_failures
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

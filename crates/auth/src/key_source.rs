@@ -52,7 +52,6 @@ impl KeySource {
             });
             let file = file.map_err(|error| format!("jwks-file: {error}"))?;
             keys.replace(&file.get());
-            keys.record_refresh();
             return Ok(Self::File(file));
         }
         if options.ca.is_some() {
@@ -76,7 +75,9 @@ impl KeySource {
                     if file.reload() {
                         keys.replace(&file.get());
                     }
-                    if file.failures() == failures { keys.record_refresh() } else { keys.record_failure() }
+                    if file.failures() != failures {
+                        keys.record_failure();
+                    }
                 }
                 Self::Provider(provider) => {
                     let is_refreshed = provider.refresh(keys).await;
@@ -123,7 +124,6 @@ impl Provider {
             Ok(fetched) => {
                 keys.replace(&fetched);
                 self.write_cache(fetched);
-                keys.record_refresh();
                 true
             }
             Err(error) => {

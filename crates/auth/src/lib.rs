@@ -14,7 +14,6 @@ mod options;
 mod verifier;
 
 pub use error::{Quoted, TokenError};
-pub use key_set::IssuerStatus;
 pub use options::{IssuerOptions, Options};
 pub use verifier::{TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
 

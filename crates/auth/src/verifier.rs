@@ -9,11 +9,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use jsonwebtoken::{AlgorithmFamily, Header};
 use lru::LruCache;
 use serde_json::{Map, Value};
-use tokio::sync::watch;
 use trunkline_types::access::{Principal, PrincipalName};
 
 use crate::error::{Quoted, TokenError};
-use crate::key_set::{IssuerStatus, Key, KeySet};
+use crate::key_set::{Key, KeySet};
 use crate::key_source::KeySource;
 use crate::options::{IssuerOptions, Options, default_subject_claim};
 use crate::{OWN_ISSUER_NAME, clock, own_issuer};
@@ -72,7 +71,6 @@ struct Shared {
     issuers: Vec<Issuer>,
     /// Valid tokens, so that a client's later calls cost a lookup instead of a signature verification.
     cache: Mutex<LruCache<Box<str>, VerifiedToken>>,
-    key_changes: watch::Sender<()>,
 }
 
 struct Issuer {
@@ -84,7 +82,7 @@ struct Issuer {
 impl fmt::Debug for TokenVerifier {
     /// Omits the cache, which contains tokens.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TokenVerifier").field("issuers", &self.status()).finish_non_exhaustive()
+        f.debug_struct("TokenVerifier").field("own_issuer", &self.0.own_issuer).finish_non_exhaustive()
     }
 }
 
@@ -115,10 +113,9 @@ impl TokenVerifier {
         });
         let external = options.issuers.iter().enumerate();
         let external = external.map(|(index, issuer)| (format!("auth.issuers[{index}]"), issuer.clone()));
-        let key_changes = watch::Sender::new(());
         let mut issuers = Vec::new();
         for (section, options) in own.map(|own| ("auth".to_owned(), own)).into_iter().chain(external) {
-            let keys = KeySet::new(&options.name, key_changes.clone());
+            let keys = KeySet::new(&options.name);
             let source = KeySource::open(&options, cache_directory, &keys);
             issuers.push(Issuer {
                 source: source.map_err(|error| format!("{section}.{error}"))?,
@@ -127,7 +124,7 @@ impl TokenVerifier {
             });
         }
         let (superusers, cache) = (options.superusers.clone(), Mutex::new(LruCache::new(CACHED_TOKENS_MAX)));
-        Ok(Self(Arc::new(Shared { own_issuer, superusers, issuers, cache, key_changes })))
+        Ok(Self(Arc::new(Shared { own_issuer, superusers, issuers, cache })))
     }
 
     /// Reloads key files and fetches keys from identity providers. Spawn it once; it never returns.
@@ -176,14 +173,9 @@ impl TokenVerifier {
         self.local_principal(PrincipalName::new(common_name).map_err(|_| TokenError::InvalidCommonName)?)
     }
 
-    /// Returns a receiver that is notified when keys change. Open calls then repeat [`VerifiedToken::check`].
-    pub fn key_changes(&self) -> watch::Receiver<()> {
-        self.0.key_changes.subscribe()
-    }
-
-    /// Returns the state of each issuer's keys.
-    pub fn status(&self) -> Vec<IssuerStatus> {
-        self.0.issuers.iter().map(|issuer| issuer.keys.status()).collect()
+    /// Returns the number of failed reloads and fetches of keys since the process started.
+    pub fn refresh_failures(&self) -> u64 {
+        self.0.issuers.iter().map(|issuer| issuer.keys.refresh_failures()).sum()
     }
 
     fn verify_uncached(&self, token: &str) -> Result<VerifiedToken, TokenError> {

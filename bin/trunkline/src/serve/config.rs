@@ -304,7 +304,7 @@ impl Config {
 
     fn validate_listeners(&self, roles: &[Role]) -> Result<(), StartupError> {
         let (is_secured, remedy) = match self.tls.cert {
-            Some(_) => (self.tls.mode == TlsMode::Require, "set tls.mode = \"require\""),
+            Some(_) => (self.tls.mode() == TlsMode::Require, "set tls.mode = \"require\""),
             None => (false, "configure [tls] with the files of `trunkline certs init`"),
         };
         for (name, address) in self.listeners(roles) {

@@ -9,7 +9,6 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 use trunkline_tls::tokio_rustls::TlsAcceptor;
 
 use super::*;
@@ -85,7 +84,7 @@ impl Server {
 }
 
 fn key_set() -> KeySet {
-    KeySet::new("corp", watch::Sender::new(()))
+    KeySet::new("corp")
 }
 
 #[tokio::test]
@@ -93,19 +92,22 @@ async fn unknown_key_causes_one_early_fetch() {
     let (old, new) = (TokenKey::generate().unwrap(), TokenKey::generate().unwrap());
     let server = Server::start(&old, None).await;
     let verifier = server.verifier(server.options(), None);
-    let mut changes = verifier.key_changes();
+    let accepted = async |key: &TokenKey| loop {
+        match verifier.verify(&server.token(key)) {
+            Ok(verified) => break verified,
+            Err(_) => sleep(Duration::from_millis(10)).await,
+        }
+    };
     assert!(verifier.verify(&server.token(&old)).unwrap_err().is_transient());
     let rotate = async {
-        changes.changed().await.unwrap();
-        let verified = verifier.verify(&server.token(&old)).unwrap();
+        let verified = accepted(&old).await;
         assert_eq!(verified.principal.name().as_str(), "corp:alice");
         for _ in 0..100 {
             assert!(matches!(verifier.verify(&server.token(&new)), Err(TokenError::UnknownKey(_))));
             tokio::task::yield_now().await;
         }
         server.set("/keys", new.jwks());
-        changes.changed().await.unwrap();
-        verifier.verify(&server.token(&new)).unwrap();
+        accepted(&new).await;
         assert_eq!(verified.check(), Err(TokenError::KeyWithdrawn));
     };
     tokio::select! {
@@ -133,7 +135,7 @@ async fn failed_fetch_keeps_the_keys() {
         let error = server.during(provider.fetch()).await.unwrap_err();
         assert!(error.contains(expected), "{error}");
         assert!(!server.during(provider.refresh(&keys)).await);
-        assert_eq!((keys.status().keys, keys.status().refresh_failures), (1, 1));
+        assert_eq!((keys.keys().unwrap().len(), keys.refresh_failures()), (1, 1));
     }
 }
 

@@ -46,14 +46,11 @@ impl Fixture {
         self.verifier.verify(&self.corp.sign(&claims(changes)).unwrap())
     }
 
+    /// Needs a paused clock, on which the reload comes before the timeout.
     async fn replace_own_keys(&self, keys: &[&TokenKey]) {
-        let mut changes = self.verifier.key_changes();
         let keys: Vec<Value> = keys.iter().map(|key| jwk(key)).collect();
         fs::write(self.directory.path().join("own"), json!({"keys": keys}).to_string()).unwrap();
-        tokio::select! {
-            () = self.verifier.clone().run() => unreachable!(),
-            changed = tokio::time::timeout(Duration::from_secs(5), changes.changed()) => changed.unwrap().unwrap(),
-        }
+        tokio::time::timeout(Duration::from_secs(3), self.verifier.clone().run()).await.unwrap_err();
     }
 }
 
@@ -232,7 +229,7 @@ fn unusable_keys_are_skipped() {
     ];
     let fixture = Fixture::with(unusable, |_| {});
     fixture.verify_corp(json!({})).unwrap();
-    assert_eq!(fixture.verifier.status()[1].keys, 1);
+    assert_eq!(fixture.verifier.0.issuers[1].keys.keys().unwrap().len(), 1);
 }
 
 #[test]
@@ -268,7 +265,7 @@ async fn damaged_file_keeps_the_previous_keys() {
     let fixture = Fixture::new();
     fs::write(fixture.directory.path().join("own"), "{\"keys\": [").unwrap();
     tokio::time::timeout(Duration::from_secs(3), fixture.verifier.clone().run()).await.unwrap_err();
-    assert!(fixture.verifier.status()[0].refresh_failures > 0);
+    assert!(fixture.verifier.refresh_failures() > 0);
     fixture.verifier.verify(&token(&fixture.own, "alice")).unwrap();
 }
 

@@ -102,6 +102,7 @@ fn only_required_tls_permits_public_listeners() {
         (format!("{tls}public-cert = \"public.crt\""), "tls.public-key: must be set"),
         ("[tls]\nca = \"ca.pem\"".to_owned(), "tls.cert: must be set"),
         ("[tls]\nmode = \"allow\"".to_owned(), "tls.ca: must be set"),
+        ("[tls]\nmode = \"require\"".to_owned(), "TLS needs ca, cert and key"),
         ("[auth]\njwks-file = \"jwks.json\"".to_owned(), "auth: needs the section [tls]"),
     ] {
         let error = validate(&sections).expect_err("refused");
