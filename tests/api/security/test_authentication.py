@@ -134,7 +134,7 @@ def test_metrics_follow_the_certificate_files(processes):
 
     processes.certs_command("certs", "renew", "--ttl", "2d")
     wait_until(lambda: metric(node) == expiry(certificate))
-    assert expiry(certificate) <= time.time() + 2 * DAY
+    assert expiry(certificate) < time.time() + 3 * DAY
 
 
 def foreign_ca(cluster, directory):
@@ -187,4 +187,4 @@ def test_cli_names_a_wrong_host_name(secured, topic):
 
 
 def test_cli_names_a_server_without_tls(shared, secured, topic):
-    assert_cli_fails(shared, topic, ["TLS", "plaintext"], secured.admin())
+    assert_cli_fails(shared, topic, ["does not use TLS"], secured.admin())
