@@ -9,7 +9,7 @@ use trunkline_api::status::{
 use trunkline_api::v1::{AckLevel, Message};
 use trunkline_api::{Code, Status};
 
-use super::Fixture;
+use super::{Fixture, sleep_ms};
 use crate::{Client, ConnectError, Endpoints};
 
 fn tls_failure() -> Status {
@@ -24,6 +24,8 @@ async fn push(fixture: &Fixture) -> Result<(), Code> {
 #[tokio::test(start_paused = true)]
 async fn one_bad_certificate_causes_a_failover() {
     let fixture = Fixture::new();
+    // The first pings rank mci before sea.
+    sleep_ms(500).await;
     fixture.server("nyc").fail_calls([tls_failure()]);
     assert_eq!((push(&fixture).await, fixture.accepted()), (Ok(()), [0, 1, 0]));
 }

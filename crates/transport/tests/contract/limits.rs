@@ -291,12 +291,13 @@ async fn unread_reads_are_rejected() {
     let server = Server::new(ClientOptions { response_bytes_max: 16 * MIB, ..Default::default() });
     let (mut slow, mut other) = (server.connect().await, server.connect().await);
     let responses = join_all((0..50).map(|_| slow.open(READ, empty()).1)).await;
-    assert_eq!(server.metric("client_response_bytes").await / MIB, 8);
-    assert_overloaded(slow.call(POP, empty()).await, "clients.response-bytes-max");
+    // An eighth response would use up the connection's half of the budget.
+    assert_eq!(server.metric("client_response_bytes").await / MIB, 7);
+    assert_overloaded(slow.call(READ, empty()).await, "clients.response-bytes-max");
     slow.call(PUSH, empty()).await.expect("pushes are still accepted");
     other.call(READ, empty()).await.expect("another connection has room");
     let outcomes = join_all(responses.into_iter().map(outcome)).await;
-    assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 8);
+    assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 7);
     assert_eq!(server.metric("client_response_bytes").await, 0);
 }
 
