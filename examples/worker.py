@@ -2,7 +2,7 @@
 
 pip install grpcio-tools googleapis-common-protos
 mkdir stubs; python3 -m grpc_tools.protoc -I proto --python_out=stubs --grpc_python_out=stubs proto/trunkline/v1/*.proto
-PYTHONPATH=stubs python3 examples/worker.py [HOST:PORT] [--ca FILE] [--token TOKEN|FILE] [--cert FILE --key FILE]
+PYTHONPATH=stubs python3 examples/worker.py [HOST:PORT] [--ca FILE] [--token TOKEN|FILE] [--cert FILE --cert-key FILE]
 """
 import argparse
 import os
@@ -79,11 +79,11 @@ def work(channel):
             stop()
 
 
-def open_channel(address, ca=None, token=None, cert=None, key=None):
+def open_channel(address, ca=None, token=None, cert=None, cert_key=None):
     """Any of the credentials turns TLS on. `token` is a token or a file; the others are PEM files."""
-    if not (ca or token or cert or key):
+    if not (ca or token or cert or cert_key):
         return grpc.insecure_channel(address)
-    credentials = grpc.ssl_channel_credentials(*(Path(file).read_bytes() if file else None for file in (ca, key, cert)))
+    credentials = grpc.ssl_channel_credentials(*(Path(file).read_bytes() if file else None for file in (ca, cert_key, cert)))
     if token:
         token = Path(token).read_text().strip() if os.path.exists(token) else token
         credentials = grpc.composite_channel_credentials(credentials, grpc.access_token_call_credentials(token))
@@ -93,8 +93,8 @@ def open_channel(address, ca=None, token=None, cert=None, key=None):
 def parse_arguments():
     parser = argparse.ArgumentParser()
     parser.add_argument("address", nargs="?", default="127.0.0.1:7101")
-    for name in ("ca", "token", "cert", "key"):
-        variable = f"TRUNKLINE_{name.upper()}"
+    for name in ("ca", "token", "cert", "cert-key"):
+        variable = f"TRUNKLINE_{name.upper().replace('-', '_')}"
         parser.add_argument(f"--{name}", default=os.environ.get(variable), help=f"default: ${variable}")
     return vars(parser.parse_args())
 

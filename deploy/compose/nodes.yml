@@ -73,7 +73,7 @@ services:
     environment:
       TRUNKLINE_CA: /etc/trunkline-certs/ca.pem
       TRUNKLINE_CERT: /etc/trunkline-certs/tls.crt
-      TRUNKLINE_KEY: /etc/trunkline-certs/tls.key
+      TRUNKLINE_CERT_KEY: /etc/trunkline-certs/tls.key
     restart: on-failure
     mem_limit: 256m
     healthcheck: { disable: true }

@@ -1,7 +1,8 @@
 //! Helpers that the examples share.
 //!
-//! For a secured cluster, every example takes `--ca FILE`, `--token TOKEN|FILE`, `--cert FILE` and `--key FILE` before
-//! its other arguments, or the variables `TRUNKLINE_CA`, `TRUNKLINE_TOKEN`, `TRUNKLINE_CERT` and `TRUNKLINE_KEY`.
+//! For a secured cluster, every example takes `--ca FILE`, `--token TOKEN|FILE`, `--cert FILE` and `--cert-key FILE`
+//! before its other arguments, or the variables `TRUNKLINE_CA`, `TRUNKLINE_TOKEN`, `TRUNKLINE_CERT` and
+//! `TRUNKLINE_CERT_KEY`.
 
 use std::env;
 
@@ -10,8 +11,8 @@ use trunkline_client::{Client, ConnectError, Credentials, Delivery, Endpoints, S
 
 /// Returns the credentials in the leading options or in the environment, and the remaining arguments.
 pub fn parse_arguments() -> (Credentials, impl Iterator<Item = String>) {
-    const OPTIONS: [&str; 4] = ["--ca", "--token", "--cert", "--key"];
-    let mut values = ["TRUNKLINE_CA", "TRUNKLINE_TOKEN", "TRUNKLINE_CERT", "TRUNKLINE_KEY"]
+    const OPTIONS: [&str; 4] = ["--ca", "--token", "--cert", "--cert-key"];
+    let mut values = ["TRUNKLINE_CA", "TRUNKLINE_TOKEN", "TRUNKLINE_CERT", "TRUNKLINE_CERT_KEY"]
         .map(|name| env::var(name).ok());
     let mut arguments = env::args().skip(1).peekable();
     while let Some(index) = arguments.peek().and_then(|next| OPTIONS.iter().position(|option| option == next))

@@ -56,7 +56,7 @@ class Credential:
         """The environment variables that give this credential to the CLI."""
         values = {"CA": self.ca, "TOKEN": self.token}
         if self.certificate:
-            values |= {"CERT": self.certificate / "tls.crt", "KEY": self.certificate / "tls.key"}
+            values |= {"CERT": self.certificate / "tls.crt", "CERT_KEY": self.certificate / "tls.key"}
         return {f"TRUNKLINE_{name}": str(value) for name, value in values.items() if value}
 
 

@@ -125,7 +125,7 @@ class Play(unittest.TestCase):
             aliases = ",".join(f"alias={name}" for name in names(self.datacenter, pod))
             text = yaml.safe_dump_all([*settings, *merge_projected(pod, secrets), pod])
             podman("kube", "play", "--network", f"{NETWORK}:{aliases}", "-", text=text)
-        operator = ("--ca", "ca.pem", "--cert", "operator/tls.crt", "--key", "operator/tls.key")
+        operator = ("--ca", "ca.pem", "--cert", "operator/tls.crt", "--cert-key", "operator/tls.key")
         self.trunkline("cluster", "init", "--map", "/dev/stdin", "--timeout", "3m", *operator, text=map_of_one())
         clients = ("--endpoints", "nyc=nyc-edge:7101", "--ca", "ca.pem", "--token", "admin.token")
         deadline = time.monotonic() + PATIENCE_SECONDS

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 use trunkline_client::api::{AckLevel, StartPosition, start_position};
 use trunkline_client::{Credentials, Endpoints};
 use trunkline_types::ProducerId;
@@ -12,26 +13,66 @@ use trunkline_wire::convert::timestamp;
 
 use crate::failure::Failure;
 
-/// The flags with which a command connects to a secured cluster. Any of them turns TLS on.
-// The values are strings, because clap rejects an empty path, but an empty environment variable counts as unset.
-#[derive(Clone, Default, Args)]
+/// The credentials with which a command connects to a secured cluster. Any of them turns TLS on.
+///
+/// Servers prefer a token to a certificate, so `--cert` on the command line discards a token from the environment.
+#[derive(Clone, Default)]
 pub struct CredentialArgs {
-    /// Use TLS, and trust the CAs in this PEM file [default with --token or --cert: those of the system]
-    #[arg(long, env = "TRUNKLINE_CA", value_name = "FILE", hide_env_values = true, help_heading = SECURITY)]
+    /// The path of the CA file.
     pub ca: Option<String>,
-    /// Bearer token, or a file that contains it. Prefer a file, because other users can see arguments
-    #[arg(long, env = "TRUNKLINE_TOKEN", value_name = "TOKEN|FILE", hide_env_values = true, help_heading = SECURITY)]
+    /// A token, or the path of a file that contains one.
     pub token: Option<String>,
-    /// Client certificate, as a PEM file
-    #[arg(long, env = "TRUNKLINE_CERT", value_name = "FILE", hide_env_values = true, help_heading = SECURITY)]
+    /// The path of the client certificate.
     pub cert: Option<String>,
-    /// Private key of the client certificate, as a PEM file
-    #[arg(long = "key", alias = "cert-key", env = "TRUNKLINE_KEY", value_name = "FILE")]
-    #[arg(hide_env_values = true, help_heading = SECURITY)]
+    /// The path of the client certificate's private key.
     pub cert_key: Option<String>,
 }
 
+/// The flags and environment variables from which [`CredentialArgs`] is parsed.
+// The values are strings, because clap rejects an empty path, but an empty environment variable counts as unset.
+#[derive(Args)]
+struct CredentialFlags {
+    /// Use TLS, and trust the CAs in this PEM file [default with --token or --cert: those of the system]
+    #[arg(long, env = "TRUNKLINE_CA", value_name = "FILE", hide_env_values = true, help_heading = SECURITY)]
+    ca: Option<String>,
+    /// Bearer token, or a file that contains it. Prefer a file, because other users can see arguments
+    #[arg(long, env = "TRUNKLINE_TOKEN", value_name = "TOKEN|FILE", hide_env_values = true, help_heading = SECURITY)]
+    token: Option<String>,
+    /// Client certificate, as a PEM file. With this flag, TRUNKLINE_TOKEN is ignored
+    #[arg(long, env = "TRUNKLINE_CERT", value_name = "FILE", hide_env_values = true, help_heading = SECURITY)]
+    cert: Option<String>,
+    /// Private key of the client certificate, as a PEM file
+    #[arg(long, env = "TRUNKLINE_CERT_KEY", value_name = "FILE")]
+    #[arg(hide_env_values = true, help_heading = SECURITY)]
+    cert_key: Option<String>,
+}
+
 const SECURITY: &str = "Security";
+
+impl Args for CredentialArgs {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        CredentialFlags::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        CredentialFlags::augment_args_for_update(command)
+    }
+}
+
+impl FromArgMatches for CredentialArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let CredentialFlags { ca, token, cert, cert_key } = CredentialFlags::from_arg_matches(matches)?;
+        let is_flag = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+        let has_cert_flag = is_flag("cert") && cert.as_deref() != Some("");
+        let token = token.filter(|_| is_flag("token") || !has_cert_flag);
+        Ok(Self { ca, token, cert, cert_key })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
 
 impl CredentialArgs {
     /// Returns the credentials that the flags describe. Reads no file.

@@ -33,8 +33,6 @@ const FAILURES_PRINTED_MAX: u64 = 10;
 #[derive(Clone, Debug, clap::Args)]
 #[command(override_usage = "trunkline push <TOPIC> [MESSAGE] [--file FILE | --lines] [OPTIONS]")]
 #[command(group = ArgGroup::new("what").required(true).args(["message", "file", "lines"]))]
-// Here --key is the key of the message.
-#[command(mut_arg("cert_key", |key| key.long("cert-key").alias(None)))]
 pub struct Args {
     /// The topic, [A-Za-z0-9._-]{1,255}
     topic: String,

@@ -161,7 +161,7 @@ impl Certs {
                 let out = out.display();
                 eprintln!(
                     "Created a certificate for {subject}. Use it with:\n  \
-                     --ca {out}/ca.pem --cert {out}/tls.crt --key {out}/tls.key\n\
+                     --ca {out}/ca.pem --cert {out}/tls.crt --cert-key {out}/tls.key\n\
                      Next: Give it permissions with `trunkline acl grant`."
                 );
             }
@@ -188,10 +188,19 @@ fn report_init(path: &Path, cluster: &str) {
     );
 }
 
+/// Reports that the step `finish` of `command` had nothing to do.
+pub(crate) fn report_no_rotation(command: &str) {
+    eprintln!(
+        "No rotation is in progress, so nothing changed. To start one, run `trunkline {command} start`."
+    );
+}
+
 fn rotate_ca(directory: &Directory, step: Step, ttl: Duration) -> Result<()> {
+    let phase = directory.ca_phase()?;
     directory.rotate_ca(step, ttl)?;
     let path = directory.path().display();
     match step {
+        Step::Finish if phase == Phase::Idle => report_no_rotation("certs rotate-ca"),
         Step::Start => eprintln!(
             "Every ca.pem in {path} now has both the old and the new CA.\n\
              Next: {DISTRIBUTE}\n\

@@ -30,6 +30,8 @@ use crate::startup_error::StartupError;
 
 /// Timeout of one call to one node. Calls are retried until the overall deadline.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const OPERATOR_REQUIRED: &str = "the node requires TLS and a valid operator certificate; pass \
+    --ca certs/ca.pem --cert certs/operator/tls.crt --cert-key certs/operator/tls.key";
 
 /// Initializes a new cluster, or adds datacenters to an existing one, by calling the nodes that a [`MapFile`]
 /// lists.
@@ -217,7 +219,10 @@ impl Bootstrapper {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            let failure = StartupError::new(format!("{name} ({address}): {}", error.message()));
+            // The node's own message suggests a token, which internal listeners do not accept.
+            let problem =
+                if error.code() == Code::Unauthenticated { OPERATOR_REQUIRED } else { error.message() };
+            let failure = StartupError::new(format!("{name} ({address}): {problem}"));
             if !matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) {
                 return Err(failure);
             }

@@ -24,8 +24,8 @@ pub(crate) struct NodeCredentials {
     #[arg(long, env = "TRUNKLINE_CERT", value_name = "FILE")]
     cert: Option<String>,
     /// The private key of --cert.
-    #[arg(long, env = "TRUNKLINE_KEY", value_name = "FILE")]
-    key: Option<String>,
+    #[arg(long, env = "TRUNKLINE_CERT_KEY", value_name = "FILE")]
+    cert_key: Option<String>,
 }
 
 impl NodeCredentials {
@@ -34,15 +34,15 @@ impl NodeCredentials {
     /// # Errors
     /// Fails if only some of the flags are set, or if a file is invalid.
     pub(crate) fn network(&self, process: &Process, required: &[NodeRole]) -> Result<Network, StartupError> {
-        let [ca, cert, key] = [&self.ca, &self.cert, &self.key]
+        let [ca, cert, key] = [&self.ca, &self.cert, &self.cert_key]
             .map(|path| path.as_deref().filter(|path| !path.is_empty()).map(PathBuf::from));
         let cluster = match (&ca, &cert, &key) {
             (None, None, None) => String::new(),
             (Some(_), Some(cert), Some(_)) => cluster_of(cert)?,
             _ => {
                 return Err(StartupError::new(
-                    "this command calls the internal listeners, so with TLS it needs all of --ca, --cert and --key; \
-                     `trunkline certs init` writes them to the directory `operator`",
+                    "this command calls the internal listeners, so with TLS it needs all of --ca, --cert and \
+                     --cert-key; `trunkline certs init` writes them to the directory `operator`",
                 ));
             }
         };
@@ -85,7 +85,8 @@ mod tests {
     #[tokio::test]
     async fn empty_values_count_as_unset() {
         let command = NodeCredentials::augment_args(clap::Command::new("test"));
-        let matches = command.try_get_matches_from(["test", "--ca", "", "--cert", "", "--key", ""]).unwrap();
+        let matches =
+            command.try_get_matches_from(["test", "--ca", "", "--cert", "", "--cert-key", ""]).unwrap();
         let credentials = NodeCredentials::from_arg_matches(&matches).unwrap();
         assert!(credentials.network(&OsProcess::new(|_| ()).process(), &[]).is_ok());
     }

@@ -210,6 +210,9 @@ fn load_security(config: &Config, roles: &[Role]) -> Result<Option<ProcessSecuri
             "plaintext callers may make every call without credentials; finish the migration with tls.mode = \"require\""
         );
     }
+    for warning in config.token_warnings(roles) {
+        tracing::warn!("{warning}");
+    }
     let key_cache = config.node.data_dir.join("issuer-keys");
     ProcessSecurity::new(vec![(roles.to_vec(), tls)], mode, &config.auth, cluster, Some(&key_cache)).map(Some)
 }

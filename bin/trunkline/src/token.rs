@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
-use trunkline_auth::issue::{Directory, Step};
+use trunkline_auth::issue::{Directory, Phase, Step};
 use trunkline_types::access::PrincipalName;
 
-use crate::certs::{DISTRIBUTE, Location, StepArgument, parse_ttl};
+use crate::certs::{DISTRIBUTE, Location, StepArgument, parse_ttl, report_no_rotation};
 
 /// Issue bearer tokens without an identity provider, and rotate their signing key
 #[derive(Debug, Args)]
@@ -55,9 +55,11 @@ impl Token {
 }
 
 fn rotate_key(directory: &Directory, step: Step) -> Result<()> {
+    let phase = directory.token_key_phase()?;
     directory.rotate_token_key(step)?;
     let path = directory.path().display();
     match step {
+        Step::Finish if phase == Phase::Idle => report_no_rotation("token rotate-key"),
         Step::Start => eprintln!(
             "Every jwks.json in {path} now has both the old and the new key.\n\
              Next: {DISTRIBUTE}\n\

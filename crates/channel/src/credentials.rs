@@ -12,6 +12,8 @@ use trunkline_tls::{ClientTls, FileError, KeyPairFiles, Reloading};
 
 /// Maximum size of the `authorization` header that servers accept.
 const HEADER_BYTES_MAX: usize = 8 * 1024;
+/// The start of the `authorization` header.
+const SCHEME: &[u8] = b"Bearer ";
 /// The `ErrorInfo` key that marks a rejection of a token that has since been replaced.
 const TOKEN_REPLACED: &str = "token-replaced";
 
@@ -32,12 +34,14 @@ pub struct Credentials {
 enum TokenSource {
     Text(String),
     File(PathBuf),
+    /// An argument that is neither a token nor a file.
+    Unrecognized,
 }
 
 impl fmt::Debug for TokenSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Text(_) => f.write_str("(redacted)"),
+            Self::Text(_) | Self::Unrecognized => f.write_str("(redacted)"),
             Self::File(path) => path.fmt(f),
         }
     }
@@ -52,21 +56,30 @@ pub enum CredentialsError {
     /// The token cannot be sent in a header.
     #[error("the token must be one word of printable ASCII characters, shorter than 8 KiB")]
     InvalidToken,
+    /// The token starts with the authentication scheme, which the client adds itself.
+    #[error("remove \"Bearer \" from the start of the token, because the client adds it")]
+    BearerPrefix,
+    /// The argument of [`Credentials::token_or_file`] is neither. The error does not quote it, because it may be secret.
+    #[error(
+        "the value of --token (TRUNKLINE_TOKEN) is neither a JSON Web Token nor the name of an existing file"
+    )]
+    UnrecognizedToken,
     /// There is a client certificate without a key, or a key without a certificate.
-    #[error("a client certificate needs both --cert (TRUNKLINE_CERT) and --key (TRUNKLINE_KEY)")]
+    #[error("a client certificate needs both --cert (TRUNKLINE_CERT) and --cert-key (TRUNKLINE_CERT_KEY)")]
     IncompleteCertificate,
 }
 
 impl Credentials {
-    /// Reads `TRUNKLINE_CA`, `TRUNKLINE_TOKEN` (a token or a file), `TRUNKLINE_CERT` and `TRUNKLINE_KEY`. An empty
-    /// variable counts as unset.
+    /// Reads `TRUNKLINE_CA`, `TRUNKLINE_TOKEN` (a token or a file), `TRUNKLINE_CERT` and `TRUNKLINE_CERT_KEY`. An
+    /// empty variable counts as unset.
     pub fn from_env() -> Self {
-        let [ca, token, cert, key] = ["TRUNKLINE_CA", "TRUNKLINE_TOKEN", "TRUNKLINE_CERT", "TRUNKLINE_KEY"]
-            .map(|name| std::env::var(name).ok());
+        let [ca, token, cert, key] =
+            ["TRUNKLINE_CA", "TRUNKLINE_TOKEN", "TRUNKLINE_CERT", "TRUNKLINE_CERT_KEY"]
+                .map(|name| std::env::var(name).ok());
         Self::from_arguments(ca.as_deref(), token.as_deref(), cert.as_deref(), key.as_deref())
     }
 
-    /// Takes the values of the options `--ca`, `--token`, `--cert` and `--key`. An empty value counts as unset.
+    /// Takes the values of the options `--ca`, `--token`, `--cert` and `--cert-key`. An empty value counts as unset.
     pub fn from_arguments(
         ca: Option<&str>,
         token: Option<&str>,
@@ -97,12 +110,20 @@ impl Credentials {
         Self { token: Some(TokenSource::File(path.into())), ..self }
     }
 
-    /// Calls [`Self::token_file`] if `text` names a file, contains a slash or ends with `.token`. Otherwise calls
-    /// [`Self::token`].
+    /// Calls [`Self::token_file`] if `text` names a file, contains a slash or ends with `.token`. Calls
+    /// [`Self::token`] if it has the form of a JSON Web Token. With any other text, connecting fails.
     pub fn token_or_file(self, text: &str) -> Self {
         // The error for a missing file quotes the path, so text with the start of a JWT is not taken for one.
         let resembles_path = (text.contains('/') || text.ends_with(".token")) && !text.contains("eyJ");
-        if resembles_path || Path::new(text).exists() { self.token_file(text) } else { self.token(text) }
+        // A JWT has three parts, and the Base64 encoding of a JSON object starts with `e`.
+        let resembles_jwt = text.trim_start().starts_with('e') && text.split('.').count() == 3;
+        if resembles_path || Path::new(text).exists() {
+            self.token_file(text)
+        } else if resembles_jwt || has_bearer_prefix(text.as_bytes()) {
+            self.token(text)
+        } else {
+            Self { token: Some(TokenSource::Unrecognized), ..self }
+        }
     }
 
     /// Presents the certificate and private key in these PEM files. The certificate's common name is the principal.
@@ -127,6 +148,7 @@ impl Credentials {
     pub(crate) fn load_token(&self) -> Result<Option<Token>, CredentialsError> {
         Ok(Some(match &self.token {
             None => return Ok(None),
+            Some(TokenSource::Unrecognized) => return Err(CredentialsError::UnrecognizedToken),
             Some(TokenSource::Text(text)) => Token::Fixed(header(text.as_bytes())?),
             Some(TokenSource::File(path)) => {
                 Token::File(Arc::new(Reloading::load(vec![path.clone()], |files| {
@@ -138,11 +160,18 @@ impl Credentials {
     }
 }
 
+fn has_bearer_prefix(token: &[u8]) -> bool {
+    token.trim_ascii_start().get(..SCHEME.len()).is_some_and(|start| start.eq_ignore_ascii_case(SCHEME))
+}
+
 /// Returns the `authorization` header for `token`. It is marked as sensitive, which keeps it out of `Debug` output and
 /// of HPACK tables.
 fn header(token: &[u8]) -> Result<AsciiMetadataValue, CredentialsError> {
+    if has_bearer_prefix(token) {
+        return Err(CredentialsError::BearerPrefix);
+    }
     let token = token.trim_ascii();
-    let header = [b"Bearer ", token].concat();
+    let header = [SCHEME, token].concat();
     if token.is_empty() || header.len() > HEADER_BYTES_MAX || !token.iter().all(u8::is_ascii_graphic) {
         return Err(CredentialsError::InvalidToken);
     }

@@ -183,6 +183,11 @@ async fn invalid_credentials_do_not_reveal_the_token() {
     let error = |credentials| transport.clone().with_credentials(&credentials).unwrap_err().to_string();
     assert!(error(certs.client().token_or_file("missing.token")).starts_with("missing.token cannot be read"));
     assert!(!error(certs.client().token_or_file("eyJ/secret word")).contains("secret"));
+    for (text, part) in [("secret", "is neither"), ("Bearer eyJ.secret.c", "remove \"Bearer \"")] {
+        let message = error(certs.client().token_or_file(text));
+        assert!(message.contains(part) && !message.contains("secret"), "{message}");
+    }
+    assert_eq!(certs.client().token_or_file("eyJ.b.c"), certs.client().token("eyJ.b.c"));
     assert!(error(Credentials::from_arguments(None, None, Some("tls.crt"), Some(""))).contains("needs both"));
     assert!(Credentials::from_arguments(Some(""), Some(""), Some(""), None).is_empty());
 

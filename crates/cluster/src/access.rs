@@ -30,8 +30,14 @@ pub struct PermissionDenied {
 
 impl From<PermissionDenied> for Status {
     fn from(denied: PermissionDenied) -> Self {
-        status::permission_denied(denied.to_string())
+        topic_denial(&denied.topic, denied.to_string())
     }
+}
+
+/// Returns `PERMISSION_DENIED` with the `ErrorInfo` metadata `topic`, from which the listener takes the resource of
+/// the audit record.
+pub fn topic_denial(topic: &TopicName, message: String) -> Status {
+    status::with_metadata(&status::permission_denied(message), "topic", topic.as_str())
 }
 
 /// Checks the permissions of callers against the current policy. Cheap to clone.

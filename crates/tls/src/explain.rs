@@ -25,7 +25,20 @@ pub fn explain(error: &io::Error) -> Option<String> {
     Some(match tls_error(error)? {
         error @ Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             let problem = certificate_problem(error);
-            format!("the server's certificate {problem}; check the CA file (--ca or TRUNKLINE_CA, tls.ca on a node)")
+            format!(
+                "the server's certificate {problem}; pass the cluster's current ca.pem with --ca or TRUNKLINE_CA \
+                 (tls.ca on a node)"
+            )
+        }
+        // Nodes dial each other with an internal name, which `--host` does not add.
+        error @ Error::InvalidCertificate(CertificateError::NotValidForNameContext { expected, .. })
+            if !expected.to_str().ends_with(".trunkline.internal") =>
+        {
+            let (problem, host) = (certificate_problem(error), expected.to_str());
+            format!(
+                "the server's certificate {problem}; connect to one of its names, or add this one with \
+                 `trunkline certs renew --host {host}`"
+            )
         }
         error @ Error::InvalidCertificate(_) => format!("the server's certificate {}", certificate_problem(error)),
         Error::AlertReceived(alert) => match rejection(*alert) {

@@ -235,8 +235,10 @@ async fn public_certificate_is_not_used_between_nodes() {
 #[tokio::test]
 async fn handshake_errors_name_the_cause() {
     let (ca, other, namesake) = (Ca::new("a"), Ca::new("b"), Ca::new("a"));
-    let untrusted_server =
-        ["server's certificate is not signed by a trusted CA; check", "client rejected the server's"];
+    let untrusted_server = [
+        "server's certificate is not signed by a trusted CA; pass the cluster's current ca.pem with --ca",
+        "client rejected the server's",
+    ];
     let untrusted_client =
         ["rejected the client certificate, because it is not signed", "certificate is not signed"];
     let names = "not valid for the host name x; it names node.c.trunkline.internal, push.c.trunkline.internal, localhost, 127.0.0.1";
@@ -244,6 +246,7 @@ async fn handshake_errors_name_the_cause() {
         (other.connector(None), "localhost", untrusted_server),
         (namesake.connector(None), "localhost", untrusted_server),
         (ca.connector(None), "x", [names, "wrong names"]),
+        (ca.connector(None), "x", ["`trunkline certs renew --host x`", "wrong names"]),
         (ca.connector(Some(&other.issue(&[]))), "localhost", untrusted_client),
         (ca.connector(Some(&namesake.issue(&[]))), "localhost", untrusted_client),
         (

@@ -18,7 +18,7 @@ spec:
           env:
             - { name: TRUNKLINE_CA, value: /etc/trunkline-certs/ca.pem }
             - { name: TRUNKLINE_CERT, value: /etc/trunkline-certs/tls.crt }
-            - { name: TRUNKLINE_KEY, value: /etc/trunkline-certs/tls.key }
+            - { name: TRUNKLINE_CERT_KEY, value: /etc/trunkline-certs/tls.key }
           resources:
             requests: { cpu: 100m, memory: 256Mi }
             limits: { memory: 256Mi }

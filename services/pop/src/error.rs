@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use thiserror::Error;
-use trunkline_cluster::access::{PermissionDenied, QuotaExceeded};
+use trunkline_cluster::access::{PermissionDenied, QuotaExceeded, topic_denial};
 use trunkline_delivery::dispatcher::{AckRejection, ExpiredTokens, PopRejection};
 use trunkline_ports::Authentication;
 use trunkline_types::access::TopicPrefix;
@@ -222,8 +222,9 @@ impl PopError {
         match self {
             Self::Invalid { field, problem } => status::invalid(field, problem),
             Self::OutOfRange { .. } => Status::out_of_range(message),
-            Self::Denied(_) | Self::NoGrants(_) => status::permission_denied(message),
-            Self::Revoked(_) => status::maybe_stored(&status::permission_denied(message)),
+            Self::Denied(denied) => topic_denial(&denied.topic, message),
+            Self::NoGrants(_) => status::permission_denied(message),
+            Self::Revoked(denied) => status::maybe_stored(&topic_denial(&denied.topic, message)),
             Self::QuotaExceeded(exceeded) => status::quota_exceeded(message, exceeded.retry_after),
             Self::SubscriptionQuota { .. } => status::quota_exceeded(message, SUBSCRIPTION_QUOTA_DELAY),
             Self::NoTopic(_)

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use thiserror::Error;
-use trunkline_cluster::access::{PermissionDenied, QuotaExceeded};
+use trunkline_cluster::access::{PermissionDenied, QuotaExceeded, topic_denial};
 use trunkline_cluster::topics::LookupError;
 use trunkline_types::Bucket;
 use trunkline_wire::status::{self, reason};
@@ -142,9 +142,8 @@ impl From<PushError> for Status {
             PushError::Invalid(status)
             | PushError::ClientStream(status)
             | PushError::Topic(LookupError::OverQuota(status)) => status,
-            PushError::Denied(_) | PushError::Topic(LookupError::CreationDenied { .. }) => {
-                status::permission_denied(message)
-            }
+            PushError::Denied(PermissionDenied { topic, .. })
+            | PushError::Topic(LookupError::CreationDenied { topic, .. }) => topic_denial(&topic, message),
             PushError::OverQuota(exceeded) => exceeded.into(),
             PushError::StreamStopped { cause, accepted } => status::with_metadata(
                 &status::maybe_stored(&(*cause).into()),

@@ -88,6 +88,8 @@ def test_bootstrap_has_a_record(secured):
 def test_denials_have_records(secured, tenant, tmp_path):
     outcome(lambda: tenant.client(tenant.name).Push(messages=messages(b"x")))
     outcome(tenant.client(tenant.name).DeleteTopic)
+    outcome(tenant.client(tenant.name).Read)
+    outcome(tenant.client(tenant.name).Subscribe)
     outcome(tenant.client(tenant.name, ttl=-HOUR).Seek)
     untrusted = Credential(secured.ca, certificate=Authority.generate().issue(tmp_path, tenant.name))
     outcome(secured.client(credential=untrusted).GetTopic)
@@ -96,8 +98,8 @@ def test_denials_have_records(secured, tenant, tmp_path):
     [expired] = wait_until(lambda: secured.records(action="PopService/Seek", outcome="Unauthenticated"))
     assert "expired" in expired["error"]
     records = secured.records(principal=tenant.name, outcome="PermissionDenied")
-    assert [record["action"] for record in records] == ["PushService/Push", "TopicService/DeleteTopic"]
-    assert all(tenant.topic in record["resource"] + record["error"] for record in records)
+    assert [record["action"] for record in records] == ["PushService/Push", "TopicService/DeleteTopic", "PopService/Read", "PopService/Subscribe"]
+    assert all(f"topic={tenant.topic}" in record["resource"] for record in records)
     wait_until(lambda: secured.records(action="TLS handshake"))
     [vote] = wait_until(lambda: secured.records("nyc-id", action="RaftService/Exchange", outcome="PermissionDenied"))
     assert "push" in vote["principal"]

@@ -93,6 +93,26 @@ def test_token_takes_precedence_over_a_certificate(secured, tmp_path):
     assert codes == ["OK", "PERMISSION_DENIED", "UNAUTHENTICATED"]
 
 
+def test_cert_flag_overrides_a_token_in_the_environment(secured, topic, tmp_path):
+    directory = secured.certs.authority().issue(tmp_path, "stranger")
+    cert, key = directory / "tls.crt", directory / "tls.key"
+    command = ["topics", "create", topic, "--cert", cert, "--cert-key", key]
+    assert "stranger does not have" in secured.cli(*command, check=False).stderr
+    secured.cli(*command, "--token", secured.admin().token)
+    secured.cli("acl", "list", credential=secured.admin().but(certificate=directory))
+
+
+@pytest.mark.parametrize("command", ["certs rotate-ca", "token rotate-key"])
+def test_finish_reports_that_no_rotation_is_in_progress(secured, command, tmp_path):
+    def run(arguments):
+        return secured.cli(*arguments.split(), "--dir", tmp_path / "certs").stderr
+
+    run("certs init")
+    idle, _, _, finished, repeated = (run(f"{command} {step}") for step in ("finish", "start", "switch", "finish", "finish"))
+    assert "No rotation is in progress" in idle and f"{command} start" in idle and "stop working" not in idle
+    assert "stop working" in finished and repeated == idle
+
+
 def test_server_certificate_is_no_credential(secured, tmp_path):
     secured.certs.authority().issue(tmp_path, "admin", usages=[SERVER])
     for directory in (tmp_path, secured.certs.path / "edge"):

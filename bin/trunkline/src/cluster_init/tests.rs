@@ -224,3 +224,11 @@ async fn cache_ignores_stale_and_foreign_maps() {
         assert_eq!(cache.get().version, version);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn unauthenticated_call_names_the_operator_certificate() {
+    let fixture = Fixture::new();
+    let call = async |_: CallOptions| Err::<(), _>(Status::unauthenticated("present a token"));
+    let error = fixture.bootstrapper().retry("a", "a:1", call).await.expect_err("rejected").to_string();
+    assert!(error.contains("--cert certs/operator/tls.crt") && !error.contains("token"), "{error}");
+}

@@ -225,6 +225,24 @@ impl Config {
         flags?.into_iter().fold(figment, Figment::merge).extract().map_err(|error| describe(&error))
     }
 
+    /// Returns a warning for each token setting that a process with a certificate and with `roles` probably lacks.
+    pub(crate) fn token_warnings(&self, roles: &[Role]) -> Vec<&'static str> {
+        let mut warnings = Vec::new();
+        if self.auth.jwks_file.is_none() && self.auth.issuers.is_empty() {
+            warnings.push(
+                "neither auth.jwks-file nor auth.issuers is set, so every token is rejected and only client \
+                 certificates work",
+            );
+        }
+        if roles.contains(&Role::Probe) && self.probe.token_file.is_none() {
+            warnings.push(
+                "probe.token-file is not set, so servers that require TLS reject the probe's calls; \
+                 `trunkline certs init` writes the token to probe/token",
+            );
+        }
+        warnings
+    }
+
     /// Validates the configuration for a process that runs `roles`.
     ///
     /// # Errors
@@ -377,7 +395,8 @@ fn describe(error: &figment::Error) -> StartupError {
     if Config::default().tuning_settings().iter().any(|(name, default)| *name == key && is_size(default)) {
         return StartupError::new(format!("{key}: must be a number of bytes, or a size such as \"512MiB\""));
     }
-    StartupError::new(error)
+    // figment prefixes the key with its profile, which the configuration file does not have.
+    StartupError::new(error.to_string().replace("for key \"default.", "for key \""))
 }
 
 /// Parses one `--set` flag. A value that is not valid TOML is treated as a string.

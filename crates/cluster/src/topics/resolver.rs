@@ -25,7 +25,7 @@ use trunkline_wire::v1::{AckLevel, Topic, TopicOptions};
 use trunkline_wire::{Message as _, Status, status};
 
 use super::client::{Reach, TopicClient};
-use crate::access::Authorizer;
+use crate::access::{Authorizer, topic_denial};
 use crate::metadata::ChangeLog;
 use crate::peers::local;
 
@@ -248,7 +248,7 @@ impl TopicResolver {
                 self.create(name, caller, deadline).await.map(|(topic, is_new)| (topic.id, is_new))
             }
             None => Err(match self.not_created(name, caller) {
-                denied @ LookupError::CreationDenied { .. } => status::permission_denied(denied.to_string()),
+                denied @ LookupError::CreationDenied { .. } => topic_denial(name, denied.to_string()),
                 missing => status::not_found(missing.to_string()),
             }),
         }

@@ -194,7 +194,11 @@ impl CallRecord {
         // `/trunkline.v1.TopicService/DeleteTopic` becomes `TopicService/DeleteTopic`.
         let package_end = self.path.rsplit_once('/').and_then(|(service, _)| service.rfind('.'));
         let action = &self.path[package_end.map_or(0, |dot| dot + 1)..];
-        let resource = self.resource.get().map_or("", String::as_str);
+        // Only administrative requests are decoded here. For other calls, the service's denial names the topic.
+        let denied_topic = denial
+            .and_then(|error| status::metadata_of(error, "topic"))
+            .map(|topic| format!("topic={topic}"));
+        let resource = self.resource.get().or(denied_topic.as_ref()).map_or("", String::as_str);
         match denial {
             // The credential became invalid during the call, which may have taken effect.
             Some(error) if self.is_administrative && !status::is_not_stored(error) => {

@@ -59,7 +59,7 @@ impl Machines {
             self.launch(datacenter, "first");
         }
         let map = self.install_file(map).display().to_string();
-        let operator = ["--ca", "ca.pem", "--cert", "operator/tls.crt", "--key", "operator/tls.key"];
+        let operator = ["--ca", "ca.pem", "--cert", "operator/tls.crt", "--cert-key", "operator/tls.key"];
         let joined = self.command().args(["cluster", subcommand, "--map", &map]).args(operator).output();
         let joined = joined.expect("trunkline can be run");
         assert!(joined.status.success(), "{}", String::from_utf8_lossy(&joined.stderr));

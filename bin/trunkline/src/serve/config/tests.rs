@@ -60,10 +60,28 @@ fn unknown_keys_are_rejected() {
         ("[nodes]\n", ["nyc.toml", "nodes"]),
         ("[listen]\npsuh = \"127.0.0.1:1\"", ["nyc.toml", "psuh"]),
         ("[push]\nnot-there = 1", ["nyc.toml", "not-there"]),
-        ("[node]\ninsecure = 7", ["nyc.toml", "insecure"]),
+        ("[node]\ninsecure = 7", ["nyc.toml", "key \"node.insecure\""]),
     ] {
         let error = read(text).expect_err("refused").to_string();
         assert!(words.iter().all(|word| error.contains(word)) && !error.contains('\n'), "{error}");
+        assert!(!error.contains("default."), "{error}");
+    }
+}
+
+#[test]
+fn missing_token_settings_cause_warnings() {
+    let jwks = "[auth]\njwks-file = \"jwks.json\"";
+    let issuer = "[[auth.issuers]]\nname = \"a\"\nissuer = \"https://a\"\naudience = \"a\"";
+    for (text, role, expected) in [
+        ("", Role::Push, Some("only client certificates")),
+        (jwks, Role::Push, None),
+        (issuer, Role::Push, None),
+        (jwks, Role::Probe, Some("probe.token-file")),
+        ("auth.jwks-file = \"jwks.json\"\nprobe.token-file = \"token\"", Role::Probe, None),
+    ] {
+        let warnings = read(text).expect("valid").token_warnings(&[role]);
+        assert_eq!(warnings.len(), usize::from(expected.is_some()), "{text}");
+        assert!(expected.is_none_or(|words| warnings[0].contains(words)), "{warnings:?}");
     }
 }
 
