@@ -41,7 +41,7 @@ def test_each_administrative_call_has_one_record(secured, tenant):
     user.Seek(to={"earliest": {}})
     user.UpdateSubscription()
     user.DeleteSubscription()
-    assert outcome(lambda: user.Seek(to={"earliest": {}})) == "FAILED_PRECONDITION"
+    assert outcome(lambda: user.Seek(to={"earliest": {}})) == "NOT_FOUND"
     user.DeleteTopic()
 
     wait_until(lambda: secured.records(principal=user.name, action="TopicService/DeleteTopic"))
@@ -53,7 +53,7 @@ def test_each_administrative_call_has_one_record(secured, tenant):
         ("PopService/Seek", "Ok"),
         ("PopService/UpdateSubscription", "Ok"),
         ("PopService/DeleteSubscription", "Ok"),
-        ("PopService/Seek", "FailedPrecondition"),
+        ("PopService/Seek", "NotFound"),
         ("TopicService/DeleteTopic", "Ok"),
     ]
     for record in records:
