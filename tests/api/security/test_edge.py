@@ -67,6 +67,18 @@ def test_edge_adds_no_identity(secured, tenant, tmp_path):
     assert tenant.topics() == []
 
 
+@pytest.mark.parametrize("code", ["UNAUTHENTICATED", "PERMISSION_DENIED"])
+def test_status_of_a_rejected_stream_passes_the_edge(secured, code):
+    credential = secured.principal("stranger", ttl=-HOUR if code == "UNAUTHENTICATED" else HOUR)
+    client = secured.client(address=secured.edge, credential=credential)
+    for _ in range(20):
+        with client.consume() as stream, fails(code, code):
+            stream.wait_for_end()
+        with client.push_stream() as stream, fails(code, code):
+            stream.send(topic=client.topic, messages=messages(b"x"))
+            stream.wait_for_end()
+
+
 def test_large_token_passes_the_edge(secured):
     credential = secured.principal("admin", groups=["a-group-name"] * 360)
     assert 7_000 < len(credential.token) < 8_000

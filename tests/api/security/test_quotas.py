@@ -188,7 +188,8 @@ def test_retention_of_a_prefix_is_limited(secured, tenant, neighbor):
     user.CreateTopic()
     user.using(topic=f"{tenant.prefix}pushed").push(b"x")
     user.Subscribe(topic=f"{tenant.prefix}subscribed")
-    for excess in ({"retention_age": seconds(2 * DAY)}, {"retain_until_acknowledged": seconds(2 * DAY)}, {"retention_bytes": 11 * MIB}):
+    day, days = seconds(DAY), seconds(2 * DAY)
+    for excess in ({"retention_age": days}, {"retention_age": day, "retain_until_acknowledged": days}, {"retention_bytes": 11 * MIB}):
         assert_exceeded(lambda: user.CreateTopic(topic=f"{tenant.prefix}large", options=excess))
         assert_exceeded(lambda: user.update_topic(**excess))
     # An unset option would otherwise mean 100 days, or no limit on the size.

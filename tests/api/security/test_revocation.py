@@ -11,7 +11,7 @@ from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL, ACK_
 # Seconds that an open call may outlive its credential, and seconds that a long poll would otherwise wait.
 GRACE, LONG_POLL = 8, 25
 # The lifetime of a credential that expires during a test, in seconds.
-LIFETIME = 4
+LIFETIME = 5
 
 
 @pytest.fixture
@@ -81,7 +81,8 @@ def test_calls_end_when_the_key_is_withdrawn(secured, tenant, address):
     key = TokenKey()
     secured.certs.trust(key)
     credential = secured.principal(tenant.principal("push,consume"), key=key)
-    wait_until(lambda: outcome(secured.client(topic=tenant.topic, credential=credential).GetTopic) == "OK")
+    holder = secured.client(topic=tenant.topic, credential=credential)
+    wait_until(lambda: outcome(holder.GetTopic) == "OK")
     with open_calls(tenant, credential, "UNAUTHENTICATED", address) as client:
         secured.certs.trust()
     assert outcome(client.GetTopic) == "UNAUTHENTICATED"
@@ -128,15 +129,25 @@ def test_cut_off_datacenter_keeps_its_last_policy(secured_dev, new_tenant):
     secured_dev.cli("acl", "revoke", name, "--all")
     wait_until(lambda: outcome(lambda: push_local(tenant.client(name))) == "PERMISSION_DENIED")
 
-    for _ in ("before the restart", "after the restart"):
-        wait_until(lambda: push_local(user))
-        with fails("PERMISSION_DENIED", not_stored=True):
-            push_local(stranger)
-        secured_dev.cli("stop", "sea-push")
-        secured_dev.cli("start", "sea-push")
+    wait_until(lambda: push_local(user))
+    with fails("PERMISSION_DENIED", not_stored=True):
+        push_local(stranger)
 
     secured_dev.cli("heal", "sea")
     wait_until(lambda: outcome(lambda: push_local(user)) == "PERMISSION_DENIED")
+
+
+def test_restarted_push_node_gets_the_policy_without_a_quorum(processes, new_tenant):
+    """This needs separate processes, because `trunkline dev` gives a restarted node the newest map of all nodes."""
+    tenant = new_tenant(processes.launch(secure=True))
+    name = tenant.principal("push")
+    tenant.admin.push(b"first", level=ACK_LEVEL_EVERYWHERE)
+    processes.kill(*processes.nodes_in("nyc"), *processes.nodes_in("mci"), "sea-front")
+    processes.start("sea-front")
+    user = tenant.client(name, "sea")
+    wait_until(lambda: push_local(user))
+    with fails("PERMISSION_DENIED", not_stored=True):
+        push_local(tenant.client("stranger", "sea"))
 
 
 def test_policy_survives_a_full_restart(secured_dev, new_tenant):
