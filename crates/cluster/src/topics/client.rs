@@ -20,11 +20,19 @@ use trunkline_wire::internal::{
     OrderUpdateTopicRequest, OrderUpdateTopicResponse,
 };
 use trunkline_wire::status::{self, reason};
-use trunkline_wire::v1::TopicOptions;
+use trunkline_wire::v1::{AckLevel, TopicOptions};
 
 use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits, differs};
 use crate::metadata::{ChangeLog, Watcher};
 use crate::peers::{PeerSelector, local};
+
+/// Returns `options` as the voters store them, so that equivalent options compare equal.
+fn canonical(mut options: TopicOptions) -> TopicOptions {
+    if options.default_ack_level() == AckLevel::Unspecified {
+        options.set_default_ack_level(AckLevel::Local);
+    }
+    options
+}
 
 /// Selects whether a topic lookup may call voters in other datacenters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -243,8 +251,10 @@ impl TopicClient {
         // An existing topic may be older than the quota, so the quota does not apply to it.
         let found = self.find_confirmed(name, deadline).await.map_err(|error| status::not_stored(&error))?;
         if let Some(topic) = found.topic {
-            let options = topic.options.clone().unwrap_or_default();
-            if !request.automatic && options != requested && (is_allowed.is_err() || options != limited) {
+            let stored = canonical(topic.options.clone().unwrap_or_default());
+            let is_same =
+                stored == canonical(requested) || (is_allowed.is_ok() && stored == canonical(limited));
+            if !request.automatic && !is_same {
                 return Err(status::already_exists(format!("topic \"{name}\" exists with other options")));
             }
             let (group, index) = (self.group(name).to_u32(), found.index);
