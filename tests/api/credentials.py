@@ -179,9 +179,10 @@ class Certs:
         return Credential(self.ca, certificate=self.path / certificate, server_name=f"node.{self.cluster}.trunkline.internal")
 
     def trust(self, *extra):
-        """Makes the nodes trust these CAs and token keys, and no others besides those of the directory."""
+        """Makes the nodes trust these CAs and token keys, and no others besides the directory's own."""
         bundle = self.ca.read_bytes() + b"".join(one.pem for one in extra if isinstance(one, Authority))
-        keys = self.jwks() + [one.jwk for one in extra if isinstance(one, TokenKey)]
-        for path in self.path.glob("*/jwks.json"):
-            replace_file(path, json.dumps({"keys": keys}).encode())
-            replace_file(path.with_name("ca.pem"), bundle)
+        keys = [self.token_key(), *(one for one in extra if isinstance(one, TokenKey))]
+        for path in self.path.rglob("jwks.json"):
+            replace_file(path, json.dumps({"keys": [key.jwk for key in keys]}).encode())
+        for path in self.path.glob("*/ca.pem"):
+            replace_file(path, bundle)

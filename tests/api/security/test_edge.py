@@ -97,8 +97,8 @@ def test_client_cannot_choose_its_audited_address(secured, topic):
     client = secured.client(topic=topic, address=secured.edge)
     with api_errors():
         client.method("CreateTopic")[0](client.request("CreateTopic"), metadata=[("x-forwarded-for", "192.0.2.1")])
-    [record] = wait_until(lambda: [line for line in secured.log("dev").splitlines() if topic in line and "forwarded_for" in line])
-    assert "192.0.2.1" not in record
+    [record] = wait_until(lambda: [line for line in (secured.directory / "data/audit.log").read_text().splitlines() if topic in line])
+    assert json.loads(record)["forwarded_for"] == "127.0.0.1"
 
 
 def test_edge_follows_a_ca_rotation(secured_dev):
