@@ -92,6 +92,11 @@ class Cluster:
     def __exit__(self, *_):
         for channel in self.channels:
             channel.close()
+        if edge := self.processes.get("edge"):
+            # SIGKILL would end only the master process of HAProxy, and leave its worker running.
+            edge.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                edge.wait(TIMEOUT)
         self.kill(*self.processes)
         self.port_lock.close()
 

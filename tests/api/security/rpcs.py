@@ -213,9 +213,11 @@ class Target:
         }
 
     def state(self):
-        """The state of the topic and of the cluster. The map includes its version and the policy."""
-        status = self.status()
+        """The state of the topic and of the cluster. The map includes its version."""
+        status, admin = self.status(), (self.cluster.admin(), self.cluster.admins["nyc"])
         return self.topic_state() | {
+            "grants": list(call(*admin, "AccessService/ListGrants").grants),
+            "policy version": call(*admin, "AccessService/ListQuotas").policy_version,
             "map": json.loads(status.map),
             "cut off": list(status.cut_off),
             "stopped": [node.name for node in status.nodes if node.error],

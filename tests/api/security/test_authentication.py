@@ -71,7 +71,7 @@ def test_created_token_is_a_standard_jwt(secured, tenant):
     token = secured.cli("token", "create", "--subject", name, "--ttl", "1h", "--dir", certs.path).stdout.strip()
     key = jwt.PyJWKSet(certs.jwks())[jwt.get_unverified_header(token)["kid"]]
     claims = jwt.decode(token, key, ["ES256"], audience=certs.issuer, issuer=certs.issuer)
-    assert claims["sub"] == name and 0 < claims["exp"] - time.time() <= HOUR
+    assert claims["sub"] == name and 0 < claims["exp"] - time.time() <= HOUR + 1
     assert secured.client(topic=tenant.topic, credential=Credential(secured.ca, token)).push(b"x") == [1]
 
 

@@ -23,7 +23,8 @@ def rows(service, servers, *groups):
 # For each internal RPC: the roles that serve it, and the only roles that may call it.
 INTERNAL = {
     **rows("NodeService", {*ROLES}, ("GetMap GetStatus", EVERY_NODE), ("Identify", {ID, OPERATOR}), ("AwaitPolicy", {ID})),
-    **rows("NodeService", {ID}, ("Bootstrap", {OPERATOR})),
+    # Every node has this method, and all but message-id nodes reject the request itself.
+    **rows("NodeService", {*ROLES}, ("Bootstrap", {OPERATOR})),
     **rows("RaftService", VOTERS, ("Exchange InstallSnapshot", {PEER}), ("GetMembership", {PEER, ID})),
     **rows("MetadataService", VOTERS, ("WatchChanges AwaitVisible", {PUSH, POP})),
     **rows("MapService", {ID}, ("ReplaceNode GetFences ChangePolicy GetPolicy", {ID}), ("AddDatacenters", {OPERATOR})),

@@ -2,7 +2,7 @@
 
 import shutil
 
-from client import MIB, ids, payloads, tokens
+from client import MIB, ids, payloads, tokens, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 
 
@@ -19,6 +19,7 @@ def test_nodes_of_each_role_can_be_replaced(processes):
         processes.kill(name)
         shutil.rmtree(processes.data(name))
         processes.start(name)
+        wait_until(lambda: processes.node_call(name, "Identify"))
         processes.cli("nodes", "replace", name, name)
         processes.wait_healthy(name)
 

@@ -13,7 +13,7 @@ from rpcs import BY_NAME, call
 
 
 class Load:
-    """A producer and a consumer for each datacenter. They repeat a call after UNAVAILABLE, and fail on any other error.
+    """A producer and a consumer for each datacenter. They retry as documented, and fail on any other error.
 
     `credential` is a function. Each client connects again for every call, so it always needs a successful handshake.
     """
@@ -57,8 +57,13 @@ class Load:
     def consume(self, client, *_):
         deliveries = client.Pop(5, max_messages=100, wait=seconds(0.2)).deliveries
         self.received.update(zip(ids(deliveries), payloads(deliveries)))
-        if deliveries:
-            client.Ack(5, tokens=tokens(deliveries))
+        try:
+            if deliveries:
+                client.Ack(5, tokens=tokens(deliveries))
+        except ApiError as error:
+            # After a restart or a missed ack deadline, the server delivers these messages again.
+            if error.reason != "DELIVERY_EXPIRED":
+                raise
 
     def await_progress(self):
         """Waits until each client has completed a step that began after this call."""
