@@ -2,7 +2,6 @@
 
 mod growth;
 mod maps;
-mod roles;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,6 +18,7 @@ use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role, hash64};
 use trunkline_wire::internal::StoreStatus;
 
 use self::maps::StoredMap;
+use crate::roles;
 use crate::services::{self, NoHooks, Options, PortHooks};
 use crate::simulation::World;
 
@@ -255,8 +255,7 @@ impl Cluster {
             let started = services::start(hooks.as_ref(), options, ctx, Arc::new(storage), is_copy).await;
             let services::Started { service, router, map_committed } =
                 started.unwrap_or_else(|error| panic!("{name}: {error}"));
-            let router = router.merge(maps::router(map, &service)).merge(maps::status(&service));
-            node.listen(roles::checked(router, role));
+            node.listen(router.merge(maps::router(map, &service)).merge(maps::status(&service)));
             if let Some(committed) = map_committed {
                 process.spawn("committed map", learner.apply_committed(committed));
             }

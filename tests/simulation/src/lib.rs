@@ -42,6 +42,7 @@ pub mod plan;
 pub mod raft;
 pub mod rare;
 pub mod report;
+mod roles;
 pub mod run;
 pub mod services;
 pub mod simulation;

@@ -81,6 +81,7 @@ pub async fn start(
         }
     };
     let router = raft.merge(service.internal.clone()).merge(service.public.clone());
+    let router = crate::roles::checked(router, identity.role);
     Ok(Started { service, router: hooks.router(&identity, router), map_committed })
 }
 

@@ -10,12 +10,12 @@ use trunkline_transport::roles::{may_call, may_serve};
 use trunkline_types::Role;
 
 /// Returns the identity with which a node of `role` makes its calls.
-pub(super) fn authentication(role: Role) -> Authentication {
+pub(crate) fn authentication(role: Role) -> Authentication {
     Authentication::Node(role.as_str().into())
 }
 
 /// Makes the handlers of a node of the role `server` panic on a call that the role table does not allow.
-pub(super) fn checked(router: Router, server: Role) -> Router {
+pub(crate) fn checked(router: Router, server: Role) -> Router {
     router.map(|path, handler| {
         let check = move |context: &CallContext| {
             let Authentication::Node(caller) = &context.caller.authentication else { return };
