@@ -1,5 +1,6 @@
 """Every RPC of the proto descriptors, a well-formed request for it, and a way to call it on any listener."""
 
+import hashlib
 import importlib
 import json
 import os
@@ -81,7 +82,7 @@ PERMISSIONS = {
 LISTS = ("TopicService/ListTopics", "PopService/ListSubscriptions")
 
 
-def call(credential, address, name, **fields):
+def call(credential, address, name, /, **fields):
     """Calls a method on a new connection."""
     with credential.channel(address) as channel:
         return BY_NAME[name].call(channel, fields)
@@ -187,6 +188,8 @@ class Target:
             "ServerReflection/ServerReflectionInfo": {"list_services": "*"},
         }
         common = {"envelope": envelope, "hello": envelope, "cluster": cluster_id}
+        # The ack tokens belong to the superuser.
+        common["principal_tag"] = int.from_bytes(hashlib.sha256(b"admin").digest()[:8], "big")
         return {
             method.name: {name: value for name, value in common.items() if name in method.request_type.DESCRIPTOR.fields_by_name}
             | requests.get(method.name, {})
