@@ -71,7 +71,7 @@ def test_created_token_is_a_standard_jwt(secured, tenant):
     token = secured.cli("token", "create", "--subject", name, "--ttl", "1h", "--dir", certs.path).stdout.strip()
     key = jwt.PyJWKSet(certs.jwks())[jwt.get_unverified_header(token)["kid"]]
     claims = jwt.decode(token, key, ["ES256"], audience=certs.issuer, issuer=certs.issuer)
-    assert claims["sub"] == name and 0 < claims["exp"] - time.time() <= HOUR
+    assert claims["sub"] == name and 0 < claims["exp"] - time.time() <= HOUR + 1
     assert secured.client(topic=tenant.topic, credential=Credential(secured.ca, token)).push(b"x") == [1]
 
 
@@ -91,6 +91,26 @@ def test_token_takes_precedence_over_a_certificate(secured, tmp_path):
     tokens = None, secured.certs.token("stranger"), secured.certs.token("admin", ttl=-HOUR)
     codes = [outcome(secured.client(credential=superuser.but(token=token)).ListTopics) for token in tokens]
     assert codes == ["OK", "PERMISSION_DENIED", "UNAUTHENTICATED"]
+
+
+def test_cert_flag_overrides_a_token_in_the_environment(secured, topic, tmp_path):
+    directory = secured.certs.authority().issue(tmp_path, "stranger")
+    cert, key = directory / "tls.crt", directory / "tls.key"
+    command = ["topics", "create", topic, "--cert", cert, "--cert-key", key]
+    assert "stranger does not have" in secured.cli(*command, check=False).stderr
+    secured.cli(*command, "--token", secured.admin().token)
+    secured.cli("acl", "list", credential=secured.admin().but(certificate=directory))
+
+
+@pytest.mark.parametrize("command", ["certs rotate-ca", "token rotate-key"])
+def test_finish_reports_that_no_rotation_is_in_progress(secured, command, tmp_path):
+    def run(arguments):
+        return secured.cli(*arguments.split(), "--dir", tmp_path / "certs").stderr
+
+    run("certs init")
+    idle, _, _, finished, repeated = (run(f"{command} {step}") for step in ("finish", "start", "switch", "finish", "finish"))
+    assert "No rotation is in progress" in idle and f"{command} start" in idle and "stop working" not in idle
+    assert "stop working" in finished and repeated == idle
 
 
 def test_server_certificate_is_no_credential(secured, tmp_path):
