@@ -177,14 +177,15 @@ class Cluster:
         return {name: float(value) for name, value in samples}
 
     def start_edge(self, datacenter="nyc"):
-        """Starts HAProxy with the shipped configuration, adapted to the addresses of `trunkline dev --secure`."""
+        """Starts HAProxy with the shipped configuration, adapted to the addresses of this cluster, which must use TLS."""
         own = {port: self.free_address() for port in ("7101", "7120", "7121")}
         servers = {"7101": self.endpoints[datacenter], "7120": self.admins[datacenter]}
         config = (ROOT / "deploy/compose/config/edge.cfg").read_text()
         config = re.sub(r"bind :(\d+)", lambda match: f"bind {own[match[1]]}", config)
         config = re.sub(r"\b(7101|7120)\b", lambda match: servers[match[1]].split(":")[1], config)
-        # `trunkline dev` serves both APIs on one listener, with the certificate of the push role.
-        config = config.replace('verifyhost "pop.', 'verifyhost "push.')
+        if isinstance(self, Dev):
+            # `trunkline dev` serves both APIs on one listener, with the certificate of the push role.
+            config = config.replace('verifyhost "pop.', 'verifyhost "push.')
         (self.directory / "edge.cfg").write_text(config)
         env = dict.fromkeys(("PUSH", "POP", "MESSAGE_ID"), "127.0.0.1")
         env |= {"CLUSTER": self.certs.cluster, "CERTS": str(self.certs.path / "edge")}

@@ -54,8 +54,8 @@ def test_lost_coordinator_ends_a_push_stream(processes):
 
 
 def test_shutdown_ends_streams_with_draining(processes):
-    direct = processes.launch(["nyc"]).client()
-    edge = processes.client(address=processes.start_edge())
+    direct = processes.launch(["nyc"], secure=True).client()
+    edge = processes.client(address=processes.start_edge().edge)
     direct.subscribe()
     with direct.push_stream() as pushing, direct.consume() as consuming:
         pushing.send(topic="t", messages=messages(b"a"))
