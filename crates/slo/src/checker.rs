@@ -106,7 +106,7 @@ impl TopicChecker {
             TopicEvent::Popped { consumer, messages, expired } => {
                 let expired = self.consumers[consumer].on_pop(now, expired);
                 for (id, content) in messages {
-                    findings.extend(self.consumers[consumer].check_delivery(id, &expired));
+                    findings.extend(self.consumers[consumer].check_delivery(id, content, &expired));
                     self.check_reread(id, content, findings);
                 }
             }

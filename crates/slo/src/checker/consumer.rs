@@ -8,6 +8,7 @@ use trunkline_types::IntervalSet;
 use super::event::Finding;
 use super::expiry::{covers, plausible_expirations};
 use crate::indicator::Violation;
+use crate::payload::PayloadKind;
 
 /// The number of recent IDs for which acknowledgements are remembered. This is far more than a probe topic
 /// retains.
@@ -15,6 +16,8 @@ const IDS_MAX: u64 = 4_096;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct ConsumerChecker {
+    /// The highest delivered ID. It is `None` until a message of this run is delivered, because the consumer of an
+    /// earlier run may have acknowledged any of the IDs before that message.
     highest: Option<u64>,
     /// The exact set of acknowledged IDs. IDs in the holes may have been delivered to an earlier client, and
     /// may be redelivered.
@@ -30,9 +33,16 @@ impl ConsumerChecker {
     }
 
     /// Checks one delivered ID for a redelivery after its ack, or for a gap.
-    pub(super) fn check_delivery(&mut self, id: u64, expired: &[Range<u64>]) -> Option<Finding> {
+    pub(super) fn check_delivery(
+        &mut self,
+        id: u64,
+        content: PayloadKind,
+        expired: &[Range<u64>],
+    ) -> Option<Finding> {
         let before = self.highest;
-        self.highest = before.max(Some(id));
+        if before.is_some() || content != PayloadKind::EarlierRun {
+            self.highest = before.max(Some(id));
+        }
         if self.acked.contains(id) {
             let description = format!("ID {id} was delivered again after its acknowledgement was committed");
             return Some(Finding::violation(Violation::RedeliveredAfterAck, None, description));

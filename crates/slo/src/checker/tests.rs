@@ -210,31 +210,40 @@ fn failed_read_resets_reading_since() {
 #[test]
 fn consumer_gaps_and_redeliveries_are_found() {
     let mut topic = Fixture::new();
-    let before = PayloadKind::EarlierRun;
+    let own = Own(1);
     for (event, violations) in [
-        (popped(8, before), vec![]),
-        (popped(9, before), vec![]),
-        (popped(8, before), vec![]),
+        (popped(8, own), vec![]),
+        (popped(9, own), vec![]),
+        (popped(8, own), vec![]),
         (TopicEvent::Acked { consumer: SEA, ids: vec![8] }, vec![]),
-        (popped(9, before), vec![]),
-        (popped(8, before), vec![Violation::RedeliveredAfterAck]),
-        (popped(11, before), vec![Violation::Gap]),
-        (popped(12, before), vec![]),
+        (popped(9, own), vec![]),
+        (popped(8, own), vec![Violation::RedeliveredAfterAck]),
+        (popped(11, own), vec![Violation::Gap]),
+        (popped(12, own), vec![]),
         // Messages that an earlier client received but did not acknowledge are redelivered later.
         (TopicEvent::Acked { consumer: SEA, ids: vec![11, 12] }, vec![]),
-        (popped(7, before), vec![]),
-        (popped(12, before), vec![Violation::RedeliveredAfterAck]),
+        (popped(7, own), vec![]),
+        (popped(12, own), vec![Violation::RedeliveredAfterAck]),
         (TopicEvent::FailedOver { consumer: SEA }, vec![]),
-        (popped(12, before), vec![]),
-        (popped(14, before), vec![Violation::Gap]),
+        (popped(12, own), vec![]),
+        (popped(14, own), vec![Violation::Gap]),
         (TopicEvent::Acked { consumer: SEA, ids: vec![12] }, vec![]),
-        (popped(12, before), vec![Violation::RedeliveredAfterAck]),
+        (popped(12, own), vec![Violation::RedeliveredAfterAck]),
         (TopicEvent::Subscribed { consumer: SEA }, vec![]),
-        (popped(12, before), vec![]),
-        (popped(14, before), vec![Violation::Gap]),
+        (popped(12, own), vec![]),
+        (popped(14, own), vec![Violation::Gap]),
     ] {
         assert_eq!(topic.violations(event.clone()), violations, "{event:?}");
     }
+}
+
+#[test]
+fn messages_that_an_earlier_run_consumed_are_no_gap() {
+    let mut topic = Fixture::new();
+    // One earlier run left 5 unacknowledged, and the next one acknowledged 6 and 7.
+    assert_eq!(topic.violations(popped(5, PayloadKind::EarlierRun)), []);
+    assert_eq!(topic.violations(popped(8, Own(1))), []);
+    assert_eq!(topic.violations(popped(10, Own(3))), [Violation::Gap]);
 }
 
 #[test]
