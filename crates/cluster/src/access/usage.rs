@@ -283,7 +283,7 @@ impl Rate {
             match self.limiter.check_n(part).expect("a part is at most the burst size") {
                 Ok(()) => unpaid -= u64::from(part.get()),
                 Err(not_until) => {
-                    // Whole bursts before the last are paid in one step, so that a large charge costs no more work.
+                    // Skip all but the last full burst, so that the number of iterations does not depend on the charge.
                     let burst = u64::from(self.units_per_second.get());
                     let skipped = (unpaid / burst).saturating_sub(1);
                     let burst_time = Quota::per_second(self.units_per_second).burst_size_replenished_in();
