@@ -1,5 +1,6 @@
 //! Tuning options, grouped by section of the configuration file.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,8 @@ pub struct Options {
     pub probe: trunkline_probe::Options,
     /// The `[timeouts]` section.
     pub timeouts: Timeouts,
+    /// The `[batching]` section.
+    pub batching: Batching,
     /// The `[storage]` section.
     pub storage: trunkline_storage::Options,
     /// The `[consensus]` section.
@@ -47,6 +50,7 @@ impl Options {
         self.message_store.validate().map_err(in_section("message-store"))?;
         self.probe.validate().map_err(in_section("probe"))?;
         self.timeouts.validate().map_err(in_section("timeouts"))?;
+        self.batching.validate().map_err(in_section("batching"))?;
         self.storage.validate().map_err(in_section("storage"))?;
         self.consensus.validate().map_err(in_section("consensus"))?;
         self.clients.validate().map_err(in_section("clients"))
@@ -77,6 +81,42 @@ impl Timeouts {
             ));
         }
         Ok(())
+    }
+}
+
+/// The `[batching]` section of the configuration file, which trades latency for CPU time.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Batching {
+    /// The load above which a node batches its network traffic and disk writes, in messages per second. Below it,
+    /// the node handles each message at once. Raise it if the machine has idle cores. Default: 300.
+    pub threshold: NonZeroU32,
+    /// How often a node flushes while it is batching. A message waits for up to this long at each of several steps
+    /// on its way to a consumer. From 1 ms to 32 ms. Default: 16 ms.
+    #[serde(with = "humantime_serde")]
+    pub interval: Duration,
+}
+
+impl Default for Batching {
+    fn default() -> Self {
+        Self {
+            threshold: trunkline_ports::Batching::DEFAULT_THRESHOLD,
+            interval: trunkline_ports::Batching::DEFAULT_INTERVAL,
+        }
+    }
+}
+
+impl Batching {
+    fn validate(&self) -> Result<(), String> {
+        if !(Duration::from_millis(1)..=Duration::from_millis(32)).contains(&self.interval) {
+            return Err("interval: must be from 1ms to 32ms".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Creates the policy of one node.
+    pub(crate) fn policy(&self) -> trunkline_ports::Batching {
+        trunkline_ports::Batching::new(self.threshold, self.interval)
     }
 }
 

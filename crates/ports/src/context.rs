@@ -9,6 +9,7 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::Envelope;
 use trunkline_wire::status::{self, reason};
 
+use crate::batching::Batching;
 use crate::traces::Traces;
 
 /// Describes a running node: its ID, role, datacenter, address and name, and which start of the node this is.
@@ -40,6 +41,8 @@ pub struct NodeContext {
     pub network: Network,
     /// Creates trace spans.
     pub traces: Traces,
+    /// Decides whether this node sends and writes at once or in batches.
+    pub batching: Batching,
     /// The newest cluster map known to this node. Its version is 0 until the node has joined a cluster;
     /// services start only after that.
     pub map: watch::Receiver<Arc<ClusterMap>>,

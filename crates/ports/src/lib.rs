@@ -6,17 +6,20 @@
 //! - [`storage`]: an ordered key-value store that acknowledges writes after fsync.
 //! - [`consensus`]: Raft groups.
 //! - [`traces`]: trace spans for work on shared streams.
+//! - [`batching`]: the policy that decides when a node flushes its sends and writes.
 //! - [`context`]: the [`NodeContext`] that bundles these for a service.
 //!
 //! Services must not open sockets, read the wall clock, spawn tasks, generate random numbers or access a disk
 //! in any other way. They measure elapsed time with `tokio::time`, which the simulator controls.
 
+pub mod batching;
 pub mod consensus;
 pub mod context;
 pub mod services;
 pub mod storage;
 pub mod traces;
 
+pub use batching::Batching;
 pub use consensus::{Committed, Consensus, ConsensusError, Group, Leadership, ProposeError, StateMachine};
 pub use context::{Identity, NodeContext};
 pub use storage::{Batch, ColumnFamily, KeyRange, ScanLimit, Storage, StorageError};

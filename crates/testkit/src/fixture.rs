@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use trunkline_ports::{Authentication, Identity, NodeContext, Router, Traces};
+use trunkline_ports::{Authentication, Batching, Identity, NodeContext, Router, Traces};
 use trunkline_types::access::{AccessPolicy, Grant, Permission, Principal};
 use trunkline_types::{
     ClusterId, ClusterMap, Datacenter, DatacenterName, Incarnation, Node, NodeId, Role, hash64,
@@ -207,6 +207,7 @@ impl SimulatedNode {
             process: handle,
             network: network.network(&process),
             traces: Traces::default(),
+            batching: Batching::default(),
             map: receiver,
         };
         Self { ctx, process, network: network.clone(), map: sender }

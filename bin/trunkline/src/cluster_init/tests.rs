@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use trunkline_ports::{Identity, NodeContext, Traces};
+use trunkline_ports::{Batching, Identity, NodeContext, Traces};
 use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedProcess};
 use trunkline_types::Incarnation;
 use trunkline_wire::internal::GetStatusResponse;
@@ -64,6 +64,7 @@ impl Fixture {
             process: process.process(),
             network: self.network.network(&process),
             traces: Traces::default(),
+            batching: Batching::default(),
             map: cache.watch(),
         };
         let committed = cache.clone();

@@ -89,7 +89,8 @@ pub(super) fn node_context(
     };
     let network = env.node_network(&process, &spec.datacenter, spec.role);
     let traces = if env.traced { trunkline_telemetry::traces(&spec.name) } else { Traces::default() };
-    NodeContext { identity: Arc::new(identity), process, network, traces, map: cache.watch() }
+    let batching = env.options.batching.policy();
+    NodeContext { identity: Arc::new(identity), process, network, traces, batching, map: cache.watch() }
 }
 
 pub(super) fn status_getter(

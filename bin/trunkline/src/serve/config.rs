@@ -63,6 +63,8 @@ pub struct Config {
     pub probe: trunkline_probe::Options,
     /// Failure detection between nodes.
     pub timeouts: crate::options::Timeouts,
+    /// When nodes batch their network traffic and disk writes.
+    pub batching: crate::options::Batching,
     /// Settings of RocksDB, for the roles message-store, message-id and subscription-position.
     pub storage: trunkline_storage::Options,
     /// Settings of the Raft groups, for the roles message-id and subscription-position.
@@ -381,6 +383,7 @@ impl Config {
             message_store: self.message_store.clone(),
             probe: self.probe.clone(),
             timeouts: self.timeouts.clone(),
+            batching: self.batching.clone(),
             storage: self.storage.clone(),
             consensus: self.consensus.clone(),
             clients: self.clients.clone(),
