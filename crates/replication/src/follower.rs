@@ -79,8 +79,6 @@ struct SourceLink<L> {
     closed_acks: BTreeMap<LogId, Sequence>,
     /// The source is waiting for an acknowledgement, so it is sent without waiting for a tick.
     is_urgent: bool,
-    /// The source may be waiting for an acknowledgement, so it is sent at the next tick.
-    is_due_at_tick: bool,
     sent_at: Duration,
     /// Logs of which this source, or an earlier stream, has sent records.
     delivered: BTreeSet<L>,
@@ -166,7 +164,6 @@ impl<L: Copy + Ord> Follower<L> {
             acks: BTreeSet::new(),
             closed_acks: BTreeMap::new(),
             is_urgent: false,
-            is_due_at_tick: false,
             sent_at: Duration::ZERO,
             requests: Vec::new(),
             has_announced: false,
@@ -393,18 +390,20 @@ impl<L: Copy + Ord> Follower<L> {
     /// Notes that more records of `log` have been fsynced in this store. Queues an acknowledgement for every peer
     /// that has sent records of that log.
     pub fn on_durable(&mut self, store: &impl StoreView<L>, log: L) {
-        let (topology, id) = (store.topology(), store.log(log).id);
-        let is_local = topology.is_local(id.node);
-        // LOCAL waits for the coordinator's sibling, or for other stores if there is no sibling. EVERYWHERE
-        // waits for all stores, but tolerates a short delay.
-        let may_be_awaited = is_local || !topology.has_sibling(id.node, id.bucket, &self.down);
+        let id = store.log(log).id;
+        let is_awaited = self.is_awaited(store.topology(), id);
         for (&node, source) in &mut self.sources {
             if source.delivered.contains(&log) {
                 source.acks.insert(log);
-                source.is_urgent |= is_local && node == id.node;
-                source.is_due_at_tick |= may_be_awaited;
+                source.is_urgent |= is_awaited && node == id.node;
             }
         }
+    }
+
+    /// Returns whether `LOCAL` pushes may be waiting for this store's copy of `log`. They wait for the coordinator's
+    /// sibling, or for another datacenter if the coordinator has no reachable sibling.
+    pub fn is_awaited(&self, topology: &Topology, log: LogId) -> bool {
+        topology.is_local(log.node) || !topology.has_sibling(log.node, log.bucket, &self.down)
     }
 
     /// Queues an acknowledgement of `log` for the peer that last sent new records of it. Call it when this store
@@ -529,8 +528,7 @@ impl<L: Copy + Ord> Follower<L> {
     /// due.
     pub fn is_due(&self, node: NodeId, now: Duration, is_tick: bool) -> bool {
         let Some(source) = self.sources.get(&node) else { return false };
-        let may_ack =
-            source.is_urgent || (is_tick && (source.is_due_at_tick || is_linger_over(now, source.sent_at)));
+        let may_ack = source.is_urgent || (is_tick && is_linger_over(now, source.sent_at));
         source.is_status_due
             || source.cursors.is_some()
             || !source.requests.is_empty()
@@ -554,9 +552,7 @@ impl<L: Copy + Ord> Follower<L> {
         let closed = std::iter::from_fn(|| source.closed_acks.pop_first()).take(ENTRIES_MAX);
         out.extend(closed.map(|(log, end)| FollowerOutput::AckClosed { log, end }));
         out.extend(std::iter::from_fn(|| source.acks.pop_first()).take(ENTRIES_MAX).map(FollowerOutput::Ack));
-        if !source.has_acks() {
-            (source.is_urgent, source.is_due_at_tick) = (false, false);
-        }
+        source.is_urgent &= source.has_acks();
     }
 }
 

@@ -2,16 +2,13 @@
 
 use std::time::Duration;
 
+use trunkline_types::limits::BACKGROUND_LINGER;
 use trunkline_types::{LogId, NodeId, Sequence};
 
-/// How long the least urgent traffic waits for a message to piggyback on. This applies to a sibling's copy of
-/// records from another datacenter, and to acknowledgements of such records.
-const LINGER_MAX: Duration = Duration::from_millis(64);
-
-/// Returns whether a stream that last sent at `sent_at` has been idle for long enough to send the least
-/// urgent traffic on its own.
+/// Returns whether a stream that last sent at `sent_at` has been idle for long enough to send the least urgent
+/// traffic on its own: a sibling's copy of records from another datacenter, and acknowledgements of such records.
 pub(crate) fn is_linger_over(now: Duration, sent_at: Duration) -> bool {
-    now.saturating_sub(sent_at) >= LINGER_MAX
+    now.saturating_sub(sent_at) >= BACKGROUND_LINGER
 }
 
 /// The status that a store sends to the peers from which it replicates. The peers use it to choose the *relay* in

@@ -92,6 +92,9 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 pub const STREAM_QUEUE_MAX: usize = 64;
 /// A stream between nodes sends a heartbeat after being idle for this long.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a store's background work waits for other work with which it can share a network message or an fsync.
+/// Neither a `LOCAL` push nor a consumer waits for background work.
+pub const BACKGROUND_LINGER: Duration = Duration::from_millis(64);
 /// The highest number that a node accepts from another node in fields such as counts, log positions and Raft terms.
 /// It is far below `u64::MAX`, so that arithmetic on these numbers cannot overflow.
 pub const PEER_NUMBER_MAX: u64 = 1 << 48;

@@ -17,7 +17,7 @@ use trunkline_ordering::group::{
     GroupLayout, GroupState, Leader, Proposal, ProposalId, ReportOutcome, ReportSource,
 };
 use trunkline_ports::{Committed, Leadership, NodeContext, ProposeError};
-use trunkline_runtime::{Shutdown, Ticks};
+use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{ASSIGNMENTS_IN_FLIGHT_MAX, PROGRESS_INTERVAL};
 use trunkline_types::{ClusterMap, Incarnation, MessageId, NodeId, TopicId};
 use trunkline_wire::convert::Malformed;
@@ -28,7 +28,6 @@ use crate::clocks::Clocks;
 use crate::convert;
 use crate::member::Member;
 use crate::metrics::{GaugeContribution, Metrics};
-use crate::options::Options;
 use crate::routing::{RestartRequest, RoutedReport};
 use crate::topology::replicas;
 
@@ -43,23 +42,6 @@ const REPORT_BATCH_MAX: usize = 256;
 
 /// The result of a proposal, with the term in which it was made and its ID.
 type ProposalResult = (u64, ProposalId, Result<Committed, ProposeError>);
-
-/// The settings that the drivers of all groups on a node share.
-#[derive(Clone, Copy)]
-pub(crate) struct LeaderSettings {
-    /// The ticks at which all groups propose, so that their appends share packets and fsyncs.
-    ticks: Ticks,
-    event_history_max: usize,
-}
-
-impl LeaderSettings {
-    pub(crate) fn new(options: &Options) -> Self {
-        Self {
-            ticks: Ticks::every(options.assignment_interval),
-            event_history_max: options.event_history_max,
-        }
-    }
-}
 
 /// An input that wakes up the driver.
 enum Event {
@@ -79,7 +61,8 @@ enum Event {
 /// Connects the pure [`Leader`] state machine to reports, timers and Raft.
 pub(crate) struct LeaderDriver {
     ctx: NodeContext,
-    settings: LeaderSettings,
+    /// The value of [`crate::Options::event_history_max`].
+    event_history_max: usize,
     metrics: Metrics,
     shutdown: Shutdown,
     layout: GroupLayout,
@@ -98,7 +81,7 @@ pub(crate) struct LeaderDriver {
     /// This group's contribution to the gauge `message_id_logs_incomplete`.
     incomplete_logs: GaugeContribution,
     in_flight: FuturesUnordered<BoxFuture<'static, ProposalResult>>,
-    /// The tick at which the next assignment is proposed, if records are waiting.
+    /// When the next assignment is proposed, if records are waiting.
     propose_at: Option<Instant>,
     periodic_tasks_at: Instant,
     confirmations: watch::Receiver<()>,
@@ -112,7 +95,7 @@ impl LeaderDriver {
         ctx: NodeContext,
         member: Arc<Member>,
         clocks: Arc<Clocks>,
-        settings: LeaderSettings,
+        event_history_max: usize,
         metrics: Metrics,
         shutdown: Shutdown,
     ) -> Self {
@@ -129,7 +112,7 @@ impl LeaderDriver {
             position_query_at: Instant::now(),
             incomplete_logs: GaugeContribution::new(&metrics.incomplete_logs),
             ctx,
-            settings,
+            event_history_max,
             metrics,
             shutdown,
             member,
@@ -209,8 +192,8 @@ impl LeaderDriver {
         } else if self.leading.as_ref().is_none_or(|(leader_term, _)| *leader_term != term) {
             let map = self.ctx.map();
             self.map_version = map.version;
-            let leader = Leader::new(replicas(&map, self.layout))
-                .with_event_runs_kept(self.settings.event_history_max);
+            let leader =
+                Leader::new(replicas(&map, self.layout)).with_event_runs_kept(self.event_history_max);
             self.leading = Some((term, leader));
             self.clock.resign();
             self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;
@@ -278,12 +261,12 @@ impl LeaderDriver {
         self.leadership.borrow().is_leader && self.in_flight.len() < ASSIGNMENTS_IN_FLIGHT_MAX
     }
 
-    /// Proposes an assignment if records are waiting and the batch interval's tick has arrived.
+    /// Proposes an assignment if records are waiting. A busy node proposes only at its ticks.
     fn propose(&mut self) {
         let now = Instant::now();
         while self.may_propose() && self.leading.as_ref().is_some_and(|(_, leader)| leader.has_queued_logs())
         {
-            if now < *self.propose_at.get_or_insert_with(|| self.settings.ticks.after(now)) {
+            if now < *self.propose_at.get_or_insert_with(|| self.ctx.batching.flush_at(now)) {
                 return;
             }
             self.propose_at = None;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use trunkline_cluster::metadata::Feed;
 use trunkline_ordering::group::{ApplyResult, Entry, GroupLayout, GroupState};
 use trunkline_ports::consensus::EntryValidator;
-use trunkline_ports::{Process, StateMachine};
+use trunkline_ports::{NodeContext, StateMachine};
 use trunkline_types::GroupId;
 use trunkline_wire::internal::MetadataChange;
 use trunkline_wire::{Message as _, v1};
@@ -72,14 +72,14 @@ pub(crate) struct OrderingMachine {
     applied_at_ms: Arc<AtomicU64>,
     retention: watch::Sender<(u64, Instant)>,
     feed: Feed,
-    process: Process,
+    ctx: NodeContext,
     metrics: Metrics,
 }
 
 impl OrderingMachine {
     pub(crate) fn new(
         layout: GroupLayout,
-        process: Process,
+        ctx: NodeContext,
         metrics: Metrics,
         feed: Feed,
     ) -> (Self, MachineView) {
@@ -93,12 +93,12 @@ impl OrderingMachine {
             applied_at_ms: applied_at_ms.clone(),
             retention: retention.subscribe(),
         };
-        (Self { layout, state, applied, applied_at_ms, retention, feed, process, metrics }, view)
+        (Self { layout, state, applied, applied_at_ms, retention, feed, ctx, metrics }, view)
     }
 
     /// Publishes that the entries up to `index` are applied.
     fn publish(&self, index: u64) {
-        self.applied_at_ms.store(self.process.wall_clock_ms(), Ordering::Relaxed);
+        self.applied_at_ms.store(self.ctx.process.wall_clock_ms(), Ordering::Relaxed);
         let retention_ms = self.state.read(GroupState::time).retention_ms;
         if self.retention.borrow().0 != retention_ms {
             self.retention.send_replace((retention_ms, Instant::now()));
@@ -117,7 +117,7 @@ impl StateMachine for OrderingMachine {
             Ok(entry) => entry,
             Err(error) => {
                 // Skipping the entry would make this voter diverge from the others.
-                self.process.refuse(&format!(
+                self.ctx.process.refuse(&format!(
                     "entry {index} of ordering-{} cannot be applied: {error}",
                     self.layout.group
                 ));
@@ -130,6 +130,7 @@ impl StateMachine for OrderingMachine {
         }
         if let ApplyResult::Assigned { records } = result {
             self.metrics.records_ordered.inc_by(records);
+            self.ctx.batching.record(records);
         }
         Bytes::from(result.encode())
     }

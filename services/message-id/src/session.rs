@@ -72,7 +72,7 @@ impl SessionServer {
         check_role(&map, store, Role::MessageStore)?;
         let requested = requested_groups(&self.members, &hello)?;
         let welcome = SessionWelcome { envelope: Some(self.ctx.envelope()) };
-        let (sender, sending) = ResponseBatcher::new(outbound);
+        let (sender, sending) = ResponseBatcher::new(outbound, self.ctx.batching.clone());
         sender.send(session_response::Kind::Welcome(welcome)).await?;
         let (path, restarts) = self.router.new_path();
         let groups =

@@ -14,7 +14,7 @@ use crate::clocks::Clocks;
 use crate::error::StartError;
 use crate::forward::ForwardServer;
 use crate::grpc::Server;
-use crate::leader::{LeaderDriver, LeaderSettings};
+use crate::leader::LeaderDriver;
 use crate::machine::OrderingMachine;
 use crate::map::{MapGroup, MapMachine};
 use crate::member::{Member, Members};
@@ -123,7 +123,7 @@ async fn start_members(
     let mut members = Vec::new();
     for number in (0..map.ordering_groups).filter(|&number| is_voter(ctx, map, GroupId::ordering(number))) {
         let (machine, view) =
-            OrderingMachine::new(layout(map, number), ctx.process.clone(), metrics.clone(), feed.clone());
+            OrderingMachine::new(layout(map, number), ctx.clone(), metrics.clone(), feed.clone());
         let raft = start_group(consensus, GroupId::ordering(number), Box::new(machine)).await?;
         feed.attach(&raft);
         members.push(Arc::new(Member::new(number, raft, view)));
@@ -146,7 +146,6 @@ fn spawn_ordering_tasks(
     let router = Arc::new(router);
     let groups = members.iter().map(|member| member.id()).collect();
     ctx.process.spawn("links", link::maintain_all(ctx.clone(), router.clone(), groups, shutdown.clone()));
-    let settings = LeaderSettings::new(options);
     for (member, reports) in members.iter().zip(queues) {
         let leadership = member.raft().leadership();
         ctx.process.spawn(
@@ -157,7 +156,7 @@ fn spawn_ordering_tasks(
             ctx.clone(),
             member.clone(),
             clocks.clone(),
-            settings,
+            options.event_history_max,
             metrics.clone(),
             shutdown.clone(),
         );

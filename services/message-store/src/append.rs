@@ -140,6 +140,7 @@ impl Coordinator {
         records: Vec<AppendRecord>,
         permit: OwnedSemaphorePermit,
     ) {
+        self.ctx.batching.record(records.len() as u64);
         for record in records {
             let push = PushId { stream, tag: record.tag };
             let span = self.ctx.traces.child_span(Some(&record.traceparent), "append");
@@ -151,6 +152,7 @@ impl Coordinator {
                 self.queue_result(push, rejection);
             }
         }
+        store.batcher.expedite();
         store.batcher.hold_permit(permit);
     }
 

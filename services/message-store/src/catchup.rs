@@ -311,7 +311,7 @@ impl CatchUp {
                 if log.lane == Lane::LARGE {
                     blobs.await_payload(store, me, log_no, seq, record, run);
                 } else {
-                    store.batcher.add_record(log_no, seq, keys::record_value(&record), run, false);
+                    store.batcher.add_record(log_no, seq, keys::record_value(&record), run);
                 }
             }
         }

@@ -1,58 +1,41 @@
-//! The timer that batches non-urgent messages and writes.
+//! Decides when the worker flushes the sends and writes that no `LOCAL` push waits for.
 //!
-//! A pushed message causes several network messages and writes. Sending them together every few milliseconds
-//! saves CPU time, packets and fsyncs for little latency.
-
-use std::time::Duration;
+//! A store that is not busy flushes them in every iteration. A busy one flushes them at the ticks of its
+//! [`Batching`] policy.
 
 use tokio::time::Instant;
-use trunkline_runtime::Ticks;
+use trunkline_ports::Batching;
 
-/// The batch interval. Records from other datacenters wait at most one interval to be written and reported.
-const BATCH_INTERVAL: Duration = Duration::from_millis(16);
-/// The expected maximum duration of a write on an idle SSD. A slower write is reported one tick later.
-const WRITE_DURATION: Duration = Duration::from_millis(4);
-
-/// A periodic timer that is armed only while something is waiting for it.
+/// A timer for the node's ticks, which is armed only while something is waiting for one.
 #[derive(Debug)]
 pub(crate) struct FlushTimer {
-    ticks: Ticks,
+    batching: Batching,
     next: Option<Instant>,
-    is_tick: bool,
 }
 
 impl FlushTimer {
-    pub(crate) fn new() -> Self {
-        Self { ticks: Ticks::every(BATCH_INTERVAL), next: None, is_tick: false }
+    pub(crate) fn new(batching: Batching) -> Self {
+        Self { batching, next: None }
     }
 
     /// Arms the timer for the next tick.
-    pub(crate) fn arm(&mut self) {
-        if self.next.is_none() {
-            self.next = Some(self.ticks.after(Instant::now()));
-        }
+    pub(crate) fn arm(&mut self, now: Instant) {
+        self.next.get_or_insert_with(|| self.batching.next_tick(now));
     }
 
     pub(crate) fn next(&self) -> Option<Instant> {
         self.next
     }
 
-    /// Checks whether a tick is due. Called at the start of each worker iteration.
-    pub(crate) fn poll(&mut self, now: Instant) {
-        self.is_tick = self.next.is_some_and(|next| next <= now);
-        if self.is_tick {
-            self.next = None;
-        }
+    /// Returns whether batched messages must be sent now. Disarms the timer if it has expired.
+    pub(crate) fn take_due(&mut self, now: Instant) -> bool {
+        self.next.take_if(|next| *next <= now).is_some() || !self.batching.is_busy(now)
     }
 
-    /// Returns when to start a non-urgent write, so that it completes just before a tick and is reported at
-    /// that tick.
+    /// Returns when to start a write that is not urgent. On a busy store, that is a quarter of an interval before
+    /// a tick, so that the write normally completes in time to be reported at that tick.
     pub(crate) fn write_at(&self, now: Instant) -> Instant {
-        self.ticks.after(now + WRITE_DURATION) - WRITE_DURATION
-    }
-
-    /// Returns whether the current worker iteration is a tick.
-    pub(crate) fn is_tick(&self) -> bool {
-        self.is_tick
+        let lead = self.batching.interval() / 4;
+        if self.batching.is_busy(now) { self.batching.next_tick(now + lead) - lead } else { now }
     }
 }

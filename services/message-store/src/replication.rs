@@ -719,6 +719,10 @@ impl Replication {
                 store.add_record(log, seq, &record, run);
             }
         }
+        self.ctx.batching.record(new.end - new.start);
+        if node == name.node && self.follower.is_awaited(store.topology(), name) {
+            store.batcher.expedite();
+        }
         if let Some(SourceChange { previous }) =
             self.follower.on_records(store, node, log, new.is_empty(), store.now())
         {

@@ -132,9 +132,8 @@ impl StoreState {
 
     /// Adds an accepted record to the cache and to the next write.
     pub(crate) fn add_record(&mut self, log: LogNo, seq: Sequence, record: &Record, run: Run) {
-        let is_local = self.topology().is_local(self.catalog.log(log).log_id.node);
         let value = self.recent.push(log, seq, record, self.now());
-        self.batcher.add_record(log, seq, value, run, is_local);
+        self.batcher.add_record(log, seq, value, run);
         self.mark_grown(log);
     }
 

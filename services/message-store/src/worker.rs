@@ -127,13 +127,13 @@ impl Worker {
             catch_up: CatchUp::new(ctx.clone(), handle.clone(), storage.clone(), diverged, metrics.clone()),
             purger: Purger::new(ctx.clone(), handle, metrics.clone(), storage, options.reclaim_interval),
             sizes: TopicSizes::default(),
+            flush_timer: FlushTimer::new(ctx.batching.clone()),
             ctx,
             shutdown,
             metrics,
             stats: init.stats,
             inputs: init.inputs,
             wake,
-            flush_timer: FlushTimer::new(),
             next_second_at: Instant::now() + PROGRESS_INTERVAL,
             next_fast_tick_at: None,
         };
@@ -359,9 +359,9 @@ impl Worker {
     /// Starts the pending writes and sends the pending messages on all streams. No step emits an [`Effect`].
     fn flush(&mut self) {
         self.route_catalog_effects();
-        let (store, is_tick) = (&mut self.store, self.flush_timer.is_tick());
+        let (store, now) = (&mut self.store, Instant::now());
+        let is_tick = self.flush_timer.take_due(now);
         self.purger.flush(store, self.catch_up.index_version());
-        let now = Instant::now();
         store.batcher.flush(&store.catalog, now, self.flush_timer.write_at(now));
         self.replication.flush(store, &self.blobs, is_tick);
         for log in store.catalog.logs_mut().take_complete() {
@@ -375,18 +375,17 @@ impl Worker {
         self.sequencer.flush(store, &|topic| self.sizes.excess_below(topic), is_tick);
         self.readers.flush(store);
         if self.replication.needs_tick() || self.sequencer.needs_tick() {
-            self.flush_timer.arm();
+            self.flush_timer.arm(now);
         }
         store.evict();
         self.stats.set_waiting(self.coordinator.waiting());
         if self.next_fast_tick_at.is_none() && self.replication.needs_progress_check(store) {
-            self.next_fast_tick_at = Some(Instant::now() + FAST_INTERVAL);
+            self.next_fast_tick_at = Some(now + FAST_INTERVAL);
         }
     }
 
     fn on_timers(&mut self) {
         let now = Instant::now();
-        self.flush_timer.poll(now);
         self.readers.release_late_reads(now);
         if self.next_fast_tick_at.take_if(|at| *at <= now).is_some() {
             self.replication.check_progress(&self.store);

@@ -64,7 +64,7 @@ fn ack_is_as_urgent_as_the_push_that_waits_for_it() {
     // The expected values are for: immediately, the next tick, and the first tick after the linger time.
     for (name, origin, down, expected) in [
         ("the sibling's log", SIBLING, None, [true, true, true]),
-        ("a remote origin without a sibling", RELAY, Some(BACKUP), [false, true, true]),
+        ("a remote origin without a sibling", RELAY, Some(BACKUP), [true, true, true]),
         ("a remote origin with a sibling", RELAY, None, [false, false, true]),
     ] {
         let store = Store::with_log(origin, 4);

@@ -18,16 +18,16 @@ async fn saturated_driver() -> (LeaderDriver, mpsc::Sender<RoutedReport>, mpsc::
     let ctx = SimulatedNode::start(&network, &map, &own, 1).ctx;
     let metrics = Metrics::default();
     let (machine, view) =
-        OrderingMachine::new(layout(&map, 0), ctx.process.clone(), metrics.clone(), Default::default());
+        OrderingMachine::new(layout(&map, 0), ctx.clone(), metrics.clone(), Default::default());
     let consensus = MemoryCluster::new(&map).consensus(own.id);
     let group = consensus.start(GroupId::ordering(0), Box::new(machine)).await.unwrap();
     let (reports, queue) = mpsc::channel(FORWARD_QUEUE_MAX);
     let member = Arc::new(Member::new(0, group, view));
-    let (clocks, settings) =
-        (Arc::new(Clocks::new(ctx.process.clone())), LeaderSettings::new(&Options::default()));
+    let (clocks, history) =
+        (Arc::new(Clocks::new(ctx.process.clone())), crate::Options::default().event_history_max);
     let frame = ForwardedReport::default();
     while reports.try_send(RoutedReport { path: ReturnPath::new(1).0, frame: frame.clone() }).is_ok() {}
-    (LeaderDriver::new(ctx, member, clocks, settings, metrics, Shutdown::new()), reports, queue)
+    (LeaderDriver::new(ctx, member, clocks, history, metrics, Shutdown::new()), reports, queue)
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,21 +1,18 @@
 //! Batches the responses of a store session: order events of all groups, restart requests and heartbeats.
 //!
-//! Responses that are ready together share one message. A short linger also combines commits that leaders in
+//! Responses that are ready together share one message. A busy node also combines commits that leaders in
 //! different datacenters make a few milliseconds apart.
 
 use std::future::Future;
-use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use trunkline_cluster::stream::{Outbound, StreamError};
+use trunkline_ports::Batching;
 use trunkline_ports::process::failure_timeout;
 use trunkline_types::limits::{SESSION_BATCH_BYTES_MAX, STREAM_QUEUE_MAX};
 use trunkline_wire::Message as _;
 use trunkline_wire::internal::{SessionResponse, SessionResponses, session_response::Kind};
-
-/// Minimum interval between two messages. The first response after an idle period is sent immediately.
-const LINGER: Duration = Duration::from_millis(16);
 
 /// Queues responses to a store, to be sent in batches. Clones share the queue.
 #[derive(Clone, Debug)]
@@ -25,9 +22,10 @@ impl ResponseBatcher {
     /// Returns the batcher, and the future that sends its batches. The future completes only with an error.
     pub(super) fn new(
         outbound: Outbound<SessionResponses>,
+        batching: Batching,
     ) -> (Self, impl Future<Output = Result<(), StreamError>>) {
         let (sender, queue) = mpsc::channel(STREAM_QUEUE_MAX);
-        (Self(sender), send_all(queue, outbound))
+        (Self(sender), send_all(queue, outbound, batching))
     }
 
     /// Queues a response. Fails if the queue stays full for a failure timeout, which means that the store has
@@ -41,15 +39,18 @@ impl ResponseBatcher {
 async fn send_all(
     mut queue: mpsc::Receiver<SessionResponse>,
     mut outbound: Outbound<SessionResponses>,
+    batching: Batching,
 ) -> Result<(), StreamError> {
     let mut next_at = Instant::now();
     while let Some(first) = queue.recv().await {
-        if Instant::now() < next_at {
+        let now = Instant::now();
+        if now < next_at && batching.is_busy(now) {
             sleep_until(next_at).await;
         }
         // Yield, so that other groups that applied entries at the same tick can add their events.
         tokio::task::yield_now().await;
-        next_at = Instant::now() + LINGER;
+        // A leader commits once per interval. The pause is shorter, so that it never delays a single group's events.
+        next_at = Instant::now() + batching.interval() * 3 / 4;
         let mut message = SessionResponses::default();
         let (mut bytes, mut next) = (0, Some(first));
         while let Some(response) = next {

@@ -1,7 +1,6 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use trunkline_message_id::Options;
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_types::Role;
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, HEARTBEAT_INTERVAL};
@@ -75,9 +74,9 @@ async fn log_aliases_are_per_session() {
 }
 
 /// Consensus takes no time in this test. What remains is the report's trip to the leader and the events' trip
-/// back, which may linger behind the previous message.
+/// back.
 #[tokio::test(start_paused = true)]
-async fn ordering_adds_one_batch_interval() {
+async fn ordering_waits_for_no_timer_at_light_load() {
     let (cluster, topic, mut stores) = with_stores().await;
     let origin = stores[0].log(&cluster);
     for store in &mut stores {
@@ -92,7 +91,7 @@ async fn ordering_adds_one_batch_interval() {
         stores[leader].ordered(sequence).await;
         let network = cluster.map.round_trip(&"nyc".into(), &"mci".into()) / 2;
         let added = start.elapsed().saturating_sub(network);
-        assert!(added <= Options::default().assignment_interval + Duration::from_millis(5), "{added:?}");
+        assert!(added <= Duration::from_millis(3), "{added:?}");
     }
 }
 

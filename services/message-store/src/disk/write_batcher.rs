@@ -1,16 +1,13 @@
 //! Group commit: collects the worker's writes into batches, each of which needs one fsync.
 //!
-//! Several batches can be in flight, and they complete in order. A failed write stops the process. Records
-//! pushed in this datacenter are written immediately. Two kinds of writes linger briefly so that they can
-//! share an fsync:
+//! Several batches can be in flight, and they complete in order. A failed write stops the process. Records that a
+//! `LOCAL` push may wait for are written immediately. Two kinds of writes linger so that they can share an fsync:
+//! - Other records, but only while the store is busy.
 //! - Index rows, because their content is already committed in Raft and no caller waits for them.
-//! - Records from other datacenters, because the delay is small compared with the WAN latency that their
-//!   callers (ORDERED, EVERYWHERE, and LOCAL while the sibling is down) already pay.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -20,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use trunkline_ordering::store::{Catalog, LogNo, RowWrite, Run, StagedChange, TRIMMED_TOPIC};
 use trunkline_ports::{Batch, Storage, StorageError};
-use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
+use trunkline_types::limits::{BACKGROUND_LINGER, GROUP_COMMIT_BYTES_MAX};
 use trunkline_types::{Incarnation, LogId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::internal::{AppliedHash, Record};
 
@@ -29,8 +26,6 @@ use crate::disk::payloads::{self, PayloadRef};
 
 /// The maximum number of batches in flight. Further writes accumulate in the next batch.
 const WRITES_MAX: usize = 4;
-/// How long index rows wait for records to share an fsync with.
-const ROWS_LINGER: Duration = Duration::from_millis(40);
 
 /// The state changes and notifications that become due when a batch is durable.
 #[derive(Default)]
@@ -66,8 +61,8 @@ struct OpenBatch {
     producers: BTreeSet<(TopicId, ProducerId)>,
     /// A caller waits for this batch, so it is written without lingering.
     urgent: bool,
-    /// The batch contains records from other datacenters.
-    has_remote_records: bool,
+    /// The batch contains records, and not only index rows.
+    has_records: bool,
     /// When to write the batch if it does not become urgent before.
     due: Option<Instant>,
 }
@@ -109,12 +104,11 @@ impl WriteBatcher {
         }
     }
 
-    /// Adds an accepted record. `value` is encoded by [`keys::record_value`], `run` describes its topic and
-    /// producer, and `is_local` is true if it was pushed in this datacenter.
-    pub(crate) fn add_record(&mut self, log: LogNo, seq: Sequence, value: Bytes, run: Run, is_local: bool) {
+    /// Adds an accepted record. `value` is encoded by [`keys::record_value`], and `run` describes its topic and
+    /// producer.
+    pub(crate) fn add_record(&mut self, log: LogNo, seq: Sequence, value: Bytes, run: Run) {
         let open = &mut self.open;
-        open.urgent |= is_local;
-        open.has_remote_records |= !is_local;
+        open.has_records = true;
         open.completion.bytes += value.len();
         open.batch.put(keys::RECORDS, keys::record_key(log, seq), value);
         open.completion.ends.insert(log, seq + 1);
@@ -161,6 +155,11 @@ impl WriteBatcher {
         if !self.open.is_empty() {
             self.open.completion.permits.push(permit);
         }
+    }
+
+    /// Makes the open batch urgent if it contains records, because a push waits for them.
+    pub(crate) fn expedite(&mut self) {
+        self.open.urgent |= self.open.has_records;
     }
 
     /// Defers catalog changes until the open batch is durable.
@@ -309,7 +308,7 @@ impl WriteBatcher {
     /// were replicated here.
     pub(crate) fn add_skipped(&mut self, log: LogNo, from: Sequence, to: Sequence) {
         let open = &mut self.open;
-        open.has_remote_records = true;
+        open.has_records = true;
         open.completion.ends.insert(log, to);
         let (_, runs) = open.runs.entry(log).or_insert((from, Vec::new()));
         runs.push(Run { topic: TRIMMED_TOPIC, count: to - from, producer_seq: None });
@@ -330,14 +329,14 @@ impl WriteBatcher {
         self.open.due.filter(|_| self.writes.len() < WRITES_MAX)
     }
 
-    /// Starts writing the batches that are ready, up to [`WRITES_MAX`]. Records from other datacenters linger
-    /// until `remote_deadline`.
-    pub(crate) fn flush(&mut self, catalog: &Catalog, now: Instant, remote_deadline: Instant) {
+    /// Starts writing the batches that are ready, up to [`WRITES_MAX`]. Records that are not urgent linger
+    /// until `records_due`.
+    pub(crate) fn flush(&mut self, catalog: &Catalog, now: Instant, records_due: Instant) {
         if self.open.completion.bytes >= GROUP_COMMIT_BYTES_MAX {
             self.seal(catalog);
         }
         if !self.open.is_empty() {
-            let latest = if self.open.has_remote_records { remote_deadline } else { now + ROWS_LINGER };
+            let latest = if self.open.has_records { records_due } else { now + BACKGROUND_LINGER };
             self.open.due = Some(self.open.due.map_or(latest, |due| due.min(latest)));
         }
         while self.writes.len() < WRITES_MAX {

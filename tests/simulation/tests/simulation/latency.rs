@@ -22,9 +22,9 @@ const MEASURED: Duration = Duration::from_secs(5);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Budget for a push that waits for no other datacenter: two disk writes and two hops.
 const LOCAL_MS: u128 = 10;
-/// Budget on top of the WAN delay: one batch interval each for the report, the assignment and the order
-/// events, half an interval for the commit notification, and disk writes.
-const BATCHING_MS: u128 = 60;
+/// Budget on top of the WAN delay, for disk writes and for hops within a datacenter. No node is busy at this load,
+/// so nothing waits for a tick.
+const BATCHING_MS: u128 = 15;
 
 /// Latency samples in milliseconds, by label.
 #[derive(Clone, Default)]
