@@ -80,8 +80,17 @@ pub(crate) struct Reference {
 #[derive(Clone, Debug)]
 pub(crate) struct Trunkline {
     pub(crate) voters: Term,
-    pub(crate) ordering_groups: Term,
-    pub(crate) position_groups: Term,
+    pub(crate) growth_allowance: Term,
+    pub(crate) ordering_group_throughput: Term,
+    pub(crate) position_group_throughput: Term,
+    pub(crate) messages_per_commit: Term,
+    pub(crate) snapshot_max: Term,
+    pub(crate) snapshot_per_topic: Term,
+    pub(crate) snapshot_per_subscription: Term,
+    pub(crate) topics_per_group_max: Term,
+    pub(crate) subscriptions_per_group_max: Term,
+    pub(crate) event_history: Term,
+    pub(crate) batch_threshold: Term,
     pub(crate) tick: Term,
     pub(crate) filter: Term,
     pub(crate) cache: Term,
@@ -238,12 +247,26 @@ impl Reference {
 }
 
 impl Trunkline {
+    /// Returns whether a node that handles `rate` messages per second waits for the batch interval.
+    pub(crate) fn is_batching(&self, rate: &Term) -> bool {
+        rate.value > self.batch_threshold.value
+    }
+
     fn take(document: &mut Document) -> Self {
         let mut quantity = |key: &str, unit| document.quantity(&format!("trunkline.{key}"), unit);
         Self {
             voters: quantity("voters", Unit::Count),
-            ordering_groups: quantity("ordering-groups", Unit::Count),
-            position_groups: quantity("position-groups", Unit::Count),
+            growth_allowance: quantity("growth-allowance", Unit::Factor),
+            ordering_group_throughput: quantity("ordering-group-throughput", Unit::PerSecond),
+            position_group_throughput: quantity("position-group-throughput", Unit::PerSecond),
+            messages_per_commit: quantity("messages-per-commit", Unit::Factor),
+            snapshot_max: quantity("snapshot-max", Unit::Bytes),
+            snapshot_per_topic: quantity("snapshot-per-topic", Unit::Bytes),
+            snapshot_per_subscription: quantity("snapshot-per-subscription", Unit::Bytes),
+            topics_per_group_max: quantity("topics-per-group-max", Unit::Count),
+            subscriptions_per_group_max: quantity("subscriptions-per-group-max", Unit::Count),
+            event_history: quantity("event-history", Unit::Count),
+            batch_threshold: quantity("batch-threshold", Unit::PerSecond),
             tick: quantity("batch-interval", Unit::Time),
             filter: quantity("filter-bits", Unit::Count),
             cache: quantity("cache", Unit::Bytes),

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use self::Target::{AtMost, Within};
 use crate::error::PlanError;
 use crate::inputs::{self, Inputs};
-use crate::measured::{self, Measured};
+use crate::measured::{self, DELIVERIES_MEASURED, Measured};
 use crate::sheet::Worksheet;
 use crate::term::Term;
 use crate::trunkline;
@@ -228,7 +228,12 @@ fn plan(inputs: &Inputs, measured: &Measured, rate: u32, [topics, subscribers]: 
     load.retention = Term::new("retention", 1.0, Unit::Time);
     // The test machine has the disk that was measured, not an HDD.
     inputs.hdd = inputs.ssd.clone();
-    trunkline::compute(&inputs, measured).0
+    // The load runs on `trunkline dev`, so the CPU constants of that shape apply. They include the idle cost.
+    let mut measured = measured.clone();
+    measured.idle_cores = Term::number(0.0);
+    measured.cpu_per_message =
+        &measured.cpu_per_push + Term::number(DELIVERIES_MEASURED) * &measured.cpu_per_pop;
+    trunkline::compute(&inputs, &measured).0
 }
 
 impl Row {
@@ -322,7 +327,7 @@ mod tests {
                 "| Raft traffic | ordering log bytes + position log bytes | 99 kB/s | 10 kB/s | +890 % | upper bound | met |",
                 "| push p99 | push, measured round trips | 55 ms | 100 ms | -45 % | upper bound | **missed** |",
                 "| pop p99 | pop, measured round trips | 27 ms | 20 ms | +35 % | upper bound | met |",
-                "| visible p99 | visible everywhere, measured round trips | 238 ms | – |  | upper bound | **not measured** |",
+                "| visible p99 | visible everywhere, measured round trips | 206 ms | – |  | upper bound | **not measured** |",
             ]
         );
     }

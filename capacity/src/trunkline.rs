@@ -1,11 +1,13 @@
 //! The capacity model of Trunkline's design. It also checks limits that the reference solution omits.
 //!
 //! - `stores` sizes the disks by space and by seeks, and picks the cheaper medium.
-//! - `frontends` sizes the machines of all other services, and the Raft traffic.
+//! - `frontends` sizes the machines of all other services.
+//! - `groups` chooses the numbers of Raft groups, and computes their traffic.
 //! - `latency` computes the latency budget of each operation and ack level.
 //! - `resilience` computes the remaining capacity, the message loss and the repair time after a failure.
 
 mod frontends;
+mod groups;
 mod latency;
 mod resilience;
 mod stores;
@@ -56,12 +58,13 @@ pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet
     sheet.select_section(FEASIBLE);
     let stores = stores::compute(inputs, measured, &demand, &mut sheet);
     let frontends = frontends::compute(inputs, measured, &demand, &mut sheet);
+    let entries = groups::compute(inputs, measured, &demand, &frontends.count, &mut sheet);
     let machines = sheet.line("machines per datacenter", Unit::Count, &frontends.count + &stores.count);
     sheet.line("machines", Unit::Count, machines * &inputs.datacenters.count);
     let wan = wan_price(inputs, traffic, &mut sheet);
     let frontends_price = &frontends.count * &inputs.datacenters.count * &inputs.ssd.price;
     sheet.line("price", Unit::PerMonth, &stores.price + frontends_price + wan);
-    latency::compute(inputs, measured, &stores, &mut sheet);
+    latency::compute(inputs, measured, &demand, &stores, &mut sheet);
     let (losses, repair) = resilience::compute(inputs, measured, &demand, &stores, &frontends, &mut sheet);
     let fleet = Fleet {
         stores: stores.count.value,
@@ -71,7 +74,7 @@ pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet
         memory: stores.memory.value,
         cache: stores.cache.value,
         cores: frontends.cores.value,
-        entries: frontends.entries,
+        entries,
         refill: repair.refill.value,
         pushed: demand.pushed_peak.value,
         commit: stores.commit_interval.value,

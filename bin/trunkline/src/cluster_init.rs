@@ -73,7 +73,12 @@ impl Bootstrapper {
             || StartupError::new("these nodes do not form a cluster yet; run `trunkline cluster init` first");
         let map = self.existing_map(file).await?.ok_or_else(no_cluster)?;
         differences::check(file, &map)?;
-        let wanted = self.first_map(file, map.cluster).await?;
+        // The file has either the cluster's numbers of groups, or none.
+        let wanted = ClusterMap {
+            ordering_groups: map.ordering_groups,
+            position_groups: map.position_groups,
+            ..self.first_map(file, map.cluster).await?
+        };
         differences::check_identities(&wanted, &map)?;
         let request = AddDatacentersRequest { cluster: map.cluster.0, map: encode(&wanted).into() };
         let mut backoff = self.backoff();

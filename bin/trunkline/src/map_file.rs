@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use trunkline_types::limits::{ORDERING_GROUPS_DEFAULT, POSITION_GROUPS_DEFAULT};
 use trunkline_types::{ClusterId, ClusterMap, Datacenter, DatacenterName, Node, NodeId, Role, hash64};
 
 use crate::startup_error::StartupError;
@@ -25,12 +26,12 @@ pub struct MapFile {
     /// Number of buckets that topics are hashed into. Default: 4,096.
     #[serde(default = "buckets")]
     pub buckets: u32,
-    /// Number of Raft groups that assign message IDs. Default: 64.
-    #[serde(default = "groups")]
-    pub ordering_groups: u16,
-    /// Number of Raft groups that store subscription positions. Default: 64.
-    #[serde(default = "groups")]
-    pub position_groups: u16,
+    /// Number of Raft groups that assign message IDs. Default: 2 for a new cluster; an existing cluster keeps its
+    /// number.
+    pub ordering_groups: Option<u16>,
+    /// Number of Raft groups that store subscription positions. Default: 2 for a new cluster; an existing cluster
+    /// keeps its number.
+    pub position_groups: Option<u16>,
     /// The datacenters. Each has a `name` and a table `round-trip-ms`, which maps the names of other
     /// datacenters to round-trip times in milliseconds. The time between two datacenters needs to be listed
     /// under only one of them.
@@ -63,10 +64,6 @@ fn two() -> u16 {
 
 fn buckets() -> u32 {
     4_096
-}
-
-fn groups() -> u16 {
-    64
 }
 
 impl MapFile {
@@ -107,8 +104,8 @@ impl MapFile {
             replicas_per_datacenter: self.replicas_per_datacenter,
             voters_per_datacenter: self.voters_per_datacenter,
             buckets: self.buckets,
-            ordering_groups: self.ordering_groups,
-            position_groups: self.position_groups,
+            ordering_groups: self.ordering_groups.unwrap_or(ORDERING_GROUPS_DEFAULT),
+            position_groups: self.position_groups.unwrap_or(POSITION_GROUPS_DEFAULT),
             replacing: None,
             replaced: Vec::new(),
             policy: Default::default(),

@@ -21,6 +21,8 @@ pub(super) struct Stores<'a> {
     pub(super) cache: Term,
     /// The reads of old messages per second and disk while a datacenter and a store are down.
     pub(super) reads: Term,
+    /// The records per second that one store writes.
+    pub(super) records: Term,
     /// The interval between group commits under continuous load.
     pub(super) commit_interval: Term,
     /// The payload bytes per second that an otherwise idle store can write.
@@ -60,13 +62,14 @@ pub(super) fn compute<'a>(
     sheet.note("while a datacenter and a store are down; each read may need a seek");
     let all = &demand.popped_peak / others / &remaining;
     sheet.line("random reads per disk without the cache", Unit::PerSecond, all);
-    let commit_interval = commits(demand, &datacenters.copies, [&remaining, &reads, &commit], machine, sheet);
+    let [records, commit_interval] =
+        commits(demand, &datacenters.copies, [&remaining, &reads, &commit], machine, sheet);
     let [memory, cache] = memory(inputs, measured, demand, &count, sheet);
     let write_rate =
         (&machine.throughput / &inputs.trunkline.writes_per_payload).min(machine.network.clone());
     let write_rate = sheet.step("write throughput per store", Unit::BytesPerSecond, write_rate);
     sheet.note("each byte goes to the write-ahead log and to a blob file");
-    Stores { machine, count, price, stored, memory, cache, reads, commit_interval, write_rate }
+    Stores { machine, count, price, stored, memory, cache, reads, records, commit_interval, write_rate }
 }
 
 /// Sizes the stores for one disk type: enough for the space and for the reads, plus one spare.
@@ -90,15 +93,16 @@ fn size_for<'a>(
     DiskOption { machine, count, price, commit }
 }
 
-/// Returns the interval between group commits. Each commit starts when the previous one ends and includes all
-/// waiting records, so commits never overload the disk. Reads run between them.
+/// Returns the records per second of one store, and the interval between its group commits. Each commit starts
+/// when the previous one ends and includes all waiting records, so commits never overload the disk. Reads run
+/// between them.
 fn commits(
     demand: &Demand,
     copies: &Term,
     [remaining, reads, commit]: [&Term; 3],
     machine: &Machine,
     sheet: &mut Worksheet,
-) -> Term {
+) -> [Term; 2] {
     let one = Term::number(1.0);
     let records = &demand.pushed_peak * copies / remaining;
     let records = sheet.step("records written per store", Unit::PerSecond, records);
@@ -107,9 +111,9 @@ fn commits(
     let commit_interval = sheet.line("group commit interval", Unit::Time, commit_interval);
     sheet.note("an upper bound: commits run back to back, with reads between them");
     sheet.line("records per commit", Unit::Factor, (&records * &commit_interval).max(one));
-    sheet.line("disk time without group commit", Unit::Share, records * commit);
+    sheet.line("disk time without group commit", Unit::Share, &records * commit);
     sheet.note("above 100 %, the disk could not fsync each record separately");
-    commit_interval
+    [records, commit_interval]
 }
 
 /// Returns the total memory and the cache size of one store.

@@ -71,6 +71,7 @@ fn measure_derives_constants() {
     let constants: toml::Table = fs::read_to_string(&measured).expect("read").parse().expect("TOML");
     for (name, value) in [
         ("cpu-per-pop", "\"200 µs\""),
+        ("pop-time", "\"30 ms\""),
         ("pops-per-core", "\"3,000 /s\""),
         ("positions-per-pop", "\"40 B\""),
         ("disk-per-payload", "1.05"),

@@ -91,6 +91,18 @@ fn override_accepts_key_suffix() {
 }
 
 #[test]
+fn group_inputs_match_service_limits() {
+    let inputs: toml::Table = TEXT.parse().expect("TOML");
+    for (key, limit) in [
+        ("topics-per-group-max", limits::TOPICS_PER_GROUP_MAX),
+        ("subscriptions-per-group-max", limits::SUBSCRIPTIONS_PER_GROUP_MAX),
+        ("event-history", limits::EVENT_RUNS_KEPT),
+    ] {
+        assert_eq!(inputs["trunkline"][key].to_string(), limit.to_string(), "{key}");
+    }
+}
+
+#[test]
 fn chunk_inputs_match_service_limits() {
     let inputs: toml::Table = TEXT.parse().expect("TOML");
     let of = |key: &str| inputs["trunkline"][key].to_string();

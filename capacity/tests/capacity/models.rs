@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use trunkline_capacity::{DEFAULT_INPUTS, Inputs, Measured, Plan, Worksheet};
+use trunkline_types::limits;
 
 /// Fixed constants, so that new measurements do not break the tests.
 const MEASURED: &str = include_str!("../measured.toml");
@@ -64,7 +65,10 @@ fn trunkline_model_checks_additional_limits() {
         ("recent messages in memory", "1.74 GB"),
         ("loss budget", "5,000 /day"),
         ("voters left at N-2", "5 ≥ 5"),
-        ("ordering entries per group", "11.3 /s"),
+        ("ordering entries per group", "62.5 /s"),
+        ("store outage without an index copy", "30.2 min"),
+        // 0.2 + 723 /s × (5 ms + 7 × 786 µs)
+        ("cores used in total", "7.8"),
         // 55 TB ÷ 18 ÷ (150 MB/s ÷ 2 × 50 %)
         ("time to refill a store", "22.6 h"),
         // 3 × 0.001 × (27.3 + 2 × 30 min × 434,028 ÷ 2)
@@ -79,6 +83,56 @@ fn trunkline_model_checks_additional_limits() {
     }
     let machines = |sheet: &Worksheet| sheet.get("machines").expect("a line").value;
     assert!(machines(&plan.trunkline) < machines(&plan.reference));
+}
+
+#[test]
+fn shipped_maps_have_planned_groups() {
+    let plan = plan(&[]);
+    let maps = [
+        "compose/config/map-full",
+        "compose/config/map-small",
+        "examples/map",
+        "systemd/map",
+        "systemd/map-one",
+    ];
+    for (kind, default) in
+        [("ordering", limits::ORDERING_GROUPS_DEFAULT), ("position", limits::POSITION_GROUPS_DEFAULT)]
+    {
+        let planned = shown(&plan.trunkline, &format!("{kind} groups"));
+        assert_eq!(default.to_string(), planned, "the default number of {kind} groups");
+        for map in maps {
+            let text = std::fs::read_to_string(format!("../deploy/{map}.toml")).expect(map);
+            let table: toml::Table = text.parse().expect("TOML");
+            assert_eq!(table[&format!("{kind}-groups")].to_string(), planned, "{kind} groups in {map}");
+        }
+    }
+}
+
+#[test]
+fn tightest_limit_decides_group_count() {
+    for (change, expected) in [
+        ("growth-allowance=1", ["1", "1"]),
+        ("messages-per-topic=1000000/day", ["16", "114"]),
+        ("snapshot-max=16MB", ["8", "8"]),
+        ("topics-per-group-max=10000", ["5", "2"]),
+        ("subscriptions-per-group-max=100000", ["2", "5"]),
+    ] {
+        let sheet = plan(&[change.to_owned()]).trunkline;
+        assert_eq!(
+            ["ordering groups", "position groups"].map(|name| shown(&sheet, name)),
+            expected,
+            "{change}"
+        );
+    }
+}
+
+#[test]
+fn only_busy_nodes_wait_for_batches() {
+    for (threshold, seconds) in [(1_000, 0.0), (300, 0.016), (10, 0.032)] {
+        let sheet = plan(&[format!("batch-threshold={threshold}/s")]).trunkline;
+        let delay = sheet.get("batching delay").expect("a line").value;
+        assert!((delay - seconds).abs() < 1e-9, "{threshold}: {delay}");
+    }
 }
 
 /// Cross-checks the simulated message loss against the formulas.
@@ -103,16 +157,16 @@ fn simulated_loss_matches_formulas() {
 }
 
 /// Each latency is a measurement at these round trips or slower ones, plus 44.3 ms for two commits on an HDD
-/// instead of an SSD.
+/// instead of an SSD. The wait for an ID is 16 ms shorter, because the stores are below the batch threshold.
 #[test]
 fn planned_latency_covers_measurements() {
     let plan = plan(&[]);
     for (name, expected) in [
         ("push, measured round trips", "99.3 ms ≤ 500 ms"),
-        ("visible everywhere, measured round trips", "282 ms ≤ 1 s"),
+        ("visible everywhere, measured round trips", "266 ms ≤ 1 s"),
         // 480 ms were measured.
-        ("visible everywhere, exercise round trips", "552 ms ≤ 1 s"),
-        ("push ORDERED, exercise round trips", "437 ms ≤ 500 ms"),
+        ("visible everywhere, exercise round trips", "536 ms ≤ 1 s"),
+        ("push ORDERED, exercise round trips", "421 ms ≤ 500 ms"),
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
     }
@@ -125,8 +179,8 @@ fn largest_message_exceeds_freshness_target() {
     let plan = plan(&[]);
     for (name, expected) in [
         ("upload of the largest message", "5.63 s"),
-        ("largest message visible, measured round trips", "12.9 s > 1 s"),
-        ("largest message visible, exercise round trips", "16.9 s > 1 s"),
+        ("largest message visible, measured round trips", "12.8 s > 1 s"),
+        ("largest message visible, exercise round trips", "16.8 s > 1 s"),
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
     }

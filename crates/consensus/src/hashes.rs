@@ -9,8 +9,8 @@ use trunkline_ports::process::failure_timeout;
 use trunkline_types::hash64;
 use trunkline_wire::internal::AppliedHash;
 
-/// Number of hashes kept per group: 256 KiB, or about four minutes of a busy ordering group.
-const HASHES_MAX: usize = 16_384;
+/// Number of hashes kept per group: 2 MiB, or about 35 minutes of a busy ordering group.
+const HASHES_MAX: usize = 131_072;
 
 /// The recent running hashes of one group on this voter, by log index. Clones share the state.
 #[derive(Clone, Debug, Default)]

@@ -165,6 +165,10 @@ pub const DELAY_LINE_BYTES_MAX: usize = 64 * MIB;
 
 // Cluster.
 
+/// The number of ordering groups of a new cluster, unless its map file sets one. It is a result of the capacity plan.
+pub const ORDERING_GROUPS_DEFAULT: u16 = 2;
+/// The number of position groups of a new cluster, unless its map file sets one. It is a result of the capacity plan.
+pub const POSITION_GROUPS_DEFAULT: u16 = 2;
 /// Maximum number of topics in one ordering group.
 pub const TOPICS_PER_GROUP_MAX: usize = 1 << 20;
 /// Maximum number of buckets in a cluster.
@@ -216,11 +220,13 @@ pub const ASSIGNMENTS_IN_FLIGHT_MAX: usize = 256;
 /// Maximum number of origin logs that one ordering group tracks as open, which means that they may still get more
 /// records. A report or assignment that would exceed the limit is rejected.
 pub const OPEN_LOGS_PER_GROUP_MAX: usize = 1 << 20;
-/// Default size of the recent order events that an ordering group keeps, so that a lagging store can still fetch
-/// them. It is counted in runs: ranges of consecutive records of one origin log and topic.
+/// Default size of the recent order events that all ordering groups together keep, so that a lagging store can still
+/// fetch them. It is counted in runs: ranges of consecutive records of one origin log and topic. It covers 30 minutes
+/// of the planned load.
 ///
-/// The group drops events beyond this size, but only once stores in two datacenters have written them to disk.
-pub const EVENT_RUNS_KEPT: usize = 1 << 14;
+/// Each group gets an equal share, so that a voter's memory does not depend on the number of groups. A group drops
+/// events beyond its share, but only once stores in two datacenters have written them to disk.
+pub const EVENT_RUNS_KEPT: usize = 1 << 20;
 /// Maximum size of the recent order events that an ordering group keeps for stores to fetch. It is counted in runs:
 /// ranges of consecutive records of one origin log and topic.
 ///
@@ -284,8 +290,8 @@ pub const TRIM_TOPICS_CHECKED_MAX: usize = 1 << 14;
 pub const POSITION_QUERIES_MAX: usize = 256;
 /// Maximum number of subscriptions whose acknowledgements a pop server commits in one call to a position group.
 pub const COMMITS_PER_CALL_MAX: usize = 256;
-/// Maximum number of changed topics in a store's once-per-second progress report.
-pub const PROGRESS_TOPICS_MAX: usize = 512;
+/// Maximum number of changed topics in a store's once-per-second progress report to an ordering group.
+pub const PROGRESS_TOPICS_MAX: usize = 4_096;
 /// Number of unchanged topics that a store includes in its once-per-second progress report to an ordering group.
 /// The topics take turns, so the state of each is eventually sent again.
 pub const PROGRESS_TOPICS_REPEATED: usize = 16;

@@ -18,7 +18,7 @@ use trunkline_ordering::group::{
 };
 use trunkline_ports::{Committed, Leadership, NodeContext, ProposeError};
 use trunkline_runtime::Shutdown;
-use trunkline_types::limits::{ASSIGNMENTS_IN_FLIGHT_MAX, PROGRESS_INTERVAL};
+use trunkline_types::limits::{ASSIGNMENTS_IN_FLIGHT_MAX, EVENT_RUNS_KEPT, PROGRESS_INTERVAL};
 use trunkline_types::{ClusterMap, Incarnation, MessageId, NodeId, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::forwarded_report::Kind;
@@ -62,7 +62,7 @@ enum Event {
 pub(crate) struct LeaderDriver {
     ctx: NodeContext,
     /// The value of [`crate::Options::event_history_max`].
-    event_history_max: usize,
+    event_history_max: Option<usize>,
     metrics: Metrics,
     shutdown: Shutdown,
     layout: GroupLayout,
@@ -95,7 +95,7 @@ impl LeaderDriver {
         ctx: NodeContext,
         member: Arc<Member>,
         clocks: Arc<Clocks>,
-        event_history_max: usize,
+        event_history_max: Option<usize>,
         metrics: Metrics,
         shutdown: Shutdown,
     ) -> Self {
@@ -192,8 +192,9 @@ impl LeaderDriver {
         } else if self.leading.as_ref().is_none_or(|(leader_term, _)| *leader_term != term) {
             let map = self.ctx.map();
             self.map_version = map.version;
-            let leader =
-                Leader::new(replicas(&map, self.layout)).with_event_runs_kept(self.event_history_max);
+            let runs_kept =
+                self.event_history_max.unwrap_or(EVENT_RUNS_KEPT / usize::from(map.ordering_groups));
+            let leader = Leader::new(replicas(&map, self.layout)).with_event_runs_kept(runs_kept);
             self.leading = Some((term, leader));
             self.clock.resign();
             self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;

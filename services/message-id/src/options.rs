@@ -1,7 +1,7 @@
 //! Configuration of the message-id service.
 
 use serde::{Deserialize, Serialize};
-use trunkline_types::limits::{EVENT_RUNS_KEPT, EVENT_RUNS_MAX, TOPICS_PER_GROUP_MAX};
+use trunkline_types::limits::{EVENT_RUNS_MAX, TOPICS_PER_GROUP_MAX};
 
 /// The `message-id` section of a node's configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,13 +13,13 @@ pub struct Options {
     /// Maximum size of the history of order events that an ordering group keeps, so that a store can catch up
     /// after a disconnection. The unit is a run: consecutive records of one topic in one origin log. A store
     /// that has missed more than this copies the index of message IDs from another store. Must be below
-    /// 4,194,304.
-    pub event_history_max: usize,
+    /// 4,194,304. Default: 1,048,576 divided by the number of ordering groups.
+    pub event_history_max: Option<usize>,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { topics_per_group_max: TOPICS_PER_GROUP_MAX, event_history_max: EVENT_RUNS_KEPT }
+        Self { topics_per_group_max: TOPICS_PER_GROUP_MAX, event_history_max: None }
     }
 }
 
@@ -32,7 +32,7 @@ impl Options {
         if !(1..=TOPICS_PER_GROUP_MAX).contains(&self.topics_per_group_max) {
             return Err(format!("topics-per-group-max must be from 1 to {TOPICS_PER_GROUP_MAX}"));
         }
-        if self.event_history_max >= EVENT_RUNS_MAX {
+        if self.event_history_max.is_some_and(|runs| runs >= EVENT_RUNS_MAX) {
             return Err(format!("event-history-max must be below {EVENT_RUNS_MAX}"));
         }
         Ok(())
@@ -48,7 +48,7 @@ mod tests {
         assert_eq!(Options::default().validate(), Ok(()));
         let none = Options { topics_per_group_max: 0, ..Options::default() };
         assert_eq!(none.validate().unwrap_err(), "topics-per-group-max must be from 1 to 1048576");
-        let all = Options { event_history_max: EVENT_RUNS_MAX, ..Options::default() };
+        let all = Options { event_history_max: Some(EVENT_RUNS_MAX), ..Options::default() };
         assert_eq!(all.validate().unwrap_err(), "event-history-max must be below 4194304");
     }
 }

@@ -19,8 +19,9 @@ use crate::groups::{GroupMember, PositionGroups};
 
 /// How often a group's leader checks a batch of its topics.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// The number of topics that are checked per group and interval, round-robin.
-const TOPICS_PER_ROUND: usize = 16;
+/// The number of topics that are checked per group and interval, round-robin. A pass over 5,000 topics takes 20
+/// minutes.
+const TOPICS_PER_ROUND: usize = 128;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -224,7 +224,7 @@ impl Plan {
         if self.small_limits {
             options.consensus.snapshot_entries = 100;
             options.consensus.trailing_entries = 20;
-            options.message_id.event_history_max = 20;
+            options.message_id.event_history_max = Some(20);
         }
         options
     }

@@ -12,8 +12,16 @@ pub(super) fn check(file: &MapFile, map: &ClusterMap) -> Result<(), StartupError
         ("replicas-per-datacenter", file.replicas_per_datacenter.into(), map.replicas_per_datacenter.into()),
         ("voters-per-datacenter", file.voters_per_datacenter.into(), map.voters_per_datacenter.into()),
         ("buckets", file.buckets, map.buckets),
-        ("ordering-groups", file.ordering_groups.into(), map.ordering_groups.into()),
-        ("position-groups", file.position_groups.into(), map.position_groups.into()),
+        (
+            "ordering-groups",
+            file.ordering_groups.unwrap_or(map.ordering_groups).into(),
+            map.ordering_groups.into(),
+        ),
+        (
+            "position-groups",
+            file.position_groups.unwrap_or(map.position_groups).into(),
+            map.position_groups.into(),
+        ),
     ];
     if let Some((name, listed, actual)) = settings.into_iter().find(|(_, listed, actual)| listed != actual) {
         return Err(StartupError::new(format!(

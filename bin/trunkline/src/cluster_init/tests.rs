@@ -33,8 +33,8 @@ impl Fixture {
             replicas_per_datacenter: 2,
             voters_per_datacenter: 1,
             buckets: 256,
-            ordering_groups: 4,
-            position_groups: 4,
+            ordering_groups: Some(4),
+            position_groups: Some(4),
             datacenters: map.datacenters.clone(),
             nodes: nodes.collect(),
         };
@@ -116,12 +116,13 @@ async fn init_is_idempotent() {
 #[tokio::test(start_paused = true)]
 async fn init_and_add_reject_changes() {
     type Change = fn(&mut MapFile, usize);
-    let changes: [(Change, &str); 7] = [
+    let changes: [(Change, &str); 8] = [
         (|file, store| file.nodes.push(file.nodes[store].clone()), "lists 3 message-store nodes in nyc"),
         (|file, store| drop(file.nodes.remove(store)), "lists 1 message-store nodes in nyc"),
         (|file, store| file.nodes[store].address = "other:1".to_owned(), "but the file does not"),
         (|file, store| file.nodes[store].name = "other".to_owned(), "but the file does not"),
         (|file, _| file.buckets = 512, "buckets is 256"),
+        (|file, _| file.ordering_groups = Some(2), "ordering-groups is 4"),
         (|file, _| drop(file.datacenters.pop()), "the file lacks sea"),
         (|file, _| file.datacenters[0].round_trip_ms.extend([("sea".into(), 999)]), "cannot change to 999"),
     ];
@@ -134,6 +135,15 @@ async fn init_and_add_reject_changes() {
             assert!(error.contains(expected), "{error}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn omitted_group_counts_match_existing_cluster() {
+    let mut fixture = Fixture::new();
+    let map = fixture.init().await.expect("a cluster");
+    (fixture.file.ordering_groups, fixture.file.position_groups) = (None, None);
+    assert_ne!(fixture.file.map(&[]).ordering_groups, map.ordering_groups, "the default differs");
+    assert_eq!(fixture.init().await, Ok(map));
 }
 
 #[tokio::test(start_paused = true)]

@@ -179,8 +179,8 @@ impl Layout {
             replicas_per_datacenter: 2,
             voters_per_datacenter: 1,
             buckets: 16,
-            ordering_groups: 1,
-            position_groups: 1,
+            ordering_groups: Some(1),
+            position_groups: Some(1),
             datacenters: datacenters.collect(),
             nodes: stateful
                 .map(|plan| NodeEntry {

@@ -16,7 +16,7 @@ use trunkline_wire::internal::{
 use trunkline_wire::status::{self, reason};
 
 use super::lease::{LEASE, POLL_WAIT};
-use super::log::ChangeLog;
+use super::log::{ChangeLog, VOTER_CHANGES_MAX};
 
 /// A voter's log of recent changes to topics or subscriptions, which push and pop servers poll to keep their caches
 /// current. Cheap to clone.
@@ -56,7 +56,7 @@ impl Feed {
     /// Adds a change of a topic or subscription in `group` to the feed, for push and pop servers to poll. The
     /// group's state machine calls this after it has updated its state and before its `apply` returns.
     pub fn record(&self, group: GroupId, change: MetadataChange) {
-        self.update(group, |feed| feed.log.push(change));
+        self.update(group, |feed| feed.log.push(change, VOTER_CHANGES_MAX));
     }
 
     /// Records that the state of `group` was replaced by a Raft snapshot at `index`. The individual changes up to

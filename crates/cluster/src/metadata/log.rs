@@ -1,12 +1,16 @@
 //! The recent metadata changes of one group.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
-use trunkline_types::TopicId;
+use trunkline_types::{TopicId, hash64};
 use trunkline_wire::internal::MetadataChange;
 
-/// Changes kept per group. With 64 groups and the longest names, a response with all of them is below 3 MiB.
-const CHANGES_MAX: usize = 128;
+/// Changes that a voter keeps per group. With 64 groups and the longest names, a response with all of them is below
+/// 3 MiB.
+pub(super) const VOTER_CHANGES_MAX: usize = 128;
+/// Changes that a push or pop server keeps per group. After this many changes in a group, the server must validate
+/// all its cached topics or subscriptions of that group again.
+pub(super) const WATCHER_CHANGES_MAX: usize = 4_096;
 
 /// The recent changes to the topics or subscriptions of one Raft group, used to validate cache entries.
 ///
@@ -16,6 +20,10 @@ const CHANGES_MAX: usize = 128;
 pub struct ChangeLog {
     floor: u64,
     changes: VecDeque<MetadataChange>,
+    /// The number of discarded changes, which is also the serial number of the first one in `changes`.
+    discarded: usize,
+    /// The topic ID, the hash of the consumer and the serial number of each change.
+    by_subject: BTreeSet<(u64, u64, usize)>,
 }
 
 impl ChangeLog {
@@ -30,7 +38,11 @@ impl ChangeLog {
     /// Returns the latest change of the subscription (`topic`, `consumer`), or of the topic itself if `consumer` is
     /// empty. Returns `None` if this log has no such change.
     pub fn latest(&self, topic: TopicId, consumer: &str) -> Option<&MetadataChange> {
-        self.changes.iter().rev().find(|change| change.topic_id == topic.0 && change.consumer == consumer)
+        let hash = hash64(consumer.as_bytes());
+        let candidates = self.by_subject.range((topic.0, hash, 0)..=(topic.0, hash, usize::MAX)).rev();
+        candidates
+            .map(|(.., serial)| &self.changes[serial - self.discarded])
+            .find(|change| change.consumer == consumer)
     }
 
     /// Returns the Raft index that a cached copy of the subscription (`topic`, `consumer`) must have reached. A
@@ -57,17 +69,26 @@ impl ChangeLog {
         self.changes.range(self.changes.partition_point(|change| change.index <= index)..)
     }
 
-    pub(super) fn push(&mut self, change: MetadataChange) {
-        if self.changes.len() == CHANGES_MAX {
+    /// Appends `change`, and discards the oldest changes if the log already has `changes_max`.
+    pub(super) fn push(&mut self, change: MetadataChange, changes_max: usize) {
+        if self.changes.len() == changes_max {
             self.discard_until(self.changes[0].index);
         }
+        self.by_subject.insert(key(&change, self.discarded + self.changes.len()));
         self.changes.push_back(change);
     }
 
     pub(super) fn discard_until(&mut self, index: u64) {
         self.floor = self.floor.max(index);
-        self.changes.drain(..self.changes.partition_point(|change| change.index <= index));
+        for change in self.changes.drain(..self.changes.partition_point(|change| change.index <= index)) {
+            self.by_subject.remove(&key(&change, self.discarded));
+            self.discarded += 1;
+        }
     }
+}
+
+fn key(change: &MetadataChange, serial: usize) -> (u64, u64, usize) {
+    (change.topic_id, hash64(change.consumer.as_bytes()), serial)
 }
 
 #[cfg(test)]
@@ -75,13 +96,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn latest_change_survives_eviction_of_earlier_ones() {
+        let mut log = ChangeLog::default();
+        for (index, consumer) in (1..).zip(["a", "b", "a", "a", "c"]) {
+            log.push(
+                MetadataChange { index, topic_id: 7, consumer: consumer.into(), ..Default::default() },
+                3,
+            );
+        }
+        let latest = |consumer| log.latest(TopicId(7), consumer).map(|change| change.index);
+        assert_eq!(["a", "b", "c", ""].map(latest), [Some(4), None, Some(5), None]);
+        assert_eq!(log.by_subject.len(), 3);
+    }
+
+    #[test]
     fn eviction_raises_the_floor() {
         let mut log = ChangeLog::default();
         let deletion =
             |n| MetadataChange { index: 10 * n, topic_id: n, topic_deleted: true, ..Default::default() };
-        (1..=128).for_each(|n| log.push(deletion(n)));
+        (1..=128).for_each(|n| log.push(deletion(n), 128));
         assert_eq!((log.floor(), log.is_deleted(TopicId(1))), (0, true));
-        log.push(deletion(129));
+        log.push(deletion(129), 128);
         assert_eq!((log.floor(), log.is_deleted(TopicId(1))), (10, false));
         assert_eq!([1, 2].map(|n| log.required_index(TopicId(n), "")), [10, 20]);
         assert_eq!((log.last_until(35), log.last_until(15), log.after(1_270).count()), (30, 10, 2));

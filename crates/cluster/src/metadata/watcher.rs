@@ -18,7 +18,7 @@ use trunkline_wire::internal::{
 use trunkline_wire::status::{self, reason};
 
 use super::lease::{LEASE, POLL_WAIT};
-use super::log::ChangeLog;
+use super::log::{ChangeLog, WATCHER_CHANGES_MAX};
 
 /// After a lease expires, calls wait this long for a new one. Then they use the last known metadata without waiting.
 const RENEWAL_WAIT: Duration = Duration::from_millis(200);
@@ -73,7 +73,7 @@ impl GroupView {
         // Another voter may have delivered some of these changes already.
         for change in changes.changes.into_iter().filter(|change| change.index > self.seen) {
             invalidate(Invalidated::One(&change));
-            self.log.push(change);
+            self.log.push(change, WATCHER_CHANGES_MAX);
         }
         self.seen = self.seen.max(changes.index);
     }

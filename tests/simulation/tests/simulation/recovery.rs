@@ -94,7 +94,7 @@ fn stores_leave_isolated_voter() {
 #[test]
 fn returning_store_delays_no_consumer() {
     // If the voters keep few order events, the store has to copy its index.
-    for event_runs_kept in [Options::default().message_id.event_history_max, 8] {
+    for event_runs_kept in [None, Some(8)] {
         Simulation::check(1, |world| async move {
             let mut options = Options::default();
             options.message_id.event_history_max = event_runs_kept;

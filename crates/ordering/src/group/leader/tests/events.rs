@@ -1,12 +1,12 @@
 //! Tests of dropping events from the history once stores have them.
 
-use trunkline_types::limits::EVENT_RUNS_KEPT;
-
 use super::*;
 
 #[test]
 fn event_trim_requires_two_datacenters() {
+    const RUNS_KEPT: usize = 100;
     let mut group = Group::new();
+    group.leader = group.leader.with_event_runs_kept(RUNS_KEPT);
     let trims = |entries: Vec<Entry>| -> Vec<u64> {
         let trim = |entry| match entry {
             Entry::Assign(assignment) => assignment.events_trim,
@@ -14,7 +14,7 @@ fn event_trim_requires_two_datacenters() {
         };
         entries.into_iter().map(trim).collect()
     };
-    for _ in 0..EVENT_RUNS_KEPT {
+    for _ in 0..RUNS_KEPT {
         group.index += 1;
         let entry = Entry::EndIncarnations { node: NodeId(9), counter: u32::try_from(group.index).unwrap() };
         group.state.apply(group.index, &entry);

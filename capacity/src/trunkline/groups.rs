@@ -1,0 +1,74 @@
+//! Chooses the numbers of Raft groups, and computes their traffic.
+//!
+//! The plan has the fewest groups that suffice, because each group batches separately, and each of its batches costs
+//! an fsync on every voter.
+
+use crate::demand::Demand;
+use crate::inputs::Inputs;
+use crate::measured::Measured;
+use crate::sheet::Worksheet;
+use crate::term::Term;
+use crate::unit::Unit;
+
+/// Writes the lines of both kinds of groups. Returns the bytes per second of ordering entries and of position
+/// entries.
+pub(super) fn compute(
+    inputs: &Inputs,
+    measured: &Measured,
+    demand: &Demand,
+    frontends: &Term,
+    sheet: &mut Worksheet,
+) -> [f64; 2] {
+    let design = &inputs.trunkline;
+    let commits = &demand.popped_peak / &design.messages_per_commit;
+    let commits = sheet.step("position commits", Unit::PerSecond, commits);
+    let [ordering, position] = counts(inputs, demand, &commits, sheet);
+
+    let ticks = Term::number(1.0) / &design.tick;
+    let assignments = &demand.pushed_peak / &ordering;
+    let assignments =
+        if design.is_batching(&demand.pushed_peak) { assignments.min(ticks.clone()) } else { assignments };
+    let assignments = sheet.line("ordering entries per group", Unit::PerSecond, assignments);
+    sheet.note("one per message, or one per batch interval above the batch threshold");
+    sheet.line("position entries per group", Unit::PerSecond, &commits / &position);
+    let unbatched = &demand.popped_peak / &position;
+    let throughput = &design.position_group_throughput;
+    sheet.at_most("position entries per group, worst case", Unit::PerSecond, unbatched, throughput);
+    sheet.note("if each popped message is committed separately");
+
+    let bytes = [
+        ("ordering log bytes", &demand.pushed_peak * &measured.raft_per_message),
+        ("position log bytes", &demand.popped_peak * &measured.positions_per_pop),
+    ]
+    .map(|(name, bytes)| {
+        let bytes = sheet.line(name, Unit::BytesPerSecond, bytes);
+        sheet.note("all groups together, on each voter");
+        bytes.value
+    });
+    // A busy leader sends the entries of all its groups once per tick, and two databases write them.
+    let together = Term::number(2.0) * frontends * &inputs.datacenters.count * ticks;
+    let fsyncs = (assignments * ordering + commits).min(together);
+    sheet.at_most("fsyncs per voter", Unit::PerSecond, fsyncs, &(Term::number(1.0) / &measured.fsync));
+    sheet.note("all groups of a node share their fsyncs");
+    sheet.line("store outage without an index copy", Unit::Time, &design.event_history / &demand.pushed);
+    sheet.note("at the average push rate");
+    bytes
+}
+
+/// Returns the numbers of ordering groups and of position groups.
+fn counts(inputs: &Inputs, demand: &Demand, commits: &Term, sheet: &mut Worksheet) -> [Term; 2] {
+    let (design, load) = (&inputs.trunkline, &inputs.load);
+    let subscriptions = &load.consumers * &load.topics_per_consumer;
+    let needed = |load: &Term, per_group: Term| (load * &design.growth_allowance / per_group).ceil();
+    let ordering = needed(&demand.pushed_peak, &design.ordering_group_throughput * &design.busy)
+        .max(needed(&(&load.topics * &design.snapshot_per_topic), design.snapshot_max.clone()))
+        .max(needed(&load.topics, design.topics_per_group_max.clone()));
+    let position = needed(commits, &design.position_group_throughput * &design.busy)
+        .max(needed(&(&subscriptions * &design.snapshot_per_subscription), design.snapshot_max.clone()))
+        .max(needed(&subscriptions, design.subscriptions_per_group_max.clone()));
+    [("ordering groups", ordering), ("position groups", position)].map(|(name, count)| {
+        let count = sheet.line(name, Unit::Count, count);
+        sheet.note("for the map file; it cannot be changed after `cluster init`");
+        count
+    })
+}
