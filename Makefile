@@ -14,6 +14,14 @@ BENCH := "$(CARGO_TARGET_DIR)/dist/trunkline-bench" --binary "$(OPTIMIZED)"
 # A run with another duration or rate is a trial, and its results are not saved.
 BENCH_ARGS = $(if $(CASES),--cases $(CASES)) $(if $(RATE),--rate $(RATE)) $(if $(DURATION),--duration $(DURATION)) \
 	$(if $(DURATION)$(RATE),,--save docs/benchmarks)
+# tools/compare is a Cargo workspace of its own. Usage: $(call COMPARE_CARGO,SUBCOMMAND).
+COMPARE_CARGO = CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)/compare" CARGO_BUILD_BUILD_DIR="$(CARGO_TARGET_DIR)/compare/build" \
+	cargo $(1) --locked --manifest-path tools/compare/Cargo.toml
+COMPARE = "$(CARGO_TARGET_DIR)/compare/release/trunkline-compare" --binary "$(or $(BIN),$(OPTIMIZED))"
+# A run with other binaries or another schedule is a trial, and its results are not saved.
+COMPARE_ARGS = $(if $(CASES),--cases $(CASES)) $(if $(RUNS),--runs $(RUNS)) $(if $(DURATION),--duration $(DURATION)) \
+	$(if $(filter-out 3,$(RUNS))$(DURATION)$(BIN)$(BASELINE),,--save docs/benchmarks) $(ARGS)
+BASELINE_COMMIT = $(or $(BASELINE),ef244c7)
 # The protocols of the last release, against which `buf breaking` checks proto/.
 PROTO_BASELINE := tests/lint/proto-baseline.binpb
 
@@ -26,7 +34,7 @@ MINUTES ?= 2
 .DEFAULT_GOAL := help
 .PHONY: help setup build build-optimized run install dist clean image up smoke drill down test test-api test-slow \
 	test-all chaos sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts build-bench \
-	bench bench-full-load bench-security profile plan verify-plan reference proto-baseline rules faults picture
+	build-compare test-compare compare bench-baseline bench bench-full-load bench-security profile plan verify-plan reference proto-baseline rules faults picture
 
 help:
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -86,7 +94,10 @@ test-slow: build ## Install Prometheus and Chromium, and run the tests that need
 	@deploy/setup prometheus chromium
 	$(TEST) -p trunkline-integration --test integration slow::
 
-test-all: test test-api test-slow alerts sim ## Run `test`, `test-api`, `test-slow`, `alerts` and `sim`
+test-compare: ## Run the unit tests of tools/compare
+	$(call COMPARE_CARGO,test)
+
+test-all: test test-api test-slow test-compare alerts sim ## Run `test`, `test-api`, `test-slow`, `test-compare`, `alerts` and `sim`
 
 chaos: build ## Run real processes under load and random faults, as root, and check what the clients saw (MINUTES=2 SEED=n)
 	TRUNKLINE_BIN="$(BINARY)" tests/chaos/run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
@@ -106,6 +117,7 @@ verify: format lint clippy doc tidy manifests deny alerts ## Run all static chec
 
 format:
 	cargo fmt --all --check
+	cargo fmt --check --manifest-path tools/compare/Cargo.toml
 
 lint: ## Check spelling, proto/ and the GitHub workflows with typos, buf and actionlint
 	@tests/lint/run typos
@@ -116,6 +128,7 @@ lint: ## Check spelling, proto/ and the GitHub workflows with typos, buf and act
 
 clippy: setup
 	cargo clippy --locked --workspace --all-targets -- -D warnings
+	$(call COMPARE_CARGO,clippy) --all-targets -- -D warnings
 
 doc: setup ## Build the Rust API documentation into target/doc, and fail on warnings
 	RUSTDOCFLAGS="--cfg tokio_unstable -D warnings" cargo doc --locked --workspace --no-deps
@@ -146,8 +159,20 @@ build-bench: build-optimized
 
 bench: build-bench ## Run the benchmarks and update docs/benchmarks (CASES=local-real,idle; DURATION=5s: a trial that changes no file)
 	$(BENCH) suite $(BENCH_ARGS)
+	$(if $(CASES)$(RATE),,$(MAKE) bench-baseline)
 
-bench-full-load: build-bench ## The same for the full planned load, 40 minutes (CASES=full-real; DURATION=90s RATE=900: a trial)
+build-compare: $(if $(BIN),,build-optimized)
+	@$(call COMPARE_CARGO,build) --release
+
+compare: build-compare ## Compare with NATS, and update docs/benchmarks (CASES=light,sweep; RUNS=1 DURATION=2s BIN=path: a trial)
+	@deploy/setup venv
+	$(COMPARE) nats $(COMPARE_ARGS)
+
+bench-baseline: build-compare ## The same against an earlier commit; part of `make bench` (CASES=drain,idle BASELINE=commit BASELINE_BIN=path)
+	baseline="$(or $(BASELINE_BIN),$$(tools/build-baseline $(BASELINE_COMMIT)))" && \
+		$(COMPARE) baseline --baseline-commit $(BASELINE_COMMIT) --baseline-binary "$$baseline" $(COMPARE_ARGS)
+
+bench-full-load: build-bench ## Like `bench`, for the full planned load, 40 minutes (CASES=full-real; DURATION=90s RATE=900: a trial)
 	$(BENCH) full-load $(BENCH_ARGS)
 
 bench-security: build-bench ## Compare the CPU time per message with and without TLS and authentication (DURATION=5s: a trial)

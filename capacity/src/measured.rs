@@ -1,5 +1,5 @@
 //! The measured performance constants in `measured.toml`, and their derivation from the results of `make
-//! bench`. The CPU constants of the deployed shape, at the top of the file, are copied by hand from `make compare`.
+//! bench`. The CPU constants of the deployed shape, at the top of the file, are copied by hand from `make bench-baseline`.
 
 use std::fmt::Write as _;
 

@@ -70,8 +70,9 @@ fn server_contains_no_tools() {
 #[test]
 fn members_inherit_from_workspace() {
     let members = files(&["Cargo.toml"]).into_iter();
-    let members =
-        members.filter(|file| file.path != "Cargo.toml" && !file.path.starts_with("crates/workspace-hack/"));
+    // tools/compare is a workspace of its own.
+    let exempt = ["Cargo.toml", "crates/workspace-hack/Cargo.toml", "tools/compare/Cargo.toml"];
+    let members = members.filter(|file| !exempt.contains(&file.path.as_str()));
     assert_none(members.flat_map(|file| manifests::member(&file.path, &file.text).unwrap()).collect());
 }
 

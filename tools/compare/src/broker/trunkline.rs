@@ -1,0 +1,273 @@
+//! Trunkline through a stock tonic client: one topic, a `PushStream` per publisher, a `Consume` stream per subscriber.
+
+use std::collections::HashMap;
+use std::mem;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::Streaming;
+use tonic::transport::{Channel, Endpoint};
+
+use self::api::pop_service_client::PopServiceClient;
+use self::api::push_service_client::PushServiceClient;
+use self::api::topic_service_client::TopicServiceClient;
+pub use self::generated::trunkline::v1 as api;
+use super::{ACK_EVERY, Broker, PUBLISHERS, Payloads};
+
+#[allow(dead_code, clippy::all, reason = "generated code")]
+mod generated {
+    include!(concat!(env!("OUT_DIR"), "/api.rs"));
+}
+
+/// Up to this many messages that are ready at the same moment share a request. The NATS client combines them into
+/// one write in the same way.
+const PUSH_BATCH: usize = 64;
+/// The initial credit of a `Consume` stream.
+const CREDIT_MESSAGES: u32 = 2_000;
+const CREDIT_BYTES: u64 = 256 << 20;
+
+type Reply = oneshot::Sender<api::PushResult>;
+type Publisher = mpsc::UnboundedSender<(Bytes, Reply)>;
+
+pub struct Trunkline {
+    servers: Vec<String>,
+    topic: String,
+    publishers: Vec<Publisher>,
+}
+
+impl Trunkline {
+    /// Connects the publishers and creates a topic with a new name.
+    pub async fn connect(servers: &[String]) -> Result<Self> {
+        static TOPICS: AtomicU32 = AtomicU32::new(0);
+        let topic = format!("load-{}", TOPICS.fetch_add(1, Ordering::Relaxed));
+        let mut publishers = Vec::new();
+        for server in servers.iter().cycle().take(PUBLISHERS) {
+            let channel = open(server).await?;
+            let create = api::CreateTopicRequest { topic: topic.clone(), ..Default::default() };
+            TopicServiceClient::new(channel.clone()).create_topic(create).await?;
+            publishers.push(start_publisher(channel, topic.clone()));
+        }
+        Ok(Self { servers: servers.to_vec(), topic, publishers })
+    }
+
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+}
+
+impl Broker for Trunkline {
+    async fn publish(&self, sequence: usize, payload: Bytes) -> Result<()> {
+        let (reply, result) = oneshot::channel();
+        self.publishers[sequence % PUBLISHERS]
+            .send((payload, reply))
+            .ok()
+            .context("the push stream has ended")?;
+        match result.await.context("the push stream has ended")?.error {
+            Some(status) => bail!("status {}: {}", status.code, status.message),
+            None => Ok(()),
+        }
+    }
+
+    async fn subscribe(&self, subscriber: usize) -> Result<Payloads> {
+        let server = &self.servers[subscriber % self.servers.len()];
+        let options = subscription_options(api::AckMode::Explicit);
+        let mut subscription = Subscription::create(server, &self.topic, subscriber, options).await?;
+        let (requests, responses) = subscription.consume().await?;
+        let (mut acks, mut bytes) = (Vec::new(), 0);
+        let payloads = responses.flat_map(move |response| {
+            let deliveries = match response {
+                Ok(response) => response.deliveries,
+                Err(status) => return stream::iter(vec![Err(status.into())]),
+            };
+            let payloads = deliveries.into_iter().map(|delivery| {
+                let payload = payload(delivery.message.unwrap_or_default());
+                bytes += payload.len() as u64;
+                acks.push(delivery.token);
+                if acks.len() == ACK_EVERY {
+                    // If the stream has ended, the responses report the reason.
+                    let _ = requests.send(api::ConsumeRequest {
+                        acks: mem::take(&mut acks),
+                        credit_messages: ACK_EVERY as u32,
+                        credit_bytes: mem::take(&mut bytes),
+                        ..Default::default()
+                    });
+                }
+                Ok(payload)
+            });
+            stream::iter(payloads.collect::<Vec<_>>())
+        });
+        Ok(payloads.boxed())
+    }
+
+    async fn delete(&self) -> Result<()> {
+        let request = api::DeleteTopicRequest { topic: self.topic.clone() };
+        TopicServiceClient::new(open(&self.servers[0]).await?).delete_topic(request).await?;
+        Ok(())
+    }
+}
+
+/// A client of one subscription, on a connection of its own.
+pub struct Subscription {
+    client: PopServiceClient<Channel>,
+    topic: String,
+    consumer: String,
+}
+
+impl Subscription {
+    /// Creates the subscription with this `number`, unless it exists.
+    pub async fn create(
+        server: &str,
+        topic: &str,
+        number: usize,
+        options: api::SubscriptionOptions,
+    ) -> Result<Self> {
+        let (topic, consumer) = (topic.to_owned(), format!("sub{number}"));
+        let mut client = pop_client(server).await?;
+        let request = api::SubscribeRequest {
+            topic: topic.clone(),
+            consumer: consumer.clone(),
+            options: Some(options),
+        };
+        client.subscribe(request).await?;
+        Ok(Self { client, topic, consumer })
+    }
+
+    /// Opens a `Consume` stream with the initial credit.
+    pub async fn consume(
+        &mut self,
+    ) -> Result<(mpsc::UnboundedSender<api::ConsumeRequest>, Streaming<api::ConsumeResponse>)> {
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let (topic, consumer) = (self.topic.clone(), self.consumer.clone());
+        requests.send(api::ConsumeRequest {
+            start: Some(api::ConsumeStart {
+                topic,
+                consumer,
+                client_id: "compare".into(),
+                ..Default::default()
+            }),
+            credit_messages: CREDIT_MESSAGES,
+            credit_bytes: CREDIT_BYTES,
+            ..Default::default()
+        })?;
+        let responses = self.client.consume(UnboundedReceiverStream::new(receiver)).await?;
+        Ok((requests, responses.into_inner()))
+    }
+
+    /// Acknowledges `ack_tokens`, and waits up to a second for at most 1,000 further messages.
+    pub async fn pop(&mut self, ack_tokens: Vec<Bytes>) -> Result<Vec<api::Delivery>> {
+        let request = api::PopRequest {
+            topic: self.topic.clone(),
+            consumer: self.consumer.clone(),
+            client_id: "compare".into(),
+            ack_tokens,
+            max_messages: 1_000,
+            wait: Some(seconds(1)),
+            ..Default::default()
+        };
+        Ok(self.client.pop(request).await?.into_inner().deliveries)
+    }
+
+    /// Returns the ID up to which every message is acknowledged.
+    pub async fn position(&mut self) -> Result<u64> {
+        let request =
+            api::GetSubscriptionRequest { topic: self.topic.clone(), consumer: self.consumer.clone() };
+        let response = self.client.get_subscription(request).await?.into_inner();
+        Ok(response.subscription.unwrap_or_default().position)
+    }
+}
+
+/// Reads a topic from its start, without a subscription.
+pub struct Reader {
+    client: PopServiceClient<Channel>,
+    request: api::ReadRequest,
+}
+
+impl Reader {
+    pub async fn open(server: &str, topic: &str) -> Result<Self> {
+        let request =
+            api::ReadRequest { topic: topic.to_owned(), wait: Some(seconds(1)), ..Default::default() };
+        Ok(Self { client: pop_client(server).await?, request })
+    }
+
+    /// Waits up to a second for the next messages.
+    pub async fn read(&mut self) -> Result<Vec<api::ReceivedMessage>> {
+        let response = self.client.read(self.request.clone()).await?.into_inner();
+        self.request.from = response.next;
+        Ok(response.messages)
+    }
+}
+
+/// Returns the options of a subscription that starts at the oldest message.
+pub fn subscription_options(ack_mode: api::AckMode) -> api::SubscriptionOptions {
+    api::SubscriptionOptions {
+        start: Some(api::StartPosition { at: Some(api::start_position::At::Earliest(api::Earliest {})) }),
+        ack_deadline: Some(seconds(120)),
+        ack_mode: ack_mode.into(),
+        ..Default::default()
+    }
+}
+
+pub fn payload(received: api::ReceivedMessage) -> Bytes {
+    received.message.unwrap_or_default().payload
+}
+
+/// Opens a `PushStream` at the ack level LOCAL. The stream ends when the returned sender is dropped.
+fn start_publisher(channel: Channel, topic: String) -> Publisher {
+    let (publisher, messages) = mpsc::unbounded_channel::<(Bytes, Reply)>();
+    let in_flight = Arc::new(Mutex::new(HashMap::<u64, Reply>::new()));
+    let (replies, mut index) = (in_flight.clone(), 0);
+    let requests = UnboundedReceiverStream::new(messages).ready_chunks(PUSH_BATCH).map(move |batch| {
+        let mut replies = replies.lock().unwrap();
+        let messages = batch.into_iter().map(|(payload, reply)| {
+            replies.insert(index, reply);
+            index += 1;
+            api::Message { payload, ..Default::default() }
+        });
+        api::PushStreamRequest {
+            topic: topic.clone(),
+            messages: messages.collect(),
+            ack_level: api::AckLevel::Local.into(),
+            ..Default::default()
+        }
+    });
+    tokio::spawn(async move {
+        let forward_results = async {
+            let mut responses = PushServiceClient::new(channel).push_stream(requests).await?.into_inner();
+            while let Some(response) = responses.message().await? {
+                let mut in_flight = in_flight.lock().unwrap();
+                for api::PushStreamResult { index, result } in response.results {
+                    in_flight.remove(&index).map(|reply| reply.send(result.unwrap_or_default()));
+                }
+            }
+            anyhow::Ok(())
+        };
+        let result = forward_results.await;
+        let unanswered = mem::take(&mut *in_flight.lock().unwrap()).len();
+        if let (Err(error), 1..) = (result, unanswered) {
+            eprintln!("a push stream ended with {unanswered} messages in flight: {error:#}");
+        }
+    });
+    publisher
+}
+
+async fn pop_client(server: &str) -> Result<PopServiceClient<Channel>> {
+    Ok(PopServiceClient::new(open(server).await?).max_decoding_message_size(64 << 20))
+}
+
+async fn open(server: &str) -> Result<Channel> {
+    let endpoint = Endpoint::from_shared(format!("http://{server}"))?
+        .tcp_nodelay(true)
+        .initial_stream_window_size(16 << 20)
+        .initial_connection_window_size(64 << 20)
+        .max_frame_size(1 << 20);
+    Ok(endpoint.connect().await?)
+}
+
+fn seconds(seconds: i64) -> prost_types::Duration {
+    prost_types::Duration { seconds, nanos: 0 }
+}
