@@ -142,10 +142,19 @@ impl PositionClient {
         key: &SubscriptionKey,
         deadline: Instant,
     ) -> Result<Option<StoredSubscription>, PopError> {
-        match self.request_find(key, false, deadline).await {
+        match self.find_nearby(key, deadline).await {
             Ok(Some(subscription)) => Ok(Some(subscription)),
             Ok(None) | Err(_) => self.find_confirmed(key, deadline).await,
         }
+    }
+
+    /// Returns the subscription from the nearest voter, whose state may lag. `None` does not prove that it is absent.
+    pub(crate) async fn find_nearby(
+        &self,
+        key: &SubscriptionKey,
+        deadline: Instant,
+    ) -> Result<Option<StoredSubscription>, PopError> {
+        self.request_find(key, false, deadline).await
     }
 
     /// Returns the subscription from a linearizable read.

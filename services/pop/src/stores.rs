@@ -11,15 +11,16 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::time::Instant;
 use tracing::warn;
-use trunkline_cluster::peers::{Candidate, PeerSelector};
+use trunkline_cluster::peers::{Candidate, PeerSelector, local};
 use trunkline_ports::trace;
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_types::{MessageId, TopicId, checksum};
 use trunkline_wire::convert::timestamp;
+use trunkline_wire::internal::order_service::FIND_TOPIC;
 use trunkline_wire::internal::store_service::{FIND_TIME, READ};
 use trunkline_wire::internal::{
-    ChunkedPayload, ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest,
-    StoreFindTimeResponse,
+    ChunkedPayload, OrderFindTopicRequest, ReadRequest, ReadResponse, Record, RecordBody,
+    StoreFindTimeRequest, StoreFindTimeResponse,
 };
 use trunkline_wire::retry;
 use trunkline_wire::{Code, Message, Status, v1};
@@ -34,6 +35,8 @@ use lag::LagTracker;
 const ID_PAST_END: u64 = 1 << 62;
 /// Minimum pause after a long poll that returned early without messages.
 const PAUSE: Duration = Duration::from_millis(100);
+/// Timeout for a lookup at the voters of this datacenter.
+const VOTER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The parameters of a read.
 #[derive(Clone, Copy, Debug)]
@@ -162,12 +165,15 @@ impl StoreClient {
     /// Returns a batch without messages that has the topic's watermark and earliest ID.
     ///
     /// The values come from the nearest store that knows the topic and has all its ordered messages, or else
-    /// from the least lagging local store. Both are 0 if no store knows the topic.
+    /// from the least lagging local store. Both are 0 if no store knows the topic, or if it is still empty
+    /// and no local store knows it.
     pub(crate) async fn bounds(&self, topic: TopicId, deadline: Instant) -> Result<ReadBatch, PopError> {
         let (mut last_error, mut responded) = (None, false);
         let mut behind: Option<ReadBatch> = None;
         for candidate in self.peers.stores(topic.bucket()).iter() {
-            if behind.is_some() && !candidate.is_local {
+            if !candidate.is_local
+                && (behind.is_some() || (responded && self.is_empty(topic, deadline).await))
+            {
                 break;
             }
             let until = deadline.min(Instant::now() + DEFAULT_FAILURE_TIMEOUT);
@@ -198,6 +204,18 @@ impl StoreClient {
             Some(error) if !responded => Err(error.into()),
             _ => Ok(ReadBatch::default()),
         }
+    }
+
+    /// Returns whether a voter of this datacenter has the topic without any message. The stores learn of a new topic
+    /// just after that voter, and asking the other datacenters in the meantime would take WAN round trips.
+    async fn is_empty(&self, topic: TopicId, deadline: Instant) -> bool {
+        let ctx = self.peers.ctx();
+        let voters = local(&self.peers.voters(ctx.map().ordering_group(topic.bucket())));
+        let request =
+            OrderFindTopicRequest { envelope: Some(ctx.envelope()), topic_id: topic.0, ..Default::default() };
+        let until = deadline.min(Instant::now() + VOTER_TIMEOUT);
+        let found = self.peers.call(&voters, FIND_TOPIC, &request, until).await;
+        found.is_ok_and(|found| MessageId(found.next_id) == MessageId::FIRST)
     }
 
     /// Returns the highest watermark among all reachable stores of the topic, or 0 if there is none.

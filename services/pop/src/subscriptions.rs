@@ -66,6 +66,9 @@ pub(crate) struct ListQuery<'a> {
 impl SubscriptionHandler {
     /// Creates the subscription, or returns the existing one if it has the same options. Only a creation needs
     /// the push permission on the dead-letter topic, and room in the quotas.
+    ///
+    /// The position group decides whether the subscription exists when it applies the creation. A linearizable read
+    /// before that would double the number of WAN round trips.
     pub(crate) async fn subscribe(
         &self,
         caller: &Caller,
@@ -84,32 +87,42 @@ impl SubscriptionHandler {
         } else {
             self.topics.find(name, deadline).await?.map(|topic| (topic, false))
         };
-        if let Some((topic, false)) = found {
-            let key = SubscriptionKey { topic, consumer: consumer.clone() };
-            // Use a linearizable read, because the nearest voter may not have applied a deletion yet.
-            match self.positions.find_confirmed(&key, deadline).await {
-                Ok(Some(existing)) if existing.options.as_ref() == Some(&options) => {
-                    return Ok(to_public(&existing));
-                }
-                // Return the error that used up the deadline. The next step would only report a timeout.
-                Err(error) if Instant::now() >= deadline => return Err(error),
-                Ok(_) | Err(_) => {}
+        // `None` if the subscription cannot exist yet.
+        let existing_key = found
+            .filter(|(_, is_new)| !is_new)
+            .map(|(topic, _)| SubscriptionKey { topic, consumer: consumer.clone() });
+        // Creations under a quota run one at a time, so a repeated call must not become one.
+        if !quotas.is_empty()
+            && let Some(key) = &existing_key
+            && self.positions.find_nearby(key, deadline).await.is_ok_and(|nearby| nearby.is_some())
+            && let Some(existing) = self.find_same(key, &options, deadline).await?
+        {
+            return Ok(existing);
+        }
+        let prepare = async {
+            may_push?;
+            let lock = self.check_quotas(&quotas, name, consumer, deadline).await?;
+            let (topic, is_new) = match found {
+                Some(found) => found,
+                None => self.topics.find_or_create(name, caller, deadline).await?,
+            };
+            if let Some(to) = dead_letter_topic {
+                self.topics.find_or_create(&to, caller, deadline).await?;
             }
-        }
-        may_push?;
-        let lock = self.check_quotas(&quotas, name, consumer, deadline).await?;
-        let (topic, is_new) = match found {
-            Some(found) => found,
-            None => self.topics.find_or_create(name, caller, deadline).await?,
+            let at = requested_start(&options);
+            let start_id = if is_new {
+                StartResolver::resolve_in_new_topic(&at, "options.start")?
+            } else {
+                self.starts.resolve(topic, &at, "options.start", deadline).await?
+            };
+            Ok::<_, PopError>((lock, topic, start_id))
         };
-        if let Some(to) = dead_letter_topic {
-            self.topics.find_or_create(&to, caller, deadline).await?;
-        }
-        let at = requested_start(&options);
-        let start_id = if is_new {
-            StartResolver::resolve_in_new_topic(&at, "options.start")?
-        } else {
-            self.starts.resolve(topic, &at, "options.start", deadline).await?
+        let (lock, topic, start_id) = match (prepare.await, existing_key) {
+            // The error does not matter if there is nothing to create.
+            (Err(error), Some(key)) if Instant::now() < deadline => {
+                return self.find_same(&key, &options, deadline).await?.ok_or(error);
+            }
+            (prepared, _) => prepared?,
         };
         let (key, owner) =
             (SubscriptionKey { topic, consumer: consumer.clone() }, dead_letter_owner_name(caller));
@@ -134,6 +147,23 @@ impl SubscriptionHandler {
             return Err(status::unavailable(status::reason::NO_QUORUM, message).into());
         };
         Ok(to_public(&created?))
+    }
+
+    /// Returns the subscription if it exists with `options`. The read is linearizable, because the nearest voter
+    /// may not have applied a deletion yet. A failed read is an error only if it has used up the deadline.
+    async fn find_same(
+        &self,
+        key: &SubscriptionKey,
+        options: &v1::SubscriptionOptions,
+        deadline: Instant,
+    ) -> Result<Option<v1::Subscription>, PopError> {
+        match self.positions.find_confirmed(key, deadline).await {
+            Ok(Some(existing)) if existing.options.as_ref() == Some(options) => {
+                Ok(Some(to_public(&existing)))
+            }
+            Err(error) if Instant::now() >= deadline => Err(error),
+            Ok(_) | Err(_) => Ok(None),
+        }
     }
 
     /// Returns the prefixes of `topic` that have a quota on subscriptions, shortest first, each with its limit.

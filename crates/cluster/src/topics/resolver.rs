@@ -214,10 +214,16 @@ impl TopicResolver {
     /// # Errors
     /// See [`TopicResolver`].
     pub async fn find(&self, name: &TopicName, deadline: Instant) -> Result<Option<TopicId>, Status> {
-        match self.find_local(name, Reach::Cluster, deadline).await {
-            Some(entry) if !self.is_tombstoned(entry.topic.id) => Ok(Some(self.insert(name, entry).id)),
-            _ => self.confirm(name, deadline).await,
+        match self.find_unconfirmed(name, deadline).await {
+            Some(id) => Ok(Some(id)),
+            None => self.confirm(name, deadline).await,
         }
+    }
+
+    /// Looks up and caches a topic that this datacenter knows. `None` does not prove that the topic is absent.
+    async fn find_unconfirmed(&self, name: &TopicName, deadline: Instant) -> Option<TopicId> {
+        let entry = self.find_local(name, Reach::Cluster, deadline).await?;
+        (!self.is_tombstoned(entry.topic.id)).then(|| self.insert(name, entry).id)
     }
 
     /// Looks up a topic's ID with a linearizable read. Returns `None` if the topic does not exist.
@@ -242,11 +248,15 @@ impl TopicResolver {
         caller: &Caller,
         deadline: Instant,
     ) -> Result<(TopicId, bool), Status> {
-        match self.find(name, deadline).await? {
+        if let Some(id) = self.find_unconfirmed(name, deadline).await {
+            return Ok((id, false));
+        }
+        if self.may_create(name, caller) {
+            // A creation returns the topic if it exists, so no linearizable read is needed before it.
+            return self.create(name, caller, deadline).await.map(|(topic, is_new)| (topic.id, is_new));
+        }
+        match self.confirm(name, deadline).await? {
             Some(id) => Ok((id, false)),
-            None if self.may_create(name, caller) => {
-                self.create(name, caller, deadline).await.map(|(topic, is_new)| (topic.id, is_new))
-            }
             None => Err(match self.not_created(name, caller) {
                 denied @ LookupError::CreationDenied { .. } => topic_denial(name, denied.to_string()),
                 missing => status::not_found(missing.to_string()),

@@ -21,7 +21,7 @@ const STORE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Enough for a store's progress report and the leader's next trim, which are both due once a second. The wait must be
 /// bounded, because no message is trimmed while a datacenter is unreachable.
 const UPDATE_WAIT_MAX: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time for a trim to reach the stores of a dispatcher in another datacenter, in addition to the round trip.
 const TRIM_MARGIN: Duration = Duration::from_millis(50);
 

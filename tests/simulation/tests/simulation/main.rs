@@ -6,6 +6,7 @@ mod latency;
 mod metadata;
 mod over_http2;
 mod recovery;
+mod round_trips;
 mod runner;
 mod seeds;
 mod stale_map;

@@ -1,0 +1,193 @@
+//! Bounds the number of sequential WAN round trips of each unary call, in simulated time. Every call is made from every
+//! datacenter, for every placement of the ordering leader and the position leader.
+//!
+//! The limits are those of `docs/concepts/latency.md`. Run with `--nocapture` to see the measured times.
+
+#![allow(clippy::unwrap_used, reason = "the scenario is a test, although only its caller has #[test]")]
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+use trunkline_simulation::cluster::Cluster;
+use trunkline_simulation::{Simulation, World};
+use trunkline_testkit::{Client, MapBuilder};
+use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName};
+use trunkline_wire::Status;
+use trunkline_wire::v1::{self, AckLevel, pop_service, topic_service};
+
+const ROUND_TRIP: Duration = Duration::from_millis(150);
+/// Allowance for disk writes, batching and polling. It is less than a one-way delay, so an extra hop exceeds it.
+const SLACK: Duration = Duration::from_millis(70);
+/// Number of groups of each kind. With equal round trips, each datacenter leads one of them.
+const GROUPS: u16 = 3;
+/// Time for the leaders to move to their preferred datacenters.
+const WARM_UP: Duration = Duration::from_secs(20);
+/// Time for a change to reach every datacenter. It is no multiple of a timer's interval, so calls meet different phases.
+const SETTLE: Duration = Duration::from_millis(1_037);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The measured times of each operation, by its name and its limit in round trips.
+#[derive(Default)]
+struct Timings(BTreeMap<(&'static str, u32), Vec<Duration>>);
+
+impl Timings {
+    async fn time<T>(
+        &mut self,
+        name: &'static str,
+        round_trips_max: u32,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> T {
+        let started = Instant::now();
+        let response = call.await.expect(name);
+        self.0.entry((name, round_trips_max)).or_default().push(started.elapsed());
+        response
+    }
+
+    fn check(&self) {
+        let mut too_slow = Vec::new();
+        for (&(name, round_trips_max), times) in &self.0 {
+            let (low, high) = (times.iter().min().unwrap(), times.iter().max().unwrap());
+            let line = format!("{name}: {} to {} ms", low.as_millis(), high.as_millis());
+            eprintln!("{line} (at most {round_trips_max} round trips)");
+            if *high > ROUND_TRIP * round_trips_max + SLACK {
+                too_slow.push(line);
+            }
+        }
+        assert!(too_slow.is_empty(), "{too_slow:?}");
+    }
+}
+
+/// Returns the first name with `prefix` that `is_suitable` accepts.
+fn find_name(prefix: &str, is_suitable: impl Fn(&str) -> bool) -> String {
+    (0..1_000).map(|number| format!("{prefix}-{number}")).find(|name| is_suitable(name)).unwrap()
+}
+
+fn topic_in_group(map: &ClusterMap, prefix: &str, group: u16) -> String {
+    find_name(prefix, |name| {
+        map.ordering_group(TopicName::new(name).unwrap().bucket(map.buckets)) == GroupId::ordering(group)
+    })
+}
+
+/// Subscribes with the default options, which start at the end of the topic.
+async fn subscribe(client: &Client, topic: &str, consumer: &str) -> Result<(), Status> {
+    let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
+    let request = v1::SubscribeRequest { topic, consumer, options: None };
+    client.call(pop_service::SUBSCRIBE, &request).await.map(drop)
+}
+
+/// Pops one message, and returns its token.
+async fn pop(client: &Client, topic: &str, consumer: &str) -> Result<Bytes, Status> {
+    let request = v1::PopRequest {
+        topic: topic.to_owned(),
+        consumer: consumer.to_owned(),
+        client_id: client.name().to_owned(),
+        max_messages: 1,
+        wait: PUSH_TIMEOUT.try_into().ok(),
+        ..Default::default()
+    };
+    Ok(client.call(pop_service::POP, &request).await?.deliveries[0].token.clone())
+}
+
+async fn ack(client: &Client, topic: &str, consumer: &str, token: Bytes) -> Result<(), Status> {
+    let request =
+        v1::AckRequest { topic: topic.to_owned(), consumer: consumer.to_owned(), tokens: vec![token] };
+    client.call(pop_service::ACK, &request).await.map(drop)
+}
+
+/// Creates `topic` and times the calls that need no subscription. Returns the topic's ID.
+async fn time_topic(timings: &mut Timings, client: &Client, topic: &str) -> TopicId {
+    timings.time("CreateTopic", 2, client.create_topic(topic)).await;
+    timings.time("Subscribe just after CreateTopic", 2, subscribe(client, topic, "first")).await;
+    timings.time("CreateTopic, repeated", 3, client.create_topic(topic)).await;
+    timings.time("ListTopics", 0, client.list_topics()).await;
+    let options = Some(v1::TopicOptions { message_bytes_max: 1_000, ..Default::default() });
+    let update = v1::UpdateTopicRequest { topic: topic.to_owned(), options, update_mask: None };
+    timings.time("UpdateTopic", 2, client.call(topic_service::UPDATE_TOPIC, &update)).await;
+    // The first push opens the streams between the stores.
+    client.push(topic, "message", AckLevel::Everywhere, PUSH_TIMEOUT).await.unwrap();
+    for (name, level, round_trips_max) in [
+        ("Push, NONE", AckLevel::None, 0),
+        ("Push, LOCAL", AckLevel::Local, 0),
+        ("Push, ORDERED", AckLevel::Ordered, 2),
+        ("Push, EVERYWHERE", AckLevel::Everywhere, 2),
+    ] {
+        sleep(SETTLE).await;
+        timings.time(name, round_trips_max, client.push(topic, "message", level, PUSH_TIMEOUT)).await;
+    }
+    timings.time("Read", 0, client.read(topic, 1)).await;
+    let list = v1::ListSubscriptionsRequest { topic: topic.to_owned(), ..Default::default() };
+    timings.time("ListSubscriptions", 0, client.call(pop_service::LIST_SUBSCRIPTIONS, &list)).await;
+    let get = v1::GetTopicRequest { topic: topic.to_owned() };
+    let found = timings.time("GetTopic", 0, client.call(topic_service::GET_TOPIC, &get)).await;
+    TopicId(found.topic.unwrap().topic_id)
+}
+
+/// Times the calls of one subscription. Its dispatcher is in the datacenter of `near`, and `far` is in another one.
+async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, topic: &str, consumer: &str) {
+    timings.time("Subscribe", 2, subscribe(near, topic, consumer)).await;
+    timings.time("Subscribe, repeated", 2, subscribe(near, topic, consumer)).await;
+    for _ in 0..3 {
+        near.push(topic, "message", AckLevel::Local, PUSH_TIMEOUT).await.unwrap();
+    }
+    sleep(SETTLE).await;
+    let token = timings.time("Pop, no dispatcher", 2, pop(near, topic, consumer)).await;
+    timings.time("Ack", 2, ack(near, topic, consumer, token)).await;
+    let token = timings.time("Pop", 0, pop(near, topic, consumer)).await;
+    timings.time("Ack", 2, ack(near, topic, consumer, token)).await;
+    let token = timings.time("Pop, remote dispatcher", 1, pop(far, topic, consumer)).await;
+    timings.time("Ack, remote dispatcher", 3, ack(far, topic, consumer, token)).await;
+
+    let names = || (topic.to_owned(), consumer.to_owned());
+    let (topic, consumer) = names();
+    let get = v1::GetSubscriptionRequest { topic, consumer };
+    timings.time("GetSubscription", 3, near.call(pop_service::GET_SUBSCRIPTION, &get)).await;
+    timings
+        .time("GetSubscription, remote dispatcher", 4, far.call(pop_service::GET_SUBSCRIPTION, &get))
+        .await;
+    for (name, client, round_trips_max) in
+        [("UpdateSubscription", near, 2), ("UpdateSubscription, remote dispatcher", far, 3)]
+    {
+        let (topic, consumer) = names();
+        let ack_deadline = Duration::from_secs(round_trips_max.into()).try_into().ok();
+        let options = Some(v1::SubscriptionOptions { ack_deadline, ..Default::default() });
+        let update = v1::UpdateSubscriptionRequest { topic, consumer, options, update_mask: None };
+        timings.time(name, round_trips_max, client.call(pop_service::UPDATE_SUBSCRIPTION, &update)).await;
+        sleep(SETTLE).await;
+    }
+    let (topic, consumer) = names();
+    let to = Some(v1::StartPosition { at: Some(v1::start_position::At::MessageId(1)) });
+    let seek = v1::SeekRequest { topic, consumer, to, ..Default::default() };
+    timings.time("Seek, remote dispatcher", 3, far.call(pop_service::SEEK, &seek)).await;
+    sleep(SETTLE).await;
+    timings.time("Pop, no dispatcher", 2, pop(near, &seek.topic, &seek.consumer)).await;
+    let (topic, consumer) = names();
+    let delete = v1::DeleteSubscriptionRequest { topic, consumer };
+    let deleted = far.call(pop_service::DELETE_SUBSCRIPTION, &delete);
+    timings.time("DeleteSubscription, remote dispatcher", 3, deleted).await;
+}
+
+#[test]
+fn calls_stay_within_their_round_trips() {
+    Simulation::check(1, |world: World| async move {
+        let map = MapBuilder::three_datacenters().round_trips(150).groups(GROUPS, GROUPS).build();
+        let cluster = Cluster::start(&world, &map).await;
+        let (clients, mut timings) = (cluster.clients_everywhere(), Timings::default());
+        sleep(WARM_UP).await;
+        for (near, far) in clients.iter().zip(clients.iter().cycle().skip(1)) {
+            for ordering_group in 0..GROUPS {
+                let topic = topic_in_group(&map, near.name(), ordering_group);
+                let id = time_topic(&mut timings, near, &topic).await;
+                for group in (0..GROUPS).map(GroupId::position) {
+                    let consumer = find_name("c", |name| map.position_group(id, name) == group);
+                    time_subscription(&mut timings, near, far, &topic, &consumer).await;
+                }
+                let delete = v1::DeleteTopicRequest { topic: topic.clone() };
+                timings.time("DeleteTopic", 2, near.call(topic_service::DELETE_TOPIC, &delete)).await;
+                timings.time("Subscribe that creates the topic", 4, subscribe(near, &topic, "c")).await;
+            }
+        }
+        timings.check();
+    });
+}
