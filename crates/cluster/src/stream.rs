@@ -27,7 +27,7 @@ use futures::{Stream, StreamExt as _};
 use thiserror::Error;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
-use trunkline_ports::process::failure_timeout;
+use trunkline_ports::process::{align_timer, failure_timeout};
 use trunkline_ports::{Backoff, CallOptions, NodeContext, Peer, Receiver, Responder, Sender, StreamClosed};
 use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SUSPECT_AFTER};
 use trunkline_types::{Incarnation, NodeId};
@@ -317,9 +317,10 @@ impl<T: Message> Outbound<T> {
         Ok(())
     }
 
-    /// Returns a timer that fires [`HEARTBEAT_INTERVAL`] after the last message was sent.
+    /// Returns a timer that fires at most [`HEARTBEAT_INTERVAL`] after the last message was sent. The timers of all
+    /// streams of a process are aligned, so that they share wake-ups.
     pub fn heartbeat_due(&self) -> Sleep {
-        sleep_until(self.sent_at + HEARTBEAT_INTERVAL)
+        sleep_until(align_timer(self.sent_at + HEARTBEAT_INTERVAL))
     }
 
     /// Sends every item of `messages` until that stream ends. Whenever nothing has been sent for

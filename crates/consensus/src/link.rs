@@ -19,7 +19,7 @@ use trunkline_wire::internal::raft_frame::Body;
 
 use crate::rollback::RollbackGuard;
 use request::Request;
-pub(crate) use request::{LINGER, LinkError, LinkResult, can_linger, idle_timeout};
+pub(crate) use request::{LinkError, LinkResult, NO_RESPONSE_ID, idle_timeout};
 
 /// Maximum number of queued requests. Further requests fail with [`LinkError::NotSent`].
 const QUEUE_MAX: usize = 4_096;
@@ -61,12 +61,22 @@ impl Link {
     /// The sender of the result is dropped without a value only if the process ends.
     pub(crate) fn submit(&self, group: GroupId, body: Body) -> oneshot::Receiver<LinkResult> {
         let (reply, receiver) = oneshot::channel();
-        let frame = RaftFrame { id: 0, group: group.to_u32(), body: Some(body) };
-        if let Err(error) = self.requests.try_send(Request { frame, reply }) {
-            let (mpsc::error::TrySendError::Full(request) | mpsc::error::TrySendError::Closed(request)) =
-                error;
-            drop(request.reply.send(Err(LinkError::NotSent)));
-        }
+        self.enqueue(group, body, Some(reply));
         receiver
+    }
+
+    /// Queues a commit notification, which is an append that only advances the follower's commit index.
+    ///
+    /// It gets no response and may be lost, because the next append or heartbeat repeats the commit index. A busy
+    /// node holds it back until its next tick, or until it sends another request to this peer.
+    pub(crate) fn notify_commit(&self, group: GroupId, body: Body) {
+        self.enqueue(group, body, None);
+    }
+
+    fn enqueue(&self, group: GroupId, body: Body, reply: Option<oneshot::Sender<LinkResult>>) {
+        let frame = RaftFrame { id: NO_RESPONSE_ID, group: group.to_u32(), body: Some(body) };
+        if let Err(error) = self.requests.try_send(Request { frame, reply }) {
+            error.into_inner().reject();
+        }
     }
 }

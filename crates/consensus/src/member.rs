@@ -26,7 +26,7 @@ use crate::machine::{MachineAdapter, MachineContext};
 use crate::network::NetworkFactory;
 use crate::options::Options;
 use crate::peers::PeerLinks;
-use crate::raft::{Raft, RaftInstant as _, WatchReceiver as _};
+use crate::raft::{Raft, RaftInstant as _, ServerState, WatchReceiver as _};
 use crate::route::{Route, RouteProgress, route};
 use crate::snapshot::SnapshotStore;
 use crate::stats::{Counters, GroupStats};
@@ -72,6 +72,9 @@ pub(crate) struct Member {
     leadership: watch::Receiver<Leadership>,
     /// When the last append or heartbeat from a leader was accepted.
     leader_contact: watch::Sender<Instant>,
+    /// Whether no leader has contacted this voter since it started, or since a leadership transfer began. No lease
+    /// delays an election then.
+    expects_election: AtomicBool,
     freshness: Mutex<Freshness>,
     applied: watch::Receiver<u64>,
     /// Limits the bytes of in-flight proposals, in units of [`PERMIT_BYTES`].
@@ -157,6 +160,7 @@ impl Member {
             hashes,
             leadership,
             leader_contact,
+            expects_election: AtomicBool::new(true),
             freshness: Mutex::default(),
             applied,
             admission: Semaphore::new(options.proposals_bytes_max.as_usize() / PERMIT_BYTES),
@@ -236,7 +240,34 @@ impl Member {
     pub(crate) fn record_leader_contact(&self, committed: u64) {
         let (now, applied) = (Instant::now(), *self.applied.borrow());
         self.leader_contact.send_replace(now);
+        self.expects_election.store(false, Ordering::Relaxed);
         self.freshness().record(committed, applied, now);
+    }
+
+    /// Records that the leader is giving up its leadership.
+    pub(crate) fn expect_election(&self) {
+        self.expects_election.store(true, Ordering::Relaxed);
+        self.raft.runtime_config().tick(true);
+    }
+
+    /// Does the group's periodic work. Must be called once per heartbeat interval.
+    ///
+    /// A leader sends its heartbeats. Any other voter runs openraft's election timer, which fires five times per
+    /// interval, but only if an election could become due before the next call.
+    pub(crate) async fn tick(&self) {
+        let (is_leader, has_other_leader) = {
+            let metrics = self.raft.server_metrics();
+            let metrics = metrics.borrow_watched();
+            let has_other_leader = metrics.current_leader.is_some_and(|leader| leader != self.node_id);
+            (metrics.state == ServerState::Leader, has_other_leader)
+        };
+        let is_following = has_other_leader
+            && !self.expects_election.load(Ordering::Relaxed)
+            && self.leader_contact.borrow().elapsed() < self.timing.leader_overdue();
+        self.raft.runtime_config().tick(!is_leader && !is_following);
+        if is_leader && !self.stopped.is_cancelled() {
+            let _stopped = self.raft.trigger().heartbeat().await;
+        }
     }
 
     fn freshness(&self) -> MutexGuard<'_, Freshness> {

@@ -70,15 +70,23 @@ pub(crate) struct PeerClient {
 }
 
 impl PeerClient {
-    /// Queues a request. An append without entries also carries this voter's applied hash, for divergence
-    /// detection.
-    fn submit(&self, mut body: Body) -> oneshot::Receiver<LinkResult> {
+    fn submit(&self, body: Body) -> oneshot::Receiver<LinkResult> {
+        self.link.submit(self.network.group, self.with_applied_hash(body))
+    }
+
+    fn notify_commit(&self, request: &AppendRequest) {
+        let body = Body::Append(convert::from_append(request));
+        self.link.notify_commit(self.network.group, self.with_applied_hash(body));
+    }
+
+    /// Adds this voter's applied hash to an append without entries, for divergence detection.
+    fn with_applied_hash(&self, mut body: Body) -> Body {
         if let Body::Append(append) = &mut body
             && append.runs.is_empty()
         {
             append.applied = self.network.hashes.last();
         }
-        self.link.submit(self.network.group, body)
+        body
     }
 
     async fn request(&self, body: Body, kind: RPCTypes, deadline: Duration) -> Result<Body, Error> {

@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, join_all};
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use trunkline_ports::{
     Batch, Consensus, ConsensusError, Group, NodeContext, Router, StateMachine, Storage, StorageError,
@@ -30,6 +30,7 @@ use crate::peers::PeerLinks;
 use crate::rollback::RollbackGuard;
 use crate::serve;
 use crate::stats::GroupStats;
+use crate::timing::Timing;
 use crate::writer::Writer;
 
 /// Maximum time that a drain waits for its leadership transfers. It does not exceed the time after which a
@@ -91,6 +92,7 @@ pub async fn open(
     let router = serve::router(&ctx, &members, &guard);
     let node = RaftNode { shared: SharedResources(Arc::new(shared)), members, guard: guard.clone() };
     ctx.process.spawn("raft-progress", async move { guard.keep_saving().await });
+    ctx.process.spawn("raft-tick", node.clone().tick_members());
     ctx.process.spawn("raft-balance", node.clone().balance_leaders());
     ctx.process.spawn("raft-membership", node.clone().reconcile_memberships());
     ctx.process.spawn("raft-stop", node.clone().stop(stopped));
@@ -157,6 +159,27 @@ impl RaftNode {
     /// Returns a handle to every group that runs on this node.
     pub fn groups(&self) -> Vec<Arc<dyn Group>> {
         self.members.all().into_iter().map(|member| Arc::new(GroupHandle(member)) as Arc<dyn Group>).collect()
+    }
+
+    /// Runs the periodic work of all groups at the same instant, once per heartbeat interval. One message to each
+    /// peer then carries the heartbeats of all groups that this node leads.
+    async fn tick_members(self) {
+        let NodeResources { ctx, options, stopped, .. } = self.shared.0.as_ref();
+        loop {
+            let members = self.members.all();
+            let interval = members.iter().map(|member| member.timing().heartbeat).min();
+            let interval =
+                interval.unwrap_or_else(|| Timing::new(ctx.map().round_trip_worst(), options).heartbeat);
+            let next_at = Instant::now() + interval;
+            // A group whose queue is full must not delay the heartbeats of the others.
+            let _late = timeout_at(next_at, join_all(members.iter().map(|member| member.tick()))).await;
+            drop(members);
+            tokio::select! {
+                biased;
+                () = stopped.cancelled() => return,
+                () = tokio::time::sleep_until(next_at) => {}
+            }
+        }
     }
 
     /// Periodically transfers the leadership of each group to its preferred voter.

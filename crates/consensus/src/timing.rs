@@ -6,17 +6,14 @@
 
 use std::time::Duration;
 
-use crate::link;
 use crate::options::Options;
 use crate::raft::{Config, SnapshotPolicy};
 
-/// Minimum heartbeat interval. Each group sends its own heartbeats to each follower, and they are most of an
-/// idle cluster's traffic.
+/// Minimum heartbeat interval. Heartbeats are much of an idle cluster's traffic.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(200);
-/// Extra delay of a response, beyond the round trip, that the lease tolerates.
-const SLACK: Duration = Duration::from_millis(10);
-/// Maximum batching delay of a heartbeat plus that of its response.
-const LINGER_TOTAL: Duration = link::LINGER.saturating_mul(2);
+/// Extra delay of a response, beyond the round trip, that the lease tolerates. Batching never delays a heartbeat or
+/// its response, so the batch interval does not matter here.
+const SLACK: Duration = Duration::from_millis(26);
 /// openraft requires the minimum election timeout to exceed the heartbeat interval. A small margin is enough,
 /// because the timeout starts only after the lease.
 const ELECTION_MARGIN: Duration = Duration::from_millis(5);
@@ -39,15 +36,22 @@ impl Timing {
     /// Computes the timing for `round_trip`, the longest round trip between any two voters.
     pub(crate) fn new(round_trip: Duration, options: &Options) -> Self {
         let heartbeat = HEARTBEAT_MIN.max(round_trip * 13 / 10);
-        // openraft's ticks let a heartbeat be a fifth late.
-        let election_max =
-            options.election_timeout.max(heartbeat * 5 / 4 + round_trip + SLACK + LINGER_TOTAL);
+        // The lease tolerates a heartbeat that is a quarter of the interval late.
+        let election_max = options.election_timeout.max(heartbeat * 5 / 4 + round_trip + SLACK);
         Self {
             heartbeat,
             election_min: (heartbeat + ELECTION_MARGIN).max(election_max / 2),
             election_max,
             append_timeout: APPEND_TIMEOUT_MIN.max(4 * election_max),
         }
+    }
+
+    /// Returns how long a follower's leader must be silent before the follower needs openraft's election timer.
+    ///
+    /// The silence is checked once per heartbeat interval, which is early enough, because an election starts only
+    /// after the lease plus an election timeout.
+    pub(crate) fn leader_overdue(&self) -> Duration {
+        self.heartbeat * 5 / 4
     }
 
     /// Returns the openraft configuration for this timing and `options`.
@@ -67,6 +71,8 @@ impl Timing {
             // A leader that has lost its quorum stops sending for this long before it probes again. It must
             // be at least twice the lease.
             quorum_loss_probe_interval: Some(2 * millis(self.election_max)),
+            // The node sends the heartbeats of all its groups together. See `Member::tick`.
+            enable_heartbeat: false,
             enable_pre_vote: Some(true),
             // The applied state is not on disk, so a restarted leader must be elected again.
             enable_leader_restore: Some(false),
@@ -88,6 +94,17 @@ mod tests {
         let options = Options { election_timeout: Duration::from_secs(3), ..Options::default() };
         let config = Timing::new(Duration::from_millis(72), &options).config(&options).validate().unwrap();
         assert_eq!((config.election_timeout_min, config.election_timeout_max), (1_500, 3_000));
+    }
+
+    #[test]
+    fn election_timer_starts_before_it_can_expire() {
+        for round_trip in (0..2_000).map(Duration::from_millis) {
+            let timing = Timing::new(round_trip, &Options::default());
+            let started_after = timing.leader_overdue() + timing.heartbeat;
+            assert!(started_after + SLACK < timing.election_max + timing.election_min, "{timing:?}");
+            // A voter that has no leader waits only for the election timeout.
+            assert!(timing.heartbeat < timing.election_min, "{timing:?}");
+        }
     }
 
     #[test]

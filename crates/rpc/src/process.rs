@@ -2,12 +2,16 @@
 
 use std::fmt;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
+
+/// The distance between the instants that [`align_timer`] returns.
+const TIMER_STEP: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
     static CURRENT: Process;
@@ -18,6 +22,19 @@ tokio::task_local! {
 /// The value comes from the [`Process`] that spawned the calling task. In any other task, it is the default of 2 s.
 pub fn failure_timeout() -> Duration {
     CURRENT.try_with(Process::failure_timeout).unwrap_or(DEFAULT_FAILURE_TIMEOUT)
+}
+
+/// Moves `deadline` up to 100 ms earlier, to an instant that all aligned timers of the process share.
+///
+/// Waking an idle process costs more than most periodic work does. Use this for timers that exist once per stream,
+/// such as heartbeats, and whose period is a multiple of 100 ms. In a task that no [`Process`] has spawned,
+/// `deadline` is returned unchanged.
+pub fn align_timer(deadline: Instant) -> Instant {
+    let Ok(origin) = CURRENT.try_with(|process| *process.0.timer_origin.get_or_init(|| deadline)) else {
+        return deadline;
+    };
+    let excess = deadline.saturating_duration_since(origin).as_nanos() % TIMER_STEP.as_nanos();
+    deadline - Duration::from_nanos(u64::try_from(excess).unwrap_or(0))
 }
 
 /// The implementation of a [`Process`]: the operating system or the simulator.
@@ -43,12 +60,18 @@ pub trait ProcessPort: Send + Sync + 'static {
 
 /// A handle to the process that a node runs in. Cheap to clone.
 #[derive(Clone)]
-pub struct Process(Arc<dyn ProcessPort>);
+pub struct Process(Arc<Shared<dyn ProcessPort>>);
+
+struct Shared<P: ?Sized> {
+    /// The first deadline that [`align_timer`] has returned.
+    timer_origin: OnceLock<Instant>,
+    port: P,
+}
 
 impl Process {
     /// Creates a handle from `port`, which is backed by the operating system or by the simulator.
     pub fn new(port: impl ProcessPort) -> Self {
-        Self(Arc::new(port))
+        Self(Arc::new(Shared { timer_origin: OnceLock::new(), port }))
     }
 
     /// Returns the process of the calling task, or `None` if the task was not spawned through a [`Process`].
@@ -59,32 +82,32 @@ impl Process {
 
     /// Spawns a task that runs at most as long as the process. `name` identifies it in diagnostics.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> Task {
-        Task(self.0.spawn(name, Box::pin(CURRENT.scope(self.clone(), task))))
+        Task(self.0.port.spawn(name, Box::pin(CURRENT.scope(self.clone(), task))))
     }
 
     /// Returns the milliseconds since the Unix epoch. The clock may jump, so safety must never depend on it.
     pub fn wall_clock_ms(&self) -> u64 {
-        self.0.wall_clock_ms()
+        self.0.port.wall_clock_ms()
     }
 
     /// Returns how long a peer may be silent before it counts as failed and its streams are closed.
     pub fn failure_timeout(&self) -> Duration {
-        self.0.failure_timeout()
+        self.0.port.failure_timeout()
     }
 
     /// Returns 64 random bits. In the simulator they depend only on the seed.
     pub fn random(&self) -> u64 {
-        self.0.random()
+        self.0.port.random()
     }
 
     /// Stops the process like a crash, after a fatal error such as a failed fsync. See [`ProcessPort::fail`].
     pub fn fail(&self, reason: &str) {
-        self.0.fail(reason);
+        self.0.port.fail(reason);
     }
 
     /// Stops the process because of a problem that an operator must fix. See [`ProcessPort::refuse`].
     pub fn refuse(&self, reason: &str) {
-        self.0.refuse(reason);
+        self.0.port.refuse(reason);
     }
 }
 

@@ -115,7 +115,10 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// A connection to a silent peer is closed after the time in the setting `timeouts.failure`. That time consists of
 /// this interval, until the next ping is sent, and the wait for the ping's response.
-pub const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+///
+/// Received data postpones the ping. The interval exceeds [`HEARTBEAT_INTERVAL`], so that a connection whose streams
+/// receive heartbeats needs no pings.
+pub const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(550);
 /// The interval between the HTTP/2 pings that a server sends on the connections that it has accepted. The pings
 /// only clean up dead connections. Streams detect failures sooner with their own heartbeats.
 pub const LISTENER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -511,6 +514,7 @@ const _: () = assert!(
         && UNCOMMITTED_DELIVERIES_MAX < DELIVERY_WINDOW_MAX
 );
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 < DEFAULT_FAILURE_TIMEOUT.as_millis());
+const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() < KEEPALIVE_INTERVAL.as_millis());
 const _: () = assert!(KEEPALIVE_INTERVAL.as_millis() * 3 < DEFAULT_FAILURE_TIMEOUT.as_millis());
 const _: () = assert!((FRAME_BYTES_MAX as u64) < STREAM_WINDOW_BYTES as u64);
 const _: () = assert!(STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES);

@@ -10,15 +10,15 @@ use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, expect_node, reject_during};
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{Backoff, NodeContext, Peer, TrafficClass};
+use trunkline_ports::process::{align_timer, failure_timeout};
+use trunkline_ports::{Backoff, Batching, NodeContext, Peer, TrafficClass};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{Incarnation, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrames, raft_service};
 
 use super::pending::PendingRequests;
-use super::request::{IDLE_INTERVAL, LINGER, LinkError, Request, can_linger, idle_timeout};
+use super::request::{IDLE_INTERVAL, Request, idle_timeout};
 use crate::rollback::RollbackGuard;
 
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
@@ -45,7 +45,7 @@ pub(super) async fn run(
                 let Err(error) = tokio::select! {
                     biased;
                     ended = read(inbound, &pending, |writes| guard.record(peer, incarnation, writes)) => ended,
-                    ended = write(outbound, &mut queue, &pending) => ended,
+                    ended = write(outbound, &mut queue, &pending, &ctx.batching) => ended,
                 };
                 is_up.send_replace(false);
                 pending.fail_all();
@@ -53,8 +53,7 @@ pub(super) async fn run(
             }
             Err(error) => tracing::debug!(%peer, %error, "failed to connect to a Raft peer"),
         }
-        let reject = |request: Request| drop(request.reply.send(Err(LinkError::NotSent)));
-        reject_during(&mut queue, dialer.back_off(), reject).await;
+        reject_during(&mut queue, dialer.back_off(), Request::reject).await;
     }
 }
 
@@ -97,13 +96,15 @@ async fn write(
     mut outbound: Outbound<RaftFrames>,
     queue: &mut mpsc::Receiver<Request>,
     pending: &PendingRequests,
+    batching: &Batching,
 ) -> Result<Infallible, StreamError> {
-    let mut next_at = Instant::now();
     loop {
         let interval = if pending.busy_since().is_none() { IDLE_INTERVAL } else { HEARTBEAT_INTERVAL };
-        let message = match tokio::time::timeout(interval, queue.recv()).await {
+        let keepalive_at = align_timer(Instant::now() + interval);
+        let message = match tokio::time::timeout_at(keepalive_at, queue.recv()).await {
             Ok(first) => {
-                let first = linger(first.ok_or(StreamError::Closed)?, next_at, queue).await;
+                let first = first.ok_or(StreamError::Closed)?;
+                let first = linger(first, batching.flush_at(Instant::now()), queue).await;
                 // Yield, so that requests of other groups that the same tick or fsync triggers join this
                 // message.
                 tokio::task::yield_now().await;
@@ -111,18 +112,17 @@ async fn write(
             }
             Err(_) => RaftFrames::default(),
         };
-        next_at = Instant::now() + LINGER;
         outbound.ready().await?;
         outbound.send(&message).await?;
     }
 }
 
-/// Collects requests until `until`, until one arrives that must not linger, or until a message is full.
+/// Collects requests until `until`, until one arrives that needs a response, or until a message is full.
 async fn linger(first: Request, until: Instant, queue: &mut mpsc::Receiver<Request>) -> VecDeque<Request> {
     let mut batch = VecDeque::from([first]);
     while Instant::now() < until
         && batch.len() < FRAMES_MAX
-        && batch.back().is_some_and(|last| can_linger(last.frame.body.as_ref()))
+        && batch.back().is_some_and(|last| last.reply.is_none())
         && let Ok(Some(next)) = tokio::time::timeout_at(until, queue.recv()).await
     {
         batch.push_back(next);
@@ -143,8 +143,10 @@ fn build_message(
     let mut bytes = 0;
     let mut next = first.pop_front();
     while let Some(Request { mut frame, reply }) = next {
-        if !reply.is_closed() {
-            frame.id = pending.register(reply);
+        if !reply.as_ref().is_some_and(|reply| reply.is_closed()) {
+            if let Some(reply) = reply {
+                frame.id = pending.register(reply);
+            }
             bytes += frame.encoded_len();
             message.frames.push(frame);
         }

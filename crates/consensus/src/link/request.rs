@@ -21,14 +21,24 @@ pub(crate) enum LinkError {
 /// The peer's response to a request, or the reason why there is none.
 pub(crate) type LinkResult = Result<Body, LinkError>;
 
-/// A queued request and the channel for its response.
+/// A queued request.
 pub(crate) struct Request {
     pub(crate) frame: RaftFrame,
-    pub(crate) reply: oneshot::Sender<LinkResult>,
+    /// The channel for the response. `None` for a commit notification, which gets no response.
+    pub(crate) reply: Option<oneshot::Sender<LinkResult>>,
 }
 
-/// Minimum interval between two messages on a connection if all their frames may linger (see [`can_linger`]).
-pub(crate) const LINGER: Duration = Duration::from_millis(8);
+impl Request {
+    /// Fails the request with [`LinkError::NotSent`].
+    pub(crate) fn reject(self) {
+        if let Some(reply) = self.reply {
+            drop(reply.send(Err(LinkError::NotSent)));
+        }
+    }
+}
+
+/// The frame ID of a commit notification. The IDs of all other requests are higher.
+pub(crate) const NO_RESPONSE_ID: u64 = 0;
 
 /// Keepalive interval of a connection without outstanding requests.
 ///
@@ -38,13 +48,4 @@ pub(crate) const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns how long an idle connection may go without a message before it is considered dead.
 pub(crate) fn idle_timeout() -> Duration {
     IDLE_INTERVAL + trunkline_ports::process::failure_timeout()
-}
-
-/// Returns whether a request and its response may be delayed in order to be batched with others.
-///
-/// This is true of an append without entries, which is a heartbeat or only advances the commit index. Under
-/// load the next entries follow within a few milliseconds. A read that such an append confirms is delayed by
-/// up to twice [`LINGER`].
-pub(crate) fn can_linger(body: Option<&Body>) -> bool {
-    matches!(body, Some(Body::Append(append)) if append.runs.is_empty())
 }

@@ -36,15 +36,14 @@ pub(super) struct LeadershipMonitor {
 }
 
 impl LeadershipMonitor {
-    /// Runs until the group stops. It wakes up on changes, and on the leader also four times per lease, to
-    /// notice promptly that the lease has expired.
+    /// Runs until the group stops. It wakes up on changes, and on the leader also when the lease would expire.
     pub(super) async fn run(self) {
         let (mut server, mut data) = (self.raft.server_metrics(), self.raft.data_metrics());
         let mut leader_contact = self.leader_contact.clone();
-        let mut leader_since = None;
+        let (mut leader_since, mut announced_term) = (None, None);
         loop {
             let leader_contact_at = *leader_contact.borrow_and_update();
-            let (current, is_leader, timeout_at) = {
+            let (current, is_leader, timeout_at, confirmed_at) = {
                 let server = server.borrow_and_update();
                 let is_leader = server.state == ServerState::Leader;
                 let alone = server.membership_config.voter_ids().all(|voter| voter == self.me);
@@ -68,10 +67,16 @@ impl LeadershipMonitor {
                     Leadership { term, leader, is_leader: is_leader && (alone || is_confirmed) },
                     is_leader,
                     timeout_at,
+                    acked_at.filter(|_| is_confirmed).unwrap_or_else(Instant::now),
                 )
             };
             self.leadership.send_if_modified(|published| std::mem::replace(published, current) != current);
-            let recheck_at = Instant::now() + self.lease / 4;
+            if is_leader && announced_term.replace(current.term) != Some(current.term) {
+                // A new leader needs its lease before the node's next round of heartbeats.
+                let _stopped = self.raft.trigger().heartbeat().await;
+            }
+            // The margin hides the short lapse that a single late heartbeat causes.
+            let recheck_at = confirmed_at + self.lease + self.lease / 8;
             let is_running = tokio::select! {
                 biased;
                 () = self.stopped.cancelled() => false,

@@ -23,13 +23,24 @@ type Item = Result<StreamAppendResult, Error>;
 
 /// Sends the requests of `input` in order, and yields the responses in the same order. The stream ends after
 /// the first response that is not a complete success.
+///
+/// A request without entries that follows another request only advances the commit index, and yields no response.
+/// openraft does not miss it, because it matches responses to requests by log ID, and the previous request ends at
+/// the same ID. A heartbeat or a probe is always the first request of its stream.
 pub(super) fn stream<'s, S>(client: &'s PeerClient, input: S) -> BoxStream<'s, Item>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
 {
+    let mut is_first = true;
     let mut pipeline = Pipeline {
         input: Some(input),
-        send: move |request| send(client, request),
+        send: move |request: AppendRequest| {
+            if std::mem::take(&mut is_first) || !request.entries.is_empty() {
+                return Some(send(client, request));
+            }
+            client.notify_commit(&request);
+            None
+        },
         in_flight: FuturesOrdered::new(),
         bytes: 0,
         ended: false,
@@ -48,7 +59,7 @@ struct Pipeline<S, F, A: Future> {
 impl<S, F, A> Pipeline<S, F, A>
 where
     S: Stream<Item = AppendRequest> + Unpin,
-    F: FnMut(AppendRequest) -> (usize, A),
+    F: FnMut(AppendRequest) -> Option<(usize, A)>,
     A: Future<Output = (Item, usize, bool)>,
 {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Item>> {
@@ -73,7 +84,7 @@ where
             let Some(input) = &mut self.input else { return };
             match input.poll_next_unpin(context) {
                 Poll::Ready(Some(request)) => {
-                    let (bytes, reply) = (self.send)(request);
+                    let Some((bytes, reply)) = (self.send)(request) else { continue };
                     self.bytes += bytes;
                     self.in_flight.push_back(reply);
                 }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 use trunkline_ports::{NodeContext, Receiver, Responder};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrame, RaftFrames};
 
 use super::check_voter;
-use super::request::{self, Response};
-use crate::link::{LINGER, idle_timeout};
+use super::request;
+use crate::link::{NO_RESPONSE_ID, idle_timeout};
 use crate::members::MemberRegistry;
 use crate::rollback::RollbackGuard;
 
@@ -23,13 +23,11 @@ const IN_FLIGHT_MAX: usize = 4_096;
 /// Maximum number of responses per message.
 const FRAMES_MAX: usize = 256;
 
-type PendingResponses = FuturesUnordered<BoxFuture<'static, Response>>;
+type PendingResponses = FuturesUnordered<BoxFuture<'static, RaftFrame>>;
 
 enum Event {
     Message(Result<Option<RaftFrames>, Status>),
-    Completed(Response),
-    /// The batch of responses must be sent now.
-    FlushDue,
+    Completed(RaftFrame),
     IdleTimeout,
 }
 
@@ -49,30 +47,18 @@ pub(super) async fn serve(
     if responses.send(&hello).await.is_err() || hello.quarantined {
         return Ok(());
     }
-    let (mut in_flight, mut batch) = (PendingResponses::new(), ResponseBatch::default());
+    let mut in_flight = PendingResponses::new();
     start_requests(first, is_member(), &members, &mut in_flight);
     loop {
-        let message = if batch.is_due() {
-            // Yield, so that the responses of other groups whose entries shared the same fsync join this
-            // message.
-            tokio::task::yield_now().await;
-            Some(batch.take(&mut in_flight))
-        } else {
-            match next_event(&mut requests, &mut in_flight, batch.due).await {
-                Event::Message(Ok(Some(message))) => {
-                    start_requests(message, is_member(), &members, &mut in_flight)
-                }
-                Event::Message(Ok(None)) => return Ok(()),
-                Event::Message(Err(status)) => return Err(status),
-                Event::Completed(response) => {
-                    batch.add(response);
-                    None
-                }
-                Event::FlushDue => None,
-                Event::IdleTimeout => {
-                    return Err(Status::unavailable("the caller has been idle for too long"));
-                }
+        let message = match next_event(&mut requests, &mut in_flight).await {
+            Event::Message(Ok(Some(message))) => {
+                start_requests(message, is_member(), &members, &mut in_flight)
             }
+            Event::Message(Ok(None)) => return Ok(()),
+            Event::Message(Err(status)) => return Err(status),
+            Event::Completed(response) if response.id == NO_RESPONSE_ID => None,
+            Event::Completed(response) => Some(batch_responses(response, &mut in_flight).await),
+            Event::IdleTimeout => return Err(Status::unavailable("the caller has been idle for too long")),
         };
         if let Some(message) = message
             && responses.send(&RaftFrames { writes: guard.writes(), ..message }).await.is_err()
@@ -82,16 +68,11 @@ pub(super) async fn serve(
     }
 }
 
-async fn next_event(
-    requests: &mut Receiver<RaftFrames>,
-    in_flight: &mut PendingResponses,
-    due: Option<Instant>,
-) -> Event {
+async fn next_event(requests: &mut Receiver<RaftFrames>, in_flight: &mut PendingResponses) -> Event {
     let has_capacity = in_flight.len() < IN_FLIGHT_MAX;
     tokio::select! {
         biased;
         Some(response) = in_flight.next() => Event::Completed(response),
-        () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => Event::FlushDue,
         message = timeout(idle_timeout(), requests.next()), if has_capacity => {
             message.map_or(Event::IdleTimeout, Event::Message)
         }
@@ -111,34 +92,13 @@ fn start_requests(
     is_empty.then(RaftFrames::default)
 }
 
-/// Completed responses that have not been sent yet.
-#[derive(Default)]
-struct ResponseBatch {
-    frames: Vec<RaftFrame>,
-    due: Option<Instant>,
-    sent_at: Option<Instant>,
-}
-
-impl ResponseBatch {
-    fn add(&mut self, response: Response) {
-        let now = Instant::now();
-        let at = self.sent_at.filter(|_| response.can_linger).map_or(now, |sent_at| sent_at + LINGER);
-        self.due = Some(self.due.map_or(at, |due| due.min(at)));
-        self.frames.push(response.frame);
+/// Returns a message with `first` and the other responses that are ready.
+async fn batch_responses(first: RaftFrame, in_flight: &mut PendingResponses) -> RaftFrames {
+    if !in_flight.is_empty() {
+        // Yield, so that the responses of other groups that shared the same message or fsync join this message.
+        tokio::task::yield_now().await;
     }
-
-    fn is_due(&self) -> bool {
-        self.frames.len() >= FRAMES_MAX || self.due.is_some_and(|due| due <= Instant::now())
-    }
-
-    /// Returns the batch as a message, after adding the responses that have completed in the meantime.
-    fn take(&mut self, in_flight: &mut PendingResponses) -> RaftFrames {
-        while self.frames.len() < FRAMES_MAX
-            && let Some(Some(response)) = in_flight.next().now_or_never()
-        {
-            self.frames.push(response.frame);
-        }
-        (self.due, self.sent_at) = (None, Some(Instant::now()));
-        RaftFrames { frames: std::mem::take(&mut self.frames), ..RaftFrames::default() }
-    }
+    let ready = std::iter::from_fn(|| in_flight.next().now_or_never().flatten());
+    let frames = std::iter::once(first).chain(ready.filter(|response| response.id != NO_RESPONSE_ID));
+    RaftFrames { frames: frames.take(FRAMES_MAX).collect(), ..RaftFrames::default() }
 }

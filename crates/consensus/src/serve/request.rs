@@ -14,17 +14,10 @@ use trunkline_wire::internal::{RaftAppended, RaftFrame, RaftRefused, RaftTransfe
 use crate::confirm::confirm_for_peer;
 use crate::convert;
 use crate::entry;
-use crate::link;
 use crate::member::Member;
 use crate::members::MemberRegistry;
 use crate::propose::propose_for_peer;
 use crate::raft::{AppendRequest, AppendResponse, EntryPayload, LogId};
-
-/// A response frame, and whether it may be delayed for batching.
-pub(super) struct Response {
-    pub(super) frame: RaftFrame,
-    pub(super) can_linger: bool,
-}
 
 /// Returns a future of the response to `request`. A proposal is rejected unless the sender `is_member` of the
 /// cluster map.
@@ -35,8 +28,8 @@ pub(super) fn handle(
     members: &MemberRegistry,
     request: RaftFrame,
     is_member: bool,
-) -> BoxFuture<'static, Response> {
-    let (id, group, can_linger) = (request.id, request.group, link::can_linger(request.body.as_ref()));
+) -> BoxFuture<'static, RaftFrame> {
+    let (id, group) = (request.id, request.group);
     let member =
         GroupId::from_u32(group).and_then(|group| members.get(group)).filter(|member| !member.has_diverged());
     let body = async move {
@@ -48,7 +41,7 @@ pub(super) fn handle(
     };
     body.map(move |body| {
         let body = Some(body.unwrap_or(Body::Refused(RaftRefused {})));
-        Response { frame: RaftFrame { id, group, body }, can_linger }
+        RaftFrame { id, group, body }
     })
     .boxed()
 }
@@ -89,6 +82,7 @@ async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Ma
             response.map(|response| Body::Voted(convert::from_vote_response(&response)))
         }
         Body::Transfer(request) => {
+            member.expect_election();
             let response = raft.handle_transfer_leader(convert::to_transfer(&request)?).await.ok();
             response.map(|response| Body::Transferred(RaftTransferred { accepted: response.is_ok() }))
         }

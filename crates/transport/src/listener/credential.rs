@@ -4,9 +4,10 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use trunkline_api::{Status, status};
 use trunkline_auth::VerifiedToken;
+use trunkline_rpc::process::align_timer;
 use trunkline_rpc::{Authentication, Process};
 use trunkline_tls::rustls::pki_types::CertificateDer;
 use trunkline_tls::{Identity, NodeRole, NodeTls, PeerCertificate};
@@ -55,7 +56,7 @@ impl Credential {
     /// Waits until the credential is invalid, and returns the error for a call in flight, which may have had an effect.
     pub(super) async fn invalidated(&self) -> Status {
         loop {
-            sleep(CALL_CHECK_INTERVAL).await;
+            sleep_until(align_timer(Instant::now() + CALL_CHECK_INTERVAL)).await;
             if let Err(error) = self.check() {
                 return status::maybe_stored(&error);
             }

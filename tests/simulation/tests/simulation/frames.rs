@@ -10,6 +10,7 @@ use tokio::time::{interval, sleep};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder};
+use trunkline_types::Role;
 use trunkline_wire::v1::AckLevel;
 
 const TOPICS: usize = 4;
@@ -25,6 +26,12 @@ const FRAMES_PER_MESSAGE_MAX: f64 = 12.0;
 /// Limit on the frames per second in an idle cluster. The metadata long polls of the six push and pop servers
 /// account for 45.
 const IDLE_FRAMES_MAX: f64 = 465.0;
+
+/// Limits on the frames per second in an idle cluster with nine voters per group, by number of groups of each kind.
+///
+/// Each node that leads any group exchanges 80 frames per second with its peers, so the rate stops growing once all
+/// 18 voters lead. Separate heartbeats for 64 + 64 groups would take 10,240.
+const NINE_VOTERS_IDLE_FRAMES_MAX: [(u16, f64); 2] = [(2, 1_300.0), (64, 3_000.0)];
 
 /// Number of topics in the polling test. Each has ten rarely popped subscriptions, as in the requirements,
 /// and there are too few topics to gain much from batching.
@@ -144,6 +151,18 @@ async fn count(world: World) {
     assert!(busy <= FRAMES_PER_MESSAGE_MAX, "{busy:.1} frames for each message");
 }
 
+async fn count_idle_nine_voters(world: World, groups: u16, frames_max: f64) {
+    let nodes =
+        MapBuilder::three_datacenters().nodes(Role::MessageId, 3).nodes(Role::SubscriptionPosition, 3);
+    let map = nodes.voters(3).buckets(256).groups(groups, groups).build();
+    let _cluster = Cluster::start(&world, &map).await;
+    sleep(WARM_UP).await;
+    let label =
+        format!("frames per second in an idle cluster with {groups} + {groups} groups of nine voters");
+    let idle = total(&label, &rates(&world).await, 1.0);
+    assert!(idle <= frames_max, "{idle:.0} {label}");
+}
+
 async fn count_polled(world: World) {
     let (cluster, idle) = idle_cluster(&world).await;
     let clients = cluster.clients_everywhere();
@@ -176,6 +195,13 @@ async fn count_polled(world: World) {
 #[test]
 fn frames_per_message_are_bounded() {
     Simulation::check(1, count);
+}
+
+#[test]
+fn idle_groups_share_frames() {
+    for (groups, frames_max) in NINE_VOTERS_IDLE_FRAMES_MAX {
+        Simulation::check(1, move |world| count_idle_nine_voters(world, groups, frames_max));
+    }
 }
 
 #[test]
