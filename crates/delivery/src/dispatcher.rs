@@ -28,6 +28,7 @@
 //! | `outstanding` | Unacknowledged messages, with `history` for their attempts, and `keys` and `ready` for their order. |
 //! | `redelivery` | Decides when a message is redelivered, and which attempts count. |
 //! | `ack_tracker` | Acknowledged IDs and their commits. |
+//! | `dead_letter_window` | Limits the messages that are being moved to the dead-letter topic. |
 //! | `expired_ranges` | IDs that can no longer be delivered. |
 //! | `prefetch`, `reading` | Messages in memory, and the reads that fetch them. |
 //! | `reserving` | Acknowledgements in advance, for ack mode IMMEDIATE. |
@@ -35,6 +36,7 @@
 
 mod ack_tracker;
 mod client;
+mod dead_letter_window;
 mod effect;
 mod expired_ranges;
 mod history;
@@ -55,9 +57,7 @@ mod waiting;
 use std::collections::BTreeMap;
 use std::mem;
 
-use trunkline_types::limits::{
-    DEAD_LETTERS_AT_ONCE, DELIVERY_WINDOW_MAX, UNCOMMITTED_DELIVERIES_MAX, WAITING_POPS_MAX,
-};
+use trunkline_types::limits::{DELIVERY_WINDOW_MAX, UNCOMMITTED_DELIVERIES_MAX, WAITING_POPS_MAX};
 use trunkline_types::{FencingToken, Generation, IntervalSet, MessageId};
 
 pub use client::{Client, Key, KeyShard};
@@ -72,6 +72,7 @@ pub use prefetch::Payload;
 use crate::position::{AckMode, AttemptCounts};
 use crate::token::{DeliveryToken, ExpiredRangeToken, Token, TokenKey, TokenSigner};
 use ack_tracker::{AckTracker, ClientAttempts, WaitingAck};
+use dead_letter_window::DeadLetterWindow;
 use expired_ranges::ExpiredRanges;
 use history::{Attempt, DeliveryHistory};
 use keys::KeyOwner;
@@ -82,7 +83,7 @@ use redelivery::Redelivery;
 use reserving::Reservations;
 use waiting::{Blocked, WaitingPops};
 
-/// The delay of a dead letter while the maximum number of others are in flight.
+/// The delay of a dead letter while the [`DeadLetterWindow`] is full. It ends early when another one succeeds.
 const DEAD_LETTER_DELAY_MS: u64 = 1_000;
 
 /// The committed state of a subscription, as a pop server receives it when it becomes that subscription's
@@ -127,6 +128,7 @@ pub struct Dispatcher<M> {
     expired_ranges: ExpiredRanges,
     /// Messages for the dead-letter topic, each with the number of the commit that must succeed first.
     dead_letters: Vec<(u64, ExhaustedMessage<M>)>,
+    dead_letter_window: DeadLetterWindow,
     /// The first ID that retention has not removed, as far as the stores have reported.
     earliest: MessageId,
     /// Whether the subscription should move to another server. It moves once no client holds a message,
@@ -163,6 +165,7 @@ impl<M: Payload> Dispatcher<M> {
             waiting: WaitingPops::default(),
             expired_ranges: ExpiredRanges::default(),
             dead_letters: Vec::new(),
+            dead_letter_window: DeadLetterWindow::new(),
             earliest: MessageId(0),
             should_move: false,
             releasing: false,
@@ -188,9 +191,9 @@ impl<M: Payload> Dispatcher<M> {
             Event::Stopped { client } => self.on_stop(&client, now_ms),
             Event::Cancelled { pops } => self.waiting.cancel(|pop| pops.contains(&pop.number)),
             Event::Undelivered { deliveries, expired } => self.undo_deliveries(&deliveries, &expired),
-            Event::DeadLettered { id } => self.on_dead_lettered(id, now_ms),
-            Event::DeadLetterFailed { id, retry_ms } => {
-                self.outstanding.dead_lettering_failed(id, now_ms + retry_ms)
+            Event::DeadLettersPushed { moved, failed, retry_ms } => {
+                failed.into_iter().for_each(|id| self.on_dead_letter_failed(id, now_ms + retry_ms));
+                moved.into_iter().for_each(|id| self.on_dead_lettered(id, now_ms));
             }
             Event::Read { number, first_id, messages, has_more, earliest } => {
                 self.expire_below(earliest);
@@ -265,6 +268,17 @@ impl<M: Payload> Dispatcher<M> {
     /// [`Effect::DeadLetter`] for it.
     pub fn pending_dead_letters(&self) -> impl Iterator<Item = MessageId> {
         self.dead_letters.iter().map(|(_, dead)| dead.id)
+    }
+
+    /// Returns the approximate memory in bytes that the messages on their way to the dead-letter topic use.
+    pub fn dead_letter_bytes(&self) -> u64 {
+        self.dead_letter_window.bytes()
+    }
+
+    /// Sets the value of [`Dispatcher::dead_letter_bytes`] at which further dead letters wait. With 1, one message
+    /// moves at a time. With 0, none does.
+    pub fn limit_dead_letter_bytes(&mut self, bytes_max: u64) {
+        self.dead_letter_window.set_bytes_max(bytes_max);
     }
 
     /// Returns the number of messages that clients hold and have not acknowledged.
@@ -611,7 +625,7 @@ impl<M: Payload> Dispatcher<M> {
     /// Starts to push a message that is out of attempts to the dead-letter topic.
     fn dead_letter(&mut self, id: MessageId, message: M, now_ms: u64) {
         let history = self.initial_history(id, message.key());
-        if self.outstanding.dead_lettering() >= DEAD_LETTERS_AT_ONCE {
+        if !self.dead_letter_window.try_add(id, prefetch::cost(&message) + message.copy_bytes()) {
             self.outstanding.postpone(id, history, now_ms + DEAD_LETTER_DELAY_MS);
         } else {
             let counts = self.outstanding.start_dead_lettering(id, history);
@@ -893,6 +907,7 @@ impl<M: Payload> Dispatcher<M> {
     /// Acknowledges a message that is now in the dead-letter topic. None of its tokens remain valid.
     fn on_dead_lettered(&mut self, id: MessageId, now_ms: u64) {
         self.outstanding.remove(id);
+        self.dead_letter_window.succeeded(id);
         self.outstanding.resume_postponed();
         self.acks.acknowledge_by(
             id,
@@ -900,6 +915,11 @@ impl<M: Payload> Dispatcher<M> {
             now_ms,
         );
         self.forget(id);
+    }
+
+    fn on_dead_letter_failed(&mut self, id: MessageId, retry_at_ms: u64) {
+        self.dead_letter_window.failed(id);
+        self.outstanding.dead_lettering_failed(id, retry_at_ms);
     }
 
     fn forget(&mut self, id: MessageId) {

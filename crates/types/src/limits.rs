@@ -459,7 +459,13 @@ pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// The highest configurable number of attempts before a message is moved to a dead letter topic.
 pub const DEAD_LETTER_ATTEMPTS_MAX: u32 = 1_000;
 /// Maximum number of messages that one subscription moves to its dead letter topic concurrently.
-pub const DEAD_LETTERS_AT_ONCE: usize = 16;
+pub const DEAD_LETTERS_AT_ONCE: usize = 2_000;
+/// The size in bytes at which one subscription stops adding to the messages that it moves to its dead letter topic
+/// concurrently. A large payload counts as 1 MiB, because it is copied in chunks.
+pub const DEAD_LETTER_BYTES_MAX: u64 = 16 << 20;
+/// Like [`DEAD_LETTER_BYTES_MAX`], for all subscriptions of one pop server. Above half of this limit, each
+/// subscription moves one message at a time.
+pub const DEAD_LETTER_BYTES_PER_SERVER_MAX: u64 = 128 << 20;
 /// Maximum number of expired ranges in one response. An expired range tells a consumer which message IDs it will
 /// never receive, for example because they are beyond retention.
 pub const EXPIRED_RANGES_MAX: usize = 1_000;

@@ -5,6 +5,9 @@
 //! dispatcher makes it. The push is complete when the dead letter has a message ID, because it is then as
 //! durable as the original.
 //!
+//! The dead letters of one commit are sent on one append stream, in ID order. Each has its own result, and only
+//! those that have failed are sent to the next store.
+//!
 //! If the dead letter topic has reached its producer limit, dead letters are pushed without a producer ID.
 //! They may then be duplicated, but they are not blocked
 //! (docs/internals/adr/0016-dead-letter-deduplication-key-is-committed.md).
@@ -12,21 +15,25 @@
 mod dedup_keys;
 mod large;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::AttemptCounts;
-use trunkline_ports::{CallOptions, Caller};
+use trunkline_ports::{CallOptions, Caller, Receiver, Sender};
 use trunkline_types::access::Permission;
-use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
+use trunkline_types::limits::{
+    BATCH_MESSAGES_MAX, DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX, DEFAULT_FAILURE_TIMEOUT,
+};
 use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId, TopicName, checksum};
 use trunkline_wire::convert::from_producer_seq;
 use trunkline_wire::internal::store_service::APPEND;
 use trunkline_wire::internal::{
-    AppendRecord, AppendRequest, ChunkedPayload, MessageAddress, Record, RecordBody, append_result,
+    AppendRecord, AppendRequest, AppendResponse, AppendResult, ChunkedPayload, MessageAddress, Record,
+    RecordBody, append_result,
 };
 use trunkline_wire::status::{from_message, reason};
 use trunkline_wire::{Message, v1};
@@ -34,25 +41,50 @@ use trunkline_wire::{Message, v1};
 use self::dedup_keys::DedupKeyAllocator;
 use crate::access::AccessControl;
 use crate::error::PopError;
-use crate::memory::CachedMessage;
+use crate::memory::{CachedMessage, MemoryBudget, MemoryReservation};
 use crate::positions::SubscriptionKey;
 
-/// A message to push to a dead letter topic.
-pub(crate) struct DeadLetterMessage {
+/// The size in bytes at which no more records are added to one request of an append stream.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+
+/// Messages of one subscription that are pushed to its dead letter topic together.
+pub(crate) struct DeadLetterBatch {
     /// The dead letter topic.
     pub(crate) to: TopicName,
     /// The caller that set the dead-letter policy. The push needs its permissions.
     pub(crate) owner: Caller,
-    /// The committed producer ID and sequence number that deduplicate the push.
-    pub(crate) dedup_key: ProducerSeq,
-    /// The subscription in which the message failed.
+    /// The subscription in which the messages failed.
     pub(crate) key: SubscriptionKey,
     /// The original topic.
     pub(crate) topic: TopicName,
-    /// The message ID in the original topic.
-    pub(crate) id: MessageId,
+    /// The messages, by their ID in the original topic. A message with a large payload must be alone in its batch.
+    pub(crate) messages: BTreeMap<MessageId, DeadLetterMessage>,
+}
+
+impl DeadLetterBatch {
+    /// Returns the ID and the payload size in bytes of the batch's message, if it has a large payload.
+    pub(crate) fn large(&self) -> Option<(MessageId, u64)> {
+        let (&id, first) = self.messages.first_key_value()?;
+        Some((id, first.message.received().large.as_ref()?.bytes))
+    }
+}
+
+/// A message to push to a dead letter topic.
+pub(crate) struct DeadLetterMessage {
+    /// The committed producer ID and sequence number that deduplicate the push.
+    pub(crate) dedup_key: ProducerSeq,
     pub(crate) counts: AttemptCounts,
     pub(crate) message: CachedMessage,
+}
+
+/// The result of pushing a [`DeadLetterBatch`]. All IDs are those of the original topic.
+pub(crate) struct PushOutcome {
+    /// The messages that have an ID in the dead letter topic.
+    pub(crate) moved: Vec<MessageId>,
+    /// The other messages. Their push may still succeed.
+    pub(crate) failed: BTreeSet<MessageId>,
+    /// The last error. Meaningless if `failed` is empty.
+    pub(crate) error: PopError,
 }
 
 /// Pushes the dead letters of all dispatchers on this server.
@@ -61,6 +93,8 @@ pub(crate) struct DeadLetterPublisher {
     topics: Arc<TopicResolver>,
     access: Arc<AccessControl>,
     dedup_keys: Mutex<DedupKeyAllocator>,
+    /// The memory that the dead letters in flight use.
+    memory: Arc<MemoryBudget>,
 }
 
 impl DeadLetterPublisher {
@@ -69,7 +103,18 @@ impl DeadLetterPublisher {
         topics: Arc<TopicResolver>,
         access: Arc<AccessControl>,
     ) -> Arc<Self> {
-        Arc::new(Self { peers, topics, access, dedup_keys: Mutex::default() })
+        let memory = MemoryBudget::new(DEAD_LETTER_BYTES_PER_SERVER_MAX);
+        Arc::new(Self { peers, topics, access, dedup_keys: Mutex::default(), memory })
+    }
+
+    /// Returns an empty reservation, in which a subscription records the size of its dead letters in flight.
+    pub(crate) fn reservation(&self) -> MemoryReservation {
+        self.memory.reservation()
+    }
+
+    /// Returns the size in bytes at which a subscription must currently stop adding to its dead letters in flight.
+    pub(crate) fn subscription_bytes_max(&self) -> u64 {
+        subscription_bytes_max(self.memory.used())
     }
 
     /// Allocates a unique deduplication key for a dead letter to topic `to`.
@@ -79,128 +124,149 @@ impl DeadLetterPublisher {
         self.dedup_keys.lock().unwrap_or_else(PoisonError::into_inner).next(to, generate_id)
     }
 
-    /// Pushes a dead letter and waits until it has an ID in the dead letter topic. After an error, the push
-    /// may still succeed.
-    pub(crate) async fn push(
-        &self,
-        dead_letter: &DeadLetterMessage,
-        deadline: Instant,
-    ) -> Result<(), PopError> {
-        self.access.check(&dead_letter.owner, Permission::Push, &dead_letter.to)?;
-        let topic = match self.topics.resolve(&dead_letter.to, deadline).await? {
-            Some(topic) => topic,
-            None => self.topics.find_or_create(&dead_letter.to, &dead_letter.owner, deadline).await?.0,
+    /// Pushes a batch, and waits until each message has an ID in the dead letter topic or has failed.
+    pub(crate) async fn push(&self, batch: &DeadLetterBatch, deadline: Instant) -> PushOutcome {
+        let failed = batch.messages.keys().copied().collect();
+        let topic = match self.resolve(batch, deadline).await {
+            Ok(topic) => topic,
+            Err(error) => return PushOutcome { moved: Vec::new(), failed, error },
         };
-        let mut outcome = self.push_to(dead_letter, topic, true, deadline).await;
-        if outcome.as_ref().is_err_and(|error| error.is_rpc_with(reason::PRODUCER_LIMIT)) {
-            outcome = self.push_to(dead_letter, topic, false, deadline).await;
-        }
-        if outcome.is_err() {
+        let mut outcome = PushOutcome { moved: Vec::new(), failed, error: PopError::NoReplicaReachable };
+        let push = Push { peers: &self.peers, batch, topic, deduplicate: true, deadline };
+        let at_producer_limit = push.run(outcome.failed.clone(), &mut outcome).await;
+        Push { deduplicate: false, ..push }.run(at_producer_limit, &mut outcome).await;
+        if !outcome.failed.is_empty() {
             // The topic may have been deleted or re-created.
-            self.topics.evict(&dead_letter.to);
-        } else if let Some(large) = &dead_letter.message.received().large {
+            self.topics.evict(&batch.to);
+        } else if let Some((_, bytes)) = batch.large() {
             // A delivery counts only the description of a large payload. Without this charge, a principal could copy
             // payloads at any rate by nacking them.
-            self.access.charge_bytes(&dead_letter.owner, usize::try_from(large.bytes).unwrap_or(usize::MAX));
+            self.access.charge_bytes(&batch.owner, usize::try_from(bytes).unwrap_or(usize::MAX));
         }
         outcome
     }
 
-    /// Tries the bucket's stores in turn. `deduplicate` selects whether the record has a producer ID and
-    /// sequence number.
-    async fn push_to(
-        &self,
-        dead_letter: &DeadLetterMessage,
-        topic: TopicId,
-        deduplicate: bool,
-        deadline: Instant,
-    ) -> Result<(), PopError> {
-        let mut last_error = PopError::NoReplicaReachable;
+    /// Checks the owner's permission, and returns the ID of the dead letter topic.
+    async fn resolve(&self, batch: &DeadLetterBatch, deadline: Instant) -> Result<TopicId, PopError> {
+        self.access.check(&batch.owner, Permission::Push, &batch.to)?;
+        Ok(match self.topics.resolve(&batch.to, deadline).await? {
+            Some(topic) => topic,
+            None => self.topics.find_or_create(&batch.to, &batch.owner, deadline).await?.0,
+        })
+    }
+}
+
+/// Returns the byte limit of one subscription while the server's dead letters use `used` bytes. The second half of
+/// the server's limit is handed out one message at a time, so that a few backlogs cannot block all other
+/// subscriptions.
+fn subscription_bytes_max(used: u64) -> u64 {
+    if used < DEAD_LETTER_BYTES_PER_SERVER_MAX / 2 {
+        DEAD_LETTER_BYTES_MAX
+    } else {
+        u64::from(used < DEAD_LETTER_BYTES_PER_SERVER_MAX)
+    }
+}
+
+/// One pass over the stores of the dead letter topic's bucket.
+struct Push<'a> {
+    peers: &'a PeerSelector,
+    batch: &'a DeadLetterBatch,
+    /// The ID of the dead letter topic.
+    topic: TopicId,
+    /// Whether the records have a producer ID and sequence number.
+    deduplicate: bool,
+    deadline: Instant,
+}
+
+impl Push<'_> {
+    /// Tries the stores in turn until all messages in `ids` have moved. Returns the messages that the last store
+    /// rejected because of a producer limit.
+    async fn run(&self, mut ids: BTreeSet<MessageId>, outcome: &mut PushOutcome) -> BTreeSet<MessageId> {
+        let mut at_producer_limit = BTreeSet::new();
         // Use the same order as a push: local replicas by rank, then remote ones.
-        for store in self.peers.stores(topic.bucket()).iter() {
-            match timeout_at(deadline, self.push_to_store(dead_letter, topic, deduplicate, store, deadline))
-                .await
-            {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(error)) => last_error = error,
-                Err(_) => break,
+        for store in self.peers.stores(self.topic.bucket()).iter() {
+            if ids.is_empty() || Instant::now() >= self.deadline {
+                break;
             }
+            at_producer_limit.clear();
+            let record_result = |id, result: Result<(), PopError>| match result {
+                Ok(()) => {
+                    outcome.failed.remove(&id);
+                    outcome.moved.push(id);
+                }
+                Err(error) => {
+                    if error.is_rpc_with(reason::PRODUCER_LIMIT) {
+                        at_producer_limit.insert(id);
+                    }
+                    outcome.error = error;
+                }
+            };
+            let appended = timeout_at(self.deadline, self.append(store, &ids, record_result)).await;
+            if let Ok(Err(error)) = appended {
+                outcome.error = error;
+            }
+            ids.retain(|id| outcome.failed.contains(id));
         }
-        Err(last_error)
+        at_producer_limit
     }
 
-    /// Pushes the dead letter to one store. A large payload is copied there first.
-    async fn push_to_store(
-        &self,
-        dead_letter: &DeadLetterMessage,
-        topic: TopicId,
-        deduplicate: bool,
-        to: &Candidate,
-        deadline: Instant,
-    ) -> Result<(), PopError> {
-        if dead_letter.message.received().large.is_none() {
-            return self.append(to, self.record(dead_letter, topic, deduplicate, None), 0, deadline).await;
-        }
-        let from = MessageAddress { topic_id: dead_letter.key.topic.0, message_id: dead_letter.id.0 };
-        let uploaded = large::copy(&self.peers, from, to, topic).await?;
-        let record = self.record(dead_letter, topic, deduplicate, Some(uploaded.payload.clone()));
-        self.append(to, record, uploaded.upload, deadline).await
-    }
-
-    /// Appends `record` to store `to` and waits until it is ordered. `upload` identifies an uploaded payload;
-    /// 0 means none.
+    /// Appends the messages in `ids` to store `to`, and calls `on_result` when one is ordered or rejected. A large
+    /// payload is copied there first.
     async fn append(
         &self,
         to: &Candidate,
-        record: Record,
-        upload: u64,
-        deadline: Instant,
+        ids: &BTreeSet<MessageId>,
+        on_result: impl FnMut(MessageId, Result<(), PopError>),
     ) -> Result<(), PopError> {
-        let host = self.peers.ctx();
-        let opening = host.network.open(&to.peer, APPEND, CallOptions::default());
-        let reached = timeout_at(deadline.min(Instant::now() + DEFAULT_FAILURE_TIMEOUT), opening).await;
-        let (sender, mut responses) = reached.map_err(|_| PopError::NoReplicaReachable)??;
-        let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
-        let append = AppendRecord {
-            tag: 1,
-            record: Some(record),
-            level: v1::AckLevel::Ordered.into(),
-            timeout_ms: u32::try_from(timeout_ms).unwrap_or(u32::MAX),
-            upload,
-            ..AppendRecord::default()
-        };
-        let request = AppendRequest { hello: Some(host.envelope()), records: vec![append] };
-        sender.send(&request).await.map_err(|_| PopError::NoReplicaReachable)?;
-        while let Some(response) = responses.next().await? {
-            for result in response.results {
-                match result.kind {
-                    Some(append_result::Kind::Ordered(ordered)) if ordered.message_id == 0 => {
-                        return Err(PopError::TopicDeleted);
-                    }
-                    // This record, or an earlier one with the same deduplication key, has an ID.
-                    Some(append_result::Kind::Ordered(_) | append_result::Kind::Duplicate(_)) => {
-                        return Ok(());
-                    }
-                    Some(append_result::Kind::Rejected(status)) => {
-                        return Err(from_message(&status).into());
-                    }
-                    _ => {}
-                }
-            }
+        let mut upload = None;
+        if let Some((id, _)) = self.batch.large() {
+            let from = MessageAddress { topic_id: self.batch.key.topic.0, message_id: id.0 };
+            upload = Some(large::copy(self.peers, from, to, self.topic).await?);
         }
-        Err(PopError::NoReplicaReachable)
+        let opening = self.peers.ctx().network.open(&to.peer, APPEND, CallOptions::default());
+        let reached = timeout_at(Instant::now() + DEFAULT_FAILURE_TIMEOUT, opening).await;
+        let (sender, responses) = reached.map_err(|_| PopError::NoReplicaReachable)??;
+        let uploaded = upload.as_ref().map(|upload| (upload.upload, upload.payload.clone()));
+        tokio::select! {
+            biased;
+            result = receive_results(responses, ids.clone(), on_result) => result,
+            never = self.send_records(sender, ids, uploaded) => match never {},
+        }
     }
 
-    fn record(
+    /// Sends the records of `ids`, and then keeps the stream open, because the store sends no results after its end.
+    async fn send_records(
         &self,
-        dead_letter: &DeadLetterMessage,
-        topic: TopicId,
-        deduplicate: bool,
-        large: Option<ChunkedPayload>,
-    ) -> Record {
+        sender: Sender<AppendRequest>,
+        ids: &BTreeSet<MessageId>,
+        uploaded: Option<(u64, ChunkedPayload)>,
+    ) -> Infallible {
+        let mut request = AppendRequest { hello: Some(self.peers.ctx().envelope()), records: Vec::new() };
+        let mut bytes = 0;
+        for &id in ids {
+            let record = self.record(id, uploaded.clone());
+            bytes += record.encoded_len();
+            request.records.push(record);
+            let is_full = bytes >= REQUEST_BYTES_MAX || request.records.len() >= BATCH_MESSAGES_MAX;
+            if is_full || ids.last() == Some(&id) {
+                // After a send error, the response stream has the more specific status.
+                if sender.send(&std::mem::take(&mut request)).await.is_err() {
+                    break;
+                }
+                bytes = 0;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Returns the record of message `id`, with that ID as its tag. `uploaded` is the upload ID and the description
+    /// of a large payload.
+    fn record(&self, id: MessageId, uploaded: Option<(u64, ChunkedPayload)>) -> AppendRecord {
+        let dead_letter = &self.batch.messages[&id];
+        let (upload, large) = uploaded.unzip();
         let message = dead_letter.message.received().message.clone().unwrap_or_default();
         let mut attributes = message.attributes;
-        attributes.extend(dead_letter_attributes(dead_letter));
+        attributes.extend(dead_letter_attributes(self.batch, id, dead_letter.counts));
         let body = RecordBody {
             payload: message.payload,
             key: message.key,
@@ -210,22 +276,71 @@ impl DeadLetterPublisher {
         };
         let body: bytes::Bytes = body.encode_to_vec().into();
         let (producer_id, producer_sequence) =
-            from_producer_seq(deduplicate.then_some(dead_letter.dedup_key));
+            from_producer_seq(self.deduplicate.then_some(dead_letter.dedup_key));
         let checksum = checksum(&body);
-        Record { topic_id: topic.0, checksum, body, producer_id, producer_sequence }
+        let timeout_ms = self.deadline.saturating_duration_since(Instant::now()).as_millis();
+        AppendRecord {
+            tag: id.0,
+            record: Some(Record { topic_id: self.topic.0, checksum, body, producer_id, producer_sequence }),
+            level: v1::AckLevel::Ordered.into(),
+            timeout_ms: u32::try_from(timeout_ms).unwrap_or(u32::MAX),
+            upload: upload.unwrap_or(0),
+            ..AppendRecord::default()
+        }
     }
+}
+
+/// Calls `on_result` once for each message in `waiting`, when the store has ordered or rejected its record.
+async fn receive_results(
+    mut responses: Receiver<AppendResponse>,
+    mut waiting: BTreeSet<MessageId>,
+    mut on_result: impl FnMut(MessageId, Result<(), PopError>),
+) -> Result<(), PopError> {
+    while !waiting.is_empty() {
+        for AppendResult { tag, kind } in responses.next().await?.ok_or(PopError::NoReplicaReachable)?.results
+        {
+            let result = match kind {
+                Some(append_result::Kind::Ordered(ordered)) if ordered.message_id == 0 => {
+                    Err(PopError::TopicDeleted)
+                }
+                // This record, or an earlier one with the same deduplication key, has an ID.
+                Some(append_result::Kind::Ordered(_) | append_result::Kind::Duplicate(_)) => Ok(()),
+                Some(append_result::Kind::Rejected(status)) => Err(from_message(&status).into()),
+                _ => continue,
+            };
+            if waiting.remove(&MessageId(tag)) {
+                on_result(MessageId(tag), result);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns the `trunkline-dead-letter-*` attributes, which record the message's origin and the reason for the
 /// failure.
-fn dead_letter_attributes(dead_letter: &DeadLetterMessage) -> BTreeMap<String, String> {
-    let AttemptCounts { deliveries, nacks } = dead_letter.counts;
+fn dead_letter_attributes(
+    batch: &DeadLetterBatch,
+    id: MessageId,
+    AttemptCounts { deliveries, nacks }: AttemptCounts,
+) -> BTreeMap<String, String> {
     let attributes = [
         ("reason", if nacks > 0 { "nack" } else { "deadline" }.to_owned()),
         ("attempts", deliveries.to_string()),
-        ("topic", dead_letter.topic.as_str().to_owned()),
-        ("message-id", dead_letter.id.to_string()),
-        ("consumer", dead_letter.key.consumer.as_str().to_owned()),
+        ("topic", batch.topic.as_str().to_owned()),
+        ("message-id", id.to_string()),
+        ("consumer", batch.key.consumer.as_str().to_owned()),
     ];
     attributes.into_iter().map(|(name, value)| (format!("trunkline-dead-letter-{name}"), value)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subscription_limit_shrinks_as_server_fills() {
+        let max = DEAD_LETTER_BYTES_PER_SERVER_MAX;
+        let limits = [max / 2 - 1, max / 2, max - 1, max].map(subscription_bytes_max);
+        assert_eq!(limits, [DEAD_LETTER_BYTES_MAX, 1, 1, 0]);
+    }
 }

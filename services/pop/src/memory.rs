@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use trunkline_delivery::dispatcher::{DeliveredMessage, Key, Payload};
 use trunkline_delivery::token::DeliveryToken;
 use trunkline_types::hash64;
+use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, UPLOAD_CHUNKS_AHEAD};
 use trunkline_wire::v1;
 
 /// The memory that a decoded attribute needs beside its name and value.
@@ -28,6 +29,10 @@ impl Payload for CachedMessage {
         self.message.message.as_ref().map_or(0, |message| message.attributes.len() as u64) * ATTRIBUTE_BYTES
     }
 
+    fn copy_bytes(&self) -> u64 {
+        if self.is_large() { u64::from(UPLOAD_CHUNKS_AHEAD * PAYLOAD_CHUNK_BYTES) } else { 0 }
+    }
+
     fn key(&self) -> Option<Key> {
         let key = self.message.message.as_ref().map_or("", |message| &message.key);
         (!key.is_empty()).then(|| hash64(key.as_bytes()))
@@ -35,6 +40,11 @@ impl Payload for CachedMessage {
 }
 
 impl CachedMessage {
+    /// Returns whether the payload is stored separately, in chunks.
+    pub(crate) fn is_large(&self) -> bool {
+        self.message.large.is_some()
+    }
+
     pub(crate) fn received(&self) -> &v1::ReceivedMessage {
         &self.message
     }
@@ -84,7 +94,12 @@ impl MemoryBudget {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.used.load(Ordering::Relaxed) > self.bytes_max
+        self.used() > self.bytes_max
+    }
+
+    /// Returns the sum of all reservations in bytes.
+    pub(crate) fn used(&self) -> u64 {
+        self.used.load(Ordering::Relaxed)
     }
 
     /// Returns a new reservation of 0 bytes.

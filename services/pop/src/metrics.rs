@@ -131,8 +131,8 @@ impl Metrics {
         self.acquires.get_or_create(&Outcome { outcome }).inc();
     }
 
-    pub(crate) fn record_dead_letter(&self, outcome: &'static str) {
-        self.dead_letters.get_or_create(&Outcome { outcome }).inc();
+    pub(crate) fn record_dead_letters(&self, outcome: &'static str, count: usize) {
+        self.dead_letters.get_or_create(&Outcome { outcome }).inc_by(count as u64);
     }
 
     /// Counts an open Consume stream until the returned guard is dropped.

@@ -116,6 +116,7 @@ impl Worker {
         };
         Self {
             reservation: context.memory.reservation(),
+            dead_letters: DeadLetters::new(&context, acquired),
             context,
             key,
             topic,
@@ -130,7 +131,6 @@ impl Worker {
             reads: Reads::new(),
             commit: None,
             commit_retry: RetryDelay::new(),
-            dead_letters: DeadLetters::new(acquired),
             expiry: ExpiryCheck::new(),
             ownership_check: OwnershipCheck::new(),
             deletion_check: DeletionCheck::new(),
@@ -355,10 +355,13 @@ impl Worker {
         while let Some(event) = events.pop() {
             let now_ms = self.at_ms(Instant::now());
             let mut effects = std::mem::take(&mut self.effects);
+            self.dispatcher.limit_dead_letter_bytes(self.context.dead_letters.subscription_bytes_max());
             self.dispatcher.step(now_ms, event, &mut effects);
+            self.dead_letters.reserve(self.dispatcher.dead_letter_bytes());
             for effect in effects.drain(..) {
                 events.extend(self.execute(effect));
             }
+            events.extend(self.dead_letters.start_pushes(&self.context, &self.key, &self.topic));
             self.effects = effects;
         }
     }
@@ -381,9 +384,7 @@ impl Worker {
                 let dead_letter_keys = self.dead_letters.assign_keys(&self.context, &self.dispatcher);
                 self.start_commit(number, CommitData { acknowledged, counts, released, dead_letter_keys });
             }
-            Effect::DeadLetter(dead) => {
-                return self.dead_letters.start_push(&self.context, &self.key, &self.topic, dead);
-            }
+            Effect::DeadLetter(dead) => self.dead_letters.queue(dead),
             Effect::Ended => self.ended = true,
         }
         None

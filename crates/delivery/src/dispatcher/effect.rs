@@ -98,16 +98,13 @@ pub enum Event<M> {
         /// The expired ranges of that response.
         expired: Vec<ExpiredRangeToken>,
     },
-    /// An [`Effect::DeadLetter`] has succeeded.
-    DeadLettered {
-        /// The message ID.
-        id: MessageId,
-    },
-    /// An [`Effect::DeadLetter`] has failed, or its outcome is unknown.
-    DeadLetterFailed {
-        /// The message ID.
-        id: MessageId,
-        /// The delay before the next attempt.
+    /// One or more [`Effect::DeadLetter`]s have finished.
+    DeadLettersPushed {
+        /// The messages that are now in the dead-letter topic.
+        moved: Vec<MessageId>,
+        /// The messages whose push has failed, or has an unknown outcome.
+        failed: Vec<MessageId>,
+        /// The delay before the next attempt for the messages in `failed`.
         retry_ms: u64,
     },
     /// The first message of an [`Effect::Read`] is corrupt on every replica, and an operator has declared it
@@ -240,8 +237,8 @@ pub enum Effect<M> {
         /// and these were never delivered.
         released: IntervalSet,
     },
-    /// Push a message to the dead-letter topic exactly once, and then report [`Event::DeadLettered`] or
-    /// [`Event::DeadLetterFailed`].
+    /// Push a message to the dead-letter topic exactly once, and then report it in an
+    /// [`Event::DeadLettersPushed`].
     DeadLetter(ExhaustedMessage<M>),
     /// The dispatcher has ended, and the pop server can drop it.
     Ended,

@@ -178,10 +178,6 @@ impl Outstanding {
         delivered.chain(self.pending.range(range).map(|(&id, _)| id)).collect()
     }
 
-    pub(super) fn dead_lettering(&self) -> usize {
-        self.dead_lettering.len()
-    }
-
     pub(super) fn history(&self, id: MessageId) -> Option<&DeliveryHistory> {
         let pending = self.pending.get(&id).map(|pending| &pending.history);
         pending.or_else(|| self.delivered.get(&id).map(|delivered| &delivered.history))

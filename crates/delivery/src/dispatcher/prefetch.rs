@@ -23,6 +23,12 @@ pub trait Payload: Clone {
         0
     }
 
+    /// Returns the additional bytes of memory that a push to the dead-letter topic needs to copy a payload that is
+    /// stored separately.
+    fn copy_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns the hash of the message's key, or `None` if it has no key. Messages with the same key are
     /// delivered in order, to one client at a time.
     fn key(&self) -> Option<Key>;
@@ -144,7 +150,8 @@ impl<M: Payload> PrefetchBuffer<M> {
     }
 }
 
-fn cost(message: &impl Payload) -> u64 {
+/// Returns the memory in bytes that `message` uses.
+pub(super) fn cost(message: &impl Payload) -> u64 {
     message.bytes() + message.overhead() + MESSAGE_BYTES
 }
 

@@ -4,6 +4,7 @@
 //! push starts only after that commit. A new dispatcher therefore finds the key of every dead letter that may
 //! have been pushed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -14,28 +15,24 @@ use tracing::{debug, warn};
 use trunkline_delivery::dispatcher::{Dispatcher, Event, ExhaustedMessage};
 use trunkline_delivery::position::DeadLetterDedupKeys;
 use trunkline_ports::Caller;
+use trunkline_types::TopicName;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::Code;
 use trunkline_wire::convert::dead_letter_keys;
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::status::reason;
 
 use super::in_flight::RetryDelay;
-use crate::dead_letters::DeadLetterMessage;
-use crate::error::PopError;
-use crate::memory::CachedMessage;
+use crate::dead_letters::{DeadLetterBatch, DeadLetterMessage, PushOutcome};
+use crate::memory::{CachedMessage, MemoryReservation};
 use crate::ownership::{dead_letter_owner, dead_letter_topic};
 use crate::positions::SubscriptionKey;
 use crate::worker_context::WorkerContext;
 
-/// Timeout of one push of a dead letter without a large payload. After it, the push is retried.
+/// Timeout of one push of dead letters without a large payload. After it, the push is retried.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between two warnings that the access policy blocks the dead letters of one subscription.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The original ID of a dead letter, and the result of its push.
-type PushResult = (MessageId, Result<(), PopError>);
 
 /// The dead letters of one subscription.
 pub(super) struct DeadLetters {
@@ -47,19 +44,25 @@ pub(super) struct DeadLetters {
     /// The deduplication keys, allocated by this or an earlier dispatcher. Each is kept until the position passes
     /// its message.
     keys: DeadLetterDedupKeys,
-    pushes: FuturesUnordered<BoxFuture<'static, PushResult>>,
+    /// The dead letters that [`DeadLetters::start_pushes`] has yet to push.
+    queued: Vec<ExhaustedMessage<CachedMessage>>,
+    pushes: FuturesUnordered<BoxFuture<'static, PushOutcome>>,
+    /// This subscription's part of the server's memory for dead letters.
+    reservation: MemoryReservation,
     retry: RetryDelay,
 }
 
 impl DeadLetters {
-    pub(super) fn new(acquired: &StoredSubscription) -> Self {
+    pub(super) fn new(context: &WorkerContext, acquired: &StoredSubscription) -> Self {
         Self {
             to: acquired.options.as_ref().and_then(dead_letter_topic),
             owner: dead_letter_owner(acquired),
             warned_at: None,
             // The voter validated the keys before they were committed.
             keys: dead_letter_keys(&acquired.dead_letter_keys).unwrap_or_default(),
+            queued: Vec::new(),
             pushes: FuturesUnordered::new(),
+            reservation: context.dead_letters.reservation(),
             retry: RetryDelay::new(),
         }
     }
@@ -77,7 +80,8 @@ impl DeadLetters {
         context: &WorkerContext,
         dispatcher: &Dispatcher<CachedMessage>,
     ) -> DeadLetterDedupKeys {
-        let (position, waiting) = (dispatcher.position(), Vec::from_iter(dispatcher.pending_dead_letters()));
+        let (position, waiting) =
+            (dispatcher.position(), BTreeSet::from_iter(dispatcher.pending_dead_letters()));
         // The position can pass a waiting message if that message expires.
         self.keys.retain(|id, _| *id > position || waiting.contains(id));
         if let Some(to) = &self.to {
@@ -88,41 +92,51 @@ impl DeadLetters {
         waiting.into_iter().filter_map(|id| Some((id, *self.keys.get(&id)?))).collect()
     }
 
-    /// Starts pushing a dead letter of subscription `key`, whose topic is named `topic`. Returns
-    /// a failure event if the push cannot start.
-    pub(super) fn start_push(
+    /// Records that the subscription's dead letters in flight use `bytes` of memory.
+    pub(super) fn reserve(&mut self, bytes: u64) {
+        self.reservation.set(bytes);
+    }
+
+    /// Adds a dead letter to the next push.
+    pub(super) fn queue(&mut self, dead: ExhaustedMessage<CachedMessage>) {
+        self.queued.push(dead);
+    }
+
+    /// Starts pushing the queued dead letters of subscription `key`, whose topic is named `topic`. Returns a failure
+    /// event for those whose push cannot start.
+    pub(super) fn start_pushes(
         &mut self,
         context: &WorkerContext,
         key: &SubscriptionKey,
         topic: &TopicName,
-        dead: ExhaustedMessage<CachedMessage>,
     ) -> Option<Event<CachedMessage>> {
-        let ExhaustedMessage { id, counts, message } = dead;
-        let (Some(to), Some(&dedup_key)) = (self.to.clone(), self.keys.get(&id)) else {
-            // The options have changed since the message ran out of attempts. The state machine decides again
-            // with the current ones.
-            return Some(Event::DeadLetterFailed { id, retry_ms: 0 });
-        };
-        let dead_letter = DeadLetterMessage {
-            to,
-            owner: self.owner.clone(),
-            dedup_key,
-            key: key.clone(),
-            topic: topic.clone(),
-            id,
-            counts,
-            message,
-        };
-        // A large payload must be copied first, which takes longer.
-        let timeout =
-            if dead_letter.message.received().large.is_some() { DEADLINE_MAX } else { PUSH_TIMEOUT };
-        let (dead_letters, until) = (context.dead_letters.clone(), Instant::now() + timeout);
-        self.pushes.push(Box::pin(async move { (id, dead_letters.push(&dead_letter, until).await) }));
-        None
+        let (mut small, mut large, mut failed) = (BTreeMap::new(), Vec::new(), Vec::new());
+        for ExhaustedMessage { id, counts, message } in std::mem::take(&mut self.queued) {
+            match self.keys.get(&id).filter(|_| self.to.is_some()) {
+                Some(&dedup_key) if message.is_large() => {
+                    large.push(BTreeMap::from([(id, DeadLetterMessage { dedup_key, counts, message })]));
+                }
+                Some(&dedup_key) => _ = small.insert(id, DeadLetterMessage { dedup_key, counts, message }),
+                // The options have changed since the message ran out of attempts. The state machine decides again
+                // with the current ones.
+                None => failed.push(id),
+            }
+        }
+        if let Some(to) = &self.to {
+            for messages in std::iter::once(small).chain(large).filter(|messages| !messages.is_empty()) {
+                let (to, owner) = (to.clone(), self.owner.clone());
+                let batch = DeadLetterBatch { to, owner, key: key.clone(), topic: topic.clone(), messages };
+                // A large payload must be copied first, which takes longer.
+                let timeout = if batch.large().is_some() { DEADLINE_MAX } else { PUSH_TIMEOUT };
+                let (publisher, until) = (context.dead_letters.clone(), Instant::now() + timeout);
+                self.pushes.push(Box::pin(async move { publisher.push(&batch, until).await }));
+            }
+        }
+        (!failed.is_empty()).then(|| Event::DeadLettersPushed { moved: Vec::new(), failed, retry_ms: 0 })
     }
 
     /// Resolves when a push completes, or with `None` if none is in flight. Cancel safe.
-    pub(super) async fn next(&mut self) -> Option<PushResult> {
+    pub(super) async fn next(&mut self) -> Option<PushOutcome> {
         self.pushes.next().await
     }
 
@@ -133,29 +147,28 @@ impl DeadLetters {
         context: &WorkerContext,
         key: &SubscriptionKey,
         topic: &TopicName,
-        (id, outcome): PushResult,
+        PushOutcome { moved, failed, error }: PushOutcome,
     ) -> Event<CachedMessage> {
-        match outcome {
-            Ok(()) => {
-                self.retry.reset();
-                context.metrics.record_dead_letter("moved");
-                Event::DeadLettered { id }
-            }
-            Err(error) => {
-                let is_blocked =
-                    error.code() == Code::PermissionDenied || error.is_rpc_with(reason::QUOTA_EXCEEDED);
-                if is_blocked && self.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-                    self.warned_at = Some(Instant::now());
-                    warn!(
-                        %topic, consumer = %key.consumer, %id, %error,
-                        "the access policy blocks a dead letter; the message is kept"
-                    );
-                } else {
-                    debug!(%topic, %id, %error, "dead letter push failed, retrying");
-                }
-                context.metrics.record_dead_letter("failed");
-                Event::DeadLetterFailed { id, retry_ms: self.retry.next_ms(&context.ctx.process) }
-            }
+        if !moved.is_empty() {
+            self.retry.reset();
+            context.metrics.record_dead_letters("moved", moved.len());
         }
+        let mut retry_ms = 0;
+        if let Some(id) = failed.first() {
+            let is_blocked =
+                error.code() == Code::PermissionDenied || error.is_rpc_with(reason::QUOTA_EXCEEDED);
+            if is_blocked && self.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                self.warned_at = Some(Instant::now());
+                warn!(
+                    %topic, consumer = %key.consumer, %id, %error,
+                    "the access policy blocks a dead letter; the message is kept"
+                );
+            } else {
+                debug!(%topic, %id, count = failed.len(), %error, "dead letter push failed, retrying");
+            }
+            context.metrics.record_dead_letters("failed", failed.len());
+            retry_ms = self.retry.next_ms(&context.ctx.process);
+        }
+        Event::DeadLettersPushed { moved, failed: Vec::from_iter(failed), retry_ms }
     }
 }

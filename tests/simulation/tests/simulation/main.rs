@@ -1,5 +1,6 @@
 //! Tests that run the production services in the simulator.
 
+mod dead_letters;
 mod frames;
 mod growth;
 mod latency;

@@ -1,6 +1,9 @@
 //! Tests of dead-lettering and of which failures count as attempts.
 
+use trunkline_types::limits::DEAD_LETTERS_AT_ONCE;
+
 use super::*;
+use crate::dispatcher::dead_letter_window::AT_ONCE_AFTER_FAILURE;
 
 fn harness(counts: &[(u64, u32)], last: u64) -> Harness {
     let policy = Policy { ack_mode: AckMode::Explicit, attempts_max: Some(3), ..ownership(1, &[]).policy };
@@ -9,6 +12,17 @@ fn harness(counts: &[(u64, u32)], last: u64) -> Harness {
 }
 
 impl Harness {
+    /// Reports the result of a push of dead letters. Those that have failed are retried after 500 ms.
+    fn pushed(&mut self, moved: &[u64], failed: &[u64]) {
+        let [moved, failed] = [moved, failed].map(|ids| ids.iter().copied().map(MessageId).collect());
+        self.step(Event::DeadLettersPushed { moved, failed, retry_ms: 500 });
+    }
+
+    /// Like [`Harness::dead_letters`], but returns only the IDs.
+    fn dead_letter_ids(&mut self) -> Vec<u64> {
+        self.dead_letters().into_iter().map(|(id, _)| id).collect()
+    }
+
     /// Completes all commits, and returns the dead letters that the dispatcher then pushes.
     fn dead_letters(&mut self) -> Vec<(u64, AttemptCounts)> {
         self.commit_all();
@@ -36,13 +50,13 @@ fn dead_letters_after_last_attempt() {
     assert_eq!(harness.dead_letters(), [(1, AttemptCounts { deliveries: 3, nacks: 3 })]);
     let late = harness.ack(&[last.unwrap()]);
     assert!(matches!(harness.acked(late), Some(Err(AckRejection::Expired(_)))), "the push has started");
-    harness.step(Event::DeadLetterFailed { id: MessageId(1), retry_ms: 500 });
+    harness.pushed(&[], &[1]);
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
     harness.advance(500);
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [], "not to a client again");
     assert_eq!(harness.dead_letters().len(), 1);
     assert_eq!(harness.dispatcher.position().0, 0);
-    harness.step(Event::DeadLettered { id: MessageId(1) });
+    harness.pushed(&[1], &[]);
     assert_eq!(harness.dispatcher.position().0, 1);
     let late = harness.ack(&[last.unwrap()]);
     assert!(matches!(harness.acked(late), Some(Err(AckRejection::Expired(_)))), "it was not processed");
@@ -96,28 +110,62 @@ fn only_first_of_key_uses_attempts() {
             fail(&mut harness, &delivered);
         }
         assert_eq!(ids(&harness.pop(client.clone(), &[], 9)), [], "{case}: the key waits until 1 is moved");
-        assert_eq!(harness.dead_letters().iter().map(|(id, _)| *id).collect::<Vec<_>>(), [1], "{case}");
-        harness.step(Event::DeadLettered { id: MessageId(1) });
+        assert_eq!(harness.dead_letter_ids(), [1], "{case}");
+        harness.pushed(&[1], &[]);
         let last = harness.pop(client, &[], 9);
         assert_eq!((ids(&last), last[0].attempt), (vec![(2, next_attempt)], next_attempt), "{case}");
     }
 }
 
+/// Returns a harness with `count` messages that are out of attempts.
+fn exhausted(count: u64) -> Harness {
+    harness(&Vec::from_iter((1..=count).map(|id| (id, 3))), count)
+}
+
 #[test]
 fn limits_concurrent_dead_letters() {
-    use trunkline_types::limits::DEAD_LETTERS_AT_ONCE;
-    let counts: Vec<_> = (1..=40).map(|id| (id, 3)).collect();
-    let mut harness = harness(&counts, 41);
-    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [(41, 1)]);
-    let first = harness.dead_letters();
-    assert_eq!(first.len(), DEAD_LETTERS_AT_ONCE);
+    let window = DEAD_LETTERS_AT_ONCE as u64;
+    let mut harness = exhausted(2 * window + 8);
+    harness.last += 1;
+    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [(harness.last, 1)]);
+    let first = harness.dead_letter_ids();
+    assert_eq!(first, Vec::from_iter(1..=window));
     let waiting = harness.start_pop(named("a"), &[], 9, 9_000);
-    first.iter().for_each(|(id, _)| harness.step(Event::DeadLettered { id: MessageId(*id) }));
-    assert_eq!(
-        (harness.dead_letters().len(), harness.outcome(waiting)),
-        (DEAD_LETTERS_AT_ONCE, None),
-        "one after the other"
-    );
+    harness.pushed(&first, &[]);
+    assert_eq!(harness.counts.len(), DEAD_LETTERS_AT_ONCE, "the next ones share one commit");
+    assert_eq!(harness.dead_letter_ids(), Vec::from_iter(window + 1..=2 * window));
+    assert_eq!(harness.outcome(waiting), None);
+}
+
+#[test]
+fn limits_bytes_of_dead_letters() {
+    let mut harness = exhausted(9);
+    harness.dispatcher.limit_dead_letter_bytes(0);
+    harness.start_pop(named("a"), &[], 9, 9_000);
+    assert_eq!(harness.dead_letters(), []);
+    harness.dispatcher.limit_dead_letter_bytes(1);
+    harness.advance(DEAD_LETTER_DELAY_MS);
+    assert_eq!(harness.dead_letter_ids(), [1]);
+    harness.dispatcher.limit_dead_letter_bytes(3 * harness.dispatcher.dead_letter_bytes());
+    harness.advance(DEAD_LETTER_DELAY_MS);
+    assert_eq!(harness.dead_letter_ids(), [2, 3]);
+    harness.dispatcher.limit_dead_letter_bytes(0);
+    harness.pushed(&[1, 3], &[2]);
+    assert_eq!(harness.dispatcher.dead_letter_bytes(), 0);
+}
+
+#[test]
+fn few_dead_letters_are_retried_until_one_succeeds() {
+    let mut harness = exhausted(100);
+    harness.start_pop(named("a"), &[], 9, 9_000);
+    let all = harness.dead_letter_ids();
+    harness.pushed(&[], &all);
+    harness.advance(500);
+    let retried = harness.dead_letter_ids();
+    assert_eq!(retried, all[..AT_ONCE_AFTER_FAILURE]);
+    harness.pushed(&retried[1..], &retried[..1]);
+    harness.advance(DEAD_LETTER_DELAY_MS);
+    assert_eq!(harness.dead_letters().len(), 100 - AT_ONCE_AFTER_FAILURE + 1);
 }
 
 #[test]
@@ -148,7 +196,7 @@ fn rejects_ack_after_failed_dead_letter() {
     harness.nack(&[(delivered[0], None)]).unwrap();
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
     assert_eq!(harness.dead_letters().len(), 1);
-    harness.step(Event::DeadLetterFailed { id: MessageId(1), retry_ms: 500 });
+    harness.pushed(&[], &[1]);
     let late = harness.ack(&delivered);
     assert!(matches!(harness.acked(late), Some(Err(AckRejection::Expired(_)))));
 }
@@ -251,7 +299,7 @@ fn run_stream(attempts: u32, interval_ms: u64, acked: &[u64]) -> Vec<u64> {
         delivered.retain(|token| acked.contains(&token.id.0));
         harness.ack(&delivered);
         for (id, _) in harness.dead_letters() {
-            harness.step(Event::DeadLettered { id: MessageId(id) });
+            harness.pushed(&[id], &[]);
             dead.push(id);
         }
         harness.advance(1_000);

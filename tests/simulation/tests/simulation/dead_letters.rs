@@ -1,0 +1,158 @@
+//! Moves a backlog of small messages to a dead-letter topic, with round trips of 150 ms.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use trunkline_ports::process::TaskGuard;
+use trunkline_simulation::cluster::Cluster;
+use trunkline_simulation::{Simulation, World};
+use trunkline_testkit::{Client, MapBuilder};
+use trunkline_types::DatacenterName;
+use trunkline_wire::v1::{
+    AckLevel, AckMode, DeadLetterPolicy, Earliest, Message, NackRequest, PopRequest, PushRequest,
+    ReadRequest, StartPosition, SubscribeRequest, SubscriptionOptions, pop_service, push_service,
+    start_position,
+};
+
+const TOPIC: &str = "jobs";
+const CONSUMER: &str = "workers";
+const DEAD: &str = "jobs-failed";
+const BACKLOG: usize = 8_000;
+const BATCH: u32 = 1_000;
+const ROUND_TRIP: Duration = Duration::from_millis(150);
+/// The lowest acceptable average, which includes the time to deliver and nack the messages.
+const MOVED_PER_ROUND_TRIP_MIN: usize = 160;
+const WAIT: Duration = Duration::from_secs(1);
+
+/// Starts a cluster with a backlog of 100-byte messages, and a subscription that allows one attempt.
+async fn start(world: &World) -> Cluster {
+    let map = MapBuilder::three_datacenters().round_trips(150).groups(4, 2).build();
+    let cluster = Cluster::start(world, &map).await;
+    let client = cluster.clients_everywhere().remove(0);
+    for topic in [TOPIC, DEAD] {
+        client.create_topic(topic).await.expect("no fault is active");
+    }
+    let options = SubscriptionOptions {
+        start: Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) }),
+        ack_mode: AckMode::Explicit.into(),
+        dead_letter: Some(DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1 }),
+        ..SubscriptionOptions::default()
+    };
+    let subscribe =
+        SubscribeRequest { topic: TOPIC.to_owned(), consumer: CONSUMER.to_owned(), options: Some(options) };
+    client.call(pop_service::SUBSCRIBE, &subscribe).await.expect("no fault is active");
+    let messages = vec![Message { payload: vec![7; 100].into(), ..Message::default() }; BATCH as usize];
+    let push = PushRequest { topic: TOPIC.to_owned(), messages, ack_level: AckLevel::Ordered.into() };
+    for _ in 0..BACKLOG / push.messages.len() {
+        client.call(push_service::PUSH, &push).await.expect("no fault is active");
+    }
+    cluster
+}
+
+/// Starts a consumer that nacks every message.
+fn nack_everything(cluster: &Cluster, client: Client) -> TaskGuard {
+    let pop = PopRequest {
+        topic: TOPIC.to_owned(),
+        consumer: CONSUMER.to_owned(),
+        max_messages: BATCH,
+        wait: WAIT.try_into().ok(),
+        ..PopRequest::default()
+    };
+    let consume = async move {
+        loop {
+            let Ok(response) = client.call(pop_service::POP, &pop).await else {
+                sleep(ROUND_TRIP).await;
+                continue;
+            };
+            let tokens: Vec<_> = response.deliveries.into_iter().map(|delivery| delivery.token).collect();
+            if !tokens.is_empty() {
+                let (topic, consumer) = (TOPIC.to_owned(), CONSUMER.to_owned());
+                // If the nack fails, the messages are delivered again.
+                let _ = client
+                    .call(pop_service::NACK, &NackRequest { topic, consumer, tokens, delay: None })
+                    .await;
+            }
+        }
+    };
+    cluster.clients().process().spawn("consume", consume).abort_on_drop()
+}
+
+/// Reads the dead-letter topic.
+struct Reader {
+    client: Client,
+    /// The original ID of each dead letter so far, in the order of the dead-letter topic.
+    ids: Vec<usize>,
+}
+
+impl Reader {
+    async fn read(&mut self) {
+        let (from, wait) = (self.ids.len() as u64 + 1, WAIT.try_into().ok());
+        let request =
+            ReadRequest { topic: DEAD.to_owned(), from, wait, max_messages: BATCH, ..ReadRequest::default() };
+        let response = self.client.call(pop_service::READ, &request).await.expect("this server is running");
+        for received in response.messages {
+            let attributes = received.message.unwrap_or_default().attributes;
+            self.ids.push(attributes["trunkline-dead-letter-message-id"].parse().expect("a number"));
+        }
+    }
+
+    /// Reads until there are `count` dead letters.
+    async fn wait_for(&mut self, count: usize) {
+        let reading = async {
+            while self.ids.len() < count {
+                self.read().await;
+            }
+        };
+        let finished = timeout(Duration::from_secs(60), reading).await;
+        assert!(finished.is_ok(), "only {} of {count} messages have moved", self.ids.len());
+    }
+
+    /// Waits for late duplicates, and asserts that each message of the backlog has moved once.
+    async fn assert_exactly_once(mut self) {
+        sleep(Duration::from_secs(10)).await;
+        self.read().await;
+        assert_eq!(self.ids.len(), BACKLOG);
+        self.ids.sort_unstable();
+        assert!(self.ids.into_iter().eq(1..=BACKLOG), "a message is missing, and another has moved twice");
+    }
+}
+
+async fn moves_backlog(world: World) {
+    let cluster = start(&world).await;
+    let client = cluster.clients_everywhere().remove(0);
+    let started = Instant::now();
+    let _consumer = nack_everything(&cluster, client.clone());
+    let mut reader = Reader { client, ids: Vec::new() };
+    reader.wait_for(BACKLOG).await;
+    let took = started.elapsed();
+    let round_trips_max = u32::try_from(BACKLOG / MOVED_PER_ROUND_TRIP_MIN).expect("small");
+    assert!(took <= ROUND_TRIP * round_trips_max, "moving {BACKLOG} messages took {took:?}");
+    reader.assert_exactly_once().await;
+}
+
+#[test]
+fn backlog_moves_to_dead_letter_topic_quickly() {
+    Simulation::check(1, moves_backlog);
+}
+
+/// Crashes the dispatcher when the first dead letters are readable. Others are then in flight, or not yet
+/// acknowledged in the position group.
+async fn dispatcher_crashes(world: World) {
+    let mut cluster = start(&world).await;
+    let client =
+        |name: &str| cluster.client(&DatacenterName(name.to_owned()), &DatacenterName(name.to_owned()));
+    let (nyc, mci) = (client("nyc"), client("mci"));
+    let consumer = nack_everything(&cluster, nyc);
+    let mut reader = Reader { client: mci.clone(), ids: Vec::new() };
+    reader.wait_for(1).await;
+    drop(consumer);
+    cluster.crash("nyc-pop-1");
+    let _consumer = nack_everything(&cluster, mci);
+    reader.wait_for(BACKLOG).await;
+    reader.assert_exactly_once().await;
+}
+
+#[test]
+fn backlog_moves_once_despite_dispatcher_crash() {
+    Simulation::check(1, dispatcher_crashes);
+}
