@@ -141,6 +141,8 @@ manifests: ## Check deploy/kubernetes and deploy/systemd
 
 deny: ## Check the licenses and sources of the dependencies with cargo-deny
 	@tests/lint/run cargo-deny --locked check --hide-inclusion-graph bans licenses sources
+	@tests/lint/run cargo-deny --locked --manifest-path tools/compare/Cargo.toml check --config deny.toml \
+		--hide-inclusion-graph bans licenses sources
 
 advisories: ## Check the dependencies for known vulnerabilities; downloads the RustSec database
 	@tests/lint/run cargo-deny --locked check advisories
