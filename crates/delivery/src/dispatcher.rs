@@ -28,7 +28,11 @@
 //! | `outstanding` | Unacknowledged messages, with `history` for their attempts, and `keys` and `ready` for their order. |
 //! | `redelivery` | Decides when a message is redelivered, and which attempts count. |
 //! | `ack_tracker` | Acknowledged IDs and their commits. |
+<<<<<<< HEAD
 //! | `dead_letter_window` | Limits the messages that are being moved to the dead-letter topic. |
+=======
+//! | `commit_window` | The limit on deliveries that no commit has confirmed. |
+>>>>>>> 804829b2 (pop: pipeline position commits and size the commit window by rate)
 //! | `expired_ranges` | IDs that can no longer be delivered. |
 //! | `prefetch`, `reading` | Messages in memory, and the reads that fetch them. |
 //! | `reserving` | Acknowledgements in advance, for ack mode IMMEDIATE. |
@@ -36,7 +40,11 @@
 
 mod ack_tracker;
 mod client;
+<<<<<<< HEAD
 mod dead_letter_window;
+=======
+mod commit_window;
+>>>>>>> 804829b2 (pop: pipeline position commits and size the commit window by rate)
 mod effect;
 mod expired_ranges;
 mod history;
@@ -178,6 +186,7 @@ impl<M: Payload> Dispatcher<M> {
     pub fn step(&mut self, now_ms: u64, event: Event<M>, effects: &mut Vec<Effect<M>>) {
         let counts = self.redelivery.expire(&mut self.outstanding, now_ms, &self.policy);
         self.acks.record_counts(counts, now_ms);
+        self.acks.expire_window(now_ms);
         self.expired_ranges.expire(now_ms);
         match event {
             Event::Pop(pop) => self.pop(now_ms, pop, effects),
@@ -205,9 +214,9 @@ impl<M: Payload> Dispatcher<M> {
                 self.reads.failed(now_ms, number, retry_ms, corrupt_id);
             }
             Event::Committed { number } => {
-                let committed = self.acks.committed(number, effects);
+                let committed = self.acks.committed(number, now_ms, effects);
                 self.reservations.on_commit(&mut self.outstanding, &committed);
-                let dead = self.dead_letters.extract_if(.., |(commit, _)| *commit <= number);
+                let dead = self.dead_letters.extract_if(.., |(commit, _)| *commit <= self.acks.confirmed());
                 effects.extend(dead.map(|(_, dead)| Effect::DeadLetter(dead)));
             }
             Event::CommitFailed { number, retry_ms } => {
@@ -568,7 +577,7 @@ impl<M: Payload> Dispatcher<M> {
         if response.deliveries.len() as u64 >= pop.messages_max {
             return Err(None);
         }
-        if self.acks.deliveries_allowed() == 0 {
+        if self.acks.is_window_full() {
             return Err(Some(Blocked::Uncommitted));
         }
         let Some(message) = self.buffer.get(id).cloned() else { return Err(Some(Blocked::Evicted(id))) };

@@ -216,6 +216,11 @@ impl DeliveryToken {
     pub fn encode(&self) -> Vec<u8> {
         encode(DELIVERY_FORMAT, self)
     }
+
+    /// Like [`Self::encode`], but appends the token to `bytes`.
+    pub fn encode_into(&self, bytes: &mut Vec<u8>) {
+        encode_into(DELIVERY_FORMAT, self, bytes);
+    }
 }
 
 impl ExpiredRangeToken {
@@ -284,8 +289,17 @@ impl From<ExpiredRangeToken> for Token {
 
 fn encode(format: u8, token: &impl Serialize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(BYTES_MAX);
+    encode_into(format, token, &mut bytes);
+    bytes
+}
+
+fn encode_into(format: u8, token: &impl Serialize, bytes: &mut Vec<u8>) {
+    // Twice the limit, so that any field values fit.
+    let mut buffer = [0; 2 * BYTES_MAX];
     bytes.push(format);
-    postcard::to_extend(token, bytes).expect("a few numbers in memory always encode")
+    bytes.extend_from_slice(
+        postcard::to_slice(token, &mut buffer).expect("seven varints fit into the buffer"),
+    );
 }
 
 /// Decodes a value that must fill all of `body`.

@@ -1,8 +1,8 @@
 //! A property test of two dispatchers and their position group under random schedules.
 //!
 //! Clients lose responses, nack and disconnect. Dispatchers crash, or are replaced without noticing. Commits
-//! are lost before or after they are applied. The test covers every ack mode, with and without keys, and ends
-//! with a fault-free phase in which all messages must be acknowledged.
+//! are reordered, and lost before or after they are applied. The test covers every ack mode, with and without
+//! keys, and ends with a fault-free phase in which all messages must be acknowledged.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -82,7 +82,8 @@ struct Server {
     dispatcher: Option<Dispatcher<Message>>,
     /// The immediate read and the long poll.
     reads: [Option<StoreRead>; 2],
-    commit: Option<(u64, Commit)>,
+    /// The commits in flight, oldest first.
+    commits: Vec<(u64, Commit)>,
     subscription: Option<Subscription>,
     waiting: BTreeMap<u64, WaitingPop>,
     /// The deliveries of this dispatcher that clients hold, from the clients' point of view.
@@ -176,7 +177,7 @@ impl World {
             }
             self.pop(0, 0, 6, usize::MAX, ResponseOutcome::Received, false);
             self.advance(200);
-            self.commit(0, true, true);
+            self.commit(0, 0, true, true);
         }
         assert_eq!(self.found().position().0, self.last, "everything is acknowledged in the end");
         let all = (1..=self.last).all(|id| self.processed.contains(&id));

@@ -68,6 +68,11 @@ impl IntervalSet {
         if range.is_empty() {
             return 0;
         }
+        // The common case extends the last range, which needs no allocation.
+        if let Some(mut last) = self.ranges.last_entry().filter(|last| *last.get() == range.start) {
+            last.insert(range.end);
+            return range.end - range.start;
+        }
         let (mut start, mut end) = (range.start, range.end);
         let mut overlap = 0;
         let first = match self.ranges.range(..=start).next_back() {

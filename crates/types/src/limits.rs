@@ -415,12 +415,12 @@ pub const CLIENT_STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
 // Delivery.
 
-/// After this many deliveries without a successful commit, a dispatcher starts a commit to its position group. The
-/// commit can then finish before deliveries have to pause at [`UNCOMMITTED_DELIVERIES_MAX`].
-pub const UNCOMMITTED_DELIVERIES_COMMIT_AT: u64 = 500;
-/// Maximum number of messages that a dispatcher delivers after its last successful commit to its position group. At
-/// this limit, a Pop waits for the next commit.
-pub const UNCOMMITTED_DELIVERIES_MAX: u64 = 1_000;
+/// The number of messages that a dispatcher may always deliver after its last successful commit to its position group.
+/// The limit, called the *commit window*, grows with the delivery rate and the duration of a commit. At the limit, a
+/// Pop waits for the next commit.
+pub const UNCOMMITTED_DELIVERIES_MIN: u64 = 1_000;
+/// The largest commit window. A dispatcher that has been replaced delivers at most this many more messages.
+pub const UNCOMMITTED_DELIVERIES_MAX: u64 = 25_000;
 /// How far a dispatcher may deliver ahead of a subscription's lowest unacknowledged message, in message IDs. At
 /// this limit, it delivers no new messages until that message is acknowledged.
 pub const DELIVERY_WINDOW_MAX: u64 = 20_000;
@@ -431,7 +431,7 @@ pub const READ_THROUGH_AFTER: Duration = Duration::from_millis(200);
 pub const SUBSCRIPTIONS_PER_GROUP_MAX: usize = 1 << 20;
 /// Maximum number of separate ranges of acknowledged IDs in one subscription. Acknowledging out of order creates
 /// ranges: the IDs 5, 6 and 9 form the two ranges 5–6 and 9.
-pub const ACKNOWLEDGED_RANGES_MAX: usize = 20_000;
+pub const ACKNOWLEDGED_RANGES_MAX: usize = 40_000;
 /// The interval at which a pop server commits the acknowledgements of all its subscriptions together. An
 /// acknowledgement is committed sooner if a client is waiting for the commit.
 pub const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
@@ -515,10 +515,7 @@ const _: () = assert!(READ_RESPONSE_BYTES_MAX * DISK_READS_MAX as u64 * 2 <= REA
 // other streams.
 const _: () = assert!(READS_IN_FLIGHT_BYTES_MAX < STREAM_WINDOW_BYTES as u64);
 const _: () = assert!(READ_AHEAD_BYTES_MAX < CACHED_BYTES_MAX);
-const _: () = assert!(
-    UNCOMMITTED_DELIVERIES_COMMIT_AT < UNCOMMITTED_DELIVERIES_MAX
-        && UNCOMMITTED_DELIVERIES_MAX < DELIVERY_WINDOW_MAX
-);
+const _: () = assert!(UNCOMMITTED_DELIVERIES_MIN < UNCOMMITTED_DELIVERIES_MAX);
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 < DEFAULT_FAILURE_TIMEOUT.as_millis());
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() < KEEPALIVE_INTERVAL.as_millis());
 const _: () = assert!(KEEPALIVE_INTERVAL.as_millis() * 3 < DEFAULT_FAILURE_TIMEOUT.as_millis());

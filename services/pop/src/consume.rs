@@ -15,11 +15,9 @@ mod source;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
-use trunkline_ports::{Backoff, CallContext, Caller, Process, Receiver, Responder, ResponseMeter};
+use trunkline_ports::{Backoff, Batching, CallContext, Caller, Process, Receiver, Responder, ResponseMeter};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX};
 use trunkline_wire::{Code, v1};
@@ -30,7 +28,7 @@ use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
 use crate::reading::ReadHandler;
 use crate::validate;
-use acks::{AckFuture, AckResults};
+use acks::{AckResults, PendingAcks};
 use credit::Credit;
 use source::{MessageSource, SourceBatch, prefix_with_start};
 
@@ -40,8 +38,6 @@ const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// How long a stream may take to finish pending acks and responses when the server shuts down.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of ack batches in flight before the stream stops reading requests.
-const ACK_BATCHES_MAX: usize = 32;
 /// Responses that may wait for the client before the stream stops reading its acks.
 const OUTBOX_MAX: usize = 256;
 /// The size limit of a stream's first pop. The limit grows with the responses that the client reads, so that a client
@@ -60,6 +56,7 @@ type PopFuture = BoxFuture<'static, Result<SourceBatch, PopError>>;
 pub(crate) struct ConsumeHandler {
     pub(crate) access: Arc<AccessControl>,
     pub(crate) process: Process,
+    pub(crate) batching: Batching,
     pub(crate) shutdown: Shutdown,
     pub(crate) deliveries: Arc<DeliveryHandler>,
     pub(crate) reader: Arc<ReadHandler>,
@@ -106,6 +103,8 @@ struct ConsumeStream<'a> {
     handler: &'a ConsumeHandler,
     caller: &'a Caller,
     meter: Option<Arc<dyn ResponseMeter>>,
+    /// Declared before `source`, so that its acks are applied before the end of the stream is reported.
+    pending_acks: PendingAcks,
     source: MessageSource,
     credit: Credit,
     /// Whether the client has sent `stop`, and no credit since.
@@ -117,8 +116,6 @@ struct ConsumeStream<'a> {
     /// The start of the current run of failed pops.
     failing_since: Option<Instant>,
     backoff: Backoff,
-    /// The ack batches in flight.
-    pending_acks: FuturesUnordered<AckFuture>,
 }
 
 impl<'a> ConsumeStream<'a> {
@@ -129,6 +126,11 @@ impl<'a> ConsumeStream<'a> {
         source: MessageSource,
     ) -> Self {
         Self {
+            pending_acks: PendingAcks::new(
+                handler.deliveries.clone(),
+                source.subscription().cloned(),
+                handler.batching.clone(),
+            ),
             source,
             handler,
             caller,
@@ -139,7 +141,6 @@ impl<'a> ConsumeStream<'a> {
             pop_bytes: POP_BYTES_FIRST,
             failing_since: None,
             backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
-            pending_acks: FuturesUnordered::new(),
         }
     }
 
@@ -160,7 +161,7 @@ impl<'a> ConsumeStream<'a> {
                     }
                 }
             }
-            let has_capacity = self.pending_acks.len() < ACK_BATCHES_MAX && outbox.len() < OUTBOX_MAX;
+            let has_capacity = self.pending_acks.has_capacity() && outbox.len() < OUTBOX_MAX;
             tokio::select! {
                 biased;
                 sent = outbox.sent() => sent.map(drop)?,
@@ -170,7 +171,7 @@ impl<'a> ConsumeStream<'a> {
                     let _ = timeout(DRAIN_TIMEOUT, self.finish(&mut outbox)).await;
                     return Err(PopError::Draining);
                 }
-                Some(results) = self.pending_acks.next() => {
+                results = self.pending_acks.next() => {
                     outbox.push(ack_response(results));
                 }
                 request = requests.next(), if has_capacity => match request {
@@ -200,7 +201,7 @@ impl<'a> ConsumeStream<'a> {
             tokio::select! {
                 biased;
                 sent = outbox.sent() => sent.map(drop)?,
-                Some(results) = self.pending_acks.next() => {
+                results = self.pending_acks.next() => {
                     outbox.push(ack_response(results));
                 }
             }
@@ -220,12 +221,7 @@ impl<'a> ConsumeStream<'a> {
             self.credit = Credit::default();
             self.pending_pop = None;
         }
-        self.pending_acks.extend(acks::start_all(
-            &self.handler.deliveries,
-            self.source.subscription(),
-            request,
-        )?);
-        Ok(())
+        self.pending_acks.add(request)
     }
 
     /// Returns a future that sleeps for `pause`, and then pops as much as the credit and the rate quota allow.
@@ -238,7 +234,10 @@ impl<'a> ConsumeStream<'a> {
         access.limit_batch(&caller, &mut max_messages, &mut max_bytes);
         let fetch = self.source.pop(self.meter.clone(), max_messages, max_bytes);
         Some(Box::pin(async move {
-            tokio::time::sleep(pause).await;
+            // Even a sleep of zero lasts until the timer's next millisecond.
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
             access.wait_for_rate(&caller).await;
             match fetch.await {
                 // The stream pauses, and asks for the messages again when the connection has headroom.

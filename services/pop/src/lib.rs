@@ -157,6 +157,7 @@ pub async fn start(
     let reader = Arc::new(ReadHandler { topics: topics.clone(), stores, starts });
     let consumer = ConsumeHandler {
         access: access.clone(),
+        batching: ctx.batching.clone(),
         process: ctx.process.clone(),
         shutdown: shutdown.clone(),
         deliveries: deliveries.clone(),

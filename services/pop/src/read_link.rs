@@ -1,9 +1,9 @@
 //! Multiplexes all of this server's reads from one store over a single Reads stream. Tags match responses to
 //! requests.
 //!
-//! Reads of existing messages are sent immediately, together with everything else that is queued. Long polls
-//! are sent at the batch interval, so that they share a frame. Long polls for the same message share one
-//! request and one response.
+//! Reads of existing messages are sent immediately, together with everything else that is queued. While the server
+//! is busy, long polls wait for its next batching tick, so that they share a frame. Long polls for the same message
+//! share one request and one response.
 //!
 //! When a stream ends, pending reads are sent again on the next one, which is safe because reads are
 //! idempotent. If the store is unresponsive or reconnecting fails, they fail, and the caller can try another

@@ -26,6 +26,9 @@ mod reads;
 use std::pin::pin;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::debug;
@@ -39,7 +42,7 @@ use trunkline_wire::v1;
 use crate::change::{ChangeEffect, SubscriptionChange};
 use crate::error::PopError;
 use crate::handle::{AckCall, AckOp, Command, DispatchProgress, Inbox, PopCall};
-use crate::memory::{CachedMessage, MemoryReservation, delivery};
+use crate::memory::{CachedMessage, MemoryReservation, encode_deliveries};
 use crate::ownership::ownership;
 use crate::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
 use crate::reply::Reply;
@@ -51,7 +54,7 @@ use callers::PendingCalls;
 use dead_lettering::DeadLetters;
 use deletion_check::DeletionCheck;
 use expiry::ExpiryCheck;
-use in_flight::{InFlight, RetryDelay, finished};
+use in_flight::RetryDelay;
 use ownership_check::OwnershipCheck;
 use reads::{ReadResult, Reads};
 
@@ -78,7 +81,8 @@ pub(crate) struct Worker {
     locality: Locality,
     callers: PendingCalls,
     reads: Reads,
-    commit: Option<InFlight<CommitResult>>,
+    /// The commits in flight. Each resolves with its number, its duration and its result.
+    commits: FuturesUnordered<BoxFuture<'static, (u64, Duration, CommitResult)>>,
     commit_retry: RetryDelay,
     dead_letters: DeadLetters,
     expiry: ExpiryCheck,
@@ -129,7 +133,7 @@ impl Worker {
             locality: Locality::default(),
             callers: PendingCalls::default(),
             reads: Reads::new(),
-            commit: None,
+            commits: FuturesUnordered::new(),
             commit_retry: RetryDelay::new(),
             expiry: ExpiryCheck::new(),
             ownership_check: OwnershipCheck::new(),
@@ -155,7 +159,7 @@ impl Worker {
                 () = self.inbox.stale.notified() => self.revalidate().await,
                 (number, result) = self.reads.next() => self.on_read(number, result),
                 earliest = self.expiry.earliest() => self.step(Event::Trimmed { earliest }),
-                (commit, result) = finished(&mut self.commit) => self.on_commit(&commit, result),
+                Some((number, took, result)) = self.commits.next() => self.on_commit(number, took, result),
                 current = self.ownership_check.result() => {
                     if let Some(change) = current {
                         self.apply_change(change);
@@ -320,8 +324,7 @@ impl Worker {
         self.step(event);
     }
 
-    fn on_commit(&mut self, commit: &InFlight<CommitResult>, result: CommitResult) {
-        let number = commit.number;
+    fn on_commit(&mut self, number: u64, took: Duration, result: CommitResult) {
         let mut missed_update = false;
         let (outcome, event) = match result {
             CommitResult::Committed { revision } => {
@@ -340,7 +343,7 @@ impl Worker {
                 ("failed", Event::CommitFailed { number, retry_ms })
             }
         };
-        self.context.metrics.record_commit(outcome, commit.started_at.elapsed());
+        self.context.metrics.record_commit(outcome, took);
         self.step(event);
         if missed_update {
             self.check_ownership();
@@ -414,7 +417,7 @@ impl Worker {
             Some(_) => key.sign_delivery_for(token, principal),
         };
         let response = |principal| v1::PopResponse {
-            deliveries: deliveries.iter().map(|one| delivery(one, bind(one.token, principal))).collect(),
+            deliveries: encode_deliveries(deliveries, |token| bind(token, principal)),
             expired: expired.iter().map(|&token| range(key.sign_range_for(token, principal))).collect(),
             ack_deadline: self.ack_deadline.try_into().ok(),
         };
@@ -433,8 +436,11 @@ impl Worker {
 
     fn start_commit(&mut self, number: u64, progress: CommitData) {
         let (positions, key, epoch) = (self.context.positions.clone(), self.key.clone(), self.epoch);
-        let commit = async move { positions.commit(&key, epoch, &progress).await };
-        self.commit = Some(InFlight::new(number, commit));
+        let started_at = Instant::now();
+        self.commits.push(Box::pin(async move {
+            let result = positions.commit(&key, epoch, &progress).await;
+            (number, started_at.elapsed(), result)
+        }));
     }
 
     /// Applies a change that the feed has reported. The worker delivers nothing in the meantime.

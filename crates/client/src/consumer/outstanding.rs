@@ -1,7 +1,7 @@
 //! Tracks a consumer's unsettled deliveries, and the acks, nacks and releases that are still to be sent or
 //! confirmed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,9 +29,10 @@ struct UnsettledDelivery {
 pub(super) struct Outstanding {
     unsettled: BTreeMap<Bytes, UnsettledDelivery>,
     unsettled_bytes: u64,
-    /// Acks that the server has not confirmed. The flag is true if the ack has been sent on the current
-    /// stream.
-    acks: BTreeMap<Bytes, (Option<AckReply>, bool)>,
+    /// Acks that the server has not confirmed.
+    acks: BTreeMap<Bytes, Option<AckReply>>,
+    /// The tokens in `acks` that have not been sent on the current stream.
+    unsent_acks: BTreeSet<Bytes>,
     /// The time until which all acks are paused, after the server rejected one with a retryable error.
     acks_paused_until: Option<Instant>,
     nacks: Vec<ConsumeNack>,
@@ -57,7 +58,8 @@ impl Outstanding {
 
     pub(super) fn ack(&mut self, token: Bytes, reply: Option<AckReply>) {
         self.untrack(&token);
-        self.acks.insert(token, (reply, false));
+        self.unsent_acks.insert(token.clone());
+        self.acks.insert(token, reply);
     }
 
     pub(super) fn nack(&mut self, token: Bytes, delay: Option<Duration>) {
@@ -86,8 +88,8 @@ impl Outstanding {
     pub(super) fn on_error(&mut self, token: &Bytes, status: Status, is_final: bool) {
         if is_final {
             self.complete_ack(token, Err(status));
-        } else if let Some((_, is_sent)) = self.acks.get_mut(token) {
-            *is_sent = false;
+        } else if self.acks.contains_key(token) {
+            self.unsent_acks.insert(token.clone());
         }
     }
 
@@ -101,7 +103,8 @@ impl Outstanding {
     }
 
     fn complete_ack(&mut self, token: &Bytes, result: Result<(), Status>) {
-        if let Some((Some(reply), _)) = self.acks.remove(token) {
+        self.unsent_acks.remove(token);
+        if let Some(Some(reply)) = self.acks.remove(token) {
             // The application may have dropped the `Acked` future.
             let _ = reply.send(result);
         }
@@ -109,7 +112,7 @@ impl Outstanding {
 
     /// Prepares for a new stream, on which unconfirmed acks are sent again.
     pub(super) fn reset_for_new_stream(&mut self) {
-        self.acks.values_mut().for_each(|(_, is_sent)| *is_sent = false);
+        self.unsent_acks = self.acks.keys().cloned().collect();
         self.renew_at = None;
         self.acks_paused_until = None;
     }
@@ -122,13 +125,8 @@ impl Outstanding {
     /// Returns a request with as many unsent acks, nacks and releases as one request allows, or `None` if
     /// there are none.
     pub(super) fn next_request(&mut self) -> Option<ConsumeRequest> {
-        let unsent = self.acks.iter_mut().filter(|(_, (_, is_sent))| !is_sent);
         let limit = if self.acks_paused_until.is_none() { TOKENS_MAX } else { 0 };
-        let acks = unsent.take(limit).map(|(token, (_, is_sent))| {
-            *is_sent = true;
-            token.clone()
-        });
-        let acks: Vec<Bytes> = acks.collect();
+        let acks: Vec<Bytes> = std::iter::from_fn(|| self.unsent_acks.pop_first()).take(limit).collect();
         let count = self.nacks.len().min(TOKENS_MAX);
         let nacks: Vec<ConsumeNack> = self.nacks.drain(..count).collect();
         let count = self.releases.len().min(TOKENS_MAX);

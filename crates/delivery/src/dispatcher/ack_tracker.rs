@@ -1,19 +1,34 @@
 //! Tracks acknowledged IDs, and batches them into commits to the position group.
+//!
+//! Each commit carries the changes since the previous one. Several commits can be in flight, so that neither an Ack
+//! nor a full commit window waits for two round trips. The position group may apply them in any order, or only some
+//! of them. These rules make that safe:
+//!
+//! - Commits that are in flight together give the same result in any order. Acknowledgements only add IDs. A message's
+//!   attempt counts replace the stored ones, so a commit waits while other counts of the same message are in flight.
+//!   Reservations are withdrawn only while no commit is in flight.
+//! - A commit is *confirmed* when it and all earlier commits have succeeded. Only then are its Acks answered.
+//! - After a failure, no commit starts until all results have arrived. The next commit then repeats the changes of all
+//!   unconfirmed commits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 
-use trunkline_types::limits::{
-    COMMIT_INTERVAL, UNCOMMITTED_DELIVERIES_COMMIT_AT, UNCOMMITTED_DELIVERIES_MAX, WAITING_ACKS_MAX,
-};
+use trunkline_types::limits::{COMMIT_INTERVAL, WAITING_ACKS_MAX};
 use trunkline_types::{FencingToken, IntervalSet, MessageId};
 
+use super::commit_window::CommitWindow;
 use super::effect::{AckRejection, Effect, ExpiredTokens};
 use crate::position::AttemptCounts;
 use crate::token::DeliveryToken;
 
 const COMMIT_INTERVAL_MS: u64 = 200;
 const _: () = assert!(COMMIT_INTERVAL.as_millis() == COMMIT_INTERVAL_MS as u128);
+/// The minimum time between the starts of two commits that are in flight together. Every commit costs an fsync on
+/// each voter, so changes that arrive within this time share one.
+const COMMIT_SPACING_MS: u64 = 50;
+/// The maximum number of unconfirmed commits. With [`COMMIT_SPACING_MS`], this covers a round trip of 400 ms.
+const COMMITS_IN_FLIGHT_MAX: usize = 8;
 
 /// An Ack request that waits until its acknowledgements are committed.
 #[derive(Debug)]
@@ -35,10 +50,20 @@ pub(super) struct ClientAttempts {
     pub(super) attempts: RangeInclusive<u32>,
 }
 
-/// A commit whose result has not arrived.
+/// The result of a commit, as far as it is known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CommitState {
+    Waiting,
+    Succeeded,
+    Failed,
+}
+
+/// A commit that has started and is not confirmed.
 #[derive(Debug)]
 struct InFlightCommit {
     number: u64,
+    state: CommitState,
+    started_ms: u64,
     acknowledged: IntervalSet,
     counts: BTreeMap<MessageId, AttemptCounts>,
     acks: Vec<WaitingAck>,
@@ -69,15 +94,17 @@ pub(super) struct AckTracker {
     acked_by: BTreeMap<MessageId, ClientAttempts>,
     /// The Ack requests that wait for the next commit.
     acks: Vec<WaitingAck>,
-    in_flight: Option<InFlightCommit>,
+    /// The unconfirmed commits, oldest first.
+    in_flight: VecDeque<InFlightCommit>,
     /// The number of commits started so far.
     commits: u64,
+    /// The number of the last confirmed commit.
+    confirmed: u64,
+    /// No commit starts while the commit with this number, or an earlier one, is in flight.
+    barrier: u64,
     /// The earliest time for the next commit, after a failure.
     not_before_ms: u64,
-    /// The number of deliveries so far.
-    delivered: u64,
-    /// The number of deliveries that a successful commit has confirmed.
-    delivered_confirmed: u64,
+    window: CommitWindow,
     /// Whether to commit without waiting for the commit interval, because a client is waiting or a newer
     /// dispatcher may exist.
     is_urgent: bool,
@@ -96,11 +123,12 @@ impl AckTracker {
             acked_here: IntervalSet::new(),
             acked_by: BTreeMap::new(),
             acks: Vec::new(),
-            in_flight: None,
+            in_flight: VecDeque::new(),
             commits: 0,
+            confirmed: 0,
+            barrier: 0,
             not_before_ms: 0,
-            delivered: 0,
-            delivered_confirmed: 0,
+            window: CommitWindow::new(),
             is_urgent: false,
         }
     }
@@ -134,7 +162,11 @@ impl AckTracker {
     /// Acknowledges `id` and records its client. A repeated ack then succeeds only with a token from the
     /// attempts in `by`.
     pub(super) fn acknowledge_by(&mut self, id: MessageId, by: ClientAttempts, now_ms: u64) {
-        self.acknowledge(id..id + 1, now_ms);
+        if self.acknowledged.insert(id.0..id.0 + 1) > 0 {
+            self.start_timer(now_ms);
+            self.counts.remove(&id);
+            self.uncommitted.insert(id.0..id.0 + 1);
+        }
         self.acked_here.insert(id.0..id.0 + 1);
         if by != self.all_attempts {
             self.acked_by.insert(id, by);
@@ -165,6 +197,11 @@ impl AckTracker {
         for (id, counts) in counts {
             self.start_timer(now_ms);
             self.counts.insert(id, counts);
+            let conflicts =
+                |commit: &&InFlightCommit| commit.counts.get(&id).is_some_and(|sent| *sent != counts);
+            if let Some(commit) = self.in_flight.iter().rfind(conflicts) {
+                self.barrier = self.barrier.max(commit.number);
+            }
         }
     }
 
@@ -188,13 +225,18 @@ impl AckTracker {
         !(self.uncommitted.is_empty() && self.counts.is_empty() && self.released.is_empty())
     }
 
-    /// Returns the number of deliveries that are allowed before a commit must succeed.
-    pub(super) fn deliveries_allowed(&self) -> u64 {
-        UNCOMMITTED_DELIVERIES_MAX.saturating_sub(self.unconfirmed())
+    /// Returns whether a commit must succeed before the next delivery.
+    pub(super) fn is_window_full(&self) -> bool {
+        self.window.is_full()
     }
 
     pub(super) fn record_delivery(&mut self) {
-        self.delivered += 1;
+        self.window.record_delivery();
+    }
+
+    /// See [`CommitWindow::expire`].
+    pub(super) fn expire_window(&mut self, now_ms: u64) {
+        self.window.expire(now_ms);
     }
 
     /// Requests a commit without waiting for the commit interval.
@@ -215,13 +257,14 @@ impl AckTracker {
         ids: &[MessageId],
         effects: &mut Vec<Effect<M>>,
     ) {
-        let waiting = self.acks.len() + self.in_flight.as_ref().map_or(0, |commit| commit.acks.len());
-        let in_flight = self.in_flight.as_mut().filter(|commit| overlaps(&commit.acknowledged, ids));
+        let waiting = self.acks.len() + self.in_flight.iter().map(|commit| commit.acks.len()).sum::<usize>();
         if waiting >= WAITING_ACKS_MAX {
             effects.push(Effect::AckRejected { ack: ack.number, reason: AckRejection::TooManyWaiting });
         } else if overlaps(&self.uncommitted, ids) {
             self.acks.push(ack);
-        } else if let Some(commit) = in_flight {
+        } else if let Some(commit) =
+            self.in_flight.iter_mut().rfind(|commit| overlaps(&commit.acknowledged, ids))
+        {
             commit.acks.push(ack);
         } else {
             effects.push(response(ack));
@@ -230,34 +273,41 @@ impl AckTracker {
 
     /// Starts the next commit if it is due. With `at_once`, it does not wait for the commit interval.
     pub(super) fn commit_if_due<M>(&mut self, now_ms: u64, at_once: bool, effects: &mut Vec<Effect<M>>) {
-        if self.in_flight.is_some() || self.wake_at(at_once).is_none_or(|at_ms| at_ms > now_ms) {
+        if self.wake_at(at_once).is_none_or(|at_ms| at_ms > now_ms) {
             return;
         }
         self.commits += 1;
         self.is_urgent = false;
         let commit = InFlightCommit {
             number: self.commits,
+            state: CommitState::Waiting,
+            started_ms: now_ms,
             acknowledged: std::mem::take(&mut self.uncommitted),
             counts: std::mem::take(&mut self.counts),
             acks: std::mem::take(&mut self.acks),
-            delivered: self.delivered,
+            delivered: self.window.delivered(),
         };
         effects.push(Effect::Commit {
             number: commit.number,
             acknowledged: commit.acknowledged.clone(),
             counts: commit.counts.clone(),
-            released: self.released.clone(),
+            // A dispatcher that withdraws reservations ends if a commit fails, so it never repeats them.
+            released: std::mem::take(&mut self.released),
         });
-        self.in_flight = Some(commit);
+        self.in_flight.push_back(commit);
     }
 
-    /// Returns when the next commit is due, or `None` if there is nothing to commit or a commit is in flight.
+    /// Returns when the next commit is due, or `None` if there is nothing to commit or it must wait for a commit in
+    /// flight. Only an urgent commit starts while another is in flight.
     pub(super) fn wake_at(&self, at_once: bool) -> Option<u64> {
-        if self.in_flight.is_some() {
-            return None;
+        let is_requested = self.is_urgent || !self.acks.is_empty();
+        if let Some((oldest, newest)) = self.in_flight.front().zip(self.in_flight.back()) {
+            let may_start = oldest.number > self.barrier && self.in_flight.len() < COMMITS_IN_FLIGHT_MAX;
+            let frees_window = self.window.is_half_full() && self.window.delivered() > newest.delivered;
+            return (may_start && (is_requested || frees_window))
+                .then_some(newest.started_ms + COMMIT_SPACING_MS);
         }
-        let is_urgent =
-            self.is_urgent || !self.acks.is_empty() || self.unconfirmed() >= UNCOMMITTED_DELIVERIES_COMMIT_AT;
+        let is_urgent = is_requested || self.window.is_half_full();
         if is_urgent || (at_once && self.has_changed()) {
             Some(self.not_before_ms)
         } else if !self.has_changed() {
@@ -268,21 +318,50 @@ impl AckTracker {
         }
     }
 
-    /// Handles a successful commit, and returns the IDs that it acknowledged.
-    pub(super) fn committed<M>(&mut self, number: u64, effects: &mut Vec<Effect<M>>) -> IntervalSet {
-        let Some(commit) = self.in_flight.take_if(|commit| commit.number == number) else {
-            return IntervalSet::new();
-        };
-        self.delivered_confirmed = commit.delivered;
-        self.not_before_ms = 0;
-        self.released = IntervalSet::new();
-        effects.extend(commit.acks.into_iter().map(response));
-        commit.acknowledged
+    /// Handles a successful commit, and returns the IDs whose acknowledgement is now confirmed.
+    pub(super) fn committed<M>(
+        &mut self,
+        number: u64,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> IntervalSet {
+        self.set_state(number, CommitState::Succeeded);
+        let (mut acknowledged, mut delivered) = (Vec::new(), None);
+        while let Some(commit) = self.in_flight.pop_front_if(|commit| commit.state == CommitState::Succeeded)
+        {
+            (self.confirmed, delivered) = (commit.number, Some(commit.delivered));
+            effects.extend(commit.acks.into_iter().map(response));
+            acknowledged.extend(commit.acknowledged.iter());
+        }
+        if let Some(delivered) = delivered {
+            self.window.confirm(delivered, now_ms);
+        }
+        self.requeue_after_failure(now_ms);
+        acknowledged.into_iter().collect()
     }
 
     /// Handles a failed commit. Its changes become part of the next commit.
     pub(super) fn failed(&mut self, number: u64, now_ms: u64, retry_ms: u64) {
-        if let Some(mut commit) = self.in_flight.take_if(|commit| commit.number == number) {
+        if self.is_in_flight(number) {
+            self.set_state(number, CommitState::Failed);
+            (self.barrier, self.not_before_ms) = (self.commits, now_ms + retry_ms);
+            self.requeue_after_failure(now_ms);
+        }
+    }
+
+    fn set_state(&mut self, number: u64, state: CommitState) {
+        if let Some(commit) = self.in_flight.iter_mut().find(|commit| commit.number == number) {
+            commit.state = state;
+        }
+    }
+
+    /// Moves the changes of the unconfirmed commits to the next commit, if all their results have arrived. The oldest
+    /// has then failed, because it would otherwise be confirmed.
+    fn requeue_after_failure(&mut self, now_ms: u64) {
+        if self.in_flight.iter().any(|commit| commit.state == CommitState::Waiting) {
+            return;
+        }
+        while let Some(mut commit) = self.in_flight.pop_back() {
             for range in commit.acknowledged.iter() {
                 self.uncommitted.insert(range);
             }
@@ -294,25 +373,29 @@ impl AckTracker {
             commit.acks.append(&mut self.acks);
             self.acks = commit.acks;
             self.uncommitted_since_ms = now_ms;
-            self.not_before_ms = now_ms + retry_ms;
         }
     }
 
+    /// Returns the number of the last confirmed commit. All changes up to that commit are committed.
+    pub(super) fn confirmed(&self) -> u64 {
+        self.confirmed
+    }
+
     pub(super) fn is_committing(&self) -> bool {
-        self.in_flight.is_some()
+        !self.in_flight.is_empty()
     }
 
     pub(super) fn is_in_flight(&self, number: u64) -> bool {
-        self.in_flight.as_ref().is_some_and(|commit| commit.number == number)
+        self.in_flight.iter().any(|commit| commit.number == number)
     }
 
     /// Returns whether all changes are committed and all Ack requests are answered.
     pub(super) fn is_settled(&self) -> bool {
-        self.in_flight.is_none() && !self.has_changed() && self.acks.is_empty()
+        self.in_flight.is_empty() && !self.has_changed() && self.acks.is_empty()
     }
 
     pub(super) fn time_out_acks<M>(&mut self, now_ms: u64, effects: &mut Vec<Effect<M>>) {
-        let in_flight = self.in_flight.as_mut().map(|commit| &mut commit.acks);
+        let in_flight = self.in_flight.iter_mut().map(|commit| &mut commit.acks);
         for acks in std::iter::once(&mut self.acks).chain(in_flight) {
             acks.retain(|ack| {
                 let in_time = now_ms < ack.deadline_ms;
@@ -331,13 +414,9 @@ impl AckTracker {
 
     /// Removes and returns all waiting Ack requests, oldest first.
     pub(super) fn take_acks(&mut self) -> Vec<WaitingAck> {
-        let mut acks = self.in_flight.take().map(|commit| commit.acks).unwrap_or_default();
+        let mut acks: Vec<_> = self.in_flight.drain(..).flat_map(|commit| commit.acks).collect();
         acks.append(&mut self.acks);
         acks
-    }
-
-    fn unconfirmed(&self) -> u64 {
-        self.delivered - self.delivered_confirmed
     }
 }
 

@@ -225,7 +225,8 @@ pub enum Effect<M> {
     /// Read messages from a store. This supersedes an earlier read with the same value of `wait`, whose
     /// result is ignored.
     Read(StoreRead),
-    /// Commit the changes to the position group. At most one commit is in flight.
+    /// Commit the changes to the position group. Several commits can be in flight. They may be applied, and their
+    /// results reported, in any order.
     Commit {
         /// Identifies the commit in the event that reports its result.
         number: u64,

@@ -70,7 +70,8 @@ pub(super) enum TokenValidity {
 /// The state of each unacknowledged message, indexed by client, by key and by due time.
 #[derive(Debug, Default)]
 pub(super) struct Outstanding {
-    delivered: BTreeMap<MessageId, Delivered>,
+    /// The values are boxed because they are large, and a B-tree moves its values at each insertion and removal.
+    delivered: BTreeMap<MessageId, Box<Delivered>>,
     by_client: BTreeMap<Client, ClientDeliveries>,
     /// The ack deadlines of `delivered`, as (time, ID).
     due: BTreeSet<(u64, MessageId)>,
@@ -125,7 +126,7 @@ impl Outstanding {
 
     /// Returns the client that holds a message, and the recipient that holds its key.
     pub(super) fn holder(&self, id: MessageId) -> Option<(&Client, &KeyOwner)> {
-        self.delivered.get(&id).map(|Delivered { assignment, .. }| (&assignment.client, &assignment.owner))
+        self.delivered.get(&id).map(|delivered| (&delivered.assignment.client, &delivered.assignment.owner))
     }
 
     /// Returns the history of a message that a client holds, and whether it is the lowest unacknowledged message
@@ -233,7 +234,7 @@ impl Outstanding {
             });
             self.refresh(key);
         }
-        self.delivered.insert(id, delivered);
+        self.delivered.insert(id, Box::new(delivered));
     }
 
     /// Removes a message that was acknowledged, has expired or was dead-lettered. Returns the first of the
@@ -383,7 +384,7 @@ impl Outstanding {
 
     /// Returns the validity of this dispatcher's token for an unacknowledged message.
     pub(super) fn validity(&self, id: MessageId, attempt: u32) -> TokenValidity {
-        if let Some(Delivered { history, .. }) = self.delivered.get(&id) {
+        if let Some(Delivered { history, .. }) = self.delivered.get(&id).map(Box::as_ref) {
             return match attempt {
                 0 => TokenValidity::Unknown,
                 _ if attempt > history.attempt => TokenValidity::Unknown,
@@ -434,7 +435,7 @@ impl Outstanding {
     }
 
     fn take_delivered(&mut self, id: MessageId) -> Option<Delivered> {
-        let delivered = self.delivered.remove(&id)?;
+        let delivered = *self.delivered.remove(&id)?;
         self.due.remove(&(delivered.assignment.due_ms, id));
         if let Some(deliveries) = self.by_client.get_mut(&delivered.assignment.client) {
             deliveries.ids.remove(&id);

@@ -7,6 +7,7 @@ mod expired_ranges;
 mod keys;
 mod modes;
 mod next_pop;
+mod pipelining;
 mod reading;
 mod takeovers;
 mod waiting;
@@ -38,9 +39,11 @@ struct Harness {
     lost: Option<u64>,
     pops: u64,
     reads: Vec<StoreRead>,
-    /// The commit in flight. It completes when the test calls `commit`.
+    /// The oldest commit in flight. It completes when the test calls `commit`.
     commit: Option<(u64, IntervalSet)>,
-    /// The counts in that commit.
+    /// The other commits in flight, oldest first.
+    later_commits: Vec<(u64, IntervalSet)>,
+    /// The counts in the newest commit.
     counts: BTreeMap<MessageId, AttemptCounts>,
     released: IntervalSet,
     /// The keys of messages, by ID.
@@ -100,6 +103,7 @@ impl Harness {
             pops: 0,
             reads: Vec::new(),
             commit: None,
+            later_commits: Vec::new(),
             counts: BTreeMap::new(),
             released: IntervalSet::new(),
             keys: BTreeMap::new(),
@@ -120,13 +124,15 @@ impl Harness {
                     self.reads.push(read);
                 }
                 Effect::Commit { number, acknowledged, counts, released } => {
-                    assert!(self.commit.is_none(), "one commit at a time");
-                    self.commit = Some((number, acknowledged));
+                    self.later_commits.push((number, acknowledged));
                     (self.counts, self.released) = (counts, released);
                 }
                 Effect::Ended => self.ended = true,
                 other => self.effects.push(other),
             }
+        }
+        if self.commit.is_none() && !self.later_commits.is_empty() {
+            self.commit = Some(self.later_commits.remove(0));
         }
         let is_ready = |read: &StoreRead| !read.wait || read.from.0 <= self.last;
         if let Some(at) = self.reads.iter().position(is_ready) {
@@ -251,7 +257,7 @@ impl Harness {
         }
     }
 
-    /// Completes the commit in flight, and returns the IDs that it acknowledged.
+    /// Completes the oldest commit in flight, and returns the IDs that it acknowledged.
     fn commit(&mut self) -> Vec<std::ops::Range<u64>> {
         let (number, acknowledged) = self.commit.take().expect("a commit is in flight");
         self.step(Event::Committed { number });

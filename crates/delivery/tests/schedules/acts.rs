@@ -48,9 +48,10 @@ pub(super) enum Action {
     Disconnect {
         server: usize,
     },
-    /// Completes the commit in flight. It succeeds if it is both `applied` and `answered`.
+    /// Completes one of the commits in flight. It succeeds if it is both `applied` and `answered`.
     Commit {
         server: usize,
+        index: usize,
         applied: bool,
         answered: bool,
     },
@@ -85,8 +86,8 @@ pub(super) fn action() -> impl Strategy<Value = Action> {
             .prop_map(|(client, server, delay_ms)| Action::Nack { client, server, delay_ms }),
         1 => (0usize..3, 0usize..2).prop_map(|(client, server)| Action::Extend { client, server }),
         1 => (0usize..2).prop_map(|server| Action::Disconnect { server }),
-        4 => (0usize..2, any::<bool>(), any::<bool>())
-            .prop_map(|(server, applied, answered)| Action::Commit { server, applied, answered }),
+        4 => (0usize..2, 0usize..8, any::<bool>(), any::<bool>())
+            .prop_map(|(server, index, applied, answered)| Action::Commit { server, index, applied, answered }),
         3 => (1u64..1_500).prop_map(Action::Time),
         1 => (0usize..2).prop_map(|server| Action::TakeOver { server }),
         1 => (0usize..2).prop_map(|server| Action::Evict { server }),
@@ -139,7 +140,9 @@ impl World {
                 state.waiting.retain(|_, waiting| waiting.client != STREAM);
                 self.step(server, Event::Disconnected { client: client(STREAM) });
             }
-            Action::Commit { server, applied, answered } => self.commit(server, applied, answered),
+            Action::Commit { server, index, applied, answered } => {
+                self.commit(server, index, applied, answered)
+            }
             Action::Time(ms) => self.advance(ms),
             Action::TakeOver { server } => self.take_over(server),
             Action::Evict { server } => {

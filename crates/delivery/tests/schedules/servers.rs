@@ -83,7 +83,6 @@ impl World {
             }
             Effect::Read(request) => state.reads[usize::from(request.wait)] = Some(request),
             Effect::Commit { number, acknowledged, counts, released } => {
-                assert!(state.commit.is_none(), "one commit at a time");
                 let subscription = state.subscription.as_ref().unwrap();
                 let (instance, generation, token) =
                     (subscription.instance, subscription.generation, subscription.fencing_token);
@@ -98,7 +97,7 @@ impl World {
                     released,
                     dead_letter_keys: [].into(),
                 };
-                state.commit = Some((number, commit));
+                state.commits.push((number, commit));
             }
             Effect::Ended => *state = Server::default(),
             Effect::Acked { .. } | Effect::AckRejected { .. } => {}
@@ -126,8 +125,10 @@ impl World {
         }
     }
 
-    pub(super) fn commit(&mut self, server: usize, applied: bool, answered: bool) {
-        let Some((number, commit)) = self.servers[server].commit.take() else { return };
+    pub(super) fn commit(&mut self, server: usize, index: usize, applied: bool, answered: bool) {
+        let commits = &mut self.servers[server].commits;
+        let Some(index) = index.checked_rem(commits.len()) else { return };
+        let (number, commit) = commits.remove(index);
         let result = applied.then(|| self.apply(Entry::Commit(commit)));
         let event = match result.filter(|_| answered) {
             Some(ApplyResult::Committed) => Event::Committed { number },

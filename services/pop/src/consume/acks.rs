@@ -1,13 +1,19 @@
 //! Applies the acks, nacks, releases and deadline extensions of a Consume request, and reports the result per
 //! token.
+//!
+//! A stream passes acks to the dispatcher at most once per batching tick, unless a batch is full. A client that sends
+//! many small requests therefore causes few calls, commits and responses.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use tokio::time::Instant;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep_until};
 use trunkline_delivery::token::{self, Token};
+use trunkline_ports::Batching;
 use trunkline_types::limits::TOKENS_MAX;
 use trunkline_wire::status::to_message;
 use trunkline_wire::{Status, v1};
@@ -19,8 +25,10 @@ use crate::validate;
 
 /// Timeout of one ack batch. After it, the batch's tokens are reported as failed.
 const ACK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of batches in flight before the stream stops reading requests.
+const BATCHES_MAX: usize = 32;
 
-pub(super) type AckFuture = BoxFuture<'static, AckResults>;
+type AckFuture = BoxFuture<'static, AckResults>;
 
 /// The per-token results of one batch.
 #[derive(Debug, Default)]
@@ -31,51 +39,126 @@ pub(super) struct AckResults {
     pub(super) errors: Vec<v1::ConsumeError>,
 }
 
-/// Returns one future for each kind of operation in `request`. `subscriber` is `None` if the stream has no
-/// subscription.
-pub(super) fn start_all(
-    deliveries: &Arc<DeliveryHandler>,
-    subscriber: Option<&Arc<Subscriber>>,
-    request: v1::ConsumeRequest,
-) -> Result<Vec<AckFuture>, PopError> {
-    let Some(subscriber) = subscriber else {
-        let is_empty = request.acks.is_empty()
-            && request.nacks.is_empty()
-            && request.releases.is_empty()
-            && request.extensions.is_empty();
-        let problem = || invalid("acks", "have no meaning without a consumer");
-        return if is_empty { Ok(Vec::new()) } else { Err(problem()) };
-    };
-    let mut batches = Vec::new();
-    let mut begin = |batch: TokenBatch, make_op: fn(Vec<(Token, Option<u32>)>) -> AckOp, is_ack: bool| {
-        if !batch.is_empty() {
-            batches.push(apply_batch(deliveries.clone(), subscriber.clone(), batch, make_op, is_ack));
+/// The operations of one stream that have no result yet.
+pub(super) struct PendingAcks {
+    deliveries: Arc<DeliveryHandler>,
+    /// `None` if the stream has no subscription.
+    subscriber: Option<Arc<Subscriber>>,
+    batching: Batching,
+    /// The acks that wait for `next_batch_at`. At most [`TOKENS_MAX`].
+    queued: TokenBatch,
+    /// The first tick after the start of the last batch of acks.
+    next_batch_at: Instant,
+    in_flight: FuturesUnordered<AckFuture>,
+}
+
+impl PendingAcks {
+    pub(super) fn new(
+        deliveries: Arc<DeliveryHandler>,
+        subscriber: Option<Arc<Subscriber>>,
+        batching: Batching,
+    ) -> Self {
+        let (queued, in_flight) = (TokenBatch::default(), FuturesUnordered::new());
+        Self { deliveries, subscriber, batching, queued, next_batch_at: Instant::now(), in_flight }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.queued.is_empty() && self.in_flight.is_empty()
+    }
+
+    /// Returns whether the stream may read another request.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.in_flight.len() < BATCHES_MAX
+    }
+
+    /// Starts or queues the operations in `request`.
+    pub(super) fn add(&mut self, request: v1::ConsumeRequest) -> Result<(), PopError> {
+        let only_acks =
+            request.nacks.is_empty() && request.releases.is_empty() && request.extensions.is_empty();
+        if only_acks && request.acks.is_empty() {
+            return Ok(());
         }
-    };
-    let acks = request.acks.into_iter().map(|token| (token, Ok(None)));
-    begin(
-        TokenBatch::new("acks", acks)?,
-        |tokens| AckOp::Ack(tokens.into_iter().map(|(token, _)| token).collect()),
-        true,
-    );
-    let nacks = request.nacks.into_iter();
-    let nacks = nacks.map(|nack| (nack.token, validate::delay_ms("nacks.delay", nack.delay)));
-    begin(TokenBatch::new("nacks", nacks)?, AckOp::Nack, false);
-    let releases = request.releases.into_iter().map(|token| (token, Ok(None)));
-    begin(
-        TokenBatch::new("releases", releases)?,
-        |tokens| AckOp::Release(tokens.into_iter().map(|(token, _)| token).collect()),
-        false,
-    );
-    let extensions = request.extensions.into_iter();
-    let extensions = extensions.map(|extension| {
-        (extension.token, validate::extension_ms("extensions.deadline", extension.deadline))
-    });
-    begin(TokenBatch::new("extensions", extensions)?, AckOp::Extend, false);
-    Ok(batches)
+        if self.subscriber.is_none() {
+            return Err(invalid("acks", "have no meaning without a consumer"));
+        }
+        let acks = TokenBatch::new("acks", request.acks.into_iter().map(|token| (token, Ok(None))))?;
+        let nacks = request.nacks.into_iter();
+        let nacks = nacks.map(|nack| (nack.token, validate::delay_ms("nacks.delay", nack.delay)));
+        let nacks = TokenBatch::new("nacks", nacks)?;
+        let releases = request.releases.into_iter().map(|token| (token, Ok(None)));
+        let releases = TokenBatch::new("releases", releases)?;
+        let extensions = request.extensions.into_iter().map(|extension| {
+            (extension.token, validate::extension_ms("extensions.deadline", extension.deadline))
+        });
+        let extensions = TokenBatch::new("extensions", extensions)?;
+
+        if self.queued.len() + acks.len() > TOKENS_MAX {
+            self.start_queued();
+        }
+        self.queued.append(acks);
+        // Other operations must not overtake earlier acks.
+        if !only_acks || self.queued.len() == TOKENS_MAX || self.next_batch_at <= Instant::now() {
+            self.start_queued();
+        }
+        self.start(nacks, AckOp::Nack, false);
+        self.start(releases, |tokens| AckOp::Release(without_durations(tokens)), false);
+        self.start(extensions, AckOp::Extend, false);
+        Ok(())
+    }
+
+    /// Waits for the results of a batch. Stays pending while there is none. Cancel safe.
+    pub(super) async fn next(&mut self) -> AckResults {
+        loop {
+            let due = self.next_batch_at;
+            tokio::select! {
+                biased;
+                Some(results) = self.in_flight.next() => return results,
+                () = async { sleep_until(due).await }, if !self.queued.is_empty() => self.start_queued(),
+                else => std::future::pending::<()>().await,
+            }
+        }
+    }
+
+    fn start_queued(&mut self) {
+        if !self.queued.is_empty() {
+            self.next_batch_at = self.batching.next_tick(Instant::now());
+            let acks = std::mem::take(&mut self.queued);
+            self.start(acks, |tokens| AckOp::Ack(without_durations(tokens)), true);
+        }
+    }
+
+    fn start(&mut self, batch: TokenBatch, make_op: fn(Vec<(Token, Option<u32>)>) -> AckOp, is_ack: bool) {
+        if let Some(subscriber) = self.subscriber.as_ref().filter(|_| !batch.is_empty()) {
+            self.in_flight.push(apply_batch(
+                self.deliveries.clone(),
+                subscriber.clone(),
+                batch,
+                make_op,
+                is_ack,
+            ));
+        }
+    }
+}
+
+/// Applies the queued acks in the background, because a client may disconnect right after its last ack.
+impl Drop for PendingAcks {
+    fn drop(&mut self) {
+        if self.queued.is_empty() || self.deliveries.shutdown.is_draining() {
+            return;
+        }
+        self.in_flight.clear();
+        self.start_queued();
+        let last = std::mem::take(&mut self.in_flight);
+        self.deliveries.process.spawn("consume-acks", last.for_each(|_| std::future::ready(())));
+    }
+}
+
+fn without_durations(tokens: Vec<(Token, Option<u32>)>) -> Vec<Token> {
+    tokens.into_iter().map(|(token, _)| token).collect()
 }
 
 /// The tokens of one kind of operation, decoded.
+#[derive(Default)]
 struct TokenBatch {
     /// The valid tokens as the client sent them, in the same order as `tokens`.
     bytes: Vec<Bytes>,
@@ -91,7 +174,11 @@ impl TokenBatch {
         entries: impl ExactSizeIterator<Item = (Bytes, Result<Option<u32>, PopError>)>,
     ) -> Result<Self, PopError> {
         validate::at_most(field, entries.len(), TOKENS_MAX, "tokens")?;
-        let mut batch = Self { bytes: Vec::new(), tokens: Vec::new(), errors: Vec::new() };
+        let mut batch = Self {
+            bytes: Vec::with_capacity(entries.len()),
+            tokens: Vec::with_capacity(entries.len()),
+            errors: Vec::new(),
+        };
         for (index, (bytes, ms)) in entries.enumerate() {
             let decoded = Token::decode(&bytes)
                 .map_err(|problem| invalid(format!("{field}[{index}]"), problem.to_string()));
@@ -106,8 +193,18 @@ impl TokenBatch {
         Ok(batch)
     }
 
+    fn len(&self) -> usize {
+        self.bytes.len() + self.errors.len()
+    }
+
     fn is_empty(&self) -> bool {
-        self.bytes.is_empty() && self.errors.is_empty()
+        self.len() == 0
+    }
+
+    fn append(&mut self, other: Self) {
+        self.bytes.extend(other.bytes);
+        self.tokens.extend(other.tokens);
+        self.errors.extend(other.errors);
     }
 }
 
@@ -133,7 +230,7 @@ fn apply_batch(
         let error = if expired.is_some() { Some(PopError::TokenExpired) } else { outcome.err() };
         let error = error.map(|error| error.to_status());
         let is_rejected = |index| expired.as_ref().is_none_or(|expired| expired.contains(&index));
-        let mut acked = Vec::new();
+        let mut acked = Vec::with_capacity(if is_ack { bytes.len() } else { 0 });
         for (index, token) in bytes.into_iter().enumerate() {
             match &error {
                 Some(error) if is_rejected(index) => errors.push(token_error(token, error)),

@@ -1,5 +1,8 @@
 //! Batches the commits of all local dispatchers into one call per position group.
 //!
+//! A commit is sent at once if the server is not busy and no call to its group is in flight. Otherwise it waits for
+//! the server's next batching tick.
+//!
 //! The number of calls in flight to a group is limited. After a failed call, the batcher backs off and then
 //! sends one call at a time until one succeeds. The load on a struggling group therefore does not grow with
 //! the number of dispatchers.
@@ -14,7 +17,6 @@ use tokio::time::{Instant, sleep_until};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_ports::Backoff;
 use trunkline_ports::process::TaskGuard;
-use trunkline_runtime::Ticks;
 use trunkline_types::GroupId;
 use trunkline_types::limits::COMMITS_PER_CALL_MAX;
 use trunkline_wire::internal::commit_outcome::Outcome;
@@ -24,13 +26,11 @@ use trunkline_wire::{Code, Message as _, Status, status};
 
 use crate::error::PopError;
 
-/// The batch interval.
-const BATCH_INTERVAL: Duration = Duration::from_millis(16);
 /// A batch is full when it reaches this encoded size.
 const CALL_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of calls in flight to one group. Exceeds the number of batch intervals in the longest round
 /// trip.
-const CALLS_MAX: usize = 16;
+const CALLS_MAX: usize = 32;
 /// Timeout of one call. After it, the outcome of the commits is unknown and the dispatchers retry them.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
@@ -100,7 +100,7 @@ impl Batch {
 
 /// Sends the commits from `queue` to `group` in batches, until the queue is closed.
 async fn run(peers: PeerSelector, group: GroupId, mut queue: mpsc::Receiver<PendingCommit>) {
-    let ticks = Ticks::every(BATCH_INTERVAL);
+    let batching = &peers.ctx().batching;
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     let mut calls = FuturesUnordered::new();
     let mut batch = Batch::default();
@@ -119,17 +119,25 @@ async fn run(peers: PeerSelector, group: GroupId, mut queue: mpsc::Receiver<Pend
                     backoff_until = Instant::now() + backoff.next(&peers.ctx().process);
                 }
             }
-            () = sleep_until(send_at.max(backoff_until)), if may_send => {
-                calls.push(send_batch(&peers, group, std::mem::take(&mut batch).waiting));
-            }
             next = queue.recv(), if !batch.is_full() => {
                 let Some(next) = next else { return };
                 if batch.waiting.is_empty() {
-                    send_at = ticks.after(Instant::now());
+                    let now = Instant::now();
+                    send_at = if calls.is_empty() { batching.flush_at(now) } else { batching.next_tick(now) };
                 }
                 batch.push(next);
             }
+            () = wait_until(send_at.max(backoff_until)), if may_send => {
+                calls.push(send_batch(&peers, group, std::mem::take(&mut batch).waiting));
+            }
         }
+    }
+}
+
+/// Like [`sleep_until`], but returns at once if `at` has passed. A timer would round up to the next millisecond.
+async fn wait_until(at: Instant) {
+    if at > Instant::now() {
+        sleep_until(at).await;
     }
 }
 

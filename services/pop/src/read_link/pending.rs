@@ -17,6 +17,8 @@ use crate::error;
 
 /// Maximum number of reads, and of cancellations, in one stream message.
 const READS_PER_MESSAGE_MAX: usize = 1_000;
+/// Maximum number of entries in `PendingReads::backlogs`.
+const BACKLOGS_MAX: usize = 1_024;
 
 /// The result of a read. Long polls for the same message share the response.
 pub(crate) type SharedReadResult = Result<Arc<ReadResponse>, Status>;
@@ -79,13 +81,16 @@ pub(super) struct PendingReads {
     reads: BTreeMap<u64, PendingRead>,
     /// The tag of the long poll for each (topic, message ID).
     long_polls: BTreeMap<(TopicId, u64), u64>,
+    /// The watermarks of topics for which a response has left messages at the store. A long poll up to the watermark
+    /// finds messages at once, so delaying it would only slow down a reader that is behind.
+    backlogs: BTreeMap<TopicId, u64>,
     slots: Slots,
     last_tag: u64,
     /// The tags of the reads that have not been sent on the current stream.
     unsent: Vec<u64>,
     /// The tags of sent reads whose cancellation has not been sent yet.
     abandoned: Vec<u64>,
-    /// Whether an unsent read is not a long poll, and so must be sent immediately.
+    /// Whether an unsent read is for existing messages, and so must be sent immediately.
     urgent: bool,
     /// The response bytes received on the current stream, for flow control.
     received_bytes: u64,
@@ -124,7 +129,8 @@ impl PendingReads {
             return;
         };
         self.last_tag += 1;
-        self.urgent |= !params.long_poll;
+        self.urgent |= !params.long_poll
+            || self.backlogs.get(&params.topic).is_some_and(|&watermark| params.from <= watermark);
         if params.long_poll {
             self.long_polls.insert(key, self.last_tag);
         }
@@ -188,13 +194,26 @@ impl PendingReads {
         let Some(read) = self.reads.remove(&response.tag) else { return };
         self.remove_long_poll(response.tag, &read);
         let result = match response.kind {
-            Some(read_result::Kind::Read(found)) => Ok(Arc::new(found)),
+            Some(read_result::Kind::Read(found)) => {
+                self.record_backlog(read.params.topic, &found);
+                Ok(Arc::new(found))
+            }
             Some(read_result::Kind::Failed(failed)) => Err(status::from_message(&failed)),
             None => Err(Status::internal(
                 "the store sent an unknown kind of response; it may run a newer version",
             )),
         };
         read.respond(&result);
+    }
+
+    fn record_backlog(&mut self, topic: TopicId, response: &ReadResponse) {
+        let count = response.records.len() as u64;
+        if count > 0 && response.first_id.saturating_add(count) <= response.watermark {
+            if self.backlogs.len() >= BACKLOGS_MAX {
+                self.backlogs.clear();
+            }
+            self.backlogs.insert(topic, response.watermark);
+        }
     }
 
     /// Fails all pending reads with `error`.
@@ -276,6 +295,23 @@ mod tests {
         pending.add(again);
         assert_eq!(tags(&pending.next_message()), [4], "the previous long poll has completed");
         drop((third, fourth));
+    }
+
+    #[test]
+    fn long_poll_within_backlog_is_urgent() {
+        let mut pending = PendingReads::default();
+        let (first, _result) = read(1, true);
+        pending.add(first);
+        pending.next_message();
+        let records = vec![trunkline_wire::internal::Record::default()];
+        let found = ReadResponse { first_id: 1, records, watermark: 5, ..ReadResponse::default() };
+        pending.complete(ReadResult { tag: 1, counted_bytes: 0, kind: Some(read_result::Kind::Read(found)) });
+        for (from, is_urgent) in [(5, true), (6, false)] {
+            let (next, _result) = read(from, true);
+            pending.add(next);
+            assert_eq!(pending.due(), (true, is_urgent), "from {from}");
+            pending.next_message();
+        }
     }
 
     #[test]

@@ -8,16 +8,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, expect_node, reject_during};
 use trunkline_ports::{Backoff, NodeContext, Peer};
-use trunkline_runtime::Ticks;
 use trunkline_types::NodeId;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::Status;
-use trunkline_wire::internal::{ReadsRequest, ReadsResponse, store_service};
+use trunkline_wire::internal::{ReadsRequest, ReadsResponse, read_result, store_service};
 
 use super::pending::{PendingReads, QueuedRead};
 
-/// The batch interval for long polls and cancellations.
-const BATCH_INTERVAL: Duration = Duration::from_millis(8);
 /// Maximum number of reads taken from the queue at once.
 const RECV_BATCH_MAX: usize = 256;
 /// A stream without reads for this long is closed.
@@ -31,12 +28,11 @@ pub(super) struct ReadSession {
     peer: Peer,
     queue: mpsc::Receiver<QueuedRead>,
     pending: PendingReads,
-    ticks: Ticks,
 }
 
 impl ReadSession {
     pub(super) fn new(ctx: NodeContext, node: NodeId, peer: Peer, queue: mpsc::Receiver<QueuedRead>) -> Self {
-        Self { ctx, node, peer, queue, pending: PendingReads::default(), ticks: Ticks::every(BATCH_INTERVAL) }
+        Self { ctx, node, peer, queue, pending: PendingReads::default() }
     }
 
     /// Serves reads until the link is dropped.
@@ -106,7 +102,12 @@ impl ReadSession {
                     must_send = true;
                 }
                 response = inbound.next() => {
-                    response?.results.into_iter().for_each(|result| self.pending.complete(result));
+                    for result in response?.results {
+                        if let Some(read_result::Kind::Read(found)) = &result.kind {
+                            self.ctx.batching.record(found.records.len() as u64);
+                        }
+                        self.pending.complete(result);
+                    }
                 }
                 count = self.queue.recv_many(&mut reads, RECV_BATCH_MAX) => {
                     if count == 0 {
@@ -117,7 +118,8 @@ impl ReadSession {
                 Some(()) = OptionFuture::from(tick_at.map(sleep_until)), if !must_send => {}
             }
             let (now, (due, urgent)) = (Instant::now(), self.pending.due());
-            must_send |= urgent || (due && *tick_at.get_or_insert_with(|| self.ticks.after(now)) <= now);
+            must_send |=
+                urgent || (due && *tick_at.get_or_insert_with(|| self.ctx.batching.flush_at(now)) <= now);
         }
     }
 }

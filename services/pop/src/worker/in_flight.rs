@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tokio::time::Instant;
 use trunkline_ports::{Backoff, Process};
 
 const RETRY_FIRST: Duration = Duration::from_millis(50);
@@ -13,13 +12,12 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 pub(super) struct InFlight<T> {
     /// The number under which the result is reported to the state machine; 0 if unused.
     pub(super) number: u64,
-    pub(super) started_at: Instant,
     pub(super) future: BoxFuture<'static, T>,
 }
 
 impl<T> InFlight<T> {
     pub(super) fn new(number: u64, future: impl Future<Output = T> + Send + 'static) -> Self {
-        Self { number, started_at: Instant::now(), future: Box::pin(future) }
+        Self { number, future: Box::pin(future) }
     }
 }
 

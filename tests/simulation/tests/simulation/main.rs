@@ -1,6 +1,7 @@
 //! Tests that run the production services in the simulator.
 
 mod dead_letters;
+mod drain;
 mod frames;
 mod growth;
 mod latency;

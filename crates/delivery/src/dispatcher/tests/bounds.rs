@@ -1,13 +1,13 @@
 //! Tests of the limits on uncommitted deliveries, on the delivery window and on response size.
 
-use trunkline_types::limits::UNCOMMITTED_DELIVERIES_COMMIT_AT;
+use trunkline_types::limits::UNCOMMITTED_DELIVERIES_MIN;
 
 use super::*;
 
 #[test]
 fn limits_uncommitted_deliveries() {
     let mut harness = Harness::new(1, &[], 3_000);
-    harness.pop(named("a"), &[], UNCOMMITTED_DELIVERIES_COMMIT_AT - 1);
+    harness.pop(named("a"), &[], UNCOMMITTED_DELIVERIES_MIN / 2 - 1);
     assert!(harness.commit.is_none());
     assert_eq!(harness.pop(named("b"), &[], 600).len(), 501, "deliveries stop at 1,000");
     assert_eq!(
@@ -25,13 +25,47 @@ fn limits_uncommitted_deliveries() {
     assert_eq!(harness.outcome(served).unwrap().unwrap().len(), 1);
 }
 
+/// Pops and acknowledges until the commit window is full, and returns the number of deliveries.
+fn fill_commit_window(harness: &mut Harness) -> u64 {
+    let mut delivered = 0;
+    loop {
+        let pop = harness.start_pop(Client::Anonymous(None), &[], 100, 0);
+        let Some(deliveries) = harness.outcome(pop) else {
+            harness.step(Event::Cancelled { pops: vec![pop] });
+            return delivered;
+        };
+        let deliveries = deliveries.unwrap();
+        assert!(!deliveries.is_empty(), "the commit window fills before the topic ends");
+        delivered += deliveries.len() as u64;
+    }
+}
+
 #[test]
 fn commit_confirms_only_earlier_deliveries() {
-    let mut harness = Harness::new(1, &[], 3_000);
+    let mut harness = Harness::new(1, &[], 9_000);
     harness.pop(named("a"), &[], 500);
     harness.pop(named("b"), &[], 400);
     harness.commit();
-    assert_eq!(harness.pop(named("c"), &[], 1_000).len(), 600, "400 of them came after the commit began");
+    assert_eq!(fill_commit_window(&mut harness), 4 * 900 - 400, "400 came after the commit began");
+}
+
+#[test]
+fn commit_window_follows_delivery_rate() {
+    let mut harness = Harness::new(1, &[], 200_000);
+    let mut windows = Vec::new();
+    for _ in 0..6 {
+        windows.push(fill_commit_window(&mut harness));
+        // Confirm all deliveries at once, by completing the oldest commit last.
+        harness.advance(50);
+        while let Some((number, _)) = harness.later_commits.pop() {
+            harness.step(Event::Committed { number });
+        }
+        harness.commit();
+    }
+    let max = UNCOMMITTED_DELIVERIES_MAX;
+    assert_eq!(windows, [UNCOMMITTED_DELIVERIES_MIN, 4_000, 16_000, max, max, max]);
+    harness.advance(2_000);
+    assert_eq!(fill_commit_window(&mut harness), UNCOMMITTED_DELIVERIES_MIN, "after a pause");
 }
 
 #[test]
