@@ -28,11 +28,8 @@
 //! | `outstanding` | Unacknowledged messages, with `history` for their attempts, and `keys` and `ready` for their order. |
 //! | `redelivery` | Decides when a message is redelivered, and which attempts count. |
 //! | `ack_tracker` | Acknowledged IDs and their commits. |
-<<<<<<< HEAD
 //! | `dead_letter_window` | Limits the messages that are being moved to the dead-letter topic. |
-=======
 //! | `commit_window` | The limit on deliveries that no commit has confirmed. |
->>>>>>> 804829b2 (pop: pipeline position commits and size the commit window by rate)
 //! | `expired_ranges` | IDs that can no longer be delivered. |
 //! | `prefetch`, `reading` | Messages in memory, and the reads that fetch them. |
 //! | `reserving` | Acknowledgements in advance, for ack mode IMMEDIATE. |
@@ -40,11 +37,8 @@
 
 mod ack_tracker;
 mod client;
-<<<<<<< HEAD
-mod dead_letter_window;
-=======
 mod commit_window;
->>>>>>> 804829b2 (pop: pipeline position commits and size the commit window by rate)
+mod dead_letter_window;
 mod effect;
 mod expired_ranges;
 mod history;
