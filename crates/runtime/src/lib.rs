@@ -4,7 +4,6 @@
 //! - [`shutdown`]: graceful shutdown in two phases, drain and stop.
 //! - [`deadline`]: the time by which a server must respond.
 //! - [`replaced`]: stops a node that has been replaced.
-//! - [`ticks`]: shared timer ticks, which let several senders batch their messages.
 //! - [`metrics`]: computed metrics, and the current values of a registry.
 //! - [`os_process`]: [`trunkline_ports::Process`] on top of Tokio and the operating system.
 
@@ -15,10 +14,8 @@ pub mod os_process;
 pub mod replaced;
 pub mod service;
 pub mod shutdown;
-pub mod ticks;
 
 pub use deadline::respond_by;
 pub use os_process::{KillOnDrop, OsProcess};
 pub use service::Service;
 pub use shutdown::Shutdown;
-pub use ticks::Ticks;
