@@ -103,7 +103,9 @@ fn shipped_maps_have_planned_groups() {
         for map in maps {
             let text = std::fs::read_to_string(format!("../deploy/{map}.toml")).expect(map);
             let table: toml::Table = text.parse().expect("TOML");
-            assert_eq!(table[&format!("{kind}-groups")].to_string(), planned, "{kind} groups in {map}");
+            // `cluster init` runs again after an upgrade, and rejects a number that differs from the cluster's.
+            assert!(!table.contains_key(&format!("{kind}-groups")), "{map} must not set the {kind} groups");
+            assert!(text.contains(&format!("# {kind}-groups = {planned}\n")), "{kind} groups in {map}");
         }
     }
 }
