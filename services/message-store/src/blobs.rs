@@ -187,6 +187,8 @@ impl Blobs {
     ) {
         store.batcher.link_payload(log, seq, &payload_ref);
         store.add_record(log, seq, record, run);
+        // A `LOCAL` push may wait for this record. Its payload has cost several fsyncs, so batching saves little.
+        store.batcher.expedite();
         let durable_chunks = Arc::new(watch::Sender::new(payload_ref.descriptor.count()));
         let in_flight = InFlightPayload { payload_ref, durable_chunks, fetch: None, stored: true };
         self.in_flight.entry((log, seq)).and_modify(|fetched| fetched.stored = true).or_insert(in_flight);
