@@ -127,9 +127,12 @@ def test_receipts_report_an_old_deletion(dev):
         nyc.update_topic(message_bytes_max=size)
     accepted = sea.Push(messages=messages(b"during")).results[0]
     assert not accepted.HasField("error")
+    # A push server remembers more changes than a voter, but only until it restarts.
+    dev.cli("stop", "nyc-push")
+    dev.cli("start", "nyc-push")
     # The stores cannot purge the topic while sea is cut off, so they still know the message's ID.
-    for result in (ordered, accepted):
-        assert nyc.GetReceipt(receipt=result.receipt).state == RECEIPT_STATE_TOPIC_DELETED
+    wait_until(lambda: nyc.GetReceipt(receipt=ordered.receipt).state == RECEIPT_STATE_TOPIC_DELETED)
+    assert nyc.GetReceipt(receipt=accepted.receipt).state == RECEIPT_STATE_TOPIC_DELETED
 
     dev.cli("heal", "sea")
     assert final_state(sea, accepted.receipt) == RECEIPT_STATE_TOPIC_DELETED
