@@ -339,7 +339,10 @@ impl Worker {
             }
             CommitResult::Failed(error) => {
                 debug!(topic = %self.key.topic, %error, "commit failed, retrying");
-                let retry_ms = self.commit_retry.next_ms(&self.context.ctx.process);
+                // Commits in flight together usually fail together. The retry waits for all of their results, so only
+                // the last one counts for the backoff.
+                let is_last = self.commits.is_empty();
+                let retry_ms = if is_last { self.commit_retry.next_ms(&self.context.ctx.process) } else { 0 };
                 ("failed", Event::CommitFailed { number, retry_ms })
             }
         };
