@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measures how fast one client of `server` pops a backlog. Each `Pop` acknowledges the previous response.
 pub async fn drain(server: &str, duration: Duration) -> Result<Measurement> {
-    let backlog = Backlog::push(server, DRAIN_MESSAGES).await?;
+    let backlog = Backlog::push(server, "drain", DRAIN_MESSAGES).await?;
     let options = trunkline::subscription_options(api::AckMode::OnNextPop);
     let mut subscription = Subscription::create(server, backlog.broker.topic(), 0, options).await?;
     let (mut meter, mut tokens) = (RateMeter::new(backlog.messages.len(), duration), Vec::new());
@@ -51,8 +51,8 @@ pub async fn drain(server: &str, duration: Duration) -> Result<Measurement> {
 /// Measures how fast messages arrive in the dead-letter topic of a subscription that allows one attempt, while one
 /// client of `server` nacks every delivery.
 pub async fn dead_letters(server: &str, duration: Duration) -> Result<Measurement> {
-    let backlog = Backlog::push(server, DEAD_LETTER_MESSAGES).await?;
-    let destination = Trunkline::connect(&[server.to_owned()]).await?;
+    let backlog = Backlog::push(server, "nacked", DEAD_LETTER_MESSAGES).await?;
+    let destination = Trunkline::connect(&[server.to_owned()], "dead-letters").await?;
     let options = api::SubscriptionOptions {
         dead_letter: Some(api::DeadLetterPolicy { topic: destination.topic().to_owned(), attempts: 1 }),
         ..trunkline::subscription_options(api::AckMode::Explicit)
@@ -90,8 +90,9 @@ pub async fn dead_letters(server: &str, duration: Duration) -> Result<Measuremen
 
 /// Checks that a few messages that are pushed to each of `servers` can be read there.
 pub async fn check_service(servers: &[String]) -> Result<()> {
-    let backlogs =
-        servers.iter().map(|server| async { Backlog::push(server, 10).await?.broker.delete().await });
+    let backlogs = servers.iter().enumerate().map(|(index, server)| async move {
+        Backlog::push(server, &format!("check-{index}"), 10).await?.broker.delete().await
+    });
     future::try_join_all(backlogs).await?;
     Ok(())
 }
@@ -111,9 +112,9 @@ struct Identity {
 }
 
 impl Backlog {
-    /// Pushes `count` messages to `server`, and reads them all back.
-    async fn push(server: &str, count: usize) -> Result<Self> {
-        let broker = Trunkline::connect(&[server.to_owned()]).await?;
+    /// Pushes `count` messages to a new `topic` on `server`, and reads them all back.
+    async fn push(server: &str, topic: &str, count: usize) -> Result<Self> {
+        let broker = Trunkline::connect(&[server.to_owned()], topic).await?;
         let payloads = PayloadSource::new(PAYLOAD_BYTES);
         let push = |sequence| broker.publish(sequence, payloads.make(sequence as u64, Duration::ZERO));
         stream::iter(0..count).map(Ok).try_for_each_concurrent(PUSHES_IN_FLIGHT, push).await?;

@@ -86,12 +86,14 @@ async fn measure(cluster: &Cluster, subject: Subject, duration: Duration) -> Res
         Workload::DeadLetters => backlog::dead_letters(sea, duration).await,
         Workload::Publish { load, size, is_sweep_point } => {
             let duration = if is_sweep_point { duration.mul_f64(SWEEP_SHARE) } else { duration };
+            // The name selects the topic's stores and Raft groups, so it is the same for every binary and run.
+            let name = &subject.workload.to_string().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
             match subject.setup {
                 Setup::Nats => {
-                    load::measure(Nats::connect(servers).await?, load, size, duration, &pids).await
+                    load::measure(Nats::connect(servers, name).await?, load, size, duration, &pids).await
                 }
                 Setup::Trunkline(..) => {
-                    load::measure(Trunkline::connect(servers).await?, load, size, duration, &pids).await
+                    load::measure(Trunkline::connect(servers, name).await?, load, size, duration, &pids).await
                 }
             }
         }

@@ -2,41 +2,47 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull};
 use async_nats::jetstream::context::ContextBuilder;
 use async_nats::jetstream::stream::{Config, StorageType};
 use async_nats::jetstream::{AckKind, Context};
 use bytes::Bytes;
 use futures::StreamExt as _;
+use tokio::time::{sleep, timeout};
 
 use super::{ACK_EVERY, Broker, PUBLISHERS, Payloads};
 
-const STREAM: &str = "load0";
 /// The number of subjects in the stream.
 const SUBJECTS: usize = 100;
+/// Limits for the requests that create streams and consumers. These requests are not measured.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
+const SETUP_ATTEMPTS: usize = 10;
 
 pub struct Nats {
     servers: Vec<String>,
+    stream: String,
     publishers: Vec<Context>,
 }
 
 impl Nats {
-    /// Connects the publishers and creates the stream.
-    pub async fn connect(servers: &[String]) -> Result<Self> {
+    /// Connects the publishers and creates `stream`.
+    pub async fn connect(servers: &[String], stream: &str) -> Result<Self> {
         let mut publishers = Vec::new();
         for server in servers.iter().cycle().take(PUBLISHERS) {
             publishers.push(open(server).await?);
         }
         let config = Config {
-            name: STREAM.into(),
+            name: stream.into(),
             subjects: vec!["load.0.*".into()],
             storage: StorageType::File,
             num_replicas: 3,
             ..Default::default()
         };
-        publishers[0].create_stream(config).await?;
-        Ok(Self { servers: servers.to_vec(), publishers })
+        retry(|| async { Ok(publishers[0].create_stream(config.clone()).await?) })
+            .await
+            .context("cannot create the stream")?;
+        Ok(Self { servers: servers.to_vec(), stream: stream.to_owned(), publishers })
     }
 }
 
@@ -57,7 +63,9 @@ impl Broker for Nats {
             max_ack_pending: 20_000,
             ..Default::default()
         };
-        let consumer: PullConsumer = context.get_stream(STREAM).await?.create_consumer(config).await?;
+        let create =
+            || async { Ok(context.get_stream(&self.stream).await?.create_consumer(config.clone()).await?) };
+        let consumer: PullConsumer = retry(create).await.context("cannot create the consumer")?;
         let messages = consumer.stream().max_messages_per_batch(2_000).messages().await?;
         let payloads = messages.enumerate().then(|(index, message)| async move {
             let message = message?;
@@ -70,9 +78,20 @@ impl Broker for Nats {
     }
 
     async fn delete(&self) -> Result<()> {
-        self.publishers[0].delete_stream(STREAM).await?;
+        self.publishers[0].delete_stream(&self.stream).await.context("cannot delete the stream")?;
         Ok(())
     }
+}
+
+/// Repeats an idempotent setup request, because JetStream may not answer while it elects a leader.
+async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
+    for _ in 1..SETUP_ATTEMPTS {
+        match timeout(SETUP_TIMEOUT, request()).await {
+            Ok(Ok(response)) => return Ok(response),
+            _ => sleep(Duration::from_millis(200)).await,
+        }
+    }
+    request().await
 }
 
 async fn open(server: &str) -> Result<Context> {

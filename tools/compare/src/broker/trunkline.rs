@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::mem;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, bail};
@@ -41,10 +40,9 @@ pub struct Trunkline {
 }
 
 impl Trunkline {
-    /// Connects the publishers and creates a topic with a new name.
-    pub async fn connect(servers: &[String]) -> Result<Self> {
-        static TOPICS: AtomicU32 = AtomicU32::new(0);
-        let topic = format!("load-{}", TOPICS.fetch_add(1, Ordering::Relaxed));
+    /// Connects the publishers and creates `topic`.
+    pub async fn connect(servers: &[String], topic: &str) -> Result<Self> {
+        let topic = topic.to_owned();
         let mut publishers = Vec::new();
         for server in servers.iter().cycle().take(PUBLISHERS) {
             let channel = open(server).await?;

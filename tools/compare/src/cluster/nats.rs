@@ -68,5 +68,5 @@ pub async fn start(cluster: &mut Cluster, binary: &Path) -> Result<()> {
     }
     // The leader rejects a stream with three replicas until it has heard from both other servers.
     let endpoints = cluster.endpoints.clone();
-    cluster.retry(async || Nats::connect(&endpoints).await?.delete().await).await
+    cluster.retry(async || Nats::connect(&endpoints, "ready").await?.delete().await).await
 }
