@@ -103,7 +103,6 @@ struct ConsumeStream<'a> {
     handler: &'a ConsumeHandler,
     caller: &'a Caller,
     meter: Option<Arc<dyn ResponseMeter>>,
-    /// Declared before `source`, so that its acks are applied before the end of the stream is reported.
     pending_acks: PendingAcks,
     source: MessageSource,
     credit: Credit,
@@ -280,6 +279,15 @@ impl<'a> ConsumeStream<'a> {
                 self.pending_pop = self.pop(pause);
                 Ok(None)
             }
+        }
+    }
+}
+
+/// A client may disconnect right after its last ack, which must not count as a failed attempt.
+impl Drop for ConsumeStream<'_> {
+    fn drop(&mut self) {
+        if let MessageSource::Subscription { close_guard, .. } = &mut self.source {
+            close_guard.last_acks = self.pending_acks.take_queued();
         }
     }
 }

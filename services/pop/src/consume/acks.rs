@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep_until};
 use trunkline_delivery::token::{self, Token};
 use trunkline_ports::Batching;
@@ -138,18 +138,13 @@ impl PendingAcks {
             ));
         }
     }
-}
 
-/// Applies the queued acks in the background, because a client may disconnect right after its last ack.
-impl Drop for PendingAcks {
-    fn drop(&mut self) {
-        if self.queued.is_empty() || self.deliveries.shutdown.is_draining() {
-            return;
-        }
+    /// Abandons the batches in flight. Returns a future that applies the queued acks, or `None` if there are none.
+    pub(super) fn take_queued(&mut self) -> Option<BoxFuture<'static, ()>> {
         self.in_flight.clear();
         self.start_queued();
         let last = std::mem::take(&mut self.in_flight);
-        self.deliveries.process.spawn("consume-acks", last.for_each(|_| std::future::ready(())));
+        (!last.is_empty()).then(|| last.for_each(|_| std::future::ready(())).boxed())
     }
 }
 

@@ -81,6 +81,7 @@ impl MessageSource {
             name,
             keep_deliveries: false,
             release_deliveries: false,
+            last_acks: None,
         };
         Ok(Self::Subscription { subscriber, key_shard: start.key_shard, round: 1, close_guard })
     }
@@ -195,17 +196,26 @@ pub(super) struct CloseGuard {
     keep_deliveries: bool,
     /// If set, the deliveries are released without penalty, because the client has shut down cleanly.
     release_deliveries: bool,
+    /// Applies the acks that were still queued when the stream ended. It runs before the dispatcher is notified.
+    pub(super) last_acks: Option<BoxFuture<'static, ()>>,
 }
 
 impl Drop for CloseGuard {
     fn drop(&mut self) {
-        if self.keep_deliveries || self.deliveries.shutdown.is_draining() {
+        let (last_acks, keep_deliveries) = (self.last_acks.take(), self.keep_deliveries);
+        if (keep_deliveries && last_acks.is_none()) || self.deliveries.shutdown.is_draining() {
             return;
         }
         let (deliveries, subscriber, name) =
             (self.deliveries.clone(), self.subscriber.clone(), self.name.clone());
         let op = if self.release_deliveries { AckOp::StreamStopped(name) } else { AckOp::StreamClosed(name) };
         self.deliveries.process.spawn("consume-left", async move {
+            if let Some(last_acks) = last_acks {
+                last_acks.await;
+            }
+            if keep_deliveries {
+                return;
+            }
             let deadline = Instant::now() + CLOSE_TIMEOUT;
             if let Err(error) = deliveries.run_ack_op(&subscriber, deadline, |_| Ok(op.clone())).await {
                 tracing::debug!(%error, "failed to report the end of a stream; its messages are redelivered at their ack deadline");
