@@ -185,8 +185,10 @@ impl WriteBatcher {
         self.open.urgent = true;
     }
 
-    /// Adds the newest observed incarnation of another store to the next write.
+    /// Writes the newest observed incarnation of another store at once, because it is the evidence with which a
+    /// rollback of that store is detected.
     pub(crate) fn save_incarnation(&mut self, node: NodeId, incarnation: Incarnation) {
+        self.open.urgent = true;
         self.open.batch.put(keys::META, keys::seen_key(node), keys::seen_value(incarnation));
     }
 

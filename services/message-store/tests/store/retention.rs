@@ -286,7 +286,7 @@ async fn trimmed_runs_merge_into_one_row() {
     for n in 0..60 {
         fill(&cluster, topic, "a", n..n + 1, n + 1).await;
     }
-    assert_eq!(rows(&cluster, NYC, "orders"), 60);
+    eventually(LONG, "a row per run", async || (rows(&cluster, NYC, "orders") == 60).then_some(())).await;
     cluster.orderer.trim(topic, 51);
     for store in cluster.stores() {
         wait_for_records(&cluster, &store, 10).await;

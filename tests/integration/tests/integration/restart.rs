@@ -106,7 +106,8 @@ async fn start_rejects_rolled_back_directory() {
     let (store, earlier) = (dev.data().join("nyc/nyc-store-1"), dev.directory().join("earlier"));
     copy(&store, &earlier);
     dev.launch().await;
-    dev.at("nyc").push("kept", "after", AckLevel::Local, PUSH_TIMEOUT).await.expect("stored");
+    // A LOCAL push could complete before the store has met any peer, and its rollback would then lose nothing.
+    dev.at("nyc").push("kept", "after", AckLevel::Everywhere, PUSH_TIMEOUT).await.expect("stored");
     dev.stop().await;
     fs::remove_dir_all(&store).expect("it can be removed");
     copy(&earlier, &store);

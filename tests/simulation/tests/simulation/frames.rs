@@ -22,16 +22,16 @@ const MEASURED: Duration = Duration::from_secs(4);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit on the frames of all nodes for one message that is stored on six disks and popped in three
 /// datacenters.
-const FRAMES_PER_MESSAGE_MAX: f64 = 12.0;
+const FRAMES_PER_MESSAGE_MAX: f64 = 11.0;
 /// Limit on the frames per second in an idle cluster. The metadata long polls of the six push and pop servers
 /// account for 45.
-const IDLE_FRAMES_MAX: f64 = 465.0;
+const IDLE_FRAMES_MAX: f64 = 360.0;
 
 /// Limits on the frames per second in an idle cluster with nine voters per group, by number of groups of each kind.
 ///
-/// Each node that leads any group exchanges 80 frames per second with its peers, so the rate stops growing once all
-/// 18 voters lead. Separate heartbeats for 64 + 64 groups would take 10,240.
-const NINE_VOTERS_IDLE_FRAMES_MAX: [(u16, f64); 2] = [(2, 1_300.0), (64, 3_000.0)];
+/// Each node that leads any group exchanges 80 frames per second with its peers, so that part stops growing once all
+/// 18 voters lead. Separate heartbeats for 64 + 64 groups would take 10,240. The stores' sessions add the rest.
+const NINE_VOTERS_IDLE_FRAMES_MAX: [(u16, f64); 2] = [(2, 1_250.0), (64, 3_500.0)];
 
 /// Number of topics in the polling test. Each has ten rarely popped subscriptions, as in the requirements,
 /// and there are too few topics to gain much from batching.

@@ -165,7 +165,8 @@ async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, t
     let (topic, consumer) = names();
     let delete = v1::DeleteSubscriptionRequest { topic, consumer };
     let deleted = far.call(pop_service::DELETE_SUBSCRIPTION, &delete);
-    timings.time("DeleteSubscription, remote dispatcher", 3, deleted).await;
+    // If the dispatcher sees the deletion in the change feed first, it confirms it before it answers the notification.
+    timings.time("DeleteSubscription, remote dispatcher", 5, deleted).await;
 }
 
 #[test]
