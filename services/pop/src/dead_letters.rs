@@ -44,7 +44,7 @@ use crate::error::PopError;
 use crate::memory::{CachedMessage, MemoryBudget, MemoryReservation};
 use crate::positions::SubscriptionKey;
 
-/// The size in bytes at which no more records are added to one request of an append stream.
+/// The target size of one append request in bytes. Further records go into the next request.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 /// Messages of one subscription that are pushed to its dead letter topic together.
@@ -156,9 +156,10 @@ impl DeadLetterPublisher {
     }
 }
 
-/// Returns the byte limit of one subscription while the server's dead letters use `used` bytes. The second half of
-/// the server's limit is handed out one message at a time, so that a few backlogs cannot block all other
-/// subscriptions.
+/// Returns the byte limit of one subscription, given that all dead letters in flight on this server use `used` bytes.
+///
+/// Once they use half of the server's limit, each subscription moves only one message at a time. This keeps a few large
+/// backlogs from blocking the dead letters of all other subscriptions.
 fn subscription_bytes_max(used: u64) -> u64 {
     if used < DEAD_LETTER_BYTES_PER_SERVER_MAX / 2 {
         DEAD_LETTER_BYTES_MAX
