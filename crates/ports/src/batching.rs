@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 /// The backlog above which the node batches. A shorter burst is still handled at once.
 const BACKLOG_BUSY: Duration = Duration::from_millis(200);
@@ -74,14 +74,6 @@ impl Batching {
     /// Compare the result with the current time before sleeping, because Tokio's timers round up to a millisecond.
     pub fn flush_at(&self, now: Instant) -> Instant {
         if self.is_busy(now) { self.next_tick(now) } else { now }
-    }
-
-    /// Waits for the next tick if the node is busy, and returns at once otherwise.
-    pub async fn linger(&self) {
-        let now = Instant::now();
-        if self.is_busy(now) {
-            sleep_until(self.next_tick(now)).await;
-        }
     }
 
     /// Returns the first tick after `now`, whether or not the node is busy.

@@ -1,8 +1,11 @@
-//! Transforms each message of one topic into exactly one message of another, in order, even if the program is killed.
+//! Transforms each message of one topic into exactly one message of another, even if the program is killed.
 //!
 //! Each output has a fixed producer ID, and the ID of its input as the sequence number. An input is acknowledged only
 //! after its output is ordered. If the program is killed in between, it pushes the output again, and the cluster
 //! discards the duplicate.
+//!
+//! Messages with the same key keep their order. Other messages can overtake each other if the program restarts before
+//! the server has noticed the end of the old connection, because the two then count as separate clients.
 //!
 //! ```text
 //! trunkline push sentences 'it is late'

@@ -1,5 +1,5 @@
 //! Kills the example repeatedly while it runs, and checks that each input produces exactly one output, in
-//! order.
+//! the order of its key.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -27,7 +27,8 @@ async fn push(client: &Client) {
     let stream = client.push_stream("sentences", options);
     let mut pending = Vec::new();
     for n in 1..=MESSAGES {
-        let message = Message { payload: format!("it is {n}").into(), ..Message::default() };
+        let message =
+            Message { payload: format!("it is {n}").into(), key: "news".into(), ..Message::default() };
         pending.push(stream.send(message).await.expect("the stream takes it"));
     }
     for pending in pending {

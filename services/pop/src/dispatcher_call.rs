@@ -3,6 +3,7 @@
 
 use std::future::Future;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_delivery::dispatcher::Client;
 use trunkline_delivery::token::{PrincipalTag, Token};
@@ -112,7 +113,12 @@ impl DispatcherCall for RoutedAck {
         target: DispatchTarget,
         timeout_ms: u32,
     ) -> Result<Reply<v1::AckResponse>, Status> {
+        let last_acks = match &self.call.op {
+            AckOp::EndStream { last_acks, .. } => last_acks.iter().map(encode_token).collect(),
+            _ => Vec::new(),
+        };
         let request = ForwardAckRequest {
+            last_acks,
             envelope: Some(ctx.envelope()),
             target: Some(target),
             timeout_ms,
@@ -134,53 +140,63 @@ impl DispatcherCall for RoutedAck {
 
     fn may_acquire(&self) -> bool {
         // A new dispatcher would have no state for the stream.
-        !matches!(self.call.op, AckOp::StreamClosed(_) | AckOp::StreamStopped(_))
+        !matches!(self.call.op, AckOp::EndStream { .. })
     }
 }
 
-/// Encodes an operation for forwarding.
-fn encode_ack_op(op: &AckOp) -> forward_ack_request::Kind {
-    let bytes = |token: &Token| match token {
+fn encode_token(token: &Token) -> Bytes {
+    match token {
         Token::Delivery(token) => token.encode().into(),
         Token::ExpiredRange(token) => token.encode().into(),
-    };
+    }
+}
+
+/// Encodes an operation for forwarding, except for the `last_acks` of [`AckOp::EndStream`].
+fn encode_ack_op(op: &AckOp) -> forward_ack_request::Kind {
     let timed = |tokens: &[(Token, Option<u32>)]| TimedTokens {
-        tokens: tokens.iter().map(|(token, ms)| TimedToken { token: bytes(token), ms: *ms }).collect(),
+        tokens: tokens.iter().map(|(token, ms)| TimedToken { token: encode_token(token), ms: *ms }).collect(),
     };
     match op {
         AckOp::Ack(tokens) => forward_ack_request::Kind::Ack(v1::AckRequest {
-            tokens: tokens.iter().map(bytes).collect(),
+            tokens: tokens.iter().map(encode_token).collect(),
             ..v1::AckRequest::default()
         }),
         AckOp::Nack(tokens) => forward_ack_request::Kind::Nack(timed(tokens)),
         AckOp::Extend(tokens) => forward_ack_request::Kind::Extend(timed(tokens)),
-        AckOp::StreamClosed(stream) => forward_ack_request::Kind::StreamClosed(stream.to_string()),
         AckOp::Release(tokens) => forward_ack_request::Kind::Release(v1::ReleaseRequest {
-            tokens: tokens.iter().map(bytes).collect(),
+            tokens: tokens.iter().map(encode_token).collect(),
             ..v1::ReleaseRequest::default()
         }),
-        AckOp::StreamStopped(stream) => forward_ack_request::Kind::StreamStopped(stream.to_string()),
+        AckOp::EndStream { name, is_clean: true, .. } => {
+            forward_ack_request::Kind::StreamStopped(name.to_string())
+        }
+        AckOp::EndStream { name, is_clean: false, .. } => {
+            forward_ack_request::Kind::StreamClosed(name.to_string())
+        }
     }
 }
 
 /// Decodes a forwarded operation.
-pub(crate) fn decode_ack_op(forwarded: Option<forward_ack_request::Kind>) -> Result<AckOp, Malformed> {
+pub(crate) fn decode_ack_op(
+    forwarded: Option<forward_ack_request::Kind>,
+    last_acks: &[Bytes],
+) -> Result<AckOp, Malformed> {
     let token = |bytes: &[u8]| Token::decode(bytes).map_err(|_| Malformed("token"));
     let timed = |timed: TimedTokens| {
         let entries = timed.tokens.iter();
         entries.map(|entry| Ok((token(&entry.token)?, entry.ms))).collect::<Result<Vec<_>, Malformed>>()
     };
+    let tokens = |tokens: &[Bytes]| tokens.iter().map(|bytes| token(bytes)).collect::<Result<Vec<_>, _>>();
+    let end_stream = |name: String, is_clean| {
+        tokens(last_acks).map(|last_acks| AckOp::EndStream { name: name.into(), is_clean, last_acks })
+    };
     Ok(match forwarded.ok_or(Malformed("kind"))? {
-        forward_ack_request::Kind::Ack(ack) => {
-            AckOp::Ack(ack.tokens.iter().map(|bytes| token(bytes)).collect::<Result<Vec<_>, _>>()?)
-        }
+        forward_ack_request::Kind::Ack(ack) => AckOp::Ack(tokens(&ack.tokens)?),
         forward_ack_request::Kind::Nack(tokens) => AckOp::Nack(timed(tokens)?),
         forward_ack_request::Kind::Extend(tokens) => AckOp::Extend(timed(tokens)?),
-        forward_ack_request::Kind::StreamClosed(stream) => AckOp::StreamClosed(stream.into()),
-        forward_ack_request::Kind::Release(release) => {
-            AckOp::Release(release.tokens.iter().map(|bytes| token(bytes)).collect::<Result<Vec<_>, _>>()?)
-        }
-        forward_ack_request::Kind::StreamStopped(stream) => AckOp::StreamStopped(stream.into()),
+        forward_ack_request::Kind::Release(release) => AckOp::Release(tokens(&release.tokens)?),
+        forward_ack_request::Kind::StreamClosed(name) => end_stream(name, false)?,
+        forward_ack_request::Kind::StreamStopped(name) => end_stream(name, true)?,
     })
 }
 

@@ -54,23 +54,28 @@ pub(crate) enum AckOp {
     /// Sets each token's ack deadline to this many milliseconds from now. `None` uses the subscription's ack
     /// deadline.
     Extend(Vec<(Token, Option<u32>)>),
-    /// The Consume stream with this name has ended without a clean stop.
-    StreamClosed(Arc<str>),
     /// Makes the deliveries available again without counting a failed attempt.
     Release(Vec<Token>),
-    /// The Consume stream with this name has ended after `stop`. Its deliveries are released.
-    StreamStopped(Arc<str>),
+    /// A Consume stream has ended. The reply does not wait for a commit.
+    EndStream {
+        name: Arc<str>,
+        /// Whether the client sent `stop` first. Its deliveries are then released, instead of counted as failed.
+        is_clean: bool,
+        /// Tokens to acknowledge before the stream's other deliveries are redelivered.
+        last_acks: Vec<Token>,
+    },
 }
 
 impl AckOp {
     /// Calls `change` for each token of the operation.
     pub(crate) fn for_each_token(&mut self, mut change: impl FnMut(&mut Token)) {
         match self {
-            Self::Ack(tokens) | Self::Release(tokens) => tokens.iter_mut().for_each(change),
+            Self::Ack(tokens) | Self::Release(tokens) | Self::EndStream { last_acks: tokens, .. } => {
+                tokens.iter_mut().for_each(change);
+            }
             Self::Nack(tokens) | Self::Extend(tokens) => {
                 tokens.iter_mut().for_each(|(token, _)| change(token))
             }
-            Self::StreamClosed(_) | Self::StreamStopped(_) => {}
         }
     }
 }

@@ -307,7 +307,7 @@ impl PopPeerService for PeerServer {
         self.ctx.check_envelope(request.envelope.as_ref())?;
         let deadline = forwarded_deadline(&context, request.timeout_ms);
         let target = request.target.ok_or(Malformed("target"))?;
-        let (key, op) = (key(&target)?, dispatcher_call::decode_ack_op(request.kind)?);
+        let (key, op) = (key(&target)?, dispatcher_call::decode_ack_op(request.kind, &request.last_acks)?);
         let outcome = match self.dispatch.local_dispatcher(&target, &key, deadline).await {
             Err(newer) => forward_ack_response::Outcome::NotDispatcher(newer),
             Ok(handle) => handle

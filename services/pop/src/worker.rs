@@ -256,13 +256,13 @@ impl Worker {
                 self.context.metrics.releases.inc_by(tokens.len() as u64);
                 self.step(Event::ReleaseDeliveries { ack, tokens });
             }
-            AckOp::StreamStopped(stream) => {
-                self.step(Event::Stopped { client: Client::Stream(stream) });
+            AckOp::EndStream { name, is_clean, last_acks } => {
                 self.callers.reply_to_ack(ack, Reply::Response(v1::AckResponse {}));
-            }
-            AckOp::StreamClosed(stream) => {
-                self.step(Event::Disconnected { client: Client::Stream(stream) });
-                self.callers.reply_to_ack(ack, Reply::Response(v1::AckResponse {}));
+                if !last_acks.is_empty() {
+                    self.step(Event::Ack { ack, tokens: last_acks, deadline_ms: self.at_ms(deadline) });
+                }
+                let client = Client::Stream(name);
+                self.step(if is_clean { Event::Stopped { client } } else { Event::Disconnected { client } });
             }
         }
     }

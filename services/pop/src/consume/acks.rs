@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep_until};
 use trunkline_delivery::token::{self, Token};
 use trunkline_ports::Batching;
@@ -139,12 +139,9 @@ impl PendingAcks {
         }
     }
 
-    /// Abandons the batches in flight. Returns a future that applies the queued acks, or `None` if there are none.
-    pub(super) fn take_queued(&mut self) -> Option<BoxFuture<'static, ()>> {
-        self.in_flight.clear();
-        self.start_queued();
-        let last = std::mem::take(&mut self.in_flight);
-        (!last.is_empty()).then(|| last.for_each(|_| std::future::ready(())).boxed())
+    /// Removes the acks that wait for the next tick, and returns their tokens.
+    pub(super) fn take_queued(&mut self) -> Vec<Token> {
+        without_durations(std::mem::take(&mut self.queued).tokens)
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
+use trunkline_delivery::token::Token;
 use trunkline_ports::{Caller, ResponseMeter};
 use trunkline_types::limits::CLIENT_ID_BYTES_MAX;
 use trunkline_types::{MessageId, TopicName};
@@ -81,7 +82,7 @@ impl MessageSource {
             name,
             keep_deliveries: false,
             release_deliveries: false,
-            last_acks: None,
+            last_acks: Vec::new(),
         };
         Ok(Self::Subscription { subscriber, key_shard: start.key_shard, round: 1, close_guard })
     }
@@ -196,26 +197,22 @@ pub(super) struct CloseGuard {
     keep_deliveries: bool,
     /// If set, the deliveries are released without penalty, because the client has shut down cleanly.
     release_deliveries: bool,
-    /// Applies the acks that were still queued when the stream ended. It runs before the dispatcher is notified.
-    pub(super) last_acks: Option<BoxFuture<'static, ()>>,
+    /// The acks that were still queued when the stream ended.
+    pub(super) last_acks: Vec<Token>,
 }
 
 impl Drop for CloseGuard {
     fn drop(&mut self) {
-        let (last_acks, keep_deliveries) = (self.last_acks.take(), self.keep_deliveries);
-        if (keep_deliveries && last_acks.is_none()) || self.deliveries.shutdown.is_draining() {
+        if self.keep_deliveries || self.deliveries.shutdown.is_draining() {
             return;
         }
-        let (deliveries, subscriber, name) =
-            (self.deliveries.clone(), self.subscriber.clone(), self.name.clone());
-        let op = if self.release_deliveries { AckOp::StreamStopped(name) } else { AckOp::StreamClosed(name) };
+        let (deliveries, subscriber) = (self.deliveries.clone(), self.subscriber.clone());
+        let op = AckOp::EndStream {
+            name: self.name.clone(),
+            is_clean: self.release_deliveries,
+            last_acks: std::mem::take(&mut self.last_acks),
+        };
         self.deliveries.process.spawn("consume-left", async move {
-            if let Some(last_acks) = last_acks {
-                last_acks.await;
-            }
-            if keep_deliveries {
-                return;
-            }
             let deadline = Instant::now() + CLOSE_TIMEOUT;
             if let Err(error) = deliveries.run_ack_op(&subscriber, deadline, |_| Ok(op.clone())).await {
                 tracing::debug!(%error, "failed to report the end of a stream; its messages are redelivered at their ack deadline");

@@ -395,3 +395,26 @@ async fn only_a_clean_stop_releases_deliveries() {
         assert_eq!(modes::attempts(&again), [(1, 0), (1, 0), (attempt, 0)], "{stops} {closes}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn disconnect_applies_last_acks_without_waiting_for_commit() {
+    for datacenter in ["nyc", "sea"] {
+        let cluster = TestCluster::new().await;
+        cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+        cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
+        cluster.topics.push("t", 4);
+        let mut consumer = cluster.consume(datacenter, start(), 3).await;
+        let held = tokens(&consumer.deliveries().await);
+        cluster.set_quorum(false);
+        // The second ack waits for the next tick.
+        consumer.ack(held[..1].to_vec()).await;
+        consumer.ack(held[1..2].to_vec()).await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let ConsumeClient { sender, receiver } = consumer;
+        drop(receiver);
+        drop(sender);
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let mut next = cluster.consume("nyc", start(), 9).await;
+        assert_eq!(ids(&next.deliveries().await), [3, 4], "the first stream was in {datacenter}");
+    }
+}

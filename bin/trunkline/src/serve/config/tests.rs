@@ -129,6 +129,20 @@ fn only_required_tls_permits_public_listeners() {
 }
 
 #[test]
+fn batching_is_read_and_bounded() {
+    let config = |line: &str| read(&format!("{NYC}[batching]\n{line}"));
+    let slow = config("interval = \"32ms\"").expect("readable");
+    assert_eq!(slow.options().batching.interval.as_millis(), 32);
+    assert_eq!(slow.validate(&[Role::Pop]), Ok(()));
+    for interval in ["0s", "999us", "33ms"] {
+        let config = config(&format!("interval = \"{interval}\"")).expect("readable");
+        let error = config.validate(&[Role::Pop]).expect_err("refused");
+        assert_eq!(error.to_string(), "[batching] interval: must be from 1ms to 32ms");
+    }
+    assert!(config("threshold = 0").is_err_and(|error| error.to_string().contains("batching.threshold")));
+}
+
+#[test]
 fn failure_timeout_is_read_and_bounded() {
     let config = |value: &str| read(&format!("{NYC}[timeouts]\nfailure = \"{value}\"")).expect("readable");
     assert_eq!(config("5s").options().timeouts.failure.as_secs(), 5);
