@@ -210,7 +210,8 @@ impl<M: Payload> Dispatcher<M> {
             Event::Committed { number } => {
                 let committed = self.acks.committed(number, now_ms, effects);
                 self.reservations.on_commit(&mut self.outstanding, &committed);
-                let dead = self.dead_letters.extract_if(.., |(commit, _)| *commit <= self.acks.confirmed());
+                let last_confirmed = self.acks.last_confirmed_commit();
+                let dead = self.dead_letters.extract_if(.., |(commit, _)| *commit <= last_confirmed);
                 effects.extend(dead.map(|(_, dead)| Effect::DeadLetter(dead)));
             }
             Event::CommitFailed { number, retry_ms } => {

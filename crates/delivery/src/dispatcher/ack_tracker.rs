@@ -7,6 +7,8 @@
 //! - Commits that are in flight together give the same result in any order. Acknowledgements only add IDs. A message's
 //!   attempt counts replace the stored ones, so a commit waits while other counts of the same message are in flight.
 //!   Reservations are withdrawn only while no commit is in flight.
+//! - The position group keeps a limited number of attempt counts, and drops a dead letter's deduplication key with its
+//!   counts. A commit therefore waits while acknowledgements that make room for its counts are in flight.
 //! - A commit is *confirmed* when it and all earlier commits have succeeded. Only then are its Acks answered.
 //! - After a failure, no commit starts until all results have arrived. The next commit then repeats the changes of all
 //!   unconfirmed commits.
@@ -14,7 +16,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 
-use trunkline_types::limits::{COMMIT_INTERVAL, WAITING_ACKS_MAX};
+use trunkline_types::limits::{COMMIT_INTERVAL, DELIVERY_COUNTS_MAX, WAITING_ACKS_MAX};
 use trunkline_types::{FencingToken, IntervalSet, MessageId};
 
 use super::commit_window::CommitWindow;
@@ -72,6 +74,17 @@ struct InFlightCommit {
     delivered: u64,
 }
 
+impl InFlightCommit {
+    /// Returns whether the position group must apply this commit before it stores `counts` for message `id`.
+    fn must_precede(&self, id: MessageId, counts: AttemptCounts) -> bool {
+        // The group keeps the counts of the lowest IDs. It can drop those of `id` only if it still has the counts of a
+        // message that is at least this far below.
+        let makes_room =
+            self.acknowledged.iter().next().is_some_and(|ids| ids.start + DELIVERY_COUNTS_MAX as u64 <= id.0);
+        makes_room || self.counts.get(&id).is_some_and(|sent| *sent != counts)
+    }
+}
+
 /// The acknowledged IDs of a subscription, and the changes that are not committed yet.
 #[derive(Debug)]
 pub(super) struct AckTracker {
@@ -99,7 +112,7 @@ pub(super) struct AckTracker {
     /// The number of commits started so far.
     commits: u64,
     /// The number of the last confirmed commit.
-    confirmed: u64,
+    last_confirmed_commit: u64,
     /// No commit starts while the commit with this number, or an earlier one, is in flight.
     barrier: u64,
     /// The earliest time for the next commit, after a failure.
@@ -125,7 +138,7 @@ impl AckTracker {
             acks: Vec::new(),
             in_flight: VecDeque::new(),
             commits: 0,
-            confirmed: 0,
+            last_confirmed_commit: 0,
             barrier: 0,
             not_before_ms: 0,
             window: CommitWindow::new(),
@@ -197,9 +210,7 @@ impl AckTracker {
         for (id, counts) in counts {
             self.start_timer(now_ms);
             self.counts.insert(id, counts);
-            let conflicts =
-                |commit: &&InFlightCommit| commit.counts.get(&id).is_some_and(|sent| *sent != counts);
-            if let Some(commit) = self.in_flight.iter().rfind(conflicts) {
+            if let Some(commit) = self.in_flight.iter().rfind(|commit| commit.must_precede(id, counts)) {
                 self.barrier = self.barrier.max(commit.number);
             }
         }
@@ -329,7 +340,7 @@ impl AckTracker {
         let (mut acknowledged, mut delivered) = (Vec::new(), None);
         while let Some(commit) = self.in_flight.pop_front_if(|commit| commit.state == CommitState::Succeeded)
         {
-            (self.confirmed, delivered) = (commit.number, Some(commit.delivered));
+            (self.last_confirmed_commit, delivered) = (commit.number, Some(commit.delivered));
             effects.extend(commit.acks.into_iter().map(response));
             acknowledged.extend(commit.acknowledged.iter());
         }
@@ -377,8 +388,8 @@ impl AckTracker {
     }
 
     /// Returns the number of the last confirmed commit. All changes up to that commit are committed.
-    pub(super) fn confirmed(&self) -> u64 {
-        self.confirmed
+    pub(super) fn last_confirmed_commit(&self) -> u64 {
+        self.last_confirmed_commit
     }
 
     pub(super) fn is_committing(&self) -> bool {

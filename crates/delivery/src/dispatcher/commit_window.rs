@@ -22,12 +22,12 @@ pub(super) struct CommitWindow {
     /// The number of deliveries so far.
     delivered: u64,
     /// The number of deliveries that a successful commit has confirmed.
-    confirmed: u64,
+    confirmed_deliveries: u64,
 }
 
 impl CommitWindow {
     pub(super) fn new() -> Self {
-        Self { size: UNCOMMITTED_DELIVERIES_MIN, confirmed_at_ms: 0, delivered: 0, confirmed: 0 }
+        Self { size: UNCOMMITTED_DELIVERIES_MIN, confirmed_at_ms: 0, delivered: 0, confirmed_deliveries: 0 }
     }
 
     /// Returns the number of deliveries so far.
@@ -53,7 +53,7 @@ impl CommitWindow {
     pub(super) fn confirm(&mut self, delivered: u64, now_ms: u64) {
         let needed = HEADROOM_FACTOR * self.unconfirmed();
         self.size = needed.clamp(UNCOMMITTED_DELIVERIES_MIN, UNCOMMITTED_DELIVERIES_MAX);
-        (self.confirmed, self.confirmed_at_ms) = (delivered, now_ms);
+        (self.confirmed_deliveries, self.confirmed_at_ms) = (delivered, now_ms);
     }
 
     /// Shrinks the window if its size is based on an outdated rate.
@@ -64,6 +64,6 @@ impl CommitWindow {
     }
 
     fn unconfirmed(&self) -> u64 {
-        self.delivered - self.confirmed
+        self.delivered - self.confirmed_deliveries
     }
 }

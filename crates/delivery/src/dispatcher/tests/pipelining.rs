@@ -1,5 +1,7 @@
 //! Tests of several commits in flight.
 
+use trunkline_types::limits::DELIVERY_COUNTS_MAX;
+
 use super::*;
 
 /// Returns a dispatcher with one commit in flight for each of the messages 1 and 2, and the Acks that wait for them.
@@ -60,6 +62,25 @@ fn counts_of_one_message_commit_in_order() {
     assert_eq!(harness.later_commits, [], "the older count could overwrite the newer one");
     harness.commit();
     assert_eq!(harness.counts[&MessageId(2)].deliveries, 2);
+}
+
+#[test]
+fn dead_letter_waits_for_acks_that_make_room_for_its_key() {
+    let max = DELIVERY_COUNTS_MAX as u64;
+    for (dead, is_pipelined) in [(max, true), (max + 1, false)] {
+        let mut ownership = ownership(1, &[2..dead]);
+        ownership.policy.attempts_max = Some(1);
+        ownership.counts.insert(MessageId(dead), AttemptCounts { deliveries: 1, nacks: 1 });
+        let mut harness = Harness::with(ownership, dead);
+        let first = tokens(&harness.pop(named("a"), &[], 1));
+        harness.ack(&first);
+        harness.start_pop(named("a"), &[], 1, 1_000);
+        assert!(harness.dispatcher.pending_dead_letters().eq([MessageId(dead)]));
+        harness.advance(500);
+        assert_eq!(!harness.later_commits.is_empty(), is_pipelined, "message {dead}");
+        assert_eq!(harness.commit(), [1..2]);
+        assert!(harness.counts.contains_key(&MessageId(dead)));
+    }
 }
 
 #[test]
