@@ -68,7 +68,8 @@ impl SubscriptionHandler {
     /// the push permission on the dead-letter topic, and room in the quotas.
     ///
     /// The position group decides whether the subscription exists when it applies the creation. A linearizable read
-    /// before that would double the number of WAN round trips.
+    /// before that doubles the number of WAN round trips. It is therefore made only if the nearest voter has the
+    /// subscription, or if the call would create a dead-letter topic.
     pub(crate) async fn subscribe(
         &self,
         caller: &Caller,
@@ -91,13 +92,24 @@ impl SubscriptionHandler {
         let existing_key = found
             .filter(|(_, is_new)| !is_new)
             .map(|(topic, _)| SubscriptionKey { topic, consumer: consumer.clone() });
-        // Creations under a quota run one at a time, so a repeated call must not become one.
-        if !quotas.is_empty()
-            && let Some(key) = &existing_key
-            && self.positions.find_nearby(key, deadline).await.is_ok_and(|nearby| nearby.is_some())
-            && let Some(existing) = self.find_same(key, &options, deadline).await?
+        let mut topic_to_create = match dead_letter_topic {
+            Some(to) if may_push.is_ok() && self.topics.find_unconfirmed(&to, deadline).await.is_none() => {
+                Some(to)
+            }
+            _ => None,
+        };
+        let is_same = |existing: &StoredSubscription| existing.options.as_ref() == Some(&options);
+        if let Some(key) = &existing_key
+            && (topic_to_create.is_some()
+                || self.positions.find_nearby(key, deadline).await?.is_some_and(|nearby| is_same(&nearby)))
+            // The nearest voter may not have applied a creation or a deletion yet.
+            && let Some(existing) = self.positions.find_confirmed(key, deadline).await?
         {
-            return Ok(existing);
+            if is_same(&existing) {
+                return Ok(to_public(&existing));
+            }
+            // The position group rejects the creation, with an error that describes the current options.
+            topic_to_create = None;
         }
         let prepare = async {
             may_push?;
@@ -106,21 +118,22 @@ impl SubscriptionHandler {
                 Some(found) => found,
                 None => self.topics.find_or_create(name, caller, deadline).await?,
             };
-            if let Some(to) = dead_letter_topic {
-                self.topics.find_or_create(&to, caller, deadline).await?;
-            }
             let at = requested_start(&options);
             let start_id = if is_new {
                 StartResolver::resolve_in_new_topic(&at, "options.start")?
             } else {
                 self.starts.resolve(topic, &at, "options.start", deadline).await?
             };
+            if let Some(to) = topic_to_create {
+                self.topics.find_or_create(&to, caller, deadline).await?;
+            }
             Ok::<_, PopError>((lock, topic, start_id))
         };
         let (lock, topic, start_id) = match (prepare.await, existing_key) {
-            // The error does not matter if there is nothing to create.
+            // The error does not matter if the subscription exists, and the nearest voter lags.
             (Err(error), Some(key)) if Instant::now() < deadline => {
-                return self.find_same(&key, &options, deadline).await?.ok_or(error);
+                let existing = self.positions.find_confirmed(&key, deadline).await.ok().flatten();
+                return existing.filter(is_same).as_ref().map(to_public).ok_or(error);
             }
             (prepared, _) => prepared?,
         };
@@ -147,23 +160,6 @@ impl SubscriptionHandler {
             return Err(status::unavailable(status::reason::NO_QUORUM, message).into());
         };
         Ok(to_public(&created?))
-    }
-
-    /// Returns the subscription if it exists with `options`. The read is linearizable, because the nearest voter
-    /// may not have applied a deletion yet. A failed read is an error only if it has used up the deadline.
-    async fn find_same(
-        &self,
-        key: &SubscriptionKey,
-        options: &v1::SubscriptionOptions,
-        deadline: Instant,
-    ) -> Result<Option<v1::Subscription>, PopError> {
-        match self.positions.find_confirmed(key, deadline).await {
-            Ok(Some(existing)) if existing.options.as_ref() == Some(options) => {
-                Ok(Some(to_public(&existing)))
-            }
-            Err(error) if Instant::now() >= deadline => Err(error),
-            Ok(_) | Err(_) => Ok(None),
-        }
     }
 
     /// Returns the prefixes of `topic` that have a quota on subscriptions, shortest first, each with its limit.

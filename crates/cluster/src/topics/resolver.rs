@@ -221,7 +221,7 @@ impl TopicResolver {
     }
 
     /// Looks up and caches a topic that this datacenter knows. `None` does not prove that the topic is absent.
-    async fn find_unconfirmed(&self, name: &TopicName, deadline: Instant) -> Option<TopicId> {
+    pub async fn find_unconfirmed(&self, name: &TopicName, deadline: Instant) -> Option<TopicId> {
         let entry = self.find_local(name, Reach::Cluster, deadline).await?;
         (!self.is_tombstoned(entry.topic.id)).then(|| self.insert(name, entry).id)
     }

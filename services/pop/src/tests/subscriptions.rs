@@ -74,6 +74,33 @@ async fn subscribe_is_idempotent_for_equal_options() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn repeated_subscribe_changes_nothing() {
+    let cluster = TestCluster::new().await;
+    let options = dead_letters::with_dead_letters;
+    let first = cluster.subscribe_with("nyc", "t", "c", options()).await.unwrap();
+    let changes = || (cluster.committed(), cluster.topics.created());
+    let before = changes();
+    assert_eq!(cluster.subscribe_with("sea", "t", "c", options()).await.unwrap(), first);
+    assert_eq!(changes(), before);
+    cluster.topics.delete("dead");
+    assert_eq!(cluster.subscribe_with("sea", "t", "c", options()).await.unwrap(), first);
+    assert_eq!(changes(), before, "the dead-letter topic stays deleted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_subscribe_creates_no_dead_letter_topic() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let (options, created) = (dead_letters::with_dead_letters, cluster.topics.created());
+    let differs = cluster.subscribe_with("nyc", "t", "c", options()).await.unwrap_err();
+    assert_eq!((reason_of(&differs).1.as_str(), cluster.topics.created()), (reason::OPTIONS_DIFFER, created));
+    let start = Some(v1::StartPosition { at: Some(At::MessageId(9)) });
+    let beyond = v1::SubscriptionOptions { start, ..options() };
+    let beyond = cluster.subscribe_with("nyc", "t", "d", beyond).await.unwrap_err();
+    assert_eq!((beyond.code(), cluster.topics.created()), (Code::OutOfRange, created));
+}
+
+#[tokio::test(start_paused = true)]
 async fn topic_deletion_ends_subscriptions() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();

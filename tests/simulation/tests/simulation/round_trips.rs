@@ -127,7 +127,7 @@ async fn time_topic(timings: &mut Timings, client: &Client, topic: &str) -> Topi
 /// Times the calls of one subscription. Its dispatcher is in the datacenter of `near`, and `far` is in another one.
 async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, topic: &str, consumer: &str) {
     timings.time("Subscribe", 2, subscribe(near, topic, consumer)).await;
-    timings.time("Subscribe, repeated", 2, subscribe(near, topic, consumer)).await;
+    timings.time("Subscribe, repeated", 3, subscribe(near, topic, consumer)).await;
     for _ in 0..3 {
         near.push(topic, "message", AckLevel::Local, PUSH_TIMEOUT).await.unwrap();
     }
