@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_cluster::peers::{Candidate, PeerSelector};
+use trunkline_cluster::stream::Inbound;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::AttemptCounts;
 use trunkline_ports::{CallOptions, Caller, Receiver, Sender};
@@ -36,7 +37,7 @@ use trunkline_wire::internal::{
     RecordBody, append_result,
 };
 use trunkline_wire::status::{from_message, reason};
-use trunkline_wire::{Message, v1};
+use trunkline_wire::{Message, Status, v1};
 
 use self::dedup_keys::DedupKeyAllocator;
 use crate::access::AccessControl;
@@ -180,8 +181,8 @@ struct Push<'a> {
 }
 
 impl Push<'_> {
-    /// Tries the stores in turn until all messages in `ids` have moved. Returns the messages that the last store
-    /// rejected because of a producer limit.
+    /// Tries the stores in turn until all messages in `ids` have moved. Returns the remaining messages that a store
+    /// has rejected because of a producer limit.
     async fn run(&self, mut ids: BTreeSet<MessageId>, outcome: &mut PushOutcome) -> BTreeSet<MessageId> {
         let mut at_producer_limit = BTreeSet::new();
         // Use the same order as a push: local replicas by rank, then remote ones.
@@ -189,7 +190,6 @@ impl Push<'_> {
             if ids.is_empty() || Instant::now() >= self.deadline {
                 break;
             }
-            at_producer_limit.clear();
             let record_result = |id, result: Result<(), PopError>| match result {
                 Ok(()) => {
                     outcome.failed.remove(&id);
@@ -208,7 +208,7 @@ impl Push<'_> {
             }
             ids.retain(|id| outcome.failed.contains(id));
         }
-        at_producer_limit
+        &at_producer_limit & &ids
     }
 
     /// Appends the messages in `ids` to store `to`, and calls `on_result` when one is ordered or rejected. A large
@@ -292,14 +292,16 @@ impl Push<'_> {
 }
 
 /// Calls `on_result` once for each message in `waiting`, when the store has ordered or rejected its record.
+///
+/// Fails if the store's heartbeats stop, so that a hung store does not use up the deadline of every attempt.
 async fn receive_results(
-    mut responses: Receiver<AppendResponse>,
+    responses: Receiver<AppendResponse>,
     mut waiting: BTreeSet<MessageId>,
     mut on_result: impl FnMut(MessageId, Result<(), PopError>),
 ) -> Result<(), PopError> {
+    let mut responses = Inbound::new(responses);
     while !waiting.is_empty() {
-        for AppendResult { tag, kind } in responses.next().await?.ok_or(PopError::NoReplicaReachable)?.results
-        {
+        for AppendResult { tag, kind } in responses.next().await.map_err(Status::from)?.results {
             let result = match kind {
                 Some(append_result::Kind::Ordered(ordered)) if ordered.message_id == 0 => {
                     Err(PopError::TopicDeleted)

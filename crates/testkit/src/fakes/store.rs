@@ -32,12 +32,16 @@ pub enum AppendBehavior {
     Reach(AckLevel),
     /// Accepts records and never responds to them.
     Silent,
+    /// Accepts streams, but sends neither results nor heartbeats on them.
+    Hang,
     /// Stores every record and reports it as a duplicate.
     Duplicates,
     /// Rejects every record.
     Reject(Status),
     /// Rejects the records of this topic and stores the others.
     RejectTopic(TopicId, Status),
+    /// Rejects the records with this tag and stores the others.
+    RejectTag(u64, Status),
     /// Rejects the records that have a producer ID with `PRODUCER_LIMIT`, and stores the others.
     RejectProducers,
 }
@@ -204,6 +208,9 @@ impl FakeStore {
         let _ = responses
             .send(&AppendResponse { hello: Some(self.node.ctx.envelope()), results: Vec::new() })
             .await;
+        if matches!(self.state().behavior, AppendBehavior::Hang) {
+            return std::future::pending().await;
+        }
         loop {
             let mut results = Vec::new();
             for append in request.records {
@@ -249,6 +256,7 @@ impl FakeStore {
         let reach = match &state.behavior {
             _ if self.topics.is_deleted(topic) => return reject(&status::not_found("the topic was deleted")),
             AppendBehavior::RejectTopic(rejected, error) if *rejected == topic => return reject(error),
+            AppendBehavior::RejectTag(tag, error) if *tag == append.tag => return reject(error),
             AppendBehavior::RejectProducers if has_producer => {
                 return reject(&status::producer_limit("too many producers"));
             }

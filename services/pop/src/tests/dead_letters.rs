@@ -144,6 +144,55 @@ async fn dead_letters_bypass_producer_limit() {
     );
 }
 
+/// Returns a cluster in which the next Pop in "nyc" starts to move the messages 1 to 3 in one batch.
+async fn with_exhausted_batch() -> TestCluster {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    cluster.topics.push("t", 3);
+    for _ in 0..2 {
+        let deliveries = cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap();
+        assert_eq!(ids(&deliveries), [1, 2, 3]);
+        modes::nack(&cluster, "nyc", &tokens(&deliveries), 0).await.unwrap();
+    }
+    cluster
+}
+
+/// Waits in a Pop while dead letters move. Returns the payloads in the dead-letter topic, and the position.
+async fn move_dead_letters(cluster: &TestCluster) -> (Vec<u8>, u64) {
+    assert_eq!(cluster.pop("nyc", "a", Vec::new(), 9, 8_000).await.unwrap(), []);
+    let payloads = cluster.topics.bodies("dead").into_iter().flat_map(|body| body.payload).collect();
+    (payloads, cluster.describe("nyc").await.unwrap().0.position)
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_rejected_dead_letters_are_retried() {
+    let cluster = with_exhausted_batch().await;
+    cluster.set_append_behavior(&AppendBehavior::RejectTag(2, status::disk_full("the disk is full")));
+    assert_eq!(move_dead_letters(&cluster).await, (b"13".to_vec(), 1));
+    cluster.set_append_behavior(&AppendBehavior::Normal);
+    assert_eq!(move_dead_letters(&cluster).await, (b"132".to_vec(), 3));
+    let stores = ["nyc", "mci", "sea"].into_iter().flat_map(|at| cluster.stores(at, "dead"));
+    let mut sequences: Vec<_> = stores.flat_map(|name| cluster.store(&name).producer_sequences()).collect();
+    sequences.sort_unstable();
+    sequences.dedup_by(|a, b| (*a, *b) == (2, 2));
+    assert_eq!(sequences, [1, 2, 3], "only message 2 is repeated, and it keeps its deduplication key");
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_letters_bypass_hung_store() {
+    let cluster = with_exhausted_batch().await;
+    cluster.store(&cluster.stores("nyc", "dead")[0]).set_behavior(AppendBehavior::Hang);
+    assert_eq!(move_dead_letters(&cluster).await, (b"123".to_vec(), 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_letters_bypass_producer_limit_while_datacenter_is_down() {
+    let cluster = with_exhausted_batch().await;
+    cluster.set_append_behavior(&AppendBehavior::RejectProducers);
+    cluster.stores("sea", "dead").iter().for_each(|name| cluster.store(name).node.process.crash());
+    assert_eq!(move_dead_letters(&cluster).await, (b"123".to_vec(), 3));
+}
+
 #[tokio::test(start_paused = true)]
 async fn failed_push_blocks_no_other_messages() {
     let cluster = TestCluster::new().await;
