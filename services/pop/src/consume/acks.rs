@@ -3,6 +3,10 @@
 //!
 //! A stream passes acks to the dispatcher at most once per batching tick, unless a batch is full. A client that sends
 //! many small requests therefore causes few calls, commits and responses.
+//!
+//! Unlike other batching, this also applies while the server is not busy. A batch stays in flight until its commit,
+//! and the stream stops reading requests at [`BATCHES_MAX`] batches. With a batch per request and a commit of 300 ms,
+//! a stream would be limited to about 100 requests per second, which is too few to make the server busy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +29,8 @@ use crate::validate;
 
 /// Timeout of one ack batch. After it, the batch's tokens are reported as failed.
 const ACK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of batches in flight before the stream stops reading requests.
+/// Maximum number of batches in flight before the stream stops reading requests. With one batch per tick of 16 ms, this
+/// covers a commit of 500 ms.
 const BATCHES_MAX: usize = 32;
 
 type AckFuture = BoxFuture<'static, AckResults>;

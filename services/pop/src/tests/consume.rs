@@ -418,3 +418,23 @@ async fn disconnect_applies_last_acks_without_waiting_for_commit() {
         assert_eq!(ids(&next.deliveries().await), [3, 4], "the first stream was in {datacenter}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn single_acks_do_not_block_stream_during_commit() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.topics.push("t", 61);
+    let mut consumer = cluster.consume("nyc", start(), 60).await;
+    let held = tokens(&consumer.deliveries().await);
+    assert_eq!(held.len(), 60);
+    cluster.set_quorum(false);
+    let began = Instant::now();
+    // At 200 messages per second, the server is not busy.
+    for token in held {
+        consumer.ack(vec![token]).await;
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    consumer.credit(1).await;
+    assert_eq!(ids(&consumer.deliveries().await), [61]);
+    assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
+}
