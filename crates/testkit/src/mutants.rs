@@ -115,11 +115,13 @@ pub enum Mutant {
     RevocationsIgnored,
     /// A stream is authorized only when it opens, so it outlives its permission.
     StreamsAuthorizedOnce,
+    /// A position commit that has failed counts as successful, so it opens the commit window.
+    FailedCommitOpensWindow,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -153,6 +155,7 @@ impl Mutant {
         Self::CommitTimeNeverGoesBack,
         Self::RevocationsIgnored,
         Self::StreamsAuthorizedOnce,
+        Self::FailedCommitOpensWindow,
     ];
 
     /// Returns the human-readable name that `docs/internals/mutants.md` uses.
@@ -191,6 +194,7 @@ impl Mutant {
             Self::CommitTimeNeverGoesBack => "keep commit time ahead after a clock is corrected",
             Self::RevocationsIgnored => "keep grants after they are revoked",
             Self::StreamsAuthorizedOnce => "authorize a stream only when it opens",
+            Self::FailedCommitOpensWindow => "keep delivering after a failed commit",
         }
     }
 }
@@ -244,6 +248,7 @@ impl MutantHooks {
             }
             Mutant::FencingTokenIgnored => Some(Arc::new(delivery::CommitsWithoutToken::default())),
             Mutant::TokensWithoutGeneration => Some(Arc::new(delivery::ForgetsGenerations::default())),
+            Mutant::FailedCommitOpensWindow => Some(Arc::new(delivery::HidesCommitFailures)),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             // These mutants either need one interceptor per node or change a different port.
             Mutant::ReplicateOnlyFromOrigin

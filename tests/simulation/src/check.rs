@@ -71,6 +71,12 @@ const ACCESS_FOLLOWS_POLICY: Invariant = Invariant {
     name: "access follows the policy",
     description: "Only granted calls have an effect, a revoke ends calls and streams, and no committed change is lost.",
 };
+/// Checked by [`crate::replaced_dispatcher`], because it needs a large backlog.
+pub(crate) const DUPLICATES_ARE_BOUNDED: Invariant = Invariant {
+    id: "G6",
+    name: "duplicates are bounded",
+    description: "A dispatcher that is cut off delivers at most one commit window of further messages.",
+};
 
 const CHECKS: [(Invariant, Check); 15] = [
     (invariants::DURABILITY, i1_durability::check),
@@ -100,7 +106,10 @@ pub fn all(record: &RunRecord) -> Vec<Violation> {
 
 /// Returns whether `finding` is the text of a [`Violation`], and not a panic or a logged error.
 pub fn is_violation(finding: &str) -> bool {
-    let mut checked = CHECKS.iter().map(|(invariant, _)| invariant).chain([&SLOW_CLIENTS_ARE_BOUNDED]);
+    let mut checked = CHECKS
+        .iter()
+        .map(|(invariant, _)| invariant)
+        .chain([&SLOW_CLIENTS_ARE_BOUNDED, &DUPLICATES_ARE_BOUNDED]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }
 

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use trunkline_delivery::token::{Token, TokenKey};
 use trunkline_types::Generation;
 use trunkline_wire::internal::{
-    AcquireRequest, AcquireResponse, CommitAllRequest, CommitRequest, ForwardPopRequest, ForwardPopResponse,
-    Range, StoredSubscription, forward_pop_response, pop_peer_service, position_service,
+    AcquireRequest, AcquireResponse, CommitAllRequest, CommitAllResponse, CommitOutcome, CommitRequest,
+    CommitResponse, ForwardPopRequest, ForwardPopResponse, Range, StoredSubscription, commit_outcome,
+    forward_pop_response, pop_peer_service, position_service,
 };
 use trunkline_wire::v1::{AckRequest, PopRequest, PopResponse, pop_service};
 use trunkline_wire::{Message, Status};
@@ -149,6 +150,27 @@ impl Tamper for CommitsWithoutToken {
             *current = stored.fencing_token.max(*current);
         }
         Ok(body)
+    }
+}
+
+/// Reports success for commits that have failed, for example because the position group has no quorum.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HidesCommitFailures;
+
+impl Tamper for HidesCommitFailures {
+    fn response(
+        &self,
+        path: &'static str,
+        request: &Bytes,
+        body: Result<Bytes, Status>,
+    ) -> Result<Bytes, Status> {
+        if body.is_ok() || path != position_service::COMMIT_ALL.path() {
+            return body;
+        }
+        let response = CommitResponse { committed: true, ..CommitResponse::default() };
+        let outcome = CommitOutcome { outcome: Some(commit_outcome::Outcome::Response(response)) };
+        let outcomes = vec![outcome; decoded::<CommitAllRequest>(request).commits.len()];
+        Ok(CommitAllResponse { outcomes }.encode_to_vec().into())
     }
 }
 

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use trunkline_simulation::faults::FaultKind;
 use trunkline_simulation::plan::{LastingFailure, Plan};
 use trunkline_simulation::services::{NoHooks, PortHooks};
-use trunkline_simulation::{Simulation, World, check, run, slow_clients};
+use trunkline_simulation::{Simulation, World, check, replaced_dispatcher, run, slow_clients};
 use trunkline_testkit::{Mutant, MutantHooks};
 
 /// Each mutant must be caught by one of the seeds from 1 to this.
@@ -49,17 +49,23 @@ fn main() -> ExitCode {
 enum Scenario {
     Faults,
     SlowClients,
+    ReplacedDispatcher,
 }
 
 impl Scenario {
     fn of(mutant: Mutant) -> Self {
-        if mutant == Mutant::UnreadResponsesUncounted { Self::SlowClients } else { Self::Faults }
+        match mutant {
+            Mutant::UnreadResponsesUncounted => Self::SlowClients,
+            Mutant::FailedCommitOpensWindow => Self::ReplacedDispatcher,
+            _ => Self::Faults,
+        }
     }
 
     async fn run(self, world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
         match self {
             Self::Faults => Box::pin(run::explore_with(world, hooks)).await.failures,
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
+            Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
         }
     }
 
