@@ -90,9 +90,20 @@ async fn try_read_index(member: &Member, progress: RouteProgress, deadline: Inst
 /// Obtains a read index as leader. It confirms leadership with a quorum instead of relying on the lease.
 async fn read_index_local(member: &Member, deadline: Instant) -> Option<u64> {
     let until = deadline.min(Instant::now() + 2 * member.timing().election_max);
-    let request = member.raft().get_read_linearizer(ReadPolicy::ReadIndex);
-    let linearizer = tokio::time::timeout_at(until, request).await.ok()?.ok()?;
-    Some(linearizer.read_log_id().index())
+    let confirmed = async {
+        let round = member.read_quorum().start_round();
+        let linearizer = member.raft().get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
+        let leader = *linearizer.read_log_id().committed_leader_id();
+        // openraft's confirmation is not sufficient; see `read_quorum`. The voters come from its state, because its
+        // metrics can lag, and they apply to this read only if the leader is still the same.
+        let membership = member.raft().with_raft_state(move |state| {
+            (state.vote_ref().leader_id == leader).then(|| state.membership_state.effective().clone())
+        });
+        let membership = membership.await.ok()??;
+        member.read_quorum().wait(leader, round, membership.get_joint_config()).await;
+        Some(linearizer.read_log_id().index())
+    };
+    tokio::time::timeout_at(until, confirmed).await.ok()?
 }
 
 async fn read_index_remote(member: &Member, peer: NodeId, hops: u32, deadline: Instant) -> Option<u64> {

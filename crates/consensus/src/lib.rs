@@ -17,6 +17,7 @@
 //!   cluster map.
 //! - `balance` returns leadership to the preferred voter, and `hand_over` transfers it during a
 //!   drain. Services need not do any of this.
+//! - `confirm` serves linearizable reads, and `read_quorum` checks that their leader still leads.
 //! - `raft` is the only module that imports openraft.
 //! - `convert`, `entry` and `keys` define the wire and storage formats.
 //! - `rollback` keeps a voter that has lost state from voting.
@@ -43,6 +44,7 @@ mod options;
 mod peers;
 mod propose;
 mod raft;
+mod read_quorum;
 mod rollback;
 mod route;
 mod serve;

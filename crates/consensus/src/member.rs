@@ -27,6 +27,7 @@ use crate::network::NetworkFactory;
 use crate::options::Options;
 use crate::peers::PeerLinks;
 use crate::raft::{Raft, RaftInstant as _, ServerState, WatchReceiver as _};
+use crate::read_quorum::ReadQuorum;
 use crate::route::{Route, RouteProgress, route};
 use crate::snapshot::SnapshotStore;
 use crate::stats::{Counters, GroupStats};
@@ -69,6 +70,7 @@ pub(crate) struct Member {
     timing: Timing,
     counters: Arc<Counters>,
     hashes: AppliedHashes,
+    read_quorum: Arc<ReadQuorum>,
     leadership: watch::Receiver<Leadership>,
     /// When the last append or heartbeat from a leader was accepted.
     leader_contact: watch::Sender<Instant>,
@@ -122,10 +124,11 @@ impl Member {
             log: log.clone(),
             hashes: hashes.clone(),
             followers: Arc::default(),
+            read_quorum: Arc::default(),
             timing,
             metrics: Arc::default(),
         };
-        let metrics = network.metrics.clone();
+        let (metrics, read_quorum) = (network.metrics.clone(), network.read_quorum.clone());
         let config = timing.config(&options).validate().map_err(failed)?;
         // Connect to the other voters now, so that an election does not have to wait for connections.
         let others = desired_voters(&ctx.map(), id).into_iter().filter(|voter| *voter != node_id);
@@ -158,6 +161,7 @@ impl Member {
             timing,
             counters,
             hashes,
+            read_quorum,
             leadership,
             leader_contact,
             expects_election: AtomicBool::new(true),
@@ -201,6 +205,10 @@ impl Member {
 
     pub(crate) fn hashes(&self) -> &AppliedHashes {
         &self.hashes
+    }
+
+    pub(crate) fn read_quorum(&self) -> &ReadQuorum {
+        &self.read_quorum
     }
 
     pub(crate) fn stopped(&self) -> &CancellationToken {

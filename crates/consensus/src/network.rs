@@ -29,6 +29,7 @@ use crate::raft::{
     StreamAppendResult, StreamingError, Timeout, TransferRequest, TransferResponse, Types, Unreachable, Vote,
     VoteRequest, VoteResponse,
 };
+use crate::read_quorum::ReadQuorum;
 use crate::snapshot::{SnapshotStore, StoredSnapshot};
 use crate::timing::Timing;
 use followers::FollowerPositions;
@@ -48,6 +49,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) log: RaftLog,
     pub(crate) hashes: AppliedHashes,
     pub(crate) followers: Arc<FollowerPositions>,
+    pub(crate) read_quorum: Arc<ReadQuorum>,
     pub(crate) timing: Timing,
     /// Keeps a receiver of openraft's metrics alive for as long as openraft's core, which owns this factory.
     /// The core logs an error if no receiver is left, which would happen when a process is killed and the

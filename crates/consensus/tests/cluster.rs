@@ -6,6 +6,8 @@ mod life;
 mod nodes;
 #[path = "cluster/proposals.rs"]
 mod proposals;
+#[path = "cluster/reads.rs"]
+mod reads;
 #[path = "cluster/replace.rs"]
 mod replace;
 #[path = "cluster/rollback.rs"]

@@ -26,7 +26,8 @@ type Item = Result<StreamAppendResult, Error>;
 ///
 /// A request without entries that follows another request only advances the commit index, and yields no response.
 /// openraft does not miss it, because it matches responses to requests by log ID, and the previous request ends at
-/// the same ID. A heartbeat or a probe is always the first request of its stream.
+/// the same ID. For the same reason, reads need [`crate::read_quorum`]. A heartbeat or a probe is always the first
+/// request of its stream.
 pub(super) fn stream<'s, S>(client: &'s PeerClient, input: S) -> BoxStream<'s, Item>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
@@ -104,6 +105,7 @@ fn send(
 ) -> (usize, impl Future<Output = (Item, usize, bool)> + Send + use<>) {
     let (followers, peer, leader) =
         (client.network.followers.clone(), client.link.peer(), request.vote.leader_id);
+    let (read_quorum, round) = (client.network.read_quorum.clone(), client.network.read_quorum.round());
     let previous = request.prev_log_id;
     let last = request.entries.last().map(|entry| entry.log_id).or(previous);
     let is_resolved = followers.resolve_probe(peer, &request, &client.network.log);
@@ -120,8 +122,9 @@ fn send(
                 Ok(Body::Appended(response)) => {
                     let outcome = convert::to_append_response(&response, &leader);
                     let outcome = outcome.and_then(|response| outcome_of(response, previous, last));
-                    if !matches!(outcome, Ok(Err(StreamAppendError::HigherVote(_)))) {
+                    if matches!(outcome, Ok(Ok(_) | Err(StreamAppendError::Conflict(_)))) {
                         followers.record(peer, leader, response.on_disk.as_ref());
+                        read_quorum.record(peer, leader, round);
                     }
                     outcome.map_err(malformed)
                 }

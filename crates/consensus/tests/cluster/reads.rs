@@ -1,0 +1,46 @@
+//! Linearizable reads on a leader that has been replaced.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_testkit::network::Side;
+
+use crate::nodes::{Cluster, leader, within};
+use crate::{no_balancing, propose, three_datacenters};
+
+/// The responses to two appends reach the old leader after its successor has committed an entry and a read has begun.
+/// The first response causes a commit notification, and openraft takes the second one as the response to it.
+#[tokio::test(start_paused = true)]
+async fn delayed_responses_do_not_confirm_read() {
+    // Longer than an election, and shorter than the timeouts of appends and links.
+    const DELAY: Duration = Duration::from_millis(1_500);
+    // Longer than a round trip.
+    const GAP: Duration = Duration::from_millis(30);
+
+    let mut cluster = Cluster::new(three_datacenters().round_trips(20), no_balancing());
+    let mut voters = cluster.start_all().await;
+    let old = voters.remove(leader(&voters).await);
+    propose(&old, 0).await;
+    let (start, old_side) = (Instant::now(), Side::node(&old.name));
+    cluster.network.slow_one_way(&Side::Others, &old_side, DELAY);
+
+    let delayed_commits = async {
+        let second = async {
+            sleep(GAP).await;
+            propose(&old, 2).await
+        };
+        tokio::join!(biased; propose(&old, 1), second);
+        cluster.network.heal_all();
+    };
+    let read = async {
+        sleep(2 * GAP).await;
+        cluster.network.cut_one_way(&old_side, &Side::Others);
+        let committed = propose(&voters[leader(&voters).await], 3).await;
+        assert!(start.elapsed() < DELAY, "the successor commits before the responses arrive");
+        sleep_until(start + DELAY).await;
+        assert_eq!(old.group.leadership().borrow().leader, Some(old.id), "it is unaware of its successor");
+        (committed, old.group.confirm(within(10_000)).await.expect("the network heals"))
+    };
+    let ((), (committed, confirmed)) = tokio::join!(biased; delayed_commits, read);
+    assert!(confirmed >= committed, "the read at index {confirmed} misses the commit at index {committed}");
+}
