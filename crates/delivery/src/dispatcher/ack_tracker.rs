@@ -289,6 +289,10 @@ impl AckTracker {
         }
         self.commits += 1;
         self.is_urgent = false;
+        // The position group rejects a commit with more counts, and would keep only those of the lowest IDs.
+        while self.counts.len() > DELIVERY_COUNTS_MAX {
+            self.counts.pop_last();
+        }
         let commit = InFlightCommit {
             number: self.commits,
             state: CommitState::Waiting,
@@ -439,5 +443,22 @@ fn response<M>(ack: WaitingAck) -> Effect<M> {
     match ack.expired {
         None => Effect::Acked { ack: ack.number },
         Some(expired) => Effect::AckRejected { ack: ack.number, reason: AckRejection::Expired(expired) },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commit_respects_limit_on_counts() {
+        let max = DELIVERY_COUNTS_MAX as u64;
+        let mut tracker = AckTracker::new(FencingToken(1), MessageId(1), IntervalSet::new());
+        let failed = |id| (MessageId(id), AttemptCounts { deliveries: 1, nacks: 0 });
+        tracker.record_counts((1..=max + 1).map(failed), 0);
+        let mut effects = Vec::<Effect<()>>::new();
+        tracker.commit_if_due(0, true, &mut effects);
+        let [Effect::Commit { counts, .. }] = &effects[..] else { panic!("no commit has started") };
+        assert_eq!(*counts, (1..=max).map(failed).collect());
     }
 }
