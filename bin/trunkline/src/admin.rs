@@ -10,6 +10,7 @@ mod state;
 
 use std::sync::Arc;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::Handler;
 use trunkline_ports::services::{AccessService, AdminService};
@@ -17,7 +18,7 @@ use trunkline_ports::{CallContext, Router};
 use trunkline_runtime::OsProcess;
 use trunkline_runtime::map_sync::MapPoller;
 use trunkline_transport::{Audience, BoundSocket, Listener, ListenerKind, Routes, Wan};
-use trunkline_types::{DatacenterName, Role};
+use trunkline_types::{ClusterMap, DatacenterName, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
     AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CutRequest, CutResponse,
@@ -47,8 +48,8 @@ pub(crate) struct AdminSpec {
     pub(crate) datacenter: DatacenterName,
     /// The role whose certificate the listener presents, and with which it calls other nodes.
     pub(crate) role: Role,
-    /// The addresses from which the listener requests the cluster map until it knows the voters.
-    pub(crate) seeds: Vec<String>,
+    /// The cluster map of a node that runs as long as the listener. Without one, the listener polls for its own.
+    pub(crate) map: Option<watch::Receiver<Arc<ClusterMap>>>,
     /// See [`AdminState::nodes`].
     pub(crate) nodes: Arc<[NodeInfo]>,
     pub(crate) healthy: Arc<dyn Fn() -> bool + Send + Sync>,
@@ -56,26 +57,39 @@ pub(crate) struct AdminSpec {
 }
 
 impl AdminListener {
-    /// Opens the listener, and starts to follow the cluster map.
+    /// Opens the listener.
     pub(crate) async fn open(spec: AdminSpec, env: &Environment) -> Result<Self, StartupError> {
-        let AdminSpec { address, datacenter, role, seeds, nodes, healthy, controls } = spec;
+        let AdminSpec { address, datacenter, role, map, nodes, healthy, controls } = spec;
         let bound = BoundSocket::bind(&address).await?;
         let os_process = OsProcess::new(|_| ());
         let process = os_process.process();
         let network = env.node_network(&process, &datacenter, role);
-        let cache = Arc::new(MapCache::open("admin", None, &env.cluster_name, env.round_trips.clone())?);
-        let poller = MapPoller {
-            map: cache.watch(),
-            network: network.clone(),
-            process: process.clone(),
-            datacenter: datacenter.clone(),
-            own_address: None,
-            seeds,
+        let map = if let Some(map) = map {
+            map
+        } else {
+            let cache = Arc::new(MapCache::open("admin", None, &env.cluster_name, env.round_trips.clone())?);
+            let poller = MapPoller {
+                map: cache.watch(),
+                network: network.clone(),
+                process: process.clone(),
+                datacenter: datacenter.clone(),
+                own_address: None,
+                seeds: env.seeds.clone(),
+            };
+            process.spawn("follow map", poller.run(cache.sink()));
+            cache.watch()
         };
-        process.spawn("follow map", poller.run(cache.sink()));
-        let (map, metrics, wan) = (cache.watch(), env.metrics.clone(), env.wan.clone());
-        let state =
-            AdminState { network, map, nodes, metrics, datacenter, healthy: healthy.clone(), wan, controls };
+        let (metrics, wan) = (env.metrics.clone(), env.wan.clone());
+        let state = AdminState {
+            network,
+            map: map.clone(),
+            nodes,
+            metrics,
+            datacenter,
+            healthy: healthy.clone(),
+            wan,
+            controls,
+        };
         let kind = ListenerKind::Admin(pages::pages(&state));
         let mut router = router(state);
         if role != Role::MessageId && env.security.as_ref().is_some_and(|security| security.dials_tls()) {
@@ -83,7 +97,7 @@ impl AdminListener {
         }
         let routes = Routes::default();
         routes.replace(router);
-        let protection = env.protection(role, Audience::Administrators(cache.watch()));
+        let protection = env.protection(role, Audience::Administrators(map));
         let listener = Listener::serve_protected(bound, kind, protection, routes, healthy, &process);
         Ok(Self { listener, os_process })
     }

@@ -246,7 +246,7 @@ async fn open_admin(
         address: layout.admin(&datacenter),
         datacenter,
         role: Role::MessageId,
-        seeds: env.seeds.clone(),
+        map: None,
         nodes: layout.plans().iter().filter(|plan| !plan.role.is_stateful()).map(NodeInfo::from).collect(),
         healthy: embedded.readiness(),
         controls: Some(Arc::new(EmbeddedControls(embedded.clone()))),

@@ -67,6 +67,11 @@ impl Node {
         self.ctx.map()
     }
 
+    /// Returns a receiver that tracks the node's cluster map.
+    pub(crate) fn watch_map(&self) -> watch::Receiver<Arc<ClusterMap>> {
+        self.ctx.map.clone()
+    }
+
     /// Waits until the service has started, or until the node is waiting to be added to the cluster map.
     ///
     /// # Errors

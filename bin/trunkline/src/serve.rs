@@ -184,14 +184,13 @@ async fn open_admin(
     nodes: &[Node],
 ) -> Result<AdminListener, StartupError> {
     let local_nodes: Arc<[NodeInfo]> = nodes.iter().map(NodeInfo::from).collect();
-    let has_message_id = local_nodes.iter().any(|node| node.role == Role::MessageId);
+    let node = nodes.iter().find(|node| node.identity().role == Role::MessageId).unwrap_or(&nodes[0]);
     let readiness: Vec<_> = nodes.iter().map(Node::readiness).collect();
     let spec = AdminSpec {
         address: config.listen.admin.clone(),
         datacenter: DatacenterName(config.node.datacenter.clone()),
-        role: if has_message_id { Role::MessageId } else { local_nodes[0].role },
-        // This process's own nodes are also sources of the map.
-        seeds: local_nodes.iter().map(|node| node.address.clone()).chain(env.seeds.iter().cloned()).collect(),
+        role: node.identity().role,
+        map: Some(node.watch_map()),
         nodes: local_nodes,
         healthy: Arc::new(move || readiness.iter().all(|ready| ready())),
         controls: None,

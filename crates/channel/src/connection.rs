@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use http::uri::Scheme;
@@ -16,9 +17,10 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use trunkline_api::status;
-use trunkline_rpc::Process;
+use trunkline_rpc::{Process, TrafficClass};
 use trunkline_types::limits::{
-    CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, STREAM_RESETS_MAX, STREAM_WINDOW_BYTES,
+    CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, LISTENER_KEEPALIVE_INTERVAL, STREAM_RESETS_MAX,
+    STREAM_WINDOW_BYTES,
 };
 
 use crate::coalescer::coalesce_writes;
@@ -40,6 +42,7 @@ pub(crate) struct Connection {
     address: Arc<str>,
     /// The time of the last read from the socket. Receivers are woken only by the first read.
     last_read: watch::Receiver<Option<Instant>>,
+    opened: Instant,
     first_read: Arc<OnceLock<FirstRead>>,
     timed_out_at: Arc<OnceLock<Instant>>,
     /// The server, on a TLS connection between nodes.
@@ -48,11 +51,14 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Performs the HTTP/2 handshake on `socket`. The connection's tasks belong to `process`.
+    ///
+    /// `class` decides when the connection sends pings.
     pub(crate) async fn over(
         socket: Box<dyn Socket>,
         address: Arc<str>,
         server: Option<Arc<ServerNode>>,
         process: &Process,
+        class: TrafficClass,
     ) -> Result<Self, Status> {
         let (reads, last_read) = watch::channel(None);
         let first_read = Arc::<OnceLock<FirstRead>>::default();
@@ -70,15 +76,21 @@ impl Connection {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_SIZE)
-            .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_interval(if class.needs_pings() {
+                KEEPALIVE_INTERVAL
+            } else {
+                LISTENER_KEEPALIVE_INTERVAL
+            })
             .keep_alive_timeout(keepalive_timeout)
-            .keep_alive_while_idle(true)
+            // A node calls many peers only once, at its start or during a failover. Those connections stay silent.
+            .keep_alive_while_idle(class != TrafficClass::Calls)
             .max_concurrent_reset_streams(STREAM_RESETS_MAX);
         let (requests, connection) =
             builder.handshake(TokioIo::new(socket)).await.map_err(|error| unreachable(&address, error))?;
-        let handle = Self { requests, address, last_read, first_read, timed_out_at: Arc::default(), server };
-        let Self { address: to, last_read, timed_out_at, .. } = handle.clone();
         let opened = Instant::now();
+        let handle =
+            Self { requests, address, last_read, opened, first_read, timed_out_at: Arc::default(), server };
+        let Self { address: to, last_read, timed_out_at, .. } = handle.clone();
         process.spawn("connection", async move {
             // Dropping `connection` closes the handles, so it has to outlive the update of `timed_out_at`.
             let mut connection = pin!(connection);
@@ -114,6 +126,11 @@ impl Connection {
     /// Returns the time at which the connection was closed by a keepalive timeout, if it was.
     pub(crate) fn timed_out_at(&self) -> Option<Instant> {
         self.timed_out_at.get().copied()
+    }
+
+    /// Returns how long the peer has sent nothing.
+    pub(crate) fn silence(&self) -> Duration {
+        self.last_read.borrow().unwrap_or(self.opened).elapsed()
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -200,7 +217,10 @@ mod tests {
         let writes = Arc::new(AtomicUsize::new(0));
         let counted = writes.clone();
         let near = InspectWriter::new(near, move |_| _ = counted.fetch_add(1, Ordering::Relaxed));
-        let mut connection = Connection::over(Box::new(near), "peer".into(), None, &process).await.unwrap();
+        let mut connection =
+            Connection::over(Box::new(near), "peer".into(), None, &process, TrafficClass::Calls)
+                .await
+                .unwrap();
         // The first call also exchanges settings, so it is not counted.
         connection.call(request()).await.unwrap();
         writes.store(0, Ordering::Relaxed);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
-use trunkline_rpc::Process;
+use trunkline_rpc::{Process, TrafficClass};
 use trunkline_types::limits::CONNECT_TIMEOUT;
 
 use crate::connection::Connection;
@@ -19,12 +19,14 @@ pub(crate) struct Dialer {
     dial: Arc<dyn Dial>,
     /// `None` for plaintext.
     pub(crate) security: Option<Security>,
+    /// The traffic that the connections will carry.
+    pub(crate) class: TrafficClass,
 }
 
 impl Dialer {
     /// Creates a dialer without TLS.
     pub(crate) fn new(process: Process, dial: Arc<dyn Dial>) -> Self {
-        Self { process, dial, security: None }
+        Self { process, dial, security: None, class: TrafficClass::Records }
     }
 
     /// Connects to `address`. With `verify`, also waits for the peer's first bytes, because the kernel accepts
@@ -48,7 +50,7 @@ impl Dialer {
         address: &Arc<str>,
         verify: bool,
     ) -> Result<Connection, DialError> {
-        let connection = Connection::over(socket, address.clone(), None, &self.process).await?;
+        let connection = Connection::over(socket, address.clone(), None, &self.process, self.class).await?;
         if verify && !connection.peer_responds().await {
             return Err(DialError::TimedOut);
         }
@@ -62,7 +64,7 @@ impl Dialer {
         address: &Arc<str>,
     ) -> Result<Connection, DialError> {
         let Secured { socket, server, has_certificate } = security.secure(socket, address).await?;
-        let connection = Connection::over(socket, address.clone(), server, &self.process).await?;
+        let connection = Connection::over(socket, address.clone(), server, &self.process, self.class).await?;
         // In TLS 1.3, only the server's first bytes show that it has accepted the client certificate.
         if has_certificate && !connection.peer_responds().await {
             return Err(connection.rejection().into());

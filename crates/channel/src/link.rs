@@ -5,6 +5,9 @@
 //!
 //! A peer that has timed out is different, because every attempt would cost its callers another timeout.
 //! Calls to it fail at once, while attempts continue in the background.
+//!
+//! A connection without pings may be dead although it is open. If it has been silent for the failure timeout, the next
+//! call opens a new one. The streams on the old connection continue.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -112,7 +115,9 @@ impl Link {
     fn availability(self: &Arc<Self>) -> Availability {
         let mut state = self.state();
         let failures = match &mut *state {
-            State::Up(connection) if !connection.is_closed() => return Availability::Up(connection.clone()),
+            State::Up(connection) if self.is_usable(connection) => {
+                return Availability::Up(connection.clone());
+            }
             State::Up(closed) if closed.timed_out_at().is_some_and(is_remembered) => {
                 *state = self.probe();
                 return Availability::Down(self.unresponsive());
@@ -134,6 +139,12 @@ impl Link {
         let dialing = self.dial(failures);
         *state = State::Dialing(dialing.clone());
         Availability::Dialing(dialing)
+    }
+
+    fn is_usable(&self, connection: &Connection) -> bool {
+        !connection.is_closed()
+            && (self.dialer.class.needs_pings()
+                || connection.silence() < self.dialer.process.failure_timeout())
     }
 
     fn dial(self: &Arc<Self>, failures: u32) -> watch::Receiver<DialOutcome> {
@@ -205,6 +216,7 @@ mod tests {
     use futures::FutureExt as _;
     use futures::future::BoxFuture;
     use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
+    use trunkline_rpc::TrafficClass;
     use trunkline_runtime::OsProcess;
     use trunkline_types::limits::{CONNECT_TIMEOUT, DEFAULT_FAILURE_TIMEOUT};
 
@@ -262,6 +274,34 @@ mod tests {
         resumed.write_all(&EMPTY_SETTINGS_FRAME).await.unwrap();
         sleep(Duration::from_millis(1)).await;
         assert!(matches!(link.connection().now_or_never(), Some(Ok(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_connection_without_pings_is_replaced() {
+        let peer = Arc::new(Paused::default());
+        let mut dialer = Dialer::new(OsProcess::new(|_| ()).process(), peer.clone());
+        dialer.class = TrafficClass::Consensus;
+        let link = Arc::new(Link::new("peer:1".into(), dialer));
+        let first = link.connection().await.unwrap();
+        for dials in [1, 2] {
+            sleep(DEFAULT_FAILURE_TIMEOUT * 3 / 4).await;
+            link.connection().await.unwrap();
+            assert_eq!(peer.0.lock().unwrap().len(), dials);
+        }
+        assert!(!first.is_closed(), "a ping has timed out");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_for_calls_pings_only_during_a_call() {
+        let mut dialer = Dialer::new(OsProcess::new(|_| ()).process(), Arc::new(Paused::default()));
+        dialer.class = TrafficClass::Calls;
+        let mut connection = dialer.connect(&"peer:1".into(), false).await.unwrap();
+        sleep(10 * DEFAULT_FAILURE_TIMEOUT).await;
+        assert!(!connection.is_closed(), "a ping has timed out");
+
+        let request = http::Request::post("http://peer/").body(tonic::body::Body::empty()).unwrap();
+        let call = tonic::client::GrpcService::call(&mut connection, request);
+        assert!(matches!(tokio::time::timeout(DEFAULT_FAILURE_TIMEOUT, call).await, Ok(Err(_))));
     }
 
     #[tokio::test(start_paused = true)]

@@ -33,9 +33,24 @@ pub(crate) struct MonitoredSocket {
     pub(crate) first_read: Arc<OnceLock<FirstRead>>,
     /// The time of the last read. Receivers are woken only by the first read.
     pub(crate) last_read: watch::Sender<Option<Instant>>,
-    /// The server's certificate and the time of its next check. Keepalive pings cause reads on an idle connection, so
+    /// The server's certificate and the time of its next check. Every read and write makes a check that is due, so
     /// the check needs no timer.
     pub(crate) server: Option<(Arc<ServerNode>, Instant)>,
+}
+
+impl MonitoredSocket {
+    /// Fails if a check of the server's certificate is due, and the certificate is no longer valid.
+    fn check_certificate(&mut self, now: Instant) -> io::Result<()> {
+        if let Some((server, next_check)) = &mut self.server
+            && now >= *next_check
+        {
+            server.check_certificate().inspect_err(|error| {
+                tracing::info!(reason = explain(error), "closing a connection to a node");
+            })?;
+            *next_check = now + RELOAD_INTERVAL;
+        }
+        Ok(())
+    }
 }
 
 impl AsyncRead for MonitoredSocket {
@@ -57,15 +72,7 @@ impl AsyncRead for MonitoredSocket {
         result?;
         let now = Instant::now();
         self.last_read.send_if_modified(|last| last.replace(now).is_none());
-        if let Some((server, next_check)) = &mut self.server
-            && now >= *next_check
-        {
-            server.check_certificate().inspect_err(|error| {
-                tracing::info!(reason = explain(error), "closing a connection to a node");
-                buffer.set_filled(start);
-            })?;
-            *next_check = now + RELOAD_INTERVAL;
-        }
+        self.check_certificate(now).inspect_err(|_| buffer.set_filled(start))?;
         Poll::Ready(Ok(()))
     }
 }
@@ -76,6 +83,7 @@ impl AsyncWrite for MonitoredSocket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_certificate(Instant::now())?;
         Pin::new(&mut self.socket).poll_write(context, bytes)
     }
 
@@ -84,6 +92,7 @@ impl AsyncWrite for MonitoredSocket {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_certificate(Instant::now())?;
         Pin::new(&mut self.socket).poll_write_vectored(context, slices)
     }
 

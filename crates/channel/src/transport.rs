@@ -80,7 +80,9 @@ impl GrpcTransport {
             return link.clone();
         }
         let mut links = self.links.write().unwrap_or_else(PoisonError::into_inner);
-        let new = || Arc::new(Link::new(peer.address.clone(), self.dialer.clone()));
+        let mut dialer = self.dialer.clone();
+        dialer.class = peer.class;
+        let new = || Arc::new(Link::new(peer.address.clone(), dialer));
         links.entry(peer.clone()).or_insert_with(new).clone()
     }
 }

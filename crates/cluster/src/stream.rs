@@ -9,6 +9,9 @@
 //! 4. The client reconnects with backoff. Only a stream that was stable resets the backoff, because a broken peer may
 //!    fail right after each handshake. See [`Dialer::back_off`].
 //!
+//! A stream between voters that carries nothing is on *standby*. Its client sends a heartbeat only once per
+//! [`STANDBY_INTERVAL`], its server only responds, and both sides use the [`standby_timeout`].
+//!
 //! The owner of a stream writes the loop, because only it knows what happens to the work that was in flight:
 //!
 //! ```text
@@ -22,6 +25,7 @@
 //! ```
 
 use std::pin::{Pin, pin};
+use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
 use thiserror::Error;
@@ -29,7 +33,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use trunkline_ports::process::{align_timer, failure_timeout};
 use trunkline_ports::{Backoff, CallOptions, NodeContext, Peer, Receiver, Responder, Sender, StreamClosed};
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SUSPECT_AFTER};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, STANDBY_INTERVAL, SUSPECT_AFTER};
 use trunkline_types::{Incarnation, NodeId};
 use trunkline_wire::internal::Envelope;
 use trunkline_wire::method::Streaming;
@@ -208,6 +212,11 @@ pub async fn reject_during<T, R>(
     }
 }
 
+/// Returns how long a stream on standby may receive nothing before it is ended.
+pub fn standby_timeout() -> Duration {
+    STANDBY_INTERVAL + failure_timeout()
+}
+
 /// The receiving half of a peer stream. It detects a peer that has stopped sending.
 #[derive(Debug)]
 pub struct Inbound<T> {
@@ -257,7 +266,10 @@ impl<T: Message + Default> Inbound<T> {
                     if deadline <= now {
                         return Err(StreamError::Unresponsive);
                     }
-                    self.timer.as_mut().reset(deadline.min(now + failure_timeout()));
+                    // A message will probably move the deadline, so the next check shares a wake-up if it can.
+                    let latest = deadline.min(now + failure_timeout());
+                    let aligned = align_timer(latest);
+                    self.timer.as_mut().reset(if aligned > now { aligned } else { latest });
                 }
             }
         };
@@ -348,8 +360,6 @@ impl<T: Message> Outbound<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use trunkline_ports::{Router, TrafficClass};
     use trunkline_testkit::fixture::node;
     use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedNode};

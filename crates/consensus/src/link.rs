@@ -3,6 +3,9 @@
 //!
 //! A background task reconnects with backoff whenever the connection fails or times out. The error of a
 //! failed request shows whether the peer can have received it.
+//!
+//! A link without requests is on standby, and notices a silent peer only after many seconds. [`Link::probe`] checks it
+//! sooner.
 
 mod connection;
 mod pending;
@@ -13,13 +16,15 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 use trunkline_ports::NodeContext;
 use trunkline_ports::process::TaskGuard;
+use trunkline_types::limits::SUSPECT_AFTER;
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::internal::RaftFrame;
 use trunkline_wire::internal::raft_frame::Body;
 
 use crate::rollback::RollbackGuard;
+use connection::Contact;
 use request::Request;
-pub(crate) use request::{LinkError, LinkResult, NO_RESPONSE_ID, idle_timeout};
+pub(crate) use request::{LinkError, LinkResult, NO_RESPONSE_ID};
 
 /// Maximum number of queued requests. Further requests fail with [`LinkError::NotSent`].
 const QUEUE_MAX: usize = 4_096;
@@ -30,6 +35,7 @@ pub(crate) struct Link {
     peer: NodeId,
     requests: mpsc::Sender<Request>,
     is_up: watch::Receiver<bool>,
+    contact: watch::Sender<Contact>,
     _task: TaskGuard,
 }
 
@@ -38,8 +44,10 @@ impl Link {
     pub(crate) fn start(ctx: &NodeContext, peer: NodeId, guard: Arc<RollbackGuard>) -> Self {
         let (requests, queue) = mpsc::channel(QUEUE_MAX);
         let (up, is_up) = watch::channel(false);
-        let task = ctx.process.spawn("raft-link", connection::run(ctx.clone(), peer, guard, queue, up));
-        Self { peer, requests, is_up, _task: task.abort_on_drop() }
+        let contact = watch::Sender::new(Contact::default());
+        let run = connection::run(ctx.clone(), peer, guard, queue, up, contact.clone());
+        let task = ctx.process.spawn("raft-link", run);
+        Self { peer, requests, is_up, contact, _task: task.abort_on_drop() }
     }
 
     pub(crate) fn peer(&self) -> NodeId {
@@ -51,9 +59,19 @@ impl Link {
         *self.is_up.borrow()
     }
 
+    /// Returns whether a message has arrived within the last [`SUSPECT_AFTER`].
+    pub(crate) fn is_responsive(&self) -> bool {
+        self.contact.borrow().received_at.is_some_and(|at| at.elapsed() < SUSPECT_AFTER)
+    }
+
     /// Returns a receiver that tracks [`Self::is_up`].
     pub(crate) fn watch(&self) -> watch::Receiver<bool> {
         self.is_up.clone()
+    }
+
+    /// Sends a keepalive now, unless an earlier probe is in flight. The link goes down if the peer does not respond.
+    pub(crate) fn probe(&self) {
+        self.contact.send_if_modified(|contact| !std::mem::replace(&mut contact.is_probing, true));
     }
 
     /// Queues a request behind all earlier ones, and returns the receiver of its result.

@@ -262,6 +262,8 @@ impl Member {
     ///
     /// A leader sends its heartbeats. Any other voter runs openraft's election timer, which fires five times per
     /// interval, but only if an election could become due before the next call.
+    ///
+    /// A voter without a working leader also probes its links, because votes and forwarded requests will need them.
     pub(crate) async fn tick(&self) {
         let (is_leader, has_other_leader) = {
             let metrics = self.raft.server_metrics();
@@ -273,7 +275,13 @@ impl Member {
             && !self.expects_election.load(Ordering::Relaxed)
             && self.leader_contact.borrow().elapsed() < self.timing.leader_overdue();
         self.raft.runtime_config().tick(!is_leader && !is_following);
-        if is_leader && !self.stopped.is_cancelled() {
+        if self.stopped.is_cancelled() {
+            return;
+        }
+        if !is_following && !self.is_leader() {
+            self.peers.probe_all();
+        }
+        if is_leader {
             let _stopped = self.raft.trigger().heartbeat().await;
         }
     }
@@ -415,7 +423,12 @@ impl Member {
 
     /// Returns the next hop of a request to the leader.
     pub(crate) fn route(&self, progress: RouteProgress) -> Route {
-        route(self.node_id, self.leader(), progress, || self.other_voters(), |peer| self.peers.is_up(peer))
+        // A link on standby may have failed unnoticed, so a detour uses only voters that have responded recently.
+        let others = || {
+            self.peers.probe_all();
+            self.other_voters().into_iter().filter(|voter| self.peers.link(*voter).is_responsive()).collect()
+        };
+        route(self.node_id, self.leader(), progress, others, |peer| self.peers.is_up(peer))
     }
 
     /// Starts a leadership transfer to `to`. Does nothing unless this node leads and `to` is another voter.

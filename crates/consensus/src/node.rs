@@ -12,6 +12,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
+use trunkline_ports::process::next_multiple;
 use trunkline_ports::{
     Batch, Consensus, ConsensusError, Group, NodeContext, Router, StateMachine, Storage, StorageError,
 };
@@ -170,7 +171,7 @@ impl RaftNode {
             let interval = members.iter().map(|member| member.timing().heartbeat).min();
             let interval =
                 interval.unwrap_or_else(|| Timing::new(ctx.map().round_trip_worst(), options).heartbeat);
-            let next_at = Instant::now() + interval;
+            let next_at = next_multiple(interval);
             // A group whose queue is full must not delay the heartbeats of the others.
             let _late = timeout_at(next_at, join_all(members.iter().map(|member| member.tick()))).await;
             drop(members);

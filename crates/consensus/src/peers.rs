@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use tokio::time::Instant;
 use trunkline_ports::NodeContext;
+use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{ClusterMap, NodeId};
 
 use crate::link::Link;
@@ -15,6 +17,7 @@ pub(crate) struct PeerLinks {
     ctx: NodeContext,
     guard: Arc<RollbackGuard>,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
+    probed_at: Mutex<Option<Instant>>,
 }
 
 impl fmt::Debug for PeerLinks {
@@ -25,7 +28,7 @@ impl fmt::Debug for PeerLinks {
 
 impl PeerLinks {
     pub(crate) fn new(ctx: NodeContext, guard: Arc<RollbackGuard>) -> Self {
-        Self { ctx, guard, links: Mutex::new(BTreeMap::new()) }
+        Self { ctx, guard, links: Mutex::default(), probed_at: Mutex::default() }
     }
 
     /// Returns the link to `peer`, and starts it if necessary.
@@ -40,6 +43,16 @@ impl PeerLinks {
     /// Returns whether the link to `peer` is up. Starts the link if it does not exist yet.
     pub(crate) fn is_up(&self, peer: NodeId) -> bool {
         self.link(peer).is_up()
+    }
+
+    /// Checks that each link still works, at most once per [`HEARTBEAT_INTERVAL`]. See [`Link::probe`].
+    pub(crate) fn probe_all(&self) {
+        let mut probed_at = self.probed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if probed_at.is_some_and(|at| at.elapsed() < HEARTBEAT_INTERVAL) {
+            return;
+        }
+        *probed_at = Some(Instant::now());
+        self.links.lock().unwrap_or_else(PoisonError::into_inner).values().for_each(|link| link.probe());
     }
 
     /// Drops the links to nodes that are no longer members of the cluster.

@@ -437,6 +437,6 @@ async fn idle_group_sends_few_messages() {
     let before = cluster.network.deliveries();
     tokio::time::sleep(Duration::from_secs(10)).await;
     let per_second = (cluster.network.deliveries() - before) / 10;
-    // The heartbeats to two followers with their responses, plus the keepalives of the links.
-    assert!(per_second <= 2 * 2 * 10 + 6 * 2 * 2, "{per_second} messages a second");
+    // The heartbeats to two followers with their responses, plus the rare keepalives of the other links.
+    assert!(per_second <= 2 * 2 * 5 + 2, "{per_second} messages a second");
 }

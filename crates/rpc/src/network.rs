@@ -22,7 +22,7 @@ use trunkline_api::method::{Streaming, Unary};
 pub enum TrafficClass {
     /// Unary calls, and all traffic that has no class of its own.
     Calls,
-    /// Raft messages.
+    /// Raft messages, and the reports that voters forward to each other.
     Consensus,
     /// Replication of records between stores.
     Replication,
@@ -30,6 +30,14 @@ pub enum TrafficClass {
     Records,
     /// Chunks of large payloads.
     Payloads,
+}
+
+impl TrafficClass {
+    /// Returns whether the transport must detect a silent peer within the failure timeout. The streams of the other
+    /// classes do that themselves.
+    pub fn needs_pings(self) -> bool {
+        !matches!(self, Self::Consensus | Self::Replication)
+    }
 }
 
 /// The destination of a call.

@@ -8,10 +8,11 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
+use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, HEARTBEAT_INTERVAL};
 
-/// The distance between the instants that [`align_timer`] returns.
-const TIMER_STEP: Duration = Duration::from_millis(100);
+/// How long after each multiple of [`HEARTBEAT_INTERVAL`] comes a second instant that [`align_timer`] may return.
+/// Without it, a stream would send a heartbeat at each multiple even if it had just sent a message.
+const SECOND_INSTANT: Duration = Duration::from_millis(200);
 
 tokio::task_local! {
     static CURRENT: Process;
@@ -24,17 +25,40 @@ pub fn failure_timeout() -> Duration {
     CURRENT.try_with(Process::failure_timeout).unwrap_or(DEFAULT_FAILURE_TIMEOUT)
 }
 
-/// Moves `deadline` up to 100 ms earlier, to an instant that all aligned timers of the process share.
+/// Moves `deadline` up to 300 ms earlier, to an instant that all aligned timers share.
 ///
-/// Waking an idle process costs more than most periodic work does. Use this for timers that exist once per stream,
-/// such as heartbeats, and whose period is a multiple of 100 ms. In a task that no [`Process`] has spawned,
-/// `deadline` is returned unchanged.
+/// Waking an idle process costs more than most periodic work does. Use this for timers whose period is a multiple of
+/// [`HEARTBEAT_INTERVAL`]. From their second period on, they all fire at multiples of that interval. In a task that no
+/// [`Process`] has spawned, `deadline` is returned unchanged.
 pub fn align_timer(deadline: Instant) -> Instant {
-    let Ok(origin) = CURRENT.try_with(|process| *process.0.timer_origin.get_or_init(|| deadline)) else {
-        return deadline;
+    let excess = phase(deadline, HEARTBEAT_INTERVAL);
+    if excess + SECOND_INSTANT > HEARTBEAT_INTERVAL {
+        deadline - excess + SECOND_INSTANT
+    } else {
+        deadline - excess
+    }
+}
+
+/// Returns the next multiple of `period`, on the same time scale as [`align_timer`].
+pub fn next_multiple(period: Duration) -> Instant {
+    let now = Instant::now();
+    now + period - phase(now, period)
+}
+
+/// Returns how long after a multiple of `period` the instant `at` is, or zero outside a [`Process`].
+///
+/// Time counts from the Unix epoch, so that a node's timers fire at about the time when its peers' heartbeats arrive.
+/// The wall clock is read only once, and a wrong one only costs wake-ups.
+fn phase(at: Instant, period: Duration) -> Duration {
+    let origin = |process: &Process| {
+        *process
+            .0
+            .timer_origin
+            .get_or_init(|| (Instant::now(), Duration::from_millis(process.wall_clock_ms())))
     };
-    let excess = deadline.saturating_duration_since(origin).as_nanos() % TIMER_STEP.as_nanos();
-    deadline - Duration::from_nanos(u64::try_from(excess).unwrap_or(0))
+    let Ok((origin, since_epoch)) = CURRENT.try_with(origin) else { return Duration::ZERO };
+    let nanos = (since_epoch + at.saturating_duration_since(origin)).as_nanos() % period.as_nanos();
+    Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }
 
 /// The implementation of a [`Process`]: the operating system or the simulator.
@@ -63,8 +87,8 @@ pub trait ProcessPort: Send + Sync + 'static {
 pub struct Process(Arc<Shared<dyn ProcessPort>>);
 
 struct Shared<P: ?Sized> {
-    /// The first deadline that [`align_timer`] has returned.
-    timer_origin: OnceLock<Instant>,
+    /// When the first timer was aligned, and the time since the Unix epoch at that instant.
+    timer_origin: OnceLock<(Instant, Duration)>,
     port: P,
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use trunkline_placement::voters_by_distance;
+use trunkline_ports::process::align_timer;
 use trunkline_ports::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, DatacenterName, GroupId};
@@ -128,7 +129,7 @@ pub async fn serve_poll(
         None => map.version > request.known_version,
     };
     loop {
-        let check_at = until.min(Instant::now() + READINESS_CHECK_INTERVAL);
+        let check_at = until.min(align_timer(Instant::now() + READINESS_CHECK_INTERVAL));
         let has_newer = timeout_at(check_at, map.wait_for(is_newer)).await.is_ok();
         if has_newer || check_at == until || !is_ready() {
             let map = map.borrow().clone();

@@ -37,6 +37,8 @@ use outgoing::Outgoing;
 const STREAM_FRAMES_MAX: usize = 1_024;
 /// Calls and streams on a cut link are reset after this time, as keepalive does in production.
 const RESET_AFTER: Duration = Duration::from_secs(2);
+/// The same, for the classes of traffic whose connections have only rare pings.
+const RESET_WITHOUT_PINGS_AFTER: Duration = Duration::from_millis(11_450);
 
 /// The simulated network within and between all datacenters. Cheap to clone.
 #[derive(Clone)]

@@ -92,6 +92,9 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 pub const STREAM_QUEUE_MAX: usize = 64;
 /// A stream between nodes sends a heartbeat after being idle for this long.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// The heartbeat interval of a stream between voters that is on standby: it carries nothing now, but is kept open so
+/// that a failover does not wait for a connection.
+pub const STANDBY_INTERVAL: Duration = Duration::from_secs(8);
 /// How long a store's background work waits for other work with which it can share a network message or an fsync.
 /// Neither a `LOCAL` push nor a consumer waits for background work.
 pub const BACKGROUND_LINGER: Duration = Duration::from_millis(64);
@@ -518,6 +521,7 @@ const _: () = assert!(READ_AHEAD_BYTES_MAX < CACHED_BYTES_MAX);
 const _: () = assert!(UNCOMMITTED_DELIVERIES_MIN < UNCOMMITTED_DELIVERIES_MAX);
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 < DEFAULT_FAILURE_TIMEOUT.as_millis());
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() < KEEPALIVE_INTERVAL.as_millis());
+const _: () = assert!(STANDBY_INTERVAL.as_millis() < LISTENER_KEEPALIVE_INTERVAL.as_millis());
 const _: () = assert!(KEEPALIVE_INTERVAL.as_millis() * 3 < DEFAULT_FAILURE_TIMEOUT.as_millis());
 const _: () = assert!((FRAME_BYTES_MAX as u64) < STREAM_WINDOW_BYTES as u64);
 const _: () = assert!(STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES);

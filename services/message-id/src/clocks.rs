@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 use trunkline_ordering::group::{VoterClocks, agreed_clock};
 use trunkline_ports::Process;
+use trunkline_ports::process::next_multiple;
 use trunkline_runtime::Shutdown;
 use trunkline_types::NodeId;
 use trunkline_types::limits::PEER_NUMBER_MAX;
@@ -65,7 +66,7 @@ impl Clocks {
 
     /// Keeps `offset_seconds` at this node's wall clock minus the agreed one, until the node stops.
     pub(crate) async fn report_offset(self: Arc<Self>, offset_seconds: Gauge, shutdown: Shutdown) {
-        while timeout(REPORT_INTERVAL, shutdown.stopped()).await.is_err() {
+        while timeout_at(next_multiple(REPORT_INTERVAL), shutdown.stopped()).await.is_err() {
             let own_ms = self.process.wall_clock_ms();
             offset_seconds.set(own_ms.wrapping_sub(self.agreed_with(own_ms)).cast_signed() / 1_000);
         }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
-use trunkline_cluster::stream::{self, Inbound, Outbound};
+use trunkline_cluster::stream::{self, Inbound, Outbound, standby_timeout};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{NodeContext, Receiver, Responder};
 use trunkline_runtime::Shutdown;
 use trunkline_types::{GroupId, Incarnation, NodeId, Role};
@@ -88,8 +89,10 @@ impl InboundStream<'_> {
         mut route_changes: watch::Receiver<Routes>,
     ) -> Result<(), PeerError> {
         let mut aliases = AliasDecoder::default();
+        let mut is_standby = false;
         loop {
             let mut restarts = Vec::new();
+            let silence_max = if is_standby { standby_timeout() } else { failure_timeout() };
             tokio::select! {
                 biased;
                 () = self.server.shutdown.stopped() => return Err(PeerError::ShuttingDown),
@@ -97,16 +100,20 @@ impl InboundStream<'_> {
                     restarts = self.routes_changed(&route_changes.borrow_and_update().clone());
                 }
                 Some(restart) = self.restarts.recv() => restarts.push(encode_restart(restart)),
-                () = self.outbound.heartbeat_due() => {}
+                () = self.outbound.heartbeat_due(), if !is_standby => {}
                 // This branch comes last, because it may always be ready.
-                request = inbound.next() => {
+                request = inbound.next_until(move |since| since + silence_max) => {
                     let request = request?;
                     self.server.clocks.record(self.peer, request.clock_ms);
                     for mut frame in request.reports {
                         aliases.decode_frame(&mut frame)?;
                         self.upstream.forward(frame);
                     }
-                    continue;
+                    // A request that starts, continues or ends a standby gets a response.
+                    let was_standby = std::mem::replace(&mut is_standby, request.standby);
+                    if !was_standby && !is_standby {
+                        continue;
+                    }
                 }
             }
             self.outbound.send(&self.server.response(None, restarts)).await?;

@@ -1,25 +1,34 @@
 //! The client side of the report forwarding stream to another voter. It sends stores' reports and receives
 //! restart requests.
+//!
+//! While every group has a direct route, the streams to voters that lead none of them are on standby.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
-use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError};
+use tokio::time::{Instant, sleep_until};
+use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, standby_timeout};
+use trunkline_ports::process::{align_timer, failure_timeout};
 use trunkline_ports::{Backoff, NodeContext, Peer, TrafficClass};
 use trunkline_runtime::Shutdown;
-use trunkline_types::limits::{RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, SESSION_BATCH_BYTES_MAX};
+use trunkline_types::limits::{
+    HEARTBEAT_INTERVAL, RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, SESSION_BATCH_BYTES_MAX,
+    STANDBY_INTERVAL,
+};
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::Message as _;
 use trunkline_wire::alias::AliasEncoder;
 use trunkline_wire::internal::order_service::FORWARD_REPORTS;
 use trunkline_wire::internal::{
-    Envelope, ForwardReportsRequest, ForwardReportsResponse, ForwardedReport, ForwardedRestart,
-    forwarded_report::Kind,
+    ForwardReportsRequest, ForwardReportsResponse, ForwardedReport, ForwardedRestart, forwarded_report::Kind,
 };
 
 use crate::routing::{OutgoingReport, ReportRouter, RestartRequest, ReturnPath};
 use crate::topology::current_and_future_voters;
+
+/// A stream on standby sends this node's wall clock early if it has jumped by more than this many milliseconds.
+const CLOCK_JUMP_MS: u128 = 100;
 
 /// Maintains a link to every voter that shares one of `groups` with this node, in the current cluster map or
 /// once the pending map change completes. Runs until shutdown.
@@ -84,18 +93,24 @@ impl Link {
         let Some(address) = self.ctx.map().member(self.peer).map(|node| node.address.clone()) else {
             return Ok(());
         };
-        let (to, hello) =
-            (Peer::new(address, TrafficClass::Calls), self.request(Some(self.ctx.envelope()), Vec::new()));
+        let to = Peer::new(address, TrafficClass::Consensus);
+        let (now, clock_ms) = (Instant::now(), self.ctx.process.wall_clock_ms());
+        let hello = ForwardReportsRequest {
+            hello: Some(self.ctx.envelope()),
+            clock_ms,
+            ..ForwardReportsRequest::default()
+        };
         let (outbound, inbound, welcome) = dialer.connect(&to, FORWARD_REPORTS, &hello).await?;
         self.router.link_connected(self.peer, welcome.reachable_groups.into_iter().collect());
-        let (aliases, return_paths) = (AliasEncoder::default(), BTreeMap::new());
-        ForwardingStream { link: self, outbound, aliases, return_paths }.run(inbound, outgoing).await
-    }
-
-    /// Builds a request. Every request carries this node's wall clock, and at least one is sent per heartbeat
-    /// interval.
-    fn request(&self, hello: Option<Envelope>, frames: Vec<ForwardedReport>) -> ForwardReportsRequest {
-        ForwardReportsRequest { hello, reports: frames, clock_ms: self.ctx.process.wall_clock_ms() }
+        let stream = ForwardingStream {
+            link: self,
+            outbound,
+            aliases: AliasEncoder::default(),
+            return_paths: BTreeMap::new(),
+            active_since: Some(now),
+            sent_clock: (now, clock_ms),
+        };
+        stream.run(inbound, outgoing).await
     }
 }
 
@@ -106,6 +121,10 @@ struct ForwardingStream<'a> {
     aliases: AliasEncoder,
     /// The return path for restart requests, by (group, store).
     return_paths: BTreeMap<(u16, NodeId), ReturnPath>,
+    /// When the stream was opened or its last standby ended. `None` on standby.
+    active_since: Option<Instant>,
+    /// When the last request was sent, and the wall clock that it carried.
+    sent_clock: (Instant, u64),
 }
 
 impl ForwardingStream<'_> {
@@ -114,13 +133,22 @@ impl ForwardingStream<'_> {
         mut inbound: Inbound<ForwardReportsResponse>,
         outgoing: &mut mpsc::Receiver<OutgoingReport>,
     ) -> Result<(), StreamError> {
+        let mut routes = self.link.router.routes();
+        routes.mark_changed();
         loop {
             let mut frames = Vec::new();
+            let active_since = self.active_since;
+            let deadline = move |since: Instant| match active_since {
+                Some(active_since) => since.max(active_since) + failure_timeout(),
+                None => since + standby_timeout(),
+            };
             tokio::select! {
                 biased;
-                // The heartbeat comes first, because a peer that always has a response ready would starve it.
-                () = self.outbound.heartbeat_due() => {}
-                response = inbound.next() => {
+                Ok(()) = routes.changed() => if !self.update_standby() { continue },
+                // The heartbeat comes early, because a peer that always has a response ready would starve it.
+                () = self.outbound.heartbeat_due(), if active_since.is_some() => {}
+                () = self.standby_heartbeat_due(), if active_since.is_none() => {}
+                response = inbound.next_until(deadline) => {
                     self.on_response(response?);
                     continue;
                 }
@@ -131,7 +159,36 @@ impl ForwardingStream<'_> {
                     self.fill_batch(first, outgoing, &mut frames);
                 }
             }
-            self.outbound.send(&self.link.request(None, frames)).await?;
+            let (clock_ms, standby) = (self.link.ctx.process.wall_clock_ms(), self.active_since.is_none());
+            self.sent_clock = (Instant::now(), clock_ms);
+            self.outbound
+                .send(&ForwardReportsRequest { hello: None, reports: frames, clock_ms, standby })
+                .await?;
+        }
+    }
+
+    /// Starts or ends the standby if the routes require it. Returns whether it did.
+    fn update_standby(&mut self) -> bool {
+        let is_needed = self.link.router.needs_link(self.link.peer);
+        if is_needed == self.active_since.is_some() {
+            return false;
+        }
+        self.active_since = is_needed.then(Instant::now);
+        // A peer can fail unnoticed during a standby, so it must respond again before it becomes an intermediary.
+        self.link.router.set_reachable_through(self.link.peer, BTreeSet::new());
+        true
+    }
+
+    /// Resolves when nothing has been sent for [`STANDBY_INTERVAL`], or the wall clock has jumped.
+    async fn standby_heartbeat_due(&self) {
+        let (sent_at, sent_ms) = self.sent_clock;
+        loop {
+            let expected_ms = u128::from(sent_ms) + sent_at.elapsed().as_millis();
+            let jump_ms = expected_ms.abs_diff(self.link.ctx.process.wall_clock_ms().into());
+            if jump_ms > CLOCK_JUMP_MS || sent_at.elapsed() >= STANDBY_INTERVAL {
+                return;
+            }
+            sleep_until(align_timer(Instant::now() + HEARTBEAT_INTERVAL)).await;
         }
     }
 
@@ -161,9 +218,11 @@ impl ForwardingStream<'_> {
     }
 
     fn on_response(&mut self, response: ForwardReportsResponse) {
-        self.link
-            .router
-            .set_reachable_through(self.link.peer, response.reachable_groups.into_iter().collect());
+        if self.active_since.is_some() {
+            self.link
+                .router
+                .set_reachable_through(self.link.peer, response.reachable_groups.into_iter().collect());
+        }
         response.restarts.into_iter().for_each(|restart| self.restart(&restart));
     }
 

@@ -99,6 +99,14 @@ impl ReportRouter {
         self.next_hop(group) == Some(NextHop::Link(peer))
     }
 
+    /// Returns whether the link to `peer` is in use, or may be needed because a group has no direct route.
+    pub(crate) fn needs_link(&self, peer: NodeId) -> bool {
+        self.routes
+            .borrow()
+            .values()
+            .any(|route| !route.is_direct() || route.next() == Some(NextHop::Link(peer)))
+    }
+
     /// Returns the packed IDs of the groups for which other voters may forward reports through this one.
     pub(crate) fn reachable_groups(&self) -> Vec<u32> {
         let routes = self.routes.borrow();

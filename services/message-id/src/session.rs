@@ -10,8 +10,9 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until};
 use trunkline_cluster::stream::{self, Inbound, StreamError};
+use trunkline_ports::process::align_timer;
 use trunkline_ports::{NodeContext, Receiver, Responder};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
@@ -162,8 +163,7 @@ impl ReportReceiver<'_> {
         let mut routes = self.server.router.routes();
         self.update_routes(&routes.borrow_and_update().clone());
         // Heartbeats are sent even between other responses, because they report whether this voter is stalled.
-        let mut heartbeat = interval(HEARTBEAT_INTERVAL);
-        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut heartbeat = std::pin::pin!(sleep_until(Instant::now()));
         let mut was_stalled = false;
         let mut aliases = AliasDecoder::default();
         self.handle_requests(first, &mut aliases)?;
@@ -177,7 +177,8 @@ impl ReportReceiver<'_> {
                     }
                 }
                 Some(restart) = restarts.recv() => self.request_restart(restart.group).await?,
-                _ = heartbeat.tick() => {
+                () = &mut heartbeat => {
+                    heartbeat.as_mut().reset(align_timer(Instant::now() + HEARTBEAT_INTERVAL));
                     let mut members = self.server.members.iter().filter(|member| self.groups.contains_key(&member.number()));
                     let is_stalled = members.any(|member| !member.keeps_up());
                     // Report a stall only at the second consecutive heartbeat, so that an election does not

@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use trunkline_ordering::store::{CatalogEffect, RowWrite, StagedChange};
+use trunkline_ports::process::align_timer;
 use trunkline_ports::{NodeContext, Storage};
 use trunkline_runtime::Shutdown;
 use trunkline_types::ByteSizeExt as _;
@@ -391,7 +392,7 @@ impl Worker {
             self.replication.check_progress(&self.store);
         }
         if self.next_second_at <= now {
-            self.next_second_at = now + PROGRESS_INTERVAL;
+            self.next_second_at = align_timer(now + PROGRESS_INTERVAL);
             self.each_second();
         }
     }

@@ -10,9 +10,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until};
 use trunkline_cluster::stream::{Dialer, StreamError, expect_node, reject_during};
 use trunkline_ports::process::TaskGuard;
+use trunkline_ports::process::next_multiple;
 use trunkline_ports::{Backoff, NodeContext, Peer, Span, TrafficClass, trace};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{Node, NodeId};
@@ -145,8 +146,7 @@ impl LinkTask {
         self.streams_opened += 1;
         let stream = AppendStreamId { node: self.node, incarnation, number: self.streams_opened };
         self.state.send_replace(LinkState::Open(stream));
-        let mut sweep = interval(HEARTBEAT_INTERVAL);
-        sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut sweep = std::pin::pin!(sleep_until(next_multiple(HEARTBEAT_INTERVAL)));
         loop {
             // A store applies backpressure by not reading, so batches stay in the queue until they can be sent.
             let next_batch = async {
@@ -156,7 +156,10 @@ impl LinkTask {
             tokio::select! {
                 biased;
                 response = inbound.next() => self.on_response(response?),
-                _ = sweep.tick() => self.pending.remove_expired(Instant::now()),
+                () = &mut sweep => {
+                    sweep.as_mut().reset(next_multiple(HEARTBEAT_INTERVAL));
+                    self.pending.remove_expired(Instant::now());
+                }
                 first = next_batch => {
                     let records = self.build_frame(first?, stream);
                     if !records.is_empty() {

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
+use trunkline_ports::process::next_multiple;
 use trunkline_ports::services::MetadataService;
 use trunkline_ports::{CallContext, Group, NodeContext, Router};
 use trunkline_types::{GroupId, NodeId};
@@ -107,8 +108,8 @@ impl Feed {
                     groups.get(&cursor.group).is_some_and(|feed| feed.log.last_until(u64::MAX) > cursor.seen)
                 })
             };
-            // A timeout is a response without changes.
-            let _ = timeout(POLL_WAIT, self.groups.subscribe().wait_for(has_changes)).await;
+            // A timeout is a response without changes. All idle polls end together, to share a wake-up on both sides.
+            let _ = timeout_at(next_multiple(POLL_WAIT), self.groups.subscribe().wait_for(has_changes)).await;
         }
         // A state machine may hold its group's locks while it calls `record`, so the groups are queried first.
         let members: Vec<_> =

@@ -9,16 +9,18 @@ use std::time::Duration;
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, expect_node, reject_during};
+use trunkline_cluster::stream::{
+    Dialer, Inbound, Outbound, StreamError, expect_node, reject_during, standby_timeout,
+};
 use trunkline_ports::process::{align_timer, failure_timeout};
 use trunkline_ports::{Backoff, Batching, NodeContext, Peer, TrafficClass};
-use trunkline_types::limits::HEARTBEAT_INTERVAL;
+use trunkline_types::limits::{HEARTBEAT_INTERVAL, STANDBY_INTERVAL};
 use trunkline_types::{Incarnation, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrames, raft_service};
 
 use super::pending::PendingRequests;
-use super::request::{IDLE_INTERVAL, Request, idle_timeout};
+use super::request::Request;
 use crate::rollback::RollbackGuard;
 
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
@@ -27,6 +29,25 @@ const FRAMES_MAX: usize = 256;
 /// A message takes no more frames once it has reached this size.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
+/// How often a link without requests checks whether it needs a keepalive.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The evidence that the peer is reachable. Its watchers are woken only when `is_probing` changes.
+#[derive(Debug, Default)]
+pub(super) struct Contact {
+    pub(super) received_at: Option<Instant>,
+    /// `true` from the start of a probe until the peer's next message.
+    pub(super) is_probing: bool,
+}
+
+impl Contact {
+    /// Records a message from the peer. Returns whether it has ended a probe.
+    fn record(&mut self) -> bool {
+        self.received_at = Some(Instant::now());
+        std::mem::take(&mut self.is_probing)
+    }
+}
+
 /// Keeps `peer` connected and sends it the requests from `queue`, until the link is dropped.
 pub(super) async fn run(
     ctx: NodeContext,
@@ -34,18 +55,25 @@ pub(super) async fn run(
     guard: Arc<RollbackGuard>,
     mut queue: mpsc::Receiver<Request>,
     is_up: watch::Sender<bool>,
+    contact: watch::Sender<Contact>,
 ) {
     let mut dialer = Dialer::new(&ctx, RECONNECT);
     while !queue.is_closed() {
         match connect(&ctx, &mut dialer, peer, &guard).await {
             Ok((outbound, inbound, incarnation)) => {
                 let pending = PendingRequests::default();
+                contact.send_if_modified(Contact::record);
                 is_up.send_replace(true);
+                let on_message = |writes| {
+                    contact.send_if_modified(Contact::record);
+                    guard.record(peer, incarnation, writes);
+                };
                 // A blocked write never delays reading.
                 let Err(error) = tokio::select! {
                     biased;
-                    ended = read(inbound, &pending, |writes| guard.record(peer, incarnation, writes)) => ended,
-                    ended = write(outbound, &mut queue, &pending, &ctx.batching) => ended,
+                    ended = read(inbound, &pending, on_message) => ended,
+                    ended = write(outbound, &mut queue, contact.subscribe(), &pending, &ctx.batching, &guard) => ended,
+                    () = probe_timeout(contact.subscribe()) => Err(StreamError::Unresponsive),
                 };
                 is_up.send_replace(false);
                 pending.fail_all();
@@ -74,19 +102,32 @@ async fn connect(
     Ok((outbound, inbound, incarnation))
 }
 
-/// Dispatches responses to their requests until the stream ends or times out.
+/// Resolves when a probe has had no response in time.
+///
+/// A probe starts up to a heartbeat interval after the failure, so it waits that much less than the failure timeout.
+async fn probe_timeout(mut contact: watch::Receiver<Contact>) {
+    let wait = failure_timeout().saturating_sub(HEARTBEAT_INTERVAL);
+    while contact.wait_for(|contact| contact.is_probing).await.is_ok() {
+        if tokio::time::timeout(wait, contact.changed()).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Dispatches responses to their requests until the stream ends or times out. Calls `on_message` with the peer's
+/// number of log writes.
 async fn read(
     mut inbound: Inbound<RaftFrames>,
     pending: &PendingRequests,
-    record_writes: impl Fn(u64),
+    on_message: impl Fn(u64),
 ) -> Result<Infallible, StreamError> {
     let deadline = |silent_since: Instant| match pending.busy_since() {
         Some(busy_since) => silent_since.max(busy_since) + failure_timeout(),
-        None => silent_since + idle_timeout(),
+        None => silent_since + standby_timeout(),
     };
     loop {
         let message = inbound.next_until(deadline).await?;
-        record_writes(message.writes);
+        on_message(message.writes);
         message.frames.into_iter().for_each(|frame| pending.complete(frame));
     }
 }
@@ -95,14 +136,21 @@ async fn read(
 async fn write(
     mut outbound: Outbound<RaftFrames>,
     queue: &mut mpsc::Receiver<Request>,
+    mut contact: watch::Receiver<Contact>,
     pending: &PendingRequests,
     batching: &Batching,
+    guard: &RollbackGuard,
 ) -> Result<Infallible, StreamError> {
+    let (mut sent_at, mut writes, mut had_written) = (Instant::now(), guard.writes(), false);
     loop {
-        let interval = if pending.busy_since().is_none() { IDLE_INTERVAL } else { HEARTBEAT_INTERVAL };
-        let keepalive_at = align_timer(Instant::now() + interval);
-        let message = match tokio::time::timeout_at(keepalive_at, queue.recv()).await {
-            Ok(first) => {
+        let keepalive_at = match pending.busy_since() {
+            Some(_) => Instant::now() + HEARTBEAT_INTERVAL,
+            None => align_timer(Instant::now() + IDLE_CHECK_INTERVAL),
+        };
+        let message = tokio::select! {
+            biased;
+            () = next_probe(&mut contact) => RaftFrames::default(),
+            first = queue.recv() => {
                 let first = first.ok_or(StreamError::Closed)?;
                 let first = linger(first, batching.flush_at(Instant::now()), queue).await;
                 // Yield, so that requests of other groups that the same tick or fsync triggers join this
@@ -110,11 +158,28 @@ async fn write(
                 tokio::task::yield_now().await;
                 build_message(first, queue, pending)
             }
-            Err(_) => RaftFrames::default(),
+            () = tokio::time::sleep_until(keepalive_at) => {
+                // If this voter has written to its log, so has the peer, perhaps a little later. The responses to two
+                // keepalives bring the peer's new count, which the guard needs to detect a rollback.
+                let has_written = std::mem::replace(&mut writes, guard.writes()) != writes;
+                let is_standby = !std::mem::replace(&mut had_written, has_written)
+                    && !has_written
+                    && pending.busy_since().is_none();
+                if is_standby && sent_at.elapsed() + IDLE_CHECK_INTERVAL <= STANDBY_INTERVAL {
+                    continue;
+                }
+                RaftFrames::default()
+            }
         };
         outbound.ready().await?;
         outbound.send(&message).await?;
+        sent_at = Instant::now();
     }
+}
+
+/// Resolves when a new probe starts. Cancel safe.
+async fn next_probe(contact: &mut watch::Receiver<Contact>) {
+    while contact.changed().await.is_ok() && !contact.borrow_and_update().is_probing {}
 }
 
 /// Collects requests until `until`, until one arrives that needs a response, or until a message is full.

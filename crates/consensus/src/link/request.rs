@@ -1,6 +1,4 @@
-//! The requests that a link carries, and the timing rules that both ends of a connection follow.
-
-use std::time::Duration;
+//! The requests that a link carries.
 
 use thiserror::Error;
 use tokio::sync::oneshot;
@@ -39,13 +37,3 @@ impl Request {
 
 /// The frame ID of a commit notification. The IDs of all other requests are higher.
 pub(crate) const NO_RESPONSE_ID: u64 = 0;
-
-/// Keepalive interval of a connection without outstanding requests.
-///
-/// It is long because most connections in a large cluster are idle, and the transport detects a broken
-/// connection by itself.
-pub(crate) const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Returns how long an idle connection may go without a message before it is considered dead.
-pub(crate) fn idle_timeout() -> Duration {
-    IDLE_INTERVAL + trunkline_ports::process::failure_timeout()
-}

@@ -120,6 +120,8 @@ impl LeadershipMonitor {
             if !was_up || is_up.wait_for(|is_up| !is_up).await.is_err() {
                 return std::future::pending().await;
             }
+            // A broken link then has the length of the lease to reconnect before the election.
+            self.peers.probe_all();
             let stagger = u64::try_from(STAGGER.as_millis()).unwrap_or(1);
             let wait = self.lease + Duration::from_millis(self.process.random() % stagger);
             if tokio::time::timeout(wait, is_up.wait_for(|is_up| *is_up)).await.is_err() {

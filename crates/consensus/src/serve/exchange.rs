@@ -7,13 +7,14 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::timeout;
+use trunkline_cluster::stream::standby_timeout;
 use trunkline_ports::{NodeContext, Receiver, Responder};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrame, RaftFrames};
 
 use super::check_voter;
 use super::request;
-use crate::link::{NO_RESPONSE_ID, idle_timeout};
+use crate::link::NO_RESPONSE_ID;
 use crate::members::MemberRegistry;
 use crate::rollback::RollbackGuard;
 
@@ -73,7 +74,7 @@ async fn next_event(requests: &mut Receiver<RaftFrames>, in_flight: &mut Pending
     tokio::select! {
         biased;
         Some(response) = in_flight.next() => Event::Completed(response),
-        message = timeout(idle_timeout(), requests.next()), if has_capacity => {
+        message = timeout(standby_timeout(), requests.next()), if has_capacity => {
             message.map_or(Event::IdleTimeout, Event::Message)
         }
     }

@@ -16,8 +16,11 @@ use serde::{Deserialize, Serialize};
 use trunkline_types::NodeId;
 use trunkline_types::limits::{
     CLOCK_JUMP_ACCEPTED_AFTER, CLOCK_JUMP_MAX, CLOCK_SKEW_MAX, COMMIT_TIME_STEP, DEFAULT_FAILURE_TIMEOUT,
-    TIME_CHECKPOINT_INTERVAL,
+    STANDBY_INTERVAL, TIME_CHECKPOINT_INTERVAL,
 };
+
+/// How long a voter's clock reading is used. A voter sends one at least once per [`STANDBY_INTERVAL`].
+const READING_AGE_MAX: Duration = STANDBY_INTERVAL.saturating_add(DEFAULT_FAILURE_TIMEOUT);
 
 /// The timestamps that the leader of an ordering group puts into a Raft entry.
 ///
@@ -65,7 +68,7 @@ struct Reading {
 
 impl Reading {
     fn is_recent(self, at: Duration) -> bool {
-        at.saturating_sub(self.at) <= DEFAULT_FAILURE_TIMEOUT
+        at.saturating_sub(self.at) <= READING_AGE_MAX
     }
 
     /// Returns the clock's expected value at a later time, assuming that it does not jump.
@@ -92,7 +95,7 @@ impl VoterClocks {
     }
 
     /// Estimates each voter's wall clock at the monotonic time `at`, in milliseconds since the Unix epoch. Omits
-    /// voters whose last reading is older than [`DEFAULT_FAILURE_TIMEOUT`].
+    /// voters whose last reading is older than 10 s.
     pub fn now(&self, at: Duration) -> Vec<u64> {
         let recent = self.readings.values().filter(|reading| reading.is_recent(at));
         recent.map(|reading| reading.extrapolate(at)).collect()
@@ -359,10 +362,10 @@ mod tests {
         clocks.record(NodeId(2), NOW + 7, START);
         clocks.record(NodeId(1), NOW + 500, after(500));
         assert_eq!(
-            clocks.now(START + DEFAULT_FAILURE_TIMEOUT),
-            [NOW + ms(DEFAULT_FAILURE_TIMEOUT), NOW + 7 + ms(DEFAULT_FAILURE_TIMEOUT)]
+            clocks.now(START + READING_AGE_MAX),
+            [NOW + ms(READING_AGE_MAX), NOW + 7 + ms(READING_AGE_MAX)]
         );
-        assert_eq!(clocks.now(START + DEFAULT_FAILURE_TIMEOUT + Duration::from_millis(1)).len(), 1);
-        assert_eq!(clocks.now(START + 2 * DEFAULT_FAILURE_TIMEOUT), Vec::<u64>::new());
+        assert_eq!(clocks.now(START + READING_AGE_MAX + Duration::from_millis(1)).len(), 1);
+        assert_eq!(clocks.now(START + 2 * READING_AGE_MAX), Vec::<u64>::new());
     }
 }

@@ -14,11 +14,11 @@ use trunkline_types::{DatacenterName, hash64};
 use trunkline_wire::Status;
 use trunkline_wire::status::{reason, unavailable};
 
-use super::RESET_AFTER;
 use super::cuts::{Cuts, Endpoint, Endpoints, Side};
 use super::degradation::Degradation;
 use super::exchange::{CallerChannels, Exchange, Message};
 use super::incoming;
+use super::{RESET_AFTER, RESET_WITHOUT_PINGS_AFTER};
 use crate::process::{SimulatedProcess, millis};
 use crate::random::Random;
 
@@ -167,6 +167,7 @@ impl Fabric {
         let mut state = self.lock();
         state.cuts.cut(from, to, now);
         state.schedule(now + RESET_AFTER, Event::Reset);
+        state.schedule(now + RESET_WITHOUT_PINGS_AFTER, Event::Reset);
         self.wake_if_needed(state);
     }
 
@@ -216,7 +217,7 @@ impl Fabric {
         state.exchanges.insert(id, exchange);
         state.send(id, true, first);
         if is_cut {
-            state.schedule(Instant::now() + RESET_AFTER, Event::Reset);
+            state.schedule(Instant::now() + reset_after(class), Event::Reset);
         }
         self.wake_if_needed(state);
         Ok(id)
@@ -451,12 +452,16 @@ impl State {
         let now = Instant::now();
         let dead = |exchange: &Exchange| {
             let since = self.cuts.since_either_way(&exchange.from, &exchange.to);
-            since.is_some_and(|since| since.max(exchange.started_at) + RESET_AFTER <= now)
+            since.is_some_and(|since| since.max(exchange.started_at) + reset_after(exchange.class) <= now)
         };
         for id in self.matching_exchanges(dead) {
             self.reset(id, "the connection is silent");
         }
     }
+}
+
+fn reset_after(class: TrafficClass) -> Duration {
+    if class.needs_pings() { RESET_AFTER } else { RESET_WITHOUT_PINGS_AFTER }
 }
 
 /// Returns `UNAVAILABLE` with reason `UNREACHABLE`. The peer may or may not have received the request.

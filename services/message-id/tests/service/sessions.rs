@@ -325,10 +325,9 @@ async fn forwarding_stream_sends_heartbeats_until_it_times_out() {
             Err(status) => break status,
         }
         heartbeats += 1;
-        assert_eq!(
-            connected_at.elapsed().div_duration_f64(HEARTBEAT_INTERVAL).round(),
-            f64::from(heartbeats)
-        );
+        // The first two come early, until the timer is aligned.
+        let intervals = connected_at.elapsed().div_duration_f64(HEARTBEAT_INTERVAL);
+        assert!((-1.3..0.1).contains(&(intervals - f64::from(heartbeats))), "{heartbeats} in {intervals}");
     };
     assert!(heartbeats > 0);
     assert_eq!(reason_of(&ended).as_deref(), Some(reason::UNREACHABLE));

@@ -2,8 +2,8 @@
 //! worker, and sends back the results.
 
 use futures::StreamExt as _;
-use tokio::time::timeout;
-use trunkline_ports::process::failure_timeout;
+use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_ports::process::{align_timer, failure_timeout};
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::checksum;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
@@ -113,7 +113,7 @@ async fn send_results(
     responses: &Responder<AppendResponse>,
 ) -> Result<(), StoreError> {
     loop {
-        match timeout(HEARTBEAT_INTERVAL, rx.next()).await {
+        match timeout_at(align_timer(Instant::now() + HEARTBEAT_INTERVAL), rx.next()).await {
             Ok(Some(response)) => send_response(responses, &response).await?,
             Ok(None) => {
                 return Err(StoreError::SlowCaller);

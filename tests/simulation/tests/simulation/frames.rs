@@ -11,6 +11,7 @@ use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder};
 use trunkline_types::Role;
+use trunkline_types::limits::STANDBY_INTERVAL;
 use trunkline_wire::v1::AckLevel;
 
 const TOPICS: usize = 4;
@@ -25,13 +26,13 @@ const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const FRAMES_PER_MESSAGE_MAX: f64 = 11.0;
 /// Limit on the frames per second in an idle cluster. The metadata long polls of the six push and pop servers
 /// account for 45.
-const IDLE_FRAMES_MAX: f64 = 360.0;
+const IDLE_FRAMES_MAX: f64 = 330.0;
 
 /// Limits on the frames per second in an idle cluster with nine voters per group, by number of groups of each kind.
 ///
 /// Each node that leads any group exchanges 80 frames per second with its peers, so that part stops growing once all
 /// 18 voters lead. Separate heartbeats for 64 + 64 groups would take 10,240. The stores' sessions add the rest.
-const NINE_VOTERS_IDLE_FRAMES_MAX: [(u16, f64); 2] = [(2, 1_250.0), (64, 3_500.0)];
+const NINE_VOTERS_IDLE_FRAMES_MAX: [(u16, f64); 2] = [(2, 750.0), (64, 3_200.0)];
 
 /// Number of topics in the polling test. Each has ten rarely popped subscriptions, as in the requirements,
 /// and there are too few topics to gain much from batching.
@@ -92,16 +93,16 @@ async fn poll(client: Client, number: u32) {
     }
 }
 
-/// Measures the frames per second between nodes, by method and direction.
-async fn rates(world: &World) -> BTreeMap<String, f64> {
+/// Measures the frames per second between nodes for `duration`, by method and direction.
+async fn rates(world: &World, duration: Duration) -> BTreeMap<String, f64> {
     let before = world.network.delivery_counts();
-    sleep(MEASURED).await;
+    sleep(duration).await;
     let after = world.network.delivery_counts();
     let rate = |((path, to_callee), count): (&(&str, bool), &u64)| {
         let count = count - before.get(&(*path, *to_callee)).unwrap_or(&0);
         let direction = if *to_callee { "→" } else { "←" };
         #[allow(clippy::cast_precision_loss, reason = "a few thousand")]
-        let rate = count as f64 / MEASURED.as_secs_f64();
+        let rate = count as f64 / duration.as_secs_f64();
         (format!("{direction} {path}"), rate)
     };
     after.iter().filter(|((path, _), _)| path.contains("internal")).map(rate).collect()
@@ -125,7 +126,7 @@ async fn idle_cluster(world: &World) -> (Cluster, f64) {
     let map = MapBuilder::three_datacenters().groups(4, 4).build();
     let cluster = Cluster::start(world, &map).await;
     sleep(WARM_UP).await;
-    let idle = total("frames per second in an idle cluster", &rates(world).await, 1.0);
+    let idle = total("frames per second in an idle cluster", &rates(world, STANDBY_INTERVAL).await, 1.0);
     (cluster, idle)
 }
 
@@ -145,7 +146,7 @@ async fn count(world: World) {
         tasks.push(process.spawn("publisher", publish(client.clone(), process.clone())).abort_on_drop());
     }
     sleep(WARM_UP).await;
-    let busy = rates(&world).await;
+    let busy = rates(&world, MEASURED).await;
     let busy = total("frames for each message", &busy, 723.0);
     assert!(idle <= IDLE_FRAMES_MAX, "{idle:.0} frames per second in an idle cluster");
     assert!(busy <= FRAMES_PER_MESSAGE_MAX, "{busy:.1} frames for each message");
@@ -159,7 +160,7 @@ async fn count_idle_nine_voters(world: World, groups: u16, frames_max: f64) {
     sleep(WARM_UP).await;
     let label =
         format!("frames per second in an idle cluster with {groups} + {groups} groups of nine voters");
-    let idle = total(&label, &rates(&world).await, 1.0);
+    let idle = total(&label, &rates(&world, STANDBY_INTERVAL).await, 1.0);
     assert!(idle <= frames_max, "{idle:.0} {label}");
 }
 
@@ -186,7 +187,7 @@ async fn count_polled(world: World) {
     };
     let _publisher = process.spawn("publisher", publisher).abort_on_drop();
     sleep(3 * POLL_INTERVAL).await;
-    let busy = rates(&world).await;
+    let busy = rates(&world, MEASURED).await;
     let pops = f64::from(POLLED_SUBSCRIPTIONS) / POLL_INTERVAL.as_secs_f64();
     let per_pop = total("frames for each pop, with the idle ones", &busy, pops) - idle / pops;
     assert!(per_pop <= FRAMES_PER_POP_MAX, "{per_pop:.1} frames for each pop");
