@@ -25,7 +25,7 @@
 //! |---|---|
 //! | `client`, `effect`, `policy` | The inputs and outputs. |
 //! | `waiting` | Pops that have no response yet. |
-//! | `outstanding` | Unacknowledged messages, with `history` for their attempts, and `keys` and `ready` for their order. |
+//! | `outstanding` | Unacknowledged messages, with `held` for those that clients hold, `history` for their attempts, and `keys` and `ready` for their order. |
 //! | `redelivery` | Decides when a message is redelivered, and which attempts count. |
 //! | `ack_tracker` | Acknowledged IDs and their commits. |
 //! | `dead_letter_window` | Limits the messages that are being moved to the dead-letter topic. |
@@ -41,6 +41,7 @@ mod commit_window;
 mod dead_letter_window;
 mod effect;
 mod expired_ranges;
+mod held;
 mod history;
 mod keys;
 mod locality;
@@ -553,8 +554,44 @@ impl<M: Payload> Dispatcher<M> {
             } else {
                 self.offer(id, pop, now_ms, response)?;
             }
-            self.buffer.advance(id + 1);
+            let end = self.extend_response(id, lowest + DELIVERY_WINDOW_MAX, pop, now_ms, response);
+            self.buffer.advance(end);
         }
+    }
+
+    /// If `response` ends with the new message `id`, adds the following messages below `limit` as one run, as long as
+    /// they have no key and no failed attempts. Returns the first ID after them.
+    ///
+    /// Only the size limits can hold back such a message, because `id` has passed the other checks of
+    /// [`Self::offer`].
+    fn extend_response(
+        &mut self,
+        id: MessageId,
+        limit: MessageId,
+        pop: &Pop,
+        now_ms: u64,
+        response: &mut Response<M>,
+    ) -> MessageId {
+        let mut end = id + 1;
+        if response.deliveries.last().is_none_or(|last| last.token.id != id) {
+            return end;
+        }
+        while end < limit
+            && (response.deliveries.len() as u64) < pop.messages_max
+            && !self.acks.is_window_full()
+            && !self.acks.is_acknowledged(end)
+            && !self.counts.contains_key(&end)
+            && let Some(message) = self.buffer.get(end).filter(|message| message.key().is_none())
+            && response.bytes + message.bytes() <= pop.bytes_max
+        {
+            response.bytes += message.bytes();
+            let (token, message) = (self.signer.delivery(end, 1), message.clone());
+            response.deliveries.push(DeliveredMessage { token, attempt: 1, nacks: 0, message });
+            self.acks.record_delivery();
+            end += 1;
+        }
+        self.outstanding.deliver_run(id + 1..end, pop, now_ms + self.policy.ack_deadline_ms);
+        end
     }
 
     /// Adds one message to the response, or expires or dead-letters it instead.

@@ -29,14 +29,15 @@ const TOPIC: TopicId = TopicId(65_536);
 
 const ACK_DEADLINE_MS: u32 = 2_000;
 
-/// Every fourth message has no key. The others have one of three keys.
+/// A message has no key, or one of three.
 const KEYS: u64 = 4;
 
 /// The index of the client that is a Consume stream.
 const STREAM: usize = 2;
 
+/// Half of the IDs are in stretches without keys, which the dispatcher delivers as runs.
 fn key_of(id: u64) -> Option<Key> {
-    Some(id % KEYS).filter(|&key| key > 0)
+    Some(id % KEYS).filter(|&key| key > 0 && id % 16 < 8)
 }
 
 #[derive(Clone, Debug)]

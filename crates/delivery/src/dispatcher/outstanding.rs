@@ -11,38 +11,11 @@ use trunkline_types::MessageId;
 
 use super::client::{Client, Key, KeyShard};
 use super::effect::Pop;
+use super::held::{Assignment, Delivered, HeldMessages};
 use super::history::{Attempt, DeliveryHistory};
 use super::keys::{Head, KeyOwner, KeyQueues};
 use super::ready::Ready;
 use crate::position::AttemptCounts;
-
-/// The client that holds a message, and its ack deadline.
-#[derive(Clone, Debug)]
-struct Assignment {
-    client: Client,
-    owner: KeyOwner,
-    due_ms: u64,
-}
-
-/// A message that a client holds.
-#[derive(Clone, Debug)]
-struct Delivered {
-    history: DeliveryHistory,
-    assignment: Assignment,
-    /// The state before this delivery, which is restored if the response cannot be sent.
-    earlier: (DeliveryHistory, Option<Assignment>),
-}
-
-/// The messages that one client holds.
-#[derive(Debug, Default)]
-struct ClientDeliveries {
-    ids: BTreeSet<MessageId>,
-    /// For a stream, the round of its last response. `last` has the IDs in that response.
-    round: u64,
-    last: Vec<MessageId>,
-    /// Whether a delivery has failed without a nack since the client last held nothing.
-    has_failed: bool,
-}
 
 /// A message that waits for delivery.
 #[derive(Clone, Debug)]
@@ -70,11 +43,7 @@ pub(super) enum TokenValidity {
 /// The state of each unacknowledged message, indexed by client, by key and by due time.
 #[derive(Debug, Default)]
 pub(super) struct Outstanding {
-    /// The values are boxed because they are large, and a B-tree moves its values at each insertion and removal.
-    delivered: BTreeMap<MessageId, Box<Delivered>>,
-    by_client: BTreeMap<Client, ClientDeliveries>,
-    /// The ack deadlines of `delivered`, as (time, ID).
-    due: BTreeSet<(u64, MessageId)>,
+    delivered: HeldMessages,
     pending: BTreeMap<MessageId, Pending>,
     /// The delivery times of the delayed messages in `pending`, as (time, ID).
     delayed: BTreeSet<(u64, MessageId)>,
@@ -106,40 +75,40 @@ impl Outstanding {
     /// Returns whether this dispatcher has ever delivered the message.
     pub(super) fn was_delivered(&self, id: MessageId) -> bool {
         let pending = self.pending.get(&id).is_some_and(|pending| pending.history.attempt > 0);
-        pending || self.delivered.contains_key(&id) || self.dead_lettering.contains_key(&id)
+        pending || self.delivered.get(id).is_some() || self.dead_lettering.contains_key(&id)
     }
 
     /// Returns whether the message is delivered or pending, so that its body may be needed.
     pub(super) fn contains(&self, id: MessageId) -> bool {
-        self.delivered.contains_key(&id) || self.pending.contains_key(&id)
+        self.delivered.get(id).is_some() || self.pending.contains_key(&id)
     }
 
     /// Returns the IDs that `client` holds, in ascending order.
     pub(super) fn held_by<'a>(&'a self, client: &Client) -> impl Iterator<Item = MessageId> + 'a {
-        self.by_client.get(client).into_iter().flat_map(|deliveries| &deliveries.ids).copied()
+        self.delivered.of_client(client, MessageId(0))
     }
 
     /// Returns the number of messages that `client` holds.
     pub(super) fn held_count(&self, client: &Client) -> usize {
-        self.by_client.get(client).map_or(0, |deliveries| deliveries.ids.len())
+        self.delivered.count_of(client)
     }
 
     /// Returns the client that holds a message, and the recipient that holds its key.
     pub(super) fn holder(&self, id: MessageId) -> Option<(&Client, &KeyOwner)> {
-        self.delivered.get(&id).map(|delivered| (&delivered.assignment.client, &delivered.assignment.owner))
+        self.delivered.get(id).map(|delivered| (&delivered.assignment.client, &delivered.assignment.owner))
     }
 
     /// Returns the history of a message that a client holds, and whether it is the lowest unacknowledged message
     /// of its key.
     pub(super) fn held_mut(&mut self, id: MessageId) -> Option<(&mut DeliveryHistory, bool)> {
-        let history = &mut self.delivered.get_mut(&id)?.history;
+        let history = self.delivered.history_mut(id)?;
         let is_first_of_key = self.keys.is_first(history.key, id);
         Some((history, is_first_of_key))
     }
 
     /// Returns the lowest ID above `after` that `client` holds.
     pub(super) fn next_held_by(&self, client: &Client, after: MessageId) -> Option<MessageId> {
-        self.by_client.get(client)?.ids.range(after + 1..).next().copied()
+        self.delivered.of_client(client, after + 1).next()
     }
 
     /// Returns whether a pending message can be delivered only to `owner`.
@@ -175,13 +144,13 @@ impl Outstanding {
 
     /// Returns the delivered and pending IDs in `range`.
     pub(super) fn within(&self, range: Range<MessageId>) -> Vec<MessageId> {
-        let delivered = self.delivered.range(range.clone()).map(|(&id, _)| id);
+        let delivered = self.delivered.within(range.clone());
         delivered.chain(self.pending.range(range).map(|(&id, _)| id)).collect()
     }
 
     pub(super) fn history(&self, id: MessageId) -> Option<&DeliveryHistory> {
         let pending = self.pending.get(&id).map(|pending| &pending.history);
-        pending.or_else(|| self.delivered.get(&id).map(|delivered| &delivered.history))
+        pending.or_else(|| self.delivered.get(id).map(|delivered| &delivered.history))
     }
 
     /// Makes a new message pending instead of delivering it. With `is_paused`, it waits for
@@ -200,46 +169,60 @@ impl Outstanding {
     /// Records the delivery of `id` to the client of `pop`. `new` is the history to use if the message has
     /// none yet.
     pub(super) fn deliver(&mut self, id: MessageId, new: DeliveryHistory, pop: &Pop, due_ms: u64) -> Attempt {
-        let client = &pop.client;
-        let (existing, assignment) = match self.take_delivered(id) {
-            Some(Delivered { history, assignment, .. }) => (Some(history), Some(assignment)),
-            None => (self.take_pending(id), None),
+        let earlier = match self.take_delivered(id) {
+            Some(Delivered { history, assignment, .. }) => (history, Some(assignment)),
+            None => (self.take_pending(id).unwrap_or(new), None),
         };
-        let mut history = existing.unwrap_or(new);
-        let earlier = (history.clone(), assignment);
+        self.assign(id..id + 1, earlier, pop, due_ms)
+    }
+
+    /// Records the first delivery of `ids`, which have no keys and no earlier attempts, to the client of `pop`.
+    pub(super) fn deliver_run(&mut self, ids: Range<MessageId>, pop: &Pop, due_ms: u64) {
+        if !ids.is_empty() {
+            self.assign(ids, (DeliveryHistory::new(None, AttemptCounts::default()), None), pop, due_ms);
+        }
+    }
+
+    fn assign(
+        &mut self,
+        ids: Range<MessageId>,
+        earlier: (DeliveryHistory, Option<Assignment>),
+        pop: &Pop,
+        due_ms: u64,
+    ) -> Attempt {
+        let (client, mut history) = (&pop.client, earlier.0.clone());
         let attempt = history.record_delivery(pop);
         let assignment = Assignment { client: client.clone(), owner: pop.into(), due_ms };
-        self.insert_delivered(id, Delivered { history, assignment, earlier });
+        self.insert_delivered(ids.clone(), Delivered { history, assignment, earlier });
         if let Some(deliveries) =
-            self.by_client.get_mut(client).filter(|_| matches!(client, Client::Stream(_)))
+            self.delivered.client_mut(client).filter(|_| matches!(client, Client::Stream(_)))
         {
             if deliveries.round != pop.round {
                 (deliveries.round, deliveries.last) = (pop.round, Vec::new());
             }
-            deliveries.last.push(id);
+            deliveries.last.extend(ids.start.up_to(ids.end));
         }
         attempt
     }
 
-    fn insert_delivered(&mut self, id: MessageId, delivered: Delivered) {
-        let Assignment { client, owner, due_ms, .. } = &delivered.assignment;
-        self.due.insert((*due_ms, id));
-        if *client != Client::TokensOnly {
-            self.by_client.entry(client.clone()).or_default().ids.insert(id);
-        }
+    fn insert_delivered(&mut self, ids: Range<MessageId>, delivered: Delivered) {
         if let Some(key) = delivered.history.key {
+            assert_eq!(ids.end - ids.start, 1, "a message with a key has a run of its own");
             self.keys.update(key, |queue| {
-                queue.delivered.insert(id);
-                queue.owner = Some(owner.clone());
+                queue.delivered.insert(ids.start);
+                queue.owner = Some(delivered.assignment.owner.clone());
             });
             self.refresh(key);
         }
-        self.delivered.insert(id, Box::new(delivered));
+        self.delivered.insert(ids, delivered);
     }
 
     /// Removes a message that was acknowledged, has expired or was dead-lettered. Returns the first of the
     /// consecutive attempts that went to its last client.
     pub(super) fn remove(&mut self, id: MessageId) -> u32 {
+        if let Some(history) = self.delivered.shorten_run(id) {
+            return history.since;
+        }
         let delivered = self.take_delivered(id).map(|delivered| delivered.history);
         let pending = self.take_pending(id);
         let dead_lettered = self.take_dead_lettering(id);
@@ -248,7 +231,7 @@ impl Outstanding {
 
     /// Undoes a delivery attempt whose response could not be sent.
     pub(super) fn undo_delivery(&mut self, id: MessageId, attempt: u32) {
-        if self.delivered.get(&id).is_some_and(|delivered| delivered.history.attempt == attempt) {
+        if self.delivered.get(id).is_some_and(|delivered| delivered.history.attempt == attempt) {
             self.restore(id);
         }
     }
@@ -256,10 +239,10 @@ impl Outstanding {
     /// Undoes the deliveries of a stream's last response if the stream repeats that round, which means that
     /// the response was lost.
     pub(super) fn undo_round(&mut self, stream: &Client, round: u64) {
-        let deliveries = self.by_client.get_mut(stream).filter(|deliveries| deliveries.round == round);
+        let deliveries = self.delivered.client_mut(stream).filter(|deliveries| deliveries.round == round);
         let last = deliveries.map(|deliveries| std::mem::take(&mut deliveries.last)).unwrap_or_default();
         for id in last {
-            if self.delivered.get(&id).is_some_and(|delivered| delivered.assignment.client == *stream) {
+            if self.delivered.get(id).is_some_and(|delivered| delivered.assignment.client == *stream) {
                 self.restore(id);
             }
         }
@@ -267,9 +250,10 @@ impl Outstanding {
 
     fn restore(&mut self, id: MessageId) {
         match self.take_delivered(id).map(|delivered| delivered.earlier) {
-            Some((history, Some(assignment))) => {
-                self.insert_delivered(id, Delivered { earlier: (history.clone(), None), history, assignment })
-            }
+            Some((history, Some(assignment))) => self.insert_delivered(
+                id..id + 1,
+                Delivered { earlier: (history.clone(), None), history, assignment },
+            ),
             Some((history, None)) => self.insert_pending(id, history, 0, false),
             None => {}
         }
@@ -278,7 +262,7 @@ impl Outstanding {
     /// Makes a delivered message pending if a lower ID of its key has yet to be delivered, and returns
     /// whether it did. The attempt does not count as a failure.
     pub(super) fn requeue_behind_key(&mut self, id: MessageId) -> bool {
-        let key = self.delivered.get(&id).and_then(|delivered| delivered.history.key);
+        let key = self.delivered.get(id).and_then(|delivered| delivered.history.key);
         let requeue_behind_key = self.keys.waits_below(key, id);
         if requeue_behind_key && let Some(Delivered { mut history, .. }) = self.take_delivered(id) {
             history.excuse();
@@ -297,7 +281,7 @@ impl Outstanding {
 
     /// Returns the delivered IDs whose ack deadline has passed, earliest deadline first.
     pub(super) fn overdue(&self, now_ms: u64) -> Vec<MessageId> {
-        self.due.range(..=(now_ms, MessageId::MAX)).map(|&(_, id)| id).collect()
+        self.delivered.overdue(now_ms)
     }
 
     /// Ends the delays that are over.
@@ -310,8 +294,8 @@ impl Outstanding {
     /// Records that a delivery to `client` has failed without a nack. Returns whether that has happened before
     /// since the client last held nothing.
     pub(super) fn mark_failed(&mut self, client: &Client) -> bool {
-        self.by_client
-            .get_mut(client)
+        self.delivered
+            .client_mut(client)
             .is_some_and(|deliveries| std::mem::replace(&mut deliveries.has_failed, true))
     }
 
@@ -323,10 +307,7 @@ impl Outstanding {
         let Some(history) = self.history(id) else { return false };
         let key = history.key;
         let Some((client, owner)) = history.last_recipient(attempt) else { return false };
-        if let Some(delivered) = self.delivered.get_mut(&id) {
-            self.due.remove(&(delivered.assignment.due_ms, id));
-            delivered.assignment.due_ms = due_ms;
-            self.due.insert((due_ms, id));
+        if self.delivered.set_due(id, due_ms) {
             return true;
         }
         if !self.keys.is_open_to(key, &owner) {
@@ -334,7 +315,10 @@ impl Outstanding {
         }
         let Some(history) = self.take_pending(id) else { return false };
         let assignment = Assignment { client, owner, due_ms };
-        self.insert_delivered(id, Delivered { earlier: (history.clone(), None), history, assignment });
+        self.insert_delivered(
+            id..id + 1,
+            Delivered { earlier: (history.clone(), None), history, assignment },
+        );
         true
     }
 
@@ -379,12 +363,12 @@ impl Outstanding {
     /// Returns the next ack deadline or end of a delay.
     pub(super) fn next_due(&self) -> Option<u64> {
         let delayed = self.delayed.first().filter(|(due_ms, _)| *due_ms != UNTIL_RESUMED);
-        self.due.first().into_iter().chain(delayed).map(|&(due_ms, _)| due_ms).min()
+        delayed.map(|&(due_ms, _)| due_ms).into_iter().chain(self.delivered.next_due()).min()
     }
 
     /// Returns the validity of this dispatcher's token for an unacknowledged message.
     pub(super) fn validity(&self, id: MessageId, attempt: u32) -> TokenValidity {
-        if let Some(Delivered { history, .. }) = self.delivered.get(&id).map(Box::as_ref) {
+        if let Some(Delivered { history, .. }) = self.delivered.get(id) {
             return match attempt {
                 0 => TokenValidity::Unknown,
                 _ if attempt > history.attempt => TokenValidity::Unknown,
@@ -435,14 +419,7 @@ impl Outstanding {
     }
 
     fn take_delivered(&mut self, id: MessageId) -> Option<Delivered> {
-        let delivered = *self.delivered.remove(&id)?;
-        self.due.remove(&(delivered.assignment.due_ms, id));
-        if let Some(deliveries) = self.by_client.get_mut(&delivered.assignment.client) {
-            deliveries.ids.remove(&id);
-            if deliveries.ids.is_empty() {
-                self.by_client.remove(&delivered.assignment.client);
-            }
-        }
+        let delivered = self.delivered.take(id)?;
         if let Some(key) = delivered.history.key {
             self.keys.update(key, |queue| queue.delivered.remove(&id));
             self.refresh(key);

@@ -1,7 +1,7 @@
 //! The messages that a dispatcher keeps in memory: prefetched ones, and delivered ones that may need
 //! redelivery.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 
 use trunkline_types::MessageId;
 use trunkline_types::limits::{CACHED_BYTES_MAX, READ_AHEAD_BYTES_MAX, READ_AHEAD_MESSAGES_MAX};
@@ -37,7 +37,8 @@ pub trait Payload: Clone {
 /// A cache of messages by ID, bounded in bytes. Only messages below `next` are evicted to make space.
 #[derive(Debug)]
 pub(super) struct PrefetchBuffer<M> {
-    messages: BTreeMap<MessageId, M>,
+    /// In ID order. Messages are normally added at the back and removed near the front.
+    messages: VecDeque<(MessageId, M)>,
     bytes: u64,
     /// The bytes of the messages from `next` on.
     ahead_bytes: u64,
@@ -49,7 +50,7 @@ pub(super) struct PrefetchBuffer<M> {
 
 impl<M: Payload> PrefetchBuffer<M> {
     pub(super) fn new(next: MessageId) -> Self {
-        Self { messages: BTreeMap::new(), bytes: 0, ahead_bytes: 0, next, ahead: next }
+        Self { messages: VecDeque::new(), bytes: 0, ahead_bytes: 0, next, ahead: next }
     }
 
     pub(super) fn next(&self) -> MessageId {
@@ -65,7 +66,7 @@ impl<M: Payload> PrefetchBuffer<M> {
     }
 
     pub(super) fn get(&self, id: MessageId) -> Option<&M> {
-        self.messages.get(&id)
+        self.messages.get(self.index_of(id)).filter(|(found, _)| *found == id).map(|(_, message)| message)
     }
 
     /// Returns whether at least half of the prefetch capacity is free. A smaller read is not worth its cost.
@@ -87,24 +88,25 @@ impl<M: Payload> PrefetchBuffer<M> {
         }
         self.remove(id);
         self.bytes += cost(&message);
-        self.messages.insert(id, message);
+        self.messages.insert(self.index_of(id), (id, message));
         while self.bytes > CACHED_BYTES_MAX {
-            let below = self.messages.range(..from).next();
-            let delivered = below.or_else(|| self.messages.range(id + 1..self.next).next_back());
-            let Some((&delivered, _)) = delivered else { return };
-            self.remove(delivered);
+            let (mut below, mut above) =
+                (0..self.index_of(from), self.index_of(id + 1)..self.index_of(self.next));
+            let Some(delivered) = below.next().or_else(|| above.next_back()) else { return };
+            self.remove_at(delivered);
         }
     }
 
     /// Adds the next prefetched message.
     pub(super) fn add_prefetched(&mut self, id: MessageId, message: M) {
+        assert!(id >= self.ahead, "messages are prefetched in order");
         self.skip_ahead(id + 1);
         self.bytes += cost(&message);
         self.ahead_bytes += cost(&message);
-        self.messages.insert(id, message);
+        self.messages.push_back((id, message));
         while self.bytes > CACHED_BYTES_MAX {
-            let Some((&delivered, _)) = self.messages.range(..self.next).next_back() else { return };
-            self.remove(delivered);
+            let Some(delivered) = self.index_of(self.next).checked_sub(1) else { return };
+            self.remove_at(delivered);
         }
     }
 
@@ -115,32 +117,53 @@ impl<M: Payload> PrefetchBuffer<M> {
 
     /// Records that all IDs below `next` have been delivered, skipped, acknowledged or expired.
     pub(super) fn advance(&mut self, next: MessageId) {
-        let passed: u64 =
-            self.messages.range(self.next..next.max(self.next)).map(|(_, message)| cost(message)).sum();
-        self.ahead_bytes -= passed;
+        let passed = self.messages.range(self.index_of(self.next)..).take_while(|(id, _)| *id < next);
+        self.ahead_bytes -= passed.map(|(_, message)| cost(message)).sum::<u64>();
         self.next = self.next.max(next);
         self.skip_ahead(self.next);
     }
 
     /// Drops the prefetched messages below `earliest`, which have expired.
     pub(super) fn expire(&mut self, earliest: MessageId) {
-        let expired: Vec<MessageId> = self.messages.range(self.next..earliest).map(|(&id, _)| id).collect();
-        expired.into_iter().for_each(|id| self.remove(id));
+        let expired = self.index_of(self.next)..self.index_of(earliest.max(self.next));
+        let bytes: u64 = self.messages.drain(expired).map(|(_, message)| cost(&message)).sum();
+        self.bytes -= bytes;
+        self.ahead_bytes -= bytes;
         self.advance(earliest);
     }
 
     pub(super) fn remove(&mut self, id: MessageId) {
-        if let Some(message) = self.messages.remove(&id) {
-            self.bytes -= cost(&message);
-            if id >= self.next {
-                self.ahead_bytes -= cost(&message);
-            }
+        let index = self.index_of(id);
+        if self.messages.get(index).is_some_and(|(found, _)| *found == id) {
+            self.remove_at(index);
         }
+    }
+
+    fn remove_at(&mut self, index: usize) {
+        let (id, message) = self.messages.remove(index).expect("the index of a cached message");
+        self.bytes -= cost(&message);
+        if id >= self.next {
+            self.ahead_bytes -= cost(&message);
+        }
+        // Unused slots must stay within the overhead that `cost` counts.
+        if self.messages.capacity() > 8 * (self.messages.len() + 1) {
+            self.messages.shrink_to(2 * self.messages.len());
+        }
+    }
+
+    /// Returns the number of cached messages below `id`. Takes constant time if they have no gaps.
+    fn index_of(&self, id: MessageId) -> usize {
+        let Some(&(first, _)) = self.messages.front() else { return 0 };
+        let guess = usize::try_from(id.saturating_since(first)).unwrap_or(usize::MAX);
+        if self.messages.get(guess).is_some_and(|(found, _)| *found == id) {
+            return guess;
+        }
+        self.messages.partition_point(|(other, _)| *other < id)
     }
 
     /// Evicts the messages below `next`.
     pub(super) fn evict_delivered(&mut self) {
-        self.messages = self.messages.split_off(&self.next);
+        self.messages = self.messages.split_off(self.index_of(self.next));
         self.bytes = self.ahead_bytes;
     }
 

@@ -1,0 +1,246 @@
+//! The messages that clients hold, indexed by ID, by client and by ack deadline.
+//!
+//! Consecutive messages with the same state form a *run*, which has one entry in each index. A response of new
+//! messages without keys is a single run, and acknowledging them in order only shortens it. Any other change to a
+//! message first splits it off into a run of its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use trunkline_types::MessageId;
+
+use super::client::Client;
+use super::history::DeliveryHistory;
+use super::keys::KeyOwner;
+
+/// The client that holds a message, and its ack deadline.
+#[derive(Clone, Debug)]
+pub(super) struct Assignment {
+    pub(super) client: Client,
+    pub(super) owner: KeyOwner,
+    pub(super) due_ms: u64,
+}
+
+/// The state of a message that a client holds.
+#[derive(Clone, Debug)]
+pub(super) struct Delivered {
+    pub(super) history: DeliveryHistory,
+    pub(super) assignment: Assignment,
+    /// The state before this delivery, which is restored if the response cannot be sent.
+    pub(super) earlier: (DeliveryHistory, Option<Assignment>),
+}
+
+/// The messages from `first` up to the run's key in [`HeldMessages::runs`].
+#[derive(Debug)]
+struct Run {
+    first: MessageId,
+    /// Boxed because it is large, and a B-tree moves its values at each insertion and removal.
+    state: Box<Delivered>,
+}
+
+/// The messages that one client holds. It exists only while there are any.
+#[derive(Debug, Default)]
+pub(super) struct ClientDeliveries {
+    /// The last ID of each run.
+    runs: BTreeSet<MessageId>,
+    count: usize,
+    /// For a stream, the round of its last response. `last` has the IDs in that response.
+    pub(super) round: u64,
+    pub(super) last: Vec<MessageId>,
+    /// Whether a delivery has failed without a nack since the client last held nothing.
+    pub(super) has_failed: bool,
+}
+
+/// The messages that clients hold. See the [module documentation](self).
+#[derive(Debug, Default)]
+pub(super) struct HeldMessages {
+    /// The runs by their last ID, which does not change when their first message is removed.
+    runs: BTreeMap<MessageId, Run>,
+    count: usize,
+    /// Has no entry for [`Client::TokensOnly`].
+    by_client: BTreeMap<Client, ClientDeliveries>,
+    /// The ack deadline and the last ID of each run.
+    due: BTreeSet<(u64, MessageId)>,
+}
+
+impl HeldMessages {
+    pub(super) fn len(&self) -> usize {
+        self.count
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
+    pub(super) fn get(&self, id: MessageId) -> Option<&Delivered> {
+        self.runs.range(id..).next().filter(|(_, run)| run.first <= id).map(|(_, run)| &*run.state)
+    }
+
+    pub(super) fn history_mut(&mut self, id: MessageId) -> Option<&mut DeliveryHistory> {
+        self.isolate(id);
+        Some(&mut self.runs.get_mut(&id)?.state.history)
+    }
+
+    /// Returns the held IDs in `range`, in ascending order.
+    pub(super) fn within(&self, range: Range<MessageId>) -> impl Iterator<Item = MessageId> + '_ {
+        let runs = self.runs.range(range.start..).take_while(move |(_, run)| run.first < range.end);
+        runs.flat_map(move |(&last, run)| run.first.max(range.start).up_to(range.end.min(last + 1)))
+    }
+
+    /// Returns the IDs from `from` on that `client` holds, in ascending order.
+    pub(super) fn of_client<'a>(
+        &'a self,
+        client: &Client,
+        from: MessageId,
+    ) -> impl Iterator<Item = MessageId> + use<'a> {
+        let runs = self.by_client.get(client).into_iter().flat_map(move |held| held.runs.range(from..));
+        runs.flat_map(move |&last| self.runs[&last].first.max(from).up_to(last + 1))
+    }
+
+    /// Returns the number of messages that `client` holds.
+    pub(super) fn count_of(&self, client: &Client) -> usize {
+        self.by_client.get(client).map_or(0, |held| held.count)
+    }
+
+    pub(super) fn client_mut(&mut self, client: &Client) -> Option<&mut ClientDeliveries> {
+        self.by_client.get_mut(client)
+    }
+
+    /// Returns the IDs whose ack deadline has passed, earliest deadline first.
+    pub(super) fn overdue(&self, now_ms: u64) -> Vec<MessageId> {
+        let runs = self.due.range(..=(now_ms, MessageId::MAX));
+        runs.flat_map(|&(_, last)| self.runs[&last].first.up_to(last + 1)).collect()
+    }
+
+    /// Returns the earliest ack deadline.
+    pub(super) fn next_due(&self) -> Option<u64> {
+        self.due.first().map(|&(due_ms, _)| due_ms)
+    }
+
+    /// Sets the ack deadline of a message. Returns `false` if no client holds it.
+    pub(super) fn set_due(&mut self, id: MessageId, due_ms: u64) -> bool {
+        self.isolate(id);
+        let Some(run) = self.runs.get_mut(&id) else { return false };
+        self.due.remove(&(std::mem::replace(&mut run.state.assignment.due_ms, due_ms), id));
+        self.due.insert((due_ms, id))
+    }
+
+    /// Adds the messages `ids`, which no client holds, all with the same state. `ids` must not be empty.
+    pub(super) fn insert(&mut self, ids: Range<MessageId>, state: Delivered) {
+        let count = usize::try_from(ids.end - ids.start).expect("a run is shorter than the delivery window");
+        self.count += count;
+        if state.assignment.client != Client::TokensOnly {
+            self.by_client.entry(state.assignment.client.clone()).or_default().count += count;
+        }
+        self.add_run(ids.end - 1, Run { first: ids.start, state: Box::new(state) });
+    }
+
+    /// Removes a message and returns its state.
+    pub(super) fn take(&mut self, id: MessageId) -> Option<Delivered> {
+        self.isolate(id);
+        let state = *self.runs.remove(&id)?.state;
+        let Assignment { client, due_ms, .. } = &state.assignment;
+        self.count -= 1;
+        self.due.remove(&(*due_ms, id));
+        if let Some(held) = self.by_client.get_mut(client) {
+            held.runs.remove(&id);
+            held.count -= 1;
+            if held.count == 0 {
+                self.by_client.remove(client);
+            }
+        }
+        Some(state)
+    }
+
+    /// Removes `id` if it is the first of a run of several messages, and returns the history that they share.
+    pub(super) fn shorten_run(&mut self, id: MessageId) -> Option<&DeliveryHistory> {
+        let (_, run) =
+            self.runs.range_mut(id..).next().filter(|(last, run)| run.first == id && id < **last)?;
+        run.first += 1;
+        self.count -= 1;
+        if let Some(held) = self.by_client.get_mut(&run.state.assignment.client) {
+            held.count -= 1;
+        }
+        Some(&run.state.history)
+    }
+
+    /// Gives `id` a run of its own, if a client holds it.
+    fn isolate(&mut self, id: MessageId) {
+        self.split_before(id + 1);
+        self.split_before(id);
+    }
+
+    /// Splits the run that contains both `id` and the ID before it, if there is one.
+    fn split_before(&mut self, id: MessageId) {
+        if let Some((_, run)) = self.runs.range_mut(id..).next().filter(|(_, run)| run.first < id) {
+            let head = Run { first: std::mem::replace(&mut run.first, id), state: run.state.clone() };
+            self.add_run(id - 1, head);
+        }
+    }
+
+    fn add_run(&mut self, last: MessageId, run: Run) {
+        let Assignment { client, due_ms, .. } = &run.state.assignment;
+        self.due.insert((*due_ms, last));
+        if let Some(held) = self.by_client.get_mut(client) {
+            held.runs.insert(last);
+        }
+        self.runs.insert(last, run);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::position::AttemptCounts;
+
+    fn state(client: &Client, due_ms: u64) -> Delivered {
+        let history = DeliveryHistory::new(None, AttemptCounts::default());
+        let assignment = Assignment { client: client.clone(), owner: KeyOwner::Response(1), due_ms };
+        Delivered { earlier: (history.clone(), None), history, assignment }
+    }
+
+    proptest! {
+        #[test]
+        fn runs_behave_like_single_messages(steps in prop::collection::vec((0..5, 1..24_u64, 0..6_u64), 0..80)) {
+            let clients = [Client::Stream("a".into()), Client::Stream("b".into())];
+            let mut held = HeldMessages::default();
+            // The client, the ack deadline and the nacks of each message.
+            let mut model: BTreeMap<MessageId, (&Client, u64, u32)> = BTreeMap::new();
+            for (step, id, number) in steps {
+                let id = MessageId(id);
+                match step {
+                    0 if model.range(id..=id + number).next().is_none() => {
+                        let client = &clients[usize::from(id.0 % 2 == 0)];
+                        held.insert(id..id + number + 1, state(client, number));
+                        model.extend(id.up_to(id + number + 1).map(|id| (id, (client, number, 0))));
+                    }
+                    1 => prop_assert_eq!(held.take(id).is_some(), model.remove(&id).is_some()),
+                    2 if held.shorten_run(id).is_some() => prop_assert!(model.remove(&id).is_some()),
+                    3 if held.set_due(id, number) => model.get_mut(&id).unwrap().1 = number,
+                    4 => {
+                        held.history_mut(id).into_iter().for_each(|history| history.nacks += 1);
+                        model.entry(id).and_modify(|message| message.2 += 1);
+                    }
+                    _ => {}
+                }
+                let states = MessageId(0).up_to(MessageId(32)).filter_map(|id| {
+                    let Delivered { assignment, history, .. } = held.get(id)?;
+                    Some((id, (&assignment.client, assignment.due_ms, history.nacks)))
+                });
+                prop_assert_eq!(&states.collect::<BTreeMap<_, _>>(), &model);
+                prop_assert_eq!(held.len(), model.len());
+                prop_assert!(held.within(id..id + number).eq(model.range(id..id + number).map(|(&id, _)| id)));
+                let due: BTreeSet<_> = model.iter().map(|(&id, message)| (message.1, id)).collect();
+                let overdue: Vec<_> = due.range(..=(number, MessageId::MAX)).map(|&(_, id)| id).collect();
+                prop_assert_eq!(held.overdue(number), overdue);
+                for client in &clients {
+                    let own = model.iter().filter(|(_, message)| message.0 == client).map(|(&id, _)| id);
+                    prop_assert_eq!(held.count_of(client), own.clone().count());
+                    prop_assert!(held.of_client(client, id).eq(own.filter(|&own| own >= id)));
+                }
+            }
+        }
+    }
+}
