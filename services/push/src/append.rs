@@ -88,8 +88,9 @@ pub(crate) struct AppendBatch {
     pub(crate) level: AckLevel,
     /// The time after which the caller no longer waits for outcomes.
     pub(crate) deadline: Instant,
-    /// Must have capacity for every outcome of every record in flight, because the link never waits to send one.
-    pub(crate) reply: mpsc::Sender<AppendUpdate>,
+    /// Receives the outcomes of this batch that have arrived together. Must have capacity for every outcome of every
+    /// record in flight, because they may arrive one by one and the link never waits to send them.
+    pub(crate) reply: mpsc::Sender<Vec<AppendUpdate>>,
     /// Held until the last record of the batch has completed.
     pub(crate) permit: Arc<Permit>,
     /// The stream that must carry the batch. If it has been replaced, the batch is rejected.
@@ -101,14 +102,15 @@ pub(crate) struct AppendBatch {
 impl AppendBatch {
     /// Reports every record of the batch as not sent.
     pub(crate) fn reject(self) {
-        let count = match &self.content {
+        let indexes = (self.first_index..).take(self.record_count());
+        let _ =
+            self.reply.try_send(AppendUpdate::for_all(indexes, &AppendOutcome::Rejected(PushError::NotSent)));
+    }
+
+    pub(crate) fn record_count(&self) -> usize {
+        match &self.content {
             BatchContent::Records { records, .. } => records.len(),
             BatchContent::Barrier(_) => 1,
-        };
-        for index in (self.first_index..).take(count) {
-            let _ = self
-                .reply
-                .try_send(AppendUpdate { index, outcome: AppendOutcome::Rejected(PushError::NotSent) });
         }
     }
 }
@@ -118,6 +120,13 @@ impl AppendBatch {
 pub(crate) struct AppendUpdate {
     pub(crate) index: u64,
     pub(crate) outcome: AppendOutcome,
+}
+
+impl AppendUpdate {
+    /// Returns the same outcome for each of `indexes`.
+    pub(crate) fn for_all(indexes: impl Iterator<Item = u64>, outcome: &AppendOutcome) -> Vec<Self> {
+        indexes.map(|index| Self { index, outcome: outcome.clone() }).collect()
+    }
 }
 
 /// An event reported for a record after it was queued on a store's link.

@@ -167,14 +167,17 @@ pub(crate) async fn await_barrier(
     };
     let waiting = async {
         coordinator.link.append(batch).await;
-        loop {
-            match updates.recv().await.map(|update| update.outcome) {
-                Some(AppendOutcome::Ordered(_) | AppendOutcome::Duplicate(_)) => return Ok(()),
-                Some(AppendOutcome::Rejected(error)) => return Err(error),
-                Some(AppendOutcome::Lost) | None => return Err(PushError::RejectedToKeepOrder),
-                Some(_) => {}
+        while let Some(updates) = updates.recv().await {
+            for update in updates {
+                match update.outcome {
+                    AppendOutcome::Ordered(_) | AppendOutcome::Duplicate(_) => return Ok(()),
+                    AppendOutcome::Rejected(error) => return Err(error),
+                    AppendOutcome::Lost => return Err(PushError::RejectedToKeepOrder),
+                    _ => {}
+                }
             }
         }
+        Err(PushError::RejectedToKeepOrder)
     };
     let result = timeout_at(deadline, waiting).await;
     result.unwrap_or(Err(PushError::TimedOutBeforeSend("ordering the earlier messages")))

@@ -171,10 +171,8 @@ impl LinkTask {
     }
 
     fn on_response(&mut self, response: AppendResponse) {
-        for result in response.results {
-            if self.pending.on_response(result) {
-                self.state.send_replace(LinkState::Draining);
-            }
+        if self.pending.on_responses(response.results) {
+            self.state.send_replace(LinkState::Draining);
         }
     }
 

@@ -79,14 +79,23 @@ impl Metrics {
         metrics
     }
 
-    /// Records the result of one message that arrived at `since`.
-    pub(crate) fn record_result(&self, level: AckLevel, result: &MessageResult, since: Instant) {
-        let outcome = outcome(result);
-        self.messages.get_or_create(&PushLabels { level: level_name(level), outcome }).inc();
-        if outcome == "ok" {
-            let level = LevelLabels { level: level_name(level) };
-            self.seconds.get_or_create(&level).observe(since.elapsed().as_secs_f64());
+    /// Records the results of messages that arrived at `since`.
+    pub(crate) fn record_results<'a>(
+        &self,
+        level: AckLevel,
+        results: impl IntoIterator<Item = &'a MessageResult>,
+        since: Instant,
+    ) {
+        let (level, seconds, mut succeeded) = (level_name(level), since.elapsed().as_secs_f64(), 0);
+        for result in results {
+            match outcome(result) {
+                "ok" => succeeded += 1,
+                outcome => _ = self.messages.get_or_create(&PushLabels { level, outcome }).inc(),
+            }
         }
+        self.messages.get_or_create(&PushLabels { level, outcome: "ok" }).inc_by(succeeded);
+        let histogram = self.seconds.get_or_create(&LevelLabels { level });
+        (0..succeeded).for_each(|_| histogram.observe(seconds));
     }
 
     /// Counts messages that were rejected before they were sent to a store.

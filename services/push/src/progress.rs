@@ -113,10 +113,6 @@ impl MessageProgress {
         self.failed(PushError::LevelNotReached { requested: self.level, reached: self.so_far.reached })
     }
 
-    pub(crate) fn level(&self) -> AckLevel {
-        self.level
-    }
-
     fn reach(&mut self, level: AckLevel) -> Step {
         self.so_far.reached = self.so_far.reached.max(level);
         if self.so_far.reached >= self.level { Step::Done(self.so_far.clone()) } else { Step::Wait }

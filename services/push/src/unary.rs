@@ -33,7 +33,7 @@ pub(crate) async fn push(
     let (since, count, requested_level) = (Instant::now(), request.messages.len(), request.ack_level());
     let pushed = admit_and_push(ctx, caller, request, deadline).await;
     let (level, results) = pushed.inspect_err(|_| ctx.metrics.record_rejected(requested_level, count))?;
-    results.iter().for_each(|result| ctx.metrics.record_result(level, result, since));
+    ctx.metrics.record_results(level, &results, since);
     Ok(results)
 }
 
@@ -173,9 +173,11 @@ impl UnaryPush<'_> {
         while waiting.remaining > 0 {
             tokio::select! {
                 biased;
-                Some(AppendUpdate { index, outcome }) = updates.recv() => {
-                    if let Some(receipt) = waiting.step(index, outcome) {
-                        polls.push(async move { (index, ctx.replicas.poll(receipt, level, deadline).await) });
+                Some(updates) = updates.recv() => {
+                    for AppendUpdate { index, outcome } in updates {
+                        if let Some(receipt) = waiting.step(index, outcome) {
+                            polls.push(async move { (index, ctx.replicas.poll(receipt, level, deadline).await) });
+                        }
                     }
                 }
                 Some((index, outcomes)) = polls.next() => {

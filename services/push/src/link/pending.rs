@@ -1,6 +1,7 @@
 //! Matches a store's append responses to the callers that wait for them.
 
 use std::collections::BTreeMap;
+use std::iter;
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
@@ -15,19 +16,41 @@ use crate::admission::Permit;
 use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent, EncodedRecord};
 use crate::error::PushError;
 
+/// A batch with records that have not received their final response.
 #[derive(Debug)]
 struct Waiter {
-    index: u64,
+    /// The caller's index of the first record.
+    first_index: u64,
+    /// For each record, whether it still waits.
+    is_pending: Vec<bool>,
+    /// The number of records that still wait.
+    remaining: usize,
     level: AckLevel,
     deadline: Instant,
-    reply: mpsc::Sender<AppendUpdate>,
+    reply: mpsc::Sender<Vec<AppendUpdate>>,
     _permit: Arc<Permit>,
+}
+
+impl Waiter {
+    /// Applies a response to the record at `offset`. Returns `None` if that record no longer waits, or if this version
+    /// cannot decode the response.
+    fn update(&mut self, offset: u64, response: AppendResult) -> Option<AppendUpdate> {
+        let is_pending =
+            self.is_pending.get_mut(usize::try_from(offset).ok()?).filter(|pending| **pending)?;
+        let outcome = decode_outcome(response.kind)?;
+        if is_final(self.level, &outcome) {
+            *is_pending = false;
+            self.remaining -= 1;
+        }
+        Some(AppendUpdate { index: self.first_index + offset, outcome })
+    }
 }
 
 /// The records that were sent and have not received their final response. Tags increase over the link's whole
 /// lifetime.
 #[derive(Debug, Default)]
 pub(super) struct PendingAppends {
+    /// By the tag of their first record. The other tags follow consecutively.
     waiters: BTreeMap<u64, Waiter>,
     last_tag: u64,
 }
@@ -44,17 +67,22 @@ impl PendingAppends {
         let timeout = batch.deadline.saturating_duration_since(now).as_micros().div_ceil(1_000).max(1);
         let timeout_ms = u32::try_from(timeout).unwrap_or(u32::MAX);
         let traceparent = batch.span.as_ref().map(|span| span.traceparent());
-        let (mut index, mut bytes) = (batch.first_index, 0);
+        let (count, mut bytes) = (batch.record_count(), 0);
+        let waiter = Waiter {
+            first_index: batch.first_index,
+            is_pending: vec![true; count],
+            remaining: count,
+            level: batch.level,
+            deadline: batch.deadline,
+            reply: batch.reply,
+            _permit: batch.permit,
+        };
+        self.waiters.insert(self.last_tag + 1, waiter);
+        frame.reserve(count);
         let mut add = |record, upload, barrier| {
             self.last_tag += 1;
-            let (level, deadline, reply) = (batch.level, batch.deadline, batch.reply.clone());
-            self.waiters.insert(
-                self.last_tag,
-                Waiter { index, level, deadline, reply, _permit: batch.permit.clone() },
-            );
-            let (tag, level, traceparent) = (self.last_tag, level.into(), String::new());
+            let (tag, level, traceparent) = (self.last_tag, batch.level.into(), String::new());
             frame.push(AppendRecord { tag, record, level, timeout_ms, traceparent, upload, barrier });
-            index += 1;
         };
         match batch.content {
             BatchContent::Records { topic, records, upload } => {
@@ -74,28 +102,38 @@ impl PendingAppends {
         bytes
     }
 
-    /// Forwards a store's response to its caller. Returns whether the store reported that it is draining.
-    pub(super) fn on_response(&mut self, response: AppendResult) -> bool {
-        let Some(waiter) = self.waiters.get(&response.tag) else {
-            return false; // The caller no longer waits.
-        };
-        let Some(outcome) = decode_outcome(response.kind) else {
-            return false; // A response that this version cannot decode.
-        };
-        let is_draining = matches!(&outcome, AppendOutcome::Rejected(PushError::Rejected(status))
-            if status::reason_of(status).as_deref() == Some(reason::DRAINING));
-        let last = is_final(waiter.level, &outcome);
-        let _ = waiter.reply.try_send(AppendUpdate { index: waiter.index, outcome });
-        if last {
-            self.waiters.remove(&response.tag);
+    /// Forwards a store's responses to their callers. Returns whether the store reported that it is draining.
+    pub(super) fn on_responses(&mut self, responses: Vec<AppendResult>) -> bool {
+        let (mut responses, mut is_draining) = (responses.into_iter().peekable(), false);
+        while let Some(response) = responses.next() {
+            let Some((&first, waiter)) = self.waiters.range_mut(..=response.tag).next_back() else {
+                continue; // The caller no longer waits.
+            };
+            let tags = first..first + waiter.is_pending.len() as u64;
+            let following = iter::from_fn(|| responses.next_if(|next| tags.contains(&next.tag)));
+            let responses = iter::once(response).chain(following);
+            let updates: Vec<_> =
+                responses.filter_map(|response| waiter.update(response.tag - first, response)).collect();
+            is_draining |= updates.iter().any(|update| {
+                matches!(&update.outcome, AppendOutcome::Rejected(PushError::Rejected(status))
+                    if status::reason_of(status).as_deref() == Some(reason::DRAINING))
+            });
+            if !updates.is_empty() {
+                let _ = waiter.reply.try_send(updates);
+            }
+            if waiter.remaining == 0 {
+                self.waiters.remove(&first);
+            }
         }
         is_draining
     }
 
     /// Reports `Lost` for every pending record, after the stream has broken.
     pub(super) fn mark_all_lost(&mut self) {
-        for (_, waiter) in std::mem::take(&mut self.waiters) {
-            let _ = waiter.reply.try_send(AppendUpdate { index: waiter.index, outcome: AppendOutcome::Lost });
+        for waiter in std::mem::take(&mut self.waiters).into_values() {
+            let records = (waiter.first_index..).zip(waiter.is_pending);
+            let pending = records.filter_map(|(index, is_pending)| is_pending.then_some(index));
+            let _ = waiter.reply.try_send(AppendUpdate::for_all(pending, &AppendOutcome::Lost));
         }
     }
 

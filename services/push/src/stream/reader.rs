@@ -181,7 +181,8 @@ impl<'a> Reader<'a> {
             since,
             deadline,
             records: Vec::new(),
-            permits: Vec::new(),
+            charged_bytes: Vec::new(),
+            permit: None,
             bytes: 0,
         };
         let sent = self.on_small_messages(request.messages, new_batch).await;
@@ -230,7 +231,9 @@ impl<'a> Reader<'a> {
                 continue;
             }
             let bytes = validate::size(&message);
-            if !batch.records.is_empty() && !self.window.has_capacity(bytes) {
+            if !batch.records.is_empty()
+                && !self.window.has_capacity(batch.records.len() + 1, batch.bytes + bytes)
+            {
                 // Send the current batch first, because only its results free the window for this message.
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next))).await?;
             }
@@ -238,7 +241,7 @@ impl<'a> Reader<'a> {
             if exceeded.is_some() {
                 break;
             }
-            batch.permits.push(self.window.acquire(bytes, bytes as u64).await);
+            batch.charged_bytes.push(bytes as u64);
             batch.records.push(EncodedRecord::new(message, None, now, &mut self.producers));
             batch.bytes += bytes;
             self.next += 1;
@@ -263,7 +266,8 @@ impl<'a> Reader<'a> {
         quotas.admit(caller, [charged_bytes])?;
         // Only a few chunks are in memory at a time, so only their size is reserved.
         batch.bytes = options.chunk_bytes() as usize * UPLOAD_CHUNKS_AHEAD as usize;
-        batch.permits.push(self.window.acquire(batch.bytes, charged_bytes).await);
+        batch.charged_bytes.push(charged_bytes);
+        batch.permit = Some(self.window.acquire(1, batch.bytes).await);
         let opened = self.submitter.open_upload(&batch, large.payload_bytes).await;
         let (coordinator, upload) = opened.inspect_err(|_| quotas.refund(caller, [charged_bytes]))?;
         self.next += 1;
@@ -286,7 +290,7 @@ impl<'a> Reader<'a> {
             return Ok(());
         }
         // The store writes the chunk to disk, so it is not refunded if the message is abandoned later.
-        active.batch.permits[0].charged_bytes -= bytes;
+        active.batch.charged_bytes[0] -= bytes;
         if active.upload.is_sent() {
             self.chunks = Chunks::Unexpected;
             self.finish_upload(*active).await.map_err(|broken| self.order_not_kept(broken))?;

@@ -13,7 +13,7 @@ use trunkline_wire::v1::AckLevel;
 
 use super::access::StreamAccess;
 use super::window::{StreamWindow, WindowPermit};
-use super::writer::{InFlightMessage, StreamEvent};
+use super::writer::{InFlightBatch, StreamEvent};
 use crate::admission::Permit;
 use crate::append::{AppendBatch, AppendOutcome, AppendStreamId, AppendUpdate, BatchContent, EncodedRecord};
 use crate::context::PushContext;
@@ -39,16 +39,19 @@ pub(super) struct StreamBatch<'a> {
     pub(super) since: Instant,
     pub(super) deadline: Instant,
     pub(super) records: Vec<EncodedRecord>,
-    /// One permit per message. A large message has its permit before it has a record.
-    pub(super) permits: Vec<WindowPermit<'a>>,
-    /// The bytes to reserve in admission control.
+    /// For each message, the bytes to refund to the caller's quota if it is rejected. A large message has its entry
+    /// before it has a record.
+    pub(super) charged_bytes: Vec<u64>,
+    /// Acquired before the batch is sent, or before the upload of a large message starts.
+    pub(super) permit: Option<WindowPermit<'a>>,
+    /// The bytes to reserve in the window and in admission control.
     pub(super) bytes: usize,
 }
 
 impl StreamBatch<'_> {
     /// Returns the stream indexes of the messages.
     fn indexes(&self) -> Range<u64> {
-        self.first..self.first + self.permits.len() as u64
+        self.first..self.first + self.charged_bytes.len() as u64
     }
 }
 
@@ -62,7 +65,7 @@ pub(super) struct Submitter<'a> {
     access: &'a StreamAccess<'a>,
     window: &'a StreamWindow,
     events: mpsc::Sender<StreamEvent<'a>>,
-    updates: mpsc::Sender<AppendUpdate>,
+    updates: mpsc::Sender<Vec<AppendUpdate>>,
     broken: &'a CancellationToken,
     /// For each bucket used so far, the Append stream and the lane of its last message.
     last_sent: BTreeMap<Bucket, (AppendStreamId, Lane)>,
@@ -76,7 +79,7 @@ impl<'a> Submitter<'a> {
         access: &'a StreamAccess<'a>,
         window: &'a StreamWindow,
         events: mpsc::Sender<StreamEvent<'a>>,
-        updates: mpsc::Sender<AppendUpdate>,
+        updates: mpsc::Sender<Vec<AppendUpdate>>,
         broken: &'a CancellationToken,
     ) -> Self {
         Self { ctx, access, window, events, updates, broken, last_sent: BTreeMap::new(), submitted: 0 }
@@ -87,11 +90,12 @@ impl<'a> Submitter<'a> {
         self.submitted
     }
 
-    /// Sends a batch of small messages to its bucket's coordinator.
-    pub(super) async fn send_small(&mut self, batch: StreamBatch<'a>) -> Result<(), OrderBroken> {
+    /// Waits until a batch of small messages fits into the window, and sends it to its bucket's coordinator.
+    pub(super) async fn send_small(&mut self, mut batch: StreamBatch<'a>) -> Result<(), OrderBroken> {
         if batch.records.is_empty() {
             return Ok(());
         }
+        batch.permit = Some(self.window.acquire(batch.records.len(), batch.bytes).await);
         match self.ctx.coordinators.for_bucket(batch.topic.id.bucket(), batch.deadline).await {
             Ok(coordinator) => return self.send(batch, &coordinator, None).await,
             Err(error) => self.reject_batch(&batch, &error).await,
@@ -203,29 +207,34 @@ impl<'a> Submitter<'a> {
         level: AckLevel,
         coordinator: &Coordinator,
         permit: Arc<Permit>,
-        mut upload: Option<Box<Upload>>,
+        upload: Option<Box<Upload>>,
     ) {
         // A message that the writer knows must also reach the link, or it would have no result before its deadline.
         let _deferred = self.access.defer_revocation().await;
         let (indexes, topic, upload_id) =
             (batch.indexes(), batch.topic.id, upload.as_ref().map(|upload| upload.id()));
-        let StreamBatch { name, since, deadline, records, permits, bytes, .. } = batch;
+        let StreamBatch {
+            name, since, deadline, records, charged_bytes, permit: window_permit, bytes, ..
+        } = batch;
         self.ctx.metrics.record_bytes(bytes);
         let span = coordinator.link.append_span(&self.ctx.node, level, records.len());
         let cluster = self.ctx.node.map().cluster;
-        for ((index, record), permit) in indexes.clone().zip(&records).zip(permits) {
-            let message = InFlightMessage {
-                topic: (name.clone(), topic),
-                coordinator: coordinator.stream.node,
-                progress: MessageProgress::new(cluster, topic, record.checksum, level),
-                since,
-                deadline,
-                permit,
-                _span: span.clone(),
-                _upload: upload.take(),
-            };
-            self.notify(StreamEvent::Sent(index, message)).await;
-        }
+        let start =
+            |record: &EncodedRecord| Some(MessageProgress::new(cluster, topic, record.checksum, level));
+        let in_flight = InFlightBatch {
+            topic: (name, topic),
+            coordinator: coordinator.stream.node,
+            level,
+            messages: records.iter().map(start).collect(),
+            remaining: records.len(),
+            charged_bytes,
+            since,
+            deadline,
+            _permit: window_permit,
+            _span: span.clone(),
+            _upload: upload,
+        };
+        self.notify(StreamEvent::Sent(indexes.start, in_flight)).await;
         self.submitted = indexes.end;
         let batch = AppendBatch {
             content: BatchContent::Records { topic, records, upload: upload_id },
@@ -239,16 +248,14 @@ impl<'a> Submitter<'a> {
         };
         if timeout_at(deadline, coordinator.link.append(batch)).await.is_err() {
             // The link never received the batch, so report the rejections in its place.
-            for index in indexes {
-                let outcome =
-                    AppendOutcome::Rejected(PushError::TimedOutBeforeSend("sending to the coordinator"));
-                let _ = self.updates.send(AppendUpdate { index, outcome }).await;
-            }
+            let outcome =
+                AppendOutcome::Rejected(PushError::TimedOutBeforeSend("sending to the coordinator"));
+            let _ = self.updates.send(AppendUpdate::for_all(indexes, &outcome)).await;
         }
     }
 
     pub(super) async fn reject_batch(&mut self, batch: &StreamBatch<'a>, error: &PushError) {
-        self.ctx.quotas.refund(self.access.caller(), batch.permits.iter().map(|permit| permit.charged_bytes));
+        self.ctx.quotas.refund(self.access.caller(), batch.charged_bytes.iter().copied());
         self.reject(batch.indexes(), batch.requested_level, error).await;
     }
 

@@ -5,7 +5,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// Maximum bytes in flight on one stream.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Limits the messages and bytes in flight on one stream.
+/// Limits the messages and bytes in flight on one stream. A batch counts in full until its last result.
 #[derive(Debug)]
 pub(super) struct StreamWindow {
     messages: Semaphore,
@@ -13,12 +13,10 @@ pub(super) struct StreamWindow {
     bytes: Semaphore,
 }
 
-/// The capacity that one message occupies in its stream's window.
+/// The capacity that one batch occupies in its stream's window, until its last message has a result.
 #[derive(Debug)]
 pub(super) struct WindowPermit<'a> {
-    /// The bytes to refund to the caller's quota if the message is rejected.
-    pub(super) charged_bytes: u64,
-    _message: SemaphorePermit<'a>,
+    _messages: SemaphorePermit<'a>,
     _bytes: SemaphorePermit<'a>,
 }
 
@@ -27,18 +25,18 @@ impl StreamWindow {
         Self { messages: Semaphore::new(messages_max), messages_max, bytes: Semaphore::new(BYTES_MAX) }
     }
 
-    /// Returns whether one more message of `bytes` bytes fits now.
-    pub(super) fn has_capacity(&self, bytes: usize) -> bool {
-        self.messages.available_permits() > 0 && self.bytes.available_permits() >= bytes
+    /// Returns whether a batch of this size fits now.
+    pub(super) fn has_capacity(&self, messages: usize, bytes: usize) -> bool {
+        self.messages.available_permits() >= messages && self.bytes.available_permits() >= bytes
     }
 
-    /// Waits until one more message of `bytes` bytes fits.
-    pub(super) async fn acquire(&self, bytes: usize, charged_bytes: u64) -> WindowPermit<'_> {
-        let bytes = u32::try_from(bytes.min(BYTES_MAX)).unwrap_or(u32::MAX);
-        let _message = self.messages.acquire().await.expect("never closed");
+    /// Waits until a batch of this size fits.
+    pub(super) async fn acquire(&self, messages: usize, bytes: usize) -> WindowPermit<'_> {
+        assert!(messages <= self.messages_max, "a batch fits into an empty window");
+        let [messages, bytes] =
+            [messages, bytes.min(BYTES_MAX)].map(|permits| u32::try_from(permits).unwrap_or(u32::MAX));
         WindowPermit {
-            charged_bytes,
-            _message,
+            _messages: self.messages.acquire_many(messages).await.expect("never closed"),
             _bytes: self.bytes.acquire_many(bytes).await.expect("never closed"),
         }
     }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use trunkline_ports::{Caller, Responder, Span};
 use trunkline_types::{NodeId, TopicId, TopicName};
 use trunkline_wire::Status;
-use trunkline_wire::v1::{PushStreamResponse, PushStreamResult};
+use trunkline_wire::v1::{AckLevel, PushStreamResponse, PushStreamResult};
 
 use super::window::WindowPermit;
 use crate::append::{AppendOutcome, AppendUpdate};
@@ -24,28 +24,29 @@ use crate::upload::Upload;
 const RESULTS_MAX: usize = 1_000;
 
 /// An event for the writer. The numbers are stream indexes.
-#[allow(
-    clippy::large_enum_variant,
-    reason = "nearly all events are `Sent`, and a box would cost an allocation each"
-)]
 pub(super) enum StreamEvent<'a> {
-    /// A message is about to be sent to its coordinator. This event precedes the message's first outcome.
-    Sent(u64, InFlightMessage<'a>),
+    /// The batch that starts at this index is about to be sent. This event precedes the batch's first outcome.
+    Sent(u64, InFlightBatch<'a>),
     /// A message was rejected without being sent to a store.
     Rejected(u64, PushError),
     /// No more messages follow. The stream ends with this result once all messages in flight have completed.
     Ended(Result<(), PushError>),
 }
 
-/// A message that was sent to its coordinator and has no result yet.
-pub(super) struct InFlightMessage<'a> {
+/// Messages that were sent to their coordinator together, and of which at least one has no result yet.
+pub(super) struct InFlightBatch<'a> {
     pub(super) topic: (TopicName, TopicId),
     pub(super) coordinator: NodeId,
-    pub(super) progress: MessageProgress,
+    pub(super) level: AckLevel,
+    /// The progress of each message, or `None` once it has a result.
+    pub(super) messages: Vec<Option<MessageProgress>>,
+    /// The number of messages without a result.
+    pub(super) remaining: usize,
+    /// For each message, the bytes to refund to the caller's quota if it is not stored.
+    pub(super) charged_bytes: Vec<u64>,
     pub(super) since: Instant,
     pub(super) deadline: Instant,
-    pub(super) permit: WindowPermit<'a>,
-    /// The span of the message's batch, which ends with the batch's last message.
+    pub(super) _permit: Option<WindowPermit<'a>>,
     pub(super) _span: Option<Span>,
     /// The upload of a large payload. The store keeps the chunks while it is open.
     pub(super) _upload: Option<Box<Upload>>,
@@ -56,15 +57,15 @@ pub(super) struct Writer<'a> {
     ctx: &'a PushContext,
     caller: &'a Caller,
     events: mpsc::Receiver<StreamEvent<'a>>,
-    updates: mpsc::Receiver<AppendUpdate>,
+    updates: mpsc::Receiver<Vec<AppendUpdate>>,
     broken: &'a CancellationToken,
-    /// The messages in flight, by index.
-    in_flight: BTreeMap<u64, InFlightMessage<'a>>,
+    /// The batches in flight, by the index of their first message.
+    in_flight: BTreeMap<u64, InFlightBatch<'a>>,
     /// Their deadlines and indexes. The order can differ from index order, because large messages have a
     /// longer timeout.
     deadlines: BTreeSet<(Instant, u64)>,
-    /// Polls of the replicas, each for the message with the returned index.
-    polls: FuturesUnordered<BoxFuture<'a, (u64, Vec<AppendOutcome>)>>,
+    /// Polls of the replicas, each for one message.
+    polls: FuturesUnordered<BoxFuture<'a, Vec<AppendUpdate>>>,
     results: Vec<PushStreamResult>,
     ended: Option<Result<(), PushError>>,
 }
@@ -74,7 +75,7 @@ impl<'a> Writer<'a> {
         ctx: &'a PushContext,
         caller: &'a Caller,
         events: mpsc::Receiver<StreamEvent<'a>>,
-        updates: mpsc::Receiver<AppendUpdate>,
+        updates: mpsc::Receiver<Vec<AppendUpdate>>,
         broken: &'a CancellationToken,
     ) -> Self {
         Self {
@@ -118,12 +119,8 @@ impl<'a> Writer<'a> {
         tokio::select! {
             biased;
             Some(event) = self.events.recv() => self.on_event(event),
-            Some(update) = self.updates.recv() => self.step(update.index, update.outcome),
-            Some((index, outcomes)) = self.polls.next() => {
-                for outcome in outcomes {
-                    self.step(index, outcome);
-                }
-            }
+            Some(updates) = self.updates.recv() => self.step(updates),
+            Some(updates) = self.polls.next() => self.step(updates),
             Some(()) = OptionFuture::from(next_deadline.map(sleep_until)) => self.expire_timed_out(),
             else => {}
         }
@@ -134,8 +131,8 @@ impl<'a> Writer<'a> {
         while self.results.len() < RESULTS_MAX {
             if let Ok(event) = self.events.try_recv() {
                 self.on_event(event);
-            } else if let Ok(update) = self.updates.try_recv() {
-                self.step(update.index, update.outcome);
+            } else if let Ok(updates) = self.updates.try_recv() {
+                self.step(updates);
             } else {
                 return;
             }
@@ -144,62 +141,90 @@ impl<'a> Writer<'a> {
 
     fn on_event(&mut self, event: StreamEvent<'a>) {
         match event {
-            StreamEvent::Sent(index, message) => {
-                self.deadlines.insert((message.deadline, index));
-                self.in_flight.insert(index, message);
+            StreamEvent::Sent(first, batch) => {
+                self.deadlines.insert((batch.deadline, first));
+                self.in_flight.insert(first, batch);
             }
-            StreamEvent::Rejected(index, error) => self.push_result(index, MessageResult::failed(error)),
+            StreamEvent::Rejected(index, error) => {
+                self.results.push(stream_result(index, MessageResult::failed(error)));
+            }
             StreamEvent::Ended(result) => self.ended = Some(result),
         }
     }
 
-    fn step(&mut self, index: u64, outcome: AppendOutcome) {
-        let Some(message) = self.in_flight.get_mut(&index) else { return };
-        if matches!(outcome, AppendOutcome::Lost) {
-            self.broken.cancel();
-        }
-        match message.progress.step(outcome) {
-            Step::Wait => {}
-            Step::Done(result) => self.complete(index, result),
-            Step::PollReplicas(receipt) => {
-                let poll = self.ctx.replicas.poll(receipt, message.progress.level(), message.deadline);
-                self.polls.push(Box::pin(async move { (index, poll.await) }));
+    /// Applies outcomes that all belong to the same batch.
+    fn step(&mut self, updates: Vec<AppendUpdate>) {
+        let found = updates.first().and_then(|update| self.in_flight.range_mut(..=update.index).next_back());
+        let Some((&first, batch)) = found else { return };
+        let mut results = Vec::with_capacity(updates.len());
+        for AppendUpdate { index, outcome } in updates {
+            let offset = usize::try_from(index - first).unwrap_or(usize::MAX);
+            let Some(Some(progress)) = batch.messages.get_mut(offset) else { continue };
+            if matches!(outcome, AppendOutcome::Lost) {
+                self.broken.cancel();
+            }
+            match progress.step(outcome) {
+                Step::Wait => {}
+                Step::Done(result) => {
+                    batch.messages[offset] = None;
+                    results.push((offset, result));
+                }
+                Step::PollReplicas(receipt) => {
+                    let poll = self.ctx.replicas.poll(receipt, batch.level, batch.deadline);
+                    self.polls.push(Box::pin(async move {
+                        poll.await.into_iter().map(|outcome| AppendUpdate { index, outcome }).collect()
+                    }));
+                }
             }
         }
+        self.complete(first, results);
     }
 
     /// Completes every message whose deadline has passed.
     fn expire_timed_out(&mut self) {
         let now = Instant::now();
-        while let Some((_, index)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now)
+        while let Some((_, first)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now)
         {
-            let result = self.in_flight.get(&index).map(|message| message.progress.timed_out());
-            self.complete(index, result.unwrap_or_default());
+            let messages = self.in_flight[&first].messages.iter().enumerate();
+            let results =
+                messages.filter_map(|(offset, progress)| Some((offset, progress.as_ref()?.timed_out())));
+            self.complete(first, results.collect());
         }
     }
 
-    fn complete(&mut self, index: u64, result: MessageResult) {
-        let Some(message) = self.in_flight.remove(&index) else { return };
-        self.deadlines.remove(&(message.deadline, index));
-        self.ctx.metrics.record_result(message.progress.level(), &result, message.since);
-        if result.is_not_stored() {
-            self.ctx.quotas.refund(self.caller, [message.permit.charged_bytes]);
+    /// Queues the final results of messages of the batch that starts at index `first`. Each result comes with its
+    /// message's offset in the batch.
+    fn complete(&mut self, first: u64, results: Vec<(usize, MessageResult)>) {
+        if results.is_empty() {
+            return;
         }
-        let (name, topic) = &message.topic;
-        match result.error.as_ref().map_or(Recovery::None, PushError::recovery) {
-            Recovery::LookUpTopic => self.ctx.topics.mark_deleted(name, *topic),
-            Recovery::FailOver => {
-                if self.ctx.coordinators.fail_over(message.coordinator, topic.bucket()).is_some() {
-                    self.broken.cancel();
-                }
+        let batch = self.in_flight.get_mut(&first).expect("a batch is in flight until its last result");
+        batch.remaining -= results.len();
+        self.ctx.metrics.record_results(batch.level, results.iter().map(|(_, result)| result), batch.since);
+        let (name, topic) = &batch.topic;
+        for (offset, result) in results {
+            if result.is_not_stored() {
+                self.ctx.quotas.refund(self.caller, [batch.charged_bytes[offset]]);
             }
-            // The submitter detects a lost store from the link's state.
-            Recovery::Retry | Recovery::None => {}
+            match result.error.as_ref().map_or(Recovery::None, PushError::recovery) {
+                Recovery::LookUpTopic => self.ctx.topics.mark_deleted(name, *topic),
+                Recovery::FailOver => {
+                    if self.ctx.coordinators.fail_over(batch.coordinator, topic.bucket()).is_some() {
+                        self.broken.cancel();
+                    }
+                }
+                // The submitter detects a lost store from the link's state.
+                Recovery::Retry | Recovery::None => {}
+            }
+            self.results.push(stream_result(first + offset as u64, result));
         }
-        self.push_result(index, result);
+        if batch.remaining == 0 {
+            self.deadlines.remove(&(batch.deadline, first));
+            self.in_flight.remove(&first);
+        }
     }
+}
 
-    fn push_result(&mut self, index: u64, result: MessageResult) {
-        self.results.push(PushStreamResult { index, result: Some(result.into()) });
-    }
+fn stream_result(index: u64, result: MessageResult) -> PushStreamResult {
+    PushStreamResult { index, result: Some(result.into()) }
 }
