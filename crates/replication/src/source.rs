@@ -627,8 +627,8 @@ fn cached_records<L: Copy, C: RecordCache<L>>(
     let (mut records, mut bytes) = (Vec::new(), 0);
     for seq in from.up_to(store.log(log).accepted_end) {
         let Some(record) = cache.get(log, seq).filter(|_| bytes < TURN_BYTES) else { break };
-        bytes += C::body_bytes(record);
-        records.push(record.clone());
+        bytes += C::body_bytes(&record);
+        records.push(record);
     }
     records
 }

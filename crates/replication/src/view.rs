@@ -48,7 +48,7 @@ pub trait RecordCache<L> {
     type Record: Clone;
 
     /// Returns a record if it is in memory.
-    fn get(&self, log: L, seq: Sequence) -> Option<&Self::Record>;
+    fn get(&self, log: L, seq: Sequence) -> Option<Self::Record>;
 
     /// Returns the size of a record's body in bytes.
     fn body_bytes(record: &Self::Record) -> usize;

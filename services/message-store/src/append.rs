@@ -141,10 +141,11 @@ impl Coordinator {
         permit: OwnedSemaphorePermit,
     ) {
         self.ctx.batching.record(records.len() as u64);
+        let now = store.now();
         for record in records {
             let push = PushId { stream, tag: record.tag };
             let span = self.ctx.traces.child_span(Some(&record.traceparent), "append");
-            if let Err(rejection) = self.append_one(store, blobs, push, record, span.as_ref()) {
+            if let Err(rejection) = self.append_one(store, blobs, push, record, span.as_ref(), now) {
                 self.metrics.rejected.inc();
                 span.inspect(|span| span.attribute("rejected", rejection.to_string()));
                 let rejection =
@@ -163,6 +164,7 @@ impl Coordinator {
         push: PushId,
         append: AppendRecord,
         span: Option<&Span>,
+        now: Duration,
     ) -> Result<(), StoreError> {
         let level = match AckLevel::try_from(append.level) {
             Ok(AckLevel::None) => None,
@@ -181,7 +183,7 @@ impl Coordinator {
         let run = convert::record_run(&record)?;
         self.admit(store, run.topic, run.producer_seq)?;
         let (log, seq) = match append.upload {
-            0 => self.append_small(store, &record, run),
+            0 => self.append_small(store, &record, run, now),
             upload => self.append_large(store, blobs, &record, run, upload)?,
         };
         let duplicate = run
@@ -194,7 +196,7 @@ impl Coordinator {
                 self.queue_result(push, append_result::Kind::Accepted(Accepted {}));
             }
             Some(level) => {
-                let deadline = deadline(store.now(), append.timeout_ms);
+                let deadline = deadline(now, append.timeout_ms);
                 self.wait_for(log, seq, push, level, deadline, duplicate);
                 if let Some(span) = span {
                     self.spans.begin(push, span.clone(), level, deadline);
@@ -204,12 +206,18 @@ impl Coordinator {
         Ok(())
     }
 
-    fn append_small(&mut self, store: &mut StoreState, record: &Record, run: Run) -> (LogNo, Sequence) {
-        let (now, bucket) = (store.now(), run.topic.bucket());
+    fn append_small(
+        &mut self,
+        store: &mut StoreState,
+        record: &Record,
+        run: Run,
+        now: Duration,
+    ) -> (LogNo, Sequence) {
+        let bucket = run.topic.bucket();
         let log = self.current_log(store, bucket, now);
         let seq = store.catalog.log(log).accepted_end();
         store.catalog.logs_mut().accept(log, seq, &[run]);
-        store.add_record(log, seq, record, run);
+        store.add_record(log, seq, record, run, now);
         if store.layout.datacenters > 1 {
             self.rollovers[usize::from(bucket.0)].appended(now);
         }

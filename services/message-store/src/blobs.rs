@@ -186,7 +186,7 @@ impl Blobs {
         payload_ref: PayloadRef,
     ) {
         store.batcher.link_payload(log, seq, &payload_ref);
-        store.add_record(log, seq, record, run);
+        store.add_record(log, seq, record, run, store.now());
         // A `LOCAL` push may wait for this record. Its payload has cost several fsyncs, so batching saves little.
         store.batcher.expedite();
         let durable_chunks = Arc::new(watch::Sender::new(payload_ref.descriptor.count()));

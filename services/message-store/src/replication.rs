@@ -75,8 +75,8 @@ struct MemoryRecords<'a> {
 impl RecordCache<LogNo> for MemoryRecords<'_> {
     type Record = Record;
 
-    fn get(&self, log: LogNo, seq: Sequence) -> Option<&Record> {
-        self.recent.get(log, seq).or_else(|| self.blobs.pending_record(log, seq))
+    fn get(&self, log: LogNo, seq: Sequence) -> Option<Record> {
+        self.recent.get(log, seq).or_else(|| self.blobs.pending_record(log, seq).cloned())
     }
 
     fn body_bytes(record: &Record) -> usize {
@@ -708,23 +708,23 @@ impl Replication {
             self.follower.on_gap(store, node, log);
             return Ok(());
         };
-        let repeated = usize::try_from(new.start - from).unwrap_or(usize::MAX);
+        let (repeated, now) = (usize::try_from(new.start - from).unwrap_or(usize::MAX), store.now());
         for (seq, (record, run)) in
             new.start.up_to(new.end).zip(sent.records.into_iter().zip(runs).skip(repeated))
         {
-            self.metrics.replicated_in.inc();
             if name.lane == Lane::LARGE {
                 blobs.await_payload(store, node, log, seq, record, run);
             } else {
-                store.add_record(log, seq, &record, run);
+                store.add_record(log, seq, &record, run, now);
             }
         }
+        self.metrics.replicated_in.inc_by(new.end - new.start);
         self.ctx.batching.record(new.end - new.start);
         if node == name.node && self.follower.is_awaited(store.topology(), name) {
             store.batcher.expedite();
         }
         if let Some(SourceChange { previous }) =
-            self.follower.on_records(store, node, log, new.is_empty(), store.now())
+            self.follower.on_records(store, node, log, new.is_empty(), now)
         {
             let topology = store.topology();
             let (origin, incarnation) = (name.node, name.incarnation.counter);

@@ -130,9 +130,10 @@ impl StoreState {
         log
     }
 
-    /// Adds an accepted record to the cache and to the next write.
-    pub(crate) fn add_record(&mut self, log: LogNo, seq: Sequence, record: &Record, run: Run) {
-        let value = self.recent.push(log, seq, record, self.now());
+    /// Adds an accepted record to the cache and to the next write. `now` is [`Self::now`], which callers read once
+    /// per batch.
+    pub(crate) fn add_record(&mut self, log: LogNo, seq: Sequence, record: &Record, run: Run, now: Duration) {
+        let value = self.recent.push(log, seq, record, now);
         self.batcher.add_record(log, seq, value, run);
         self.mark_grown(log);
     }
@@ -202,7 +203,7 @@ impl StoreState {
     /// Drops the topic's index runs whose records have left the cache. Called after an eviction, and when
     /// messages become readable, because those may have been evicted earlier.
     pub(crate) fn forget_cold_runs(&mut self, topic: TopicId) {
-        self.catalog.topics_mut().evict_cold_runs(topic, |log, seq| self.recent.get(log, seq).is_some());
+        self.catalog.topics_mut().evict_cold_runs(topic, |log, seq| self.recent.contains(log, seq));
     }
 
     /// Removes a closed and complete log. No component may refer to it any more.

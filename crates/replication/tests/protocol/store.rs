@@ -102,8 +102,8 @@ impl StoreView<NodeId> for Store {
 impl RecordCache<NodeId> for Store {
     type Record = usize;
 
-    fn get(&self, _: NodeId, seq: Sequence) -> Option<&usize> {
-        (seq.0 >= self.cached_from).then_some(&self.record_bytes)
+    fn get(&self, _: NodeId, seq: Sequence) -> Option<usize> {
+        (seq.0 >= self.cached_from).then_some(self.record_bytes)
     }
 
     fn body_bytes(record: &usize) -> usize {

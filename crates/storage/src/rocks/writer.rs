@@ -83,8 +83,8 @@ fn commit(shared: &Shared, jobs: &[WriteJob]) -> Result<(), String> {
 
 fn write(database: &DB, jobs: &[WriteJob], bytes: usize) -> Result<(), rocksdb::Error> {
     let mut batch = WriteBatch::with_capacity_bytes(bytes);
-    for change in jobs.iter().flat_map(|job| &job.batch.changes) {
-        add(&mut batch, database, change);
+    for changes in jobs.iter().flat_map(|job| job.batch.changes.chunk_by(|a, b| family(a) == family(b))) {
+        add(&mut batch, database, changes);
     }
     if batch.is_empty() {
         // All earlier batches are already durable, which is all that an empty batch guarantees.
@@ -95,15 +95,22 @@ fn write(database: &DB, jobs: &[WriteJob], bytes: usize) -> Result<(), rocksdb::
     database.write_opt(batch, &durable)
 }
 
-fn add(batch: &mut WriteBatch, database: &DB, change: &Change) {
-    let handle =
-        |family: &ColumnFamily| database.cf_handle(family.name).expect("every column family is open");
-    match change {
-        Change::Put(family, key, value) => batch.put_cf(&handle(family), key, value),
-        Change::Delete(family, key) => batch.delete_cf(&handle(family), key),
-        // RocksDB would fail the whole group for a range that ends before it begins.
-        Change::DeleteRange(_, from, to) if from >= to => {}
-        Change::DeleteRange(family, from, to) => batch.delete_range_cf(&handle(family), from, to),
+fn family(change: &Change) -> &ColumnFamily {
+    let (Change::Put(family, ..) | Change::Delete(family, _) | Change::DeleteRange(family, ..)) = change;
+    family
+}
+
+/// Adds one or more changes of the same column family.
+fn add(batch: &mut WriteBatch, database: &DB, changes: &[Change]) {
+    let handle = database.cf_handle(family(&changes[0]).name).expect("every column family is open");
+    for change in changes {
+        match change {
+            Change::Put(_, key, value) => batch.put_cf(&handle, key, value),
+            Change::Delete(_, key) => batch.delete_cf(&handle, key),
+            // RocksDB would fail the whole group for a range that ends before it begins.
+            Change::DeleteRange(_, from, to) if from >= to => {}
+            Change::DeleteRange(_, from, to) => batch.delete_range_cf(&handle, from, to),
+        }
     }
 }
 

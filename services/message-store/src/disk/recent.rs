@@ -4,25 +4,37 @@ use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use trunkline_ordering::store::LogNo;
 use trunkline_types::{Sequence, TopicId};
+use trunkline_wire::Message as _;
 use trunkline_wire::internal::Record;
 
 use crate::disk::keys;
 
-/// The memory overhead of a cached record: its slot in the log's cache, at worst one eviction unit, and the
-/// reference count of its buffer.
-const RECORD_OVERHEAD_BYTES: usize = size_of::<Record>() + size_of::<EvictionUnit>() + 32;
+/// The memory overhead of a cached record: its slot in the log's cache, and at worst one eviction unit and the
+/// reference count of its own buffer.
+const RECORD_OVERHEAD_BYTES: usize = size_of::<CachedRecord>() + size_of::<EvictionUnit>() + 32;
+/// The size of a buffer that small records share.
+const SHARED_BUFFER_BYTES: usize = 32 << 10;
+/// A larger record gets a buffer of its own, so that little of a shared buffer stays unused.
+const SHARED_RECORD_BYTES_MAX: usize = 1 << 10;
 /// The maximum size of an eviction unit.
 const UNIT_BYTES_MAX: usize = 256 << 10;
+
+/// A record in its on-disk encoding.
+#[derive(Debug)]
+struct CachedRecord {
+    topic: TopicId,
+    value: Bytes,
+}
 
 /// The cached consecutive records of one log.
 #[derive(Debug, Default)]
 struct LogCache {
     /// The sequence of the first record.
     base: Sequence,
-    records: VecDeque<Record>,
+    records: VecDeque<CachedRecord>,
 }
 
 /// Consecutive records of one log that are evicted together.
@@ -43,13 +55,15 @@ pub(crate) struct RecentRecords {
     logs: BTreeMap<LogNo, LogCache>,
     /// Eviction units, oldest first.
     units: VecDeque<EvictionUnit>,
+    /// The unused rest of the newest shared buffer. Records fill these buffers in the order of their eviction.
+    buffer: BytesMut,
     bytes: usize,
     max_bytes: usize,
 }
 
 impl RecentRecords {
     pub(crate) fn new(max_bytes: usize) -> Self {
-        Self { logs: BTreeMap::new(), units: VecDeque::new(), bytes: 0, max_bytes }
+        Self { logs: BTreeMap::new(), units: VecDeque::new(), buffer: BytesMut::new(), bytes: 0, max_bytes }
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -63,11 +77,10 @@ impl RecentRecords {
 
     /// Adds the next record of a log, and returns its on-disk encoding.
     ///
-    /// The cached copy shares that encoding's buffer. `record` itself points into a receive buffer, and
-    /// caching it would keep the whole buffer alive without accounting for it.
+    /// The cache keeps that encoding. `record` itself points into a receive buffer, and caching it would keep the
+    /// whole buffer alive without accounting for it.
     pub(crate) fn push(&mut self, log: LogNo, seq: Sequence, record: &Record, now: Duration) -> Bytes {
-        let value = keys::record_value(record);
-        let record = keys::decode_record(value.clone()).expect("it has just been encoded");
+        let value = self.encode(record);
         let bytes = value.len() + RECORD_OVERHEAD_BYTES;
         let cache = self.logs.entry(log).or_default();
         if cache.base + cache.records.len() as u64 != seq {
@@ -76,7 +89,7 @@ impl RecentRecords {
         if cache.records.is_empty() {
             cache.base = seq;
         }
-        cache.records.push_back(record);
+        cache.records.push_back(CachedRecord { topic: TopicId(record.topic_id), value: value.clone() });
         self.bytes += bytes;
         match self.units.back_mut() {
             Some(unit) if unit.log == log && unit.bytes + bytes <= UNIT_BYTES_MAX => {
@@ -88,7 +101,28 @@ impl RecentRecords {
         value
     }
 
-    pub(crate) fn get(&self, log: LogNo, seq: Sequence) -> Option<&Record> {
+    fn encode(&mut self, record: &Record) -> Bytes {
+        let bytes = record.encoded_len();
+        if bytes > SHARED_RECORD_BYTES_MAX {
+            return keys::record_value(record);
+        }
+        if self.buffer.capacity() < bytes {
+            self.buffer = BytesMut::with_capacity(SHARED_BUFFER_BYTES);
+        }
+        record.encode(&mut self.buffer).expect("the buffer has room");
+        self.buffer.split().freeze()
+    }
+
+    pub(crate) fn get(&self, log: LogNo, seq: Sequence) -> Option<Record> {
+        self.find(log, seq)
+            .map(|cached| keys::decode_record(cached.value.clone()).expect("encoded by `push`"))
+    }
+
+    pub(crate) fn contains(&self, log: LogNo, seq: Sequence) -> bool {
+        self.find(log, seq).is_some()
+    }
+
+    fn find(&self, log: LogNo, seq: Sequence) -> Option<&CachedRecord> {
         let cache = self.logs.get(&log)?;
         let at = usize::try_from(seq.0.checked_sub(cache.base.0)?).ok()?;
         cache.records.get(at)
@@ -115,7 +149,7 @@ impl RecentRecords {
                 while records.base < unit.end
                     && let Some(record) = records.records.pop_front()
                 {
-                    topics.push(TopicId(record.topic_id));
+                    topics.push(record.topic);
                     records.base += 1;
                 }
                 if records.records.is_empty() {
@@ -145,11 +179,22 @@ mod tests {
         let mut recent = RecentRecords::new(1 << 20);
         let value = recent.push(LogNo(1), Sequence(1), &received, Duration::ZERO);
         assert_eq!(
-            (recent.get(LogNo(1), Sequence(1)), keys::decode_record(value).as_ref()),
+            (recent.get(LogNo(1), Sequence(1)).as_ref(), keys::decode_record(value).as_ref()),
             (Some(&received), Some(&received))
         );
         drop(received);
         assert!(buffer.is_unique());
+    }
+
+    #[test]
+    fn eviction_frees_shared_buffers() {
+        let mut recent = RecentRecords::new(0);
+        let mut push = |seq: u64| recent.push(LogNo(1), Sequence(seq), &record(100), Duration::ZERO);
+        let first = push(1);
+        (2..1_000).for_each(|seq| drop(push(seq)));
+        assert_eq!(recent.get(LogNo(1), Sequence(999)), Some(record(100)));
+        recent.evict(|_| Sequence::MAX);
+        assert!(first.is_unique());
     }
 
     #[test]

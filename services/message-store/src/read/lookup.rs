@@ -31,15 +31,15 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
     (response.earliest, response.first_id) = (topic.earliest().0, first_id.0);
     let (messages, bytes_max) = read_limits(request);
     let mut bytes = 0;
-    let mut next = first_id;
+    let (mut next, mut run) = (first_id, None::<IndexRun>);
     while next <= topic.watermark() && response.records.len() < messages {
-        let found = topic.find(next).and_then(|run| store.recent.get(run.log, run.seq_of(next)));
-        let Some(record) = found else { break };
+        run = run.filter(|run| next < run.end()).or_else(|| topic.find(next));
+        let Some(record) = run.and_then(|run| store.recent.get(run.log, run.seq_of(next))) else { break };
         bytes += record.body.len();
         if bytes > bytes_max && !response.records.is_empty() {
             break;
         }
-        response.records.push(record.clone());
+        response.records.push(record);
         next += 1;
     }
     if response.records.is_empty() && first_id <= topic.watermark() {
