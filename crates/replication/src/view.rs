@@ -45,7 +45,7 @@ pub trait StoreView<L> {
 /// The in-memory cache of records, which a store can send to other replicas without reading from disk.
 pub trait RecordCache<L> {
     /// The driver's record type, which the protocol treats as opaque.
-    type Record: Clone;
+    type Record;
 
     /// Returns a record if it is in memory.
     fn get(&self, log: L, seq: Sequence) -> Option<Self::Record>;

@@ -212,7 +212,7 @@ mod tests {
                 let id = MessageId(id);
                 match step {
                     0 if model.range(id..=id + number).next().is_none() => {
-                        let client = &clients[usize::from(id.0 % 2 == 0)];
+                        let client = &clients[usize::from(id.0.is_multiple_of(2))];
                         held.insert(id..id + number + 1, state(client, number));
                         model.extend(id.up_to(id + number + 1).map(|id| (id, (client, number, 0))));
                     }

@@ -66,7 +66,7 @@ impl<M: Payload> PrefetchBuffer<M> {
     }
 
     pub(super) fn get(&self, id: MessageId) -> Option<&M> {
-        self.messages.get(self.index_of(id)).filter(|(found, _)| *found == id).map(|(_, message)| message)
+        self.find(id).map(|index| &self.messages[index].1)
     }
 
     /// Returns whether at least half of the prefetch capacity is free. A smaller read is not worth its cost.
@@ -133,8 +133,7 @@ impl<M: Payload> PrefetchBuffer<M> {
     }
 
     pub(super) fn remove(&mut self, id: MessageId) {
-        let index = self.index_of(id);
-        if self.messages.get(index).is_some_and(|(found, _)| *found == id) {
+        if let Some(index) = self.find(id) {
             self.remove_at(index);
         }
     }
@@ -149,6 +148,12 @@ impl<M: Payload> PrefetchBuffer<M> {
         if self.messages.capacity() > 8 * (self.messages.len() + 1) {
             self.messages.shrink_to(2 * self.messages.len());
         }
+    }
+
+    /// Returns the index of message `id`, if it is cached.
+    fn find(&self, id: MessageId) -> Option<usize> {
+        let index = self.index_of(id);
+        self.messages.get(index).is_some_and(|(found, _)| *found == id).then_some(index)
     }
 
     /// Returns the number of cached messages below `id`. Takes constant time if they have no gaps.
