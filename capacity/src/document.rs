@@ -55,7 +55,10 @@ impl Document {
         let whole = self.values.contains_key(wanted).then(|| wanted.to_owned());
         let found = [whole.into_iter().collect(), ending("."), ending("-")];
         match found.into_iter().find(|keys| !keys.is_empty()).unwrap_or_default().as_slice() {
-            [] => reject(format!("{wanted:?} is not a key, expected one of {}", self.file)),
+            [] => {
+                let keys: Vec<_> = self.values.keys().map(String::as_str).collect();
+                reject(format!("{wanted:?} is not a key, expected one of {}", keys.join(", ")))
+            }
             [key] => {
                 self.values.insert(key.clone(), Value::String(value.trim().to_owned()));
                 self.changed.insert(key.clone());

@@ -26,6 +26,8 @@ use crate::unit::Unit;
 pub(crate) struct Fleet {
     pub(crate) stores: f64,
     pub(crate) frontends: f64,
+    /// Whether one SSD machine has the disk space, cores and reads for all services of a datacenter.
+    pub(crate) fits_one_machine: bool,
     /// The stores' disk type, `hdd` or `ssd`.
     pub(crate) medium: &'static str,
     /// The bytes on the disk of one store.
@@ -66,7 +68,11 @@ pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet
     sheet.line("price", Unit::PerMonth, &stores.price + frontends_price + wan);
     latency::compute(inputs, measured, &demand, &stores, &mut sheet);
     let (losses, repair) = resilience::compute(inputs, measured, &demand, &stores, &frontends, &mut sheet);
+    let (ssd, design) = (&inputs.ssd, &inputs.trunkline);
     let fleet = Fleet {
+        fits_one_machine: stores.stored.value <= ssd.disk.value * design.full.value
+            && frontends.cores.value <= ssd.cores.value * design.busy.value
+            && stores.reads.value <= ssd.random_reads.value * design.reads.value,
         stores: stores.count.value,
         frontends: frontends.count.value,
         medium: stores.machine.name,

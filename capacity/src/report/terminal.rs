@@ -6,17 +6,19 @@ use comfy_table::{CellAlignment, Table};
 use super::tables;
 use crate::plan::Plan;
 use crate::sheet::Worksheet;
+use crate::trunkline::Fleet;
 
-/// Renders both models side by side, the growth table and the failure simulation.
+/// Renders the result, both models side by side, the growth table and the failure simulation.
 pub(crate) fn both(plan: &Plan) -> String {
     let mut rows = Vec::new();
     for (question, lines) in tables::side_by_side(plan) {
         rows.push([question.to_owned(), String::new(), String::new()]);
-        rows.extend(lines.into_iter().map(|[name, theirs, ours]| [format!("  {name}"), theirs, ours]));
+        rows.extend(lines.into_iter().map(|[name, theirs, ours]| [format!("  {name}"), ours, theirs]));
     }
     let (headings, growth) = tables::growth(plan);
     [
-        table(["", "reference", "trunkline"], rows, false),
+        result(plan),
+        table(["", "trunkline", "reference"], rows, false),
         table(headings, growth, true),
         year(plan),
         "The reference totals are Google's. Derivations that its solution omits are reconstructed.\n\
@@ -24,6 +26,22 @@ pub(crate) fn both(plan: &Plan) -> String {
             .to_owned(),
     ]
     .join("\n")
+}
+
+/// Describes the machines that Trunkline needs.
+fn result(plan: &Plan) -> String {
+    let shown = |name| plan.trunkline.get(name).map_or("", |line| &line.shown);
+    let Fleet { stores, frontends, medium, fits_one_machine, .. } = plan.fleet;
+    let mut text = format!(
+        "Trunkline needs {} machines, at {}. Each datacenter has {stores} stores on {medium} and {frontends} frontends,\n\
+         which run the other services. This cluster tolerates the loss of a datacenter and of one more machine.\n",
+        shown("machines"),
+        shown("price"),
+    );
+    if fits_one_machine {
+        text += "This load also fits on one machine per datacenter. Such a cluster tolerates the loss of one of them.\n";
+    }
+    text + "For comparison, `reference` is the design from Google's SRE Classroom, sized for the same load.\n"
 }
 
 pub(crate) fn year(plan: &Plan) -> String {

@@ -27,8 +27,15 @@ fn default_output_shows_both_models() {
     let text = plan("--years 1").expect("a plan");
     let machines = text.lines().find(|line| line.trim_start().starts_with("machines  ")).expect("a line");
     let counts: Vec<_> = machines.split_whitespace().collect();
-    assert_eq!(counts[..2], ["machines", "90"], "{text}");
-    assert_eq!(counts.len(), 3, "{text}");
+    let ["machines", ours, "90"] = counts[..] else { panic!("{text}") };
+    assert!(text.starts_with(&format!("Trunkline needs {ours} machines")), "{text}");
+}
+
+#[test]
+fn only_small_load_fits_one_machine() {
+    let fits = |words| plan(words).expect("a plan").contains("fits on one machine per datacenter");
+    assert!(fits("--years 1 --what-if topics=10,consumers=10"));
+    assert!(!fits("--years 1"));
 }
 
 #[test]

@@ -64,7 +64,6 @@ fn syntax_error_names_line() {
 fn invalid_override_is_rejected() {
     for (change, expected) in [
         ("retention", "\"retention\" is not an override, expected KEY=VALUE such as retention=365d"),
-        ("sizes=5kB", "\"sizes\" is not a key, expected one of ours.toml"),
         (
             "disk=8TB",
             "\"disk\" is ambiguous, expected one of failures.disk, machines.hdd.disk, machines.ssd.disk",
@@ -74,6 +73,13 @@ fn invalid_override_is_rejected() {
     ] {
         assert_rejected(TEXT, &[change], &format!("--what-if: {expected}"));
     }
+}
+
+#[test]
+fn unknown_override_lists_keys() {
+    let error = Inputs::read("ours.toml", TEXT, &["sizes=5kB".to_owned()]).expect_err("unknown").to_string();
+    assert!(error.starts_with("--what-if: \"sizes\" is not a key, expected one of "), "{error}");
+    assert!(error.contains(", load.message-size, "), "{error}");
 }
 
 #[test]
