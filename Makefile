@@ -33,8 +33,8 @@ MINUTES ?= 2
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build build-optimized run install dist clean image up smoke drill down test test-api test-slow \
-	test-all chaos sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts build-bench \
-	build-compare test-compare compare bench-baseline bench bench-full-load bench-security profile plan verify-plan reference proto-baseline rules faults picture
+	test-all chaos test-kubernetes sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts build-bench \
+	build-compare test-compare compare bench-baseline bench bench-full-load bench-security profile plan verify-plan reference proto-baseline faults picture
 
 help:
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -50,8 +50,8 @@ build: setup ## Build the binary (PROFILE=dist: fully optimized)
 build-optimized: setup
 	@deploy/build $(OPTIMIZED_PROFILE)
 
-run: build ## Start three datacenters on this machine (DATA=./data WAN=real|150ms|none)
-	@exec "$(BINARY)" dev --data "$(DATA)" --wan $(WAN)
+run: build ## Start three datacenters on this machine (DATA=./data WAN=real|150ms|none; PROBE=1: also measure the SLOs)
+	@exec "$(BINARY)" dev --data "$(DATA)" --wan $(WAN) $(if $(filter 1,$(PROBE)),--probe)
 
 install: build ## Copy the binary to ~/.local/bin (PREFIX=/usr/local; PROFILE=dist for production)
 	mkdir -p "$(PREFIX)/bin"
@@ -102,6 +102,9 @@ test-all: test test-api test-slow test-compare alerts sim ## Run `test`, `test-a
 chaos: build ## Run real processes under load and random faults, as root, and check what the clients saw (MINUTES=2 SEED=n)
 	TRUNKLINE_BIN="$(BINARY)" tests/chaos/run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
+test-kubernetes: build ## Run the Helm chart on a local Kubernetes node, as root: delete pods and upgrade under load (FROM=earlier binary)
+	tests/kubernetes/run "$(BINARY)" $(FROM)
+
 sim: ## Simulate a whole cluster under faults (SEEDS=200; PROFILE=dist for long runs), or replay one seed and print its history (SEED=n)
 	@$(SIMULATE) --bin sim -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
 
@@ -136,8 +139,9 @@ doc: setup ## Build the Rust API documentation into target/doc, and fail on warn
 tidy: ## Check the repository's conventions (tests/tidy)
 	$(TEST) -p trunkline-tidy
 
-manifests: ## Check deploy/kubernetes and deploy/systemd
-	@tests/manifests/run
+manifests: build ## Check the Helm chart, also with the plan's values, and the Compose and systemd files
+	cargo build --quiet --locked -p trunkline-capacity
+	@TRUNKLINE_BIN="$(BINARY)" PLAN_BIN="$(CARGO_TARGET_DIR)/debug/plan" tests/manifests/run
 
 deny: ## Check the licenses and sources of the dependencies with cargo-deny
 	@tests/lint/run cargo-deny --locked check --hide-inclusion-graph bans licenses sources
@@ -197,9 +201,6 @@ reference: build ## Write docs/reference from the protos, the help texts, the op
 
 proto-baseline: ## Accept proto/ as the baseline of the compatibility check: at a release, or after an intended break
 	tests/lint/run buf build --exclude-source-info --output $(PROTO_BASELINE)
-
-rules: ## Copy deploy/alerts into the Kubernetes manifests
-	cd deploy/kubernetes/monitoring && { sed '/^spec:/q' rules.yaml; sed 's/^./  &/' ../../alerts/trunkline.yml; } >rules.new && mv rules.new rules.yaml
 
 faults: ## Measure how soon a probe detects each fault, and update docs/operations/slo.md
 	TRUNKLINE_WRITE_FAULTS=1 $(TEST) -p trunkline-probe --lib each_fault

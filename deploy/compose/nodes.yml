@@ -55,7 +55,7 @@ services:
     volumes: [*config, "${CERTS:-./certs}/message-store:/etc/trunkline-certs:ro"]
     mem_limit: 6g
 
-  # Measures the SLOs as a client. Its status page is at / on this address.
+  # Measures the SLOs as a client. Its metrics are at /metrics on this address.
   probe:
     <<: *node
     command: serve probe --config /etc/trunkline/probe.toml

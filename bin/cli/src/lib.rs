@@ -12,13 +12,16 @@ mod acl;
 mod admin;
 mod args;
 pub mod bench;
+mod confirm;
 mod consume;
 mod context;
+mod dead_letters;
 mod failure;
 mod fetch;
 mod files;
 mod input;
 mod lag;
+mod losses;
 mod messages;
 mod nodes;
 mod oldest;
@@ -26,9 +29,11 @@ mod operator;
 mod output;
 mod policy;
 mod pop;
+mod probe_topics;
 mod push;
 mod quota;
 mod seek;
+mod slo;
 mod status;
 mod subscribe;
 mod subscriptions;
@@ -48,10 +53,10 @@ pub use failure::Failure;
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
     /// Push messages to a topic, creating the topic if necessary
-    #[command(after_help = push::EXAMPLES)]
+    #[command(after_help = push::EXAMPLES, visible_alias = "publish", alias = "produce")]
     Push(push::Args),
     /// Pop messages from a subscription and acknowledge them
-    #[command(after_help = pop::EXAMPLES)]
+    #[command(after_help = pop::EXAMPLES, visible_alias = "pull")]
     Pop(pop::Args),
     /// Stream a subscription's messages, printing and acknowledging each
     #[command(after_help = consume::EXAMPLES)]
@@ -59,7 +64,7 @@ pub enum Command {
     /// Print a topic's messages as they become readable, without a subscription
     #[command(after_help = tail::EXAMPLES)]
     Tail(tail::Args),
-    /// Write the payload of a large message to a file
+    /// Write the payload of a message to a file
     #[command(after_help = fetch::EXAMPLES)]
     Fetch(fetch::Args),
     /// Create a subscription, which tracks a consumer's position in a topic
@@ -77,7 +82,10 @@ pub enum Command {
     /// List, describe, update and delete subscriptions
     #[command(subcommand)]
     Subscriptions(subscriptions::Command),
-    /// Show how far consumers are behind
+    /// List the messages that a subscription gave up on, and return them to it
+    #[command(subcommand)]
+    DeadLetters(dead_letters::Command),
+    /// Show how far consumers are behind, and why they are stalled. The greatest lag comes first
     #[command(after_help = lag::EXAMPLES)]
     Lag(lag::Args),
     /// Grant, revoke and list the permissions of principals
@@ -86,9 +94,12 @@ pub enum Command {
     /// Limit the traffic of principals, and the topics, subscriptions and retention of topic prefixes
     #[command(subcommand)]
     Quota(quota::Command),
-    /// Show nodes, Raft leaders and replication between datacenters
+    /// Show the cluster's problems, nodes, Raft leaders and replication between datacenters
     #[command(after_help = status::EXAMPLES)]
     Status(status::Args),
+    /// Show the SLOs and error budgets that the running probes have measured
+    #[command(after_help = slo::EXAMPLES)]
+    Slo(slo::Args),
     /// Replace a node whose disk is lost
     #[command(subcommand, after_help = nodes::REPLACE_EXAMPLES)]
     Nodes(nodes::Command),
@@ -128,10 +139,12 @@ pub async fn run(command: Command, mut context: Context) -> Exit {
         Command::Seek(args) => seek::run(args, &mut context).await,
         Command::Oldest(args) => oldest::run(args, &mut context).await,
         Command::Subscriptions(command) => subscriptions::run(command, &mut context).await,
+        Command::DeadLetters(command) => dead_letters::run(command, &mut context).await,
         Command::Lag(args) => lag::run(args, &mut context).await,
         Command::Acl(command) => acl::run(command, &mut context).await,
         Command::Quota(command) => quota::run(command, &mut context).await,
         Command::Status(args) => status::run(args, &mut context).await,
+        Command::Slo(args) => slo::run(args, &mut context).await,
         Command::Nodes(command) => nodes::run(command, &mut context).await,
         Command::Cut(args) => admin::cut(args, &mut context).await,
         Command::Heal(args) => admin::heal(args, &mut context).await,

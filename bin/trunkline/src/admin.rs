@@ -22,18 +22,19 @@ use trunkline_types::{ClusterMap, DatacenterName, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
     AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CutRequest, CutResponse,
-    DeclareDatacenterRequest, DeclareDatacenterResponse, HealRequest, HealResponse, ReplaceRequest,
-    ReplaceResponse, StartNodeRequest, StartNodeResponse, StatusRequest, StatusResponse, StopNodeRequest,
-    StopNodeResponse, access_service, admin_service,
+    DeclareDatacenterRequest, DeclareDatacenterResponse, GetSlosRequest, GetSlosResponse, HealRequest,
+    HealResponse, ReplaceRequest, ReplaceResponse, StartNodeRequest, StartNodeResponse, StatusRequest,
+    StatusResponse, StopNodeRequest, StopNodeResponse, access_service, admin_service,
 };
 use trunkline_wire::status::{self, reason};
 
 use self::state::rejected;
 use crate::environment::Environment;
 use crate::map_cache::MapCache;
+use crate::node_query::NodeInfo;
 use crate::startup_error::StartupError;
 
-pub(crate) use state::{AdminState, NodeControls, NodeInfo};
+pub(crate) use state::{AdminState, NodeControls};
 
 /// A running admin listener.
 #[derive(Debug)]
@@ -75,6 +76,7 @@ impl AdminListener {
                 datacenter: datacenter.clone(),
                 own_address: None,
                 seeds: env.seeds.clone(),
+                caller: None,
             };
             process.spawn("follow map", poller.run(cache.sink()));
             cache.watch()
@@ -141,6 +143,10 @@ impl AdminService for AdminState {
 
     async fn status(&self, context: CallContext, _: StatusRequest) -> Result<StatusResponse, Status> {
         Ok(fan_out::status(self, context.deadline).await)
+    }
+
+    async fn get_slos(&self, context: CallContext, _: GetSlosRequest) -> Result<GetSlosResponse, Status> {
+        Ok(fan_out::slos(self, context.deadline).await)
     }
 
     async fn cut(&self, _: CallContext, request: CutRequest) -> Result<CutResponse, Status> {

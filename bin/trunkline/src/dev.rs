@@ -6,16 +6,18 @@ mod layout;
 mod secure;
 mod welcome;
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use futures::future::join_all;
+use tokio::signal::unix::Signal;
 use tokio::time::{Instant, sleep};
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
+use trunkline_telemetry::{Guard, RELOAD_TARGET};
 use trunkline_tls::NodeRole;
 use trunkline_transport::{AuditLog, InProcessTransport};
 use trunkline_types::{ByteSize, DatacenterName, Role};
@@ -23,14 +25,15 @@ use trunkline_types::{ByteSize, DatacenterName, Role};
 use self::embedded::{EmbeddedControls, EmbeddedNodes};
 use self::layout::{CLUSTER, Layout, WanLatency};
 use self::secure::DevCerts;
-use crate::admin::{AdminListener, AdminSpec, NodeInfo};
+use crate::admin::{AdminListener, AdminSpec};
 use crate::client_listener::ClientListener;
 use crate::cluster_init::Bootstrapper;
 use crate::environment::Environment;
 use crate::metrics::Metrics;
 use crate::node_credentials::node_network;
+use crate::node_query::NodeInfo;
 use crate::options::Options;
-use crate::signals::Signals;
+use crate::signals::{Signals, hangups};
 use crate::startup_error::StartupError;
 
 /// Development stores are small, so they reclaim the disk space of trimmed messages frequently.
@@ -44,6 +47,10 @@ const RECENT_RECORDS_BYTES: ByteSize = ByteSize::mib(128);
 /// Size of that cache with `--small-caches`.
 const SMALL_RECENT_RECORDS_BYTES: ByteSize = ByteSize::mib(8);
 const SMALL_BLOCK_CACHE: ByteSize = ByteSize::mib(8);
+
+/// The modules whose INFO lines are shown. All others log only warnings, to keep the terminal readable.
+const INFO_TARGETS: &str = "trunkline_node::dev=info,trunkline_node::events=info,\
+                            trunkline_message_store::catchup=info,trunkline_push::topic_service=info";
 
 const EXAMPLES: &str = "Examples:
   trunkline dev
@@ -66,8 +73,8 @@ pub struct Dev {
     /// or one duration for all pairs, such as 150ms.
     #[arg(long, default_value = "real")]
     wan: WanLatency,
-    /// Also run a probe in each datacenter. A probe measures the SLOs, and shows the result on the web page
-    /// at the admin address.
+    /// Also run a probe in each datacenter. The probes measure the SLOs, which `trunkline slo` and the
+    /// console show. Without this flag, `trunkline start nyc-probe` starts one later.
     #[arg(long)]
     probe: bool,
     /// Use TLS, and authenticate and authorize every call. Writes the CA certificate `ca.pem`, the administrator's
@@ -94,6 +101,7 @@ impl Dev {
     /// # Errors
     /// Fails if a flag is invalid or a node cannot start.
     pub async fn run(self) -> anyhow::Result<()> {
+        let (hangups, had_terminal) = (hangups(), has_terminal());
         let layout =
             Layout { base_port: self.base_port, data: self.data, latency: self.wan, has_probes: self.probe };
         if !layout.ports_fit() {
@@ -105,15 +113,14 @@ impl Dev {
         }
         let certs = self.secure.then(|| DevCerts::prepare(&layout)).transpose()?;
         let telemetry = trunkline_telemetry::Options {
-            // Log only warnings, to keep the terminal readable.
-            log_filter: trunkline_telemetry::options::WARNINGS_FILTER.to_owned(),
+            log_filter: format!("{},{INFO_TARGETS}", trunkline_telemetry::options::WARNINGS_FILTER),
             otlp_endpoint: self.otlp_endpoint,
             audit_file: self.secure.then(|| layout.data.join("audit.log")),
             ..trunkline_telemetry::Options::default()
         };
         telemetry.validate().map_err(StartupError::new)?;
         let traced = telemetry.otlp_endpoint.is_some();
-        let _telemetry = trunkline_telemetry::init(&telemetry, "trunkline")?;
+        let logging = trunkline_telemetry::init(&telemetry, "trunkline")?;
         let _panics = trunkline_telemetry::abort_on_panic();
         let mut signals = Signals::listen();
         let mut options = options(self.small_caches, self.record_cache_bytes);
@@ -132,10 +139,27 @@ impl Dev {
         let outcome = tokio::select! {
             biased;
             () = signals.stop() => Ok(()),
+            () = terminal_closed(hangups, had_terminal, &logging) => Ok(()),
             outcome = cluster.run() => outcome,
         };
+        if outcome.is_ok() {
+            tracing::info!("stopping");
+        }
         signals.wait_or_exit(cluster.stop(Instant::now() + DRAIN_TIMEOUT)).await;
         Ok(outcome?)
+    }
+}
+
+fn has_terminal() -> bool {
+    std::io::stdout().is_terminal() || std::io::stderr().is_terminal()
+}
+
+/// Handles SIGHUP. Resolves only if the signal means that the terminal was closed, because the cluster would otherwise
+/// keep its ports and its data directory without a visible process.
+async fn terminal_closed(mut hangups: Signal, had_terminal: bool, logging: &Guard) {
+    while hangups.recv().await.is_some() && (has_terminal() || !had_terminal) {
+        logging.reopen_audit_file();
+        tracing::info!(target: RELOAD_TARGET, "received SIGHUP; `trunkline dev` has no configuration to reload");
     }
 }
 
@@ -176,6 +200,7 @@ impl Cluster {
             probe_credentials: options.probe.credentials(None),
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
+            events: Arc::default(),
             wan: Some(Arc::new(layout.wan())),
             in_process: InProcessTransport::default(),
             round_trips: Some(layout.round_trips()),
@@ -220,6 +245,7 @@ impl Cluster {
             sleep(READY_POLL_INTERVAL).await;
         }
         os_process.kill().await;
+        tracing::info!(version = crate::events::VERSION, clients = %self.layout.endpoints(), "started");
         let waiting = self.embedded.waiting().await;
         let mut stdout = std::io::stdout().lock();
         // Ignore write errors, because standard output may be closed.

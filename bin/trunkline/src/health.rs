@@ -35,7 +35,7 @@ const SERVING: i32 = 1;
 #[derive(Clone, Debug, Args)]
 pub struct Health {
     /// HOST:PORT of any listener of a node: clients, internal or admin.
-    #[arg(long)]
+    #[arg(long, default_value = "127.0.0.1:7120")]
     address: String,
     /// The gRPC service to check, such as trunkline.v1.PushService, or `alive` to check only that the process
     /// responds. By default the whole node is checked.
@@ -45,7 +45,7 @@ pub struct Health {
     /// without this node, its Raft groups keep a majority and its buckets keep enough replicas. --address
     /// must be the node's internal listener. With TLS, this check needs a node or operator certificate; the others need
     /// no credentials.
-    #[arg(long, conflicts_with = "service")]
+    #[arg(long, conflicts_with = "service", requires = "address")]
     can_drain: bool,
     /// How long to wait for a response.
     #[arg(long, default_value = "3s", value_parser = humantime::parse_duration)]

@@ -8,13 +8,15 @@
 //! - [`cluster_init`] and [`map_file`]: forming a cluster from running nodes.
 //! - `node`: one running node of any role, with its identity, data directory, listener and service.
 //!   `environment` has the settings from which it starts.
+//! - `events`: the log lines about lost peers, waits, leader changes and disks.
 //! - `map_cache`, `bootstrap`, `node_service`: how a node obtains the cluster map.
 //! - [`security`]: the certificates and token keys of a process. `node_credentials` has those of a command.
 //! - `map_voters`: calls to the voters that change the map.
-//! - `client_listener` and `admin`: the listeners for clients and operators. The latter serves `metrics` and
-//!   `status_pages`.
+//! - `client_listener` and `admin`: the listeners for clients and operators. The latter serves `metrics`.
+//! - `node_query` and `stateless_nodes`: how `trunkline status` reaches the nodes, also those that are not in the map.
 //! - [`command`]: the command line. [`health`] and [`probe`] check a cluster from outside.
 //! - `certs` and `token`: the commands that issue certificates and tokens.
+//! - `pipe`: standard output for the commands that acknowledge what they print.
 //! - `manual`: shell completions and man pages.
 //! - [`simulated`]: this crate's gRPC services without sockets or disks, for the fuzzer.
 
@@ -26,6 +28,7 @@ pub mod cluster_init;
 pub mod command;
 pub mod dev;
 mod environment;
+mod events;
 pub mod health;
 mod manual;
 mod map_cache;
@@ -34,15 +37,17 @@ mod map_voters;
 mod metrics;
 mod node;
 mod node_credentials;
+mod node_query;
 mod node_service;
 pub mod options;
+mod pipe;
 pub mod probe;
 pub mod security;
 pub mod serve;
 mod signals;
 pub mod simulated;
 pub mod startup_error;
-mod status_pages;
+mod stateless_nodes;
 mod token;
 mod traced;
 

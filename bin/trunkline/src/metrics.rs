@@ -1,4 +1,4 @@
-//! Collects the metrics and status pages of all nodes in a process.
+//! Collects the metrics of all nodes in a process.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -7,14 +7,10 @@ use std::sync::{Mutex, PoisonError};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 
-use crate::status_pages::StatusPages;
-
 /// One Prometheus registry per node. A node's registry is removed when it stops.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
     registries: Mutex<BTreeMap<String, Registry>>,
-    /// The nodes' status pages, which are removed together with their registries.
-    pub(crate) status_pages: StatusPages,
 }
 
 impl Metrics {
@@ -23,7 +19,6 @@ impl Metrics {
     }
 
     pub(crate) fn remove(&self, node: &str) {
-        self.status_pages.remove(node);
         self.registries.lock().unwrap_or_else(PoisonError::into_inner).remove(node);
     }
 

@@ -25,10 +25,12 @@ use self::starting::{
 };
 use crate::client_listener::{ClientListener, ClientRoutes};
 use crate::environment::{Environment, NodeSpec};
+use crate::events::Events;
 use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
 use crate::node_service;
 use crate::startup_error::StartupError;
+use crate::stateless_nodes;
 
 /// How long peer streams have to close after the service has stopped.
 const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -49,6 +51,7 @@ pub(crate) struct Node {
     hooks: Arc<ServiceHooks>,
     stage: watch::Receiver<StartupStage>,
     metrics: Arc<Metrics>,
+    events: Arc<Events>,
 }
 
 impl std::fmt::Debug for Node {
@@ -111,8 +114,9 @@ impl Node {
         Arc::new(move || hooks.is_ready(&shutdown))
     }
 
-    /// Stops accepting work, and waits until `deadline` for work in flight. Idempotent.
+    /// Stops accepting work, and waits until `deadline` for work in flight. Part of the process's shutdown. Idempotent.
     async fn drain(&self, deadline: Instant) {
+        self.events.stop();
         self.shutdown.drain();
         let drained = self.hooks.take_drained();
         if let Some(drained) = drained
@@ -203,6 +207,7 @@ async fn launch(
         datacenter: spec.datacenter.clone(),
         own_address: Some(spec.advertise.clone()),
         seeds: env.seeds.clone(),
+        caller: stateless_nodes::announcement(&ctx.identity),
     };
     process.process().spawn("follow map", poller.run(cache.sink()));
 
@@ -239,6 +244,7 @@ async fn launch(
         hooks,
         stage,
         metrics: env.metrics.clone(),
+        events: env.events.clone(),
     })
 }
 

@@ -9,13 +9,15 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::{
     AwaitPolicyRequest, AwaitPolicyResponse, BootstrapRequest, BootstrapResponse, GetMapRequest,
     GetMapResponse, GetStatusRequest, GetStatusResponse, IdentifyRequest, IdentifyResponse,
+    QueryStatelessNodesRequest, QueryStatelessNodesResponse,
 };
 
 use crate::bootstrap::bootstrap;
 use crate::map_cache::MapCache;
+use crate::stateless_nodes::StatelessNodes;
 
 /// Returns the node's current status.
-pub(crate) type StatusGetter = Arc<dyn Fn() -> GetStatusResponse + Send + Sync>;
+pub(crate) type StatusGetter = Arc<dyn Fn(GetStatusRequest) -> GetStatusResponse + Send + Sync>;
 
 pub(crate) fn router(
     ctx: &NodeContext,
@@ -25,8 +27,8 @@ pub(crate) fn router(
     is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
 ) -> Router {
     let cluster_name = cluster_name.to_owned();
-    Arc::new(NodeServer { ctx: ctx.clone(), cache: cache.clone(), cluster_name, status, is_ready })
-        .into_router()
+    let (ctx, cache, stateless) = (ctx.clone(), cache.clone(), StatelessNodes::default());
+    Arc::new(NodeServer { ctx, cache, cluster_name, status, is_ready, stateless }).into_router()
 }
 
 struct NodeServer {
@@ -35,6 +37,7 @@ struct NodeServer {
     cluster_name: String,
     status: StatusGetter,
     is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
+    stateless: StatelessNodes,
 }
 
 impl NodeService for NodeServer {
@@ -53,6 +56,9 @@ impl NodeService for NodeServer {
     }
 
     async fn get_map(&self, context: CallContext, request: GetMapRequest) -> Result<GetMapResponse, Status> {
+        if let Some(caller) = &request.caller {
+            self.stateless.record(caller);
+        }
         Ok(serve_poll(self.cache.watch(), &*self.is_ready, request, context.deadline).await)
     }
 
@@ -76,7 +82,19 @@ impl NodeService for NodeServer {
         bootstrap(&self.ctx, &self.cache, context, request).await
     }
 
-    async fn get_status(&self, _: CallContext, _: GetStatusRequest) -> Result<GetStatusResponse, Status> {
-        Ok((self.status)())
+    async fn query_stateless_nodes(
+        &self,
+        _: CallContext,
+        _: QueryStatelessNodesRequest,
+    ) -> Result<QueryStatelessNodesResponse, Status> {
+        Ok(QueryStatelessNodesResponse { nodes: self.stateless.query(&self.ctx.network).await })
+    }
+
+    async fn get_status(
+        &self,
+        _: CallContext,
+        request: GetStatusRequest,
+    ) -> Result<GetStatusResponse, Status> {
+        Ok((self.status)(request))
     }
 }

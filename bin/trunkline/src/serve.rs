@@ -1,6 +1,8 @@
 //! `trunkline serve`: runs selected roles of one datacenter in one process.
 
 mod config;
+mod inspect;
+mod reload;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,19 +12,22 @@ use futures::future::{join_all, select_all};
 use tokio::time::Instant;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
-use trunkline_tls::NodeRole;
-use trunkline_transport::{AuditLog, Credentials, InProcessTransport, raise_open_files_limit};
+use trunkline_transport::{AuditLog, InProcessTransport, raise_open_files_limit};
 use trunkline_types::{DatacenterName, Role};
 
-pub use self::config::Config;
 use self::config::serves_clients;
-use crate::admin::{AdminListener, AdminSpec, NodeInfo};
+pub use self::config::{Config, Setting, Sources};
+pub(crate) use self::inspect::Inspect;
+use self::reload::Reloader;
+use crate::admin::{AdminListener, AdminSpec};
 use crate::client_listener::ClientListener;
 use crate::environment::Environment;
 use crate::metrics::Metrics;
 use crate::node::{Node, stop_all};
-use crate::security::{ProcessSecurity, TlsMode};
-use crate::signals::Signals;
+use crate::node_query::NodeInfo;
+use crate::options::Clients;
+use crate::security::ProcessSecurity;
+use crate::signals::{Signals, hangups};
 use crate::startup_error::{Kind, StartupError};
 
 /// Run one or more roles of a datacenter: push, pop, message-id, subscription-position, message-store, probe.
@@ -31,6 +36,13 @@ pub struct Serve {
     /// The roles to run, such as push,pop
     #[arg(value_delimiter = ',', required = true, value_name = "ROLE[,ROLE…]")]
     roles: Vec<Role>,
+    #[command(flatten)]
+    config: ConfigArgs,
+}
+
+/// The flags that select the configuration of `trunkline serve`.
+#[derive(Clone, Debug, Args)]
+struct ConfigArgs {
     /// The configuration file. Environment variables of the form TRUNKLINE_SECTION__KEY override it.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -39,16 +51,26 @@ pub struct Serve {
     set: Vec<String>,
 }
 
+impl ConfigArgs {
+    fn sources(&self) -> Result<Sources, StartupError> {
+        Sources::read(&self.config, &self.set)
+    }
+}
+
 impl Serve {
     /// Runs `trunkline serve`: starts the configured services and runs them until SIGINT or SIGTERM. Then finishes
-    /// the work in flight and stops.
+    /// the work in flight and stops. SIGHUP reloads the configuration.
     ///
     /// # Errors
     /// Fails if the configuration is invalid or a node cannot start.
     pub async fn run(self) -> anyhow::Result<()> {
-        let config = Config::read(&self.config, &self.set)?;
-        config.validate(&self.roles).map_err(exit_error)?;
-        let _telemetry = trunkline_telemetry::init(&config.telemetry, "trunkline")?;
+        // A SIGHUP that arrives during start-up is handled afterward.
+        let mut hangups = hangups();
+        let sources = self.config.sources()?;
+        let config = sources.config()?;
+        config.check(&self.roles).map_err(exit_error)?;
+        let mut reloader = Reloader::new(&self.config, &self.roles, sources.settings()?);
+        let logging = trunkline_telemetry::init(&config.telemetry, "trunkline")?;
         let _panics = trunkline_telemetry::abort_on_panic();
         let mut signals = Signals::listen();
         let process = tokio::select! {
@@ -65,13 +87,24 @@ impl Serve {
             }
             other => other.map_err(exit_error)?,
         };
-        let outcome = tokio::select! {
-            biased;
-            () = signals.stop() => Ok(()),
-            refusal = process.failed() => Err(refusal),
+        let mut drain_timeout = config.node.drain_timeout;
+        let outcome = loop {
+            tokio::select! {
+                biased;
+                () = signals.stop() => break Ok(()),
+                refusal = process.failed() => break Err(refusal),
+                _ = hangups.recv() => {}
+            }
+            logging.reopen_audit_file();
+            process.reload_certificates();
+            reloader.reload(|config| {
+                logging.set_log_filter(&config.telemetry.log_filter);
+                process.set_client_limits(&config.clients);
+                drain_timeout = config.node.drain_timeout;
+            });
         };
         tracing::info!("stopping");
-        signals.wait_or_exit(process.stop(Instant::now() + config.node.drain_timeout)).await;
+        signals.wait_or_exit(process.stop(Instant::now() + drain_timeout)).await;
         outcome.map_err(exit_error)
     }
 }
@@ -87,10 +120,15 @@ struct Server {
     nodes: Vec<Node>,
     client_listener: Option<ClientListener>,
     admin: AdminListener,
+    security: Option<Arc<ProcessSecurity>>,
 }
 
 impl Server {
     async fn start(config: &Config, roles: &[Role]) -> Result<Self, StartupError> {
+        for warning in config.warnings(roles) {
+            tracing::warn!("{warning}");
+        }
+        let key_cache = config.node.data_dir.join("issuer-keys");
         let mut options = config.options();
         let databases = roles.iter().filter(|role| role.is_stateful()).count();
         limit_open_files(&mut options.storage, databases);
@@ -100,18 +138,15 @@ impl Server {
             memory: SharedMemory::new(&options.storage),
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
+            events: Arc::default(),
             wan: None,
             in_process: InProcessTransport::default(),
             round_trips: None,
             traced: config.telemetry.otlp_endpoint.is_some(),
             newest_map: None,
             audit: Some(AuditLog::default()),
-            security: load_security(config, roles)?.map(Arc::new),
-            // In the mode `allow`, other processes may not accept TLS yet.
-            probe_credentials: match config.tls.mode() {
-                TlsMode::Allow => Credentials::default(),
-                _ => config.probe.credentials(config.tls.ca.as_deref()),
-            },
+            security: config.load_security(roles, Some(&key_cache))?.map(Arc::new),
+            probe_credentials: config.probe_credentials(),
         };
         env.start_security();
         let client_listener = open_client_listener(config, roles, &env).await?;
@@ -123,7 +158,20 @@ impl Server {
         let nodes: Result<Vec<Node>, StartupError> = join_all(starts).await.into_iter().collect();
         let nodes = nodes?;
         let admin = open_admin(config, &env, &nodes).await?;
-        Ok(Self { nodes, client_listener, admin })
+        log_start(config, roles);
+        Ok(Self { nodes, client_listener, admin, security: env.security })
+    }
+
+    fn reload_certificates(&self) {
+        if let Some(security) = &self.security {
+            security.reload();
+        }
+    }
+
+    fn set_client_limits(&self, clients: &Clients) {
+        if let Some(listener) = &self.client_listener {
+            listener.limits().configure(clients.listener_options());
+        }
     }
 
     /// Resolves with the error if any service fails to start. Otherwise never resolves.
@@ -134,7 +182,26 @@ impl Server {
     async fn stop(self, deadline: Instant) {
         stop_all(self.client_listener.into_iter().collect(), self.nodes, deadline).await;
         self.admin.close(Instant::now()).await;
+        tracing::info!("stopped");
     }
+}
+
+fn log_start(config: &Config, roles: &[Role]) {
+    let node = |role: &Role| {
+        let spec = config.node_spec(*role, roles.len() == 1);
+        let advertised =
+            if spec.advertise == spec.listen { String::new() } else { format!(" as {}", spec.advertise) };
+        format!("{} ({role}) on {}{advertised}", spec.name, spec.listen)
+    };
+    tracing::info!(
+        version = crate::events::VERSION,
+        cluster = config.cluster.name,
+        datacenter = config.node.datacenter,
+        nodes = roles.iter().map(node).collect::<Vec<_>>().join(", "),
+        clients = serves_clients(roles).then_some(config.listen.clients.as_str()),
+        admin = config.listen.admin,
+        "started"
+    );
 }
 
 /// Raises the file descriptor limit, and keeps the table files of all databases within a quarter of it. Accepted
@@ -196,22 +263,4 @@ async fn open_admin(
         controls: None,
     };
     AdminListener::open(spec, env).await
-}
-
-/// Loads the certificate and the token keys. Returns `None` if the configuration has no certificate.
-fn load_security(config: &Config, roles: &[Role]) -> Result<Option<ProcessSecurity>, StartupError> {
-    let (cluster, mode) = (&config.cluster.name, config.tls.mode());
-    let required: Vec<NodeRole> = roles.iter().copied().map(NodeRole::from).collect();
-    let Some(tls) = config.tls.load(cluster, &required)? else { return Ok(None) };
-    if mode != TlsMode::Require {
-        tracing::warn!(
-            ?mode,
-            "plaintext callers may make every call without credentials; finish the migration with tls.mode = \"require\""
-        );
-    }
-    for warning in config.token_warnings(roles) {
-        tracing::warn!("{warning}");
-    }
-    let key_cache = config.node.data_dir.join("issuer-keys");
-    ProcessSecurity::new(vec![(roles.to_vec(), tls)], mode, &config.auth, cluster, Some(&key_cache)).map(Some)
 }

@@ -63,8 +63,16 @@ pub struct PeerLag {
     pub connected: bool,
     /// The number of the peer's records that are known to exist and are not durable here.
     pub records: u64,
-    /// The time since this store was last caught up with the peer.
+    /// An upper bound for the age of the oldest of those records. While the peer is unreachable, the time since the
+    /// last contact.
     pub time: Duration,
+}
+
+/// The ends that a peer's logs had at one time. Lists only the logs that were not completely durable here.
+#[derive(Debug)]
+struct LagCheckpoint {
+    at: Duration,
+    ends: BTreeMap<LogId, Sequence>,
 }
 
 /// The state of the stream from one source.
@@ -119,8 +127,10 @@ pub struct Follower<L> {
     last_source: BTreeMap<L, NodeId>,
     /// Logs of which another store has more records.
     pulls: BTreeMap<L, SourceSelector>,
-    /// When this store was last caught up with each peer that it now lags behind.
+    /// For each peer that this store lags behind, the time up to which it has all of the peer's records.
     behind_since: BTreeMap<NodeId, Duration>,
+    /// Under steady load, some records are always in flight. `behind_since` then advances from checkpoint to checkpoint.
+    checkpoints: BTreeMap<NodeId, LagCheckpoint>,
     skips: BTreeMap<L, PendingSkip>,
 }
 
@@ -137,6 +147,7 @@ impl<L: Copy + Ord> Follower<L> {
             last_source: BTreeMap::new(),
             pulls: BTreeMap::new(),
             behind_since: BTreeMap::new(),
+            checkpoints: BTreeMap::new(),
             skips: BTreeMap::new(),
         }
     }
@@ -227,17 +238,34 @@ impl<L: Copy + Ord> Follower<L> {
     /// Returns how far this store is behind in replicating each peer's origin logs, in the order of
     /// [`Topology::peers`].
     pub fn lag(&mut self, store: &impl StoreView<L>, now: Duration) -> Vec<PeerLag> {
-        let mut behind: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut behind: BTreeMap<NodeId, (u64, BTreeMap<LogId, Sequence>)> = BTreeMap::new();
+        let mut before_checkpoint = BTreeSet::new();
         for log in store.open_logs() {
             let LogInfo { id, accepted_end, durable_end, .. } = store.log(log);
             let origin_end = store.acknowledged_by(log, id.node).max(accepted_end);
-            *behind.entry(id.node).or_default() += origin_end.saturating_since(durable_end);
+            if durable_end < origin_end {
+                let (records, ends) = behind.entry(id.node).or_default();
+                *records += origin_end.saturating_since(durable_end);
+                ends.insert(id, origin_end);
+            }
+            let checkpoint = self.checkpoints.get(&id.node).and_then(|checkpoint| checkpoint.ends.get(&id));
+            if checkpoint.is_some_and(|end| durable_end < *end) {
+                before_checkpoint.insert(id.node);
+            }
         }
         let lag = |peer: &PeerStore| {
-            let records = behind.get(&peer.node).copied().unwrap_or(0);
+            let (records, ends) = behind.remove(&peer.node).unwrap_or_default();
             let source = self.sources.get(&peer.node);
             // Until a peer has announced its logs, this store cannot assume that it has caught up.
-            let since = if records == 0 && source.is_some_and(|source| source.has_announced) {
+            let has_announced = source.is_some_and(|source| source.has_announced);
+            if has_announced
+                && !before_checkpoint.contains(&peer.node)
+                && let Some(reached) = self.checkpoints.insert(peer.node, LagCheckpoint { at: now, ends })
+                && let Some(since) = self.behind_since.get_mut(&peer.node)
+            {
+                *since = reached.at.max(*since);
+            }
+            let since = if records == 0 && has_announced {
                 self.behind_since.remove(&peer.node);
                 now
             } else {

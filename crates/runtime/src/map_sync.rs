@@ -15,7 +15,7 @@ use trunkline_ports::{Backoff, CallOptions, Network, Peer, Process, TrafficClass
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, DatacenterName, GroupId};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{GetMapRequest, GetMapResponse, node_service};
+use trunkline_wire::internal::{GetMapRequest, GetMapResponse, StatelessNode, node_service};
 
 /// How long a poll waits for a newer map. A node without a map uses a shorter wait, so that it soon tries
 /// another source.
@@ -40,6 +40,8 @@ pub struct MapPoller {
     pub own_address: Option<String>,
     /// Addresses to poll after the voters in the map.
     pub seeds: Vec<String>,
+    /// This node, if it is not in the map. The sources remember it for `trunkline status`.
+    pub caller: Option<StatelessNode>,
 }
 
 impl MapPoller {
@@ -100,6 +102,7 @@ impl MapPoller {
             known_version: map.version,
             known_policy_version: Some(map.policy.version),
             wait_ms,
+            caller: self.caller.clone(),
         };
         let options = CallOptions::until(Instant::now() + wait + MARGIN);
         let peer = Peer::new(source, TrafficClass::Calls);
@@ -177,8 +180,9 @@ mod tests {
         for (known_policy_version, waits, has_map) in
             [(Some(1), false, true), (Some(2), true, false), (None, true, true)]
         {
-            let (request, start) =
-                (GetMapRequest { known_version: 4, known_policy_version, wait_ms: 5_000 }, Instant::now());
+            let request =
+                GetMapRequest { known_version: 4, known_policy_version, wait_ms: 5_000, caller: None };
+            let start = Instant::now();
             let response = serve_poll(receiver.clone(), || true, request, start + WAIT).await;
             let found = (start.elapsed() >= Duration::from_secs(5), !response.map.is_empty());
             assert_eq!(found, (waits, has_map), "{known_policy_version:?}");

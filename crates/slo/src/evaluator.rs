@@ -13,7 +13,7 @@ use crate::payload::PayloadCodec;
 use crate::schedule::{Schedule, Tick};
 use crate::stalls::StallDetector;
 use crate::stats::IndicatorStats;
-use crate::windows::{EventCounts, Verdict};
+use crate::windows::{EventCounts, Verdict, window_start};
 
 pub use report::{Incident, IndicatorReport, LargeTransferCounts, PushCounts, Report, ViolationReport};
 
@@ -228,8 +228,7 @@ impl SloEvaluator {
             .filter(|(indicator, stats)| !indicator.is_occasional() || stats.has_events())
             .map(|(&indicator, stats)| {
                 let count = stats.windows.over(now, window);
-                let [p50, p99] =
-                    stats.quantiles([0.5, 0.99]).map_or([None; 2], |latencies| latencies.map(Some));
+                let [p50, p99] = stats.percentiles(window_start(now, window), [50, 99]);
                 IndicatorReport {
                     indicator,
                     count,
@@ -237,7 +236,6 @@ impl SloEvaluator {
                     p50,
                     p99,
                     budget_left: stats.windows.budget_left(now),
-                    alert: stats.windows.alert(now),
                     burn_rate: stats.windows.over(now, HOUR).burn_rate().unwrap_or_default(),
                 }
             })
@@ -249,6 +247,8 @@ impl SloEvaluator {
         let verdicts = verdicts.chain(self.large.verdict());
         Report {
             now,
+            window: now - window_start(now, window),
+            burn_window: now - window_start(now, HOUR),
             verdict: verdicts.max().unwrap_or(Verdict::NotMeasured),
             indicators,
             violations,

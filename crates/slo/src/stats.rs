@@ -1,43 +1,29 @@
 //! The event counts and recent latencies of one indicator.
 
+use std::collections::VecDeque;
 use std::time::Duration;
-
-use hdrhistogram::Histogram;
 
 use crate::windows::{EventCounts, WindowedCounts};
 
-/// The highest recorded latency, in microseconds. Histograms keep two significant digits.
-const MICROS_MAX: u64 = 60_000_000;
-/// The interval at which the histograms rotate. Quantiles cover the current and the previous interval.
-const ROTATION_INTERVAL: Duration = Duration::from_secs(1_800);
+/// The number of latencies that are kept. At a probe's highest rate, they cover more than the report's five minutes.
+const LATENCIES_MAX: usize = 4_096;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct IndicatorStats {
     pub(crate) windows: WindowedCounts,
-    current: Histogram<u32>,
-    previous: Histogram<u32>,
-    rotated_at: Duration,
-}
-
-impl Default for IndicatorStats {
-    fn default() -> Self {
-        let histogram = || Histogram::new_with_bounds(1, MICROS_MAX, 2).expect("valid bounds");
-        let (current, previous) = (histogram(), histogram());
-        Self { windows: WindowedCounts::default(), current, previous, rotated_at: Duration::ZERO }
-    }
+    /// The time and the latency of the latest successful events, oldest first.
+    latencies: VecDeque<(Duration, Duration)>,
 }
 
 impl IndicatorStats {
     /// Records events, and the latency if the event succeeded.
     pub(crate) fn add(&mut self, now: Duration, count: EventCounts, latency: Option<Duration>) {
         self.windows.add(now, count);
-        if now.saturating_sub(self.rotated_at) >= ROTATION_INTERVAL {
-            std::mem::swap(&mut self.current, &mut self.previous);
-            self.current.reset();
-            self.rotated_at = now;
-        }
         if let Some(latency) = latency {
-            self.current.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1));
+            if self.latencies.len() == LATENCIES_MAX {
+                self.latencies.pop_front();
+            }
+            self.latencies.push_back((now, latency));
         }
     }
 
@@ -46,12 +32,17 @@ impl IndicatorStats {
         !self.windows.is_empty()
     }
 
-    /// Returns the given quantiles of the recent latencies, or `None` if there are no recent latencies.
-    pub(crate) fn quantiles<const N: usize>(&self, fractions: [f64; N]) -> Option<[Duration; N]> {
-        let mut all = self.current.clone();
-        all.add(&self.previous).expect("the same bounds");
-        let at = |fraction| Duration::from_micros(all.value_at_quantile(fraction));
-        (!all.is_empty()).then(|| fractions.map(at))
+    /// Returns the given percentiles (1 to 100) of the latencies recorded at or after `since`. Each is `None` if there
+    /// are no such latencies.
+    pub(crate) fn percentiles<const N: usize>(
+        &self,
+        since: Duration,
+        ranks: [usize; N],
+    ) -> [Option<Duration>; N] {
+        let recent = self.latencies.iter().filter(|(at, _)| *at >= since);
+        let mut sorted: Vec<Duration> = recent.map(|(_, latency)| *latency).collect();
+        sorted.sort_unstable();
+        ranks.map(|rank| (sorted.len() * rank).div_ceil(100).checked_sub(1).map(|index| sorted[index]))
     }
 }
 
@@ -60,16 +51,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latencies_cover_at_most_one_hour() {
+    fn percentiles_cover_only_the_window() {
         let ms = Duration::from_millis;
         let mut stats = IndicatorStats::default();
-        assert_eq!(stats.quantiles([0.5]), None);
-        stats.add(Duration::ZERO, EventCounts::default(), Some(ms(400)));
-        stats.add(ROTATION_INTERVAL, EventCounts::default(), Some(ms(10)));
-        let [half, all] = stats.quantiles([0.5, 1.0]).expect("two events");
-        assert!(half >= ms(10) && half < ms(11) && all >= ms(400) && all < ms(404), "{half:?} {all:?}");
-        stats.add(ROTATION_INTERVAL * 2, EventCounts::default(), None);
-        let [all] = stats.quantiles([1.0]).expect("one event");
-        assert!(all < ms(11), "{all:?}");
+        assert_eq!(stats.percentiles(ms(0), [50]), [None]);
+        stats.add(ms(0), EventCounts::default(), Some(ms(4_000)));
+        (1..=99).for_each(|latency| stats.add(ms(1), EventCounts::default(), Some(ms(latency))));
+        assert_eq!(stats.percentiles(ms(0), [50, 99, 100]), [50, 99, 4_000].map(|latency| Some(ms(latency))));
+        assert_eq!(stats.percentiles(ms(1), [100]), [Some(ms(99))]);
     }
 }

@@ -88,6 +88,11 @@ impl EventCounts {
             Verdict::Met
         }
     }
+
+    /// Returns whether the verdict is `Met` only because it tolerates a single bad event.
+    pub fn is_tolerated(self) -> bool {
+        self.verdict() == Verdict::Met && self.bad * BAD_ONE_IN > self.measured()
+    }
 }
 
 /// An alert for an error budget that is being spent too fast. It fires while the burn rate (the observed error rate
@@ -120,6 +125,12 @@ impl Alert {
     }
 }
 
+/// Returns the time from which [`WindowedCounts::over`] counts events.
+pub(crate) fn window_start(now: Duration, window: Duration) -> Duration {
+    let slot = if window <= MINUTE_WINDOW_MAX { MINUTE } else { HOUR }.as_secs();
+    Duration::from_secs(now.saturating_sub(window).as_secs() / slot * slot)
+}
+
 /// A history of the good and bad measurements of one service level indicator. It keeps counts per minute for the
 /// last six hours, and per hour for the last 28 days.
 #[derive(Clone, Debug)]
@@ -150,17 +161,6 @@ impl WindowedCounts {
     pub fn over(&self, now: Duration, window: Duration) -> EventCounts {
         let slots = if window <= MINUTE_WINDOW_MAX { &self.minutes } else { &self.hours };
         slots.over(now, window)
-    }
-
-    /// Returns the alert that is firing at `now` because the error budget is being spent too fast, or `None`. If
-    /// several are firing, returns the one with the shortest window, which is the most urgent. [`Alert::ALL`] lists
-    /// them.
-    pub fn alert(&self, now: Duration) -> Option<Alert> {
-        let burns =
-            |window, rate| self.over(now, window).burn_rate().is_some_and(|burn_rate| burn_rate >= rate);
-        Alert::ALL
-            .into_iter()
-            .find(|alert| burns(alert.long, alert.burn_rate) && burns(alert.short, alert.burn_rate))
     }
 
     /// Returns the fraction of the 28-day error budget that is left: 1 if none is spent, and negative if it is
@@ -244,23 +244,6 @@ mod tests {
         assert_eq!(burns, [13.44, 5.6, 0.93]);
         let minutes = Alert::ALL.map(|alert| (alert.long.as_secs() / 60, alert.short.as_secs() / 60));
         assert_eq!(minutes, [(60, 5), (360, 30), (4_320, 360)]);
-    }
-
-    #[test]
-    fn alert_fires_and_resets_promptly() {
-        let mut windows = WindowedCounts::default();
-        let at = |minute: u64| MINUTE * u32::try_from(minute).expect("few");
-        let mut fires = Vec::new();
-        for minute in 0..240 {
-            let is_down = (60..80).contains(&minute);
-            windows.add(at(minute), if is_down { count(0, 60, 0) } else { count(60, 0, 0) });
-            if windows.alert(at(minute)).is_some_and(|alert| alert.long == HOUR) {
-                fires.push(minute);
-            }
-        }
-        let (first, last) = (fires[0], fires[fires.len() - 1]);
-        assert!((66..=70).contains(&first), "after 13.44 % of an hour: {first}");
-        assert!((80..=86).contains(&last), "five minutes after the end: {last}");
     }
 
     #[test]

@@ -38,6 +38,7 @@ const RULES: &[Rule] = &[
     (store::READ.path(), &[PUSH, POP], &[STORE]),
     (store::FIND_TOPIC.path(), &[PUSH, POP], &[STORE]),
     (store::FIND_TIME.path(), &[POP], &[STORE]),
+    (store::DESCRIBE_TOPICS.path(), &[PUSH, POP], &[STORE]),
     (store::UPLOAD.path(), &[PUSH, POP], &[STORE]),
     (store::READ_PAYLOAD.path(), &[POP, STORE], &[STORE]),
     (replication::REPLICATE.path(), &[STORE], &[STORE]),
@@ -84,6 +85,7 @@ const RULES: &[Rule] = &[
     (node::BOOTSTRAP.path(), &[OPERATOR], &[ID]),
     // Every process serves `trunkline status`.
     (node::GET_STATUS.path(), ANY, NODES),
+    (node::QUERY_STATELESS_NODES.path(), ANY, &[ID]),
 ];
 
 fn rule(path: &str) -> Option<&'static Rule> {
@@ -166,7 +168,8 @@ mod tests {
     fn probe_only_observes() {
         let allowed =
             RULES.iter().map(|(path, ..)| *path).filter(|path| may_call(path, &[PROBE], Role::MessageId));
-        assert_eq!(allowed.collect::<Vec<_>>(), [node::GET_MAP.path(), node::GET_STATUS.path()]);
+        let expected = [node::GET_MAP.path(), node::GET_STATUS.path(), node::QUERY_STATELESS_NODES.path()];
+        assert_eq!(allowed.collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //!   topic in every datacenter, `consumers` pops and acknowledges, and `large` transfers 100 MB messages.
 //! - `lags` monitors the subscriptions of other clients.
 //! - `recorder` receives the events of all tasks.
-//! - `metrics`, `page` and `summary` present the results for Prometheus, for browsers, and at the end of a
+//! - `metrics`, `report` and `summary` present the results for Prometheus, for the admin API, and at the end of a
 //!   run.
 
 mod calls;
@@ -24,10 +24,10 @@ mod lags;
 mod large;
 mod metrics;
 mod options;
-mod page;
 mod probe;
 mod readers;
 mod recorder;
+mod report;
 mod run;
 mod service;
 mod summary;
@@ -38,6 +38,6 @@ mod ticks;
 pub use coverage::Coverage;
 pub use options::Options;
 pub use run::ProbeRun;
-pub use service::{StartError, StartedProbe, start};
+pub use service::{StartError, start};
 pub use summary::Summary;
 pub use trunkline_slo::Verdict;

@@ -53,6 +53,18 @@ impl Options {
         }
     }
 
+    /// Returns the endpoints for a probe that runs in the datacenter `home`.
+    ///
+    /// # Errors
+    /// Returns a message that names the key if the list is empty or malformed, or has no endpoint of `home`.
+    pub fn endpoints_for(&self, home: &str) -> Result<Endpoints, String> {
+        let endpoints = self.parse_endpoints()?;
+        if !endpoints.datacenters().any(|name| name == home) {
+            return Err(format!("endpoints: there is none of {home}, where this probe is"));
+        }
+        Ok(endpoints)
+    }
+
     /// Parses `endpoints`.
     ///
     /// # Errors
@@ -72,7 +84,7 @@ mod tests {
         let interval = Options { interval: Duration::from_millis(99), ..Options::default() };
         assert_eq!(interval.validate(), Err("interval: must be between 100ms and 60s".to_owned()));
         let endpoints = Options { endpoints: "nyc".to_owned(), ..Options::default() };
-        let expected = "endpoints: \"nyc\" is not DATACENTER=HOST:PORT".to_owned();
+        let expected = "endpoints: \"nyc\" is not HOST:PORT or DATACENTER=HOST:PORT".to_owned();
         assert_eq!(endpoints.validate(), Err(expected));
     }
 }

@@ -33,7 +33,7 @@ const LARGE_MAX: Duration = Duration::from_secs(180);
 /// The time to wait for interrupted calls to finish.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 /// The timeout for a request to an admin listener.
-const ADMIN_TIMEOUT: Duration = Duration::from_secs(3);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The settings for running the probe for a fixed time and then reporting the results, instead of running it as a
 /// service.

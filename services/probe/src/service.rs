@@ -1,6 +1,5 @@
 //! The probe as a long-running service, with one instance per datacenter.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,8 +15,9 @@ use crate::context::ProbeConfig;
 use crate::lags;
 use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::page::{self, PageData};
 use crate::probe::Probe;
+use crate::recorder::Recorder;
+use crate::report::{self, WINDOW};
 
 /// The delay before the first large transfer, so that a probe in a restart loop does not push a large message
 /// on every start.
@@ -31,23 +31,9 @@ pub enum StartError {
     Options(String),
 }
 
-/// A running probe service: its lifecycle hooks, and a function that renders its status page.
-pub struct StartedProbe {
-    /// The hooks through which the node monitors and drains the service.
-    pub service: Service,
-    /// Renders the current status page as HTML.
-    pub page: Arc<dyn Fn() -> String + Send + Sync>,
-}
-
-impl fmt::Debug for StartedProbe {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Started").field("service", &self.service).finish_non_exhaustive()
-    }
-}
-
 /// Starts the probe service. The node must already have joined a cluster, so that `ctx` has a cluster map.
 ///
-/// Measuring starts as soon as the probe has created its topics in any datacenter. Until then, its status page
+/// Measuring starts as soon as the probe has created its topics in any datacenter. Until then, its status
 /// shows that nothing is measured.
 ///
 /// # Errors
@@ -59,14 +45,10 @@ pub async fn start(
     options: Options,
     shutdown: Shutdown,
     metrics: &mut Registry,
-) -> Result<StartedProbe, StartError> {
+) -> Result<Service, StartError> {
     let home = ctx.identity.datacenter.0.clone();
     options.validate().map_err(StartError::Options)?;
-    let endpoints = options.parse_endpoints().map_err(StartError::Options)?;
-    if !endpoints.datacenters().any(|name| name == home) {
-        let problem = format!("endpoints: there is none of {home}, where this probe is");
-        return Err(StartError::Options(problem));
-    }
+    let endpoints = options.endpoints_for(&home).map_err(StartError::Options)?;
     let target = ProbeConfig {
         network: ctx.network.clone(),
         process: ctx.process.clone(),
@@ -79,19 +61,20 @@ pub async fn start(
         first_large_transfer_at: Some(FIRST_LARGE_TRANSFER_DELAY),
         map: None,
     };
-    let page_data = Arc::new(watch::Sender::new(None));
-    let probing = run(target, ctx.map.clone(), Metrics::new(metrics), page_data.clone(), shutdown);
+    let (recorder_tx, recorder) = watch::channel(None::<Recorder>);
+    let probing = run(target, ctx.map.clone(), Metrics::new(metrics), recorder_tx, shutdown);
     let task = ctx.process.spawn("probe", probing);
-    let name = ctx.identity.name.clone();
-    Ok(StartedProbe {
-        service: Service {
-            internal: Router::new(),
-            public: Router::new(),
-            status: Arc::new(GetStatusResponse::default),
-            ready: Arc::new(|| true),
-            drained: Box::pin(task.join()),
-        },
-        page: Arc::new(move || page::html(&name, page_data.borrow().as_ref())),
+    let status = move || {
+        let convert = |recorder: &Recorder| report::convert(&recorder.report(WINDOW), recorder.datacenters());
+        let slo = recorder.borrow().as_ref().map_or_else(report::not_started, convert);
+        GetStatusResponse { slo: Some(slo), ..GetStatusResponse::default() }
+    };
+    Ok(Service {
+        internal: Router::new(),
+        public: Router::new(),
+        status: Arc::new(status),
+        ready: Arc::new(|| true),
+        drained: Box::pin(task.join()),
     })
 }
 
@@ -101,7 +84,7 @@ async fn run(
     mut target: ProbeConfig,
     mut map: watch::Receiver<Arc<ClusterMap>>,
     metrics: Metrics,
-    page_data: Arc<watch::Sender<Option<PageData>>>,
+    recorder: watch::Sender<Option<Recorder>>,
     shutdown: Shutdown,
 ) {
     let (schedule, clients) = target.schedule(0);
@@ -114,13 +97,13 @@ async fn run(
             biased;
             () = shutdown.draining() => return,
             Ok(_) = map.wait_for(|newest| newest.version != version) => {}
-            () = probe(&target, &metrics, &page_data) => {}
+            () = probe(&target, &metrics, &recorder) => {}
         }
     }
 }
 
 /// Starts the probe, retrying until that succeeds, and runs it until the future is dropped.
-async fn probe(target: &ProbeConfig, metrics: &Metrics, page_data: &watch::Sender<Option<PageData>>) {
+async fn probe(target: &ProbeConfig, metrics: &Metrics, recorder: &watch::Sender<Option<Recorder>>) {
     let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
     let probe = loop {
         match Probe::start(target, metrics.clone()).await {
@@ -130,7 +113,7 @@ async fn probe(target: &ProbeConfig, metrics: &Metrics, page_data: &watch::Sende
         backoff.wait(&target.process).await;
     };
     let ctx = probe.ctx();
-    page_data.send_replace(Some(PageData { recorder: ctx.recorder.clone(), covered: ctx.covered }));
+    recorder.send_replace(Some(ctx.recorder.clone()));
     // The probe's tasks run for as long as `probe` stays in scope.
     lags::monitor(ctx, metrics).await;
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use trunkline_slo::{Incident, Indicator, IndicatorReport, Operation, Report, Verdict};
 
 use crate::coverage::Coverage;
-use crate::page::indicator_name;
+use crate::report::indicator_name;
 
 /// The results of a probe run. `Display` formats them as a table.
 #[derive(Clone, Debug)]
@@ -137,7 +137,7 @@ impl Summary {
                 line.count.missed.to_string(),
                 time(line.p50),
                 time(line.p99),
-                verdict_label(line.verdict).to_owned(),
+                if line.count.is_tolerated() { "tolerated" } else { verdict_label(line.verdict) }.to_owned(),
             ]);
         }
         table
@@ -250,7 +250,7 @@ mod tests {
         let line =
             text.lines().find(|line| line.starts_with("list topics at nyc")).expect("the table has this row");
         let words: Vec<&str> = line.split_whitespace().skip(4).collect();
-        assert_eq!(words, ["500", "ms", "12", "0", "0", "20.1", "20.1", "met"], "{text}");
+        assert_eq!(words, ["500", "ms", "12", "0", "0", "20.0", "20.0", "met"], "{text}");
         assert!(text.ends_with("\nSome SLOs could not be measured.\n"), "{text}");
         let broken = summary(3).to_string();
         assert!(broken.contains("  list_topics at nyc: UNREACHABLE (trace 0000000000000001"), "{broken}");
@@ -261,7 +261,7 @@ mod tests {
     fn json_is_one_object() {
         let json = summary(3).json();
         let row = "{\"indicator\":\"list_topics\",\"at\":\"nyc\",\"verdict\":\"violated\",\"good\":9,\"bad\":3,\
-                   \"not_measured\":0,\"p50_ms\":20.1,\"p99_ms\":20.1}";
+                   \"not_measured\":0,\"p50_ms\":20.0,\"p99_ms\":20.0}";
         assert!(json.starts_with("{\"verdict\":\"violated\",\"seconds\":60,\"indicators\":["), "{json}");
         assert!(json.contains(row) && json.contains("\"lost\":0") && !json.contains('\n'), "{json}");
     }

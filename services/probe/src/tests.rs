@@ -16,8 +16,8 @@ use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedProcess};
 
 use crate::context::ProbeConfig;
 use crate::metrics::Metrics;
-use crate::page::{WINDOW, indicator_name};
 use crate::probe::Probe;
+use crate::report::{WINDOW, indicator_name};
 use crate::run::ProbeRun;
 use cluster::{DATACENTERS, FakeCluster, Fault};
 

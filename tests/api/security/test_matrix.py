@@ -22,7 +22,8 @@ def rows(service, servers, *groups):
 
 # For each internal RPC: the roles that serve it, and the only roles that may call it.
 INTERNAL = {
-    **rows("NodeService", {*ROLES}, ("GetMap GetStatus", EVERY_NODE), ("Identify", {ID, OPERATOR}), ("AwaitPolicy", {ID})),
+    **rows("NodeService", {*ROLES}, ("GetMap GetStatus QueryStatelessNodes", EVERY_NODE)),
+    **rows("NodeService", {*ROLES}, ("Identify", {ID, OPERATOR}), ("AwaitPolicy", {ID})),
     # Every node has this method, and all but message-id nodes reject the request itself.
     **rows("NodeService", {*ROLES}, ("Bootstrap", {OPERATOR})),
     **rows("RaftService", VOTERS, ("Exchange InstallSnapshot", {PEER}), ("GetMembership", {PEER, ID})),
@@ -49,14 +50,14 @@ INTERNAL = {
     **rows(
         "StoreService",
         {STORE},
-        ("Append Upload FindTopic Read", {PUSH, POP}),
+        ("Append Upload FindTopic DescribeTopics Read", {PUSH, POP}),
         ("Resolve", {PUSH}),
         ("Reads FindTime", {POP}),
         ("ReadPayload", {POP, STORE}),
     ),
 }
 ADMIN = {
-    *(f"AdminService/{name}" for name in "Status Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Replace".split()),
+    *(f"AdminService/{name}" for name in "Status GetSlos Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Replace".split()),
     *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas".split()),
 }
 HEALTH = {"Health/Check", "Health/Watch"}

@@ -27,8 +27,9 @@ use trunkline_wire::internal::{
 use trunkline_wire::retry::is_retryable_elsewhere;
 use trunkline_wire::{Status, status};
 
-use super::state::{AdminState, NodeInfo};
+use super::state::AdminState;
 use crate::map_voters;
+use crate::node_query::NodeInfo;
 
 /// How long a committed change waits for the nodes to confirm it.
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);

@@ -1,88 +1,111 @@
-//! Implements `AdminService.Status` by querying all nodes concurrently.
+//! Implements `AdminService.Status` and `AdminService.GetSlos` by querying all nodes concurrently.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_runtime::map_sync::encode;
 use trunkline_transport::WanBytes;
-use trunkline_types::NodeId;
 use trunkline_types::limits::DEADLINE_MARGIN;
+use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::internal::{
-    GetStatusRequest, GetStatusResponse, NodeStatus, StatusResponse, WanLinkStatus, node_service,
+    GetSlosResponse, NodeStatus, ProbeStatus, QueryStatelessNodesRequest, StatusResponse, WanLinkStatus,
+    node_service,
 };
 
 use super::pages;
-use super::state::{AdminState, NodeInfo};
+use super::state::AdminState;
+use crate::node_query::{NodeInfo, query_node};
 
-/// Timeout of the status request to one node.
-const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of the request to one node. It may include a TLS handshake across the WAN.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the status of every node, sorted by name.
+/// Returns the cluster's problems and the status of every node.
 pub(super) async fn status(state: &AdminState, deadline: Instant) -> StatusResponse {
     let map = state.map.borrow().clone();
-    let mut nodes: Vec<NodeInfo> = map.nodes.iter().map(NodeInfo::from).collect();
-    for node in state.nodes.iter() {
-        if nodes.iter().all(|listed| listed.address != node.address) {
-            nodes.push(node.clone());
-        }
-    }
-    nodes.sort_by(|a, b| a.name.cmp(&b.name));
-    let latest = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline);
-    let deadline = latest.min(Instant::now() + NODE_TIMEOUT);
-    let mut nodes = join_all(nodes.into_iter().map(|node| query_node(&state.network, node, deadline))).await;
+    let mut nodes = query_nodes(state, &map, |_| true, deadline).await;
     // `trunkline dev` runs all nodes in this process, so its usage is reported once, with the first node.
     if state.wan.is_some()
         && let Some(status) = nodes.first_mut().and_then(|first| first.status.as_mut())
     {
         status.stats.extend(trunkline_runtime::metrics::values(&pages::process_metrics(None)));
     }
-    let cut_off = state.wan.iter().flat_map(|wan| wan.cut_off()).map(|datacenter| datacenter.0).collect();
-    let wan = state.wan.iter().flat_map(|wan| wan.bytes()).map(wan_link).collect();
-    StatusResponse {
+    let mut response = StatusResponse {
         nodes,
         map_version: map.version,
         cluster: map.cluster.to_string(),
-        cut_off,
-        wan,
+        cut_off: state.wan.iter().flat_map(|wan| wan.cut_off()).map(|datacenter| datacenter.0).collect(),
+        wan: state.wan.iter().flat_map(|wan| wan.bytes()).map(wan_link).collect(),
         map: encode(&map.without_policy()).into(),
+        datacenter: state.datacenter.0.clone(),
+        ..StatusResponse::default()
+    };
+    trunkline_health::assess(&mut response, &map);
+    response
+}
+
+/// Returns the report of every probe.
+pub(super) async fn slos(state: &AdminState, deadline: Instant) -> GetSlosResponse {
+    let map = state.map.borrow().clone();
+    let nodes = query_nodes(state, &map, |role| role == Role::Probe, deadline).await;
+    let probe = |node: NodeStatus| {
+        let status = node.status.filter(|status| status.role == Role::Probe.as_str())?;
+        let is_starting = node.error.is_empty() && status.slo.is_none();
+        let error = if is_starting { "the probe has not started".to_owned() } else { node.error };
+        Some(ProbeStatus { name: node.name, datacenter: status.datacenter, error, report: status.slo })
+    };
+    GetSlosResponse { probes: nodes.into_iter().filter_map(probe).collect() }
+}
+
+/// Queries the nodes of the map and of this process whose role is `wanted`, and all stateless nodes that the message-id
+/// nodes know. The result is sorted by name.
+async fn query_nodes(
+    state: &AdminState,
+    map: &ClusterMap,
+    wanted: fn(Role) -> bool,
+    deadline: Instant,
+) -> Vec<NodeStatus> {
+    let mut known: Vec<NodeInfo> = map.nodes.iter().map(NodeInfo::from).collect();
+    for node in state.nodes.iter() {
+        if known.iter().all(|listed| listed.address != node.address) {
+            known.push(node.clone());
+        }
     }
+    let latest = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline);
+    let deadline = latest.min(Instant::now() + NODE_TIMEOUT);
+    let voters = known.iter().filter(|node| node.role == Role::MessageId);
+    let indirect = join_all(voters.map(|voter| query_stateless(state, voter, deadline)));
+    let direct = known.iter().filter(|node| wanted(node.role));
+    let direct = join_all(direct.map(|node| query_node(&state.network, node.clone(), deadline)));
+    let (mut nodes, stateless) = tokio::join!(direct, indirect);
+    // Several voters list a node that has changed its source. Prefer one that could reach it.
+    let mut stateless: Vec<NodeStatus> = stateless.into_iter().flatten().collect();
+    stateless.sort_by_key(|node| !node.error.is_empty());
+    // The private addresses of two datacenters may overlap.
+    let key = |node: &NodeStatus| {
+        (node.status.as_ref().map(|status| status.datacenter.clone()), node.address.clone())
+    };
+    let mut listed: BTreeSet<_> = nodes.iter().map(key).collect();
+    for node in stateless {
+        if listed.insert(key(&node)) {
+            nodes.push(node);
+        }
+    }
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    nodes
+}
+
+/// Returns the status of the stateless nodes that `voter` knows, or nothing if `voter` is unreachable.
+async fn query_stateless(state: &AdminState, voter: &NodeInfo, deadline: Instant) -> Vec<NodeStatus> {
+    let peer = Peer::new(voter.address.as_str(), TrafficClass::Calls);
+    let (method, options) = (node_service::QUERY_STATELESS_NODES, CallOptions::until(deadline));
+    let response = state.network.call(&peer, method, &QueryStatelessNodesRequest {}, options).await;
+    response.map(|response| response.nodes).unwrap_or_default()
 }
 
 fn wan_link(wan_link: WanBytes) -> WanLinkStatus {
     let delay_us = u64::try_from(wan_link.delay.as_micros()).unwrap_or(u64::MAX);
     WanLinkStatus { from: wan_link.from.0, to: wan_link.to.0, delay_us, bytes: wan_link.bytes }
-}
-
-/// Queries one node. An unreachable node, or a different node at its address, is reported in the `error`
-/// field.
-async fn query_node(network: &Network, node: NodeInfo, deadline: Instant) -> NodeStatus {
-    let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
-    let options = CallOptions::until(deadline);
-    let response = network.call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, options).await;
-    let other_id = response
-        .as_ref()
-        .ok()
-        .map(|status| status.node)
-        .filter(|other_id| ![0, *other_id].contains(&node.id.0));
-    let error = match (&response, other_id) {
-        (Err(error), _) => error.message().to_owned(),
-        (Ok(_), Some(other_id)) => {
-            let name = &node.name;
-            format!(
-                "a new node, {}, responds at this address; run: trunkline nodes replace {name} {name}",
-                NodeId(other_id)
-            )
-        }
-        (Ok(_), None) => String::new(),
-    };
-    let status = response.unwrap_or_else(|_| GetStatusResponse {
-        name: node.name.clone(),
-        role: node.role.as_str().to_owned(),
-        datacenter: node.datacenter.0,
-        node: node.id.0,
-        ..GetStatusResponse::default()
-    });
-    NodeStatus { name: node.name, address: node.address, error, status: Some(status) }
 }

@@ -1,5 +1,4 @@
-//! HTTP pages of the admin listener: `/metrics` for Prometheus, `/health` for non-gRPC checks, and the
-//! probe's status page at `/`.
+//! HTTP pages of the admin listener: `/metrics` for Prometheus, and `/health` for non-gRPC checks.
 
 use std::sync::atomic::AtomicU64;
 
@@ -7,7 +6,7 @@ use bytes::Bytes;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use trunkline_transport::{Page, Pages, Wan};
 
@@ -15,13 +14,10 @@ use super::state::AdminState;
 
 const METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
-const HTML: &str = "text/html; charset=utf-8";
 
 pub(super) fn pages(state: &AdminState) -> Pages {
     let (metrics, wan, healthy) = (state.metrics.clone(), state.wan.clone(), state.healthy.clone());
-    let datacenter = state.datacenter.clone();
     Pages::new(move |path| match path {
-        "/" => metrics.status_pages.page(&datacenter).map(|html| page(200, HTML, html)),
         "/metrics" => Some(page(200, METRICS, metrics.text(process_metrics(wan.as_deref())))),
         "/health" if healthy() => Some(page(200, TEXT, "serving\n")),
         "/health" => Some(page(503, TEXT, "not serving\n")),
@@ -39,7 +35,7 @@ struct LinkLabels {
     to: String,
 }
 
-/// Returns the process-wide metrics: CPU time, memory and simulated WAN traffic.
+/// Returns the process-wide metrics: CPU time, memory, the version and simulated WAN traffic.
 pub(super) fn process_metrics(wan: Option<&Wan>) -> Registry {
     let mut registry = Registry::default();
     let usage = usage().unwrap_or_default();
@@ -47,6 +43,15 @@ pub(super) fn process_metrics(wan: Option<&Wan>) -> Registry {
     registry.register("process_cpu_seconds", "User and system CPU time of this process", cpu);
     let memory = ConstGauge::new(usage.resident_bytes);
     registry.register("process_resident_memory_bytes", "Resident memory of this process", memory);
+    let build = Family::<_, Gauge>::default();
+    build
+        .get_or_create(&[("version", env!("CARGO_PKG_VERSION")), ("commit", env!("TRUNKLINE_BUILT_COMMIT"))])
+        .set(1);
+    registry.register(
+        "trunkline_build_info",
+        "Always 1. The labels identify the binary of this process",
+        build,
+    );
     if let Some(wan) = wan {
         let bytes: Family<LinkLabels, Counter<u64, AtomicU64>> = Family::default();
         for link in wan.bytes() {

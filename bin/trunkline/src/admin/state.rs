@@ -12,6 +12,7 @@ use trunkline_wire::status::failed_precondition;
 
 use crate::environment::NodeSpec;
 use crate::metrics::Metrics;
+use crate::node_query::NodeInfo;
 use crate::startup_error::StartupError;
 
 /// Stops and starts individual nodes. Only `trunkline dev` implements this.
@@ -30,7 +31,7 @@ pub(crate) struct AdminState {
     /// Nodes of this process. Status reports include them even if the cluster map does not list them.
     pub(crate) nodes: Arc<[NodeInfo]>,
     pub(crate) metrics: Arc<Metrics>,
-    /// The listener's datacenter. Selects the status page that is served at `/`.
+    /// The listener's datacenter.
     pub(crate) datacenter: DatacenterName,
     pub(crate) healthy: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The simulated WAN. Set only in `trunkline dev`.
@@ -42,17 +43,6 @@ impl std::fmt::Debug for AdminState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("AdminState")
     }
-}
-
-/// The name, address and role of a node, which are available without contacting it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NodeInfo {
-    pub(crate) name: String,
-    pub(crate) address: String,
-    pub(crate) role: Role,
-    pub(crate) datacenter: DatacenterName,
-    /// 0 if unknown. Push and pop nodes generate a new ID on every start.
-    pub(crate) id: NodeId,
 }
 
 impl From<&NodeSpec> for NodeInfo {

@@ -80,9 +80,12 @@ fn check_nodes(file: &MapFile, map: &ClusterMap, datacenter: &DatacenterName) ->
         let members = || map.nodes_of(role).filter(|node| node.datacenter == *datacenter);
         let (count, actual) = (listed().count(), members().count());
         if count != actual {
+            let unknown = listed().find(|entry| members().all(|member| member.address != entry.address));
+            let unknown =
+                unknown.map_or_else(String::new, |entry| format!(" ({} is not a member)", entry.name));
             return Err(StartupError::new(format!(
-                "the file lists {count} {role} nodes in {datacenter}, but the existing cluster has {actual}; nodes \
-                 cannot be added to or removed from a datacenter"
+                "the file lists {count} {role} nodes in {datacenter}, but the existing cluster has {actual}{unknown}; \
+                 nodes cannot be added to or removed from a datacenter"
             )));
         }
         let is_original = |node: &&Node| {

@@ -116,7 +116,15 @@ async fn init_is_idempotent() {
 #[tokio::test(start_paused = true)]
 async fn init_and_add_reject_changes() {
     type Change = fn(&mut MapFile, usize);
-    let changes: [(Change, &str); 8] = [
+    let changes: [(Change, &str); 9] = [
+        (
+            |file, store| {
+                let mut new = file.nodes[store].clone();
+                (new.name, new.address) = ("nyc-new".to_owned(), "new:1".to_owned());
+                file.nodes.push(new);
+            },
+            "(nyc-new is not a member)",
+        ),
         (|file, store| file.nodes.push(file.nodes[store].clone()), "lists 3 message-store nodes in nyc"),
         (|file, store| drop(file.nodes.remove(store)), "lists 1 message-store nodes in nyc"),
         (|file, store| file.nodes[store].address = "other:1".to_owned(), "but the file does not"),

@@ -50,7 +50,7 @@ impl EmbeddedNodes {
             layout.check(&node.map())?;
         }
         let nodes = started.into_iter().map(|node| (node.identity().name.clone(), node)).collect();
-        let plans = plans.into_iter().map(|plan| (plan.name.clone(), plan)).collect();
+        let plans = layout.all_plans().into_iter().map(|plan| (plan.name.clone(), plan)).collect();
         let embedded = Self { env, client_routes, plans, nodes: Mutex::new(nodes) };
         Ok((Arc::new(embedded), listeners))
     }

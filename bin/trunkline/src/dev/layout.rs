@@ -85,7 +85,7 @@ pub(super) struct Layout {
     pub(super) base_port: u16,
     pub(super) data: PathBuf,
     pub(super) latency: WanLatency,
-    /// Whether each datacenter has a probe.
+    /// Whether the probes start with the cluster.
     pub(super) has_probes: bool,
 }
 
@@ -119,12 +119,16 @@ impl Layout {
         self.address(datacenter, ADMIN_PORT_OFFSET)
     }
 
-    /// All nodes, datacenter by datacenter.
+    /// The nodes that start with the cluster, datacenter by datacenter.
     pub(super) fn plans(&self) -> Vec<NodeSpec> {
-        let nodes: Vec<_> = NODES.into_iter().chain(self.has_probes.then_some(PROBE)).collect();
+        self.all_plans().into_iter().filter(|plan| self.has_probes || plan.role != Role::Probe).collect()
+    }
+
+    /// Like [`Self::plans`], but always with the probes, which can be started later.
+    pub(super) fn all_plans(&self) -> Vec<NodeSpec> {
         let mut plans = Vec::new();
         for datacenter in self.datacenters() {
-            plans.extend(nodes.iter().map(|node| self.plan(&datacenter, *node)));
+            plans.extend(NODES.into_iter().chain([PROBE]).map(|node| self.plan(&datacenter, node)));
         }
         plans
     }
@@ -209,7 +213,7 @@ impl Layout {
             (a.into(), b.into(), round_trip)
         });
         let wan = Wan::new(pairs, None);
-        for plan in self.plans() {
+        for plan in self.all_plans() {
             wan.add_address(plan.advertise, plan.datacenter);
         }
         wan

@@ -69,6 +69,7 @@ impl ServiceHooks {
             map_version,
             map_committed: self.map_committed(),
             ready: self.is_ready(shutdown),
+            version: format!("{} ({:.8})", env!("CARGO_PKG_VERSION"), env!("TRUNKLINE_BUILT_COMMIT")),
             ..service_status
         }
     }

@@ -13,7 +13,6 @@ use trunkline_types::{ClusterMap, Role};
 
 use crate::environment::Environment;
 use crate::startup_error::StartupError;
-use crate::status_pages::StatusPage;
 
 /// Watches the map that group 0 has committed. The value is `None` until the first commit.
 pub(super) type MapCommitted = watch::Receiver<Option<Arc<ClusterMap>>>;
@@ -22,8 +21,6 @@ pub(super) struct StartedService {
     pub(super) service: Service,
     /// Set only for message-id nodes.
     pub(super) map_committed: Option<MapCommitted>,
-    /// Set only for probes.
-    pub(super) status_page: Option<StatusPage>,
 }
 
 /// The dependencies from which a service is started.
@@ -59,7 +56,7 @@ impl ServiceDeps<'_> {
             Role::MessageId => return self.start_message_id().await,
             Role::Probe => return self.start_probe().await,
         };
-        Ok(StartedService { service, map_committed: None, status_page: None })
+        Ok(StartedService { service, map_committed: None })
     }
 
     async fn start_probe(self) -> Result<StartedService, StartupError> {
@@ -68,8 +65,8 @@ impl ServiceDeps<'_> {
         let transport = transport.with_credentials(&self.env.probe_credentials).map_err(StartupError::new)?;
         let ctx = NodeContext { network: Network::new(transport), ..self.ctx.clone() };
         let (options, shutdown) = (self.env.options.probe.clone(), self.shutdown.clone());
-        let started = trunkline_probe::start(ctx, options, shutdown, self.registry).await?;
-        Ok(StartedService { service: started.service, map_committed: None, status_page: Some(started.page) })
+        let service = trunkline_probe::start(ctx, options, shutdown, self.registry).await?;
+        Ok(StartedService { service, map_committed: None })
     }
 
     async fn start_message_id(mut self) -> Result<StartedService, StartupError> {
@@ -77,7 +74,7 @@ impl ServiceDeps<'_> {
         let ((consensus, raft), options) = (self.consensus().await?, self.env.options.message_id.clone());
         let started = trunkline_message_id::start(ctx, consensus, options, shutdown, self.registry).await?;
         let service = with_raft(raft, started.service);
-        Ok(StartedService { service, map_committed: Some(started.map), status_page: None })
+        Ok(StartedService { service, map_committed: Some(started.map) })
     }
 
     fn storage(&self) -> Result<Arc<RocksStorage>, StartupError> {

@@ -1,5 +1,6 @@
 //! The steps of a node's start-up, and the task that starts its service.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
@@ -11,14 +12,15 @@ use trunkline_storage::RocksStorage;
 use trunkline_telemetry::MissingParent;
 use trunkline_transport::Routes;
 use trunkline_types::{ClusterMap, Incarnation, NodeId, NodeStatus};
-use trunkline_wire::internal::GetStatusResponse;
+use trunkline_wire::internal::{GetStatusRequest, GetStatusResponse};
 
-use super::hooks::{Getter, ServiceHooks};
+use super::hooks::ServiceHooks;
 use super::services::{MapCommitted, ServiceDeps, StartedService};
 use crate::client_listener::{ClientRoutes, ReadyCheck};
 use crate::environment::{Environment, NodeSpec};
 use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
+use crate::node_service::StatusGetter;
 use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
 use crate::traced::traced;
 
@@ -35,6 +37,7 @@ pub(super) enum StartupStage {
 
 pub(super) fn os_process(spec: &NodeSpec, env: &Environment) -> OsProcess {
     let process = OsProcess::new(abort_handler(spec.name.clone()))
+        .with_node_name(&spec.name)
         .with_refusal_handler(exit_handler(spec.name.clone()));
     process.with_failure_timeout(env.options.timeouts.failure)
 }
@@ -98,10 +101,10 @@ pub(super) fn status_getter(
     hooks: &Arc<ServiceHooks>,
     shutdown: &Shutdown,
     metrics: &Arc<Metrics>,
-) -> Getter<GetStatusResponse> {
+) -> StatusGetter {
     let (ctx, hooks, shutdown, metrics) = (ctx.clone(), hooks.clone(), shutdown.clone(), metrics.clone());
-    Arc::new(move || GetStatusResponse {
-        stats: metrics.values(&ctx.identity.name),
+    Arc::new(move |request: GetStatusRequest| GetStatusResponse {
+        stats: if request.skip_stats { BTreeMap::new() } else { metrics.values(&ctx.identity.name) },
         ..hooks.status(&ctx.identity, ctx.map().version, &shutdown)
     })
 }
@@ -133,7 +136,6 @@ impl ServiceStarter {
         };
         if !first.should_run(me, role) {
             stage_tx.send_replace(StartupStage::Waiting);
-            tracing::info!(node = identity.name, id = %me, "new node is waiting to be added to the cluster map");
         }
         let is_settled =
             |map: &Arc<ClusterMap>| map.should_run(me, role) || ensure_not_replaced("", me, map).is_err();
@@ -142,7 +144,19 @@ impl ServiceStarter {
         ensure_not_replaced(&identity.name, me, &settled).map(|()| true)
     }
 
+    fn start_event_logs(&self) {
+        let (ctx, hooks, shutdown) = (self.ctx.clone(), self.hooks.clone(), self.shutdown.clone());
+        let status = move || hooks.status(&ctx.identity, ctx.map().version, &shutdown);
+        // `trunkline dev` initializes its cluster itself, and prints one text when all nodes are ready.
+        let is_dev = self.env.wan.is_some();
+        self.env.events.watch_node(&self.ctx, status, !is_dev);
+        if let (Some(directory), Some(storage)) = (&self.directory, &self.storage) {
+            self.env.events.watch_disk(&self.ctx, directory.path(), storage.clone());
+        }
+    }
+
     pub(super) async fn run(self, stage_tx: &watch::Sender<StartupStage>) -> Result<(), StartupError> {
+        self.start_event_logs();
         if !self.wait_for_role(stage_tx).await? {
             return Ok(());
         }
@@ -152,6 +166,7 @@ impl ServiceStarter {
         let values = [name.clone(), identity.role.as_str().to_owned(), identity.datacenter.0.clone()];
         let labels = NODE_LABELS.into_iter().zip(values).map(|(label, value)| (label.into(), value.into()));
         let mut registry = Registry::with_prefix_and_labels("trunkline", labels);
+        self.env.events.peers(&identity.datacenter).register(&mut registry);
         if let Some(storage) = &self.storage {
             storage.register(&mut registry);
         }
@@ -164,11 +179,7 @@ impl ServiceStarter {
             registry: &mut registry,
         };
         let started = deps.start().await.map_err(|why| why.with_prefix(&name))?;
-        let StartedService { service, map_committed, status_page } = started;
-        if let Some(status_page) = status_page {
-            let datacenter = identity.datacenter.clone();
-            self.env.metrics.status_pages.put(name.clone(), datacenter, status_page);
-        }
+        let StartedService { service, map_committed } = started;
         self.env.metrics.put(name, registry);
         if let Some(map_committed) = map_committed {
             self.hooks.watch_committed_map(map_committed.clone());

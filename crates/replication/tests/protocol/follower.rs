@@ -166,3 +166,17 @@ fn lag_counts_from_when_the_store_fell_behind() {
         );
     }
 }
+
+#[test]
+fn lag_does_not_grow_while_the_store_keeps_up() {
+    let mut store = Store::with_log(SIBLING, 4);
+    let mut follower = follower(&store, &[SIBLING]);
+    follower.on_announcements_done(&store, SIBLING, ms(0));
+    for (now, durable_end, time) in
+        [(100, 4, 0), (200, 10, 100), (300, 20, 100), (400, 20, 200), (500, 20, 300)]
+    {
+        store.set_end(SIBLING, durable_end);
+        store.acks.insert((SIBLING, SIBLING), durable_end + 2);
+        assert_eq!(follower.lag(&store, ms(now))[0].time, ms(time), "at {now}");
+    }
+}

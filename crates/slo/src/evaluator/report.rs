@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::indicator::{Indicator, Violation};
-use crate::windows::{Alert, EventCounts, Verdict};
+use crate::windows::{EventCounts, Verdict};
 
 /// The number of the probe's pushes that were stored, were rejected, or have an unknown outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,15 +46,13 @@ pub struct IndicatorReport {
     pub count: EventCounts,
     /// Whether the SLO was met in the report's window.
     pub verdict: Verdict,
-    /// The median latency of successful events over the last 30 to 60 minutes, or `None` if there were none.
+    /// The median latency of the successful events in the window (at most the latest 4,096), or `None` if there were none.
     pub p50: Option<Duration>,
     /// The 99th percentile of the same latencies.
     pub p99: Option<Duration>,
     /// The remaining fraction of the 28-day error budget. Negative if the budget is overspent.
     pub budget_left: f64,
-    /// The first burn-rate alert that is firing, if any.
-    pub alert: Option<Alert>,
-    /// The burn rate over the last hour. At a rate of 1, the budget lasts exactly 28 days.
+    /// The burn rate over [`Report::burn_window`]. At a rate of 1, the budget lasts exactly 28 days.
     pub burn_rate: f64,
 }
 
@@ -75,6 +73,10 @@ pub struct ViolationReport {
 pub struct Report {
     /// The time since the probe started.
     pub now: Duration,
+    /// The time that the verdicts, event counts and latencies cover. It is at most `now`.
+    pub window: Duration,
+    /// The time that the burn rates cover: about an hour, but at most `now`.
+    pub burn_window: Duration,
     /// The worst verdict of all entries.
     pub verdict: Verdict,
     /// One entry per indicator.

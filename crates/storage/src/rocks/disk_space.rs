@@ -2,9 +2,12 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use trunkline_types::ByteSize;
+
+use crate::forecast::Forecast;
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RESERVE_MAX: u64 = 20 << 30;
@@ -16,6 +19,18 @@ pub(super) struct DiskSpace {
     path: PathBuf,
     reserve: Option<ByteSize>,
     enough: AtomicBool,
+    status: Mutex<Option<DiskStatus>>,
+}
+
+/// The free space of the file system that holds a database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskStatus {
+    /// The free space, including the reserve.
+    pub free: ByteSize,
+    /// The free space below which a store rejects pushes.
+    pub reserve: ByteSize,
+    /// The time until only the reserve is free. `None` if there is no forecast yet, or if it exceeds a year.
+    pub time_left: Option<Duration>,
 }
 
 /// The usage of the whole file system, in bytes.
@@ -23,13 +38,15 @@ pub(super) struct DiskSpace {
 pub(super) struct DiskUsage {
     pub(super) used: u64,
     pub(super) free: u64,
+    pub(super) reserve: u64,
     /// The free bytes that can be used before pushes are rejected.
     pub(super) above_reserve: u64,
 }
 
 impl DiskSpace {
     pub(super) fn new(path: &Path, reserve: Option<ByteSize>) -> Self {
-        let disk_space = Self { path: path.to_owned(), reserve, enough: AtomicBool::new(true) };
+        let disk_space =
+            Self { path: path.to_owned(), reserve, enough: AtomicBool::new(true), status: Mutex::new(None) };
         disk_space.refresh();
         disk_space
     }
@@ -43,22 +60,26 @@ impl DiskSpace {
     pub(super) fn refresh(&self) -> Option<DiskUsage> {
         let disk = fs2::statvfs(&self.path).ok()?;
         let (total, free) = (disk.total_space(), disk.available_space());
-        let reserve = self.reserve.map_or_else(|| default_reserve(total), |reserve| reserve.as_u64());
-        let enough = free >= reserve;
-        if self.enough.swap(enough, Ordering::Relaxed) != enough {
-            report(&self.path, enough, free, reserve);
-        }
-        let used = total.saturating_sub(free);
-        Some(DiskUsage { used, free, above_reserve: free.saturating_sub(reserve) })
+        let reserve = self.reserve(total);
+        self.enough.store(free >= reserve, Ordering::Relaxed);
+        // As in `df`, the blocks that only root may use count as neither used nor free.
+        let used = total.saturating_sub(disk.free_space());
+        Some(DiskUsage { used, free, reserve, above_reserve: free.saturating_sub(reserve) })
     }
-}
 
-fn report(path: &Path, enough: bool, free: u64, reserve: u64) {
-    let path = path.display();
-    if enough {
-        tracing::info!(%path, free, reserve, "the disk has room again");
-    } else {
-        tracing::warn!(%path, free, reserve, "the disk is below its reserve: pushes are refused");
+    /// Sets the value of [`Self::status`].
+    pub(super) fn publish(&self, disk: DiskUsage, forecast: Forecast) {
+        let reserve = ByteSize(disk.reserve);
+        let status = DiskStatus { free: ByteSize(disk.free), reserve, time_left: forecast.time_left() };
+        *self.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+    }
+
+    pub(super) fn status(&self) -> Option<DiskStatus> {
+        *self.status.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn reserve(&self, total: u64) -> u64 {
+        self.reserve.map_or_else(|| default_reserve(total), |reserve| reserve.as_u64())
     }
 }
 

@@ -1,6 +1,6 @@
 //! A database's Prometheus metrics.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -10,7 +10,7 @@ use rocksdb::Options;
 use rocksdb::statistics::Ticker;
 
 use super::disk_space::DiskUsage;
-use crate::forecast::{Forecast, UsageHistory};
+use crate::forecast::{DAY_SECONDS, Forecast, UsageHistory};
 
 #[derive(Clone, Debug)]
 pub(super) struct Metrics {
@@ -19,16 +19,18 @@ pub(super) struct Metrics {
     pub(super) commit: Histogram,
     pub(super) group: Histogram,
     pub(super) waiting: Gauge,
+    used: Gauge,
     free: Gauge,
+    usable: Gauge,
     /// NaN while it is unknown.
     growth: Gauge<f64, AtomicU64>,
     /// NaN while it is unknown, and infinite if the disk is not filling up.
-    days_left: Gauge<f64, AtomicU64>,
+    time_left: Gauge<f64, AtomicU64>,
     pub(super) disk_reads: Counter,
     pub(super) memory_reads: Counter,
     pub(super) replays: Counter,
-    pub(super) file_reads: Gauge,
-    pub(super) filtered: Gauge,
+    pub(super) file_reads: Counter,
+    pub(super) filtered: Counter,
 }
 
 /// RocksDB's read counters since the database was opened.
@@ -68,32 +70,38 @@ impl Default for Metrics {
             commit: Histogram::new(exponential_buckets(0.000_1, 2.0, 16)),
             group: Histogram::new(exponential_buckets(1.0, 4.0, 8)),
             waiting: Gauge::default(),
+            used: Gauge::default(),
             free: Gauge::default(),
+            usable: Gauge::default(),
             growth: unknown(),
-            days_left: unknown(),
+            time_left: unknown(),
             disk_reads: Counter::default(),
             memory_reads: Counter::default(),
             replays: Counter::default(),
-            file_reads: Gauge::default(),
-            filtered: Gauge::default(),
+            file_reads: Counter::default(),
+            filtered: Counter::default(),
         }
     }
 }
 
 impl Metrics {
     pub(super) fn set_read_stats(&self, reads: ReadStats) {
-        self.file_reads.set(i64::try_from(reads.files).unwrap_or(i64::MAX));
-        self.filtered.set(i64::try_from(reads.filtered).unwrap_or(i64::MAX));
+        self.file_reads.inner().store(reads.files, Ordering::Relaxed);
+        self.filtered.inner().store(reads.filtered, Ordering::Relaxed);
     }
 
     /// Updates the disk gauges. `history` must include the latest sample.
     pub(super) fn set_disk_usage(&self, disk: DiskUsage, history: &UsageHistory) {
-        self.free.set(i64::try_from(disk.free).unwrap_or(i64::MAX));
-        self.growth.set(history.growth().map_or(f64::NAN, f64::round));
-        self.days_left.set(match history.forecast(disk.above_reserve) {
+        for (gauge, bytes) in
+            [(&self.usable, disk.above_reserve), (&self.free, disk.free), (&self.used, disk.used)]
+        {
+            gauge.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        }
+        self.growth.set(history.growth().map_or(f64::NAN, |per_day| per_day / DAY_SECONDS));
+        self.time_left.set(match history.forecast(disk.above_reserve) {
             Forecast::Unknown => f64::NAN,
             Forecast::Steady => f64::INFINITY,
-            Forecast::Days(days) => (days * 10.0).round() / 10.0,
+            Forecast::Days(days) => (days * DAY_SECONDS).round(),
         });
     }
 
@@ -118,29 +126,34 @@ impl Metrics {
             Unit::Bytes,
             self.waiting.clone(),
         );
-        registry.register_with_unit(
-            "free",
-            "Free space on the disk of the data directory",
-            Unit::Bytes,
-            self.free.clone(),
-        );
+        for (name, help, gauge) in [
+            (
+                "used",
+                "Used space on the disk of the data directory, including other programs' files",
+                &self.used,
+            ),
+            ("free", "Free space on the disk of the data directory", &self.free),
+            ("usable", "Free space above `storage.disk-reserve`. At 0, a store rejects pushes", &self.usable),
+        ] {
+            registry.register_with_unit(name, help, Unit::Bytes, gauge.clone());
+        }
         registry.register(
-            "growth_bytes_per_day",
-            "Daily growth of the used disk space. NaN until `storage.forecast-after` has passed",
+            "growth_bytes_per_second",
+            "Growth of the used disk space, averaged over about a day. NaN until `storage.forecast-after` has passed",
             self.growth.clone(),
         );
         registry.register(
-            "days_left",
-            "Days until the disk is full at the current growth rate. +Inf means more than a year, and NaN that there is no estimate yet",
-            self.days_left.clone(),
+            "time_left_seconds",
+            "Time until the disk is full at the current growth rate. +Inf means more than a year, and NaN that there is no estimate yet",
+            self.time_left.clone(),
         );
         registry.register("disk_reads", "Database reads that needed disk access", self.disk_reads.clone());
         registry.register("memory_reads", "Database reads served from memory", self.memory_reads.clone());
         registry.register("replays", "Bulk reads of old rows", self.replays.clone());
-        registry.register("file_reads", "File reads by RocksDB since startup", self.file_reads.clone());
+        registry.register("file_reads", "File reads by RocksDB", self.file_reads.clone());
         registry.register(
             "bloom_filter_skips",
-            "Table lookups that a Bloom filter has avoided since startup",
+            "Table lookups that a Bloom filter has avoided",
             self.filtered.clone(),
         );
     }
@@ -154,7 +167,7 @@ mod tests {
 
     use super::*;
 
-    const DISK: DiskUsage = DiskUsage { used: 50, free: 70_000, above_reserve: 60_000 };
+    const DISK: DiskUsage = DiskUsage { used: 50, free: 70_000, reserve: 10_000, above_reserve: 60_000 };
 
     fn encoded(metrics: &Metrics) -> String {
         let (mut registry, mut text) = (Registry::default(), String::new());
@@ -172,24 +185,23 @@ mod tests {
     }
 
     #[test]
-    fn days_left_is_exported() {
-        // 24,000 bytes a day.
-        let text = report(|second| second / 3 * 10 / 12);
-        assert!(text.contains("\nstorage_days_left 2.5\n"), "{text}");
+    fn time_left_is_exported() {
+        let text = report(|second| 2 * second);
+        assert!(text.contains("\nstorage_time_left_seconds 30000.0\n"), "{text}");
         assert!(text.contains("\nstorage_free_bytes 70000\n"), "{text}");
     }
 
     #[test]
-    fn steady_disk_has_infinite_days_left() {
+    fn steady_disk_has_infinite_time_left() {
         let text = report(|_| 50);
-        assert!(text.contains("\nstorage_days_left inf\n"), "{text}");
-        assert!(text.contains("\nstorage_growth_bytes_per_day 0.0\n"), "{text}");
+        assert!(text.contains("\nstorage_time_left_seconds inf\n"), "{text}");
+        assert!(text.contains("\nstorage_growth_bytes_per_second 0.0\n"), "{text}");
     }
 
     #[test]
     fn forecast_is_initially_unknown() {
         let text = encoded(&Metrics::default());
-        assert!(text.contains("\nstorage_days_left NaN\n"), "{text}");
-        assert!(text.contains("\nstorage_growth_bytes_per_day NaN\n"), "{text}");
+        assert!(text.contains("\nstorage_time_left_seconds NaN\n"), "{text}");
+        assert!(text.contains("\nstorage_growth_bytes_per_second NaN\n"), "{text}");
     }
 }

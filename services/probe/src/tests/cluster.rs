@@ -134,12 +134,23 @@ impl FakeCluster {
                 }
                 async move {
                     let created = CreateTopicResponse { topic: Some(topic(request.topic)) };
-                    if is_rejected { Err(Status::resource_exhausted("there are enough")) } else { Ok(created) }
+                    if is_rejected {
+                        Err(Status::resource_exhausted("there are enough"))
+                    } else {
+                        Ok(created)
+                    }
                 }
             })
             .unary(topic_service::GET_TOPIC, move |_, request| {
                 let (_, watermark, _) = get.readable(at, &request.topic, u64::MAX);
-                async move { Ok(GetTopicResponse { topic: Some(topic(request.topic)), watermark, earliest: 1 }) }
+                async move {
+                    Ok(GetTopicResponse {
+                        topic: Some(topic(request.topic)),
+                        watermark,
+                        earliest: 1,
+                        stats: None,
+                    })
+                }
             })
             .unary(topic_service::LIST_TOPICS, move |_, request| {
                 let names = list.topics().into_iter().filter(|name| name.starts_with(&request.prefix));

@@ -99,19 +99,17 @@ fn tail_and_describe(dev: &Dev) {
     assert_eq!(read.len(), 2);
     assert_eq!(read[1]["payload_base64"].as_str(), Some("/wD+"));
     assert!(read[1].get("payload").is_none(), "text, or base64 where it is none: {}", read[1]);
-    let status = rows(&dev.cli(&["status", "--json"]));
+    // The exit code depends on how full this machine's disk is.
+    let status = rows(&String::from_utf8_lossy(&dev.run(&["status", "--json"]).stdout));
     let stores: Vec<_> = status.iter().filter(|row| row["role"] == "message-store").collect();
     let reports_free_space =
         |row: &&Value| row["stats"]["storage_free_bytes"].as_f64().is_some_and(|free| free > 0.0);
     assert!(stores.len() == 6 && stores.iter().all(reports_free_space), "{stores:?}");
     let subscriptions = rows(&dev.cli(&["subscriptions", "list", "--json"]));
     assert_eq!(subscriptions[0]["consumer"].as_str(), Some("billing"));
-    for command in [
-        &["status"][..],
-        &["lag"],
-        &["topics", "describe", "orders"],
-        &["subscriptions", "describe", "orders", "billing"],
-    ] {
+    for command in
+        [&["lag"][..], &["topics", "describe", "orders"], &["subscriptions", "describe", "orders", "billing"]]
+    {
         assert!(!dev.cli(command).is_empty(), "{command:?} prints nothing");
     }
 }

@@ -52,8 +52,9 @@ async fn partition_delays_only_affected_pairs() {
     }
     let (late, good) = (messages(&dev, "nyc", "mci", "late"), messages(&dev, "nyc", "mci", "good"));
     assert!(late * 4 < good, "{late} of {good} messages from nyc to mci are late");
-    eventually(TIMEOUT, "the page to say so", async || {
-        dev.page("/").contains("nyc-probe: an SLO is violated").then_some(())
+    let slos = || String::from_utf8_lossy(&dev.run(&["slo"]).stdout).into_owned();
+    eventually(TIMEOUT, "`trunkline slo` to report it", async || {
+        slos().contains("nyc-probe: violated").then_some(())
     })
     .await;
     let metrics = dev.page("/metrics");
@@ -71,7 +72,7 @@ async fn partition_delays_only_affected_pairs() {
         (messages(&dev, "sea", "nyc", "good") > before + 5).then_some(())
     })
     .await;
-    assert_eq!(sum(&dev.page("/metrics"), "trunkline_probe_violations_total", &[]), 0, "{}", dev.page("/"));
+    assert_eq!(sum(&dev.page("/metrics"), "trunkline_probe_violations_total", &[]), 0, "{}", slos());
     dev.stop().await;
 }
 

@@ -63,7 +63,15 @@ impl MapUpdater {
     pub(super) async fn poll(self, ctx: NodeContext, own_address: String, seeds: Vec<String>) {
         let NodeContext { map, network, process, .. } = ctx.clone();
         let datacenter = ctx.identity.datacenter.clone();
-        let poller = MapPoller { map, network, process, datacenter, own_address: Some(own_address), seeds };
+        let poller = MapPoller {
+            map,
+            network,
+            process,
+            datacenter,
+            own_address: Some(own_address),
+            seeds,
+            caller: None,
+        };
         let offer = |map| {
             self.update(&map);
             std::future::ready(Ok::<_, Infallible>(()))

@@ -41,8 +41,15 @@ async fn poller_leaves_a_source_that_is_not_ready() {
     }
     let NodeContext { mut map, network, process, .. } = pop.ctx.clone();
     let (datacenter, sender) = (pop.ctx.identity.datacenter.clone(), pop.map_sender());
-    let poller =
-        MapPoller { map: map.clone(), network, process, datacenter, own_address: None, seeds: Vec::new() };
+    let poller = MapPoller {
+        map: map.clone(),
+        network,
+        process,
+        datacenter,
+        own_address: None,
+        seeds: Vec::new(),
+        caller: None,
+    };
     let offer = move |map| {
         sender.send_replace(Arc::new(map));
         std::future::ready(Ok::<_, Infallible>(()))

@@ -15,7 +15,9 @@ const ADMIN_REQUEST_BYTES_MAX: usize = 16 << 10;
 
 const ADMIN_SERVICES: [&str; 2] =
     ["/trunkline.internal.v1.AdminService/", "/trunkline.internal.v1.AccessService/"];
-const OTHER_METHODS: [&str; 9] = [
+/// Monitoring and the console call these methods every few seconds, and they change nothing.
+const POLLED_METHODS: [&str; 2] = [admin_service::STATUS.path(), admin_service::GET_SLOS.path()];
+const OTHER_METHODS: [&str; 10] = [
     topic_service::CREATE_TOPIC.path(),
     topic_service::UPDATE_TOPIC.path(),
     topic_service::DELETE_TOPIC.path(),
@@ -23,13 +25,15 @@ const OTHER_METHODS: [&str; 9] = [
     pop_service::SEEK.path(),
     pop_service::UPDATE_SUBSCRIPTION.path(),
     pop_service::DELETE_SUBSCRIPTION.path(),
+    pop_service::REDRIVE_DEAD_LETTERS.path(),
     node_service::BOOTSTRAP.path(),
     map_service::ADD_DATACENTERS.path(),
 ];
 
 /// Returns whether every call of the method at `path` gets an audit record.
 pub(crate) fn is_administrative(path: &str) -> bool {
-    OTHER_METHODS.contains(&path) || ADMIN_SERVICES.iter().any(|service| path.starts_with(service))
+    let is_admin_service = ADMIN_SERVICES.iter().any(|service| path.starts_with(service));
+    OTHER_METHODS.contains(&path) || (is_admin_service && !POLLED_METHODS.contains(&path))
 }
 
 /// Returns the target of a call, such as `topic=orders consumer=billing`. Returns `None` if the request is malformed or
@@ -49,6 +53,9 @@ pub(super) fn describe(path: &str, request: &[u8]) -> Option<String> {
         })
         .or_else(|| {
             call.decode(pop_service::DELETE_SUBSCRIPTION).map(|r| subscription(&r.topic, &r.consumer))
+        })
+        .or_else(|| {
+            call.decode(pop_service::REDRIVE_DEAD_LETTERS).map(|r| subscription(&r.topic, &r.consumer))
         })
         .or_else(|| call.decode(node_service::BOOTSTRAP).map(|_| "cluster map".to_owned()))
         .or_else(|| call.decode(map_service::ADD_DATACENTERS).map(|_| "cluster map".to_owned()))
@@ -131,6 +138,12 @@ mod tests {
         );
         let request = CutRequest { datacenter: "sea".into() };
         assert_eq!(describe_call(admin_service::CUT, &request), r#"datacenter: "sea""#);
+    }
+
+    #[test]
+    fn status_polls_are_not_recorded() {
+        assert!(!is_administrative(admin_service::STATUS.path()));
+        assert!(is_administrative(admin_service::CONFIRM_COMMIT_TIME.path()));
     }
 
     #[test]

@@ -1,0 +1,51 @@
+//! Derives a cluster's problems from the status of its nodes. The admin listener calls [`assess`], and
+//! `trunkline status` and the web console display the result.
+//!
+//! This crate is pure: it has no I/O and no clock. `summary` aggregates the reports of the nodes, and `problems`
+//! has the rules that find problems in them.
+
+mod problems;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+use trunkline_types::ClusterMap;
+use trunkline_wire::internal::{DiskStatus, ProblemSeverity, StatusResponse};
+
+/// Sets the derived fields of `response`: `problems`, `groups`, `replication`, and each node's `state` and `disk`.
+///
+/// The inputs are `map`, which has version 0 if the cluster is not initialized, and the fields `nodes`, `datacenter`
+/// and `cut_off`.
+pub fn assess(response: &mut StatusResponse, map: &ClusterMap) {
+    for node in &mut response.nodes {
+        node.state = summary::node_state(node, map).into();
+        node.disk = summary::disk(node);
+    }
+    response.groups = summary::groups(&response.nodes, map);
+    response.replication = summary::replication(&response.nodes);
+    response.problems = problems::find(response, map);
+}
+
+/// Returns whether the cluster has no problem that is more severe than a notice.
+pub fn is_healthy(response: &StatusResponse) -> bool {
+    response.problems.iter().all(|problem| problem.severity() == ProblemSeverity::Notice)
+}
+
+/// Returns the used share of a disk, from 0 to 100, rounded down.
+pub fn used_percent(disk: &DiskStatus) -> u64 {
+    let size = disk.used_bytes.saturating_add(disk.free_bytes);
+    disk.used_bytes.saturating_mul(100).checked_div(size).unwrap_or(0)
+}
+
+/// Formats the time until a disk is full, such as "34 days" or "5 hours". Returns "full", "steady" if the disk lasts
+/// more than a year, or "-" if there is no estimate yet.
+pub fn disk_left(disk: &DiskStatus) -> String {
+    match disk.days_left {
+        _ if disk.full => "full".to_owned(),
+        Some(days) if days >= 2.0 => format!("{days:.0} days"),
+        Some(days) if days * 24.0 >= 2.0 => format!("{:.0} hours", days * 24.0),
+        Some(days) => format!("{:.0} minutes", days * 24.0 * 60.0),
+        None if disk.steady => "steady".to_owned(),
+        None => "-".to_owned(),
+    }
+}

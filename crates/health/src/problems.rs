@@ -1,0 +1,395 @@
+//! The rules that find problems. They report causes and omit symptoms: a datacenter that is cut off is one problem,
+//! not one for each of its nodes, Raft groups and replication streams.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use trunkline_placement::replicas_in;
+use trunkline_types::{Bucket, ClusterMap, Datacenter, NodeId, Role};
+use trunkline_wire::internal::ProblemSeverity::{self, Critical, Notice, Warning};
+use trunkline_wire::internal::{
+    DiskStatus, GetStatusResponse, NodeState, NodeStatus, Problem, SloVerdict, StatusResponse,
+};
+
+use crate::summary::{has_quorum, is_running, reports};
+use crate::{disk_left, used_percent};
+
+/// The replication lag from which there is a problem. A node that restarts is back sooner.
+const LAG_MS: u64 = 5_000;
+/// The capacity plan fills a disk to 85%, and never expects less than 16 days to be left.
+const DISK_PERCENT: u64 = 90;
+const DISK_DAYS: f64 = 14.0;
+const DISK_DAYS_CRITICAL: f64 = 1.0;
+/// The number of names that a summary lists before it counts the rest.
+const NAMES_MAX: usize = 3;
+
+/// Returns the problems, most severe first. The other derived fields of `response` must be set.
+pub(crate) fn find(response: &StatusResponse, map: &ClusterMap) -> Vec<Problem> {
+    if map.version == 0 {
+        let summary = "the cluster is not initialized, or this process cannot reach its seeds";
+        let next_step = "Start the nodes of all datacenters, and run `trunkline cluster init --map FILE`. If that is \
+                         done, check the addresses in the setting `cluster.seeds`.";
+        return vec![problem(Critical, "not_initialized", summary, next_step)];
+    }
+    let cluster = Cluster::new(response, map);
+    // Problems of equal severity keep this order, in which causes come first.
+    let mut problems = cluster.datacenters();
+    problems.extend(cluster.disks());
+    problems.extend(cluster.nodes());
+    for datacenter in map.datacenters.iter().filter(|datacenter| cluster.is_reachable(&datacenter.name.0)) {
+        problems.extend(cluster.buckets_without_store(datacenter));
+        problems
+            .extend([Role::Push, Role::Pop].into_iter().filter_map(|role| cluster.missing(role, datacenter)));
+    }
+    problems.extend(cluster.replication());
+    if !cluster.is_isolated() {
+        let leaderless = cluster.groups();
+        // Voters are not ready without a leader.
+        problems.extend(cluster.not_ready().filter(|_| leaderless.is_empty()));
+        problems.extend(leaderless);
+    }
+    problems.extend([cluster.copying(), cluster.slos(), cluster.versions()].into_iter().flatten());
+    problems.sort_by_key(|problem| Reverse(problem.severity));
+    problems
+}
+
+/// The cluster as seen from the datacenter in which the status was requested.
+struct Cluster<'a> {
+    response: &'a StatusResponse,
+    map: &'a ClusterMap,
+    /// The datacenters in which at least one node has responded.
+    reachable: BTreeSet<&'a str>,
+}
+
+impl<'a> Cluster<'a> {
+    fn new(response: &'a StatusResponse, map: &'a ClusterMap) -> Self {
+        let responded = reports(&response.nodes).filter(|(node, _)| node.state() != NodeState::Unreachable);
+        Self { response, map, reachable: responded.map(|(_, status)| status.datacenter.as_str()).collect() }
+    }
+
+    fn is_reachable(&self, datacenter: &str) -> bool {
+        self.reachable.contains(datacenter)
+    }
+
+    /// Returns the reports of the nodes that have responded with the expected identity.
+    fn running(&self) -> impl Iterator<Item = &'a GetStatusResponse> + use<'a> {
+        reports(&self.response.nodes).filter(|(node, _)| is_running(node)).map(|(_, status)| status)
+    }
+
+    fn has_running(&self, role: Role, datacenter: &str) -> bool {
+        self.running().any(|status| status.role == role.as_str() && status.datacenter == datacenter)
+    }
+
+    fn running_ids(&self) -> BTreeSet<NodeId> {
+        self.running().map(|status| NodeId(status.node)).collect()
+    }
+
+    /// Returns the names of the active datacenters other than the one in which the status was requested.
+    fn remote(&self) -> Vec<&'a str> {
+        let names = self.map.active_datacenters().map(|datacenter| datacenter.name.0.as_str());
+        names.filter(|name| *name != self.response.datacenter).collect()
+    }
+
+    /// Returns whether several datacenters are unreachable, and no other is. The likely cause is then the local network.
+    fn is_isolated(&self) -> bool {
+        let remote = self.remote();
+        remote.len() > 1 && !remote.iter().any(|name| self.is_reachable(name))
+    }
+
+    fn datacenters(&self) -> Vec<Problem> {
+        if !self.is_isolated() {
+            return self
+                .map
+                .datacenters
+                .iter()
+                .filter_map(|datacenter| self.datacenter(datacenter))
+                .collect();
+        }
+        let (local, remote) = (&self.response.datacenter, list(&self.remote()));
+        let summary = format!("datacenter {local} is cut off from {remote}, or they are down");
+        let next_step = self.heal_command().unwrap_or_else(|| {
+            format!(
+                "Run `trunkline status` in another datacenter. If that works, repair the network of {local}. Until \
+                 then, {local} accepts LOCAL pushes, but its consumers receive no new messages."
+            )
+        });
+        vec![located(local, problem(Critical, "datacenter_cut_off", summary, next_step))]
+    }
+
+    fn datacenter(&self, datacenter: &Datacenter) -> Option<Problem> {
+        let name = datacenter.name.0.as_str();
+        let found = match (self.is_reachable(name), datacenter.lost) {
+            (true, false) => return None,
+            (true, true) => problem(
+                Warning,
+                "datacenter_lost",
+                format!("datacenter {name} responds, but is declared lost"),
+                format!("Run `trunkline datacenters declare-recovered {name}`."),
+            ),
+            (false, true) => problem(
+                Warning,
+                "datacenter_lost",
+                format!("datacenter {name} is declared lost"),
+                "Rebuild it as described in docs/operations/lost-datacenter.md.",
+            ),
+            (false, false) => {
+                let next_step = self.heal_command().unwrap_or_else(|| {
+                    format!(
+                        "Check the network and the machines of {name}. It catches up automatically when it returns. \
+                         For a long outage, see docs/operations/lost-datacenter.md."
+                    )
+                });
+                let from = self.disconnected_from(name);
+                let from = if from.is_empty() { String::new() } else { format!(" from {}", list(&from)) };
+                let severity = if datacenter.is_active() { Critical } else { Warning };
+                let summary = format!("datacenter {name} is unreachable{from}");
+                problem(severity, "datacenter_unreachable", summary, next_step)
+            }
+        };
+        Some(located(name, found))
+    }
+
+    /// Returns the reachable datacenters that have no contact with `unreachable`: the local one, and those whose stores
+    /// have no replication stream from it.
+    fn disconnected_from(&self, unreachable: &str) -> Vec<&'a str> {
+        let has_stream = |to: &str| {
+            let mut pairs = self.response.replication.iter();
+            pairs.any(|pair| pair.from == unreachable && pair.to == to && pair.streams_up > 0)
+        };
+        let names = self.map.datacenters.iter().map(|datacenter| datacenter.name.0.as_str());
+        names
+            .filter(|name| {
+                self.is_reachable(name) && (*name == self.response.datacenter || !has_stream(name))
+            })
+            .collect()
+    }
+
+    /// Returns the next step if `trunkline cut` has disconnected a datacenter.
+    fn heal_command(&self) -> Option<String> {
+        let cut_off = self.response.cut_off.iter();
+        let commands: Vec<String> = cut_off.map(|name| format!("`trunkline heal {name}`")).collect();
+        (!commands.is_empty()).then(|| format!("Run {}.", list(&commands)))
+    }
+
+    /// Reports the nodes that are down, except those of unreachable datacenters.
+    fn nodes(&self) -> impl Iterator<Item = Problem> {
+        let nodes = reports(&self.response.nodes).filter(|(_, status)| self.is_reachable(&status.datacenter));
+        nodes.filter_map(|(node, status)| Some(located(&status.datacenter, node_problem(node, status)?)))
+    }
+
+    fn not_ready(&self) -> Option<Problem> {
+        let nodes = self.response.nodes.iter().filter(|node| node.state() == NodeState::NotReady);
+        let names: Vec<&str> = nodes.map(|node| node.name.as_str()).collect();
+        let next_step = "Wait if a node has just started. Otherwise, its log shows what it is waiting for.";
+        let summary = format!("{} {} not ready", list(&names), inflect(&names, "is", "are"));
+        (!names.is_empty()).then(|| problem(Warning, "node_not_ready", summary, next_step))
+    }
+
+    fn missing(&self, role: Role, datacenter: &Datacenter) -> Option<Problem> {
+        let name = datacenter.name.0.as_str();
+        // Nodes that report no version do not list push and pop nodes either.
+        let is_listed = self.running().any(|status| {
+            status.datacenter == name && status.role == Role::MessageId.as_str() && !status.version.is_empty()
+        });
+        (is_listed && datacenter.is_active() && !self.has_running(role, name)).then(|| {
+            let summary = format!("datacenter {name} has no running {role} node");
+            let next_step = format!(
+                "Start one. Until then, the clients of {name} must use another datacenter. If one is running, check \
+                 that the message-id nodes of {name} can reach its address, the setting `advertise.{role}`."
+            );
+            located(name, problem(Critical, "service_missing", summary, next_step))
+        })
+    }
+
+    fn buckets_without_store(&self, datacenter: &Datacenter) -> Option<Problem> {
+        let (name, running) = (&datacenter.name, self.running_ids());
+        let mut stores = self.map.nodes_of(Role::MessageStore).filter(|store| store.datacenter == *name);
+        if stores.all(|store| running.contains(&store.id)) {
+            return None;
+        }
+        let has_store =
+            |bucket| replicas_in(self.map, bucket, name).iter().any(|store| running.contains(&store.id));
+        let buckets = (0..self.map.buckets).filter_map(|bucket| u16::try_from(bucket).ok().map(Bucket));
+        let count = buckets.filter(|bucket| !has_store(*bucket)).count();
+        let summary = format!("datacenter {name} has no store for {count} of {} buckets", self.map.buckets);
+        let next_step =
+            format!("Start the stores of {name}. Until then, pushes in {name} to those buckets fail.");
+        (count > 0).then(|| located(&name.0, problem(Critical, "buckets_unavailable", summary, next_step)))
+    }
+
+    fn groups(&self) -> Vec<Problem> {
+        let causes = [
+            (false, ", because no majority of the voters is reachable", "Start the voters that are down."),
+            (
+                true,
+                "",
+                "An election takes a few seconds. If it takes longer, check the network between the voters.",
+            ),
+        ];
+        let report = |(quorum, cause, next_step): (bool, &str, &str)| {
+            let leaderless = self.response.groups.iter().filter(|group| group.leader.is_empty());
+            let affected = leaderless.filter(|group| has_quorum(group) == quorum);
+            let names: Vec<&str> = affected.map(|group| group.name.as_str()).collect();
+            let (noun, has) = (inflect(&names, "group", "groups"), inflect(&names, "has", "have"));
+            let summary = format!("Raft {noun} {} {has} no leader{cause}", list(&names));
+            (!names.is_empty()).then(|| problem(Critical, "no_leader", summary, next_step))
+        };
+        causes.into_iter().filter_map(report).collect()
+    }
+
+    /// Reports the streams between running stores that are broken or slow, by pair of datacenters.
+    fn replication(&self) -> Vec<Problem> {
+        let running = self.running_ids();
+        let mut lags: BTreeMap<(bool, &str, &str), u64> = BTreeMap::new();
+        for status in self.running() {
+            let late = status.replication.iter().filter(|stream| stream.behind_ms >= LAG_MS);
+            for stream in late.filter(|stream| running.contains(&NodeId(stream.from))) {
+                let key = (stream.connected, stream.from_datacenter.as_str(), status.datacenter.as_str());
+                let lag = lags.entry(key).or_default();
+                *lag = stream.behind_ms.max(*lag);
+            }
+        }
+        let report = |((connected, from, to), lag_ms): ((bool, &str, &str), u64)| {
+            let path = if from == to { format!("within {to}") } else { format!("from {from} to {to}") };
+            let seconds = lag_ms / 1_000;
+            let found = if connected {
+                let next_step = format!(
+                    "Wait if the lag shrinks, as it does after an outage. Otherwise, check the disks of {to} and the \
+                     bandwidth {path}."
+                );
+                let summary = format!("replication {path} is {seconds} s behind");
+                problem(Warning, "replication_behind", summary, next_step)
+            } else {
+                let summary = format!("replication {path} has been disconnected for {seconds} s");
+                let next_step = format!("Check the network {path}, and the logs of the stores in {to}.");
+                problem(Warning, "replication_disconnected", summary, next_step)
+            };
+            located(to, found)
+        };
+        lags.into_iter().map(report).collect()
+    }
+
+    /// Reports disks that are equally full as one problem, because their nodes probably share a file system.
+    fn disks(&self) -> Vec<Problem> {
+        let mut filling: BTreeMap<_, Vec<(&GetStatusResponse, &DiskStatus)>> = BTreeMap::new();
+        for (node, status) in reports(&self.response.nodes) {
+            let Some(disk) = &node.disk else { continue };
+            let (days, percent) = (disk.days_left.unwrap_or(f64::INFINITY), used_percent(disk));
+            let is_critical = disk.full || days < DISK_DAYS_CRITICAL;
+            if is_critical || days < DISK_DAYS || percent >= DISK_PERCENT {
+                filling.entry((disk.full, is_critical, percent)).or_default().push((status, disk));
+            }
+        }
+        let fullest_first = filling.into_iter().rev();
+        fullest_first.map(|((_, is_critical, _), nodes)| disk_problem(is_critical, nodes)).collect()
+    }
+
+    fn copying(&self) -> Option<Problem> {
+        let names = self.names_where(|status| status.store.is_some_and(|store| store.indexes_copying > 0));
+        let summary =
+            format!("{} {} copying data from other stores", list(&names), inflect(&names, "is", "are"));
+        let next_step = "Wait for the copy to finish before you stop another store.";
+        (!names.is_empty()).then(|| problem(Notice, "store_copying", summary, next_step))
+    }
+
+    /// This is only a notice, because a probe's verdict lags behind a repair by five minutes.
+    fn slos(&self) -> Option<Problem> {
+        let names = self.names_where(|status| {
+            status.slo.as_ref().is_some_and(|slo| slo.verdict() == SloVerdict::Violated)
+        });
+        let summary = format!("{} measured a violated SLO in the last five minutes", list(&names));
+        (!names.is_empty()).then(|| problem(Notice, "slo_violated", summary, "Run `trunkline slo`."))
+    }
+
+    fn versions(&self) -> Option<Problem> {
+        let versions: BTreeSet<&str> = self.running().map(|status| status.version.as_str()).collect();
+        let summary = format!("the nodes run {} different versions", versions.len());
+        (versions.len() > 1).then(|| problem(Notice, "mixed_versions", summary, "Finish the upgrade."))
+    }
+
+    fn names_where(&self, condition: impl Fn(&GetStatusResponse) -> bool) -> Vec<&'a str> {
+        self.running().filter(|status| condition(status)).map(|status| status.name.as_str()).collect()
+    }
+}
+
+fn node_problem(node: &NodeStatus, status: &GetStatusResponse) -> Option<Problem> {
+    let NodeStatus { name, address, .. } = node;
+    match node.state() {
+        NodeState::Unreachable => {
+            let (severity, next_step) = if status.role.parse().is_ok_and(Role::is_stateful) {
+                (
+                    Warning,
+                    "Check its process and its log. If its disk is lost, see docs/operations/replacing-a-node.md.",
+                )
+            } else {
+                (Notice, "Check its process and its log, unless it was stopped on purpose.")
+            };
+            Some(problem(severity, "node_down", format!("{name} does not respond at {address}"), next_step))
+        }
+        NodeState::NeedsReplacement => Some(problem(
+            Warning,
+            "node_needs_replacement",
+            format!("a node with a new data directory responds at the address of {name}"),
+            format!("Mount the original disk. If it is lost, run `trunkline nodes replace {name} {name}`."),
+        )),
+        NodeState::Unspecified | NodeState::Up | NodeState::NotReady => None,
+    }
+}
+
+/// Describes the disks of `nodes`, which are equally full. `nodes` must not be empty.
+fn disk_problem(is_critical: bool, mut nodes: Vec<(&GetStatusResponse, &DiskStatus)>) -> Problem {
+    // Name the stores first, because their data fills a shared disk.
+    nodes.sort_by_key(|(status, _)| status.role != Role::MessageStore.as_str());
+    let names: Vec<&str> = nodes.iter().map(|(status, _)| status.name.as_str()).collect();
+    let (first, disk) = nodes[0];
+    let days_left = nodes.iter().filter_map(|(_, disk)| disk.days_left).reduce(f64::min);
+    let (reason, condition) = match (disk.full, days_left) {
+        (true, _) => ("disk_full", "full".to_owned()),
+        (false, None) => ("disk_filling", format!("{}% full", used_percent(disk))),
+        (false, Some(_)) => {
+            let left = disk_left(&DiskStatus { days_left, ..*disk });
+            ("disk_filling", format!("{}% full and will be full in {left}", used_percent(disk)))
+        }
+    };
+    let (noun, is) = (inflect(&names, "disk", "disks"), inflect(&names, "is", "are"));
+    let summary = format!("the {noun} of {} {is} {condition}", list(&names));
+    let next_step = "A store rejects pushes while its disk is full. Delete other files, enlarge the disk, or shorten \
+                     retention with `trunkline topics update TOPIC --retention-age AGE`.";
+    let is_local = nodes.iter().all(|(status, _)| status.datacenter == first.datacenter);
+    let found = problem(if is_critical { Critical } else { Warning }, reason, summary, next_step);
+    if is_local { located(&first.datacenter, found) } else { found }
+}
+
+fn problem(
+    severity: ProblemSeverity,
+    reason: &str,
+    summary: impl Into<String>,
+    next_step: impl Into<String>,
+) -> Problem {
+    Problem {
+        severity: severity.into(),
+        reason: reason.to_owned(),
+        summary: summary.into(),
+        next_step: next_step.into(),
+        datacenter: String::new(),
+    }
+}
+
+fn located(datacenter: &str, problem: Problem) -> Problem {
+    Problem { datacenter: datacenter.to_owned(), ..problem }
+}
+
+/// Formats names as "a", "a and b", "a, b and c" or "a, b, c and 2 more".
+fn list(names: &[impl AsRef<str>]) -> String {
+    let mut parts: Vec<String> = names.iter().take(NAMES_MAX).map(|name| name.as_ref().to_owned()).collect();
+    if names.len() > NAMES_MAX {
+        parts.push(format!("{} more", names.len() - NAMES_MAX));
+    }
+    let last = parts.pop().unwrap_or_default();
+    if parts.is_empty() { last } else { format!("{} and {last}", parts.join(", ")) }
+}
+
+/// Returns the word that agrees with the number of `names`.
+fn inflect(names: &[&str], singular: &'static str, plural: &'static str) -> &'static str {
+    if names.len() == 1 { singular } else { plural }
+}

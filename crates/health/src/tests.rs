@@ -1,0 +1,238 @@
+//! Each test injects a fault into the reports of a healthy cluster, and checks all the problems that result.
+
+use trunkline_testkit::{MapBuilder, fixture};
+use trunkline_types::{GroupId, Node, Role};
+use trunkline_wire::internal::{GetStatusResponse, GroupStatus, NodeStatus, ReplicationStatus};
+
+use super::*;
+
+const DAY: f64 = 86_400.0;
+
+/// Three datacenters, each with two push nodes and one pop node. The nodes of nyc lead all groups.
+struct Fixture {
+    map: ClusterMap,
+    response: StatusResponse,
+}
+
+fn healthy_report(node: &Node, map: &ClusterMap) -> GetStatusResponse {
+    let groups = match node.role {
+        Role::MessageId => vec![GroupId::MAP, GroupId::ordering(0)],
+        Role::SubscriptionPosition => vec![GroupId::position(0)],
+        _ => Vec::new(),
+    };
+    let leader = fixture::node(node.role, &"nyc".into(), 1).id.0;
+    let group = |id: GroupId| GroupStatus { group: id.to_u32(), leader, term: 1, applied: 5, voters: 3 };
+    let is_peer = |other: &&Node| node.role == Role::MessageStore && other.id != node.id;
+    let stream = |peer: &Node| ReplicationStatus {
+        from: peer.id.0,
+        from_datacenter: peer.datacenter.0.clone(),
+        connected: true,
+        records_behind: 1,
+        behind_ms: 0,
+    };
+    GetStatusResponse {
+        groups: groups.into_iter().map(group).collect(),
+        replication: map.nodes_of(Role::MessageStore).filter(is_peer).map(stream).collect(),
+        ready: true,
+        version: "1".to_owned(),
+        name: node.name.clone(),
+        role: node.role.to_string(),
+        datacenter: node.datacenter.0.clone(),
+        node: node.id.0,
+        ..GetStatusResponse::default()
+    }
+}
+
+impl Fixture {
+    fn seen_from(datacenter: &str) -> Self {
+        let map = MapBuilder::three_datacenters().groups(1, 1).build();
+        let mut nodes = map.nodes.clone();
+        for Node { datacenter, .. } in map.nodes_of(Role::MessageId) {
+            let stateless = [(Role::Push, 1), (Role::Push, 2), (Role::Pop, 1)];
+            nodes.extend(stateless.map(|(role, number)| fixture::node(role, datacenter, number)));
+        }
+        let status = |node: &Node| NodeStatus {
+            name: node.name.clone(),
+            address: "host:1".to_owned(),
+            status: Some(healthy_report(node, &map)),
+            ..NodeStatus::default()
+        };
+        let nodes = nodes.iter().map(status).collect();
+        let response =
+            StatusResponse { nodes, datacenter: datacenter.to_owned(), ..StatusResponse::default() };
+        Self { map, response }
+    }
+
+    /// Changes the reports of the nodes whose names start with `prefix`.
+    fn edit(&mut self, prefix: &str, change: impl Fn(&mut GetStatusResponse)) -> &mut Self {
+        let nodes = self.response.nodes.iter_mut().filter(|node| node.name.starts_with(prefix));
+        nodes.filter_map(|node| node.status.as_mut()).for_each(change);
+        self
+    }
+
+    /// Makes the nodes whose names start with `prefix` unreachable.
+    fn down(&mut self, prefix: &str) -> &mut Self {
+        for node in self.response.nodes.iter_mut().filter(|node| node.name.starts_with(prefix)) {
+            node.error = "timeout".to_owned();
+        }
+        self.edit(prefix, |status| (status.groups, status.replication) = (Vec::new(), Vec::new()))
+    }
+
+    /// Delays the streams from the datacenter `from` to the stores whose names start with `to` by a minute.
+    fn lag(&mut self, from: &str, to: &str, connected: bool) -> &mut Self {
+        self.edit(to, |status| {
+            for stream in status.replication.iter_mut().filter(|stream| stream.from_datacenter == from) {
+                (stream.connected, stream.behind_ms) = (connected, 60_000);
+            }
+        })
+    }
+
+    /// Gives the nodes whose names start with `prefix` a disk of 100 bytes with a reserve of 5.
+    fn disk(&mut self, prefix: &str, used: f64, days_left: Option<f64>) -> &mut Self {
+        self.edit(prefix, |status| {
+            let gauges = [("used", used), ("free", 100.0 - used), ("usable", 95.0 - used)];
+            status.stats.extend(gauges.map(|(name, bytes)| (format!("storage_{name}_bytes"), bytes)));
+            status.stats.extend(days_left.map(|days| ("storage_time_left_seconds".to_owned(), days * DAY)));
+        })
+    }
+
+    fn assessed(&self) -> StatusResponse {
+        let mut response = self.response.clone();
+        assess(&mut response, &self.map);
+        response
+    }
+
+    #[track_caller]
+    fn assert_problems(&self, expected: &[&str]) {
+        let problems = self.assessed().problems.into_iter();
+        let found: Vec<String> =
+            problems.map(|problem| format!("{:?}: {}", problem.severity(), problem.summary)).collect();
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
+fn healthy_cluster_has_no_problem() {
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.disk("", 85.0, Some(16.0)).assert_problems(&[]);
+    let response = fixture.assessed();
+    let leaders: Vec<&str> = response.groups.iter().map(|group| group.leader.as_str()).collect();
+    assert_eq!(leaders, ["nyc-message-id-1", "nyc-message-id-1", "nyc-subscription-position-1"]);
+    let pair = response.replication.iter().find(|pair| pair.from == "nyc" && pair.to == "sea").unwrap();
+    assert_eq!((pair.streams, pair.streams_up, pair.records_behind), (4, 4, Some(4)));
+}
+
+#[test]
+fn uninitialized_cluster_is_not_healthy() {
+    let mut response = StatusResponse::default();
+    assess(&mut response, &ClusterMap::default());
+    assert_eq!((is_healthy(&response), response.problems[0].reason.as_str()), (false, "not_initialized"));
+}
+
+#[test]
+fn unreachable_datacenter_is_one_problem() {
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.down("sea").lag("sea", "nyc", false);
+    fixture.assert_problems(&["Critical: datacenter sea is unreachable from nyc"]);
+    fixture.lag("sea", "mci", false);
+    fixture.assert_problems(&["Critical: datacenter sea is unreachable from nyc and mci"]);
+    let lag = |from: &str, to: &str| {
+        let pair = fixture.assessed().replication.into_iter().find(|pair| pair.from == from && pair.to == to);
+        pair.map(|pair| (pair.streams_up, pair.records_behind, pair.behind_ms))
+    };
+    assert_eq!(lag("nyc", "sea"), Some((0, None, None)));
+    assert_eq!(lag("sea", "nyc"), Some((0, None, Some(60_000))));
+    fixture.map.datacenters[2].lost = true;
+    fixture.assert_problems(&["Warning: datacenter sea is declared lost"]);
+}
+
+#[test]
+fn isolated_datacenter_names_itself() {
+    let mut fixture = Fixture::seen_from("sea");
+    fixture
+        .down("nyc")
+        .down("mci")
+        .lag("nyc", "sea", false)
+        .edit("sea-message-id", |status| status.ready = false);
+    fixture.assert_problems(&["Critical: datacenter sea is cut off from nyc and mci, or they are down"]);
+    assert!(fixture.assessed().groups.iter().all(|group| group.leader.is_empty()), "the leaders are stale");
+}
+
+#[test]
+fn remote_link_is_diagnosed_from_its_streams() {
+    Fixture::seen_from("nyc").lag("mci", "sea", false).lag("nyc", "mci", true).assert_problems(&[
+        "Warning: replication from mci to sea has been disconnected for 60 s",
+        "Warning: replication from nyc to mci is 60 s behind",
+    ]);
+}
+
+#[test]
+fn stopped_stores_hide_their_streams() {
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.down("sea-message-store-1");
+    fixture.assert_problems(&["Warning: sea-message-store-1 does not respond at host:1"]);
+    fixture.down("sea-message-store-2").lag("sea", "", false).assert_problems(&[
+        "Critical: datacenter sea has no store for 16 of 16 buckets",
+        "Warning: sea-message-store-1 does not respond at host:1",
+        "Warning: sea-message-store-2 does not respond at host:1",
+    ]);
+}
+
+#[test]
+fn only_the_last_push_node_affects_health() {
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.down("mci-push-1").assert_problems(&["Notice: mci-push-1 does not respond at host:1"]);
+    assert!(is_healthy(&fixture.assessed()));
+    fixture.response.nodes.retain(|node| !node.name.starts_with("mci-push"));
+    fixture.assert_problems(&["Critical: datacenter mci has no running push node"]);
+    fixture.edit("mci", |status| status.version.clear());
+    fixture.assert_problems(&["Notice: the nodes run 2 different versions"]);
+}
+
+#[test]
+fn newest_term_determines_the_leader() {
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.edit("sea-subscription", |status| {
+        (status.groups[0].term, status.groups[0].leader, status.ready) = (2, 0, false);
+    });
+    fixture.assert_problems(&["Critical: Raft group position-0 has no leader"]);
+    fixture.edit("mci-subscription", |status| {
+        (status.groups[0].term, status.groups[0].leader) = (2, status.node)
+    });
+    assert_eq!(fixture.assessed().groups[2].leader, "mci-subscription-position-1");
+    fixture.assert_problems(&["Warning: sea-subscription-position-1 is not ready"]);
+}
+
+#[test]
+fn node_with_a_new_disk_is_no_voter() {
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.down("mci-message-id").down("sea-message-id").edit("sea-message-id", |status| status.node = 7);
+    fixture.assert_problems(&[
+        "Critical: Raft groups map and ordering-0 have no leader, because no majority of the voters is reachable",
+        "Warning: mci-message-id-1 does not respond at host:1",
+        "Warning: a node with a new data directory responds at the address of sea-message-id-1",
+    ]);
+}
+
+#[test]
+fn filling_disk_is_named() {
+    for (used, days_left, severity, condition) in [
+        (91.0, Some(2.2), "Warning", "91% full and will be full in 2 days"),
+        (91.0, None, "Warning", "91% full"),
+        (40.0, Some(0.25), "Critical", "40% full and will be full in 6 hours"),
+        (95.0, Some(0.0), "Critical", "full"),
+    ] {
+        let expected = format!("{severity}: the disk of nyc-message-store-1 is {condition}");
+        let mut fixture = Fixture::seen_from("sea");
+        fixture.disk("nyc-message-store-1", used, days_left).assert_problems(&[&expected]);
+    }
+}
+
+#[test]
+fn shared_disk_is_one_problem() {
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.disk("nyc-message", 92.0, None).disk("nyc-subscription", 92.0, Some(5.0)).assert_problems(&[
+        "Warning: the disks of nyc-message-store-1, nyc-message-store-2, nyc-message-id-1 and 1 more are 92% full \
+         and will be full in 5 days",
+    ]);
+}
