@@ -6,5 +6,7 @@ use codegen::{PROTO_ROOT, PUBLIC, proto_files};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(proto_files(&[PUBLIC])?, [PROTO_ROOT])?;
-    codegen::generate(tonic_prost_build::configure(), descriptors, PUBLIC)
+    // Few messages have a provenance, so it should not make all of them larger in memory.
+    let builder = tonic_prost_build::configure().boxed(".trunkline.v1.ReceivedMessage.provenance");
+    codegen::generate(builder, descriptors, PUBLIC)
 }

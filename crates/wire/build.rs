@@ -14,7 +14,9 @@ const INTERNAL: &str = "trunkline.internal.v1";
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(proto_files(&[PUBLIC, INTERNAL])?, [PROTO_ROOT])?;
     codegen::write("service_traits.rs", service_traits(&descriptors)?)?;
-    let builder = tonic_prost_build::configure().extern_path(".trunkline.v1", "::trunkline_api::v1");
+    let builder = tonic_prost_build::configure()
+        .extern_path(".trunkline.v1", "::trunkline_api::v1")
+        .boxed(".trunkline.internal.v1.RecordBody.provenance");
     codegen::generate(builder, descriptors, INTERNAL)
 }
 

@@ -1,21 +1,24 @@
 //! Prints messages as text or JSON.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use trunkline_client::api::{ExpiredRange, ReceivedMessage};
+use trunkline_client::api::{ExpiredRange, Message, Provenance, ProvenanceKind, ReceivedMessage};
+use trunkline_client::{Client, Status};
 
 use crate::context::Context;
 use crate::output;
 
 /// The JSON form of a message. It has `payload` if the payload is UTF-8, and `payload_base64` otherwise.
 #[derive(Debug, Serialize)]
-struct Line<'a> {
+pub(crate) struct Line<'a> {
     topic: &'a str,
     message_id: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -30,6 +33,35 @@ struct Line<'a> {
     push_time: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     attempt: Option<u32>,
+    /// For a redriven message, the only consumer that receives it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    redriven_to: Option<&'a str>,
+    /// For a redriven message, the ID that it had when it was pushed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    original_id: Option<u64>,
+}
+
+impl<'a> Line<'a> {
+    pub(crate) fn new(topic: &'a str, received: &'a ReceivedMessage) -> Self {
+        let message = content(received);
+        let text = std::str::from_utf8(&message.payload).ok();
+        Self {
+            topic,
+            message_id: received.message_id,
+            payload: text.filter(|_| received.large.is_none()),
+            payload_base64: text.is_none().then(|| STANDARD.encode(&message.payload)),
+            large: received
+                .large
+                .as_ref()
+                .map(|large| Large { bytes: large.bytes, checksum: format!("{:016x}", large.checksum) }),
+            key: &message.key,
+            attributes: &message.attributes,
+            push_time: time(received.push_time.as_ref()),
+            attempt: None,
+            redriven_to: redrive(received).map(|redrive| redrive.consumer.as_str()),
+            original_id: redrive(received).map(|redrive| redrive.original_id),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -54,32 +86,11 @@ pub(crate) fn print(
     received: &ReceivedMessage,
     attempt: Option<u32>,
 ) -> io::Result<()> {
-    let empty = trunkline_client::api::Message::default();
-    let message = received.message.as_ref().unwrap_or(&empty);
-    let text = std::str::from_utf8(&message.payload).ok();
-    let push_time = time(received.push_time.as_ref());
     if json {
-        let line = Line {
-            topic,
-            message_id: received.message_id,
-            payload: text.filter(|_| received.large.is_none()),
-            payload_base64: text.is_none().then(|| STANDARD.encode(&message.payload)),
-            large: received
-                .large
-                .as_ref()
-                .map(|large| Large { bytes: large.bytes, checksum: format!("{:016x}", large.checksum) }),
-            key: &message.key,
-            attributes: &message.attributes,
-            push_time,
-            attempt,
-        };
-        return output::json(context, &line);
+        return output::json(context, &Line { attempt, ..Line::new(topic, received) });
     }
-    let payload = match (&received.large, text) {
-        (Some(large), _) => format!("<{} bytes; use trunkline fetch>", large.bytes).into(),
-        (None, Some(text)) => output::escape(text),
-        (None, None) => format!("<{} bytes>", message.payload.len()).into(),
-    };
+    let (message, payload, push_time) =
+        (content(received), payload(received), time(received.push_time.as_ref()));
     write!(context.stdout, "{:>8}  {push_time}  {payload}", received.message_id)?;
     if !message.key.is_empty() {
         write!(context.stdout, "  key={}", output::escape(&message.key))?;
@@ -90,15 +101,60 @@ pub(crate) fn print(
     if let Some(attempt) = attempt.filter(|&attempt| attempt > 1) {
         write!(context.stdout, "  (attempt {attempt})")?;
     }
+    if let Some(redrive) = redrive(received) {
+        write!(context.stdout, "  (message {} redriven to {})", redrive.original_id, redrive.consumer)?;
+    }
     writeln!(context.stdout)
 }
 
-/// Prints the payload and a newline. Fails for a payload above 1 MiB, which a delivery does not contain.
-pub(crate) fn print_raw(context: &mut Context, received: &ReceivedMessage) -> io::Result<()> {
-    if received.large.is_some() {
-        let id = received.message_id;
-        return Err(io::Error::other(format!("message {id} is above 1 MiB; pop it with --output FILE")));
+/// Returns the payload, key and attributes of a message.
+pub(crate) fn content(received: &ReceivedMessage) -> &Message {
+    static EMPTY: LazyLock<Message> = LazyLock::new(Message::default);
+    received.message.as_ref().unwrap_or(&EMPTY)
+}
+
+/// Returns the payload as escaped text, or its size if it is binary or large.
+pub(crate) fn payload(received: &ReceivedMessage) -> Cow<'_, str> {
+    let payload = &content(received).payload;
+    match (&received.large, str::from_utf8(payload)) {
+        (Some(large), _) => format!("<{} bytes; use trunkline fetch>", large.bytes).into(),
+        (None, Ok(text)) => output::escape(text),
+        (None, Err(_)) => format!("<{} bytes>", payload.len()).into(),
     }
+}
+
+/// Returns the provenance of a redriven message, and `None` for any other message.
+fn redrive(received: &ReceivedMessage) -> Option<&Provenance> {
+    received.provenance.as_deref().filter(|provenance| provenance.kind() == ProvenanceKind::Redrive)
+}
+
+/// Returns the message in a form of which the whole payload is printed, because a command is about to acknowledge it.
+///
+/// Downloads a payload above 1 MiB. If the output `is_text`, encodes a binary payload as `base64:…`.
+pub(crate) async fn with_whole_payload<'a>(
+    client: &Client,
+    topic: &str,
+    received: &'a ReceivedMessage,
+    is_text: bool,
+) -> Result<Cow<'a, ReceivedMessage>, Status> {
+    let mut whole = Cow::Borrowed(received);
+    if received.large.is_some() {
+        let payload = client.fetch(topic, received.message_id).all().await?;
+        whole.to_mut().message.get_or_insert_default().payload = payload;
+        whole.to_mut().large = None;
+    }
+    if let Some(message) = &whole.message
+        && is_text
+        && str::from_utf8(&message.payload).is_err()
+    {
+        let encoded = format!("base64:{}", STANDARD.encode(&message.payload));
+        whole.to_mut().message.get_or_insert_default().payload = encoded.into();
+    }
+    Ok(whole)
+}
+
+/// Prints the payload and a newline.
+pub(crate) fn print_raw(context: &mut Context, received: &ReceivedMessage) -> io::Result<()> {
     if let Some(message) = &received.message {
         context.stdout.write_all(&message.payload)?;
     }
@@ -124,7 +180,7 @@ pub(crate) fn print_expired(
 }
 
 /// Formats a timestamp as RFC 3339 in UTC, with millisecond precision.
-fn time(at: Option<&prost_types::Timestamp>) -> String {
+pub(crate) fn time(at: Option<&prost_types::Timestamp>) -> String {
     let at = at.copied().unwrap_or_default();
     let millis = i128::from(at.seconds) * 1_000 + i128::from(at.nanos) / 1_000_000;
     let time =
@@ -134,8 +190,6 @@ fn time(at: Option<&prost_types::Timestamp>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_client::api::Message;
-
     use super::*;
     use crate::context::testing::{buffered, text};
 
@@ -144,7 +198,7 @@ mod tests {
         let message =
             Message { payload: payload.into(), key: "order-1".to_owned(), attributes, ..Message::default() };
         let push_time = Some(prost_types::Timestamp { seconds: 1_800_000_000, nanos: 250_000_000 });
-        ReceivedMessage { message_id: 7, message: Some(message), push_time, large: None }
+        ReceivedMessage { message_id: 7, message: Some(message), push_time, ..ReceivedMessage::default() }
     }
 
     #[tokio::test]

@@ -46,6 +46,7 @@
 mod builder;
 mod client;
 mod consumer;
+mod dead_letters;
 mod endpoints;
 mod fetch;
 mod inner;
@@ -57,6 +58,7 @@ mod push;
 mod push_stream;
 mod ranking;
 mod retry;
+mod seek;
 mod subscriber;
 mod subscriptions;
 #[cfg(test)]
@@ -76,6 +78,7 @@ pub use payload::PayloadSource;
 pub use prost_types;
 pub use push::{PushError, PushOutcome, Pushed};
 pub use push_stream::{PendingPush, PushStream};
+pub use seek::{InvalidStartAt, SeekPreview, StartAt};
 pub use subscriber::Subscriber;
 /// The protobuf messages of the public API.
 pub use trunkline_api::v1 as api;
@@ -85,5 +88,5 @@ pub use trunkline_channel::{Credentials, CredentialsError};
 /// Inspects the details of a [`Status`].
 pub mod status {
     pub use trunkline_api::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
-    pub use trunkline_channel::is_tls_failure;
+    pub use trunkline_channel::{is_connect_failure, is_tls_failure};
 }

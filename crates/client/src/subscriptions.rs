@@ -14,7 +14,7 @@ use trunkline_rpc::TrafficClass;
 use crate::client::{CallParams, Client, IDEMPOTENT};
 
 /// The longest long-poll wait. It leaves time for retries within the 60 s limit of a call.
-const WAIT_MAX: Duration = Duration::from_secs(50);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(50);
 
 impl Client {
     /// Creates a subscription, or returns it if it already exists with the same options.

@@ -11,6 +11,7 @@
 //! - A client presents its delivery token, or an anonymous client makes its next Pop.
 //! - The message has been pushed to the dead-letter topic.
 //! - The message has expired, and a client has acknowledged the expired range.
+//! - The message is not meant for this subscription, which therefore skips it. `Dispatcher::skips` decides that.
 //!
 //! An unacknowledged message is redelivered at its client's next Pop, after a nack, at its ack deadline, or
 //! when its Consume stream ends. A new dispatcher starts from the committed acknowledgements only. Ack mode
@@ -34,11 +35,15 @@
 //! | `prefetch`, `reading` | Messages in memory, and the reads that fetch them. |
 //! | `reserving` | Acknowledgements in advance, for ack mode IMMEDIATE. |
 //! | `locality` | Decides when the dispatcher should move to another datacenter. |
+//! | `activity`, `clients`, `diagnosis` | Observations for operators, and the reason for a stall. They never affect delivery. |
 
 mod ack_tracker;
+mod activity;
 mod client;
+mod clients;
 mod commit_window;
 mod dead_letter_window;
+mod diagnosis;
 mod effect;
 mod expired_ranges;
 mod held;
@@ -64,17 +69,20 @@ use trunkline_types::limits::{DELIVERY_WINDOW_MAX, UNCOMMITTED_DELIVERIES_MAX, W
 use trunkline_types::{FencingToken, Generation, IntervalSet, MessageId};
 
 pub use client::{Client, Key, KeyShard};
+pub use clients::{ClientOrigin, ClientReport, Pause, StreamCredit};
+pub use diagnosis::{ClientStatus, Diagnosis, MessageAttempts, STALL_AFTER_MS, Stall};
 pub use effect::{
     AckRejection, DeliveredMessage, Effect, Event, ExhaustedMessage, ExpiredTokens, Pop, PopRejection,
     StoreRead,
 };
 pub use locality::Locality;
 pub use policy::Policy;
-pub use prefetch::Payload;
+pub use prefetch::{Payload, Recipient};
 
 use crate::position::{AckMode, AttemptCounts};
 use crate::token::{DeliveryToken, ExpiredRangeToken, Token, TokenKey, TokenSigner};
 use ack_tracker::{AckTracker, ClientAttempts, WaitingAck};
+use activity::Activity;
 use dead_letter_window::DeadLetterWindow;
 use expired_ranges::ExpiredRanges;
 use history::{Attempt, DeliveryHistory};
@@ -132,6 +140,7 @@ pub struct Dispatcher<M> {
     /// Messages for the dead-letter topic, each with the number of the commit that must succeed first.
     dead_letters: Vec<(u64, ExhaustedMessage<M>)>,
     dead_letter_window: DeadLetterWindow,
+    activity: Activity,
     /// The first ID that retention has not removed, as far as the stores have reported.
     earliest: MessageId,
     /// Whether the subscription should move to another server. It moves once no client holds a message,
@@ -169,6 +178,7 @@ impl<M: Payload> Dispatcher<M> {
             expired_ranges: ExpiredRanges::default(),
             dead_letters: Vec::new(),
             dead_letter_window: DeadLetterWindow::new(),
+            activity: Activity::default(),
             earliest: MessageId(0),
             should_move: false,
             releasing: false,
@@ -183,6 +193,7 @@ impl<M: Payload> Dispatcher<M> {
         self.acks.record_counts(counts, now_ms);
         self.acks.expire_window(now_ms);
         self.expired_ranges.expire(now_ms);
+        self.activity.record_event(now_ms, &event, &self.outstanding);
         match event {
             Event::Pop(pop) => self.pop(now_ms, pop, effects),
             Event::Ack { ack, tokens, deadline_ms } => self.ack(now_ms, ack, &tokens, deadline_ms, effects),
@@ -201,7 +212,8 @@ impl<M: Payload> Dispatcher<M> {
             }
             Event::Read { number, first_id, messages, has_more, earliest } => {
                 self.expire_below(earliest);
-                self.on_read(now_ms, number, first_id.up_to(MessageId::MAX).zip(messages), has_more);
+                let messages = first_id.up_to(MessageId::MAX).zip(messages);
+                self.on_read(now_ms, number, messages, has_more, effects);
             }
             Event::Trimmed { earliest } => self.expire_below(earliest),
             Event::Lost { number, id } => self.on_lost(now_ms, number, id),
@@ -229,6 +241,12 @@ impl<M: Payload> Dispatcher<M> {
             Event::CommitRejected { .. } | Event::Time => {}
         }
         self.advance(now_ms, effects);
+        self.activity.record_oldest(now_ms, self.lowest(), &self.outstanding);
+    }
+
+    /// Records the report of a client's pop server, for [`Dispatcher::diagnose`].
+    pub fn record_client(&mut self, now_ms: u64, client: &Client, report: ClientReport) {
+        self.activity.record_report(now_ms, client, report);
     }
 
     /// Applies changed subscription options, and returns whether they were applied.
@@ -352,10 +370,11 @@ impl<M: Payload> Dispatcher<M> {
             return;
         }
         self.releasing |= self.should_move && self.outstanding.is_empty() && !self.outstanding.has_delayed();
-        // Skip IDs that were acknowledged with the tokens of an earlier dispatcher.
-        self.buffer.advance(self.acks.first_missing(self.buffer.next()));
         let missing = self.serve(now_ms, effects);
         self.reserve(now_ms);
+        // Pass the IDs that were skipped, or acknowledged with the tokens of an earlier dispatcher. They would otherwise
+        // count as prefetched, and delay the next read.
+        self.buffer.advance(self.acks.first_missing(self.buffer.next()));
         self.waiting.time_out(now_ms, &self.reads, self.releasing, effects);
         let need = missing.map_or_else(|| self.prefetch_need(), ReadNeed::Refetch);
         effects.extend(self.reads.next_read(now_ms, need).map(Effect::Read));
@@ -993,20 +1012,38 @@ impl<M: Payload> Dispatcher<M> {
         number: u64,
         messages: impl Iterator<Item = (MessageId, M)>,
         has_more: bool,
+        effects: &mut Vec<Effect<M>>,
     ) {
         let Some(InFlightRead { request, is_refetch }) = self.reads.succeeded(number) else { return };
         if is_refetch {
             self.on_refetch(now_ms, request.from, messages);
             return;
         }
-        let mut is_empty = true;
+        let (mut count, mut skipped) = (0, IntervalSet::new());
         for (id, message) in messages {
-            is_empty = false;
-            if !self.add_prefetched(id, message) {
+            count += 1;
+            if !self.add_prefetched(id, message, &mut skipped) {
                 break;
             }
         }
-        self.reads.prefetched(number, is_empty, has_more);
+        if skipped.is_empty() {
+            return self.reads.prefetched(number, count == 0, has_more);
+        }
+        self.reads.prefetched(number, skipped.len() == count && !has_more, has_more);
+        self.reads.skipped(number);
+        for range in skipped.iter() {
+            self.acks.acknowledge(MessageId::range(range), now_ms);
+        }
+        effects.push(Effect::Skipped { count: skipped.len() });
+    }
+
+    /// Returns whether the subscription skips `message`: acknowledges it without a delivery.
+    ///
+    /// The decision is made once, when the message is read. A skipped message therefore never enters the buffer, from
+    /// which all deliveries and reservations are made, and it cannot use credit or hold a key.
+    fn skips(&self, message: &M) -> bool {
+        let this = Recipient { check: self.signer.check, instance: self.signer.instance };
+        message.recipient().is_some_and(|recipient| recipient != this)
     }
 
     fn on_refetch(&mut self, now_ms: u64, from: MessageId, messages: impl Iterator<Item = (MessageId, M)>) {
@@ -1021,13 +1058,17 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// Adds a prefetched message to the buffer. Returns `false` if there is a gap before `id`.
-    fn add_prefetched(&mut self, id: MessageId, message: M) -> bool {
+    /// Adds a prefetched message to the buffer, or its ID to `skipped`, which the caller must then acknowledge. Returns
+    /// `false` if there is a gap before `id`.
+    fn add_prefetched(&mut self, id: MessageId, message: M, skipped: &mut IntervalSet) -> bool {
         let expected = self.acks.first_missing(self.buffer.ahead());
         if id > expected {
             return false;
         }
-        if id == expected {
+        if id == expected && self.skips(&message) {
+            self.buffer.skip_ahead(id + 1);
+            skipped.insert(id.0..id.0 + 1);
+        } else if id == expected {
             self.buffer.add_prefetched(id, message);
         }
         true

@@ -33,6 +33,7 @@ use trunkline_ports::{CallContext, Consensus, Handler, Identity, NodeContext, Ro
 use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, Role};
 use trunkline_wire::internal::AwaitVisibleResponse;
 use trunkline_wire::internal::metadata_service::AWAIT_VISIBLE;
+use trunkline_wire::v1::Provenance;
 
 use crate::hooks::PortHooks;
 use destroyed_disks::BelievesDestroyedDisks;
@@ -117,11 +118,15 @@ pub enum Mutant {
     StreamsAuthorizedOnce,
     /// A position commit that has failed counts as successful, so it opens the commit window.
     FailedCommitOpensWindow,
+    /// A redriven message has no recipient, so every subscription receives it.
+    RedriveReachesEveryone,
+    /// A redriven message names the wrong instance of its subscription, so that subscription skips it too.
+    RedriveSkippedByRecipient,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 36] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -156,6 +161,8 @@ impl Mutant {
         Self::RevocationsIgnored,
         Self::StreamsAuthorizedOnce,
         Self::FailedCommitOpensWindow,
+        Self::RedriveReachesEveryone,
+        Self::RedriveSkippedByRecipient,
     ];
 
     /// Returns the human-readable name that `docs/internals/mutants.md` uses.
@@ -195,6 +202,8 @@ impl Mutant {
             Self::RevocationsIgnored => "keep grants after they are revoked",
             Self::StreamsAuthorizedOnce => "authorize a stream only when it opens",
             Self::FailedCommitOpensWindow => "keep delivering after a failed commit",
+            Self::RedriveReachesEveryone => "deliver a redriven message to every subscription",
+            Self::RedriveSkippedByRecipient => "skip a redriven message in its own subscription",
         }
     }
 }
@@ -249,6 +258,10 @@ impl MutantHooks {
             Mutant::FencingTokenIgnored => Some(Arc::new(delivery::CommitsWithoutToken::default())),
             Mutant::TokensWithoutGeneration => Some(Arc::new(delivery::ForgetsGenerations::default())),
             Mutant::FailedCommitOpensWindow => Some(Arc::new(delivery::HidesCommitFailures)),
+            Mutant::RedriveReachesEveryone => Some(Arc::new(delivery::EditsRedrives(|_| None))),
+            Mutant::RedriveSkippedByRecipient => Some(Arc::new(delivery::EditsRedrives(|provenance| {
+                Some(Provenance { subscription_instance: provenance.subscription_instance + 1, ..provenance })
+            }))),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             // These mutants either need one interceptor per node or change a different port.
             Mutant::ReplicateOnlyFromOrigin

@@ -38,7 +38,7 @@ invariants! {
     EVENTUAL_ORDERING = "I4", "eventual ordering",
         "Every acknowledged push gets exactly one ID once it is durable in two datacenters and a quorum is reachable.";
     NO_SKIPPED_MESSAGES = "I5", "no skipped messages",
-        "A position advances only past IDs that were delivered, skipped by the subscriber, or reported as expired.";
+        "A position advances only past IDs that were delivered, explicitly skipped, or reported as expired.";
     DEDUPLICATION = "I6", "deduplication",
         "Exactly one of all pushes with the same (topic, producer, sequence) gets an ID, in whichever datacenter they arrive.";
     LOCAL_AVAILABILITY = "I7", "local availability",

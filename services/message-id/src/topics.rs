@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ordering::group::{ApplyResult, Entry, Topic};
+use trunkline_ordering::group::{ApplyResult, Entry, ProducerTable, Topic};
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
-use trunkline_types::{TopicId, TopicName};
+use trunkline_types::{ProducerId, TopicId, TopicName};
 use trunkline_wire::internal::{
     OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse,
     OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderUpdateTopicRequest, OrderUpdateTopicResponse,
+    OrderUpdateTopicRequest, OrderUpdateTopicResponse, Range,
 };
 use trunkline_wire::{Message as _, v1};
 
@@ -212,7 +212,8 @@ impl Topics {
             let response = match request.name.as_str() {
                 "" => {
                     let deleted = state.topics().was_deleted(id);
-                    OrderFindTopicResponse { deleted, ..found(state.topics().get(id)) }
+                    let producer_sequences = producer_sequences(state.producers(), id, &request.producer_id);
+                    OrderFindTopicResponse { deleted, producer_sequences, ..found(state.topics().get(id)) }
                 }
                 name => found(state.topics().find(name)),
             };
@@ -285,4 +286,11 @@ fn timestamp(ms: u64) -> prost_types::Timestamp {
 /// Validates options again before they are committed, although the push server has already done so.
 fn check_options(options: &v1::TopicOptions) -> Result<(), TopicError> {
     trunkline_wire::check::topic_options(options).map_err(TopicError::InvalidOptions)
+}
+
+/// Returns the sequence numbers of producer `id` that have a message ID in `topic`. Returns none if `id` is empty.
+fn producer_sequences(producers: &ProducerTable, topic: TopicId, id: &[u8]) -> Vec<Range> {
+    let number = id.try_into().ok().and_then(|id| producers.number(topic, &ProducerId(id)));
+    let Some(producer) = number.and_then(|number| producers.get(topic, number)) else { return Vec::new() };
+    producer.sequences.iter().map(|range| Range { from: range.start, to: range.end }).collect()
 }

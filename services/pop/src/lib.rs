@@ -16,26 +16,33 @@
 //!
 //! - Handlers: `deliveries` (Pop, Ack, Nack, Release, ExtendDeadline), `subscriptions` (Subscribe,
 //!   GetSubscription, ListSubscriptions), `administration` (Seek, UpdateSubscription, DeleteSubscription),
-//!   `consume`, `reading` and `fetching`. `starts` resolves start positions to message IDs.
+//!   `consume`, `reading`, `fetching` and `dead_letters::redrive`. `starts` resolves start positions to message IDs.
 //! - Permissions and quotas: `access`.
+//! - Clients and stall reasons in the API: `diagnosis`.
 //! - Routing: `table` and `handle` (local dispatchers), `routes` and `peers` (remote dispatchers),
 //!   `dispatcher_call` and `reply` (the calls and their results).
 //! - Worker state: `ownership`, `memory` and `worker_context`.
+//! - Lag and metrics: `backlog` defines lag, `lag_scan` measures it for all subscriptions, and `delivery_counts`
+//!   counts redeliveries and dead letters.
 //! - Metadata changes: `invalidation` notifies the workers, and `change` determines the effect on them.
 //! - Clients of other services: `read_link` (the read stream to a store) and `dead_letters`.
 
 mod access;
 mod administration;
+mod backlog;
 mod change;
 mod consume;
 mod dead_letters;
 mod deliveries;
+mod diagnosis;
+mod delivery_counts;
 mod dispatch;
 mod dispatcher_call;
 mod error;
 mod fetching;
 mod handle;
 mod invalidation;
+mod lag_scan;
 mod memory;
 mod metrics;
 mod options;
@@ -76,10 +83,12 @@ pub use options::Options;
 use access::AccessControl;
 use administration::SubscriptionAdmin;
 use consume::ConsumeHandler;
-use dead_letters::DeadLetterPublisher;
+use dead_letters::{DeadLetterPublisher, RedriveHandler};
 use deliveries::DeliveryHandler;
+use delivery_counts::DeliveryCountTable;
 use dispatch::DispatchRouter;
 use fetching::FetchHandler;
+use lag_scan::{LagScanner, LagScans};
 use memory::MemoryBudget;
 use metrics::Metrics;
 use positions::PositionClient;
@@ -103,10 +112,10 @@ pub async fn start(
     ctx: NodeContext,
     options: Options,
     shutdown: Shutdown,
-    metrics: &mut Registry,
+    registry: &mut Registry,
 ) -> Result<Service, StartError> {
     options.validate()?;
-    let metrics = Metrics::new(metrics);
+    let metrics = Metrics::new(registry);
     let access = AccessControl::new(ctx.clone(), metrics.quota_rejections.clone());
     let peers = PeerSelector::new(ctx.clone());
     let table = DispatcherTable::new(options.subscriptions_max, metrics.dispatched.clone());
@@ -125,6 +134,7 @@ pub async fn start(
         table: table.clone(),
         memory: MemoryBudget::new(options.buffer_bytes_max.as_u64()),
         metrics: metrics.clone(),
+        counts: DeliveryCountTable::register(registry, options.metrics_subscriptions_max),
         shutdown: shutdown.clone(),
         clock_origin: Instant::now(),
         idle_timeout: options.idle_timeout,
@@ -137,18 +147,21 @@ pub async fn start(
         starts: starts.clone(),
         dispatch: dispatch.clone(),
     };
+    let scanner = LagScanner::new(ctx.clone(), positions.clone(), topics.clone());
     let subscriptions = SubscriptionHandler {
+        lag_scans: LagScans::start(scanner, &options, shutdown.clone(), registry),
         ctx: ctx.clone(),
         access: access.clone(),
         creation_locks: CreationLocks::default(),
         metrics: metrics.clone(),
         topics: topics.clone(),
-        positions,
+        positions: positions.clone(),
         stores: stores.clone(),
         starts: starts.clone(),
         dispatch: dispatch.clone(),
     };
     let deliveries = Arc::new(DeliveryHandler {
+        datacenter: ctx.identity.datacenter.clone(),
         process: ctx.process.clone(),
         shutdown: shutdown.clone(),
         topics: topics.clone(),
@@ -164,6 +177,7 @@ pub async fn start(
         reader: reader.clone(),
         metrics: metrics.clone(),
     };
+    let redrives = RedriveHandler::new(&access, &peers, &reader, positions, &metrics);
     let fetcher = FetchHandler { access: access.clone(), topics, peers };
     let internal = PeerServer { ctx: ctx.clone(), dispatch };
     let public = PopServer {
@@ -175,6 +189,7 @@ pub async fn start(
         administration,
         reader,
         fetcher,
+        redrives,
         metrics,
     };
     Ok(into_service(public, internal, shutdown))

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use trunkline_delivery::dispatcher::{DeliveredMessage, Key, Payload};
+use trunkline_delivery::dispatcher::{DeliveredMessage, Key, Payload, Recipient};
 use trunkline_delivery::token::{self, DeliveryToken};
-use trunkline_types::hash64;
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, UPLOAD_CHUNKS_AHEAD};
-use trunkline_wire::v1;
+use trunkline_types::{ConsumerName, TopicId, hash64};
+use trunkline_wire::{Message as _, v1};
 
 /// The memory that a decoded attribute needs beside its name and value.
 const ATTRIBUTE_BYTES: u64 = 128;
@@ -17,7 +17,7 @@ const ATTRIBUTE_BYTES: u64 = 128;
 #[derive(Clone, Debug)]
 pub(crate) struct CachedMessage {
     message: Arc<v1::ReceivedMessage>,
-    /// The content size, as defined by [`content_bytes`].
+    /// The size, as defined by [`response_bytes`].
     bytes: u64,
 }
 
@@ -38,6 +38,16 @@ impl Payload for CachedMessage {
         let key = self.message.message.as_ref().map_or("", |message| &message.key);
         (!key.is_empty()).then(|| hash64(key.as_bytes()))
     }
+
+    fn recipient(&self) -> Option<Recipient> {
+        let provenance = self.message.provenance.as_ref()?;
+        if provenance.kind() != v1::ProvenanceKind::Redrive {
+            return None;
+        }
+        let consumer = ConsumerName::new(provenance.consumer.as_str()).ok()?;
+        let check = token::subscription_check(TopicId(provenance.topic_id), &consumer);
+        Some(Recipient { check, instance: provenance.subscription_instance })
+    }
 }
 
 impl CachedMessage {
@@ -53,7 +63,7 @@ impl CachedMessage {
 
 impl From<v1::ReceivedMessage> for CachedMessage {
     fn from(message: v1::ReceivedMessage) -> Self {
-        let bytes = message.message.as_ref().map_or(0, content_bytes);
+        let bytes = response_bytes(&message);
         Self { message: Arc::new(message), bytes }
     }
 }
@@ -62,6 +72,12 @@ impl From<v1::ReceivedMessage> for CachedMessage {
 pub(crate) fn content_bytes(content: &v1::Message) -> u64 {
     let attributes: usize = content.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
     (content.payload.len() + content.key.len() + attributes) as u64
+}
+
+/// Returns the bytes that a message counts toward the size limit of a response: its content and its provenance.
+pub(crate) fn response_bytes(received: &v1::ReceivedMessage) -> u64 {
+    let provenance = received.provenance.as_ref().map_or(0, |provenance| provenance.encoded_len());
+    received.message.as_ref().map_or(0, content_bytes) + provenance as u64
 }
 
 /// Converts a dispatcher's deliveries to protobuf messages. `bind` returns the token that the client receives.

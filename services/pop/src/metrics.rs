@@ -32,6 +32,8 @@ pub(crate) struct Metrics {
     pub(crate) redeliveries: Counter,
     pub(crate) nacks: Counter,
     pub(crate) releases: Counter,
+    pub(crate) skipped: Counter,
+    pub(crate) redriven: Counter,
     pub(crate) quota_rejections: Counter,
     pub(crate) streams: Gauge,
     pub(crate) dispatched: Gauge,
@@ -53,6 +55,8 @@ impl Metrics {
             redeliveries: Counter::default(),
             nacks: Counter::default(),
             releases: Counter::default(),
+            skipped: Counter::default(),
+            redriven: Counter::default(),
             quota_rejections: Counter::default(),
             streams: Gauge::default(),
             dispatched: Gauge::default(),
@@ -85,6 +89,12 @@ impl Metrics {
             "Calls rejected by a principal's quota or by a quota on subscriptions",
             metrics.quota_rejections.clone(),
         );
+        to.register(
+            "skipped",
+            "Messages that a subscription passed without a delivery, because they were redriven to another one",
+            metrics.skipped.clone(),
+        );
+        to.register("redriven", "Dead letters returned to their subscription", metrics.redriven.clone());
         to.register("streams", "Open Consume streams", metrics.streams.clone());
         to.register(
             "dead_letters",

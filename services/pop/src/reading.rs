@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_cluster::topics::TopicResolver;
+use trunkline_ports::Caller;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::v1;
 
+use crate::access::AccessControl;
 use crate::error::PopError;
-use crate::memory::content_bytes;
+use crate::memory::response_bytes;
 use crate::starts::StartResolver;
 use crate::stores::{ReadBatch, ReadError, ReadRange, StoreClient};
 use crate::validate::{self, ReadStart};
@@ -25,6 +27,27 @@ pub(crate) struct ReadHandler {
 }
 
 impl ReadHandler {
+    /// Like [`Self::read`], and applies the permissions and the rate quota of `caller`.
+    pub(crate) async fn read_as(
+        &self,
+        access: &AccessControl,
+        caller: &Caller,
+        mut request: v1::ReadRequest,
+        deadline: Instant,
+    ) -> Result<v1::ReadResponse, PopError> {
+        let (topic, _, messages_max, ..) = validate::read(&request)?;
+        // In a Read, 0 stands for the highest limit.
+        request.max_messages = u32::try_from(messages_max).unwrap_or(u32::MAX);
+        let read = async {
+            access.check_rate(caller)?;
+            access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
+            self.read(&request, deadline).await
+        };
+        let response = access.while_consuming(caller, &topic, read).await?;
+        access.charge(caller, response.messages.iter());
+        Ok(response)
+    }
+
     /// Validates and serves a Read. Waits up to the request's `wait` for the first message.
     pub(crate) async fn read(
         &self,
@@ -78,11 +101,11 @@ impl ReadHandler {
     }
 }
 
-/// Keeps the first message, and as many more as fit in `bytes_max` bytes of payloads, keys and attributes.
+/// Keeps the first message, and as many more as fit in `bytes_max` bytes, as counted by [`response_bytes`].
 fn truncate(messages: &mut Vec<v1::ReceivedMessage>, bytes_max: u64) {
     let mut bytes = 0;
     let fitting = messages.iter().take_while(|received| {
-        bytes += received.message.as_ref().map_or(0, content_bytes);
+        bytes += response_bytes(received);
         bytes <= bytes_max
     });
     let count = fitting.count().max(1);

@@ -1,13 +1,15 @@
 //! The gRPC services of a pop server: `PopService` for clients, and `PopPeerService` for other pop servers.
 //!
 //! Each method validates its request, checks the caller's permission, and passes the request to a handler. The
-//! handlers of streams do the first two steps themselves. A [`PopError`] becomes a gRPC status when the method returns.
+//! handlers of streams, reads and dead letters do the first two steps themselves. A [`PopError`] becomes a gRPC status
+//! when the method returns.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use trunkline_delivery::dispatcher::ClientReport;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_ports::services::{PopPeerService, PopService};
 use trunkline_ports::{CallContext, NodeContext, Receiver, Responder};
@@ -16,10 +18,9 @@ use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_types::{ConsumerName, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
-    DescribeDispatchRequest, DescribeDispatchResponse, DispatchStatus, DispatchTarget, ForwardAckRequest,
-    ForwardAckResponse, ForwardPopRequest, ForwardPopResponse, PingRequest, PingResponse,
-    SubscriptionChangedRequest, SubscriptionChangedResponse, describe_dispatch_response,
-    forward_ack_response, forward_pop_response,
+    DescribeDispatchRequest, DescribeDispatchResponse, DispatchTarget, ForwardAckRequest, ForwardAckResponse,
+    ForwardPopRequest, ForwardPopResponse, PingRequest, PingResponse, SubscriptionChangedRequest,
+    SubscriptionChangedResponse, describe_dispatch_response, forward_ack_response, forward_pop_response,
 };
 use trunkline_wire::v1;
 
@@ -27,12 +28,14 @@ use crate::access::AccessControl;
 use crate::administration::{SubscriptionAdmin, numeric_seek_id};
 use crate::change::SubscriptionChange;
 use crate::consume::ConsumeHandler;
+use crate::dead_letters::RedriveHandler;
 use crate::deliveries::{DeliveryHandler, Subscriber};
+use crate::diagnosis::{DescribeQuery, decode_report, origin_of};
 use crate::dispatch::DispatchRouter;
 use crate::dispatcher_call;
 use crate::error::PopError;
 use crate::fetching::FetchHandler;
-use crate::handle::{AckCall, AckOp, DispatchProgress};
+use crate::handle::{AckCall, AckOp, PopCall};
 use crate::metrics::Metrics;
 use crate::options_update::OptionsUpdate;
 use crate::positions::SubscriptionKey;
@@ -50,6 +53,7 @@ pub(crate) struct PopServer {
     pub(crate) administration: SubscriptionAdmin,
     pub(crate) reader: Arc<ReadHandler>,
     pub(crate) fetcher: FetchHandler,
+    pub(crate) redrives: RedriveHandler,
     pub(crate) metrics: Metrics,
 }
 
@@ -103,7 +107,9 @@ impl PopService for PopServer {
             if request.client_id.is_empty() && request.ack_tokens.is_empty() {
                 self.metrics.anonymous_pops.inc();
             }
-            self.deliveries.pop(&subscriber, &request, 0, deadline, context.meter.as_deref()).await
+            let origin = Some(origin_of(caller, &self.deliveries.datacenter.0));
+            let report = ClientReport { origin, ..ClientReport::default() };
+            self.deliveries.pop(&subscriber, &request, report, 0, deadline, context.meter.as_deref()).await
         };
         let response = self.access.while_consuming(caller, &subscriber.topic, pop).await?;
         self.access.charge_deliveries(caller, &response.deliveries);
@@ -197,6 +203,9 @@ impl PopService for PopServer {
             after,
             with_status: request.with_status,
         };
+        if request.order_by_lag {
+            return self.subscriptions.list_by_lag(list, validate::deadline(&context)).await;
+        }
         self.subscriptions.list(list, validate::deadline(&context)).await
     }
 
@@ -244,19 +253,9 @@ impl PopService for PopServer {
     async fn read(
         &self,
         context: CallContext,
-        mut request: v1::ReadRequest,
+        request: v1::ReadRequest,
     ) -> Result<v1::ReadResponse, PopError> {
-        let (caller, (topic, _, messages_max, ..)) = (&context.caller, validate::read(&request)?);
-        // In a Read, 0 stands for the highest limit.
-        request.max_messages = u32::try_from(messages_max).unwrap_or(u32::MAX);
-        let read = async {
-            self.access.check_rate(caller)?;
-            self.access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
-            self.reader.read(&request, validate::deadline(&context)).await
-        };
-        let response = self.access.while_consuming(caller, &topic, read).await?;
-        self.access.charge(caller, response.messages.iter());
-        Ok(response)
+        self.reader.read_as(&self.access, &context.caller, request, validate::deadline(&context)).await
     }
 
     async fn fetch(
@@ -266,6 +265,22 @@ impl PopService for PopServer {
         responses: Responder<v1::FetchResponse>,
     ) -> Result<(), PopError> {
         self.fetcher.fetch(context, requests, responses).await
+    }
+
+    async fn list_dead_letters(
+        &self,
+        context: CallContext,
+        request: v1::ListDeadLettersRequest,
+    ) -> Result<v1::ListDeadLettersResponse, PopError> {
+        self.redrives.list(&context.caller, &request, validate::deadline(&context)).await
+    }
+
+    async fn redrive_dead_letters(
+        &self,
+        context: CallContext,
+        request: v1::RedriveDeadLettersRequest,
+    ) -> Result<v1::RedriveDeadLettersResponse, PopError> {
+        self.redrives.redrive(&context.caller, &request, validate::deadline(&context)).await
     }
 }
 
@@ -293,7 +308,8 @@ impl PopPeerService for PeerServer {
             Ok(handle) => {
                 let principal = PrincipalTag::new(request.principal_tag);
                 let call = validate::pop_call(&pop, principal, request.round, &key, deadline)?;
-                handle.pop(call, is_local).await.into()
+                let report = decode_report(request.origin, request.credit);
+                handle.pop(PopCall { report, ..call }, is_local).await.into()
             }
         };
         Ok(ForwardPopResponse { outcome: Some(outcome) })
@@ -326,16 +342,13 @@ impl PopPeerService for PeerServer {
         use describe_dispatch_response::Outcome;
         self.ctx.check_envelope(request.envelope.as_ref())?;
         let target = request.target.ok_or(Malformed("target"))?;
-        let handle = self.dispatch.local_dispatcher(&target, &key(&target)?, context.deadline).await;
-        let progress = match &handle {
-            Ok(handle) => handle.describe().await,
-            Err(_) => None,
-        };
-        let outcome = match (progress, handle) {
-            (Some(DispatchProgress { position, outstanding, instance, generation }), _) => {
-                Outcome::Status(DispatchStatus { position: position.0, outstanding, instance, generation })
+        let query = DescribeQuery { watermark: request.watermark.into(), with_clients: request.with_clients };
+        let outcome = match self.dispatch.local_dispatcher(&target, &key(&target)?, context.deadline).await {
+            Ok(handle) => {
+                let busy = PopError::Overloaded("the dispatcher is overloaded or has just ended");
+                Outcome::Status(handle.describe(query).await.ok_or(busy)?)
             }
-            (None, handle) => Outcome::NotDispatcher(handle.err().unwrap_or_default()),
+            Err(newer) => Outcome::NotDispatcher(newer),
         };
         Ok(DescribeDispatchResponse { outcome: Some(outcome) })
     }

@@ -442,7 +442,13 @@ fn decode_record(id: MessageId, record: &Record) -> Option<v1::ReceivedMessage> 
     };
     let push_time = timestamp::from_ms(body.push_time_ms);
     let large = body.large.as_ref().map(ChunkedPayload::to_public);
-    Some(v1::ReceivedMessage { message_id: id.0, message: Some(message), push_time: Some(push_time), large })
+    Some(v1::ReceivedMessage {
+        message_id: id.0,
+        message: Some(message),
+        push_time: Some(push_time),
+        large,
+        provenance: body.provenance,
+    })
 }
 
 impl From<ReadError> for PopError {

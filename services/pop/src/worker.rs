@@ -14,6 +14,7 @@
 //! - `dead_lettering`: pushes to the dead letter topic.
 //! - `expiry`, `ownership_check` and `deletion_check`: periodic checks for expired messages, for a change of the
 //!   subscription, and for the deletion of its topic.
+//! - `stall_warning`: the log line about a stalled subscription.
 
 mod callers;
 mod dead_lettering;
@@ -22,6 +23,7 @@ mod expiry;
 mod in_flight;
 mod ownership_check;
 mod reads;
+mod stall_warning;
 
 use std::pin::pin;
 use std::time::Duration;
@@ -35,13 +37,15 @@ use tracing::debug;
 use trunkline_delivery::dispatcher::{Client, DeliveredMessage, Dispatcher, Effect, Event, Locality, Pop};
 use trunkline_delivery::token::{ExpiredRangeToken, Token, TokenKey};
 use trunkline_ports::trace;
-use trunkline_types::TopicName;
-use trunkline_wire::internal::StoredSubscription;
+use trunkline_types::{MessageId, TopicName};
+use trunkline_wire::internal::{DispatchStatus, StoredSubscription};
 use trunkline_wire::v1;
 
 use crate::change::{ChangeEffect, SubscriptionChange};
+use crate::delivery_counts::DeliveryCounts;
+use crate::diagnosis::{DescribeQuery, Wording, decode_pause};
 use crate::error::PopError;
-use crate::handle::{AckCall, AckOp, Command, DispatchProgress, Inbox, PopCall};
+use crate::handle::{AckCall, AckOp, Command, Inbox, PopCall};
 use crate::memory::{CachedMessage, MemoryReservation, encode_deliveries};
 use crate::ownership::ownership;
 use crate::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
@@ -57,6 +61,7 @@ use expiry::ExpiryCheck;
 use in_flight::RetryDelay;
 use ownership_check::OwnershipCheck;
 use reads::{ReadResult, Reads};
+use stall_warning::StallWarning;
 
 /// Cached messages are evicted after this long without a call.
 const EVICT_AFTER: Duration = Duration::from_secs(15);
@@ -85,9 +90,12 @@ pub(crate) struct Worker {
     commits: FuturesUnordered<BoxFuture<'static, (u64, Duration, CommitResult)>>,
     commit_retry: RetryDelay,
     dead_letters: DeadLetters,
+    counts: DeliveryCounts,
     expiry: ExpiryCheck,
     ownership_check: OwnershipCheck,
     deletion_check: DeletionCheck,
+    stall_warning: StallWarning,
+    started_at: Instant,
     /// A reusable buffer for the effects of one step.
     effects: Vec<Effect<CachedMessage>>,
     last_call: Instant,
@@ -121,6 +129,7 @@ impl Worker {
         Self {
             reservation: context.memory.reservation(),
             dead_letters: DeadLetters::new(&context, acquired),
+            counts: context.counts.add(&topic, &key.consumer),
             context,
             key,
             topic,
@@ -138,6 +147,8 @@ impl Worker {
             expiry: ExpiryCheck::new(),
             ownership_check: OwnershipCheck::new(),
             deletion_check: DeletionCheck::new(),
+            stall_warning: StallWarning::new(),
+            started_at: Instant::now(),
             effects: Vec::new(),
             last_call: Instant::now(),
             is_rarely_called: false,
@@ -171,6 +182,7 @@ impl Worker {
                     }
                 }
                 Some(result) = self.dead_letters.next() => {
+                    self.counts.dead_letters.inc_by(result.moved.len() as u64);
                     let event = self.dead_letters.on_pushed(&self.context, &self.key, &self.topic, result);
                     self.step(event);
                 }
@@ -204,9 +216,12 @@ impl Worker {
     }
 
     fn handle_command(&mut self, command: Command) {
-        self.is_rarely_called = self.last_call.elapsed() >= EVICT_AFTER;
-        self.last_call = Instant::now();
-        self.ownership_check.record_call(self.last_call);
+        // Monitoring must not keep an idle dispatcher alive.
+        if !matches!(command, Command::Describe { .. }) {
+            self.is_rarely_called = self.last_call.elapsed() >= EVICT_AFTER;
+            self.last_call = Instant::now();
+            self.ownership_check.record_call(self.last_call);
+        }
         match command {
             Command::Pop { call, is_local, trace, reply } => {
                 trace::sync_scope(trace, || self.handle_pop(call, is_local, reply));
@@ -215,12 +230,9 @@ impl Worker {
                 let ack = self.callers.register_ack(reply);
                 self.handle_ack_op(ack, call);
             }
-            Command::Describe { reply } => {
-                let (position, outstanding) =
-                    (self.dispatcher.position(), self.dispatcher.outstanding() as u64);
-                let OwnerEpoch { instance, generation, .. } = self.epoch;
+            Command::Describe { query, reply } => {
                 // The caller may have cancelled.
-                let _ = reply.send(DispatchProgress { position, outstanding, instance, generation });
+                let _ = reply.send(self.describe(query));
             }
             Command::Changed { change, reply } => {
                 self.apply_change(change);
@@ -228,6 +240,29 @@ impl Worker {
             }
             Command::Release => self.step(Event::Release),
         }
+    }
+
+    fn describe(&self, DescribeQuery { watermark, with_clients }: DescribeQuery) -> DispatchStatus {
+        let diagnosis = self.dispatcher.diagnose(self.at_ms(Instant::now()), watermark);
+        let status = v1::SubscriptionStatus {
+            redeliveries: self.counts.redeliveries.get(),
+            dead_letters: self.counts.dead_letters.get(),
+            dispatcher_age: self.started_at.elapsed().try_into().ok(),
+            ..self.wording().status(&diagnosis, with_clients)
+        };
+        DispatchStatus {
+            position: self.dispatcher.position().0,
+            outstanding: self.dispatcher.outstanding() as u64,
+            instance: self.epoch.instance,
+            generation: self.epoch.generation,
+            fencing_token: self.epoch.token,
+            diagnosis: Some(status),
+        }
+    }
+
+    fn wording(&self) -> Wording<'_> {
+        let (dead_letter_topic, dead_letter_error) = self.dead_letters.describe();
+        Wording { topic: &self.topic, consumer: &self.key.consumer, dead_letter_topic, dead_letter_error }
     }
 
     fn handle_ack_op(&mut self, ack: u64, AckCall { mut op, principal, deadline }: AckCall) {
@@ -264,6 +299,11 @@ impl Worker {
                 let client = Client::Stream(name);
                 self.step(if is_clean { Event::Stopped { client } } else { Event::Disconnected { client } });
             }
+            AckOp::PauseStream(paused) => {
+                self.callers.reply_to_ack(ack, Reply::Response(v1::AckResponse {}));
+                let (client, report) = decode_pause(*paused);
+                self.dispatcher.record_client(self.at_ms(Instant::now()), &client, report);
+            }
         }
     }
 
@@ -283,6 +323,7 @@ impl Worker {
                 return drop(reply.send(Reply::Rejected(PopError::OtherPrincipalsToken(index))));
             }
         }
+        self.dispatcher.record_client(self.at_ms(self.last_call), &call.client, call.report);
         let pop = Pop {
             number: self.callers.register_pop(call.principal, reply),
             client: call.client,
@@ -391,6 +432,7 @@ impl Worker {
                 self.start_commit(number, CommitData { acknowledged, counts, released, dead_letter_keys });
             }
             Effect::DeadLetter(dead) => self.dead_letters.queue(dead),
+            Effect::Skipped { count } => _ = self.context.metrics.skipped.inc_by(count),
             Effect::Ended => self.ended = true,
         }
         None
@@ -434,6 +476,7 @@ impl Worker {
         let redeliveries = deliveries.iter().filter(|delivered| delivered.attempt > 1).count();
         self.context.metrics.deliveries.inc_by(deliveries.len() as u64);
         self.context.metrics.redeliveries.inc_by(redeliveries as u64);
+        self.counts.redeliveries.inc_by(redeliveries as u64);
         None
     }
 
@@ -528,6 +571,11 @@ impl Worker {
         }
         if self.may_wait_for_expired() {
             self.expiry.start_if_due(&self.context.stores, self.key.topic);
+        }
+        if self.stall_warning.is_due(self.last_call) {
+            let diagnosis = self.dispatcher.diagnose(self.at_ms(Instant::now()), MessageId(0));
+            let stall = self.wording().stall(&diagnosis);
+            self.stall_warning.report(&self.topic, &self.key.consumer, stall);
         }
         let unused = self.last_call.elapsed();
         let is_cache_useless =

@@ -74,12 +74,14 @@ BY_NAME = {method.name: method for method in METHODS}
 PERMISSIONS = {
     **dict.fromkeys(["PushService/Push", "PushService/PushStream", "PushService/GetReceipt"], {"push"}),
     **{f"PopService/{name}": {"consume"} for name in "Subscribe Pop Ack Nack Release ExtendDeadline Consume Read Fetch".split()},
-    **{f"PopService/{name}": {"manage"} for name in ("Seek", "UpdateSubscription", "DeleteSubscription")},
-    **{f"PopService/{name}": {"consume", "manage"} for name in ("GetSubscription", "ListSubscriptions")},
+    **{f"PopService/{name}": {"manage"} for name in ("Seek", "UpdateSubscription", "DeleteSubscription", "RedriveDeadLetters")},
+    **{f"PopService/{name}": {"consume", "manage"} for name in ("GetSubscription", "ListSubscriptions", "ListDeadLetters")},
     **{f"TopicService/{name}": {"manage"} for name in ("CreateTopic", "UpdateTopic", "DeleteTopic")},
     **{f"TopicService/{name}": {"push", "consume", "manage"} for name in ("GetTopic", "ListTopics")},
 }
 LISTS = ("TopicService/ListTopics", "PopService/ListSubscriptions")
+# The calls on dead letters also need the consume permission on this topic.
+DEAD_LETTER_TOPIC = "matrix-dead-letters"
 
 
 def call(credential, address, name, /, **fields):
@@ -127,6 +129,8 @@ class Target:
             "PopService/UpdateSubscription": subscription
             | {"options": {"ack_deadline": seconds(599)}, "update_mask": {"paths": ["ack_deadline"]}},
             "PopService/DeleteSubscription": subscription,
+            "PopService/ListDeadLetters": subscription | {"dead_letter_topic": DEAD_LETTER_TOPIC},
+            "PopService/RedriveDeadLetters": subscription | {"dead_letter_topic": DEAD_LETTER_TOPIC, "ids": [1]},
             "TopicService/CreateTopic": {"topic": f"{self.topic}.new"},
             "TopicService/GetTopic": topic,
             "TopicService/ListTopics": {"prefix": self.topic},

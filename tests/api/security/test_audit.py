@@ -40,6 +40,7 @@ def test_each_administrative_call_has_one_record(secured, tenant):
     user.Read(), user.GetTopic(), user.GetSubscription(), user.ListTopics()
     user.Seek(to={"earliest": {}})
     user.UpdateSubscription()
+    user.RedriveDeadLetters(dead_letter_topic=user.topic, ids=[1])
     user.DeleteSubscription()
     assert outcome(lambda: user.Seek(to={"earliest": {}})) == "NOT_FOUND"
     user.DeleteTopic()
@@ -52,6 +53,7 @@ def test_each_administrative_call_has_one_record(secured, tenant):
         ("PopService/Subscribe", "Ok"),
         ("PopService/Seek", "Ok"),
         ("PopService/UpdateSubscription", "Ok"),
+        ("PopService/RedriveDeadLetters", "Ok"),
         ("PopService/DeleteSubscription", "Ok"),
         ("PopService/Seek", "NotFound"),
         ("TopicService/DeleteTopic", "Ok"),

@@ -5,7 +5,7 @@ import os
 
 import pytest
 from client import MIB, ApiError, fails, ids, messages, outcome, payloads, seconds, stays, tokens, wait_until
-from rpcs import LISTS, PERMISSIONS, PUBLIC_METHODS, Target
+from rpcs import DEAD_LETTER_TOPIC, LISTS, PERMISSIONS, PUBLIC_METHODS, Target
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_ORDERED
 from trunkline.v1.pop_pb2 import ACK_MODE_ON_NEXT_POP
 
@@ -17,6 +17,8 @@ def holders(secured_cluster):
     """For each permission, a client that has only this one, on the prefix `table.`."""
     permissions = ("push", "consume", "manage")
     secured_cluster.change_policy(*(f"acl grant only-{one} {one} --prefix table." for one in permissions))
+    secured_cluster.change_policy(*(f"acl grant only-{one} consume --prefix {DEAD_LETTER_TOPIC}" for one in permissions))
+    secured_cluster.client(topic=DEAD_LETTER_TOPIC).CreateTopic()
     return {one: secured_cluster.client(credential=secured_cluster.principal(f"only-{one}")) for one in permissions}
 
 
@@ -92,6 +94,27 @@ def test_push_stream_checks_every_topic(tenant, neighbor, large):
             stream.wait_for_end()
     assert raised.value.metadata["accepted"] == "1"
     assert neighbor.admin.push(b"first") == [1]
+
+
+def test_redrive_needs_consume_on_dead_letters_and_force_needs_push(secured, tenant, neighbor):
+    tenant.admin.subscribe(dead_letter={"topic": neighbor.topic})
+    forged = {"trunkline-dead-letter-topic": tenant.topic, "trunkline-dead-letter-consumer": "c"}
+    neighbor.admin.push({"payload": b"forged", "attributes": forged})
+    user = tenant.user("consume,manage")
+    for call in (user.ListDeadLetters, lambda: user.RedriveDeadLetters(ids=[1])):
+        with fails(*DENIED) as raised:
+            call()
+        assert neighbor.topic in raised.value.message
+
+    secured.change_policy(f"acl grant {user.name} consume --prefix {neighbor.prefix}")
+    wait_until(lambda: user.RedriveDeadLetters(ids=[1]).unverified == [1])
+    with fails(*DENIED):
+        user.RedriveDeadLetters(ids=[1], force=True)
+    assert user.poll() == []
+
+    secured.change_policy(f"acl grant {user.name} push --prefix {tenant.prefix}")
+    assert user.RedriveDeadLetters(ids=[1], force=True).redriven == [1]
+    assert payloads(user.pop()) == [b"forged"]
 
 
 def test_dead_letter_target_needs_push(secured, tenant, neighbor):

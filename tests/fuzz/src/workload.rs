@@ -113,6 +113,10 @@ async fn consume(near: &Client, far: &Client) -> Result<(), Status> {
     }
     let get = message!(GetSubscriptionRequest { topic: TOPIC, consumer: consumer });
     far.call(pop_service::GET_SUBSCRIPTION, &get).await?;
+    let list = message!(ListDeadLettersRequest { topic: TOPIC, consumer: consumer, page_size: 1_u32 });
+    far.call(pop_service::LIST_DEAD_LETTERS, &list).await?;
+    let redrive = message!(RedriveDeadLettersRequest { topic: TOPIC, consumer: consumer, ids: [1_u64, 2] });
+    near.call(pop_service::REDRIVE_DEAD_LETTERS, &redrive).await?;
 
     near.subscribe(TOPIC, "default").await?;
     let (requests, mut responses) = near.open(pop_service::CONSUME).await?;

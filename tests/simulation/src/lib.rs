@@ -21,8 +21,8 @@
 //! - [`report`]: formats the results of a campaign, which is a run of many seeds (`src/bin/sim.rs`, `make
 //!   sim`).
 //!
-//! [`slow_clients`] is a separate scenario, because it needs the real transport. So is [`replaced_dispatcher`],
-//! because it needs a large backlog.
+//! [`slow_clients`] is a separate scenario, because it needs the real transport. So are [`replaced_dispatcher`],
+//! because it needs a large backlog, and [`redrive`], because it gives one message several IDs.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -42,6 +42,7 @@ pub mod pipes;
 pub mod plan;
 pub mod raft;
 pub mod rare;
+pub mod redrive;
 pub mod replaced_dispatcher;
 pub mod report;
 mod roles;

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_ports::{NodeContext, trace};
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAGE_SIZE_MAX};
-use trunkline_types::{GroupId, TopicId, TopicName};
+use trunkline_types::{GroupId, ProducerId, TopicId, TopicName};
 use trunkline_wire::Status;
 use trunkline_wire::internal::order_service::{
     CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, LIST_TOPICS, UPDATE_TOPIC,
@@ -17,11 +17,12 @@ use trunkline_wire::internal::order_service::{
 use trunkline_wire::internal::{
     OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse,
     OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderUpdateTopicRequest, OrderUpdateTopicResponse,
+    OrderUpdateTopicRequest, OrderUpdateTopicResponse, TopicDescription, TopicQuery,
 };
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::{AckLevel, TopicOptions};
 
+use super::describe;
 use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits, differs};
 use crate::metadata::{ChangeLog, Watcher};
 use crate::peers::{PeerSelector, local};
@@ -140,6 +141,30 @@ impl TopicClient {
     pub async fn commit_time(&self, topic: TopicId, deadline: Instant) -> Option<u64> {
         let response = self.find_by_id(topic, Reach::Cluster, deadline).await.ok()?;
         (response.commit_time_ms > 0).then_some(response.commit_time_ms)
+    }
+
+    /// Looks up a topic by ID at the nearest voter, together with the sequence numbers of `producer` that have a message
+    /// ID. The result may be stale, because that voter may be behind its leader.
+    ///
+    /// # Errors
+    /// See [`TopicClient`].
+    pub async fn find_with_producer(
+        &self,
+        topic: TopicId,
+        producer: ProducerId,
+        deadline: Instant,
+    ) -> Result<OrderFindTopicResponse, Status> {
+        let producer_id = producer.0.to_vec().into();
+        let request = OrderFindTopicRequest { topic_id: topic.0, producer_id, ..Default::default() };
+        self.query(self.group_of_id(topic), request, Reach::Cluster, deadline).await
+    }
+
+    /// Asks the stores for the range of IDs, the size and the rates of topics, and for the commit times of messages.
+    /// Sends a few batches to each store, and uses other datacenters only if no local replica responds.
+    ///
+    /// Returns one description per query, in order. It is `None` if no replica has responded by `deadline`.
+    pub async fn describe(&self, queries: &[TopicQuery], deadline: Instant) -> Vec<Option<TopicDescription>> {
+        describe::describe(&self.peers, queries, deadline).await
     }
 
     /// Looks up a topic by ID with a linearizable read.

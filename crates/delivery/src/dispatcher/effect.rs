@@ -225,6 +225,12 @@ pub enum Effect<M> {
     /// Read messages from a store. This supersedes an earlier read with the same value of `wait`, whose
     /// result is ignored.
     Read(StoreRead),
+    /// Count messages that the dispatcher has acknowledged without a delivery, because they are not meant for this
+    /// subscription.
+    Skipped {
+        /// The number of messages.
+        count: u64,
+    },
     /// Commit the changes to the position group. Several commits can be in flight. They may be applied, and their
     /// results reported, in any order.
     Commit {

@@ -11,8 +11,8 @@ use super::client::Key;
 /// The estimated fixed memory overhead of one cached message.
 const MESSAGE_BYTES: u64 = 256;
 
-/// A message as the dispatcher sees it. The dispatcher needs only the message's size and key, and passes the rest
-/// on unchanged. Cloning must be cheap.
+/// A message as the dispatcher sees it. The dispatcher needs only the message's size, key and recipient, and passes
+/// the rest on unchanged. Cloning must be cheap.
 pub trait Payload: Clone {
     /// Returns the size that counts against a Pop's `bytes_max` and against the dispatcher's memory.
     fn bytes(&self) -> u64;
@@ -32,6 +32,21 @@ pub trait Payload: Clone {
     /// Returns the hash of the message's key, or `None` if it has no key. Messages with the same key are
     /// delivered in order, to one client at a time.
     fn key(&self) -> Option<Key>;
+
+    /// Returns the only subscription that may receive the message, or `None` if it is meant for all subscriptions of
+    /// its topic.
+    fn recipient(&self) -> Option<Recipient> {
+        None
+    }
+}
+
+/// Identifies one subscription, in the same way as its ack tokens do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Recipient {
+    /// The [`subscription_check`](crate::token::subscription_check) of the subscription.
+    pub check: u32,
+    /// Distinguishes subscriptions that were created under the same name.
+    pub instance: u64,
 }
 
 /// A cache of messages by ID, bounded in bytes. Only messages below `next` are evicted to make space.

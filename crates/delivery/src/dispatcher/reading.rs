@@ -48,6 +48,8 @@ pub(super) struct ReadScheduler {
     immediate: Option<InFlightRead>,
     /// The number of the last read that found no new message.
     last_empty: u64,
+    /// The number of the last read that returned a message which the subscription skips.
+    last_skipping: u64,
     not_before_ms: u64,
     /// Whether a read is needed and waits for `not_before_ms`.
     delayed: bool,
@@ -71,6 +73,11 @@ impl ReadScheduler {
     /// received a message since an earlier read.
     pub(super) fn found_nothing_since(&self, started: u64) -> bool {
         self.last_empty > started
+    }
+
+    /// Returns whether a read with a number above `started` returned a message that the subscription skips.
+    pub(super) fn skipped_since(&self, started: u64) -> bool {
+        self.last_skipping > started
     }
 
     /// Returns the ID of a message that a read with a number above `started` found corrupt on every replica.
@@ -136,6 +143,11 @@ impl ReadScheduler {
         if is_empty {
             self.last_empty = number;
         }
+    }
+
+    /// Records that a read has returned a message that the subscription skips.
+    pub(super) fn skipped(&mut self, number: u64) {
+        self.last_skipping = number;
     }
 
     /// Records that a read has found a message that was declared lost. Returns `false` if the read was

@@ -3,21 +3,23 @@
 mod acks;
 mod bounds;
 mod dead_letters;
+mod diagnosis;
 mod expired_ranges;
 mod keys;
 mod modes;
 mod next_pop;
 mod pipelining;
 mod reading;
+mod skips;
 mod takeovers;
 mod waiting;
 
 use super::*;
 use crate::position::Retry;
 
-/// A message that contains its own ID, and its key.
+/// A message that contains its own ID, its key and its recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Message(u64, Option<Key>);
+struct Message(u64, Option<Key>, Option<Recipient>);
 
 impl Payload for Message {
     fn bytes(&self) -> u64 {
@@ -26,6 +28,10 @@ impl Payload for Message {
 
     fn key(&self) -> Option<Key> {
         self.1
+    }
+
+    fn recipient(&self) -> Option<Recipient> {
+        self.2
     }
 }
 
@@ -48,6 +54,8 @@ struct Harness {
     released: IntervalSet,
     /// The keys of messages, by ID.
     keys: BTreeMap<u64, Key>,
+    /// The recipients of the messages that are meant for one subscription, by ID.
+    recipients: BTreeMap<u64, Recipient>,
     effects: Vec<Effect<Message>>,
     ended: bool,
 }
@@ -107,6 +115,7 @@ impl Harness {
             counts: BTreeMap::new(),
             released: IntervalSet::new(),
             keys: BTreeMap::new(),
+            recipients: BTreeMap::new(),
             effects: Vec::new(),
             ended: false,
         }
@@ -154,7 +163,7 @@ impl Harness {
     }
 
     fn message(&self, id: u64) -> Message {
-        Message(id, self.keys.get(&id).copied())
+        Message(id, self.keys.get(&id).copied(), self.recipients.get(&id).copied())
     }
 
     fn advance(&mut self, ms: u64) {

@@ -57,6 +57,11 @@ impl WaitingPops {
         self.pops.is_empty()
     }
 
+    /// Returns the client of each waiting Pop.
+    pub(super) fn clients(&self) -> impl Iterator<Item = &Client> {
+        self.pops.iter().map(|waiting| &waiting.pop.client)
+    }
+
     /// Adds a Pop. `has_redeliveries` is whether its client holds messages that must be redelivered first.
     pub(super) fn push(&mut self, now_ms: u64, reads: &ReadScheduler, pop: Pop, has_redeliveries: bool) {
         let check_at_ms = pop.wait_until_ms.saturating_sub(CHECK_LEAD_MS).max(now_ms);
@@ -105,7 +110,10 @@ impl WaitingPops {
     ) {
         self.pops.retain(|waiting| {
             let pop = waiting.pop.number;
+            let is_late = now_ms >= waiting.pop.deadline_ms;
             let is_empty = match waiting.blocked {
+                // Skipping a long series of messages can outlast a Pop. That is not a failure of the stores.
+                Blocked::NoMessages if is_late && reads.skipped_since(waiting.reads_started) => true,
                 Blocked::NoMessages => reads.found_nothing_since(waiting.reads_started),
                 Blocked::WindowFull | Blocked::Isolation => true,
                 Blocked::Evicted(_) | Blocked::Uncommitted | Blocked::Unreserved => false,
@@ -115,7 +123,6 @@ impl WaitingPops {
                 (Blocked::NoMessages | Blocked::Evicted(_), Some(id)) => PopRejection::Corrupt(id),
                 _ => PopRejection::Unreadable,
             };
-            let is_late = now_ms >= waiting.pop.deadline_ms;
             if is_empty && !releasing && now_ms >= waiting.pop.wait_until_ms {
                 effects.push(Effect::Deliver { pop, deliveries: Vec::new(), expired: Vec::new() });
             } else if is_late || matches!(rejection, PopRejection::Corrupt(_)) {

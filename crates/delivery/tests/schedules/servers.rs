@@ -100,7 +100,7 @@ impl World {
                 state.commits.push((number, commit));
             }
             Effect::Ended => *state = Server::default(),
-            Effect::Acked { .. } | Effect::AckRejected { .. } => {}
+            Effect::Acked { .. } | Effect::AckRejected { .. } | Effect::Skipped { .. } => {}
             Effect::DeadLetter(dead) => panic!("there is no dead letter topic for {dead:?}"),
         }
     }

@@ -12,13 +12,14 @@ use trunkline_ports::{NodeContext, Router};
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName, checksum};
 use trunkline_wire::internal::{
-    ChunkedPayload, MetadataChange, OrderCreateTopicRequest, OrderCreateTopicResponse,
-    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest,
-    OrderListTopicsResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse, ReadRequest, ReadResponse,
-    Record, RecordBody, StoreFindTimeRequest, StoreFindTimeResponse, order_service,
+    ChunkedPayload, DescribeTopicsResponse, MetadataChange, OrderCreateTopicRequest,
+    OrderCreateTopicResponse, OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse,
+    OrderListTopicsRequest, OrderListTopicsResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse,
+    Range, ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest, StoreFindTimeResponse,
+    TopicDescription, TopicQuery, order_service,
 };
 use trunkline_wire::status::{self, reason};
-use trunkline_wire::v1::{Topic, TopicOptions};
+use trunkline_wire::v1::{Topic, TopicOptions, TopicStats};
 use trunkline_wire::{Message as _, Status};
 
 /// The chunk size of the large payloads that a [`FakeStore`](super::FakeStore) serves.
@@ -245,7 +246,11 @@ impl FakeTopics {
         let topic = found.map(|(name, id)| self.describe(&name, id));
         let mut state = self.state();
         state.lookups += u64::from(!request.name.is_empty());
+        let keys =
+            state.messages.get(&TopicId(request.topic_id)).into_iter().flat_map(|topic| &topic.dedup_keys);
+        let keys = keys.filter(|(producer, _)| *producer == request.producer_id);
         OrderFindTopicResponse {
+            producer_sequences: keys.map(|&(_, from)| Range { from, to: from + 1 }).collect(),
             found: topic.is_some(),
             topic,
             next_id,
@@ -385,6 +390,31 @@ impl FakeTopics {
             first_id: 1 + times.partition_point(|&at_ms| at_ms < request.at_ms) as u64,
             commit_time_ms: commit_time_ms.copied().unwrap_or(0),
         }
+    }
+
+    /// Describes topics at a store that has the messages up to ID `watermark_max`. Reports no bytes and no rates.
+    pub(super) fn describe_topics(
+        &self,
+        queries: &[TopicQuery],
+        watermark_max: u64,
+    ) -> DescribeTopicsResponse {
+        let describe = |&TopicQuery { topic_id, message_id }: &TopicQuery| {
+            let read = self.read(&ReadRequest { topic_id, from: 1, ..Default::default() }, watermark_max);
+            let time =
+                self.find_time(&StoreFindTimeRequest { topic_id, id: message_id, ..Default::default() });
+            let retained_messages = (read.watermark + 1).saturating_sub(read.earliest);
+            TopicDescription {
+                unavailable: false,
+                unknown_topic: read.unknown_topic,
+                topic_deleted: read.topic_deleted,
+                watermark: read.watermark,
+                indexed: read.indexed,
+                earliest: read.earliest,
+                stats: (!read.unknown_topic).then(|| TopicStats { retained_messages, ..Default::default() }),
+                commit_time_ms: time.commit_time_ms,
+            }
+        };
+        DescribeTopicsResponse { topics: queries.iter().map(describe).collect() }
     }
 
     /// Changes the messages of a topic, and wakes the waiting reads.

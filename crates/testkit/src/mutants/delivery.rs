@@ -5,16 +5,17 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use trunkline_delivery::token::{Token, TokenKey};
-use trunkline_types::Generation;
+use trunkline_types::{Generation, checksum};
 use trunkline_wire::internal::{
-    AcquireRequest, AcquireResponse, CommitAllRequest, CommitAllResponse, CommitOutcome, CommitRequest,
-    CommitResponse, ForwardPopRequest, ForwardPopResponse, Range, StoredSubscription, commit_outcome,
-    forward_pop_response, pop_peer_service, position_service,
+    AcquireRequest, AcquireResponse, AppendRequest, CommitAllRequest, CommitAllResponse, CommitOutcome,
+    CommitRequest, CommitResponse, ForwardPopRequest, ForwardPopResponse, Range, RecordBody,
+    StoredSubscription, commit_outcome, forward_pop_response, pop_peer_service, position_service,
+    store_service,
 };
-use trunkline_wire::v1::{AckRequest, PopRequest, PopResponse, pop_service};
+use trunkline_wire::v1::{AckRequest, PopRequest, PopResponse, Provenance, ProvenanceKind, pop_service};
 use trunkline_wire::{Message, Status};
 
-use super::tamper::{Tamper, edit, lock};
+use super::tamper::{Tamper, TamperStream, edit, lock};
 
 fn decoded<M: Message + Default>(bytes: &Bytes) -> M {
     M::decode(bytes.clone()).unwrap_or_default()
@@ -171,6 +172,33 @@ impl Tamper for HidesCommitFailures {
         let outcome = CommitOutcome { outcome: Some(commit_outcome::Outcome::Response(response)) };
         let outcomes = vec![outcome; decoded::<CommitAllRequest>(request).commits.len()];
         Ok(CommitAllResponse { outcomes }.encode_to_vec().into())
+    }
+}
+
+/// Replaces or removes the provenance of each redriven message on its way to a store.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EditsRedrives(pub(super) fn(Provenance) -> Option<Provenance>);
+
+impl Tamper for EditsRedrives {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        (path == store_service::APPEND.path()).then(|| Box::new(*self) as Box<dyn TamperStream>)
+    }
+}
+
+impl TamperStream for EditsRedrives {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |request: &mut AppendRequest| {
+            for record in request.records.iter_mut().filter_map(|append| append.record.as_mut()) {
+                let mut body: RecordBody = decoded(&record.body);
+                if let Some(redrive) =
+                    body.provenance.take_if(|found| found.kind() == ProvenanceKind::Redrive)
+                {
+                    body.provenance = (self.0)(*redrive).map(Box::new);
+                    record.body = body.encode_to_vec().into();
+                    record.checksum = checksum(&record.body);
+                }
+            }
+        })
     }
 }
 

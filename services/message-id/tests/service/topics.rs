@@ -38,7 +38,13 @@ async fn find(
     id: u64,
 ) -> Result<OrderFindTopicResponse, Status> {
     let envelope = Some(cluster.caller.ctx.envelope());
-    let request = OrderFindTopicRequest { envelope, name: name.to_owned(), topic_id: id, confirmed: true };
+    let request = OrderFindTopicRequest {
+        envelope,
+        name: name.to_owned(),
+        topic_id: id,
+        confirmed: true,
+        ..Default::default()
+    };
     cluster.call(datacenter, order_service::FIND_TOPIC, request).await
 }
 

@@ -1,4 +1,4 @@
-//! Copies the large payload of a dead letter, chunk by chunk, to the store that will append its record.
+//! Copies the large payload of a message, chunk by chunk, to the store that will append the record of its copy.
 
 use tokio::time::timeout;
 use trunkline_cluster::peers::{Candidate, PeerSelector};

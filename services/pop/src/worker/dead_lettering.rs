@@ -23,7 +23,7 @@ use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::status::reason;
 
 use super::in_flight::RetryDelay;
-use crate::dead_letters::{DeadLetterBatch, DeadLetterMessage, PushOutcome};
+use crate::dead_letters::{DeadLetterBatch, DeadLetterMessage, FailedSubscription, PushOutcome};
 use crate::memory::{CachedMessage, MemoryReservation};
 use crate::ownership::{dead_letter_owner, dead_letter_topic};
 use crate::positions::SubscriptionKey;
@@ -40,7 +40,11 @@ pub(super) struct DeadLetters {
     to: Option<TopicName>,
     /// The caller that set the dead-letter policy.
     owner: Caller,
+    /// The instance of the subscription.
+    instance: u64,
     warned_at: Option<Instant>,
+    /// The error of the last failed push.
+    last_error: String,
     /// The deduplication keys, allocated by this or an earlier dispatcher. Each is kept until the position passes
     /// its message.
     keys: DeadLetterDedupKeys,
@@ -57,7 +61,9 @@ impl DeadLetters {
         Self {
             to: acquired.options.as_ref().and_then(dead_letter_topic),
             owner: dead_letter_owner(acquired),
+            instance: acquired.instance,
             warned_at: None,
+            last_error: String::new(),
             // The voter validated the keys before they were committed.
             keys: dead_letter_keys(&acquired.dead_letter_keys).unwrap_or_default(),
             queued: Vec::new(),
@@ -92,6 +98,11 @@ impl DeadLetters {
         waiting.into_iter().filter_map(|id| Some((id, *self.keys.get(&id)?))).collect()
     }
 
+    /// Returns the dead-letter topic, if there is one, and the error of the last failed push.
+    pub(super) fn describe(&self) -> (Option<&TopicName>, &str) {
+        (self.to.as_ref(), &self.last_error)
+    }
+
     /// Records that the subscription's dead letters in flight use `bytes` of memory.
     pub(super) fn reserve(&mut self, bytes: u64) {
         self.reservation.set(bytes);
@@ -124,8 +135,10 @@ impl DeadLetters {
         }
         if let Some(to) = &self.to {
             for messages in std::iter::once(small).chain(large).filter(|messages| !messages.is_empty()) {
-                let (to, owner) = (to.clone(), self.owner.clone());
-                let batch = DeadLetterBatch { to, owner, key: key.clone(), topic: topic.clone(), messages };
+                let subscription =
+                    FailedSubscription { topic: topic.clone(), key: key.clone(), instance: self.instance };
+                let batch =
+                    DeadLetterBatch { to: to.clone(), owner: self.owner.clone(), subscription, messages };
                 // A large payload must be copied first, which takes longer.
                 let timeout = if batch.large().is_some() { DEADLINE_MAX } else { PUSH_TIMEOUT };
                 let (publisher, until) = (context.dead_letters.clone(), Instant::now() + timeout);
@@ -147,7 +160,7 @@ impl DeadLetters {
         context: &WorkerContext,
         key: &SubscriptionKey,
         topic: &TopicName,
-        PushOutcome { moved, failed, error }: PushOutcome,
+        PushOutcome { moved, failed, error, .. }: PushOutcome,
     ) -> Event<CachedMessage> {
         if !moved.is_empty() {
             self.retry.reset();
@@ -155,6 +168,7 @@ impl DeadLetters {
         }
         let mut retry_ms = 0;
         if let Some(id) = failed.first() {
+            self.last_error = error.to_status().message().to_owned();
             let is_blocked =
                 error.code() == Code::PermissionDenied || error.is_rpc_with(reason::QUOTA_EXCEEDED);
             if is_blocked && self.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {

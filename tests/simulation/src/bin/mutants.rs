@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use trunkline_simulation::faults::FaultKind;
 use trunkline_simulation::plan::{LastingFailure, Plan};
 use trunkline_simulation::services::{NoHooks, PortHooks};
-use trunkline_simulation::{Simulation, World, check, replaced_dispatcher, run, slow_clients};
+use trunkline_simulation::{Simulation, World, check, redrive, replaced_dispatcher, run, slow_clients};
 use trunkline_testkit::{Mutant, MutantHooks};
 
 /// Each mutant must be caught by one of the seeds from 1 to this.
@@ -50,6 +50,7 @@ enum Scenario {
     Faults,
     SlowClients,
     ReplacedDispatcher,
+    Redrive,
 }
 
 impl Scenario {
@@ -57,6 +58,7 @@ impl Scenario {
         match mutant {
             Mutant::UnreadResponsesUncounted => Self::SlowClients,
             Mutant::FailedCommitOpensWindow => Self::ReplacedDispatcher,
+            Mutant::RedriveReachesEveryone | Mutant::RedriveSkippedByRecipient => Self::Redrive,
             _ => Self::Faults,
         }
     }
@@ -66,6 +68,7 @@ impl Scenario {
             Self::Faults => Box::pin(run::explore_with(world, hooks)).await.failures,
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
+            Self::Redrive => Box::pin(redrive::explore_with(world, hooks)).await,
         }
     }
 

@@ -8,6 +8,7 @@ mod latency;
 mod metadata;
 mod over_http2;
 mod recovery;
+mod redrive;
 mod replaced_dispatcher;
 mod round_trips;
 mod runner;

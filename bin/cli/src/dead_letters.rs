@@ -1,0 +1,252 @@
+//! `trunkline dead-letters`: lists the dead letters of a subscription, and returns them to it.
+
+use serde::Serialize;
+use trunkline_client::Status;
+use trunkline_client::api::{DeadLetter, ListDeadLettersRequest, RedriveDeadLettersRequest};
+use trunkline_client::status::{reason, reason_of};
+use trunkline_types::limits::PAGE_SIZE_MAX;
+
+use crate::args::Connection;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::{messages, output};
+
+const LIST_EXAMPLES: &str = "Examples:
+  trunkline dead-letters list jobs workers
+  trunkline dead-letters list jobs workers --hide-redriven --max 20
+  trunkline dead-letters list jobs workers --json
+
+The table shortens keys and payloads. The JSON output has them in full, and the attributes.";
+
+const REDRIVE_EXAMPLES: &str = "Examples:
+  trunkline dead-letters redrive jobs workers --all
+  trunkline dead-letters redrive jobs workers 17 18
+
+Only this subscription receives the messages again. Each dead letter is redriven once, so it is safe to repeat the command.";
+
+/// The table shows this many characters of a key or payload.
+const PREVIEW_CHARACTERS: usize = 40;
+/// An error names at most this many IDs.
+const NAMED_IDS_MAX: usize = 10;
+
+/// The subcommands of `trunkline dead-letters`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Command {
+    /// List the dead letters of a subscription, oldest first
+    #[command(after_help = LIST_EXAMPLES)]
+    List(ListArgs),
+    /// Return dead letters to the subscription in which they failed
+    #[command(after_help = REDRIVE_EXAMPLES)]
+    Redrive(RedriveArgs),
+}
+
+/// The subscription whose dead letters a command acts on.
+#[derive(Clone, Debug, clap::Args)]
+struct Subscription {
+    /// The name of the subscription's topic, not of its dead-letter topic
+    topic: String,
+    /// The consumer's name
+    consumer: String,
+    /// The topic that holds the dead letters, if the subscription no longer uses it as its dead-letter topic
+    #[arg(long, value_name = "TOPIC", default_value = "", hide_default_value = true)]
+    dead_letter_topic: String,
+}
+
+/// The arguments of `trunkline dead-letters list`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ListArgs {
+    #[command(flatten)]
+    subscription: Subscription,
+    /// Leave out the dead letters that have been redriven
+    #[arg(long)]
+    hide_redriven: bool,
+    /// Stop after this many dead letters, and print a token for the next page
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    max: Option<u64>,
+    /// Continue a listing that --max has stopped
+    #[arg(long, value_name = "TOKEN", default_value = "", hide_default_value = true)]
+    page_token: String,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// The arguments of `trunkline dead-letters redrive`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RedriveArgs {
+    #[command(flatten)]
+    subscription: Subscription,
+    /// The dead letters to redrive, by the ID in the first column of `trunkline dead-letters list`
+    #[arg(value_name = "ID", required_unless_present = "all", conflicts_with = "all")]
+    ids: Vec<u64>,
+    /// Redrive all dead letters of the subscription
+    #[arg(long)]
+    all: bool,
+    /// Also redrive unverified dead letters, such as those of an earlier subscription with the same name
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// The JSON form of a dead letter: the message in the dead-letter topic, and the details of its failure.
+#[derive(Debug, Serialize)]
+struct ListLine<'a> {
+    #[serde(flatten)]
+    message: messages::Line<'a>,
+    original_id: u64,
+    attempts: u32,
+    reason: &'a str,
+    state: &'static str,
+}
+
+/// The JSON form of the result of a redrive. Each field has IDs in the dead-letter topic.
+#[derive(Debug, Serialize)]
+struct RedriveLine {
+    redriven: Vec<u64>,
+    already_redriven: Vec<u64>,
+    unverified: Vec<u64>,
+    not_found: Vec<u64>,
+}
+
+pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
+    match command {
+        Command::List(args) => list(args, context).await,
+        Command::Redrive(args) => redrive(args, context).await,
+    }
+}
+
+async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
+    let client = context.client(&args.connection)?;
+    let Subscription { topic, consumer, dead_letter_topic } = args.subscription;
+    let mut request = ListDeadLettersRequest {
+        topic,
+        consumer,
+        dead_letter_topic,
+        page_size: 0,
+        page_token: args.page_token,
+    };
+    let headings = ["id", "original id", "attempts", "reason", "time", "state", "key", "payload"];
+    let mut table = output::table(&headings, &[0, 1, 2]);
+    let mut remaining = args.max.unwrap_or(u64::MAX);
+    while remaining > 0 {
+        request.page_size = u32::try_from(remaining.min(PAGE_SIZE_MAX as u64)).unwrap_or(u32::MAX);
+        let page = client.list_dead_letters(&request).await.map_err(failure)?;
+        for dead_letter in page.dead_letters.iter().filter(|one| !(args.hide_redriven && one.redriven)) {
+            let Some(received) = &dead_letter.message else { continue };
+            let (original_id, attempts, state) =
+                (dead_letter.original_id, dead_letter.attempts, state(dead_letter));
+            if args.connection.json {
+                let (message, reason) =
+                    (messages::Line::new(&page.dead_letter_topic, received), &dead_letter.reason);
+                output::json(context, &ListLine { message, original_id, attempts, reason, state })?;
+            } else {
+                table.add_row([
+                    received.message_id.to_string(),
+                    original_id.to_string(),
+                    attempts.to_string(),
+                    preview(&output::escape(&dead_letter.reason)),
+                    messages::time(received.push_time.as_ref()),
+                    state.to_owned(),
+                    preview(&output::escape(&messages::content(received).key)),
+                    preview(&messages::payload(received)),
+                ]);
+            }
+            remaining -= 1;
+        }
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            break;
+        }
+    }
+    if !table.is_empty() {
+        output::print(context, &table)?;
+    } else if !args.connection.json {
+        writeln!(context.stdout, "no dead letters")?;
+    }
+    if !request.page_token.is_empty() {
+        context.stdout.flush()?;
+        context.note(&format!("there may be more; continue with --page-token {}", request.page_token));
+    }
+    Ok(())
+}
+
+async fn redrive(args: RedriveArgs, context: &mut Context) -> Result<(), Failure> {
+    let client = context.client(&args.connection)?;
+    let Subscription { topic, consumer, dead_letter_topic } = args.subscription;
+    let request =
+        RedriveDeadLettersRequest { topic, consumer, dead_letter_topic, ids: args.ids, force: args.force };
+    let result = if args.all {
+        client.redrive_all_dead_letters(&request).await
+    } else {
+        client.redrive_dead_letters(&request).await
+    };
+    let response = result.map_err(failure)?;
+    let (redriven, already_redriven) = (response.redriven, response.already_redriven);
+    let line = RedriveLine {
+        redriven,
+        already_redriven,
+        unverified: response.unverified,
+        not_found: response.not_found,
+    };
+    let (topic, consumer) = (&request.topic, &request.consumer);
+    if args.connection.json {
+        output::json(context, &line)?;
+    } else {
+        let count = output::count(line.redriven.len() as u64, "dead letter");
+        write!(context.stdout, "returned {count} to {consumer}")?;
+        if !line.already_redriven.is_empty() {
+            write!(context.stdout, "; {} had already been redriven", line.already_redriven.len())?;
+        }
+        writeln!(context.stdout)?;
+    }
+    context.stdout.flush()?;
+    if !line.unverified.is_empty() {
+        context.note(&format!(
+            "not redriven, because unverified: {}. These dead letters belong to an earlier topic or subscription with \
+             the same name, were pushed by a client, or are too old to rule out an earlier redrive. Add --force to \
+             redrive them",
+            name_ids(&line.unverified)
+        ));
+    }
+    if !line.not_found.is_empty() {
+        let ids = name_ids(&line.not_found);
+        context.note(&format!(
+            "not found: {ids}. See the first column of `trunkline dead-letters list {topic} {consumer}`"
+        ));
+    }
+    let is_complete = args.all || (line.unverified.is_empty() && line.not_found.is_empty());
+    if is_complete { Ok(()) } else { Err(Failure::AlreadyReported) }
+}
+
+/// Converts the error of a call. If it is about the field `dead_letter_topic`, it names the flag instead.
+fn failure(status: Status) -> Failure {
+    if reason_of(&status).as_deref() == Some(reason::INVALID) {
+        return Failure::Usage(status.message().replacen("dead_letter_topic", "--dead-letter-topic", 1));
+    }
+    status.into()
+}
+
+fn state(dead_letter: &DeadLetter) -> &'static str {
+    if dead_letter.redriven {
+        "redriven"
+    } else if dead_letter.unverified {
+        "unverified"
+    } else {
+        "waiting"
+    }
+}
+
+fn preview(text: &str) -> String {
+    match text.char_indices().nth(PREVIEW_CHARACTERS) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+fn name_ids(ids: &[u64]) -> String {
+    let named = ids.iter().take(NAMED_IDS_MAX).map(u64::to_string).collect::<Vec<_>>().join(", ");
+    match ids.len().saturating_sub(NAMED_IDS_MAX) {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}

@@ -1,0 +1,97 @@
+//! Messages that are meant for another subscription.
+
+use super::*;
+
+const THIS: Recipient = Recipient { check: 7, instance: 9 };
+const OTHER: Recipient = Recipient { check: 8, instance: 9 };
+
+/// Returns a harness whose topic has `last` messages, of which `foreign` are meant for another subscription.
+fn harness(ack_mode: AckMode, last: u64, foreign: impl IntoIterator<Item = u64>) -> Harness {
+    let mut ownership = ownership(1, &[]);
+    ownership.policy.ack_mode = ack_mode;
+    let mut harness = Harness::with(ownership, last);
+    harness.recipients = foreign.into_iter().map(|id| (id, OTHER)).collect();
+    harness
+}
+
+fn skipped(harness: &Harness) -> u64 {
+    harness.effects.iter().map(|effect| if let Effect::Skipped { count } = effect { *count } else { 0 }).sum()
+}
+
+#[test]
+fn only_the_recipient_receives_a_message() {
+    let mut harness = harness(AckMode::Explicit, 7, [1, 3]);
+    harness.recipients.extend([(4, THIS), (5, Recipient { instance: 8, ..THIS })]);
+    let deliveries = harness.pop(named("a"), &[], 3);
+    assert_eq!(ids(&deliveries), [(2, 1), (4, 1), (6, 1)], "skipped messages do not count toward the limit");
+    assert_eq!((skipped(&harness), harness.dispatcher.position()), (3, MessageId(1)));
+    harness.ack(&tokens(&deliveries));
+    assert_eq!(harness.commit(), [1..7]);
+}
+
+#[test]
+fn skips_are_committed_without_a_delivery() {
+    let last = 2 * DELIVERY_WINDOW_MAX;
+    let mut harness = harness(AckMode::OnNextPop, last, 1..=last);
+    assert_eq!(ids(&harness.pop(named("a"), &[], 1)), []);
+    harness.advance(200);
+    assert_eq!(harness.commit(), [1..last + 1]);
+    assert_eq!((skipped(&harness), harness.dispatcher.cached_bytes()), (last, 0));
+}
+
+#[test]
+fn skipped_message_does_not_hold_its_key() {
+    let mut harness = harness(AckMode::Explicit, 3, [2]);
+    harness.keys = [(1, 5), (2, 5), (3, 5)].into();
+    let first = harness.pop(named("a"), &[], 1);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [], "message 1 still holds the key");
+    harness.ack(&tokens(&first));
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(3, 1)]);
+}
+
+#[test]
+fn reading_continues_past_a_waiting_message_and_many_skips() {
+    let mut harness = harness(AckMode::Explicit, 3_000, 3..3_000);
+    harness.keys = [(1, 5), (2, 5)].into();
+    assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(1, 1)]);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 1)), [(3_000, 1)]);
+}
+
+#[test]
+fn immediate_mode_skips() {
+    let mut harness = harness(AckMode::Immediate, 4, [1, 3]);
+    let pop = harness.start_pop(named("a"), &[], 9, 0);
+    assert_eq!(harness.commit(), [1..5]);
+    assert_eq!(ids(&harness.outcome(pop).unwrap().unwrap()), [(2, 1), (4, 1)]);
+}
+
+/// Starts a Pop, and responds to its first read with one foreign message. Later reads get no response.
+fn pop_during_skips(has_more: bool) -> (Harness, u64) {
+    let mut harness = harness(AckMode::Explicit, 0, [1]);
+    let pop = harness.start_pop(named("a"), &[], 1, 1_000);
+    let (read, messages) = (harness.reads.remove(0), vec![harness.message(1)]);
+    let (number, first_id, earliest) = (read.number, read.from, MessageId(1));
+    let event = Event::Read { number, first_id, messages, has_more, earliest };
+    harness.dispatcher.step(harness.now_ms, event, &mut Vec::new());
+    (harness, pop)
+}
+
+/// Returns the result of a Pop after `ms` more milliseconds.
+fn outcome_after(harness: &mut Harness, pop: u64, ms: u64) -> Option<Result<usize, PopRejection>> {
+    harness.now_ms += ms;
+    harness.dispatcher.step(harness.now_ms, Event::Time, &mut harness.effects);
+    harness.outcome(pop).map(|outcome| outcome.map(|deliveries| deliveries.len()))
+}
+
+#[test]
+fn skipping_to_the_end_confirms_an_empty_response() {
+    let (mut harness, pop) = pop_during_skips(false);
+    assert_eq!(outcome_after(&mut harness, pop, 1_000), Some(Ok(0)));
+}
+
+#[test]
+fn pop_is_empty_if_skipping_outlasts_its_deadline() {
+    let (mut harness, pop) = pop_during_skips(true);
+    assert_eq!(outcome_after(&mut harness, pop, 1_000), None, "a later message may be deliverable");
+    assert_eq!(outcome_after(&mut harness, pop, 9_000), Some(Ok(0)));
+}

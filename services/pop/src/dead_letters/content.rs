@@ -1,0 +1,103 @@
+//! The content of a dead letter, and of the copy that a redrive makes of it.
+//!
+//! A dead letter names its subscription twice. Its `trunkline-dead-letter-*` attributes are meant for applications, and
+//! any publisher can imitate them. Its provenance can only have been written by a pop server.
+
+use std::collections::BTreeMap;
+
+use trunkline_delivery::position::AttemptCounts;
+use trunkline_types::TopicName;
+use trunkline_wire::internal::RecordBody;
+use trunkline_wire::v1::{self, Provenance, ProvenanceKind};
+
+use crate::positions::SubscriptionKey;
+
+const REASON: &str = "trunkline-dead-letter-reason";
+const ATTEMPTS: &str = "trunkline-dead-letter-attempts";
+const TOPIC: &str = "trunkline-dead-letter-topic";
+const MESSAGE_ID: &str = "trunkline-dead-letter-message-id";
+const CONSUMER: &str = "trunkline-dead-letter-consumer";
+
+/// The subscription in which messages have failed.
+pub(crate) struct FailedSubscription {
+    pub(crate) topic: TopicName,
+    pub(crate) key: SubscriptionKey,
+    /// Distinguishes subscriptions that were created under the same name.
+    pub(crate) instance: u64,
+}
+
+impl FailedSubscription {
+    /// Returns the dead letter of a message that has used up its delivery attempts.
+    pub(super) fn dead_letter(&self, failed: &v1::ReceivedMessage, counts: AttemptCounts) -> RecordBody {
+        let mut body = body_of(failed);
+        let added = [
+            (REASON, if counts.nacks > 0 { "nack" } else { "deadline" }.to_owned()),
+            (ATTEMPTS, counts.deliveries.to_string()),
+            (TOPIC, self.topic.as_str().to_owned()),
+            (MESSAGE_ID, failed.message_id.to_string()),
+            (CONSUMER, self.key.consumer.as_str().to_owned()),
+        ];
+        let replace = |(name, value): (&str, String)| {
+            Some((name.to_owned(), body.attributes.insert(name.to_owned(), value)?))
+        };
+        let replaced_attributes = added.into_iter().filter_map(replace).collect();
+        let redrive = failed.provenance.as_ref().filter(|earlier| earlier.kind() == ProvenanceKind::Redrive);
+        let original_id = redrive.map_or(failed.message_id, |earlier| earlier.original_id);
+        let provenance = self.provenance(ProvenanceKind::DeadLetter, original_id);
+        RecordBody { provenance: Some(Box::new(Provenance { replaced_attributes, ..provenance })), ..body }
+    }
+
+    /// Parses a message of the dead letter topic, and restores its original attributes. Returns `None` unless its
+    /// attributes name this subscription.
+    pub(super) fn parse(&self, mut received: v1::ReceivedMessage) -> Option<v1::DeadLetter> {
+        let attributes = &mut received.message.as_mut()?.attributes;
+        let [reason, attempts, topic, message_id, consumer] = [REASON, ATTEMPTS, TOPIC, MESSAGE_ID, CONSUMER]
+            .map(|name| attributes.remove(name).unwrap_or_default());
+        if topic != self.topic.as_str() || consumer != self.key.consumer.as_str() {
+            return None;
+        }
+        let (original_id, is_verified) = match received.provenance.as_deref() {
+            // A subscription of the dead letter topic has had this dead letter redriven. The copy is only meant for it.
+            Some(provenance) if provenance.kind() != ProvenanceKind::DeadLetter => return None,
+            Some(provenance) => {
+                attributes.extend(provenance.replaced_attributes.clone());
+                let is_same = provenance.topic_id == self.key.topic.0
+                    && provenance.subscription_instance == self.instance;
+                (provenance.original_id, is_same)
+            }
+            None => (message_id.parse().unwrap_or(0), false),
+        };
+        Some(v1::DeadLetter {
+            message: Some(received),
+            original_id,
+            attempts: attempts.parse().unwrap_or(0),
+            reason,
+            redriven: false,
+            unverified: !is_verified,
+        })
+    }
+
+    /// Returns the copy of a dead letter that only this subscription receives.
+    pub(super) fn redriven(&self, dead_letter: &v1::DeadLetter) -> RecordBody {
+        let provenance = self.provenance(ProvenanceKind::Redrive, dead_letter.original_id);
+        let body = dead_letter.message.as_ref().map(body_of).unwrap_or_default();
+        RecordBody { provenance: Some(Box::new(provenance)), ..body }
+    }
+
+    fn provenance(&self, kind: ProvenanceKind, original_id: u64) -> Provenance {
+        Provenance {
+            kind: kind.into(),
+            topic_id: self.key.topic.0,
+            consumer: self.key.consumer.as_str().to_owned(),
+            subscription_instance: self.instance,
+            original_id,
+            replaced_attributes: BTreeMap::new(),
+        }
+    }
+}
+
+/// Returns a body with the payload, key and attributes of `received`.
+fn body_of(received: &v1::ReceivedMessage) -> RecordBody {
+    let v1::Message { payload, key, attributes, .. } = received.message.clone().unwrap_or_default();
+    RecordBody { payload, key, attributes, ..RecordBody::default() }
+}

@@ -1,0 +1,198 @@
+//! Appends copies of messages to a topic, directly at the stores of its bucket.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+
+use tokio::time::{Instant, timeout_at};
+use trunkline_cluster::peers::{Candidate, PeerSelector};
+use trunkline_cluster::stream::Inbound;
+use trunkline_ports::{CallOptions, Receiver, Sender};
+use trunkline_types::limits::{BATCH_MESSAGES_MAX, DEFAULT_FAILURE_TIMEOUT};
+use trunkline_types::{MessageId, ProducerSeq, TopicId, checksum};
+use trunkline_wire::convert::from_producer_seq;
+use trunkline_wire::internal::store_service::APPEND;
+use trunkline_wire::internal::{
+    AppendRecord, AppendRequest, AppendResponse, AppendResult, ChunkedPayload, MessageAddress, Record,
+    RecordBody, append_result,
+};
+use trunkline_wire::status::{from_message, reason};
+use trunkline_wire::{Message, Status, v1};
+
+use super::large;
+use crate::error::PopError;
+
+/// The target size of one append request in bytes. Further records go into the next request.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+
+/// The result of pushing copies of messages. All IDs are those of the topic that the messages are copied from.
+pub(crate) struct PushOutcome {
+    /// The messages whose copy has an ID.
+    pub(crate) moved: Vec<MessageId>,
+    /// The messages in `moved` whose copy got its ID through another push.
+    pub(crate) duplicates: BTreeSet<MessageId>,
+    /// The other messages. Their push may still succeed.
+    pub(crate) failed: BTreeSet<MessageId>,
+    /// The last error. Meaningless if `failed` is empty.
+    pub(crate) error: PopError,
+}
+
+impl PushOutcome {
+    /// Returns the outcome before the first attempt to push `ids`.
+    pub(super) fn new(ids: BTreeSet<MessageId>) -> Self {
+        Self {
+            moved: Vec::new(),
+            duplicates: BTreeSet::new(),
+            failed: ids,
+            error: PopError::NoReplicaReachable,
+        }
+    }
+}
+
+/// One pass over the stores of a topic's bucket.
+pub(super) struct Push<'a> {
+    pub(super) peers: &'a PeerSelector,
+    /// The topic that receives the copies.
+    pub(super) topic: TopicId,
+    /// Returns the deduplication key and the body of a message's copy. The push sets `push_time_ms` and `large`.
+    pub(super) copy: &'a (dyn Fn(MessageId) -> (ProducerSeq, RecordBody) + Sync),
+    /// Set if the push consists of one message with a large payload.
+    pub(super) large: Option<MessageAddress>,
+    /// Whether the records have a producer ID and sequence number.
+    pub(super) deduplicate: bool,
+    pub(super) deadline: Instant,
+}
+
+impl Push<'_> {
+    /// Tries the stores in turn until all messages in `ids` have moved. Returns the remaining messages that a store
+    /// has rejected because of a producer limit.
+    pub(super) async fn run(
+        &self,
+        mut ids: BTreeSet<MessageId>,
+        outcome: &mut PushOutcome,
+    ) -> BTreeSet<MessageId> {
+        let mut at_producer_limit = BTreeSet::new();
+        // Use the same order as a push: local replicas by rank, then remote ones.
+        for store in self.peers.stores(self.topic.bucket()).iter() {
+            if ids.is_empty() || Instant::now() >= self.deadline {
+                break;
+            }
+            let record_result = |id, result: Result<bool, PopError>| match result {
+                Ok(is_duplicate) => {
+                    outcome.duplicates.extend(is_duplicate.then_some(id));
+                    outcome.failed.remove(&id);
+                    outcome.moved.push(id);
+                }
+                Err(error) => {
+                    if error.is_rpc_with(reason::PRODUCER_LIMIT) {
+                        at_producer_limit.insert(id);
+                    }
+                    outcome.error = error;
+                }
+            };
+            let appended = timeout_at(self.deadline, self.append(store, &ids, record_result)).await;
+            if let Ok(Err(error)) = appended {
+                outcome.error = error;
+            }
+            ids.retain(|id| outcome.failed.contains(id));
+        }
+        &at_producer_limit & &ids
+    }
+
+    /// Appends the messages in `ids` to store `to`, and calls `on_result` when one is ordered or rejected. A large
+    /// payload is copied there first.
+    async fn append(
+        &self,
+        to: &Candidate,
+        ids: &BTreeSet<MessageId>,
+        on_result: impl FnMut(MessageId, Result<bool, PopError>),
+    ) -> Result<(), PopError> {
+        let mut upload = None;
+        if let Some(from) = self.large {
+            upload = Some(large::copy(self.peers, from, to, self.topic).await?);
+        }
+        let opening = self.peers.ctx().network.open(&to.peer, APPEND, CallOptions::default());
+        let reached = timeout_at(Instant::now() + DEFAULT_FAILURE_TIMEOUT, opening).await;
+        let (sender, responses) = reached.map_err(|_| PopError::NoReplicaReachable)??;
+        let uploaded = upload.as_ref().map(|upload| (upload.upload, upload.payload.clone()));
+        tokio::select! {
+            biased;
+            result = receive_results(responses, ids.clone(), on_result) => result,
+            never = self.send_records(sender, ids, uploaded) => match never {},
+        }
+    }
+
+    /// Sends the records of `ids`, and then keeps the stream open, because the store sends no results after its end.
+    async fn send_records(
+        &self,
+        sender: Sender<AppendRequest>,
+        ids: &BTreeSet<MessageId>,
+        uploaded: Option<(u64, ChunkedPayload)>,
+    ) -> Infallible {
+        let mut request = AppendRequest { hello: Some(self.peers.ctx().envelope()), records: Vec::new() };
+        let mut bytes = 0;
+        for &id in ids {
+            let record = self.record(id, uploaded.clone());
+            bytes += record.encoded_len();
+            request.records.push(record);
+            let is_full = bytes >= REQUEST_BYTES_MAX || request.records.len() >= BATCH_MESSAGES_MAX;
+            if is_full || ids.last() == Some(&id) {
+                // After a send error, the response stream has the more specific status.
+                if sender.send(&std::mem::take(&mut request)).await.is_err() {
+                    break;
+                }
+                bytes = 0;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Returns the record of message `id`, with that ID as its tag. `uploaded` is the upload ID and the description
+    /// of a large payload.
+    fn record(&self, id: MessageId, uploaded: Option<(u64, ChunkedPayload)>) -> AppendRecord {
+        let (dedup_key, body) = (self.copy)(id);
+        let (upload, large) = uploaded.unzip();
+        let body = RecordBody { push_time_ms: self.peers.ctx().process.wall_clock_ms(), large, ..body };
+        let body: bytes::Bytes = body.encode_to_vec().into();
+        let (producer_id, producer_sequence) = from_producer_seq(self.deduplicate.then_some(dedup_key));
+        let checksum = checksum(&body);
+        let timeout_ms = self.deadline.saturating_duration_since(Instant::now()).as_millis();
+        AppendRecord {
+            tag: id.0,
+            record: Some(Record { topic_id: self.topic.0, checksum, body, producer_id, producer_sequence }),
+            level: v1::AckLevel::Ordered.into(),
+            timeout_ms: u32::try_from(timeout_ms).unwrap_or(u32::MAX),
+            upload: upload.unwrap_or(0),
+            ..AppendRecord::default()
+        }
+    }
+}
+
+/// Calls `on_result` once for each message in `waiting`, when the store has ordered or rejected its record. A
+/// successful result holds whether the record was a duplicate.
+///
+/// Fails if the store's heartbeats stop, so that a hung store does not use up the deadline of every attempt.
+async fn receive_results(
+    responses: Receiver<AppendResponse>,
+    mut waiting: BTreeSet<MessageId>,
+    mut on_result: impl FnMut(MessageId, Result<bool, PopError>),
+) -> Result<(), PopError> {
+    let mut responses = Inbound::new(responses);
+    while !waiting.is_empty() {
+        for AppendResult { tag, kind } in responses.next().await.map_err(Status::from)?.results {
+            let result = match kind {
+                Some(append_result::Kind::Ordered(ordered)) if ordered.message_id == 0 => {
+                    Err(PopError::TopicDeleted)
+                }
+                Some(append_result::Kind::Ordered(_)) => Ok(false),
+                // An earlier record with the same deduplication key has an ID.
+                Some(append_result::Kind::Duplicate(_)) => Ok(true),
+                Some(append_result::Kind::Rejected(status)) => Err(from_message(&status).into()),
+                _ => continue,
+            };
+            if waiting.remove(&MessageId(tag)) {
+                on_result(MessageId(tag), result);
+            }
+        }
+    }
+    Ok(())
+}
