@@ -1,4 +1,4 @@
-"""The four calls, from server reflection alone:
+"""The basic calls, from server reflection alone:
 
 pip install grpcio grpcio-reflection
 python3 reflection_client.py [HOST:PORT] [--ca FILE] [--token TOKEN|FILE] [--cert FILE --cert-key FILE]
@@ -51,8 +51,12 @@ class Trunkline:
         return self.call("PopService", "Subscribe", topic=topic, consumer=consumer).subscription
 
     def pop(self, topic, consumer):
+        """Returns the next delivery, or None. It is delivered again unless it is acknowledged."""
         deliveries = self.call("PopService", "Pop", topic=topic, consumer=consumer, wait={"seconds": 5}).deliveries
-        return deliveries[0].message if deliveries else None
+        return deliveries[0] if deliveries else None
+
+    def ack(self, topic, consumer, delivery):
+        self.call("PopService", "Ack", topic=topic, consumer=consumer, tokens=[delivery.token])
 
     def list_topics(self):
         return [topic.name for topic in self.call("TopicService", "ListTopics").topics]
@@ -62,6 +66,7 @@ if __name__ == "__main__":
     trunkline = Trunkline(**parse_arguments())
     trunkline.subscribe("greetings", "python")
     print("receipt:", trunkline.push("greetings", b"hello from Python").receipt)
-    received = trunkline.pop("greetings", "python")
-    print("message", received.message_id, "says", received.message.payload.decode())
+    delivery = trunkline.pop("greetings", "python")
+    print("message", delivery.message.message_id, "says", delivery.message.message.payload.decode())
+    trunkline.ack("greetings", "python", delivery)
     print("topics:", ", ".join(trunkline.list_topics()))

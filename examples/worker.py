@@ -8,13 +8,14 @@ import argparse
 import os
 import queue
 import signal
+import sys
 import threading
 import uuid
 from pathlib import Path
 
 import grpc
 from trunkline.v1.message_pb2 import Message
-from trunkline.v1.pop_pb2 import ACK_MODE_EXPLICIT, ConsumeNack, ConsumeRequest, ConsumeStart, SubscribeRequest, SubscriptionOptions
+from trunkline.v1.pop_pb2 import ACK_MODE_EXPLICIT, ConsumeNack, ConsumeRequest, ConsumeStart, FetchRequest, SubscribeRequest, SubscriptionOptions
 from trunkline.v1.pop_pb2_grpc import PopServiceStub
 from trunkline.v1.push_pb2 import PushRequest
 from trunkline.v1.push_pb2_grpc import PushServiceStub
@@ -40,9 +41,17 @@ def size(message):
     return len(message.payload) + sum(len(text.encode()) for text in texts)
 
 
-def process(delivery):
+def payload(channel, received):
+    """Returns the payload of a message. One above 1 MiB is not part of the delivery, and must be downloaded."""
+    if not received.HasField("large"):
+        return received.message.payload
+    chunks = PopServiceStub(channel).Fetch(FetchRequest(topic=TOPIC, message_id=received.message_id), timeout=60)
+    return b"".join(chunk.data for chunk in chunks)
+
+
+def process(channel, delivery):
     """Returns the ack or nack for a delivery."""
-    order = delivery.message.message.payload.decode()
+    order = payload(channel, delivery.message).decode()
     if order == "order 3" and delivery.attempt == 1:
         print(order, "cannot be done now", flush=True)
         return dict(nacks=[ConsumeNack(token=delivery.token)])
@@ -64,18 +73,25 @@ def work(channel):
     requests.put(ConsumeRequest(start=start, credit_messages=10, credit_bytes=1 << 20))
     signal.signal(signal.SIGINT, stop)
     signal.signal(signal.SIGTERM, stop)
-    done = 0
+    done, expired_tokens = 0, set()
     for response in PopServiceStub(channel).Consume(iter(requests.get, None)):
+        for error in response.errors:
+            print("an ack or nack failed, so its message may be delivered again:", error.status.message, file=sys.stderr)
+        # The subscription's position cannot pass expired messages until their range is acknowledged.
+        for expired in response.expired:
+            print("messages", getattr(expired, "from"), "to", expired.to - 1, "have expired", file=sys.stderr)
+            expired_tokens.add(expired.token)
+            requests.put(ConsumeRequest(acks=[expired.token]))
         for delivery in response.deliveries:
             if stopped.is_set():
                 break
             try:
-                requests.put(ConsumeRequest(**process(delivery), credit_messages=1, credit_bytes=size(delivery.message.message)))
+                requests.put(ConsumeRequest(**process(channel, delivery), credit_messages=1, credit_bytes=size(delivery.message.message)))
             except BrokenPipeError:
                 stop()
         # These acks are committed.
-        done += len(response.acked)
-        if done == ORDERS:
+        done += len(set(response.acked) - expired_tokens)
+        if done >= ORDERS:
             stop()
 
 

@@ -109,7 +109,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             for AccessGrant { permission, prefix, .. } in &response.overlapping {
                 context.note(&format!("warning: {principal} still has {}", describe(&[*permission], prefix)));
             }
-            Ok(())
+            if response.changed { Ok(()) } else { Err(Failure::AlreadyReported) }
         }
         Command::List { principal, connection } => list(principal, &connection, context).await,
     }

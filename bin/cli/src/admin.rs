@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_client::status::is_connect_failure;
 use trunkline_client::{Code, Status};
 use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_wire::Message;
@@ -11,11 +12,13 @@ use trunkline_wire::method::Unary;
 
 use crate::args::AdminConnection;
 use crate::context::Context;
-use crate::failure::Failure;
+use crate::failure::{Failure, describe};
 
 pub(crate) const CUT_EXAMPLES: &str = "Examples:
-  trunkline cut sea       # sea still accepts local pushes to existing topics
-  trunkline heal sea      # the messages that it accepted are now ordered, exactly once";
+  # sea still accepts local pushes to existing topics
+  trunkline cut sea
+  # the messages that it accepted are now ordered, exactly once
+  trunkline heal sea";
 
 pub(crate) const STOP_EXAMPLES: &str = "Examples:
   trunkline status
@@ -111,10 +114,20 @@ pub async fn call_first<Q: Message, A: Message + Default>(
         let options = CallOptions::until(Instant::now() + CALL_TIMEOUT);
         match network.call(&peer, method, request, options).await {
             Err(error) if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) => {
-                last_error = error
+                // A node that has responded explains more than an address at which nothing listens.
+                if !is_connect_failure(&error) || last_error.code() == Code::InvalidArgument {
+                    last_error = error;
+                }
             }
             result => return Ok(result?),
         }
+    }
+    if is_connect_failure(&last_error) {
+        return Err(Failure::Failed(format!(
+            "{}\nIf no server is running, start one with `trunkline dev`. To use another cluster, set --admin or \
+             TRUNKLINE_ADMIN.",
+            describe(&last_error)
+        )));
     }
     Err(last_error.into())
 }

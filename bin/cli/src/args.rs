@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
-use trunkline_client::api::{AckLevel, StartPosition, start_position};
-use trunkline_client::{Credentials, Endpoints};
+pub(crate) use trunkline_client::StartAt;
+use trunkline_client::api::AckLevel;
+use trunkline_client::{Credentials, Endpoints, InvalidEndpoints};
 use trunkline_types::ProducerId;
 use trunkline_types::limits::PRODUCER_ID_BYTES;
-use trunkline_wire::convert::timestamp;
 
 use crate::failure::Failure;
 
@@ -92,12 +92,15 @@ impl fmt::Debug for CredentialArgs {
 /// The flags that select a cluster's client endpoints, the credentials and the output format.
 #[derive(Clone, Debug, Args)]
 pub struct Connection {
-    /// Client addresses of the datacenters [default: those of `trunkline dev`]
-    #[arg(long, env = "TRUNKLINE_ENDPOINTS", value_name = "nyc=HOST:PORT,…", default_value_t = Endpoints::dev(), hide_default_value = true)]
+    /// Client addresses of the datacenters: one HOST:PORT, or a list such as nyc=HOST:PORT,sea=HOST:PORT [default: those of `trunkline dev`]
+    #[arg(long, env = "TRUNKLINE_ENDPOINTS", value_name = "[NAME=]HOST:PORT,…", default_value_t = Endpoints::dev(), hide_default_value = true)]
     pub endpoints: Endpoints,
     /// Use only this datacenter, without failover
     #[arg(long = "dc", value_name = "DATACENTER")]
     pub datacenter: Option<String>,
+    /// If no server is listening yet, keep trying for about 10 s instead of failing at once
+    #[arg(long)]
+    pub wait_for_server: bool,
     /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
@@ -152,7 +155,7 @@ impl AdminConnection {
 #[derive(Clone, Debug, Args)]
 pub struct Admin {
     /// Admin addresses, tried in order [default: those of `trunkline dev`]
-    #[arg(long, env = "TRUNKLINE_ADMIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
+    #[arg(long, env = "TRUNKLINE_ADMIN", value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address)]
     admin: Vec<String>,
 }
 
@@ -212,6 +215,11 @@ impl AckArgs {
     }
 }
 
+/// Rejects a URL, whose scheme would otherwise be looked up as part of the host name.
+fn address(text: &str) -> Result<String, InvalidEndpoints> {
+    if text.contains("://") { Err(InvalidEndpoints::Url(text.to_owned())) } else { Ok(text.to_owned()) }
+}
+
 /// Parses `NAME=VALUE`.
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=VALUE"))?;
@@ -262,72 +270,6 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     }
 }
 
-/// A start position in a topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StartAt {
-    Earliest,
-    Latest,
-    MessageId(u64),
-    /// Milliseconds since the Unix epoch.
-    Time(u64),
-    /// A time relative to now.
-    Ago(Duration),
-}
-
-impl std::str::FromStr for StartAt {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "earliest" => Ok(Self::Earliest),
-            "latest" => Ok(Self::Latest),
-            _ => match text.parse() {
-                Ok(id) if id > 0 => Ok(Self::MessageId(id)),
-                Ok(_) => Err("message IDs begin at 1".to_owned()),
-                Err(_) => time(text).ok_or_else(|| {
-                    "expected earliest, latest, a message ID from 1, a time like 2027-01-15T08:00:00Z, or an age \
-                     like 10m"
-                        .to_owned()
-                }),
-            },
-        }
-    }
-}
-
-/// Parses an age, a timestamp (UTC by default) or a date, which means its midnight.
-fn time(text: &str) -> Option<StartAt> {
-    if let Ok(ago) = humantime::parse_duration(text) {
-        return Some(StartAt::Ago(ago));
-    }
-    let day = format!("{text}T00:00:00Z");
-    let at = humantime::parse_rfc3339_weak(text).or_else(|_| humantime::parse_rfc3339(&day)).ok()?;
-    let since = at.duration_since(std::time::UNIX_EPOCH).ok()?;
-    Some(StartAt::Time(u64::try_from(since.as_millis()).ok()?))
-}
-
-impl StartAt {
-    /// Returns the position in milliseconds since the Unix epoch, if it is a time.
-    pub(crate) fn at_ms(self, now_ms: u64) -> Option<u64> {
-        match self {
-            Self::Time(ms) => Some(ms),
-            Self::Ago(ago) => Some(now_ms.saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))),
-            Self::Earliest | Self::Latest | Self::MessageId(_) => None,
-        }
-    }
-
-    pub(crate) fn start(self, now_ms: u64) -> StartPosition {
-        let at = match self {
-            Self::Time(_) | Self::Ago(_) => {
-                start_position::At::Time(timestamp::from_ms(self.at_ms(now_ms).unwrap_or_default()))
-            }
-            Self::Earliest => start_position::At::Earliest(trunkline_client::api::Earliest {}),
-            Self::Latest => start_position::At::Latest(trunkline_client::api::Latest {}),
-            Self::MessageId(id) => start_position::At::MessageId(id),
-        };
-        StartPosition { at: Some(at) }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -345,16 +287,6 @@ mod tests {
             assert_eq!(producer(&same), Ok(id));
         }
         assert!(producer("").is_err() && producer("a name of 17 byte").is_err());
-        assert_eq!("7".parse(), Ok(StartAt::MessageId(7)));
-        assert!("0".parse::<StartAt>().is_err());
-        assert_eq!("10m".parse(), Ok(StartAt::Ago(Duration::from_secs(600))));
-        for text in ["2027-01-15T08:00:00.250Z", "2027-01-15 08:00:00.250"] {
-            assert_eq!(text.parse(), Ok(StartAt::Time(1_800_000_000_250)), "{text}");
-        }
-        assert_eq!("2027-01-15".parse(), Ok(StartAt::Time(1_799_971_200_000)));
-        for text in ["yesterday", "-5", "2027-13-01", "1969-12-31T00:00:00Z"] {
-            assert!(text.parse::<StartAt>().is_err(), "{text}");
-        }
-        assert_eq!(StartAt::Ago(Duration::from_secs(2)).at_ms(5_000), Some(3_000));
+        assert_eq!((size("10GiB"), size("5 kB"), size("7")), (Ok(10 << 30), Ok(5_000), Ok(7)));
     }
 }

@@ -52,9 +52,11 @@ pub use subscribers::Subscribers;
 pub use usage::ClusterUsage;
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  trunkline bench --rate 1000 --duration 30s               # open loop, 1,000 messages per second in total
   trunkline bench --rate 723 --size 5000 --ack ordered
-  trunkline bench --topics 16 --subscribers 2 --json       # closed loop: as fast as possible
+  # open loop, 1,000 messages per second in total
+  trunkline bench --rate 1000 --duration 30s
+  # closed loop: as fast as possible
+  trunkline bench --topics 16 --subscribers 2 --json
 
 The benchmark sends an equal share of its pushes to each datacenter. In every datacenter, it reads each topic
 without a subscription, and also pops it with each subscriber. A message counts as lost if its push was
@@ -69,8 +71,8 @@ pub struct Args {
     /// Messages per second across all datacenters [default: as fast as possible]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     rate: Option<u64>,
-    /// Payload size in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 1_000, value_parser = size)]
+    /// Payload size, in bytes or with a unit such as 5kB
+    #[arg(long, value_name = "SIZE", default_value_t = 1_000, value_parser = size)]
     size: usize,
     /// How long to push
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
@@ -102,7 +104,7 @@ pub struct Args {
 }
 
 fn size(text: &str) -> Result<usize, String> {
-    let bytes: usize = text.parse().map_err(|_| format!("{text:?} is not a number of bytes"))?;
+    let bytes: usize = crate::args::size(text)?.try_into().unwrap_or(usize::MAX);
     let max = trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX;
     if (HEADER_BYTES..=max).contains(&bytes) {
         Ok(bytes)

@@ -10,12 +10,15 @@ use crate::failure::{Failure, describe};
 use crate::messages;
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  trunkline consume orders billing                     # print messages as they arrive, until Ctrl-C
+  trunkline consume orders billing               # until Ctrl-C
   trunkline consume orders billing --max 100 --json
-  trunkline consume orders billing --shard 0/4         # only the first of four key shards
+  trunkline consume orders billing --shard 0/4   # the first of four key shards
 
-The command acknowledges each message that it prints. When it exits, it returns to the subscription any messages
-that it has received but not printed.
+The command acknowledges each message after it has printed the whole payload. When it exits, it returns to the
+subscription any messages that it has received but not printed. Without --json, a binary payload is printed in Base64.
+
+If the output is a pipe, a message is acknowledged only after the next program has read it. A program that reads ahead,
+such as the grep in `| grep x | head`, can still discard messages. Use --max to receive an exact number.
 
 Processes that use the same consumer name divide the subscription's messages among themselves. Messages with the
 same key go to only one process at a time.";
@@ -73,7 +76,17 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         let outcome = match event {
             Some(Ok(Event::Message(delivery))) => {
                 printed += 1;
-                print(&args, context, delivery).map(|acked| acks.push(acked))
+                let outcome = tokio::select! {
+                    biased;
+                    outcome = print(&args, &client, context, &delivery) => outcome,
+                    () = &mut interrupted => Err(Failure::Interrupted),
+                };
+                match outcome {
+                    Ok(()) => acks.push(delivery.ack()),
+                    // Release without counting an attempt, because the message did not cause the failure.
+                    Err(_) => delivery.release(),
+                }
+                outcome
             }
             Some(Ok(Event::Expired { from, to })) => {
                 let range = ExpiredRange { from, to, ..ExpiredRange::default() };
@@ -107,16 +120,17 @@ async fn prefetch_limit(client: &Client, args: &Args) -> u32 {
     if options.is_some_and(|options| options.ack_mode() != AckMode::Immediate) { PREFETCH_MAX } else { 1 }
 }
 
-/// Prints a message, and acknowledges it once it has been flushed.
-fn print(args: &Args, context: &mut Context, delivery: Delivery) -> Result<Acked, Failure> {
-    let attempt = Some(delivery.attempt());
-    let printed = messages::print(context, args.connection.json, &args.topic, delivery.received(), attempt);
-    if let Err(error) = printed.and_then(|()| context.stdout.flush()) {
-        // Release without counting an attempt, because the message did not cause the failure.
-        delivery.release();
-        return Err(error.into());
-    }
-    Ok(delivery.ack())
+/// Prints a message and flushes the output.
+async fn print(
+    args: &Args,
+    client: &Client,
+    context: &mut Context,
+    delivery: &Delivery,
+) -> Result<(), Failure> {
+    let json = args.connection.json;
+    let message = messages::with_whole_payload(client, &args.topic, delivery.received(), !json).await?;
+    messages::print(context, json, &args.topic, &message, Some(delivery.attempt()))?;
+    Ok(context.stdout.flush()?)
 }
 
 /// Waits for the acknowledgements, and returns whether all of them were committed.

@@ -57,6 +57,8 @@ pub struct Context {
     pub stderr: Box<dyn Write + Send>,
     /// Standard input. The command that reads it takes it.
     pub stdin: Option<Box<dyn BufRead + Send>>,
+    /// Whether standard input is a terminal, on which the user can answer a question.
+    pub stdin_is_terminal: bool,
     /// Whether standard error is a terminal, on which progress bars can be drawn.
     pub interactive: bool,
     /// The git commit that the program was built from, or "unknown".
@@ -96,8 +98,8 @@ impl Context {
 
     /// Like [`Self::client`], for a command that makes other calls over the same `network`.
     pub(crate) fn client_over(&self, network: Network, connection: &Connection) -> Result<Client, Failure> {
-        let client =
-            Client::with_network(network, self.process.clone(), &connection.endpoints, Options::default());
+        let options = Options { fail_without_server: !connection.wait_for_server, ..Options::default() };
+        let client = Client::with_network(network, self.process.clone(), &connection.endpoints, options);
         match &connection.datacenter {
             Some(datacenter) => Ok(client.only(datacenter)?),
             None => Ok(client),
@@ -180,6 +182,7 @@ pub(crate) mod testing {
             stdout: Box::new(out.clone()),
             stderr: Box::new(err.clone()),
             stdin: None,
+            stdin_is_terminal: false,
             interactive: false,
             commit: "unknown".to_owned(),
             interrupted: Box::new(|| Box::pin(std::future::pending())),

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use trunkline_client::status::is_connect_failure;
 use trunkline_client::{Code, Status, UnknownDatacenter};
 use trunkline_wire::status::is_not_stored;
 
@@ -27,7 +28,7 @@ pub enum Failure {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        let text = describe(&status);
+        let text = describe(&status) + no_server_hint(&status);
         match status.code() {
             Code::InvalidArgument | Code::OutOfRange => Self::Usage(text),
             _ => Self::Failed(text),
@@ -64,7 +65,16 @@ pub(crate) fn describe_push(failure: &trunkline_client::PushError) -> String {
         None if is_not_stored(&failure.status) => "not stored",
         None => "may have been stored",
     };
-    format!("{}; {stored}", describe(&failure.status))
+    format!("{}; {stored}{}", describe(&failure.status), no_server_hint(&failure.status))
+}
+
+/// Returns a further line of advice if `status` reports that nothing listens at a client endpoint.
+fn no_server_hint(status: &Status) -> &'static str {
+    if !is_connect_failure(status) {
+        return "";
+    }
+    "\nIf no server is running, start one with `trunkline dev`. To use another cluster, set --endpoints or \
+     TRUNKLINE_ENDPOINTS."
 }
 
 /// Returns the canonical gRPC name of a code.

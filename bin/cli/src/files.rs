@@ -5,14 +5,19 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, ready};
 use trunkline_client::api::ReceivedMessage;
+use trunkline_client::status::{reason, reason_of};
 use trunkline_client::{Client, PayloadSource};
 
 use crate::failure::Failure;
+
+/// How long to wait for a message that so far only another datacenter has.
+const REPLICATION_WAIT: Duration = Duration::from_secs(5);
 
 /// A file as a payload source. Its size is fixed when it is opened, so reads fail if it shrinks.
 pub(crate) struct FileSource {
@@ -60,17 +65,37 @@ pub(crate) async fn save(
     Ok(payload.len() as u64)
 }
 
-/// Like [`save`], but downloads the payload with the Fetch call.
+/// Like [`save`], but downloads the payload of the message with this ID.
 pub(crate) async fn fetch(client: &Client, topic: &str, id: u64, path: &Path) -> Result<u64, Failure> {
     let to_failure = |error| file_error(path, &error);
     let mut output = Output::create(path).map_err(to_failure)?;
     let (mut fetch, mut bytes) = (client.fetch(topic, id), 0);
-    while let Some(chunk) = fetch.next().await? {
-        output.file.write_all(&chunk).map_err(to_failure)?;
+    let mut write = |chunk: Bytes| {
         bytes += chunk.len() as u64;
+        output.file.write_all(&chunk).map_err(to_failure)
+    };
+    loop {
+        match fetch.next().await {
+            Ok(Some(chunk)) => write(chunk)?,
+            Ok(None) => break,
+            Err(error) if reason_of(&error).as_deref() == Some(reason::NOT_LARGE) => {
+                write(read_inline(client, topic, id).await?)?;
+                break;
+            }
+            Err(error) => return Err(error.into()),
+        }
     }
     output.finish().map_err(to_failure)?;
     Ok(bytes)
+}
+
+/// Returns a payload of at most 1 MiB, which the Fetch call rejects.
+async fn read_inline(client: &Client, topic: &str, id: u64) -> Result<Bytes, Failure> {
+    let page = client.read(topic, id, 1, REPLICATION_WAIT).await?;
+    let found = page.messages.into_iter().find(|received| received.message_id == id);
+    let found =
+        found.ok_or_else(|| Failure::Failed(format!("message {id} is not readable in this datacenter")))?;
+    Ok(found.message.unwrap_or_default().payload)
 }
 
 /// A file that is written under a temporary name, and removed unless it is finished.

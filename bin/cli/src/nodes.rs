@@ -6,14 +6,17 @@ use tokio::time::{Instant, sleep};
 use trunkline_types::NodeId;
 use trunkline_wire::internal::{ReplaceRequest, ReplaceResponse, admin_service};
 
-use crate::admin;
 use crate::args::{AdminConnection, duration};
+use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::{admin, losses};
 
 pub(crate) const REPLACE_EXAMPLES: &str = "Examples:
-  trunkline nodes replace nyc-store-1 nyc-store-1       # the new node runs where the old one did
-  trunkline nodes replace nyc-store-1 10.0.0.9:7106     # it runs elsewhere";
+  # the new node runs where the old one did
+  trunkline nodes replace nyc-store-1 nyc-store-1
+  # it runs elsewhere
+  trunkline nodes replace nyc-store-1 10.0.0.9:7106";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -38,11 +41,17 @@ pub struct ReplaceArgs {
     #[arg(long, default_value = "120s", value_parser = duration)]
     timeout: Duration,
     #[command(flatten)]
+    confirm: Confirm,
+    #[command(flatten)]
     connection: AdminConnection,
 }
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     let Command::Replace(args) = command;
+    if args.confirm.is_needed() {
+        let consequences = losses::of_node(context, &args.connection, &args.old).await?;
+        args.confirm.ask(context, &consequences)?;
+    }
     let until = Instant::now() + args.timeout;
     let request = ReplaceRequest { old: args.old.clone(), new: args.new.clone() };
     loop {

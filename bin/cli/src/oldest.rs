@@ -8,8 +8,8 @@ use crate::failure::Failure;
 use crate::messages;
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  trunkline oldest orders                # the oldest retained message
-  trunkline oldest orders billing        # the oldest that billing has not acknowledged
+  trunkline oldest orders           # the oldest retained message
+  trunkline oldest orders billing   # the oldest unacknowledged message
   trunkline oldest orders billing --json";
 
 /// The arguments of `trunkline oldest`.

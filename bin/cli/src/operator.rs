@@ -4,8 +4,10 @@ use trunkline_wire::internal::{AdminConfirmCommitTimeRequest, DeclareDatacenterR
 
 use crate::admin::{DatacenterArgs, call};
 use crate::args::AdminConnection;
+use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::losses;
 
 /// The subcommands of `trunkline commit-time`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -14,7 +16,7 @@ pub enum CommitTimeCommand {
     /// cluster accepts the new time only after one hour. Until it accepts a backward jump, it timestamps messages as
     /// if the clocks had not changed. These timestamps are used to seek to a time and to report lag
     #[command(
-        after_help = "Examples:\n  trunkline commit-time confirm      # once `date` is right on every message-id machine"
+        after_help = "Examples:\n  # once `date` is right on every message-id machine\n  trunkline commit-time confirm"
     )]
     Confirm(ConfirmArgs),
 }
@@ -35,7 +37,12 @@ pub enum DatacentersCommand {
     #[command(
         after_help = "Examples:\n  trunkline datacenters declare-lost sea\n  trunkline datacenters declare-recovered sea"
     )]
-    DeclareLost(DatacenterArgs),
+    DeclareLost {
+        #[command(flatten)]
+        args: DatacenterArgs,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
     /// Undo `declare-lost`, so that old messages are again kept until this datacenter has received them
     #[command(after_help = "Examples:\n  trunkline datacenters declare-recovered sea")]
     DeclareRecovered(DatacenterArgs),
@@ -62,7 +69,13 @@ pub(crate) async fn commit_time(command: CommitTimeCommand, context: &mut Contex
 
 pub(crate) async fn datacenters(command: DatacentersCommand, context: &mut Context) -> Result<(), Failure> {
     let (DatacenterArgs { datacenter, connection }, lost) = match command {
-        DatacentersCommand::DeclareLost(args) => (args, true),
+        DatacentersCommand::DeclareLost { args, confirm } => {
+            if confirm.is_needed() {
+                let consequences = losses::of_datacenter(context, &args.connection, &args.datacenter).await?;
+                confirm.ask(context, &consequences)?;
+            }
+            (args, true)
+        }
         DatacentersCommand::DeclareRecovered(args) => (args, false),
     };
     let request = DeclareDatacenterRequest { datacenter: datacenter.clone(), lost };

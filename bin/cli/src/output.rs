@@ -73,6 +73,11 @@ pub(crate) fn age(seconds: u64) -> String {
     }
 }
 
+/// Formats a number with a noun, which gets an `s` unless the number is 1.
+pub(crate) fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
 /// Rounds to three decimal places.
 pub(crate) fn round(value: f64) -> f64 {
     (value * 1_000.0).round() / 1_000.0

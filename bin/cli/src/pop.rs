@@ -1,12 +1,11 @@
 //! `trunkline pop`: pops, prints and acknowledges a subscription's messages.
 
-use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_client::Subscriber;
 use trunkline_client::api::PopResponse;
+use trunkline_client::{Client, Subscriber};
 use trunkline_types::limits::POP_MESSAGES_MAX;
 
 use crate::args::{Connection, duration};
@@ -19,10 +18,16 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline pop orders billing
   trunkline pop orders billing --max 100 --wait 5s --json
   trunkline pop logs archive --max 1000 --raw > copy.log
-  trunkline pop films archive --output film.mkv   # works for any payload size
-  trunkline pop orders billing --no-ack        # the message is redelivered after the ack deadline
+  # works for any payload size
+  trunkline pop films archive --output film.mkv
+  # the message is redelivered after the ack deadline
+  trunkline pop orders billing --no-ack
 
-After Ctrl-C or SIGTERM, it acknowledges the printed messages and releases the others.";
+After Ctrl-C or SIGTERM, it acknowledges the printed messages and releases the others. Without --json or --raw,
+a binary payload is printed in Base64.
+
+If the output is a pipe, a message is acknowledged only after the next program has read it. A program that reads ahead,
+such as the grep in `| grep x | head`, can still discard messages. Use --max to receive an exact number.";
 
 /// The arguments of `trunkline pop`.
 #[derive(Clone, Debug, clap::Args)]
@@ -64,12 +69,13 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     if args.no_ack && args.max > POP_MESSAGES_MAX as u64 {
         return Err(Failure::Usage(format!("--max is at most {POP_MESSAGES_MAX} with --no-ack")));
     }
-    let mut subscriber = context.client(&args.connection)?.subscriber(&args.topic, &args.consumer);
+    let client = context.client(&args.connection)?;
+    let mut subscriber = client.subscriber(&args.topic, &args.consumer);
     let mut interrupted = (context.interrupted)();
     let mut progress = Progress::default();
     let mut result = tokio::select! {
         biased;
-        result = pop(&args, context, &mut subscriber, &mut progress) => result,
+        result = pop(&args, &client, context, &mut subscriber, &mut progress) => result,
         () = &mut interrupted => Err(Failure::Interrupted),
     };
     if !args.no_ack {
@@ -104,10 +110,11 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     Ok(())
 }
 
-/// Pops and prints messages. Safe to cancel while it waits for a response, because `progress` records what
+/// Pops and prints messages. Safe to cancel, because `progress` records what
 /// was printed.
 async fn pop(
     args: &Args,
+    client: &Client,
     context: &mut Context,
     subscriber: &mut Subscriber,
     progress: &mut Progress,
@@ -121,16 +128,8 @@ async fn pop(
         let response = subscriber.pop(u32::try_from(batch_max).unwrap_or(u32::MAX), wait).await?;
         let is_empty = response.deliveries.is_empty();
         progress.popped += response.deliveries.len() as u64;
-        if let (Some(path), Some(delivery)) = (&args.output, response.deliveries.first()) {
-            // Save before counting the message as printed, so that it is redelivered if the write fails.
-            let client = context.client(&args.connection)?;
-            files::save(&client, &args.topic, &delivery.message.clone().unwrap_or_default(), path).await?;
-        }
-        let (printed, failed) = print(args, context, &response);
-        progress.printed = printed;
-        if let Some(error) = failed {
-            return Err(error.into());
-        }
+        progress.printed = 0;
+        print(args, client, context, &response, &mut progress.printed).await?;
         let is_last = if is_empty { progress.popped > 0 || Instant::now() >= until } else { args.no_ack };
         if is_last {
             break;
@@ -139,34 +138,36 @@ async fn pop(
     Ok(())
 }
 
-/// Prints a response. Returns the number of deliveries printed, and the error that stopped it, if any.
-fn print(args: &Args, context: &mut Context, response: &PopResponse) -> (usize, Option<io::Error>) {
-    let json = args.connection.json;
-    let mut printed = 0;
-    let mut print_all = || {
-        for range in &response.expired {
-            if args.raw {
-                context.note(&messages::describe_expired(range));
-            } else {
-                messages::print_expired(context, json, &args.topic, range)?;
-            }
+/// Prints a response, and counts each delivery in `printed` once it has been flushed.
+async fn print(
+    args: &Args,
+    client: &Client,
+    context: &mut Context,
+    response: &PopResponse,
+    printed: &mut usize,
+) -> Result<(), Failure> {
+    let (topic, json) = (args.topic.as_str(), args.connection.json);
+    for range in &response.expired {
+        if args.raw {
+            context.note(&messages::describe_expired(range));
+        } else {
+            messages::print_expired(context, json, topic, range)?;
         }
-        for delivery in &response.deliveries {
-            match &delivery.message {
-                Some(message) if args.raw => messages::print_raw(context, message)?,
-                Some(message) => {
-                    messages::print(context, json, &args.topic, message, Some(delivery.attempt))?
-                }
-                None => {}
-            }
-            printed += 1;
-        }
-        Ok(())
-    };
-    let failed = print_all().err();
-    match context.stdout.flush() {
-        Ok(()) => (printed, failed),
-        // The flush failed, so none of this batch is known to have been printed.
-        Err(error) => (0, Some(failed.unwrap_or(error))),
     }
+    for delivery in &response.deliveries {
+        let (message, attempt) = (delivery.message.clone().unwrap_or_default(), Some(delivery.attempt));
+        if let Some(path) = &args.output {
+            files::save(client, topic, &message, path).await?;
+            messages::print(context, json, topic, &message, attempt)?;
+        } else if args.raw {
+            let whole = messages::with_whole_payload(client, topic, &message, false).await?;
+            messages::print_raw(context, &whole)?;
+        } else {
+            let whole = messages::with_whole_payload(client, topic, &message, !json).await?;
+            messages::print(context, json, topic, &whole, attempt)?;
+        }
+        context.stdout.flush()?;
+        *printed += 1;
+    }
+    Ok(())
 }

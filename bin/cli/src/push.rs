@@ -1,6 +1,7 @@
-//! `trunkline push`: pushes one message, a file, or the lines of standard input.
+//! `trunkline push`: pushes one message, a file, standard input, or each line of standard input.
 
 use std::collections::BTreeMap;
+use std::io::Read as _;
 use std::path::PathBuf;
 
 use clap::ArgGroup;
@@ -9,7 +10,7 @@ use tokio::sync::mpsc;
 use trunkline_client::api::Message;
 use trunkline_client::{Client, PendingPush, PushOutcome, StreamOptions};
 use trunkline_types::ProducerId;
-use trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX;
+use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_wire::status::is_not_stored;
 
 use crate::args::{AckArgs, Connection, pair, producer};
@@ -20,11 +21,14 @@ use crate::{input, output};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline push orders 'hello'
-  trunkline push orders --file order.json --key customer-7 --attribute kind=order
-  trunkline push films --file film.mkv             # up to 100,000,000 bytes
+  trunkline push orders --file order.json --key c7 --attribute kind=order
   trunkline push orders 'hello' --dc sea --ack ordered --json
-  trunkline push orders 'hello' --producer billing-1 --sequence 7    # safe to repeat in any datacenter
-  seq 1000 | trunkline push numbers --lines";
+  echo hello | trunkline push orders
+  seq 1000 | trunkline push numbers --lines
+  # up to 100,000,000 bytes
+  trunkline push films --file film.mkv
+  # safe to repeat in any datacenter
+  trunkline push orders 'hello' --producer billing-1 --sequence 7";
 
 /// Maximum number of failures that are printed individually.
 const FAILURES_PRINTED_MAX: u64 = 10;
@@ -32,11 +36,12 @@ const FAILURES_PRINTED_MAX: u64 = 10;
 /// The arguments of `trunkline push`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(override_usage = "trunkline push <TOPIC> [MESSAGE] [--file FILE | --lines] [OPTIONS]")]
-#[command(group = ArgGroup::new("what").required(true).args(["message", "file", "lines"]))]
+#[command(group = ArgGroup::new("what").args(["message", "file", "lines"]))]
 pub struct Args {
     /// The topic, [A-Za-z0-9._-]{1,255}
     topic: String,
-    /// The payload, as text
+    /// The payload, as text. Without it, all of standard input is one message. If that input is a single line of
+    /// text, its newline is removed
     message: Option<String>,
     /// Take the payload from a file
     #[arg(long, value_name = "FILE")]
@@ -109,7 +114,9 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
                 }
             }
         }
-        (None, None) => return Err(Failure::Usage("a message is missing".to_owned())),
+        (None, None) => {
+            client.push_one(&args.topic, args.build_message(read_payload(context)?, 0), level).await
+        }
     };
     let printed = print_outcome(context, &args, &outcome);
     let Err(failure) = outcome else { return printed };
@@ -117,6 +124,29 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         usage @ Failure::Usage(_) => usage,
         _ => Failure::Failed(describe_push(&failure)),
     })
+}
+
+/// Reads all of standard input as one payload.
+fn read_payload(context: &mut Context) -> Result<Vec<u8>, Failure> {
+    let mut payload = Vec::new();
+    if let Some(input) = context.stdin.take().filter(|_| !context.stdin_is_terminal) {
+        input.take(PAYLOAD_BYTES_MAX + 1).read_to_end(&mut payload)?;
+    }
+    // An unset shell variable or a failed command in a pipeline must not push an empty message.
+    if payload.is_empty() {
+        let problem = "a message is missing; give it as an argument, with --file, or on standard input";
+        return Err(Failure::Usage(problem.to_owned()));
+    }
+    if payload.len() as u64 > PAYLOAD_BYTES_MAX {
+        let problem =
+            format!("standard input is above the limit of {PAYLOAD_BYTES_MAX} bytes for one message");
+        return Err(Failure::Usage(format!("{problem}; --lines pushes each line as a message")));
+    }
+    let line = str::from_utf8(&payload).ok().and_then(|text| text.strip_suffix('\n'));
+    if line.is_some_and(|line| !line.contains('\n')) {
+        payload.pop();
+    }
+    Ok(payload)
 }
 
 impl Args {

@@ -25,8 +25,8 @@ pub enum Command {
     /// `unlimited` removes a limit
     #[command(after_help = "Examples:
   trunkline quota set --default --bytes-per-second 1MiB --streams 100
-  trunkline quota set --principal shop --bytes-per-second 50MiB --streams unlimited
-  trunkline quota set --prefix orders. --topics 100 --retention-age 7d --retention-bytes 10GiB")]
+  trunkline quota set --principal shop --messages-per-second unlimited
+  trunkline quota set --prefix orders. --topics 100 --retention-bytes 10GiB")]
     Set {
         #[command(flatten)]
         target: Target,
@@ -166,7 +166,8 @@ async fn change(
         (true, true) => "is deleted",
         (true, false) => "does not exist",
     };
-    print_change(context, connection, &response, &format!("{quota} {outcome}"))
+    print_change(context, connection, &response, &format!("{quota} {outcome}"))?;
+    if delete && !response.changed { Err(Failure::AlreadyReported) } else { Ok(()) }
 }
 
 fn print_json(context: &mut Context, response: &ListQuotasResponse) -> Result<(), Failure> {

@@ -3,9 +3,10 @@
 use serde::Serialize;
 
 use crate::args::{Connection, StartAt};
+use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output;
+use crate::{losses, output};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline seek orders billing --to 1000
@@ -13,7 +14,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline seek orders billing --to 2027-01-15T08:00:00Z
   trunkline seek orders billing --to latest      # skip the backlog
 
-Messages that were popped before the seek can no longer be acknowledged. Other consumers are not affected.";
+Messages that were popped before the seek can no longer be acknowledged. Other consumers are not affected.
+The command shows how many messages it will skip or replay, and asks for confirmation.";
 
 /// The arguments of `trunkline seek`.
 #[derive(Clone, Debug, clap::Args)]
@@ -25,6 +27,8 @@ pub struct Args {
     /// The new position: earliest, latest, a message ID, a timestamp, or an age such as 2h
     #[arg(long, value_name = "ID|TIME")]
     to: StartAt,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     connection: Connection,
 }
@@ -40,8 +44,11 @@ struct Line<'a> {
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let to = args.to.start(context.process.wall_clock_ms());
     let client = context.client(&args.connection)?;
-    let subscription = client.seek(&args.topic, &args.consumer, to).await?;
     let (topic, consumer) = (args.topic.as_str(), args.consumer.as_str());
+    if args.confirm.is_needed() {
+        args.confirm.ask(context, &losses::of_seek(&client, topic, consumer, to).await?)?;
+    }
+    let subscription = client.seek(topic, consumer, to).await?;
     let (position, generation) = (subscription.position, subscription.generation);
     if args.connection.json {
         output::json(context, &Line { topic, consumer, position, generation })?;

@@ -14,8 +14,10 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline subscribe orders billing                   # only new messages
   trunkline subscribe orders audit --from earliest
   trunkline subscribe orders replay --from 1000
-  trunkline subscribe orders today --from 2027-01-15   # or --from 6h, for six hours ago
-  trunkline subscribe orders billing --ack-mode explicit --retry 1s..5m --dead-letter orders-dead --attempts 10";
+  trunkline subscribe orders today --from 2027-01-15
+  trunkline subscribe orders recent --from 6h          # from six hours ago
+  trunkline subscribe orders billing --ack-mode explicit --retry 1s..5m
+  trunkline subscribe orders billing --dead-letter orders-dead --attempts 10";
 
 /// The arguments of `trunkline subscribe`.
 #[derive(Clone, Debug, clap::Args)]

@@ -1,19 +1,24 @@
 //! `trunkline subscriptions`: lists, describes, updates and deletes subscriptions.
 
+mod detail;
+
 use std::time::Duration;
 
 use serde::Serialize;
 use trunkline_client::Client;
 use trunkline_client::api::{
     AckMode, DeadLetterPolicy, ListSubscriptionsRequest, RetryPolicy, Subscription, SubscriptionOptions,
-    SubscriptionStatus, UpdateSubscriptionRequest,
+    UpdateSubscriptionRequest,
 };
 
 use crate::args::{Connection, duration};
+use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output;
+use crate::probe_topics::ProbeTopics;
 use crate::subscribe::{self, AckModeArg, retry};
+use crate::{losses, output};
+pub(crate) use detail::Detail;
 
 /// The subcommands of `trunkline subscriptions`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -30,9 +35,11 @@ pub enum Command {
         #[arg(long, default_value = "", hide_default_value = true)]
         consumer: String,
         #[command(flatten)]
+        probes: ProbeTopics,
+        #[command(flatten)]
         connection: Connection,
     },
-    /// Show a subscription's position, lag and options, and the datacenter of its dispatcher
+    /// Show a subscription's lag, clients and options, and the cause if it is stalled
     #[command(after_help = "Examples:\n  trunkline subscriptions describe orders billing")]
     Describe {
         /// The topic's name
@@ -64,6 +71,8 @@ pub enum Command {
         topic: String,
         /// The consumer's name
         consumer: String,
+        #[command(flatten)]
+        confirm: Confirm,
         #[command(flatten)]
         connection: Connection,
     },
@@ -114,51 +123,13 @@ struct Deleted<'a> {
     deleted: bool,
 }
 
-/// The JSON form of a subscription with its progress.
-#[derive(Debug, Serialize)]
-pub(crate) struct Detail {
-    pub(crate) topic: String,
-    pub(crate) consumer: String,
-    pub(crate) position: u64,
-    pub(crate) generation: u64,
-    pub(crate) outstanding: u64,
-    pub(crate) lag_messages: u64,
-    /// The lag by commit time. `None` if the server could not determine it.
-    pub(crate) lag_seconds: Option<f64>,
-    pub(crate) oldest_unacknowledged: Option<u64>,
-    pub(crate) dispatching_datacenter: Option<String>,
-}
-
-impl Detail {
-    pub(crate) fn new(subscription: Subscription, status: SubscriptionStatus) -> Self {
-        #[allow(clippy::cast_precision_loss, reason = "informational value")]
-        let seconds = |lag: prost_types::Duration| lag.seconds as f64 + f64::from(lag.nanos) / 1e9;
-        Self {
-            topic: subscription.topic,
-            consumer: subscription.consumer,
-            position: subscription.position,
-            generation: subscription.generation,
-            outstanding: status.outstanding,
-            lag_messages: status.lag_messages,
-            lag_seconds: status.lag_time.map(|lag| output::round(seconds(lag))),
-            oldest_unacknowledged: Some(status.oldest_unacknowledged).filter(|&id| id > 0),
-            dispatching_datacenter: Some(status.dispatching_datacenter).filter(|name| !name.is_empty()),
-        }
-    }
-
-    /// Formats the lag in seconds, with millisecond precision.
-    pub(crate) fn lag(&self) -> String {
-        self.lag_seconds.map_or_else(|| "?".to_owned(), |seconds| format!("{seconds:.3}s"))
-    }
-}
-
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
-        Command::List { topic, consumer, connection } => {
+        Command::List { topic, consumer, probes, connection } => {
             let client = context.client(&connection)?;
             let subscriptions = list_all(&client, &topic, &consumer).await?;
             let mut table = output::table(&["topic", "consumer", "position"], &[2]);
-            for subscription in &subscriptions {
+            for subscription in subscriptions.iter().filter(|listed| probes.shows(&listed.topic, &topic)) {
                 if connection.json {
                     output::json(context, &subscribe::Line::new(subscription))?;
                 } else {
@@ -176,17 +147,24 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             let response = client.subscription(&topic, &consumer).await?;
             let (subscription, status) = (response.subscription.unwrap_or_default(), response.status);
             let options = subscription.options.clone().unwrap_or_default();
-            let detail = Detail::new(subscription, status.unwrap_or_default());
-            describe(context, connection.json, &detail, &options)
+            let detail = Detail::with_clients(subscription, status.unwrap_or_default());
+            if connection.json {
+                output::json(context, &detail)?;
+            } else {
+                detail.print(context, format_options(&options))?;
+            }
+            Ok(())
         }
         Command::Update { topic, consumer, changes, connection } => {
             update(topic, consumer, changes, &connection, context).await
         }
-        Command::Delete { topic, consumer, connection } => {
-            if !context.client(&connection)?.delete_subscription(&topic, &consumer).await? {
-                return Err(Failure::Failed(format!(
-                    "consumer {consumer} is not subscribed to topic {topic}"
-                )));
+        Command::Delete { topic, consumer, confirm, connection } => {
+            let client = context.client(&connection)?;
+            if confirm.is_needed() {
+                confirm.ask(context, &losses::of_subscription(&client, &topic, &consumer).await?)?;
+            }
+            if !client.delete_subscription(&topic, &consumer).await? {
+                return Err(losses::no_such_subscription(&topic, &consumer));
             }
             if connection.json {
                 output::json(context, &Deleted { topic: &topic, consumer: &consumer, deleted: true })?;
@@ -240,34 +218,6 @@ fn format_options(options: &SubscriptionOptions) -> String {
         text += &format!(", dead letters to {topic} after {attempts} attempts");
     }
     text
-}
-
-fn describe(
-    context: &mut Context,
-    json: bool,
-    detail: &Detail,
-    options: &SubscriptionOptions,
-) -> Result<(), Failure> {
-    if json {
-        output::json(context, detail)?;
-        return Ok(());
-    }
-    let none = || "-".to_owned();
-    for (name, value) in [
-        ("topic", detail.topic.clone()),
-        ("consumer", detail.consumer.clone()),
-        ("position", detail.position.to_string()),
-        ("outstanding", detail.outstanding.to_string()),
-        ("lag in messages", detail.lag_messages.to_string()),
-        ("lag in time", detail.lag()),
-        ("oldest unacknowledged", detail.oldest_unacknowledged.map_or_else(none, |id| id.to_string())),
-        ("dispatched in", detail.dispatching_datacenter.clone().unwrap_or_else(none)),
-        ("seeks", detail.generation.to_string()),
-        ("options", format_options(options)),
-    ] {
-        writeln!(context.stdout, "{name:<24}{value}")?;
-    }
-    Ok(())
 }
 
 /// Returns the matching subscriptions from all pages.

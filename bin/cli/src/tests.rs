@@ -1,6 +1,7 @@
 //! Runs commands from their arguments to their output, against a fake server.
 
 mod access;
+mod confirming;
 mod outcomes;
 mod parsing;
 mod popping;

@@ -7,9 +7,11 @@ use serde::Serialize;
 use trunkline_client::api::{AckLevel, ListTopicsRequest, Topic, TopicOptions};
 
 use crate::args::{AckArgs, Connection, duration, pair, size};
+use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output;
+use crate::probe_topics::ProbeTopics;
+use crate::{losses, output};
 
 /// The subcommands of `trunkline topics`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -22,6 +24,8 @@ pub enum Command {
         /// Show only names with this prefix
         #[arg(long, default_value = "", hide_default_value = true)]
         prefix: String,
+        #[command(flatten)]
+        probes: ProbeTopics,
         #[command(flatten)]
         connection: Connection,
     },
@@ -46,7 +50,8 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Change a topic's options. Options that are not given keep their values
+    /// Change a topic's options. Options that are not given keep their values. Asks for confirmation if the change
+    /// can lose messages
     #[command(
         after_help = "Examples:\n  trunkline topics update orders --retention-age 7d\n  trunkline topics update orders --retention-bytes 0 --ack ordered",
         mut_arg("ack", |arg| arg.help("The ack level of pushes that do not specify one"))
@@ -69,6 +74,8 @@ pub enum Command {
         #[command(flatten)]
         retention: RetentionArgs,
         #[command(flatten)]
+        confirm: Confirm,
+        #[command(flatten)]
         connection: Connection,
     },
     /// Show a topic's options and its range of readable messages
@@ -86,6 +93,8 @@ pub enum Command {
     Delete {
         /// The topic's name
         topic: String,
+        #[command(flatten)]
+        confirm: Confirm,
         #[command(flatten)]
         connection: Connection,
     },
@@ -153,7 +162,7 @@ struct Deleted<'a> {
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
-        Command::List { prefix, connection } => list(prefix, &connection, context).await,
+        Command::List { prefix, probes, connection } => list(prefix, probes, &connection, context).await,
         Command::Create { topic, acks, message_bytes_max, labels, retention, connection } => {
             let mut options = TopicOptions {
                 default_ack_level: acks.level().into(),
@@ -172,6 +181,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             declare_lost_below,
             labels,
             retention,
+            confirm,
             connection,
         } => {
             let (mut options, mut paths) = (TopicOptions::default(), Vec::new());
@@ -192,40 +202,72 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
                 paths.push("labels");
             }
             retention.apply(&mut options, &mut paths);
-            if paths.is_empty() {
-                return Err(Failure::Usage("give at least one option to change".to_owned()));
-            }
-            let topic = context.client(&connection)?.update_topic(&topic, options, &paths).await?;
-            describe(context, &connection, &topic, None)
+            update(&topic, options, &paths, confirm, &connection, context).await
         }
         Command::Describe { topic, connection } => {
             let response = context.client(&connection)?.topic(&topic).await?;
             let found = response.topic.unwrap_or_default();
             describe(context, &connection, &found, Some((response.earliest, response.watermark)))
         }
-        Command::Delete { topic, connection } => {
-            if !context.client(&connection)?.delete_topic(&topic).await? {
-                return Err(Failure::Failed(format!(
-                    "there is no topic {topic}; `trunkline topics list` shows all topics"
-                )));
-            }
-            if connection.json {
-                output::json(context, &Deleted { topic: &topic, deleted: true })?;
-            } else {
-                writeln!(context.stdout, "topic {topic} is deleted")?;
-            }
-            Ok(())
-        }
+        Command::Delete { topic, confirm, connection } => delete(&topic, confirm, &connection, context).await,
     }
 }
 
-async fn list(prefix: String, connection: &Connection, context: &mut Context) -> Result<(), Failure> {
+/// Sets the fields of `options` that `paths` names.
+async fn update(
+    topic: &str,
+    options: TopicOptions,
+    paths: &[&str],
+    confirm: Confirm,
+    connection: &Connection,
+    context: &mut Context,
+) -> Result<(), Failure> {
+    if paths.is_empty() {
+        return Err(Failure::Usage("give at least one option to change".to_owned()));
+    }
+    let (client, now_ms) = (context.client(connection)?, context.process.wall_clock_ms());
+    if confirm.is_needed()
+        && let Some(consequences) = losses::of_update(&client, topic, &options, paths, now_ms).await?
+    {
+        confirm.ask(context, &consequences)?;
+    }
+    let topic = client.update_topic(topic, options, paths).await?;
+    describe(context, connection, &topic, None)
+}
+
+async fn delete(
+    topic: &str,
+    confirm: Confirm,
+    connection: &Connection,
+    context: &mut Context,
+) -> Result<(), Failure> {
+    let client = context.client(connection)?;
+    if confirm.is_needed() {
+        confirm.ask(context, &losses::of_topic(&client, topic).await?)?;
+    }
+    if !client.delete_topic(topic).await? {
+        return Err(losses::no_such_topic(topic));
+    }
+    if connection.json {
+        output::json(context, &Deleted { topic, deleted: true })?;
+    } else {
+        writeln!(context.stdout, "topic {topic} is deleted")?;
+    }
+    Ok(())
+}
+
+async fn list(
+    prefix: String,
+    probes: ProbeTopics,
+    connection: &Connection,
+    context: &mut Context,
+) -> Result<(), Failure> {
     let client = context.client(connection)?;
     let mut request = ListTopicsRequest { prefix, ..ListTopicsRequest::default() };
     let mut table = output::table(&["topic", "id", "ack"], &[1]);
     loop {
         let page = client.list_topics(&request).await?;
-        for topic in &page.topics {
+        for topic in page.topics.iter().filter(|topic| probes.shows(&topic.name, &request.prefix)) {
             let options = topic.options.clone().unwrap_or_default();
             if connection.json {
                 output::json(context, &line(topic, &options, None))?;

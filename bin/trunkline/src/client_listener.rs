@@ -20,6 +20,7 @@ use crate::environment::Environment;
 #[derive(Debug)]
 pub(crate) struct ClientListener {
     client_routes: Arc<ClientRoutes>,
+    limits: ClientLimits,
     listener: Listener,
     os_process: OsProcess,
 }
@@ -70,13 +71,17 @@ impl ClientListener {
         env.metrics.put(format!("clients of {datacenter}"), registry);
         let listener = Listener::serve_protected(
             bound,
-            ListenerKind::Clients(limits),
+            ListenerKind::Clients(limits.clone()),
             protection,
             routes,
             healthy,
             &os_process.process(),
         );
-        Ok(Self { client_routes, listener, os_process })
+        Ok(Self { client_routes, limits, listener, os_process })
+    }
+
+    pub(crate) fn limits(&self) -> &ClientLimits {
+        &self.limits
     }
 
     pub(crate) fn client_routes(&self) -> Arc<ClientRoutes> {

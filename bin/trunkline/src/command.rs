@@ -20,8 +20,9 @@ use crate::health::Health;
 use crate::manual::{Completions, ManPages};
 use crate::map_file::MapFile;
 use crate::node_credentials::NodeCredentials;
+use crate::pipe::SynchronousPipe;
 use crate::probe::{self, Probe};
-use crate::serve::Serve;
+use crate::serve::{Inspect, Serve};
 use crate::signals::interrupted;
 use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
 use crate::token::Token;
@@ -47,6 +48,7 @@ pub struct Trunkline {
 enum Command {
     Dev(Dev),
     Serve(Serve),
+    Config(Inspect),
     Cluster(Cluster),
     Certs(Certs),
     Token(Token),
@@ -123,13 +125,14 @@ impl Trunkline {
         let outcome = match self.command {
             Command::Dev(dev) => dev.run().await,
             Command::Serve(serve) => serve.run().await,
+            Command::Config(inspect) => inspect.run(),
             Command::Cluster(Cluster { command: ClusterCommand::Init(init) }) => init.run().await,
             Command::Cluster(Cluster { command: ClusterCommand::Add(add) }) => add.run().await,
             Command::Certs(certs) => certs.run(),
             Command::Token(token) => token.run(),
             Command::Health(health) => health.check(&command_process()).await,
             Command::Probe(probe_args) => return probe_args.run(context()).await,
-            Command::Client(command) => return trunkline_cli::run(command, context()).await.into(),
+            Command::Client(command) => return run_client_command(command).await,
             Command::Completions(completions) => completions.print(Self::command()),
             Command::ManPages(pages) => pages.write(Self::command()),
         };
@@ -138,6 +141,16 @@ impl Trunkline {
             Err(error) => report_failure(&error),
         }
     }
+}
+
+async fn run_client_command(command: trunkline_cli::Command) -> ExitCode {
+    let mut context = context();
+    if matches!(command, trunkline_cli::Command::Pop(_) | trunkline_cli::Command::Consume(_))
+        && let Some(pipe) = SynchronousPipe::stdout()
+    {
+        context.stdout = Box::new(std::io::BufWriter::new(pipe));
+    }
+    trunkline_cli::run(command, context).await.into()
 }
 
 fn report_failure(error: &anyhow::Error) -> ExitCode {
@@ -186,8 +199,27 @@ fn context() -> Context {
         stdout: Box::new(std::io::BufWriter::new(std::io::stdout())),
         stderr: Box::new(std::io::stderr()),
         stdin: Some(Box::new(std::io::BufReader::new(std::io::stdin()))),
+        stdin_is_terminal: std::io::stdin().is_terminal(),
         interactive: std::io::stderr().is_terminal(),
         commit: COMMIT.to_owned(),
         interrupted: Box::new(move || interrupted(&signal_process)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Clap wraps help at the width of the terminal, which would break a command or a comment in two.
+    #[test]
+    fn help_examples_fit_in_80_columns() {
+        let mut pending = vec![Trunkline::command()];
+        while let Some(command) = pending.pop() {
+            let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            for example in text.lines().filter(|line| line.starts_with("  ")) {
+                assert!(example.chars().count() <= 80, "{example}");
+            }
+            pending.extend(command.get_subcommands().cloned());
+        }
     }
 }

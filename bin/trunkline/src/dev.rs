@@ -54,8 +54,10 @@ const INFO_TARGETS: &str = "trunkline_node::dev=info,trunkline_node::events=info
 
 const EXAMPLES: &str = "Examples:
   trunkline dev
-  trunkline dev --secure                                             # with TLS, tokens and an audit log
-  trunkline dev --base-port 8100 --data /tmp/trunkline-second        # a second cluster on the same machine";
+  # with TLS, tokens and an audit log
+  trunkline dev --secure
+  # a second cluster on the same machine
+  trunkline dev --base-port 8100 --data /tmp/trunkline-second";
 
 /// Run a complete development cluster in one process. The cluster has three datacenters, named nyc, mci and sea. Each
 /// has two stores and one node each of push, pop, message-id and subscription-position.

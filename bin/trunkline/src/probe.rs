@@ -9,9 +9,9 @@ use trunkline_cli::{Admin, Connection, Context, Exit};
 use trunkline_probe::{ProbeRun, Summary, Verdict};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  trunkline probe                          # five minutes; one minute is enough to find severe problems
+  trunkline probe           # five minutes; one is enough for severe problems
   trunkline probe --duration 1m --json | jq .verdict
-  trunkline probe --large                  # also sends a 100 MB message between datacenters
+  trunkline probe --large   # also sends a 100 MB message between datacenters
 
 The probe pushes four messages per second to temporary topics, using every datacenter and ack level. It reads and
 pops these messages in every datacenter.

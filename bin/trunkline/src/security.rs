@@ -131,6 +131,13 @@ impl ProcessSecurity {
         process.spawn("reload token keys", self.tokens.clone().run());
     }
 
+    /// Checks the certificate files for changes now, instead of within a second.
+    pub(crate) fn reload(&self) {
+        for (_, tls) in &self.certificates {
+            tls.reload();
+        }
+    }
+
     fn certificate(&self, role: Role) -> &NodeTls {
         let found = self.certificates.iter().find(|(roles, _)| roles.contains(&role));
         &found.expect("every role of the process has a certificate").1

@@ -1,4 +1,4 @@
-//! Handling of SIGINT and SIGTERM.
+//! Handling of SIGINT, SIGTERM and SIGHUP.
 
 use std::future::Future;
 use std::time::Duration;
@@ -33,6 +33,11 @@ pub(crate) fn interrupted(process: &Process) -> BoxFuture<'static, ()> {
     Box::pin(async {
         let _ = first.await;
     })
+}
+
+/// Listens for SIGHUP. After this call, SIGHUP never ends the process, even if the result is dropped.
+pub(crate) fn hangups() -> Signal {
+    listen(SignalKind::hangup())
 }
 
 fn listen(kind: SignalKind) -> Signal {

@@ -8,7 +8,7 @@ use trunkline_rpc::{Process, TrafficClass};
 use trunkline_types::limits::CONNECT_TIMEOUT;
 
 use crate::connection::Connection;
-use crate::error::unreachable;
+use crate::error::connect_failure;
 use crate::security::{Secured, Security};
 use crate::socket::{Dial, Socket};
 
@@ -34,7 +34,7 @@ impl Dialer {
     pub(crate) async fn connect(&self, address: &Arc<str>, verify: bool) -> Result<Connection, DialError> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let socket = timeout_at(deadline, self.dial.dial(address)).await.map_err(|_| DialError::TimedOut)?;
-        let socket = socket.map_err(|error| unreachable(address, error))?;
+        let socket = socket.map_err(|error| connect_failure(address, error))?;
         let connection = match &self.security {
             None => timeout_at(deadline, self.over_plaintext(socket, address, verify)).await,
             // TLS adds up to two round trips. They get their own timeout, so that a host that drops all packets is

@@ -7,9 +7,22 @@ use trunkline_api::status::{metadata_of, not_stored, reason, unavailable, with_m
 
 /// The `ErrorInfo` key that marks a TLS failure.
 const TLS_FAILED: &str = "tls-failed";
+/// The `ErrorInfo` key that marks an address at which no socket could be opened.
+const CONNECT_FAILED: &str = "connect-failed";
 
 pub(crate) fn unreachable(address: &str, cause: impl Display) -> Status {
     unavailable(reason::UNREACHABLE, format!("{address} cannot be reached: {cause}"))
+}
+
+/// Returns the error for a socket that could not be opened.
+pub(crate) fn connect_failure(address: &str, cause: impl Display) -> Status {
+    with_metadata(&unreachable(address, cause), CONNECT_FAILED, "yes")
+}
+
+/// Returns whether the cause of `error` is that the connection was refused, or that the host is unknown or has no
+/// route. A timeout does not count, because it can also mean that a server is busy.
+pub fn is_connect_failure(error: &Status) -> bool {
+    metadata_of(error, CONNECT_FAILED).is_some()
 }
 
 /// Returns the error for a connection that one side has rejected before the call reached the server.

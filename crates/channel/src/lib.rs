@@ -26,7 +26,7 @@ mod tests;
 mod transport;
 
 pub use credentials::{Credentials, CredentialsError, is_token_replaced};
-pub use error::is_tls_failure;
+pub use error::{is_connect_failure, is_tls_failure};
 pub use security::MayServe;
 pub use socket::{Dial, Socket, connect_tcp};
 pub use transport::GrpcTransport;

@@ -77,8 +77,8 @@ pub struct ClientBuilder {
 }
 
 impl Client {
-    /// Connects to a cluster with the default options. `endpoints` lists the client address of each datacenter,
-    /// as in `nyc=HOST:PORT,sea=HOST:PORT`.
+    /// Connects to a cluster with the default options. `endpoints` is one `HOST:PORT`, or lists the client address
+    /// of each datacenter, as in `nyc=HOST:PORT,sea=HOST:PORT`.
     ///
     /// Takes the CA, token and certificate from the environment, as [`Credentials::from_env`] describes. Without any, it
     /// connects in plaintext.

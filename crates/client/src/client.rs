@@ -238,6 +238,7 @@ impl Client {
         let rounds = if self.can_fail_over() { attempts.iter().min() } else { attempts.get(endpoint) };
         let pause = match decision {
             RetryDecision::Final => return false,
+            RetryDecision::FailOver { suspect: true } if self.inner.has_no_server() => return false,
             RetryDecision::TlsFailed if self.is_misconfigured(attempts) => return false,
             RetryDecision::FailOver { .. } | RetryDecision::TlsFailed => {
                 if decision != (RetryDecision::FailOver { suspect: false }) {

@@ -34,6 +34,8 @@ struct State {
     failovers: u64,
     /// For each endpoint, whether a ping or a call has ever succeeded there.
     has_responded: Vec<bool>,
+    /// For each endpoint, whether its last failed ping could not open a socket.
+    refuses: Vec<bool>,
 }
 
 impl Inner {
@@ -45,6 +47,7 @@ impl Inner {
             serving: None,
             failovers: 0,
             has_responded: vec![false; endpoints.len()],
+            refuses: vec![false; endpoints.len()],
         };
         Self { network, process, options, endpoints, state: Mutex::new(state) }
     }
@@ -67,6 +70,20 @@ impl Inner {
         let mut state = self.state();
         state.ranking.record_ping(endpoint, round_trip);
         state.has_responded[endpoint] = true;
+    }
+
+    /// Records a failed ping. `is_refused` is true if no socket could be opened.
+    pub(crate) fn record_failed_ping(&self, endpoint: usize, is_refused: bool) {
+        self.record_failure(endpoint);
+        self.state().refuses[endpoint] = is_refused;
+    }
+
+    /// Returns whether retries should stop because of [`Options::fail_without_server`].
+    pub(crate) fn has_no_server(&self) -> bool {
+        let state = self.state();
+        self.options.fail_without_server
+            && !state.refuses.contains(&false)
+            && !state.has_responded.contains(&true)
     }
 
     pub(crate) fn has_responded(&self, endpoint: usize) -> bool {

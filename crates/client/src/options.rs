@@ -16,6 +16,9 @@ pub struct Options {
     /// If true, endpoints are preferred in configuration order instead of by latency. Failed endpoints are
     /// still tried last. Defaults to false.
     pub prefer_configured_order: bool,
+    /// If true, calls and streams fail without further retries if every endpoint refuses connections and none has
+    /// ever responded. This suits interactive tools. Defaults to false.
+    pub fail_without_server: bool,
     /// If true, the default, messages without a producer ID are assigned one, so that any push can be retried
     /// without creating duplicates.
     pub producers: bool,
@@ -32,6 +35,7 @@ impl Default for Options {
             deadline: DEADLINE_DEFAULT,
             ping_interval: Duration::from_secs(3),
             prefer_configured_order: false,
+            fail_without_server: false,
             producers: true,
             inline_bytes_max: PAYLOAD_INLINE_BYTES_MAX as u64,
             chunk_bytes: PAYLOAD_CHUNK_BYTES,

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_api::v1::{GetReceiptRequest, push_service};
 use trunkline_api::{Code, Status};
+use trunkline_channel::is_connect_failure;
 use trunkline_rpc::{CallOptions, TrafficClass};
 
 use crate::inner::Inner;
@@ -79,7 +80,7 @@ async fn ping(inner: &Inner, endpoint: usize) -> Result<(), Status> {
     match response {
         Err(error) if error.code() != Code::InvalidArgument => {
             tracing::debug!(datacenter = inner.datacenter(endpoint), "ping failed");
-            inner.record_failure(endpoint);
+            inner.record_failed_ping(endpoint, is_connect_failure(&error));
             Err(error)
         }
         _ => {

@@ -22,13 +22,14 @@ pub struct Budget(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    max: usize,
     usage: Mutex<Usage>,
     released: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Usage {
+    /// The size of the budget.
+    max: usize,
     /// The sum of `owners`.
     total: usize,
     /// The amount that each owner holds, and the last time at which it held nothing.
@@ -46,7 +47,14 @@ pub struct Reservation {
 impl Budget {
     /// Creates an unused budget of `max` units.
     pub fn new(max: usize) -> Self {
-        Self(Arc::new(Shared { max, usage: Mutex::default(), released: Notify::new() }))
+        let usage = Mutex::new(Usage { max, ..Usage::default() });
+        Self(Arc::new(Shared { usage, released: Notify::new() }))
+    }
+
+    /// Changes the size of the budget to `max` units. Existing reservations stay valid, even if they exceed it.
+    pub fn resize(&self, max: usize) {
+        self.usage().max = max;
+        self.0.released.notify_waiters();
     }
 
     /// Reserves `amount` for `owner`, a caller-chosen ID such as that of a topic or connection.
@@ -56,7 +64,7 @@ impl Budget {
     /// an exception, a completely unused budget grants any amount up to its maximum.
     pub fn try_reserve(&self, owner: u64, amount: usize) -> Option<Reservation> {
         let mut usage = self.usage();
-        let free = self.0.max.checked_sub(usage.total.saturating_add(amount))?;
+        let free = usage.max.checked_sub(usage.total.saturating_add(amount))?;
         let fits = usage.total == 0 || usage.held_by(owner) + amount <= free.saturating_mul(SHARE_FACTOR);
         fits.then(|| self.record(&mut usage, owner, amount))
     }
@@ -86,7 +94,7 @@ impl Budget {
     /// before a healthy one that has just reserved somewhat more.
     pub fn evict(&self) -> Option<u64> {
         let mut usage = self.usage();
-        if usage.total <= self.0.max {
+        if usage.total <= usage.max {
             return None;
         }
         let weight = |since: &Instant| (since.elapsed().as_millis() / 100).clamp(1, 10);
@@ -103,7 +111,7 @@ impl Budget {
     /// 100, a single owner that holds 30 gets 70 - 30 = 40, and one that holds half of the budget gets 0.
     pub fn headroom(&self, owner: u64) -> usize {
         let usage = self.usage();
-        self.0.max.saturating_sub(usage.total + usage.held_by(owner))
+        usage.max.saturating_sub(usage.total + usage.held_by(owner))
     }
 
     /// Returns the amount that all owners hold together.

@@ -2,6 +2,7 @@
 //!
 //! - [`options`]: the `[telemetry]` section of the configuration file.
 //! - [`setup`]: [`init`] installs logging and tracing, and its [`Guard`] flushes traces at exit.
+//! - `format`: adds the node's name to each log line, and limits the rate of each log statement.
 //! - [`trace`]: propagates W3C trace context between nodes.
 //! - [`panics`]: [`abort_on_panic`] logs a panic and aborts the process.
 //!
@@ -9,6 +10,7 @@
 //! configured. While it is off, no spans are created and no trace context is sent.
 
 mod audit_file;
+mod format;
 pub mod options;
 pub mod panics;
 pub mod setup;
@@ -16,5 +18,5 @@ pub mod trace;
 
 pub use options::{LogFormat, Options};
 pub use panics::abort_on_panic;
-pub use setup::{Guard, init};
+pub use setup::{Guard, RELOAD_TARGET, check, init};
 pub use trace::{MissingParent, current_traceparent, server_span, traces};

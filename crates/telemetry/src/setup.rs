@@ -2,7 +2,8 @@
 
 use std::fmt;
 use std::io::{self, IsTerminal as _};
-use std::sync::Mutex;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -12,22 +13,47 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider, TracerProviderBuilder};
 use tracing::{Metadata, Subscriber};
 use tracing_subscriber::filter::{EnvFilter, FilterExt as _, LevelFilter, filter_fn};
-use tracing_subscriber::layer::{Layer, SubscriberExt as _};
-use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::layer::{Filter, Layer, SubscriberExt as _};
+use tracing_subscriber::registry::{LookupSpan, Registry};
+use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use trunkline_rpc::caller::AUDIT_TARGET;
 
 use crate::audit_file::AuditFile;
+use crate::format::NodeFormat;
 use crate::options::{LogFormat, Options, filter};
 use crate::trace;
 
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Flushes buffered traces when it is dropped. Keep it until the end of `main`.
+/// The target of the lines that report the result of SIGHUP. No log filter hides them, because an operator waits for
+/// them.
+pub const RELOAD_TARGET: &str = "trunkline::reload";
+
+/// Controls the installed logging, and flushes buffered traces when it is dropped. Keep it until the end of `main`.
 #[must_use = "traces are flushed when it is dropped"]
 pub struct Guard {
     traces: Option<SdkTracerProvider>,
+    log_filter: reload::Handle<EnvFilter, Registry>,
+    audit_file: Option<Arc<AuditFile>>,
+}
+
+impl Guard {
+    /// Replaces the log filter. If `directives` are invalid, logs an error and keeps the filter.
+    pub fn set_log_filter(&self, directives: &str) {
+        let reload = |new| self.log_filter.reload(with_reload_target(new)).map_err(|error| error.to_string());
+        if let Err(error) = filter(directives).and_then(reload) {
+            tracing::error!(target: RELOAD_TARGET, error, "cannot change the log filter");
+        }
+    }
+
+    /// Creates the audit file again if log rotation has renamed it. Logs an error if that fails.
+    pub fn reopen_audit_file(&self) {
+        if let Some(Err(error)) = self.audit_file.as_ref().map(|file| file.current().map(drop)) {
+            tracing::error!(target: RELOAD_TARGET, %error, "cannot reopen telemetry.audit-file");
+        }
+    }
 }
 
 impl fmt::Debug for Guard {
@@ -64,12 +90,13 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
         Some(endpoint) => Some(provider(endpoint, options.trace_sample_ratio, service)?),
         None => None,
     };
-    let mut layers = vec![log_layer(options.log_format, filter, options.audit_file.is_none())];
-    if let Some(path) = &options.audit_file {
-        let file =
-            AuditFile::open(path).with_context(|| format!("telemetry.audit-file {}", path.display()))?;
-        layers.push(audit_layer(file));
-    }
+    let open = |path: &Path| {
+        AuditFile::open(path).with_context(|| format!("telemetry.audit-file {}", path.display()))
+    };
+    let audit_file = options.audit_file.as_deref().map(open).transpose()?.map(Arc::new);
+    let (filter, log_filter) = reload::Layer::<EnvFilter, Registry>::new(with_reload_target(filter));
+    let mut layers = vec![log_layer(options.log_format, filter, audit_file.is_none())];
+    layers.extend(audit_file.clone().map(audit_layer));
     let subscriber = tracing_subscriber::registry().with(layers);
     // `with(None)` would be shorter, but an absent layer enables every span of every dependency.
     match &traces {
@@ -77,17 +104,41 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
         None => subscriber.try_init(),
     }
     .context("logging is already initialized")?;
-    Ok(Guard { traces })
+    Ok(Guard { traces, log_filter, audit_file })
 }
 
-fn provider(endpoint: &str, sample_ratio: f64, service: &'static str) -> anyhow::Result<SdkTracerProvider> {
-    let exporter = SpanExporter::builder()
+/// Checks that [`init`] can use the audit file and the endpoint, without creating a file or connecting. Must be called
+/// inside a Tokio runtime.
+///
+/// # Errors
+/// Returns an error that names the configuration key.
+pub fn check(options: &Options) -> anyhow::Result<()> {
+    if let Some(path) = &options.audit_file {
+        let has_directory =
+            || std::path::absolute(path).is_ok_and(|path| path.parent().is_some_and(Path::is_dir));
+        match std::fs::File::options().append(true).open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && has_directory() => {}
+            opened => drop(opened.with_context(|| format!("telemetry.audit-file {}", path.display()))?),
+        }
+    }
+    options.otlp_endpoint.as_deref().map(exporter).transpose().map(drop)
+}
+
+fn with_reload_target(filter: EnvFilter) -> EnvFilter {
+    filter.add_directive(format!("{RELOAD_TARGET}=info").parse().expect("a valid directive"))
+}
+
+fn exporter(endpoint: &str) -> anyhow::Result<SpanExporter> {
+    SpanExporter::builder()
         .with_tonic()
         .with_endpoint(endpoint)
         .with_timeout(EXPORT_TIMEOUT)
         .build()
-        .with_context(|| format!("telemetry.otlp-endpoint {endpoint:?}"))?;
-    Ok(provider_builder(sample_ratio, service).with_batch_exporter(exporter).build())
+        .with_context(|| format!("telemetry.otlp-endpoint {endpoint:?}"))
+}
+
+fn provider(endpoint: &str, sample_ratio: f64, service: &'static str) -> anyhow::Result<SdkTracerProvider> {
+    Ok(provider_builder(sample_ratio, service).with_batch_exporter(exporter(endpoint)?).build())
 }
 
 fn provider_builder(sample_ratio: f64, service: &'static str) -> TracerProviderBuilder {
@@ -98,7 +149,11 @@ fn provider_builder(sample_ratio: f64, service: &'static str) -> TracerProviderB
 
 /// Returns the layer that writes to standard error. `filter` does not apply to audit records: the layer writes all of
 /// them if `has_audit` is true, and none otherwise.
-fn log_layer<S>(format: LogFormat, filter: EnvFilter, has_audit: bool) -> Box<dyn Layer<S> + Send + Sync>
+fn log_layer<S>(
+    format: LogFormat,
+    filter: impl Filter<S> + Send + Sync + 'static,
+    has_audit: bool,
+) -> Box<dyn Layer<S> + Send + Sync>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
@@ -109,16 +164,24 @@ where
         .and(logs.with_max_level_hint(LevelFilter::TRACE))
         .or(audit.with_max_level_hint(LevelFilter::INFO));
     match format {
-        LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).with_filter(filter).boxed(),
-        LogFormat::Json => lines.json().flatten_event(true).with_filter(filter).boxed(),
+        LogFormat::Text => {
+            let is_terminal = io::stderr().is_terminal();
+            let lines = lines.with_ansi(is_terminal);
+            let lines = lines.map_event_format(|text| NodeFormat::new(text.with_ansi(is_terminal), format));
+            lines.with_filter(filter).boxed()
+        }
+        LogFormat::Json => {
+            let lines = lines.json().flatten_event(true);
+            lines.map_event_format(|json| NodeFormat::new(json, format)).with_filter(filter).boxed()
+        }
     }
 }
 
-fn audit_layer<S>(file: AuditFile) -> Box<dyn Layer<S> + Send + Sync>
+fn audit_layer<S>(file: Arc<AuditFile>) -> Box<dyn Layer<S> + Send + Sync>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
-    let lines = tracing_subscriber::fmt::layer().with_writer(Mutex::new(file)).json().flatten_event(true);
+    let lines = tracing_subscriber::fmt::layer().with_writer(file).json().flatten_event(true);
     lines.with_filter(filter_fn(is_audit).with_max_level_hint(LevelFilter::INFO)).boxed()
 }
 

@@ -99,7 +99,7 @@ def test_cli_exit_codes(shared, topic):
     assert shared.cli("push", "not/a/name", "x", check=False).returncode == 2
     assert shared.cli("push", "--no-such-flag", check=False).returncode == 2
     assert shared.cli("topics", "update", topic, "--retention-age", str(2**64 - 1), check=False).returncode == 2
-    assert shared.cli("nodes", "replace", "nyc-store-1", "nyc-store-1", check=False).returncode == 1
+    assert shared.cli("nodes", "replace", "--yes", "nyc-store-1", "nyc-store-1", check=False).returncode == 1
 
 
 def test_cluster_commands_reject_a_changed_map(processes):

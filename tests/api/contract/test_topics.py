@@ -32,7 +32,7 @@ def test_missing_topic_is_not_found(client):
 def test_delete_reports_whether_it_deleted(cluster_of_client, client):
     client.CreateTopic()
     assert [client.DeleteTopic().deleted for _ in range(2)] == [True, False]
-    assert cluster_of_client.cli("topics", "delete", client.topic, check=False).returncode == 1
+    assert cluster_of_client.cli("topics", "delete", "--yes", client.topic, check=False).returncode == 1
 
 
 def test_update_changes_masked_options_or_all(client):

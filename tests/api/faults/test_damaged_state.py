@@ -226,7 +226,7 @@ def test_corrupt_map_does_not_spread(processes):
     processes.restart("nyc-store1")
     stays(lambda: {known_map(name)["version"] for name in others} == {1}, 2)
 
-    wait_until(lambda: processes.cli("datacenters", "declare-lost", "sea", check=False).returncode == 0)
+    wait_until(lambda: processes.cli("datacenters", "declare-lost", "--yes", "sea", check=False).returncode == 0)
     wait_until(lambda: [one["name"] for one in known_map("mci-id")["datacenters"] if one.get("lost")] == ["sea"])
 
 

@@ -20,7 +20,7 @@ def test_nodes_of_each_role_can_be_replaced(processes):
         shutil.rmtree(processes.data(name))
         processes.start(name)
         wait_until(lambda: processes.node_call(name, "Identify"))
-        processes.cli("nodes", "replace", name, name)
+        processes.cli("nodes", "replace", "--yes", name, name)
         processes.wait_healthy(name)
 
     processes.kill("sea-store2")

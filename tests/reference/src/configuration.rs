@@ -1,8 +1,8 @@
-//! configuration.md. The keys and defaults come from `Config::default()`, and the types and descriptions from
+//! configuration.md. The keys and defaults come from an empty configuration, and the types and descriptions from
 //! the source of the option structs.
 
 use serde_json::Value;
-use trunkline_node::serve::Config;
+use trunkline_node::serve::{Setting, Sources};
 
 use crate::markdown::{Markdown, code};
 use crate::page::{self, description};
@@ -66,14 +66,13 @@ impl Section {
         name.to_owned()
     }
 
-    fn row(&self, section: &str, field: &Member, default: &Value) -> [String; 4] {
+    fn row(&self, section: &str, field: &Member, setting: &Setting) -> [String; 4] {
         let key = kebab_case(&field.name);
         let mut text = per_role_description(section, &key)
             .unwrap_or_else(|| description(&format!("{section}.{key}"), &field.doc));
-        let mut default = match default {
+        let mut default = match &setting.value {
             Value::Null => String::new(),
             Value::String(text) if text.is_empty() => String::new(),
-            _ if field.rust_type == "ByteSize" => code(&default_size(section, &field.name)),
             value => code(&value.to_string()),
         };
         if !default.is_empty() {
@@ -81,6 +80,9 @@ impl Section {
         }
         if default.len() > DEFAULT_COLUMN_CHARS_MAX {
             text += &format!(" Default: {}.", std::mem::take(&mut default));
+        }
+        if setting.is_reloadable() {
+            text += " **Reloadable.**";
         }
         let variable = format!("TRUNKLINE_{section}__{key}").replace('-', "_").to_uppercase();
         [code(&key), self.type_name(field), default, format!("{text}<br>`{variable}`")]
@@ -112,18 +114,6 @@ fn unqualified(path: &str) -> &str {
     path.rsplit("::").next().unwrap_or(path)
 }
 
-/// Returns the default of a `ByteSize` as TOML. It is taken from the debug output, `2.3 GiB (2415919104 bytes)`,
-/// because the serialized form is rounded.
-fn default_size(section: &str, field: &str) -> String {
-    let debug = format!("{:#?}", Config::default());
-    let markers = [format!("\n    {}: ", section.replace('-', "_")), format!(" {field}: "), "(".to_owned()];
-    let rest = markers.iter().try_fold(&debug[..], |rest, marker| Some(rest.split_once(marker)?.1));
-    let bytes: u64 = rest.and_then(|rest| rest.split(' ').next()?.parse().ok()).expect("a size in bytes");
-    let mut units = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)].into_iter();
-    let unit = units.find(|(_, size)| bytes.is_multiple_of(*size));
-    unit.map_or_else(|| bytes.to_string(), |(unit, size)| format!("\"{}{unit}\"", bytes / size))
-}
-
 /// Removes the sentence that states the default, because the table has a column with the actual value.
 fn without_default(doc: &str) -> String {
     let sentences = doc.split_inclusive(". ").filter(|sentence| !sentence.starts_with("Default"));
@@ -131,20 +121,21 @@ fn without_default(doc: &str) -> String {
 }
 
 fn node_configuration() -> Markdown {
-    let defaults = serde_json::to_value(Config::default()).expect("it has string keys only");
-    let sections = Section::find("Config").fields;
-    assert_eq!(defaults.as_object().map(|all| all.len()), Some(sections.len()), "a section was not parsed");
-    let mut page = Markdown::default();
-    for member in sections {
+    let settings = Sources::default().settings().expect("the defaults are valid");
+    let (mut page, mut keys) = (Markdown::default(), 0);
+    for member in Section::find("Config").fields {
         let (name, section) = (kebab_case(&member.name), Section::find(&member.rust_type));
-        let defaults = defaults[&name].as_object().unwrap_or_else(|| panic!("there is no section {name}"));
-        assert_eq!(defaults.len(), section.fields.len(), "a key of {name} was not parsed");
+        keys += section.fields.len();
         page.heading(3, &code(&format!("[{name}]")));
         page.block(&description(&name, &member.doc));
-        let rows =
-            section.fields.iter().map(|field| section.row(&name, field, &defaults[&kebab_case(&field.name)]));
+        let rows = section.fields.iter().map(|field| {
+            let key = format!("{name}.{}", kebab_case(&field.name));
+            let setting = settings.iter().find(|setting| setting.key == key);
+            section.row(&name, field, setting.unwrap_or_else(|| panic!("there is no setting {key}")))
+        });
         page.table(["Key", "Type", "Default", "Description and environment variable"], rows);
     }
+    assert_eq!(keys, settings.len(), "a section or key was not parsed");
     page
 }
 

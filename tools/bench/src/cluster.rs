@@ -97,6 +97,7 @@ impl Site {
             connection: Connection {
                 endpoints: self.endpoints.clone(),
                 datacenter: None,
+                wait_for_server: true,
                 json: false,
                 credentials: self.credentials(),
             },

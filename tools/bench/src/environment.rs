@@ -18,6 +18,7 @@ pub(crate) fn context() -> Context {
         stdout: Box::new(io::stdout()),
         stderr: Box::new(io::stderr()),
         stdin: None,
+        stdin_is_terminal: false,
         interactive: io::stderr().is_terminal(),
         commit: "unknown".to_owned(),
         interrupted: Box::new(interrupted),

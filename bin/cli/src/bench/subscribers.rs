@@ -80,7 +80,9 @@ impl Subscribers {
                     (subscriber % datacenters.len(), subscriber)
                 }
             };
-            let consumer = format!("bench-{}-{subscriber}", datacenters[datacenter]);
+            // An endpoint without a name is called HOST:PORT, which is not valid in a consumer name.
+            let place = datacenters[datacenter].replace([':', '[', ']'], "_");
+            let consumer = format!("bench-{place}-{subscriber}");
             Subscription { datacenter, topic, consumer, slot }
         });
         all.collect()

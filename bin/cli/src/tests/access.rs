@@ -80,9 +80,9 @@ async fn grant_notes_where_it_is_not_enforced() {
 
 #[tokio::test(start_paused = true)]
 async fn revoke_warns_of_remaining_grants() {
-    let response = AccessChangeResponse { overlapping: vec![push_everywhere()], ..Default::default() };
+    let response = AccessChangeResponse { overlapping: vec![push_everywhere()], ..changed() };
     let (_, out, err) = exchange("acl revoke shop push --prefix a.", access_service::REVOKE, response).await;
-    assert_eq!(out, "nothing was revoked: shop has no such grant\n");
+    assert_eq!(out, "shop no longer has push on the topics that start with \"a.\"\n");
     assert_eq!(err, "warning: shop still has push on all topics\n");
     let (request, out, _) = exchange("acl revoke shop --all --json", access_service::REVOKE, changed()).await;
     assert_eq!(request, RevokeRequest { principal: "shop".to_owned(), all: true, ..Default::default() });

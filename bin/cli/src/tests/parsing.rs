@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn invalid_arguments_fail_at_parsing() {
     for args in [
-        "push orders",
+        "push orders hello --endpoints https://host:7101",
+        "status --admin https://host:7120",
         "push orders hello --lines",
         "push orders hello --ack sometimes",
         "push orders hello --attribute novalue",
@@ -36,6 +37,8 @@ fn invalid_arguments_fail_at_parsing() {
         "push orders hello --key k --attribute a=b --attribute c=d --ack everywhere --dc sea --json",
         "push orders --file /dev/null",
         "push orders --lines",
+        "publish orders hello --endpoints localhost:7101",
+        "bench --size 5kB",
         "push orders hello --key k --ca ca.pem --cert tls.crt --cert-key tls.key",
         "pop orders billing --ca ca.pem --cert tls.crt --cert-key tls.key",
         "status --ca= --token admin.token",
@@ -76,6 +79,6 @@ fn every_help_has_an_example() {
         let help = command.render_help().to_string();
         let is_group = ["topics", "subscriptions", "commit-time", "datacenters", "acl", "quota"]
             .contains(&name.as_str());
-        assert!(is_group || help.contains("Examples:\n  trunkline "), "{name}: {help}");
+        assert!(is_group || help.contains("Examples:\n  "), "{name}: {help}");
     }
 }

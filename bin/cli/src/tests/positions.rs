@@ -30,7 +30,7 @@ fn status(lag_messages: u64) -> SubscriptionStatus {
         lag_time,
         oldest_unacknowledged: if lag_messages == 0 { 0 } else { 8 },
         dispatching_datacenter: "nyc".to_owned(),
-        error: None,
+        ..SubscriptionStatus::default()
     }
 }
 
@@ -109,12 +109,12 @@ async fn seek_sends_requested_position() {
         ("latest", format!("{:?}", Some(At::Latest(Default::default())))),
         ("2027-01-15T08:00:00.25Z", time(1_800_000_000_250)),
     ] {
-        let (exit, out, err) = fixture.run(&format!("seek orders billing --to {to}")).await;
+        let (exit, out, err) = fixture.run(&format!("seek orders billing --to {to} --yes")).await;
         assert_eq!((exit, err.as_str()), (Exit::Done, ""), "{to}");
         assert_eq!(out, "billing continues in orders from message 42\n");
         assert_eq!(take(&requests), [expected], "{to}");
     }
-    let (_, out, _) = fixture.run("seek orders billing --to 7 --json").await;
+    let (_, out, _) = fixture.run("seek orders billing --to 7 --json --yes").await;
     assert_eq!(out, "{\"topic\":\"orders\",\"consumer\":\"billing\",\"position\":41,\"generation\":2}\n");
 }
 
@@ -156,9 +156,9 @@ async fn subscriptions_update_and_delete() {
     let (_, out, _) = fixture.run(&format!("subscriptions update orders billing {all}")).await;
     let text = "ack mode explicit, retry 1s..5m, dead letters to dead after 9 attempts\n";
     assert!(out.ends_with(text), "{out}");
-    let (exit, out, _) = fixture.run("subscriptions delete orders billing").await;
+    let (exit, out, _) = fixture.run("subscriptions delete orders billing --yes").await;
     assert_eq!((exit, out.as_str()), (Exit::Done, "billing is no longer subscribed to orders\n"));
-    let (_, out, _) = fixture.run("subscriptions delete orders billing --json").await;
+    let (_, out, _) = fixture.run("subscriptions delete orders billing --json --yes").await;
     assert_eq!(out, "{\"topic\":\"orders\",\"consumer\":\"billing\",\"deleted\":true}\n");
     assert_eq!(take(&requests), ["Some(120)", "None", "orders/billing", "orders/billing"]);
     let (exit, _, err) = fixture.run("subscriptions update orders billing").await;
@@ -180,7 +180,8 @@ async fn lag_reports_partial_failures() {
         format!(
             "{{\"topic\":\"orders\",\"consumer\":\"{consumer}\",\"position\":7,\"generation\":2,\"outstanding\":1,\
              \"lag_messages\":{lag},\"lag_seconds\":{seconds},\"oldest_unacknowledged\":8,\
-             \"dispatching_datacenter\":\"nyc\"}}\n"
+             \"dispatching_datacenter\":\"nyc\",\"stall\":null,\"client_count\":0,\"redeliveries\":0,\
+             \"dead_letters\":0,\"dispatcher_age_seconds\":null,\"oldest_attempts\":null}}\n"
         )
     };
     assert_eq!(out, line("a", 3, "6.25") + &line("c", 9, "null"));

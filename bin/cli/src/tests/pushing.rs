@@ -35,6 +35,19 @@ async fn push_reports_duplicates() {
     assert_eq!(out, "{\"topic\":\"again\",\"receipt\":\"r6\",\"message_id\":7,\"duplicate\":true}\n");
 }
 
+#[tokio::test(start_paused = true)]
+async fn standard_input_is_one_message() {
+    let fixture = Fixture::new();
+    let input = |bytes: &'static [u8]| move |context: &mut Context| context.stdin = Some(Box::new(bytes));
+    for (bytes, payload) in [(&b"x\n"[..], &b"x"[..]), (b"a\nb\n", b"a\nb\n"), (b"\xff\n", b"\xff\n")] {
+        assert_eq!(fixture.run_with("push orders", input(bytes)).await.0, Exit::Done);
+        assert_eq!(fixture.server.messages().last().unwrap().payload, payload);
+    }
+    let (exit, _, err) = fixture.run_with("push orders", input(b"")).await;
+    assert!(exit == Exit::Usage && err.contains("a message is missing"), "{exit:?} {err}");
+    assert_eq!(fixture.server.messages().len(), 3);
+}
+
 #[tokio::test]
 async fn lines_report_results_in_order() {
     let fixture = Fixture::new();

@@ -1,19 +1,23 @@
 //! The configuration of `trunkline serve`. In increasing precedence, it comes from defaults, the file, the
 //! environment and flags.
 
+mod settings;
+
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use figment::Figment;
-use figment::providers::{Env, Format as _, Toml};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use trunkline_runtime::OsProcess;
+use trunkline_tls::NodeRole;
+use trunkline_transport::{Credentials, GrpcTransport};
 use trunkline_types::{ByteSize, DatacenterName, Role};
 
+pub use self::settings::{Setting, Sources};
 use crate::environment::NodeSpec;
 use crate::options::{Clients, Options};
-use crate::security::{Tls, TlsMode};
+use crate::security::{ProcessSecurity, Tls, TlsMode};
 use crate::startup_error::StartupError;
 
 const ENVIRONMENT: &str = "TRUNKLINE_";
@@ -207,28 +211,69 @@ impl<T> PerRole<T> {
 }
 
 impl Config {
-    /// Reads the configuration from three sources. Later ones override earlier ones:
-    ///
-    /// 1. The TOML file `file`.
-    /// 2. Environment variables of the form `TRUNKLINE_SECTION__KEY`, in which `_` stands for `-`.
-    /// 3. The `section.key=value` strings in `set`.
+    /// Reads the configuration from the [`Sources`], without validating it.
     ///
     /// # Errors
     /// Fails if the file is missing, an override is malformed, or a key is unknown or has the wrong type.
     pub fn read(file: &Path, set: &[String]) -> Result<Self, StartupError> {
-        if !file.is_file() {
-            return Err(StartupError::new(format!("{}: there is no such file", file.display())));
+        Sources::read(file, set)?.config()
+    }
+
+    /// Validates the configuration for a process that runs `roles`, and loads the files that it names. Opens no port and
+    /// no data directory.
+    pub(crate) fn check(&self, roles: &[Role]) -> Result<(), StartupError> {
+        self.validate(roles)?;
+        trunkline_telemetry::check(&self.telemetry)
+            .map_err(|error| StartupError::new(format!("{error:#}")))?;
+        self.load_security(roles, None)?;
+        if roles.contains(&Role::Probe) {
+            let invalid = |why: String| StartupError::new(format!("[probe] {why}"));
+            self.probe.endpoints_for(&self.node.datacenter).map_err(invalid)?;
+            let transport = GrpcTransport::new(OsProcess::new(|_| ()).process());
+            transport
+                .with_credentials(&self.probe_credentials())
+                .map_err(|error| invalid(error.to_string()))?;
         }
-        let environment = Env::prefixed(ENVIRONMENT)
-            .filter(|key| key.as_str().contains("__"))
-            .map(|key| key.as_str().replace("__", ".").replace('_', "-").to_lowercase().into());
-        let figment = Figment::new().merge(Toml::file_exact(file)).merge(environment);
-        let flags: Result<Vec<_>, StartupError> = set.iter().map(|flag| parse_override(flag)).collect();
-        flags?.into_iter().fold(figment, Figment::merge).extract().map_err(|error| describe(&error))
+        Ok(())
+    }
+
+    /// Loads the certificate and the token keys. Returns `None` if the configuration has no certificate. Keys that are
+    /// fetched from a URL are saved in `key_cache`.
+    pub(crate) fn load_security(
+        &self,
+        roles: &[Role],
+        key_cache: Option<&Path>,
+    ) -> Result<Option<ProcessSecurity>, StartupError> {
+        let (cluster, mode) = (&self.cluster.name, self.tls.mode());
+        let required: Vec<NodeRole> = roles.iter().copied().map(NodeRole::from).collect();
+        let tls = self.tls.load(cluster, &required).map_err(|error| error.with_prefix("tls"))?;
+        let security =
+            |tls| ProcessSecurity::new(vec![(roles.to_vec(), tls)], mode, &self.auth, cluster, key_cache);
+        tls.map(security).transpose()
+    }
+
+    /// Returns the credentials with which a probe calls the client listeners.
+    pub(crate) fn probe_credentials(&self) -> Credentials {
+        match self.tls.mode() {
+            // Other processes may not accept TLS yet.
+            TlsMode::Allow => Credentials::default(),
+            _ => self.probe.credentials(self.tls.ca.as_deref()),
+        }
+    }
+
+    /// Returns a warning for each setting that is valid for a process with `roles`, but probably not intended.
+    pub(crate) fn warnings(&self, roles: &[Role]) -> Vec<&'static str> {
+        if self.tls.cert.is_none() {
+            return Vec::new();
+        }
+        let plaintext = (self.tls.mode() != TlsMode::Require).then_some(
+            "plaintext callers may make every call without credentials; finish the migration with tls.mode = \"require\"",
+        );
+        plaintext.into_iter().chain(self.token_warnings(roles)).collect()
     }
 
     /// Returns a warning for each token setting that a process with a certificate and with `roles` probably lacks.
-    pub(crate) fn token_warnings(&self, roles: &[Role]) -> Vec<&'static str> {
+    fn token_warnings(&self, roles: &[Role]) -> Vec<&'static str> {
         let mut warnings = Vec::new();
         if self.auth.jwks_file.is_none() && self.auth.issuers.is_empty() {
             warnings.push(
@@ -245,19 +290,16 @@ impl Config {
         warnings
     }
 
-    /// Validates the configuration for a process that runs `roles`.
+    /// Validates the configuration for a process that runs `roles`, without reading a file.
     ///
     /// # Errors
-    /// Fails if a setting is missing or invalid, or if `roles` is empty or has duplicates.
+    /// Fails if a setting is missing or invalid, or if `roles` has duplicates.
     pub fn validate(&self, roles: &[Role]) -> Result<(), StartupError> {
         if self.node.datacenter.is_empty() {
             return Err(StartupError::new("node.datacenter: must be set"));
         }
         if self.cluster.seeds.is_empty() {
             return Err(StartupError::new("cluster.seeds: at least one is needed"));
-        }
-        if roles.is_empty() {
-            return Err(StartupError::new("no role is given"));
         }
         for (index, role) in roles.iter().enumerate() {
             if roles[..index].contains(role) {
@@ -284,17 +326,22 @@ impl Config {
         self.auth.validate().map_err(StartupError::new)
     }
 
-    /// Returns the `section.key` and value of every count, duration and size.
-    fn tuning_settings(&self) -> Vec<(String, Value)> {
+    /// Returns the `section.key` and value of every setting. Sizes are rounded.
+    fn values(&self) -> Vec<(String, Value)> {
         let Ok(Value::Object(sections)) = serde_json::to_value(self) else { return Vec::new() };
         let mut settings = Vec::new();
         for (section, keys) in sections {
             let Value::Object(keys) = keys else { continue };
-            let is_tuning = |key: &str| !TEXT_SECTIONS.contains(&section.as_str()) || key == "drain-timeout";
-            let keys = keys.into_iter().filter(|(key, _)| is_tuning(key));
-            settings.extend(keys.map(|(key, value)| (format!("{section}.{key}"), value)));
+            settings.extend(keys.into_iter().map(|(key, value)| (format!("{section}.{key}"), value)));
         }
         settings
+    }
+
+    /// Returns the `section.key` and value of every count, duration and size.
+    fn tuning_settings(&self) -> Vec<(String, Value)> {
+        let is_text =
+            |key: &str| key.split_once('.').is_some_and(|(section, _)| TEXT_SECTIONS.contains(&section));
+        self.values().into_iter().filter(|(key, _)| !is_text(key) || key == "node.drain-timeout").collect()
     }
 
     /// Checks the limits that apply to every setting of a kind, so that a new setting cannot lack one.
@@ -400,20 +447,6 @@ fn describe(error: &figment::Error) -> StartupError {
     }
     // figment prefixes the key with its profile, which the configuration file does not have.
     StartupError::new(error.to_string().replace("for key \"default.", "for key \""))
-}
-
-/// Parses one `--set` flag. A value that is not valid TOML is treated as a string.
-fn parse_override(flag: &str) -> Result<figment::providers::Data<Toml>, StartupError> {
-    let malformed = || StartupError::new(format!("--set {flag}: is not SECTION.KEY=VALUE"));
-    let (key, value) = flag.split_once('=').ok_or_else(malformed)?;
-    if !key.contains('.') || !key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-')) {
-        return Err(malformed());
-    }
-    let value = match toml::from_str::<toml::Table>(&format!("value = {value}")) {
-        Ok(_) => value.to_owned(),
-        Err(_) => toml::Value::String(value.to_owned()).to_string(),
-    };
-    Ok(Toml::string(&format!("{key} = {value}")))
 }
 
 /// Whether any of these roles has methods for clients.

@@ -108,6 +108,9 @@ impl Worker {
             }
             match retry_decision(IDEMPOTENT, &status) {
                 RetryDecision::Final => return self.fail(status).await,
+                RetryDecision::FailOver { suspect: true } if self.client.inner.has_no_server() => {
+                    return self.fail(status).await;
+                }
                 RetryDecision::FailOver { suspect } => {
                     if suspect {
                         self.client.inner.record_failure(endpoint);

@@ -10,8 +10,9 @@ use trunkline_auth::issue::Authority;
 use trunkline_rpc::{Process, Router};
 use trunkline_transport::{BoundSocket, Listener, ListenerKind, Routes};
 
+use crate::status::is_connect_failure;
 use crate::tokio_process::TokioProcess;
-use crate::{Client, ConnectError, ConsumeOptions};
+use crate::{Client, ConnectError, ConsumeOptions, Options};
 
 /// An address that refuses connections.
 const CLOSED: &str = "127.0.0.1:1";
@@ -38,6 +39,22 @@ async fn connect_reports_invalid_and_unreachable_endpoints() {
     assert!(matches!(Client::connect("nyc").await, Err(ConnectError::InvalidEndpoints(_))));
     let error = Client::connect(&format!("nyc={CLOSED}")).await.unwrap_err();
     assert!(error.to_string().starts_with(&format!("no endpoint is reachable: {CLOSED}")), "{error}");
+}
+
+#[tokio::test]
+async fn missing_server_is_reported_before_the_deadline() {
+    let options =
+        Options { fail_without_server: true, deadline: Duration::from_secs(60), ..Options::default() };
+    for endpoints in [CLOSED.to_owned(), format!("nyc={CLOSED},sea={CLOSED}")] {
+        let client = Client::builder(endpoints.parse().unwrap()).options(options).connect_lazy();
+        let mut consumer = client.consume("t", "c", ConsumeOptions::default());
+        let errors = async {
+            [client.delete_topic("t").await.unwrap_err(), consumer.next().await.unwrap().unwrap_err()]
+        };
+        for error in tokio::time::timeout(Duration::from_secs(5), errors).await.unwrap() {
+            assert!(is_connect_failure(&error), "{error:?}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -137,7 +137,8 @@ fn audit_file_has_one_line_per_record_and_follows_rotation() {
     let _serial = serialize();
     let directory = tempfile::tempdir().unwrap();
     let [path, rotated] = ["audit.log", "audit.log.1"].map(|name| directory.path().join(name));
-    let subscriber = tracing_subscriber::registry().with(audit_layer(AuditFile::open(&path).unwrap()));
+    let subscriber =
+        tracing_subscriber::registry().with(audit_layer(Arc::new(AuditFile::open(&path).unwrap())));
     tracing::subscriber::with_default(subscriber, || {
         tracing::warn!("not an audit record");
         trunkline_rpc::Caller::UNRESTRICTED.audit("first", "two\nlines", Ok(()));

@@ -100,25 +100,35 @@ pub struct ClientLimits {
 impl ClientLimits {
     /// Creates the limits for one listener from `options`, with no calls or memory in use.
     pub fn new(options: ClientOptions) -> Self {
-        let classes = std::array::from_fn(|class| {
+        let empty = || Budget::new(0);
+        let limits = Self {
+            classes: std::array::from_fn(|_| ClassBudgets {
+                calls: empty(),
+                requests: empty(),
+                unread: empty(),
+            }),
+            responses: empty(),
+            rejections: Family::default(),
+            evictions: Counter::default(),
+        };
+        limits.configure(options);
+        limits
+    }
+
+    /// Replaces the limits. Calls in flight keep their slots and still count.
+    pub fn configure(&self, options: ClientOptions) {
+        for (class, budgets) in self.classes.iter().enumerate() {
             let (calls, bytes) = match class {
                 _ if class == CallClass::Poll as usize => (options.polls_max, options.request_bytes_max),
                 _ if class == CallClass::HealthCheck as usize => (options.calls_max, SMALL_BUDGET_BYTES),
                 _ if class == CallClass::Reflection as usize => (REFLECTION_CALLS_MAX, SMALL_BUDGET_BYTES),
                 _ => (options.calls_max, options.request_bytes_max),
             };
-            ClassBudgets {
-                calls: Budget::new(calls),
-                requests: Budget::new(bytes),
-                unread: Budget::new(bytes),
-            }
-        });
-        Self {
-            classes,
-            responses: Budget::new(options.response_bytes_max),
-            rejections: Family::default(),
-            evictions: Counter::default(),
+            budgets.calls.resize(calls);
+            budgets.requests.resize(bytes);
+            budgets.unread.resize(bytes);
         }
+        self.responses.resize(options.response_bytes_max);
     }
 
     /// Adds the metrics of these limits, whose names start with `client_`, to `registry`.

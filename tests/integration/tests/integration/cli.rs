@@ -36,11 +36,7 @@ fn raw_output(dev: &Dev) {
     let pop = ["pop", "logs", "reader", "--raw", "--wait", "30s"];
     assert_eq!(dev.cli(&pop), "a\ttab\n");
 
-    let output = dev.run(&pop);
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && error.contains("message 2 is above 1 MiB"), "{error}");
-    let described = rows(&dev.cli(&["subscriptions", "describe", "logs", "reader", "--json"]));
-    assert_eq!(described[0]["position"], 1, "a message that was not printed is not acknowledged");
+    assert!(dev.cli(&pop) == "\x07".repeat(2 << 20) + "\n", "a large payload is downloaded");
 }
 
 fn topics(dev: &Dev) {
@@ -48,8 +44,8 @@ fn topics(dev: &Dev) {
     let listed = rows(&dev.cli(&["topics", "list", "--json"]));
     assert_eq!(listed.iter().map(|row| &row["topic"]).collect::<Vec<_>>(), ["orders"]);
     dev.cli(&["topics", "create", "short-lived"]);
-    dev.cli(&["topics", "delete", "short-lived"]);
-    let missing = dev.run(&["topics", "delete", "short-lived"]);
+    dev.cli(&["topics", "delete", "--yes", "short-lived"]);
+    let missing = dev.run(&["topics", "delete", "--yes", "short-lived"]);
     assert_eq!((missing.status.code(), missing.stdout.len()), (Some(1), 0), "{missing:?}");
     let listed = dev.cli(&["topics", "list"]);
     assert!(listed.contains("orders") && !listed.contains("short-lived"), "{listed}");

@@ -145,7 +145,7 @@ impl Machines {
         for role in STATEFUL_ROLES {
             let node = format!("{datacenter}-{role}");
             eventually(WAIT, &format!("{node} to be replaced"), async || {
-                self.run(&["nodes", "replace", &node, &node]).status.success().then_some(())
+                self.run(&["nodes", "replace", "--yes", &node, &node]).status.success().then_some(())
             })
             .await;
         }

@@ -61,7 +61,7 @@ async fn seek_affects_only_one_subscription() {
     assert_eq!(pop(&dev, "audit", "nyc"), numbers);
     assert_eq!(pop(&dev, "billing", "sea"), numbers);
     assert_eq!(
-        rows(&dev.cli(&["seek", TOPIC, "audit", "--to", "3", "--dc", "mci", "--json"]))[0]["position"],
+        rows(&dev.cli(&["seek", "--yes", TOPIC, "audit", "--to", "3", "--dc", "mci", "--json"]))[0]["position"],
         2
     );
     let detail = describe(&dev, "audit");
@@ -83,8 +83,8 @@ async fn seek_affects_only_one_subscription() {
     let again = ids(&dev.cli(&["pop", TOPIC, "billing", "--wait", "9s", "--json"]));
     assert_eq!(left, [id]);
     assert_eq!(left, again, "after the new ack deadline, not after 30 s");
-    dev.cli(&["subscriptions", "delete", TOPIC, "billing"]);
-    assert_eq!(dev.run(&["subscriptions", "delete", TOPIC, "billing"]).status.code(), Some(1));
+    dev.cli(&["subscriptions", "delete", "--yes", TOPIC, "billing"]);
+    assert_eq!(dev.run(&["subscriptions", "delete", "--yes", TOPIC, "billing"]).status.code(), Some(1));
     let error = dev.run(&["pop", TOPIC, "billing"]);
     assert!(
         !error.status.success() && String::from_utf8_lossy(&error.stderr).contains("is not subscribed"),
@@ -121,7 +121,7 @@ async fn seek_by_time(dev: &Dev) {
     };
     assert_eq!([first("nyc"), first("sea")], [[after], [after]]);
     for (to, position) in [(time.as_str(), before), ("2000-01-01", 0), ("2999-01-01", after)] {
-        dev.cli(&["seek", TOPIC, "audit", "--to", to]);
+        dev.cli(&["seek", "--yes", TOPIC, "audit", "--to", to]);
         assert_eq!(describe(dev, "audit")["position"], position, "{to}");
     }
 }

@@ -84,10 +84,10 @@ async fn replacement_store_recovers_all_messages() {
     lose_disk(&dev, "nyc-store-1");
     let error = node(&dev, "nyc-store-1")["error"].to_string();
     assert!(error.contains("trunkline nodes replace nyc-store-1"), "{error}");
-    let output = dev.cli(&["nodes", "replace", "nyc-store-1", "nyc-store-1"]);
+    let output = dev.cli(&["nodes", "replace", "--yes", "nyc-store-1", "nyc-store-1"]);
     assert!(output.contains("nyc-store-1 is replaced by node"), "{output}");
     load.wait_for_acks(100).await;
-    let again = dev.cli(&["nodes", "replace", "nyc-store-1", "nyc-store-1"]);
+    let again = dev.cli(&["nodes", "replace", "--yes", "nyc-store-1", "nyc-store-1"]);
     assert!(again.contains("nyc-store-1 is replaced by node"), "{again}");
     eventually(WAIT, "the new store to lack nothing", async || {
         let store = node(&dev, "nyc-store-1");
@@ -126,7 +126,7 @@ async fn replacement_voters_form_quorums() {
     load.wait_for_acks(50).await;
     for name in ["nyc-message-id", "mci-subscription-position"] {
         lose_disk(&dev, name);
-        let output = dev.cli(&["nodes", "replace", name, name]);
+        let output = dev.cli(&["nodes", "replace", "--yes", name, name]);
         assert!(output.contains(&format!("{name} is replaced by node")), "{output}");
         load.wait_for_acks(30).await;
         load.wait_for_pops(30).await;
@@ -156,7 +156,7 @@ async fn replaced_node_cannot_rejoin() {
     dev.cli(&["stop", "sea-store-2"]);
     fs::rename(&directory, &kept).expect("it can be moved");
     dev.cli(&["start", "sea-store-2"]);
-    dev.cli(&["nodes", "replace", "sea-store-2", "sea-store-2"]);
+    dev.cli(&["nodes", "replace", "--yes", "sea-store-2", "sea-store-2"]);
     dev.cli(&["stop", "sea-store-2"]);
     let new = dev.directory().join("new");
     fs::rename(&directory, &new).expect("it can be moved");
@@ -170,7 +170,7 @@ async fn replaced_node_cannot_rejoin() {
         ("a node of the map", "sea-store-1", "nyc-store-1", "is in the map already"),
         ("a node that was not emptied", "sea-store-1", "sea-store-1", "is in the map already"),
     ] {
-        let result = dev.run(&["nodes", "replace", old, new]);
+        let result = dev.run(&["nodes", "replace", "--yes", old, new]);
         let output = String::from_utf8_lossy(&result.stderr).into_owned();
         assert!(!result.status.success() && output.contains(expected), "{name}: {output}");
     }

@@ -107,7 +107,7 @@ async fn expiry_notifies_readers_and_frees_space() {
     let got = first.deliveries.iter().map(|delivery| delivery.token.clone()).collect::<Vec<_>>();
     assert!(!got.is_empty() && first.expired.is_empty());
     // Lower the retention only now, so that nothing expires on a slow machine before it was observed on disk.
-    dev.cli(&["topics", "update", "brief", "--retention-age", "20s"]);
+    dev.cli(&["topics", "update", "--yes", "brief", "--retention-age", "20s"]);
 
     for datacenter in DATACENTERS {
         let read = eventually(WAIT, &format!("all to expire at {datacenter}"), async || {
@@ -153,7 +153,7 @@ async fn topic_is_updated_deleted_and_recreated() {
     dev.cli(&["topics", "create", "orders", "--label", "team=billing"]);
     let result = dev.run(&["topics", "create", "orders", "--retention-age", "1d"]);
     assert!(!result.status.success() && String::from_utf8_lossy(&result.stderr).contains("ALREADY_EXISTS"));
-    let changed = dev.cli(&["topics", "update", "orders", "--retention-bytes", "1MiB", "--json"]);
+    let changed = dev.cli(&["topics", "update", "--yes", "orders", "--retention-bytes", "1MiB", "--json"]);
     let changed: serde_json::Value = serde_json::from_str(&changed).expect("a JSON object");
     assert_eq!(
         (&changed["retention_bytes"], &changed["labels"]["team"]),
@@ -165,7 +165,7 @@ async fn topic_is_updated_deleted_and_recreated() {
         (described.contains("1048576 bytes") && described.contains("100days")).then_some(())
     })
     .await;
-    let result = dev.run(&["topics", "update", "orders", "--retention-age", "1ms"]);
+    let result = dev.run(&["topics", "update", "--yes", "orders", "--retention-age", "1ms"]);
     assert!(String::from_utf8_lossy(&result.stderr).contains("options.retention_age"), "{result:?}");
 
     // Retention by size keeps the newest 1 MiB and little more.
@@ -178,7 +178,7 @@ async fn topic_is_updated_deleted_and_recreated() {
     assert!(earliest <= 101 - 16, "at least 16 of 64 KiB are kept, from {earliest} on");
 
     dev.at("mci").subscribe("orders", "reader").await.expect("subscribed");
-    dev.cli(&["topics", "delete", "orders"]);
+    dev.cli(&["topics", "delete", "--yes", "orders"]);
     let result = dev.at("nyc").pop("orders", "reader", Vec::new()).await;
     assert!(result.is_err(), "its subscriptions have ended: {result:?}");
     let first = eventually(WAIT, "another topic of the name", async || {
@@ -201,7 +201,7 @@ async fn topic_deletion_frees_space() {
     let mut dev = Dev::start("none").await;
     dev.cli(&["topics", "create", "bulk"]);
     fill_payload_files(&dev, "bulk").await;
-    dev.cli(&["topics", "delete", "bulk"]);
+    dev.cli(&["topics", "delete", "--yes", "bulk"]);
     wait_for_freed_space(&dev).await;
     dev.stop().await;
 }

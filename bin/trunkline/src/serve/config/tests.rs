@@ -97,7 +97,6 @@ fn validation_errors_name_the_key() {
     );
     let insecure = elsewhere.replace("[node]", "[node]\ninsecure = true");
     assert!(rejection(&insecure, &[Role::MessageId]).starts_with("advertise.message-id: must be set"));
-    assert_eq!(rejection(&insecure, &[]), "no role is given");
     assert_eq!(rejection(&insecure, &[Role::Pop, Role::Pop]), "pop is listed twice");
     assert_eq!(rejection("", &[Role::Pop]), "node.datacenter: must be set");
     assert_eq!(
@@ -213,9 +212,13 @@ fn compose_services_match_maps() {
             let services = std::fs::read_to_string(folder.join(format!("{}.yml", node.datacenter)));
             let key = node.role.as_str().replace('-', "_").to_uppercase();
             let setting = format!("TRUNKLINE_ADVERTISE__{key}: \"{}\"", node.address);
-            assert!(services.expect("a file per datacenter").contains(&setting), "{setting}");
-            let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
-            assert_eq!(port(&node.address), port(compose(node.role).listen.of(node.role)), "{}", node.name);
+            let services = services.expect("a file per datacenter");
+            assert!(services.contains(&setting), "{setting}");
+            let (_, port) = node.address.split_once(':').expect("a port");
+            let listen = format!("0.0.0.0:{port}");
+            let overridden = format!("TRUNKLINE_LISTEN__{key}: \"{listen}\"\n      {setting}");
+            let is_default = compose(node.role).listen.of(node.role) == listen;
+            assert!(is_default || services.contains(&overridden), "{} must listen on {listen}", node.name);
         }
     }
 }

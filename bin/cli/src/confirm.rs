@@ -1,0 +1,46 @@
+//! Asks for confirmation before a command that cannot be undone.
+
+use crate::context::Context;
+use crate::failure::Failure;
+
+/// The `--yes` flag of a destructive command.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct Confirm {
+    /// Do not ask for confirmation. Without a terminal, a command that would ask fails unless this flag is given
+    #[arg(long, short)]
+    yes: bool,
+}
+
+impl Confirm {
+    /// Returns whether [`Self::ask`] would ask. Otherwise a command need not look up what will be lost, so that
+    /// `--yes` also works while those lookups fail.
+    pub(crate) fn is_needed(self) -> bool {
+        !self.yes
+    }
+
+    /// Prints `consequences` to standard error, and waits for the answer. Does nothing if `--yes` is given.
+    ///
+    /// # Errors
+    /// Fails if there is no terminal, or if the answer is not `y` or `yes`.
+    pub(crate) fn ask(self, context: &mut Context, consequences: &str) -> Result<(), Failure> {
+        if self.yes {
+            return Ok(());
+        }
+        context.note(consequences);
+        // The user must be able to read the question, and piped data must not count as an answer.
+        let has_terminal = context.interactive && context.stdin_is_terminal;
+        let Some(input) = context.stdin.as_mut().filter(|_| has_terminal) else {
+            let problem = "nothing was changed, because there is no terminal to ask on; add --yes to confirm";
+            return Err(Failure::Usage(problem.to_owned()));
+        };
+        let mut answer = Vec::new();
+        write!(context.stderr, "Continue? [y/N] ")
+            .and_then(|()| context.stderr.flush())
+            .and_then(|()| input.read_until(b'\n', &mut answer))
+            .map_err(|error| Failure::Failed(format!("cannot ask for confirmation: {error}")))?;
+        match answer.trim_ascii().to_ascii_lowercase().as_slice() {
+            b"y" | b"yes" => Ok(()),
+            _ => Err(Failure::Failed("canceled; nothing was changed".to_owned())),
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Describes what a destructive command would destroy, for its [confirmation](crate::confirm).
+//!
+//! Each function fails if the object of the command does not exist or cannot be looked up. A failure to look up further
+//! details becomes part of the description.
+
+use std::time::Duration;
+
+use trunkline_client::api::{GetTopicResponse, ListSubscriptionsRequest, StartPosition, TopicOptions};
+use trunkline_client::{Client, Code, StartAt};
+use trunkline_types::limits::RETENTION_AGE_DEFAULT;
+use trunkline_types::{ByteSize, NodeId, Role};
+use trunkline_wire::internal::{GetStatusResponse, NodeStatus, StatusRequest, admin_service};
+
+use crate::admin;
+use crate::args::AdminConnection;
+use crate::context::Context;
+use crate::failure::{Failure, describe};
+use crate::output::{self, count};
+
+/// Maximum number of subscriptions that are listed by name.
+const SUBSCRIPTIONS_LISTED_MAX: usize = 10;
+
+/// Returns the error for a topic that does not exist.
+pub(crate) fn no_such_topic(topic: &str) -> Failure {
+    Failure::Failed(format!("there is no topic {topic}; `trunkline topics list` shows all topics"))
+}
+
+/// Returns the error for a subscription that does not exist.
+pub(crate) fn no_such_subscription(topic: &str, consumer: &str) -> Failure {
+    Failure::Failed(format!("consumer {consumer} is not subscribed to topic {topic}"))
+}
+
+async fn find_topic(client: &Client, topic: &str) -> Result<GetTopicResponse, Failure> {
+    match client.topic(topic).await {
+        Err(error) if error.code() == Code::NotFound => Err(no_such_topic(topic)),
+        found => Ok(found?),
+    }
+}
+
+/// Returns the number of a topic's retained messages whose IDs are below `end`.
+fn messages_below(topic: &GetTopicResponse, end: u64) -> u64 {
+    end.min(topic.watermark + 1).saturating_sub(topic.earliest.max(1))
+}
+
+/// Describes the deletion of a topic.
+pub(crate) async fn of_topic(client: &Client, topic: &str) -> Result<String, Failure> {
+    let found = find_topic(client, topic).await?;
+    let messages = count(messages_below(&found, u64::MAX), "message");
+    let size = found.stats.map(|stats| format!(" ({})", ByteSize(stats.retained_bytes))).unwrap_or_default();
+    let mut lines =
+        vec![format!("This permanently deletes topic {topic} and its {messages}{size} in every datacenter.")];
+    let request =
+        ListSubscriptionsRequest { topic: topic.to_owned(), with_status: true, ..Default::default() };
+    match client.list_subscriptions(&request).await {
+        Ok(page) if page.subscriptions.is_empty() => lines.push("The topic has no subscriptions.".to_owned()),
+        Ok(page) => {
+            let at_least = if page.next_page_token.is_empty() { "" } else { "at least " };
+            let subscriptions = count(page.subscriptions.len() as u64, "subscription");
+            lines.push(format!("It also deletes {at_least}{subscriptions}, including:"));
+            let mut all: Vec<_> = page.subscriptions.iter().zip(&page.statuses).collect();
+            all.sort_by_key(|(_, status)| std::cmp::Reverse(status.lag_messages));
+            for (subscription, status) in all.into_iter().take(SUBSCRIPTIONS_LISTED_MAX) {
+                let lag = match status.error {
+                    Some(_) => "an unknown backlog".to_owned(),
+                    None => count(status.lag_messages, "unacknowledged message"),
+                };
+                lines.push(format!("  {}, with {lag}", subscription.consumer));
+            }
+        }
+        Err(error) => lines
+            .push(format!("It also deletes its subscriptions, which cannot be listed: {}", describe(&error))),
+    }
+    Ok(lines.join("\n"))
+}
+
+/// Describes the deletion of a subscription.
+pub(crate) async fn of_subscription(client: &Client, topic: &str, consumer: &str) -> Result<String, Failure> {
+    let found = match client.subscription(topic, consumer).await {
+        Err(error) if error.code() == Code::NotFound => return Err(no_such_subscription(topic, consumer)),
+        found => found?,
+    };
+    let position = found.subscription.unwrap_or_default().position;
+    let lag = count(found.status.unwrap_or_default().lag_messages, "unacknowledged message");
+    Ok(format!(
+        "This permanently deletes the subscription of {consumer} to {topic}, which is at position {position} and has \
+         {lag}.\nThe messages stay in the topic."
+    ))
+}
+
+/// Describes a seek.
+pub(crate) async fn of_seek(
+    client: &Client,
+    topic: &str,
+    consumer: &str,
+    to: StartPosition,
+) -> Result<String, Failure> {
+    let effect = match client.preview_seek(topic, consumer, to).await {
+        Ok(preview) => preview.to_string(),
+        // A seek needs only the manage permission, but the search for a time needs the consume permission.
+        Err(error) if error.code() == Code::PermissionDenied => {
+            format!("The number of skipped or replayed messages is unknown: {}", describe(&error))
+        }
+        Err(error) => return Err(error.into()),
+    };
+    Ok(format!("This moves {consumer} in {topic}, and discards its acknowledgements.\n{effect}"))
+}
+
+/// Describes an update of a topic, which sets the fields of `new` that `paths` names. Returns `None` if the update
+/// loses nothing.
+pub(crate) async fn of_update(
+    client: &Client,
+    topic: &str,
+    new: &TopicOptions,
+    paths: &[&str],
+    now_ms: u64,
+) -> Result<Option<String>, Failure> {
+    let found = find_topic(client, topic).await?;
+    let old = found.topic.clone().and_then(|topic| topic.options).unwrap_or_default();
+    let duration = |time: Option<prost_types::Duration>| {
+        time.and_then(|time| Duration::try_from(time).ok()).filter(|time| !time.is_zero())
+    };
+    let age = |options: &TopicOptions| duration(options.retention_age).unwrap_or(RETENTION_AGE_DEFAULT);
+    let show = |time: Duration| output::age(time.as_secs());
+    let total = count(messages_below(&found, u64::MAX), "message");
+    let older_than =
+        async |limit: Duration| match client.message_id_at(topic, StartAt::Ago(limit).start(now_ms)).await {
+            Ok(id) => format!("{} of {total}", messages_below(&found, id)),
+            Err(_) => format!("an unknown part of {total}"),
+        };
+    let mut lines = Vec::new();
+    if paths.contains(&"retention_age") && age(new) < age(&old) {
+        let (from, to, older) = (show(age(&old)), show(age(new)), older_than(age(new)).await);
+        lines.push(format!(
+            "This shortens the retention of {topic} from {from} to {to}. Older than that: {older}."
+        ));
+    }
+    let size_limit = |options: &TopicOptions| {
+        if options.retention_bytes == 0 { u64::MAX } else { options.retention_bytes }
+    };
+    if paths.contains(&"retention_bytes") && size_limit(new) < size_limit(&old) {
+        let excess = found.stats.map_or_else(
+            || format!("an unknown part of {total}"),
+            |stats| {
+                let excess = ByteSize(stats.retained_bytes.saturating_sub(new.retention_bytes));
+                format!("{excess} of {} in {total}", ByteSize(stats.retained_bytes))
+            },
+        );
+        lines
+            .push(format!("This limits {topic} to {}. Above that: {excess}.", ByteSize(new.retention_bytes)));
+    }
+    let protection = |options: &TopicOptions| duration(options.retain_until_acknowledged);
+    if paths.contains(&"retain_until_acknowledged") && protection(new) < protection(&old) {
+        let limit =
+            protection(new).unwrap_or_else(|| age(if paths.contains(&"retention_age") { new } else { &old }));
+        let (to, older) = (show(limit), older_than(limit).await);
+        lines.push(format!(
+            "This keeps unacknowledged messages of {topic} for at most {to}. Older than that: {older}."
+        ));
+    }
+    if !lines.is_empty() {
+        lines.push(
+            "Messages beyond the retention are permanently deleted, even if they have not been read."
+                .to_owned(),
+        );
+    }
+    if paths.contains(&"declared_lost_below") && new.declared_lost_below > old.declared_lost_below {
+        let (id, below) = (new.declared_lost_below, messages_below(&found, new.declared_lost_below));
+        lines.push(format!(
+            "This lets consumers of {topic} skip each message below ID {id} ({below} of {total}) that is corrupt on \
+             every replica. Intact messages are still delivered."
+        ));
+    }
+    Ok((!lines.is_empty()).then(|| lines.join("\n")))
+}
+
+/// Returns the stores and voters of the cluster, each with the part of its status that is known.
+async fn stateful_nodes(
+    context: &Context,
+    connection: &AdminConnection,
+) -> Result<Vec<(NodeStatus, GetStatusResponse)>, Failure> {
+    let response = admin::call(context, connection, admin_service::STATUS, &StatusRequest::default()).await?;
+    let nodes =
+        response.nodes.into_iter().filter_map(|mut node| node.status.take().map(|status| (node, status)));
+    Ok(nodes.filter(|(_, status)| status.role.parse::<Role>().is_ok_and(|role| role.is_stateful())).collect())
+}
+
+/// Describes the declaration that a datacenter is lost.
+pub(crate) async fn of_datacenter(
+    context: &Context,
+    connection: &AdminConnection,
+    datacenter: &str,
+) -> Result<String, Failure> {
+    let nodes = stateful_nodes(context, connection).await?;
+    let (own, others): (Vec<_>, Vec<_>) =
+        nodes.iter().partition(|(_, status)| status.datacenter == datacenter);
+    if own.is_empty() {
+        let problem =
+            format!("there is no datacenter {datacenter}; `trunkline status` shows all datacenters");
+        return Err(Failure::Usage(problem));
+    }
+    let responding = own.iter().filter(|(node, _)| node.error.is_empty()).count();
+    let mut text = format!(
+        "This lets messages expire before {datacenter} has received them, so its consumers may never get them.\n\
+         Stores and voters of {datacenter} that respond: {responding} of {}.",
+        own.len()
+    );
+    let streams = others.iter().flat_map(|(_, status)| &status.replication);
+    let streams = streams.filter(|stream| stream.from_datacenter == datacenter && !stream.connected);
+    if let Some(silence_ms) = streams.map(|stream| stream.behind_ms).min().filter(|_| responding == 0) {
+        text += &format!(" The last contact was {} ago.", output::age(silence_ms / 1_000));
+    }
+    Ok(text)
+}
+
+/// Describes the replacement of the node whose name or ID is `old`.
+pub(crate) async fn of_node(
+    context: &Context,
+    connection: &AdminConnection,
+    old: &str,
+) -> Result<String, Failure> {
+    let nodes = stateful_nodes(context, connection).await?;
+    let is_old = |(node, status): &&(NodeStatus, GetStatusResponse)| {
+        node.name == old || NodeId(status.node).to_string() == old
+    };
+    let Some((node, status)) = nodes.iter().find(is_old) else {
+        return Err(Failure::Usage(format!(
+            "there is no store or voter {old}; `trunkline status` shows all nodes"
+        )));
+    };
+    let mut lines = vec![format!(
+        "This permanently removes {} ({} in {}) from the cluster. Data that only this node has is lost.",
+        node.name, status.role, status.datacenter
+    )];
+    if node.error.is_empty() {
+        let used = node.disk.map(|disk| format!(", and its disk holds {}", ByteSize(disk.used_bytes)));
+        lines.push(format!("Warning: the node still responds{}.", used.unwrap_or_default()));
+    }
+    let peers = nodes.iter().filter(|(peer, other)| other.role == status.role && peer.name != node.name);
+    let (up, down): (Vec<_>, Vec<_>) = peers.partition(|(peer, _)| peer.error.is_empty());
+    lines.push(format!(
+        "Other {} nodes that respond: {} of {}.",
+        status.role,
+        up.len(),
+        up.len() + down.len()
+    ));
+    let copying = up.iter().filter(|(_, other)| {
+        other.store.as_ref().is_some_and(|store| store.indexes_missing + store.records_missing > 0)
+    });
+    lines.extend(copying.map(|(peer, _)| format!("Warning: {} is still copying its data.", peer.name)));
+    Ok(lines.join("\n"))
+}

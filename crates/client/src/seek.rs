@@ -1,0 +1,171 @@
+//! Positions in a topic as people write them, and the effect that a seek would have.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::{Duration, UNIX_EPOCH};
+
+use trunkline_api::Status;
+use trunkline_api::convert::timestamp;
+use trunkline_api::v1::start_position::At;
+use trunkline_api::v1::{Earliest, Latest, StartPosition};
+
+use crate::client::Client;
+
+/// A position in a topic. The text form is `earliest`, `latest`, a message ID, a timestamp or date (UTC by default),
+/// or an age such as `10m`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StartAt {
+    /// The oldest retained message.
+    Earliest,
+    /// The end of the topic.
+    Latest,
+    /// The message with this ID.
+    MessageId(u64),
+    /// A time in milliseconds since the Unix epoch.
+    Time(u64),
+    /// A time relative to now.
+    Ago(Duration),
+}
+
+/// The error for a text that is not a [`StartAt`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "expected earliest, latest, a message ID from 1, a time like 2027-01-15T08:00:00Z, or an age like 10m"
+)]
+pub struct InvalidStartAt;
+
+impl FromStr for StartAt {
+    type Err = InvalidStartAt;
+
+    fn from_str(text: &str) -> Result<Self, InvalidStartAt> {
+        match (text, text.parse()) {
+            ("earliest", _) => Ok(Self::Earliest),
+            ("latest", _) => Ok(Self::Latest),
+            (_, Ok(0)) => Err(InvalidStartAt),
+            (_, Ok(id)) => Ok(Self::MessageId(id)),
+            (_, Err(_)) => parse_time(text).ok_or(InvalidStartAt),
+        }
+    }
+}
+
+/// Parses an age, a timestamp or a date, which means its midnight.
+fn parse_time(text: &str) -> Option<StartAt> {
+    if let Ok(ago) = humantime::parse_duration(text) {
+        return Some(StartAt::Ago(ago));
+    }
+    let day = format!("{text}T00:00:00Z");
+    let at = humantime::parse_rfc3339_weak(text).or_else(|_| humantime::parse_rfc3339(&day)).ok()?;
+    Some(StartAt::Time(u64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()?))
+}
+
+impl StartAt {
+    /// Returns the position in milliseconds since the Unix epoch, if it is a time. `now_ms` has the same unit.
+    pub fn at_ms(self, now_ms: u64) -> Option<u64> {
+        match self {
+            Self::Time(ms) => Some(ms),
+            Self::Ago(ago) => Some(now_ms.saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))),
+            Self::Earliest | Self::Latest | Self::MessageId(_) => None,
+        }
+    }
+
+    /// Returns the position in the form of the API. `now_ms` is the time in milliseconds since the Unix epoch.
+    pub fn start(self, now_ms: u64) -> StartPosition {
+        let at = match self {
+            Self::Time(_) | Self::Ago(_) => {
+                At::Time(timestamp::from_ms(self.at_ms(now_ms).unwrap_or_default()))
+            }
+            Self::Earliest => At::Earliest(Earliest {}),
+            Self::Latest => At::Latest(Latest {}),
+            Self::MessageId(id) => At::MessageId(id),
+        };
+        StartPosition { at: Some(at) }
+    }
+}
+
+/// The effect that a seek would have now, returned by [`Client::preview_seek`]. It is displayed as a sentence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SeekPreview {
+    /// The ID of the first retained message after the subscription's position.
+    pub from: u64,
+    /// The ID of the first message that would be delivered after the seek.
+    pub to: u64,
+}
+
+impl fmt::Display for SeekPreview {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (low, high) = (self.from.min(self.to), self.from.max(self.to));
+        let messages = match high - low {
+            0 => return write!(f, "The subscription is already at message {low}."),
+            1 => format!("1 message (ID {low})"),
+            count => format!("{count} messages (IDs {low} to {})", high - 1),
+        };
+        match self.to > self.from {
+            true => write!(f, "The subscription will skip {messages}."),
+            false => write!(f, "The subscription will receive {messages} again."),
+        }
+    }
+}
+
+impl Client {
+    /// Returns which messages [`Client::seek`] would skip or replay. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails like [`Client::subscription`] and [`Client::message_id_at`].
+    pub async fn preview_seek(
+        &self,
+        topic: &str,
+        consumer: &str,
+        to: StartPosition,
+    ) -> Result<SeekPreview, Status> {
+        let position = self.subscription(topic, consumer).await?.subscription.unwrap_or_default().position;
+        let earliest = self.topic(topic).await?.earliest;
+        let to = self.message_id_at(topic, to).await?;
+        Ok(SeekPreview { from: earliest.max(position + 1), to: earliest.max(to) })
+    }
+
+    /// Returns the ID of the message at `position`. For the end of the topic, this is the next message's ID.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call. A time needs the `consume` permission.
+    pub async fn message_id_at(&self, topic: &str, position: StartPosition) -> Result<u64, Status> {
+        match position.at {
+            Some(At::MessageId(id)) => Ok(id),
+            Some(At::Earliest(_)) => Ok(self.topic(topic).await?.earliest),
+            Some(At::Latest(_)) | None => Ok(self.topic(topic).await?.watermark + 1),
+            Some(At::Time(time)) => {
+                let page = self.read_from_time(topic, time, 1, Duration::ZERO).await?;
+                Ok(page.messages.first().map_or(page.next, |message| message.message_id))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn positions_are_parsed() {
+        assert_eq!("7".parse(), Ok(StartAt::MessageId(7)));
+        assert_eq!("10m".parse(), Ok(StartAt::Ago(Duration::from_secs(600))));
+        for text in ["2027-01-15T08:00:00.250Z", "2027-01-15 08:00:00.250"] {
+            assert_eq!(text.parse(), Ok(StartAt::Time(1_800_000_000_250)), "{text}");
+        }
+        assert_eq!("2027-01-15".parse(), Ok(StartAt::Time(1_799_971_200_000)));
+        for text in ["0", "yesterday", "-5", "2027-13-01", "1969-12-31T00:00:00Z"] {
+            assert!(text.parse::<StartAt>().is_err(), "{text}");
+        }
+        assert_eq!(StartAt::Ago(Duration::from_secs(2)).at_ms(5_000), Some(3_000));
+    }
+
+    #[test]
+    fn preview_counts_the_affected_messages() {
+        for (to, expected) in [
+            (11, "The subscription will skip 3 messages (IDs 8 to 10)."),
+            (7, "The subscription will receive 1 message (ID 7) again."),
+            (8, "The subscription is already at message 8."),
+        ] {
+            assert_eq!(SeekPreview { from: 8, to }.to_string(), expected);
+        }
+    }
+}
