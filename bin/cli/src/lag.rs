@@ -1,17 +1,19 @@
-//! `trunkline lag`: shows how far each subscription is behind.
+//! `trunkline lag`: shows how far each subscription is behind, and why it is stalled.
 
 use trunkline_client::Client;
-use trunkline_client::api::{ListSubscriptionsRequest, Subscription};
+use trunkline_client::api::{ListSubscriptionsRequest, StallReason, Subscription};
 use trunkline_wire::status::from_message;
 
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::{Failure, describe};
 use crate::output;
+use crate::probe_topics::ProbeTopics;
 use crate::subscriptions::Detail;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline lag
+  trunkline lag --top 20
   trunkline lag orders
   trunkline lag orders billing --dc sea --json";
 
@@ -24,50 +26,41 @@ pub struct Args {
     /// Show only this consumer
     #[arg(default_value = "", hide_default_value = true)]
     consumer: String,
+    /// Show only the N subscriptions with the greatest lag, at most 100. This is much faster in a large cluster
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=100))]
+    top: Option<u8>,
+    #[command(flatten)]
+    probes: ProbeTopics,
     #[command(flatten)]
     connection: Connection,
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let client = context.client(&args.connection)?;
-    let headings = ["topic", "consumer", "position", "outstanding", "lag", "lag time", "dispatched in"];
-    let mut table = output::table(&headings, &[2, 3, 4, 5]);
     let mut request = ListSubscriptionsRequest {
         topic: args.topic.clone(),
         consumer: args.consumer.clone(),
         with_status: true,
+        // The full page leaves room for the rows of the probes.
+        order_by_lag: args.top.is_some(),
         ..ListSubscriptionsRequest::default()
     };
-    let (mut found, mut failed) = (false, false);
+    let (mut details, mut found, mut failed) = (Vec::new(), false, false);
     loop {
         let page = client.list_subscriptions(&request).await?;
         for (subscription, status) in page.subscriptions.into_iter().zip(page.statuses) {
             found = true;
+            if !args.probes.shows(&subscription.topic, &args.topic) {
+                continue;
+            }
             if let Some(error) = &status.error {
                 failed = true;
                 let why = describe(&from_message(error));
                 let Subscription { topic, consumer, .. } = subscription;
                 context.note(&format!("trunkline: {consumer} of {topic}: {why}"));
-                continue;
+            } else {
+                details.push(Detail::new(subscription, status));
             }
-            let detail = Detail::new(subscription, status);
-            if args.connection.json {
-                output::json(context, &detail)?;
-                continue;
-            }
-            let (lag, dispatcher_datacenter) =
-                (detail.lag(), detail.dispatching_datacenter.unwrap_or_else(|| "-".to_owned()));
-            let numbers = [detail.position, detail.outstanding, detail.lag_messages].map(|n| n.to_string());
-            let [position, outstanding, messages] = numbers;
-            table.add_row([
-                detail.topic,
-                detail.consumer,
-                position,
-                outstanding,
-                messages,
-                lag,
-                dispatcher_datacenter,
-            ]);
         }
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
@@ -77,10 +70,55 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     if !found {
         ensure_exists(&client, &args).await?;
     }
-    if !args.connection.json {
-        output::print(context, &table)?;
+    let seconds = |detail: &Detail| detail.lag_seconds.unwrap_or(0.0);
+    details.sort_by(|a, b| seconds(b).total_cmp(&seconds(a)).then(b.lag_messages.cmp(&a.lag_messages)));
+    details.truncate(args.top.map_or(usize::MAX, usize::from));
+    if args.connection.json {
+        details.iter().try_for_each(|detail| output::json(context, detail))?;
+    } else {
+        print(context, &details)?;
     }
     if failed { Err(Failure::AlreadyReported) } else { Ok(()) }
+}
+
+fn print(context: &mut Context, details: &[Detail]) -> Result<(), Failure> {
+    let headings = [
+        "topic",
+        "consumer",
+        "position",
+        "outstanding",
+        "lag",
+        "lag time",
+        "clients",
+        "dispatched in",
+        "stall",
+    ];
+    let mut table = output::table(&headings, &[2, 3, 4, 5, 6]);
+    for detail in details {
+        table.add_row([
+            detail.topic.clone(),
+            detail.consumer.clone(),
+            detail.position.to_string(),
+            detail.outstanding.to_string(),
+            detail.lag_messages.to_string(),
+            detail.lag(),
+            detail.client_count.to_string(),
+            detail.dispatching_datacenter.as_deref().unwrap_or("-").to_owned(),
+            detail.stall.as_ref().map_or("-", |stall| stall.reason).to_owned(),
+        ]);
+    }
+    output::print(context, &table)?;
+    // "No consumer" needs no explanation.
+    let needs_help = |detail: &&Detail| {
+        detail.stall.as_ref().is_some_and(|stall| stall.reason != StallReason::NoConsumer.label())
+    };
+    if let Some(Detail { topic, consumer, .. }) = details.iter().find(needs_help) {
+        context.stdout.flush()?;
+        context.note(&format!(
+            "\nFor the cause of a stall: trunkline subscriptions describe {topic} {consumer}"
+        ));
+    }
+    Ok(())
 }
 
 /// Fails if the given topic or consumer does not exist, so that a typo does not look like an empty table.

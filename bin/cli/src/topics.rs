@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
-use trunkline_client::api::{AckLevel, ListTopicsRequest, Topic, TopicOptions};
+use trunkline_client::api::{AckLevel, GetTopicResponse, ListTopicsRequest, Topic, TopicOptions, TopicStats};
+use trunkline_types::ByteSize;
 
 use crate::args::{AckArgs, Connection, duration, pair, size};
 use crate::confirm::Confirm;
@@ -16,7 +17,7 @@ use crate::{losses, output};
 /// The subcommands of `trunkline topics`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// List topics, sorted by name
+    /// List topics with their sizes and rates, sorted by name
     #[command(
         after_help = "Examples:\n  trunkline topics list\n  trunkline topics list --prefix orders --json"
     )]
@@ -152,6 +153,39 @@ struct Line<'a> {
     earliest: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     watermark: Option<u64>,
+    #[serde(flatten)]
+    stats: Option<Stats>,
+}
+
+/// The size and the rates of a topic.
+#[derive(Clone, Copy, Serialize)]
+struct Stats {
+    retained_messages: u64,
+    retained_bytes: u64,
+    messages_per_second: f64,
+    bytes_per_second: f64,
+}
+
+impl Stats {
+    fn new(stats: &TopicStats) -> Self {
+        Self {
+            retained_messages: stats.retained_messages,
+            retained_bytes: stats.retained_bytes,
+            messages_per_second: output::round(stats.messages_per_second),
+            bytes_per_second: output::round(stats.bytes_per_second),
+        }
+    }
+
+    /// Returns the number of messages, the size, and the messages and bytes per second, as text.
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rate is a small positive number")]
+    fn cells(self) -> [String; 4] {
+        [
+            self.retained_messages.to_string(),
+            ByteSize(self.retained_bytes).to_string(),
+            format!("{:.2}", self.messages_per_second),
+            ByteSize(self.bytes_per_second.round() as u64).to_string(),
+        ]
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -206,8 +240,8 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
         }
         Command::Describe { topic, connection } => {
             let response = context.client(&connection)?.topic(&topic).await?;
-            let found = response.topic.unwrap_or_default();
-            describe(context, &connection, &found, Some((response.earliest, response.watermark)))
+            let found = response.topic.clone().unwrap_or_default();
+            describe(context, &connection, &found, Some(&response))
         }
         Command::Delete { topic, confirm, connection } => delete(&topic, confirm, &connection, context).await,
     }
@@ -263,16 +297,18 @@ async fn list(
     context: &mut Context,
 ) -> Result<(), Failure> {
     let client = context.client(connection)?;
-    let mut request = ListTopicsRequest { prefix, ..ListTopicsRequest::default() };
-    let mut table = output::table(&["topic", "id", "ack"], &[1]);
+    let mut request = ListTopicsRequest { prefix, with_stats: true, ..ListTopicsRequest::default() };
+    let mut table = output::table(&["topic", "id", "ack", "messages", "size", "messages/s", "bytes/s"], &[1, 3, 4, 5, 6]);
     loop {
         let page = client.list_topics(&request).await?;
         for topic in page.topics.iter().filter(|topic| probes.shows(&topic.name, &request.prefix)) {
             let options = topic.options.clone().unwrap_or_default();
+            let stats = page.stats.get(&topic.name).map(Stats::new);
             if connection.json {
-                output::json(context, &line(topic, &options, None))?;
+                output::json(context, &Line { stats, ..line(topic, &options, None) })?;
             } else {
-                table.add_row([topic.name.clone(), topic.topic_id.to_string(), level(&options).to_owned()]);
+                let names = [topic.name.clone(), topic.topic_id.to_string(), level(&options).to_owned()];
+                table.add_row(names.into_iter().chain(stats.map_or(["?"; 4].map(String::from), Stats::cells)));
             }
         }
         request.page_token = page.next_page_token;
@@ -290,10 +326,10 @@ fn describe(
     context: &mut Context,
     connection: &Connection,
     topic: &Topic,
-    readable_range: Option<(u64, u64)>,
+    state: Option<&GetTopicResponse>,
 ) -> Result<(), Failure> {
     let options = topic.options.clone().unwrap_or_default();
-    let line = line(topic, &options, readable_range);
+    let line = line(topic, &options, state);
     if connection.json {
         output::json(context, &line)?;
         return Ok(());
@@ -314,9 +350,14 @@ fn describe(
     if let Some(id) = line.declared_lost_below {
         rows.push(("declared lost", format!("corrupt messages below message {id}")));
     }
-    if let Some((earliest, watermark)) = readable_range {
-        rows.push(("readable from message", earliest.to_string()));
-        rows.push(("readable up to message", watermark.to_string()));
+    if let Some(state) = state {
+        rows.push(("readable from message", state.earliest.to_string()));
+        rows.push(("readable up to message", state.watermark.to_string()));
+    }
+    if let Some([messages, size, message_rate, byte_rate]) = line.stats.map(Stats::cells) {
+        rows.push(("messages", messages));
+        rows.push(("size", size));
+        rows.push(("rate (last minute)", format!("{message_rate} messages/s, {byte_rate}/s")));
     }
     for (name, value) in rows {
         writeln!(context.stdout, "{name:<24}{value}")?;
@@ -328,7 +369,7 @@ fn describe(
     Ok(())
 }
 
-fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, readable_range: Option<(u64, u64)>) -> Line<'a> {
+fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopicResponse>) -> Line<'a> {
     let seconds = |time: Option<prost_types::Duration>| {
         time.and_then(|time| u64::try_from(time.seconds).ok()).unwrap_or_default()
     };
@@ -349,8 +390,9 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, readable_range: Option<
         retain_until_acknowledged_seconds: seconds(options.retain_until_acknowledged),
         labels: &options.labels,
         declared_lost_below: Some(options.declared_lost_below).filter(|&id| id > 0),
-        earliest: readable_range.map(|(earliest, _)| earliest),
-        watermark: readable_range.map(|(_, watermark)| watermark),
+        earliest: state.map(|state| state.earliest),
+        watermark: state.map(|state| state.watermark),
+        stats: state.and_then(|state| state.stats.as_ref()).map(Stats::new),
     }
 }
 

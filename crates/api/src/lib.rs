@@ -13,6 +13,7 @@ pub mod check;
 pub mod convert;
 mod descriptors;
 pub mod entries;
+mod labels;
 pub mod method;
 pub mod retry;
 pub mod status;

@@ -88,6 +88,11 @@ impl AccessControl {
         self.quotas.check(caller).map_err(|exceeded| self.reject(exceeded))
     }
 
+    /// Returns whether `caller` must wait for its rate quota now.
+    pub(crate) fn is_throttled(&self, caller: &Caller) -> bool {
+        self.quotas.check(caller).is_err()
+    }
+
     /// Waits until the rate quota of `caller` allows it to receive messages. Cancel safe.
     pub(crate) async fn wait_for_rate(&self, caller: &Caller) {
         while let Err(exceeded) = self.quotas.check(caller) {

@@ -48,6 +48,10 @@ const POP_BYTES_GROWTH: usize = 4;
 const HEADROOM_DIVISOR: usize = 64;
 /// How often a stream checks its connection's headroom while there is none.
 const HEADROOM_POLL: Duration = Duration::from_millis(100);
+/// A stream that has not popped for this long reports the reason to the dispatcher, which shows it to operators.
+const PAUSE_REPORT_AFTER: Duration = Duration::from_secs(2);
+/// How often the report is repeated. An idle stream renews its pop at the same rate.
+const PAUSE_REPORT_INTERVAL: Duration = Duration::from_secs(20);
 
 type Outbox = crate::outbox::Outbox<v1::ConsumeResponse>;
 type PopFuture = BoxFuture<'static, Result<SourceBatch, PopError>>;
@@ -149,6 +153,7 @@ impl<'a> ConsumeStream<'a> {
         mut outbox: Outbox,
     ) -> Result<(), PopError> {
         let mut draining = std::pin::pin!(self.handler.shutdown.draining());
+        let mut pause_report = std::pin::pin!(tokio::time::sleep(PAUSE_REPORT_AFTER));
         loop {
             let mut is_paused = false;
             if self.pending_pop.is_none() && outbox.is_empty() {
@@ -185,13 +190,29 @@ impl<'a> ConsumeStream<'a> {
                     Err(error) => return Err(error.into()),
                 },
                 () = async { tokio::time::sleep(HEADROOM_POLL).await }, if is_paused => {}
+                () = &mut pause_report => {
+                    self.report_pause();
+                    pause_report.as_mut().reset(Instant::now() + PAUSE_REPORT_INTERVAL);
+                }
                 result = finished(&mut self.pending_pop) => {
+                    pause_report.as_mut().reset(Instant::now() + PAUSE_REPORT_AFTER);
                     if let Some(response) = self.handle_pop_result(result)? {
                         self.pop_bytes = (POP_BYTES_GROWTH * outbox.push(response)).max(POP_BYTES_FIRST);
                     }
                 }
             }
         }
+    }
+
+    /// Reports to the dispatcher why the stream does not pop, unless it does.
+    fn report_pause(&self) {
+        let state = match self.pending_pop {
+            None if self.credit.remaining().is_none() => v1::ClientState::NoCredit,
+            None => v1::ClientState::NotReading,
+            Some(_) if self.handler.access.is_throttled(self.caller) => v1::ClientState::Throttled,
+            Some(_) => return,
+        };
+        self.source.report_pause(state, self.credit.unused());
     }
 
     /// Waits until all ack batches have completed and all responses are sent.
@@ -231,7 +252,7 @@ impl<'a> ConsumeStream<'a> {
         let mut max_bytes = bytes.min(self.pop_bytes.min(POP_BYTES_MAX) as u64);
         let (access, caller) = (self.handler.access.clone(), self.caller.clone());
         access.limit_batch(&caller, &mut max_messages, &mut max_bytes);
-        let fetch = self.source.pop(self.meter.clone(), max_messages, max_bytes);
+        let fetch = self.source.pop(self.meter.clone(), max_messages, max_bytes, self.credit.unused());
         Some(Box::pin(async move {
             // Even a sleep of zero lasts until the timer's next millisecond.
             if !pause.is_zero() {

@@ -6,16 +6,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::dispatcher::ClientReport;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_ports::{Caller, Process, ResponseMeter};
 use trunkline_runtime::Shutdown;
-use trunkline_types::{ConsumerName, TopicName};
+use trunkline_types::{ConsumerName, DatacenterName, TopicName};
 use trunkline_wire::v1;
 
 use crate::dispatch::DispatchRouter;
 use crate::dispatcher_call::{DispatcherCall, RoutedAck, RoutedPop};
 use crate::error::PopError;
-use crate::handle::{AckCall, AckOp};
+use crate::handle::{AckCall, AckOp, PopCall};
 use crate::positions::SubscriptionKey;
 use crate::validate;
 
@@ -34,6 +35,8 @@ impl Subscriber {
 
 /// Handler of the calls that receive and settle deliveries.
 pub(crate) struct DeliveryHandler {
+    /// The datacenter of this server.
+    pub(crate) datacenter: DatacenterName,
     pub(crate) process: Process,
     pub(crate) shutdown: Shutdown,
     pub(crate) topics: Arc<TopicResolver>,
@@ -51,15 +54,14 @@ impl DeliveryHandler {
         &self,
         subscriber: &Subscriber,
         request: &v1::PopRequest,
+        report: ClientReport,
         round: u64,
         deadline: Instant,
         meter: Option<&dyn ResponseMeter>,
     ) -> Result<v1::PopResponse, PopError> {
         let make_call = |key: &SubscriptionKey| {
-            Ok(RoutedPop {
-                call: validate::pop_call(request, subscriber.principal, round, key, deadline)?,
-                request,
-            })
+            let call = validate::pop_call(request, subscriber.principal, round, key, deadline)?;
+            Ok(RoutedPop { call: PopCall { report: report.clone(), ..call }, request })
         };
         let response = self.call_dispatcher(subscriber, deadline, make_call).await?;
         if is_full(meter) && self.release_unsent(subscriber, &response).await {

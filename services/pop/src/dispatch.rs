@@ -18,9 +18,10 @@ use trunkline_wire::internal::{
 use trunkline_wire::retry;
 
 use crate::change::SubscriptionChange;
+use crate::diagnosis::{DescribeQuery, Described};
 use crate::dispatcher_call::{DispatcherCall, describe_remote};
 use crate::error::PopError;
-use crate::handle::{DispatchProgress, WorkerHandle};
+use crate::handle::WorkerHandle;
 use crate::peers::{Liveness, LivenessWatch, PeerMonitor};
 use crate::positions::{AcquireResult, SubscriptionKey};
 use crate::reply::Reply;
@@ -131,20 +132,28 @@ impl DispatchRouter {
         Err(newer.map(|route| route.to_message()).unwrap_or_default())
     }
 
-    /// Returns the dispatcher's in-memory progress, or `None` if there is no dispatcher or it does not
-    /// respond.
+    /// Requests the dispatcher's in-memory progress and diagnosis. Never acquires the subscription.
     pub(crate) async fn describe(
         &self,
         key: &SubscriptionKey,
         stored: &StoredSubscription,
+        query: DescribeQuery,
         until: Instant,
-    ) -> Option<DispatchProgress> {
+    ) -> Described {
         if let Lookup::Dispatched(handle) = self.context.table.find(key) {
-            return handle.describe().await;
+            let Some(status) = handle.describe(query).await else { return Described::Unknown };
+            // An idle dispatcher does not notice that it has been replaced.
+            if (status.instance, status.fencing_token) >= (stored.instance, stored.fencing_token) {
+                return Described::Running(Box::new(status));
+            }
         }
-        let to = stored.dispatcher.as_ref().filter(|dispatcher| !self.is_this_server(dispatcher))?;
-        let target = target(key, to, stored.fencing_token);
-        describe_remote(&self.context.ctx, &LivenessWatch::peer(to), target, trace::call_options(until)).await
+        match stored.dispatcher.as_ref().filter(|dispatcher| !self.is_this_server(dispatcher)) {
+            Some(to) => {
+                describe_remote(&self.context.ctx, to, target(key, to, stored.fencing_token), query, until)
+                    .await
+            }
+            None => Described::Absent,
+        }
     }
 
     /// Notifies dispatcher `to` of a change, on a best-effort basis. A dispatcher that misses it finds out at

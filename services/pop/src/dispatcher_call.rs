@@ -7,17 +7,18 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_delivery::dispatcher::Client;
 use trunkline_delivery::token::{PrincipalTag, Token};
-use trunkline_ports::{CallOptions, NodeContext, Peer, trace};
-use trunkline_types::MessageId;
+use trunkline_ports::{NodeContext, Peer, trace};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::pop_peer_service::{DESCRIBE_DISPATCH, FORWARD_ACK, FORWARD_POP};
 use trunkline_wire::internal::{
-    self, DescribeDispatchRequest, DispatchTarget, ForwardAckRequest, ForwardPopRequest, TimedToken,
-    TimedTokens, describe_dispatch_response, forward_ack_request,
+    DescribeDispatchRequest, DispatchTarget, Dispatcher, ForwardAckRequest, ForwardPopRequest, PausedStream,
+    TimedToken, TimedTokens, describe_dispatch_response, forward_ack_request,
 };
-use trunkline_wire::{Status, v1};
+use trunkline_wire::{Status, retry, v1};
 
-use crate::handle::{AckCall, AckOp, DispatchProgress, PopCall, WorkerHandle};
+use crate::diagnosis::{DescribeQuery, Described, encode_credit, encode_origin};
+use crate::handle::{AckCall, AckOp, PopCall, WorkerHandle};
+use crate::peers::LivenessWatch;
 use crate::reply::Reply;
 
 /// A call to a subscription's dispatcher.
@@ -78,6 +79,8 @@ impl DispatcherCall for RoutedPop<'_> {
             pop: Some(self.request.clone()),
             timeout_ms,
             round: self.call.round,
+            origin: self.call.report.origin.as_deref().map(encode_origin),
+            credit: self.call.report.credit.map(encode_credit),
             principal_tag: self.call.principal.map_or(0, PrincipalTag::get),
         };
         let response =
@@ -173,6 +176,7 @@ fn encode_ack_op(op: &AckOp) -> forward_ack_request::Kind {
         AckOp::EndStream { name, is_clean: false, .. } => {
             forward_ack_request::Kind::StreamClosed(name.to_string())
         }
+        AckOp::PauseStream(paused) => forward_ack_request::Kind::StreamPaused(PausedStream::clone(paused)),
     }
 }
 
@@ -197,24 +201,31 @@ pub(crate) fn decode_ack_op(
         forward_ack_request::Kind::Release(release) => AckOp::Release(tokens(&release.tokens)?),
         forward_ack_request::Kind::StreamClosed(name) => end_stream(name, false)?,
         forward_ack_request::Kind::StreamStopped(name) => end_stream(name, true)?,
+        forward_ack_request::Kind::StreamPaused(paused) => AckOp::PauseStream(Box::new(paused)),
     })
 }
 
-/// Returns the in-memory progress of a remote dispatcher, or `None` if the call fails or `peer` is not the
-/// dispatcher.
+/// Requests the status of dispatcher `to`.
 pub(crate) async fn describe_remote(
     ctx: &NodeContext,
-    peer: &Peer,
+    to: &Dispatcher,
     target: DispatchTarget,
-    options: CallOptions,
-) -> Option<DispatchProgress> {
-    let request = DescribeDispatchRequest { envelope: Some(ctx.envelope()), target: Some(target) };
-    let response = ctx.network.call(peer, DESCRIBE_DISPATCH, &request, options).await.ok()?;
-    match response.outcome {
-        Some(describe_dispatch_response::Outcome::Status(status)) => {
-            let internal::DispatchStatus { position, outstanding, instance, generation } = status;
-            Some(DispatchProgress { position: MessageId(position), outstanding, instance, generation })
+    DescribeQuery { watermark, with_clients }: DescribeQuery,
+    until: Instant,
+) -> Described {
+    use describe_dispatch_response::Outcome;
+    let (envelope, target) = (Some(ctx.envelope()), Some(target));
+    let request = DescribeDispatchRequest { envelope, target, watermark: watermark.0, with_clients };
+    let peer = LivenessWatch::peer(to);
+    let response = ctx.network.call(&peer, DESCRIBE_DISPATCH, &request, trace::call_options(until)).await;
+    match response.map(|response| response.outcome) {
+        Ok(Some(Outcome::Status(status))) => Described::Running(Box::new(status)),
+        Ok(Some(Outcome::NotDispatcher(newer))) if newer.dispatcher.is_none() => Described::Absent,
+        Err(error) if retry::is_unreachable(&error) => {
+            // A nearby server that fails without a timeout has stopped. Any client would have replaced it.
+            let has_stopped = to.datacenter == ctx.identity.datacenter.0 && Instant::now() < until;
+            if has_stopped { Described::Absent } else { Described::Unreachable(to.datacenter.clone()) }
         }
-        _ => None,
+        _ => Described::Unknown,
     }
 }

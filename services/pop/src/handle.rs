@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::{Client, KeyShard};
+use trunkline_delivery::dispatcher::{Client, ClientReport, KeyShard};
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::trace;
-use trunkline_types::MessageId;
+use trunkline_wire::internal::{DispatchStatus, PausedStream};
 use trunkline_wire::v1;
 
 use crate::change::SubscriptionChange;
+use crate::diagnosis::DescribeQuery;
 use crate::error::PopError;
 use crate::reply::Reply;
 
@@ -21,6 +22,8 @@ const COMMANDS_MAX: usize = 2_048;
 #[derive(Clone, Debug)]
 pub(crate) struct PopCall {
     pub(crate) client: Client,
+    /// Describes the client to operators.
+    pub(crate) report: ClientReport,
     /// The principal to which `ack_tokens` and the tokens of the response are bound.
     pub(crate) principal: Option<PrincipalTag>,
     /// The tokens from the previous response, which this Pop acknowledges.
@@ -64,6 +67,8 @@ pub(crate) enum AckOp {
         /// Tokens to acknowledge before the stream's other deliveries are redelivered.
         last_acks: Vec<Token>,
     },
+    /// A Consume stream is open, but does not pop.
+    PauseStream(Box<PausedStream>),
 }
 
 impl AckOp {
@@ -76,20 +81,9 @@ impl AckOp {
             Self::Nack(tokens) | Self::Extend(tokens) => {
                 tokens.iter_mut().for_each(|(token, _)| change(token))
             }
+            Self::PauseStream(_) => {}
         }
     }
-}
-
-/// A dispatcher's in-memory progress, which may be ahead of the committed state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DispatchProgress {
-    /// Every ID up to and including this one is acknowledged.
-    pub(crate) position: MessageId,
-    /// The number of messages that are delivered but not acknowledged.
-    pub(crate) outstanding: u64,
-    /// The subscription instance that this progress belongs to, together with `generation`.
-    pub(crate) instance: u64,
-    pub(crate) generation: u64,
 }
 
 /// A request to a worker. See the methods of [`WorkerHandle`].
@@ -106,7 +100,8 @@ pub(crate) enum Command {
         reply: oneshot::Sender<Reply<v1::AckResponse>>,
     },
     Describe {
-        reply: oneshot::Sender<DispatchProgress>,
+        query: DescribeQuery,
+        reply: oneshot::Sender<DispatchStatus>,
     },
     Changed {
         change: SubscriptionChange,
@@ -170,10 +165,10 @@ impl WorkerHandle {
         self.request(|reply| Command::Ack { call, reply }).await
     }
 
-    /// Returns the dispatcher's progress, or `None` if the worker has ended or its queue is full.
-    pub(crate) async fn describe(&self) -> Option<DispatchProgress> {
+    /// Returns the dispatcher's progress and diagnosis, or `None` if the worker has ended or its queue is full.
+    pub(crate) async fn describe(&self, query: DescribeQuery) -> Option<DispatchStatus> {
         let (reply, progress) = oneshot::channel();
-        self.commands.try_send(Box::new(Command::Describe { reply })).ok()?;
+        self.commands.try_send(Box::new(Command::Describe { query, reply })).ok()?;
         progress.await.ok()
     }
 

@@ -1,5 +1,6 @@
 //! Subscribe, GetSubscription and ListSubscriptions.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +17,14 @@ use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::{status, v1};
 
 use crate::access::AccessControl;
+use crate::backlog::{Backlog, age};
+use crate::diagnosis::{DescribeQuery, Described};
 use crate::dispatch::DispatchRouter;
 use crate::error::PopError;
+use crate::lag_scan::{LagScans, SubscriptionLag};
 use crate::metrics::Metrics;
 use crate::ownership::{dead_letter_owner_name, dead_letter_topic};
-use crate::positions::{ListFilter, PositionClient, SubscriptionKey};
+use crate::positions::{ListFilter, PositionClient, SubscriptionKey, position};
 use crate::starts::StartResolver;
 use crate::stores::StoreClient;
 
@@ -47,6 +51,7 @@ pub(crate) struct SubscriptionHandler {
     pub(crate) stores: Arc<StoreClient>,
     pub(crate) starts: Arc<StartResolver>,
     pub(crate) dispatch: Arc<DispatchRouter>,
+    pub(crate) lag_scans: LagScans,
 }
 
 /// A validated ListSubscriptions request.
@@ -234,52 +239,51 @@ impl SubscriptionHandler {
         let Some(stored) = self.positions.find_latest(&key, deadline).await? else {
             return Err(PopError::NoSubscription(name.clone(), consumer.clone()));
         };
-        let (subscription, status) = self.status(&key, &stored, deadline).await?;
+        let (subscription, status) = self.status(&key, &stored, true, deadline).await?;
         Ok(v1::GetSubscriptionResponse { subscription: Some(subscription), status: Some(status) })
     }
 
-    /// Returns the subscription and its lag. The position comes from the dispatcher if it responds, and
-    /// otherwise from the committed state.
+    /// Returns the subscription, its lag and the reason for a stall. The position comes from the dispatcher if it
+    /// responds, and otherwise from the committed state.
     async fn status(
         &self,
         key: &SubscriptionKey,
         stored: &StoredSubscription,
+        with_clients: bool,
         deadline: Instant,
     ) -> Result<(v1::Subscription, v1::SubscriptionStatus), PopError> {
+        let (mut subscription, bounds) = (to_public(stored), self.stores.bounds(key.topic, deadline).await?);
+        let query = DescribeQuery { watermark: bounds.watermark, with_clients };
         let describe_deadline = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
-        let (progress, bounds) = futures::join!(
-            self.dispatch.describe(key, stored, describe_deadline),
-            self.stores.bounds(key.topic, deadline)
-        );
-        let (mut subscription, bounds) = (to_public(stored), bounds?);
+        let mut described = self.dispatch.describe(key, stored, query, describe_deadline).await;
         // Ignore a dispatcher of an older generation. One of a newer generation is more current than the
         // voter.
         let committed_version = (stored.instance, stored.generation);
-        let progress =
-            progress.filter(|reported| (reported.instance, reported.generation) >= committed_version);
-        if let Some(reported) = progress {
+        if matches!(&described, Described::Running(old) if (old.instance, old.generation) < committed_version)
+        {
+            described = Described::Unknown;
+        }
+        let mut outstanding = 0;
+        if let Described::Running(reported) = &described {
+            outstanding = reported.outstanding;
             let same = (reported.instance, reported.generation) == committed_version;
             let committed = if same { subscription.position } else { 0 };
-            subscription.position = reported.position.0.max(committed);
+            subscription.position = reported.position.max(committed);
             subscription.generation = reported.generation;
         }
-        // Expired messages are not lag, although the position passes them only when a client acknowledges the
-        // expired range.
-        let position = MessageId(subscription.position).max(bounds.earliest.saturating_sub(1));
-        let lag_messages = bounds.watermark.saturating_since(position);
-        let lag_time = if lag_messages == 0 {
-            Some(Duration::ZERO)
-        } else {
-            self.age(key.topic, position + 1, deadline).await
+        let backlog = Backlog::new(MessageId(subscription.position), bounds.earliest, bounds.watermark);
+        let lag_time = match backlog.oldest {
+            Some(oldest) => self.age(key.topic, oldest, deadline).await,
+            None => Some(Duration::ZERO),
         };
         let dispatcher = stored.dispatcher.as_ref();
         let status = v1::SubscriptionStatus {
-            outstanding: progress.map_or(0, |progress| progress.outstanding),
-            lag_messages,
+            outstanding,
+            lag_messages: backlog.messages,
             lag_time: lag_time.and_then(|age| prost_types::Duration::try_from(age).ok()),
-            oldest_unacknowledged: if lag_messages == 0 { 0 } else { position.0 + 1 },
+            oldest_unacknowledged: backlog.oldest.map_or(0, |oldest| oldest.0),
             dispatching_datacenter: dispatcher.map(|to| to.datacenter.clone()).unwrap_or_default(),
-            error: None,
+            ..described.into_status(lag_time)
         };
         Ok((subscription, status))
     }
@@ -320,6 +324,50 @@ impl SubscriptionHandler {
             }
             all.truncate(end);
         }
+        Ok(v1::ListSubscriptionsResponse { next_page_token, ..self.page(all, with_status, deadline).await })
+    }
+
+    /// Returns the most lagging subscriptions with their statuses. A scan of all subscriptions selects them, and
+    /// their current state decides the order.
+    pub(crate) async fn list_by_lag(
+        &self,
+        ListQuery { prefixes, topic, consumer, size, .. }: ListQuery<'_>,
+        deadline: Instant,
+    ) -> Result<v1::ListSubscriptionsResponse, PopError> {
+        let snapshot = self.lag_scans.recent(deadline).await?;
+        let matches = |lag: &&SubscriptionLag| {
+            prefixes.iter().any(|prefix| lag.topic.starts_with(prefix.as_str()))
+                && (topic.is_empty() || topic == lag.topic)
+                && (consumer.is_empty() || consumer == lag.consumer)
+        };
+        let total_size = snapshot.lags().iter().filter(matches).count() as u64;
+        let mut keys = Vec::new();
+        for lag in snapshot.lags().iter().filter(matches).take(size) {
+            let consumer = ConsumerName::new(lag.consumer.clone())
+                .map_err(|_| PopError::MalformedResponse("subscription"))?;
+            keys.push(SubscriptionKey { topic: lag.topic_id, consumer });
+        }
+        let finds =
+            keys.into_iter().map(|key| async move { self.positions.find_nearby(&key, deadline).await });
+        let found: Vec<_> = futures::stream::iter(finds).buffered(CONCURRENCY_MAX).try_collect().await?;
+        let page = self.page(found.into_iter().flatten().collect(), true, deadline).await;
+        let mut rows: Vec<_> = page.subscriptions.into_iter().zip(page.statuses).collect();
+        rows.sort_by_cached_key(|(subscription, status)| {
+            let time = status.lag_time.unwrap_or_default();
+            let lag = Reverse((time.seconds, time.nanos, status.lag_messages));
+            (lag, subscription.topic.clone(), subscription.consumer.clone())
+        });
+        let (subscriptions, statuses) = rows.into_iter().unzip();
+        Ok(v1::ListSubscriptionsResponse { subscriptions, statuses, total_size, ..Default::default() })
+    }
+
+    /// Converts subscriptions to a page without a token. Leaves out those of deleted topics.
+    async fn page(
+        &self,
+        mut all: Vec<StoredSubscription>,
+        with_status: bool,
+        deadline: Instant,
+    ) -> v1::ListSubscriptionsResponse {
         let deleted = self.deleted_topics(&all, deadline).await;
         all.retain(|subscription| !deleted.contains(&subscription.topic_id));
         let mut subscriptions: Vec<v1::Subscription> = all.iter().map(to_public).collect();
@@ -330,7 +378,7 @@ impl SubscriptionHandler {
                 let consumer = ConsumerName::new(stored.consumer.clone())
                     .map_err(|_| PopError::MalformedResponse("subscription"))?;
                 let key = SubscriptionKey { topic: TopicId(stored.topic_id), consumer };
-                self.status(&key, &stored, until).await
+                self.status(&key, &stored, false, until).await
             });
             let results: Vec<_> = futures::stream::iter(requests).buffered(CONCURRENCY_MAX).collect().await;
             for (subscription, result) in subscriptions.iter_mut().zip(results) {
@@ -341,7 +389,7 @@ impl SubscriptionHandler {
                 }));
             }
         }
-        Ok(v1::ListSubscriptionsResponse { subscriptions, next_page_token, statuses })
+        v1::ListSubscriptionsResponse { subscriptions, statuses, ..Default::default() }
     }
 
     /// Returns how long ago message `id` was ordered, by commit time, or `None` if that cannot be determined.
@@ -351,7 +399,7 @@ impl SubscriptionHandler {
             self.stores.commit_time(topic, id, until),
             self.topics.client().commit_time(topic, until)
         );
-        Some(Duration::from_millis(now?.saturating_sub(ordered_at?)))
+        age(ordered_at, now)
     }
 
     /// Returns the IDs of the subscriptions' topics that are known to be deleted.
@@ -369,12 +417,6 @@ impl SubscriptionHandler {
 fn requested_start(options: &v1::SubscriptionOptions) -> v1::start_position::At {
     let at = options.start.as_ref().and_then(|start| start.at);
     at.unwrap_or(v1::start_position::At::Latest(v1::Latest {}))
-}
-
-/// Returns the highest ID up to which all IDs are acknowledged.
-fn position(stored: &StoredSubscription) -> u64 {
-    let first = stored.acknowledged.first().filter(|range| range.from <= stored.start_id);
-    first.map_or(stored.start_id, |range| range.to.max(stored.start_id)) - 1
 }
 
 /// Converts the committed state to the public API's message.

@@ -10,6 +10,7 @@ mod expiry;
 mod extremes;
 mod fetching;
 mod forwarding;
+mod lag;
 mod modes;
 mod popping;
 mod positions;

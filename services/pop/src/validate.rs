@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::{Client, KeyShard};
+use trunkline_delivery::dispatcher::{Client, ClientReport, KeyShard};
 use trunkline_delivery::token::{PrincipalTag, Token, subscription_check};
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{
@@ -117,6 +117,7 @@ pub(crate) fn pop_call(
     let wait = wait(request.wait)?.min(DEADLINE_MAX);
     Ok(PopCall {
         client,
+        report: ClientReport::default(),
         principal,
         ack_tokens: tokens("ack_tokens", &request.ack_tokens, key)?,
         key_shard: key_shard("key_shard", request.key_shard)?,
@@ -297,11 +298,18 @@ pub(crate) fn page(request: &v1::ListSubscriptionsRequest) -> Result<(usize, (St
     if !request.consumer.is_empty() {
         consumer(&request.consumer)?;
     }
-    let max = if request.with_status { PAGE_SIZE_WITH_STATUS_MAX } else { PAGE_SIZE_MAX };
+    let max =
+        if request.with_status || request.order_by_lag { PAGE_SIZE_WITH_STATUS_MAX } else { PAGE_SIZE_MAX };
     at_most("page_size", request.page_size as usize, PAGE_SIZE_MAX, "subscriptions")?;
     let size = if request.page_size == 0 { max } else { max.min(request.page_size as usize) };
     if request.page_token.is_empty() {
         return Ok((size, Default::default()));
+    }
+    if request.order_by_lag {
+        return Err(invalid(
+            "page_token",
+            "must be empty if order_by_lag is set, which returns a single page",
+        ));
     }
     let problem = || invalid("page_token", "is not from an earlier response");
     let (after_topic, after_consumer) = request.page_token.split_once('/').ok_or_else(problem)?;

@@ -97,6 +97,11 @@ impl HeldMessages {
         runs.flat_map(move |&last| self.runs[&last].first.max(from).up_to(last + 1))
     }
 
+    /// Returns the state of each run, and its number of messages.
+    pub(super) fn runs(&self) -> impl Iterator<Item = (&Delivered, u64)> {
+        self.runs.iter().map(|(&last, run)| (&*run.state, last + 1 - run.first))
+    }
+
     /// Returns the number of messages that `client` holds.
     pub(super) fn count_of(&self, client: &Client) -> usize {
         self.by_client.get(client).map_or(0, |held| held.count)

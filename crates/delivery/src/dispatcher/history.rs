@@ -73,6 +73,16 @@ impl DeliveryHistory {
         }
     }
 
+    /// Returns the number of deliveries as clients see it, including those of earlier dispatchers.
+    pub(super) fn reported_attempts(&self) -> u32 {
+        self.inherited.deliveries.saturating_add(self.attempt - self.released)
+    }
+
+    /// Returns the client that received the message last, unless it has nacked or released it.
+    pub(super) fn unanswered_by(&self) -> Option<&Client> {
+        self.last.as_ref().filter(|_| self.owner.is_some())
+    }
+
     /// Records that the current attempt failed without a nack. Returns false if that was recorded before.
     pub(super) fn record_failure(&mut self) -> bool {
         std::mem::replace(&mut self.failed_at, self.attempt) < self.attempt
@@ -118,7 +128,6 @@ impl DeliveryHistory {
         }
         self.last = Some(client.clone());
         self.owner = Some(pop.into());
-        let reported = self.inherited.deliveries.saturating_add(self.attempt - self.released);
-        Attempt { number: self.attempt, reported, nacks: self.counts().nacks }
+        Attempt { number: self.attempt, reported: self.reported_attempts(), nacks: self.counts().nacks }
     }
 }

@@ -86,6 +86,10 @@ impl KeyQueues {
         queue.is_none_or(|queue| queue.is_open_to(owner))
     }
 
+    pub(super) fn get(&self, key: Key) -> Option<&KeyQueue> {
+        self.queues.get(&key)
+    }
+
     pub(super) fn head(&self, key: Key) -> Head {
         let Some(queue) = self.queues.get(&key).filter(|queue| queue.dead_lettering.is_empty()) else {
             return Head::Blocked;

@@ -153,6 +153,32 @@ impl Outstanding {
         pending.or_else(|| self.delivered.get(id).map(|delivered| &delivered.history))
     }
 
+    /// Returns the clients that hold messages, each with a number of messages. A client can occur several times.
+    pub(super) fn holders(&self) -> impl Iterator<Item = (&Client, u64)> {
+        self.delivered.runs().map(|(delivered, count)| (&delivered.assignment.client, count))
+    }
+
+    /// Returns the histories of the delivered and pending messages, each with the number of messages that share it.
+    pub(super) fn histories(&self) -> impl Iterator<Item = (&DeliveryHistory, u64)> {
+        let delivered = self.delivered.runs().map(|(delivered, count)| (&delivered.history, count));
+        delivered.chain(self.pending.values().map(|pending| (&pending.history, 1)))
+    }
+
+    /// Returns the history of a message that is being pushed to the dead-letter topic.
+    pub(super) fn dead_lettering(&self, id: MessageId) -> Option<&DeliveryHistory> {
+        self.dead_lettering.get(&id)
+    }
+
+    /// Returns the number of messages with the key of message `id` that wait because of that key, and the client that
+    /// holds the key. Without such a client, they wait for the retry delay of `id`. Returns `None` if none waits.
+    pub(super) fn blocked_by_key(&self, id: MessageId) -> Option<(usize, Option<&Client>)> {
+        let queue = self.keys.get(self.history(id)?.key?)?;
+        let holder = queue.delivered.first().and_then(|&held| self.holder(held)).map(|(client, _)| client);
+        let is_delayed = self.pending.get(&id).is_some_and(|pending| pending.is_delayed);
+        let waiting = queue.waiting.len() - usize::from(is_delayed);
+        (waiting > 0 && (is_delayed || holder.is_some())).then_some((waiting, holder))
+    }
+
     /// Makes a new message pending instead of delivering it. With `is_paused`, it waits for
     /// [`Outstanding::resume`].
     pub(super) fn defer(&mut self, id: MessageId, history: DeliveryHistory, is_paused: bool) {

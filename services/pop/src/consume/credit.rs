@@ -1,5 +1,6 @@
 //! Credit-based flow control of a Consume stream.
 
+use trunkline_delivery::dispatcher::StreamCredit;
 use trunkline_types::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
 use trunkline_wire::status::invalid;
 use trunkline_wire::{Status, v1};
@@ -41,6 +42,11 @@ impl Credit {
     pub(super) fn remaining(&self) -> Option<(u64, u64)> {
         let bytes = u64::try_from(self.bytes).ok().filter(|&bytes| bytes > 0)?;
         (self.messages > 0).then_some((self.messages, bytes))
+    }
+
+    /// Returns both kinds of unused credit, for operators.
+    pub(super) fn unused(&self) -> StreamCredit {
+        StreamCredit { messages: self.messages, bytes: u64::try_from(self.bytes).unwrap_or(0) }
     }
 
     pub(super) fn spend(&mut self, deliveries: &[v1::Delivery]) {

@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
+use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, StreamCredit};
 use trunkline_delivery::token::Token;
 use trunkline_ports::{Caller, ResponseMeter};
 use trunkline_types::limits::CLIENT_ID_BYTES_MAX;
 use trunkline_types::{MessageId, TopicName};
+use trunkline_wire::internal::PausedStream;
 use trunkline_wire::v1;
 
 use crate::deliveries::{DeliveryHandler, Subscriber, is_full};
+use crate::diagnosis::{encode_credit, encode_origin, origin_of};
 use crate::error::{PopError, invalid};
 use crate::handle::AckOp;
 use crate::reading::ReadHandler;
@@ -21,15 +24,16 @@ use crate::validate;
 const WAIT: Duration = Duration::from_secs(20);
 /// Deadline of one pop or read, including the wait.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for notifying the dispatcher that the stream has ended. If that fails, the ack deadlines cause
-/// redelivery later.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for notifying the dispatcher that the stream is paused or has ended. If it misses the end, the ack deadlines
+/// cause redelivery later.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The source of a Consume stream's messages.
 pub(super) enum MessageSource {
     /// Pops from a subscription.
     Subscription {
         subscriber: Arc<Subscriber>,
+        origin: Arc<ClientOrigin>,
         key_shard: Option<v1::KeyShard>,
         /// The number of the next pop, from 1. It advances only when a response arrives, so the dispatcher
         /// can detect a lost response.
@@ -84,7 +88,8 @@ impl MessageSource {
             release_deliveries: false,
             last_acks: Vec::new(),
         };
-        Ok(Self::Subscription { subscriber, key_shard: start.key_shard, round: 1, close_guard })
+        let origin = origin_of(caller, &deliveries.datacenter.0);
+        Ok(Self::Subscription { subscriber, origin, key_shard: start.key_shard, round: 1, close_guard })
     }
 
     /// Returns the subscription and its principal, or `None` if the stream reads without a subscription.
@@ -109,6 +114,24 @@ impl MessageSource {
         }
     }
 
+    /// Reports to the dispatcher, in the background, that the stream is open but does not pop.
+    pub(super) fn report_pause(&self, state: v1::ClientState, credit: StreamCredit) {
+        let Self::Subscription { subscriber, origin, key_shard, close_guard, .. } = self else { return };
+        let op = AckOp::PauseStream(Box::new(PausedStream {
+            name: close_guard.name.to_string(),
+            origin: Some(encode_origin(origin)),
+            credit: Some(encode_credit(credit)),
+            key_shard: *key_shard,
+            state: state.into(),
+        }));
+        let (deliveries, subscriber) = (close_guard.deliveries.clone(), subscriber.clone());
+        close_guard.deliveries.process.spawn("consume-paused", async move {
+            // The report is repeated, and delivery does not depend on it.
+            let _ =
+                deliveries.run_ack_op(&subscriber, Instant::now() + NOTIFY_TIMEOUT, |_| Ok(op.clone())).await;
+        });
+    }
+
     /// Advances to the next round or read position after a response has arrived.
     pub(super) fn advance(&mut self, next: Option<(u64, MessageId)>) {
         match self {
@@ -119,16 +142,22 @@ impl MessageSource {
 
     /// Returns a future that fetches up to `max_messages` messages and `max_bytes` bytes.
     /// It waits up to [`WAIT`] for the first message, and fails with [`PopError::ConnectionFull`] if `meter` has
-    /// no headroom by then.
+    /// no headroom by then. `credit` is only reported to the dispatcher.
     pub(super) fn pop(
         &self,
         meter: Option<Arc<dyn ResponseMeter>>,
         max_messages: u32,
         max_bytes: u64,
+        credit: StreamCredit,
     ) -> BoxFuture<'static, Result<SourceBatch, PopError>> {
         let wait = prost_types::Duration::try_from(WAIT).ok();
         match self {
-            Self::Subscription { subscriber, key_shard, round, close_guard } => {
+            Self::Subscription { subscriber, origin, key_shard, round, close_guard } => {
+                let report = ClientReport {
+                    origin: Some(origin.clone()),
+                    credit: Some(credit),
+                    ..ClientReport::default()
+                };
                 let request = v1::PopRequest {
                     client_id: close_guard.name.to_string(),
                     max_messages,
@@ -141,8 +170,9 @@ impl MessageSource {
                     (close_guard.deliveries.clone(), subscriber.clone(), *round);
                 Box::pin(async move {
                     let deadline = Instant::now() + CALL_TIMEOUT;
-                    let response =
-                        deliveries.pop(&subscriber, &request, round, deadline, meter.as_deref()).await?;
+                    let response = deliveries
+                        .pop(&subscriber, &request, report, round, deadline, meter.as_deref())
+                        .await?;
                     Ok(SourceBatch { response, next: None })
                 })
             }
@@ -213,7 +243,7 @@ impl Drop for CloseGuard {
             last_acks: std::mem::take(&mut self.last_acks),
         };
         self.deliveries.process.spawn("consume-left", async move {
-            let deadline = Instant::now() + CLOSE_TIMEOUT;
+            let deadline = Instant::now() + NOTIFY_TIMEOUT;
             if let Err(error) = deliveries.run_ack_op(&subscriber, deadline, |_| Ok(op.clone())).await {
                 tracing::debug!(%error, "failed to report the end of a stream; its messages are redelivered at their ack deadline");
             }

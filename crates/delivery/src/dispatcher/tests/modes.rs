@@ -19,7 +19,7 @@ impl Harness {
         self.acked(self.pops).expect("answered at once")
     }
 
-    fn extend(&mut self, tokens: &[DeliveryToken], by_ms: u64) -> Result<(), AckRejection> {
+    pub(super) fn extend(&mut self, tokens: &[DeliveryToken], by_ms: u64) -> Result<(), AckRejection> {
         self.pops += 1;
         let until = self.now_ms + by_ms;
         let tokens = tokens.iter().map(|&token| (token.into(), until)).collect();

@@ -1,0 +1,234 @@
+//! The status of a subscription, as `trunkline lag` and `trunkline subscriptions describe` print it.
+
+use std::io;
+
+use serde::Serialize;
+use trunkline_client::api::{ConnectedClient, Subscription, SubscriptionStatus};
+use trunkline_wire::convert::duration;
+
+use crate::context::Context;
+use crate::output;
+
+/// The JSON form of a subscription with its progress.
+#[derive(Debug, Serialize)]
+pub(crate) struct Detail {
+    pub(crate) topic: String,
+    pub(crate) consumer: String,
+    pub(crate) position: u64,
+    generation: u64,
+    pub(crate) outstanding: u64,
+    pub(crate) lag_messages: u64,
+    /// The lag by commit time. `None` if the server could not determine it.
+    pub(crate) lag_seconds: Option<f64>,
+    oldest_unacknowledged: Option<u64>,
+    pub(crate) dispatching_datacenter: Option<String>,
+    pub(crate) stall: Option<Stall>,
+    pub(crate) client_count: u32,
+    redeliveries: u64,
+    dead_letters: u64,
+    /// The period that `redeliveries` and `dead_letters` cover. `None` without a dispatcher.
+    dispatcher_age_seconds: Option<f64>,
+    oldest_attempts: Option<Attempts>,
+    /// Only `describe` receives the clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    clients: Option<Vec<ClientDetail>>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Stall {
+    pub(crate) reason: &'static str,
+    cause: String,
+    advice: String,
+}
+
+#[derive(Debug, Serialize)]
+struct Attempts {
+    attempts: u32,
+    nacks: u32,
+    client_id: String,
+    held: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct ClientDetail {
+    client_id: String,
+    /// `stream` or `polling`.
+    kind: &'static str,
+    principal: String,
+    address: String,
+    datacenter: String,
+    /// `INDEX/COUNT`.
+    key_shard: Option<String>,
+    state: &'static str,
+    outstanding: u64,
+    credit_messages: Option<u64>,
+    credit_bytes: Option<u64>,
+    seconds_since_activity: Option<f64>,
+    seconds_since_ack: Option<f64>,
+}
+
+impl From<ConnectedClient> for ClientDetail {
+    fn from(client: ConnectedClient) -> Self {
+        Self {
+            state: client.state().label(),
+            client_id: client.client_id,
+            kind: if client.credit.is_some() { "stream" } else { "polling" },
+            principal: client.principal,
+            address: client.address,
+            datacenter: client.datacenter,
+            key_shard: client.key_shard.map(|shard| format!("{}/{}", shard.index, shard.count)),
+            outstanding: client.outstanding,
+            credit_messages: client.credit.map(|credit| credit.messages),
+            credit_bytes: client.credit.map(|credit| credit.bytes),
+            seconds_since_activity: seconds(client.since_last_activity),
+            seconds_since_ack: seconds(client.since_last_ack),
+        }
+    }
+}
+
+impl Detail {
+    /// Converts one entry of a listing, which has no clients.
+    pub(crate) fn new(subscription: Subscription, status: SubscriptionStatus) -> Self {
+        Self {
+            topic: subscription.topic,
+            consumer: subscription.consumer,
+            position: subscription.position,
+            generation: subscription.generation,
+            outstanding: status.outstanding,
+            lag_messages: status.lag_messages,
+            lag_seconds: seconds(status.lag_time),
+            oldest_unacknowledged: Some(status.oldest_unacknowledged).filter(|&id| id > 0),
+            dispatching_datacenter: Some(status.dispatching_datacenter).filter(|name| !name.is_empty()),
+            stall: status.stall.map(|stall| Stall {
+                reason: stall.reason().label(),
+                cause: stall.cause,
+                advice: stall.advice,
+            }),
+            client_count: status.client_count,
+            redeliveries: status.redeliveries,
+            dead_letters: status.dead_letters,
+            dispatcher_age_seconds: seconds(status.dispatcher_age),
+            oldest_attempts: status.oldest_attempts.map(|oldest| Attempts {
+                attempts: oldest.attempts,
+                nacks: oldest.nacks,
+                client_id: oldest.client_id,
+                held: oldest.held,
+            }),
+            clients: None,
+        }
+    }
+
+    pub(super) fn with_clients(subscription: Subscription, mut status: SubscriptionStatus) -> Self {
+        let clients = status.clients.drain(..).map(ClientDetail::from).collect();
+        Self { clients: Some(clients), ..Self::new(subscription, status) }
+    }
+
+    /// Formats the lag in seconds, with millisecond precision.
+    pub(crate) fn lag(&self) -> String {
+        self.lag_seconds.map_or_else(|| "?".to_owned(), |seconds| format!("{seconds:.3}s"))
+    }
+
+    /// Prints one line for each field, and then a table of the clients.
+    pub(super) fn print(&self, context: &mut Context, options: String) -> io::Result<()> {
+        let mut rows = vec![("topic", self.topic.clone()), ("consumer", self.consumer.clone())];
+        match &self.stall {
+            Some(Stall { reason, cause, advice }) => {
+                rows.extend([
+                    ("stall", (*reason).to_owned()),
+                    ("cause", cause.clone()),
+                    ("next step", advice.clone()),
+                ]);
+            }
+            None => rows.push(("stall", "none".to_owned())),
+        }
+        let recent = |count: u64| {
+            or_dash(
+                self.dispatcher_age_seconds.map(|seconds| format!("{count} in the last {}", whole(seconds))),
+            )
+        };
+        rows.extend([
+            ("position", self.position.to_string()),
+            ("outstanding", self.outstanding.to_string()),
+            ("lag in messages", self.lag_messages.to_string()),
+            ("lag in time", self.lag()),
+            ("oldest unacknowledged", or_dash(self.oldest())),
+            ("redeliveries", recent(self.redeliveries)),
+            ("dead letters", recent(self.dead_letters)),
+            ("clients", self.client_count.to_string()),
+            ("dispatched in", or_dash(self.dispatching_datacenter.clone())),
+            ("seeks", self.generation.to_string()),
+            ("options", options),
+        ]);
+        for (name, value) in rows {
+            writeln!(context.stdout, "{name:<24}{}", output::escape(&value))?;
+        }
+        match self.clients.as_deref() {
+            None | Some([]) => Ok(()),
+            Some(clients) => print_clients(context, clients),
+        }
+    }
+
+    fn oldest(&self) -> Option<String> {
+        let id = self.oldest_unacknowledged?;
+        let Some(Attempts { attempts, nacks, client_id, held }) = &self.oldest_attempts else {
+            return Some(id.to_string());
+        };
+        let client = match (client_id.as_str(), held) {
+            ("", true) => ", held by a client without an ID".to_owned(),
+            ("", false) => String::new(),
+            (client_id, true) => format!(", held by {client_id}"),
+            (client_id, false) => format!(", last delivered to {client_id}"),
+        };
+        let (attempts, nacks) =
+            (output::count((*attempts).into(), "attempt"), output::count((*nacks).into(), "nack"));
+        Some(format!("{id} ({attempts}, {nacks}{client})"))
+    }
+}
+
+fn print_clients(context: &mut Context, clients: &[ClientDetail]) -> io::Result<()> {
+    let headings = [
+        "client",
+        "kind",
+        "from",
+        "dc",
+        "shard",
+        "state",
+        "outstanding",
+        "credit (messages/bytes)",
+        "last activity",
+        "last ack",
+    ];
+    let mut table = output::table(&headings, &[6, 7, 8, 9]);
+    for client in clients {
+        let ago = |seconds: Option<f64>| or_dash(seconds.map(|seconds| format!("{} ago", whole(seconds))));
+        let text = |text: &str| or_dash((!text.is_empty()).then(|| output::escape(text).into_owned()));
+        let credit = client.credit_messages.zip(client.credit_bytes);
+        table.add_row([
+            text(&client.client_id),
+            client.kind.to_owned(),
+            text(format!("{} {}", client.principal, client.address).trim()),
+            text(&client.datacenter),
+            or_dash(client.key_shard.clone()),
+            client.state.to_owned(),
+            client.outstanding.to_string(),
+            or_dash(credit.map(|(messages, bytes)| format!("{messages}/{bytes}"))),
+            ago(client.seconds_since_activity),
+            ago(client.seconds_since_ack),
+        ]);
+    }
+    writeln!(context.stdout)?;
+    output::print(context, &table)
+}
+
+fn seconds(time: Option<prost_types::Duration>) -> Option<f64> {
+    Some(output::round(duration::to_std(time?)?.as_secs_f64()))
+}
+
+/// Formats a time without its fraction of a second.
+fn whole(seconds: f64) -> String {
+    output::age(std::time::Duration::try_from_secs_f64(seconds).unwrap_or_default().as_secs())
+}
+
+fn or_dash(text: Option<String>) -> String {
+    text.unwrap_or_else(|| "-".to_owned())
+}

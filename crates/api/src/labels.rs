@@ -1,0 +1,39 @@
+//! Short English names of enum values, shared by the CLI, the console and the logs.
+
+use crate::v1::{ClientState, StallReason};
+
+impl StallReason {
+    /// Returns the name that tables and logs show, such as `no consumer`.
+    pub fn label(self) -> &'static str {
+        match self {
+            // A newer server has sent a reason that this version does not know.
+            Self::Unspecified => "stalled",
+            Self::NoConsumer => "no consumer",
+            Self::StuckConsumer => "stuck consumer",
+            Self::NoCredit => "no credit",
+            Self::WindowFull => "window full",
+            Self::BlockedKey => "blocked key",
+            Self::MissingShard => "missing shard",
+            Self::PoisonMessage => "poison message",
+            Self::DeadLetterFailing => "dead letter failing",
+            Self::Throttled => "throttled",
+            Self::ReadsFailing => "reads failing",
+            Self::CommitsFailing => "commits failing",
+            Self::DispatcherUnreachable => "dispatcher unreachable",
+        }
+    }
+}
+
+impl ClientState {
+    /// Returns the name that tables show, such as `no credit`.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Unspecified => "unknown",
+            Self::Waiting => "waiting",
+            Self::Busy => "busy",
+            Self::NoCredit => "no credit",
+            Self::NotReading => "not reading",
+            Self::Throttled => "throttled",
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! Explains why a subscription makes no progress.
+//!
+//! A subscription is *stalled* if its oldest unacknowledged message has not changed for [`STALL_AFTER_MS`], and the
+//! state of that message shows a cause. A subscription that advances is therefore never stalled, however large its
+//! lag. A fault that affects a later message is reported when that message becomes the oldest.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use trunkline_types::MessageId;
+use trunkline_types::limits::DELIVERY_WINDOW_MAX;
+
+use super::Dispatcher;
+use super::client::{Client, KeyShard};
+use super::clients::{ClientActivity, ClientReport, ClientTable, Pause};
+use super::history::DeliveryHistory;
+use super::prefetch::Payload;
+
+/// The time for which the same message must be the oldest unacknowledged one before a stall is reported.
+pub const STALL_AFTER_MS: u64 = 10_000;
+/// The number of deliveries from which a message is a poison message.
+const POISON_ATTEMPTS: u32 = 3;
+/// How long after its last delivery a poison message explains why no client is connected: it crashes them.
+const CRASH_LOOP_MS: u64 = 60_000;
+/// The time that a client may take for a message while other messages wait, unless it is known to be slow.
+const PROCESSING_WITH_BACKLOG_MS: u64 = 30_000;
+
+/// The clients of a subscription, and the reason for its stall.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Diagnosis {
+    /// The connected clients: the last recipient of `oldest` first, and then by outstanding messages, descending.
+    pub clients: Vec<ClientStatus>,
+    /// The oldest message that is neither acknowledged nor expired. It may not exist yet.
+    pub oldest: MessageId,
+    /// The attempts of `oldest`, if it has been delivered.
+    pub attempts: Option<MessageAttempts>,
+    /// `None` if the subscription is caught up or advancing, or if its clients are within their ack deadlines.
+    pub stall: Option<Stall>,
+}
+
+/// A connected client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientStatus {
+    /// The client. All clients without an ID are listed as [`Client::TokensOnly`].
+    pub client: Client,
+    /// The last report of its pop server.
+    pub report: ClientReport,
+    /// Whether it has a Pop that waits for messages.
+    pub is_waiting: bool,
+    /// The number of messages that it holds.
+    pub outstanding: u64,
+    /// The time since its last Pop, ack, nack, release or deadline extension.
+    pub since_activity_ms: u64,
+    /// The time since its last ack, nack or release.
+    pub since_ack_ms: Option<u64>,
+}
+
+impl ClientStatus {
+    /// Returns the reason why the client requests no messages, if it is a paused stream.
+    pub fn pause(&self) -> Option<Pause> {
+        self.report.pause.filter(|_| !self.is_waiting)
+    }
+}
+
+/// The delivery attempts of an unacknowledged message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MessageAttempts {
+    /// The number of deliveries, including the failed ones of earlier dispatchers.
+    pub deliveries: u32,
+    /// The number of nacks.
+    pub nacks: u32,
+    /// The client that last received it from this dispatcher.
+    pub client: Option<Client>,
+    /// Whether `client` still holds it.
+    pub is_held: bool,
+}
+
+/// The reason why [`Diagnosis::oldest`] stays unacknowledged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stall {
+    /// No client is connected.
+    NoConsumer,
+    /// No client requests this key shard, which contains the message.
+    MissingShard(KeyShard),
+    /// The client that received the message neither acknowledges nor nacks anything.
+    StuckConsumer {
+        /// The client.
+        client: Client,
+        /// The number of messages that it holds, or that have timed out with it.
+        unacknowledged: u64,
+        /// How long it has been silent.
+        silent_ms: u64,
+    },
+    /// Every client that could receive the message is a paused stream. Holds one of them.
+    Paused(Box<ClientStatus>),
+    /// The message is delivered again and again.
+    PoisonMessage {
+        /// The number of other messages that have failed as often, not counting those that follow one of their key.
+        others: u64,
+    },
+    /// Messages with the same key wait.
+    BlockedKey {
+        /// Their number.
+        waiting: usize,
+        /// The client that holds the key. `None` if the message waits for its retry delay.
+        holder: Option<Client>,
+    },
+    /// Delivery is [`DELIVERY_WINDOW_MAX`] IDs ahead of the message.
+    WindowFull,
+    /// The message is out of attempts, and pushes to the dead-letter topic fail.
+    DeadLetterFailing,
+    /// Reads from the stores fail.
+    ReadsFailing {
+        /// The message that is corrupt on every replica, if that is the cause.
+        corrupt_id: Option<MessageId>,
+    },
+    /// Commits to the position group fail.
+    CommitsFailing,
+}
+
+impl<M: Payload> Dispatcher<M> {
+    /// Returns the connected clients and the reason for a stall, at time `now_ms`.
+    ///
+    /// `watermark` is the highest ID that the caller knows of, or 0. The dispatcher itself learns of new messages only
+    /// while clients pop. The time that this takes is linear in the number of clients and unacknowledged messages.
+    pub fn diagnose(&self, now_ms: u64, watermark: MessageId) -> Diagnosis {
+        let (lowest, watermark) = (self.lowest(), watermark.max(self.activity.watermark()));
+        // In ack mode IMMEDIATE, reserved messages count as acknowledged although they wait for a client.
+        let id = self.outstanding.pending().next().filter(|_| self.is_immediate()).unwrap_or(lowest);
+        let history = self.outstanding.history(id).or_else(|| self.outstanding.dead_lettering(id));
+        let inherited = self.initial_history(id, None);
+        let history = history.unwrap_or(&inherited);
+        let clients = self.connected_clients(now_ms, history.last.as_ref());
+        let is_held = self.outstanding.holder(id).is_some();
+        let oldest =
+            OldestMessage { dispatcher: self, now_ms, watermark, id, history, is_held, clients: &clients };
+        let is_old = now_ms >= self.activity.oldest().since_ms + STALL_AFTER_MS;
+        let stall = if lowest <= watermark && is_old { oldest.stall() } else { None };
+        let (deliveries, nacks) = (history.reported_attempts(), history.counts().nacks);
+        let attempts = (deliveries > 0).then(|| MessageAttempts {
+            deliveries,
+            nacks,
+            client: history.last.clone(),
+            is_held,
+        });
+        Diagnosis { clients, oldest: id, attempts, stall }
+    }
+
+    fn connected_clients(&self, now_ms: u64, first: Option<&Client>) -> Vec<ClientStatus> {
+        let waiting: BTreeSet<&Client> = self.waiting.clients().map(ClientTable::key).collect();
+        let mut held: BTreeMap<&Client, u64> = BTreeMap::new();
+        for (client, count) in self.outstanding.holders() {
+            *held.entry(ClientTable::key(client)).or_default() += count;
+        }
+        let mut clients = Vec::new();
+        for (client, activity) in self.activity.clients().iter() {
+            let (is_waiting, outstanding) =
+                (waiting.contains(client), held.get(client).copied().unwrap_or(0));
+            if is_waiting || outstanding > 0 || now_ms < activity.timeout_ms(client) {
+                clients.push(ClientStatus {
+                    client: client.clone(),
+                    report: activity.report.clone(),
+                    is_waiting,
+                    outstanding,
+                    since_activity_ms: now_ms.saturating_sub(activity.active_ms),
+                    since_ack_ms: activity.settled_ms.map(|at_ms| now_ms.saturating_sub(at_ms)),
+                });
+            }
+        }
+        let first = first.map(ClientTable::key);
+        clients.sort_by_key(|status| (Some(&status.client) != first, Reverse(status.outstanding)));
+        clients
+    }
+}
+
+/// The oldest unacknowledged message, with the state that determines why it is still unacknowledged.
+struct OldestMessage<'a, M> {
+    dispatcher: &'a Dispatcher<M>,
+    now_ms: u64,
+    watermark: MessageId,
+    id: MessageId,
+    history: &'a DeliveryHistory,
+    is_held: bool,
+    clients: &'a [ClientStatus],
+}
+
+impl<M: Payload> OldestMessage<'_, M> {
+    /// Returns the first cause that applies. Causes come before their effects: a poison message, for example, also
+    /// blocks its key and fills the window.
+    fn stall(&self) -> Option<Stall> {
+        let failures = self.dispatcher.activity.failures();
+        if !self.is_held && self.eligible_clients().next().is_none() {
+            let is_crash_loop = self.history.attempt > 0 && self.since_attempt_ms() < CRASH_LOOP_MS;
+            return self.poison().filter(|_| is_crash_loop).or_else(|| Some(self.missing_client()));
+        }
+        if failures.commit {
+            return Some(Stall::CommitsFailing);
+        }
+        if failures.dead_letter
+            && !self.is_held
+            && self.dispatcher.policy.is_out_of_attempts(self.history.counts())
+        {
+            return Some(Stall::DeadLetterFailing);
+        }
+        if failures.read && !self.is_held && self.paused().is_none() {
+            return Some(Stall::ReadsFailing { corrupt_id: failures.corrupt_id });
+        }
+        self.poison()
+            .or_else(|| self.blocked_key())
+            .or_else(|| self.stuck_consumer())
+            .or_else(|| self.paused())
+            .or_else(|| self.window_full())
+    }
+
+    /// Returns the connected clients whose key shard contains the message.
+    fn eligible_clients(&self) -> impl Iterator<Item = &ClientStatus> {
+        self.clients
+            .iter()
+            .filter(|status| status.report.shard.is_none_or(|shard| shard.contains(self.history.key)))
+    }
+
+    fn since_attempt_ms(&self) -> u64 {
+        self.now_ms.saturating_sub(self.dispatcher.activity.oldest().attempted_ms)
+    }
+
+    /// Returns the connected client that holds the message or has let it time out, and how long it has been silent.
+    fn silent_client(&self) -> Option<(&Client, &ClientActivity, u64)> {
+        let client = ClientTable::key(self.history.unanswered_by()?);
+        self.clients.iter().find(|status| status.client == *client)?;
+        let activity = self.dispatcher.activity.clients().get(client)?;
+        Some((client, activity, self.now_ms.saturating_sub(activity.silent_since_ms?)))
+    }
+
+    /// Returns the number of messages that `client` holds, or that have timed out with it.
+    fn unanswered(&self, client: &Client) -> u64 {
+        let histories = self.dispatcher.outstanding.histories();
+        let own =
+            histories.filter(|(history, _)| history.unanswered_by().map(ClientTable::key) == Some(client));
+        own.map(|(_, count)| count).sum()
+    }
+
+    /// Returns the time that a client may take for a message. That is the ack deadline, but less if other messages
+    /// wait, because many subscriptions have a generous deadline. A client that has finished long jobs gets more.
+    fn processing_time_ms(&self, activity: &ClientActivity) -> u64 {
+        let Dispatcher { policy, outstanding, buffer, .. } = self.dispatcher;
+        let others_wait = buffer.next() <= self.watermark || outstanding.pending_len() > 0;
+        let limit_ms = if others_wait { PROCESSING_WITH_BACKLOG_MS } else { u64::MAX };
+        policy.ack_deadline_ms.clamp(STALL_AFTER_MS, limit_ms).max(2 * activity.longest_silence_ms)
+    }
+
+    fn missing_client(&self) -> Stall {
+        let shard = self.clients.first().and_then(|status| status.report.shard);
+        match shard.zip(self.history.key) {
+            Some((KeyShard { count, .. }, key)) => {
+                Stall::MissingShard(KeyShard { index: KeyShard::index_of(key, count), count })
+            }
+            None => Stall::NoConsumer,
+        }
+    }
+
+    fn poison(&self) -> Option<Stall> {
+        if self.history.reported_attempts() < POISON_ATTEMPTS || self.is_client_hung() {
+            return None;
+        }
+        // The attempts of a message that follows another one of its key are not counted.
+        let histories = self.dispatcher.outstanding.histories();
+        let failing = histories.filter(|(history, _)| history.counts().deliveries >= POISON_ATTEMPTS);
+        Some(Stall::PoisonMessage { others: failing.map(|(_, count)| count).sum::<u64>().saturating_sub(1) })
+    }
+
+    /// Returns whether the redeliveries are the client's fault, because it lets every message time out.
+    fn is_client_hung(&self) -> bool {
+        let Dispatcher { policy, acks, buffer, .. } = self.dispatcher;
+        self.silent_client().is_some_and(|(client, _, silent_ms)| {
+            let has_acked_later = acks.missing(self.id..buffer.next()).next() != Some(self.id..buffer.next());
+            let is_stream = matches!(client, Client::Stream(_));
+            silent_ms >= policy.ack_deadline_ms
+                && ((policy.batches_by_client(client) && self.unanswered(client) > 1)
+                    || (is_stream && !has_acked_later))
+        })
+    }
+
+    fn blocked_key(&self) -> Option<Stall> {
+        let (waiting, holder) = self.dispatcher.outstanding.blocked_by_key(self.id)?;
+        let is_overdue = match holder.and_then(|holder| self.dispatcher.activity.clients().get(holder)) {
+            Some(activity) => self.since_attempt_ms() >= self.processing_time_ms(activity),
+            // A retry delay after a timeout is the effect of a stuck consumer.
+            None => self.silent_client().is_none(),
+        };
+        let is_wanted = self.eligible_clients().any(|status| status.pause().is_none());
+        (is_overdue && is_wanted).then(|| Stall::BlockedKey { waiting, holder: holder.cloned() })
+    }
+
+    fn stuck_consumer(&self) -> Option<Stall> {
+        let (client, activity, silent_ms) = self.silent_client()?;
+        (silent_ms >= self.processing_time_ms(activity)).then(|| Stall::StuckConsumer {
+            client: client.clone(),
+            unacknowledged: self.unanswered(client),
+            silent_ms,
+        })
+    }
+
+    fn paused(&self) -> Option<Stall> {
+        let is_processed = self.is_held || self.silent_client().is_some();
+        let all_paused = self.eligible_clients().all(|status| status.pause().is_some());
+        let first = self.eligible_clients().next().filter(|_| all_paused && !is_processed)?;
+        Some(Stall::Paused(Box::new(first.clone())))
+    }
+
+    fn window_full(&self) -> Option<Stall> {
+        let next = self.dispatcher.buffer.next();
+        (next <= self.watermark && next.saturating_since(self.id) >= DELIVERY_WINDOW_MAX)
+            .then_some(Stall::WindowFull)
+    }
+}
