@@ -163,8 +163,62 @@ groups:
           summary: "The probe and the push servers in {{ $labels.datacenter }} disagree on the fraction of bad pushes by {{ $value | humanizePercentage }}"
           runbook: docs/operations/alerts.md#trunklineprobeandserversdisagree
 
+  # Every pop server reports the lag of the whole cluster, so lags are aggregated with `max`. Only a limited number of
+  # subscriptions have their own series. If none of them fires an alert, the part after `or on ()` checks the others.
+  - name: trunkline-subscriptions
+    rules:
+      - alert: TrunklineSubscriptionBehind
+        expr: >-
+          max by (topic, consumer) (trunkline_subscription_lag_seconds{topic!~"trunkline-probe\\..*"}) > 900
+          or on () max(trunkline_subscriptions_omitted_lag_max_seconds) > 900
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ with $labels.topic }}Consumer {{ $labels.consumer }} of topic {{ . }}{{ else }}A subscription{{ end }} is {{ $value | humanizeDuration }} behind"
+          runbook: docs/operations/alerts.md#trunklinesubscriptionbehind
+      - alert: TrunklineDeadLettersGrowing
+        expr: >-
+          sum by (topic, consumer) (increase(trunkline_subscription_dead_letters_total[15m])) > 0
+          or on () sum(increase(trunkline_pop_dead_letters_total{outcome="moved"}[15m])) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "Messages that {{ with $labels.topic }}consumer {{ $labels.consumer }} of topic {{ . }}{{ else }}a subscription{{ end }} cannot process are moving to a dead-letter topic"
+          runbook: docs/operations/alerts.md#trunklinedeadlettersgrowing
+      - alert: TrunklineLagNotMeasured
+        expr: >-
+          max(trunkline_subscriptions_lag_complete) == 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "No pop server can measure the lag of all subscriptions"
+          runbook: docs/operations/alerts.md#trunklinelagnotmeasured
+
   - name: trunkline-causes
     rules:
+      - alert: TrunklineNoLeader
+        expr: >-
+          max by (group) (trunkline_raft_has_leader) == 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "The Raft group {{ $labels.group }} has no leader"
+          runbook: docs/operations/alerts.md#trunklinenoleader
+      # A rolling restart moves each leader a few times.
+      - alert: TrunklineFrequentElections
+        expr: >-
+          max by (group) (increase(trunkline_raft_leader_changes_total[30m])) > 10
+        labels: { severity: ticket }
+        annotations:
+          summary: "The leader of the Raft group {{ $labels.group }} has changed more than 10 times in 30 minutes"
+          runbook: docs/operations/alerts.md#trunklinefrequentelections
+      - alert: TrunklineMixedVersions
+        expr: >-
+          count(group by (version, commit) (trunkline_build_info)) > 1
+        for: 4h
+        labels: { severity: ticket }
+        annotations:
+          summary: "The cluster has been running {{ $value }} different builds for 4 hours"
+          runbook: docs/operations/alerts.md#trunklinemixedversions
       - alert: TrunklineSubscriptionStale
         expr: >-
           max(trunkline_probe_subscriptions{trend="stale"}) > 0
@@ -252,7 +306,7 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has found messages that are corrupt on every replica"
           runbook: docs/operations/alerts.md#trunklinerecordslost
-      # An automatic issuer must renew earlier than this. deploy/kubernetes/cert-manager renews with 45 days left.
+      # An automatic issuer must renew earlier than this. With the Helm chart, cert-manager renews with 45 days left.
       - alert: TrunklineCertificateExpiresInAMonth
         expr: >-
           trunkline_tls_certificate_expiry_timestamp_seconds - time() < 30 * 86400

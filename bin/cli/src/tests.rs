@@ -128,8 +128,15 @@ fn metadata_router() -> Router {
                 topic_id,
                 options: Some(TopicOptions::default()),
             };
+            let stats = trunkline_client::api::TopicStats {
+                retained_messages: 12,
+                retained_bytes: 3 << 20,
+                messages_per_second: 0.25,
+                bytes_per_second: 100.0,
+            };
             Ok(ListTopicsResponse {
                 topics: vec![topic("a", 7), topic("orders", 65_543)],
+                stats: [("orders".to_owned(), stats)].into(),
                 ..Default::default()
             })
         })

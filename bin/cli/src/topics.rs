@@ -177,7 +177,11 @@ impl Stats {
     }
 
     /// Returns the number of messages, the size, and the messages and bytes per second, as text.
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rate is a small positive number")]
+    #[allow(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "a rate is a small positive number"
+    )]
     fn cells(self) -> [String; 4] {
         [
             self.retained_messages.to_string(),
@@ -298,7 +302,8 @@ async fn list(
 ) -> Result<(), Failure> {
     let client = context.client(connection)?;
     let mut request = ListTopicsRequest { prefix, with_stats: true, ..ListTopicsRequest::default() };
-    let mut table = output::table(&["topic", "id", "ack", "messages", "size", "messages/s", "bytes/s"], &[1, 3, 4, 5, 6]);
+    let mut table =
+        output::table(&["topic", "id", "ack", "messages", "size", "messages/s", "bytes/s"], &[1, 3, 4, 5, 6]);
     loop {
         let page = client.list_topics(&request).await?;
         for topic in page.topics.iter().filter(|topic| probes.shows(&topic.name, &request.prefix)) {
@@ -308,7 +313,8 @@ async fn list(
                 output::json(context, &Line { stats, ..line(topic, &options, None) })?;
             } else {
                 let names = [topic.name.clone(), topic.topic_id.to_string(), level(&options).to_owned()];
-                table.add_row(names.into_iter().chain(stats.map_or(["?"; 4].map(String::from), Stats::cells)));
+                table
+                    .add_row(names.into_iter().chain(stats.map_or(["?"; 4].map(String::from), Stats::cells)));
             }
         }
         request.page_token = page.next_page_token;

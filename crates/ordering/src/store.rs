@@ -10,7 +10,7 @@
 //! - [`PendingAppends`] decides when a push is acknowledged.
 //! - [`LogRollover`] starts a new origin log after an outage.
 //! - [`PendingPayloads`] holds records whose large payload has not arrived yet.
-//! - [`SizeTracker`] measures topics that have a retention size.
+//! - [`SizeTracker`] measures the size of a topic.
 //! - [`UnknownTopics`] detects records whose topic is never created.
 //!
 //! **Invariant** (I3): IDs are accepted only if they continue their topic, and records only if they continue

@@ -5,8 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
-use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{
+    DescriptorEncoder, EncodeGaugeValue, EncodeLabelSet, EncodeMetric, MetricEncoder, NoLabelSet, text,
+};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Metric, Registry};
 
@@ -21,6 +25,29 @@ pub fn computed_gauge(read: impl Fn() -> u64 + Send + Sync + 'static) -> impl Me
 /// Returns a counter that calls `read` whenever the registry is encoded.
 pub fn computed_counter(read: impl Fn() -> u64 + Send + Sync + 'static) -> impl Metric {
     Computed { kind: MetricType::Counter, read }
+}
+
+/// Returns a gauge in seconds, with fractions, that calls `read` whenever the registry is encoded.
+pub fn computed_seconds(read: impl Fn() -> Duration + Send + Sync + 'static) -> impl Metric {
+    Seconds(Box::new(read))
+}
+
+struct Seconds(Box<dyn Fn() -> Duration + Send + Sync>);
+
+impl EncodeMetric for Seconds {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        encoder.encode_gauge(&(self.0)().as_secs_f64())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Gauge
+    }
+}
+
+impl fmt::Debug for Seconds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Seconds")
+    }
 }
 
 struct Computed<F> {
@@ -45,6 +72,67 @@ impl<F: Fn() -> u64> EncodeMetric for Computed<F> {
 impl<F> fmt::Debug for Computed<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Computed").field("kind", &self.kind).finish_non_exhaustive()
+    }
+}
+
+/// Returns a collector that calls `write` whenever the registry is encoded. Use it for metrics whose series come and
+/// go, such as those of topics: a series exists only as long as `write` reports it.
+pub fn collector(
+    write: impl Fn(&mut MetricWriter<'_>) -> fmt::Result + Send + Sync + 'static,
+) -> Box<dyn Collector> {
+    Box::new(FnCollector(write))
+}
+
+struct FnCollector<F>(F);
+
+impl<F: Fn(&mut MetricWriter<'_>) -> fmt::Result + Send + Sync + 'static> Collector for FnCollector<F> {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        (self.0)(&mut MetricWriter(encoder))
+    }
+}
+
+impl<F> fmt::Debug for FnCollector<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("FnCollector")
+    }
+}
+
+/// Writes the metrics of a [`collector`]. Its methods fail only if the output cannot be written.
+///
+/// Label values are not escaped. Names of topics and consumers are safe, because they contain no special characters.
+#[derive(Debug)]
+pub struct MetricWriter<'a>(DescriptorEncoder<'a>);
+
+impl MetricWriter<'_> {
+    /// Writes a gauge without labels.
+    pub fn gauge(&mut self, name: &str, help: &str, value: impl EncodeGaugeValue) -> fmt::Result {
+        self.0.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
+    }
+
+    /// Writes a gauge that has one series for each pair of labels and value.
+    pub fn gauges(
+        &mut self,
+        name: &str,
+        help: &str,
+        series: impl IntoIterator<Item = (impl EncodeLabelSet, impl EncodeGaugeValue)>,
+    ) -> fmt::Result {
+        let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        series
+            .into_iter()
+            .try_for_each(|(labels, value)| encoder.encode_family(&labels)?.encode_gauge(&value))
+    }
+
+    /// Like [`Self::gauges`], for a counter. The encoder appends `_total` to `name`.
+    pub fn counters(
+        &mut self,
+        name: &str,
+        help: &str,
+        series: impl IntoIterator<Item = (impl EncodeLabelSet, u64)>,
+    ) -> fmt::Result {
+        let mut encoder = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
+        series.into_iter().try_for_each(|(labels, value)| {
+            encoder.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&value, None)
+        })
     }
 }
 

@@ -294,6 +294,8 @@ pub const TRIM_TOPICS_CHECKED_MAX: usize = 1 << 14;
 /// Maximum number of topics whose subscription positions an ordering group's leader queries at the same time. The
 /// leader needs the positions to expire messages of topics that keep them until they are acknowledged.
 pub const POSITION_QUERIES_MAX: usize = 256;
+/// Maximum number of topics, or messages of topics, that one call asks a store to describe.
+pub const TOPIC_QUERIES_MAX: usize = 256;
 /// Maximum number of subscriptions whose acknowledgements a pop server commits in one call to a position group.
 pub const COMMITS_PER_CALL_MAX: usize = 256;
 /// Maximum number of changed topics in a store's once-per-second progress report to an ordering group.

@@ -12,6 +12,7 @@ mod index_fetch;
 pub(crate) mod index_serve;
 pub(crate) mod input;
 pub(crate) mod logs;
+pub(crate) mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -11,7 +11,7 @@ use crate::blobs::input::BlobInput;
 
 use crate::catchup::input::CatchUpInput;
 use crate::error::WorkerStopped;
-use crate::read::input::ReadInput;
+use crate::read::input::{DescribeInput, ReadInput};
 use crate::repair::input::RepairInput;
 
 use crate::replication::input::ReplicationInput;
@@ -34,6 +34,7 @@ pub(crate) enum Input {
     Append(AppendInput),
     Blob(BlobInput),
     CatchUp(CatchUpInput),
+    Describe(DescribeInput),
     Read(ReadInput),
     Repair(RepairInput),
     Replication(ReplicationInput),
@@ -55,6 +56,7 @@ impl_from!(
     Append(AppendInput),
     Blob(BlobInput),
     CatchUp(CatchUpInput),
+    Describe(DescribeInput),
     Read(ReadInput),
     Repair(RepairInput),
     Replication(ReplicationInput),

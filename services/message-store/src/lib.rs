@@ -12,7 +12,7 @@
 //! | `replication` | Sends records to followers, and accepts records from sources. |
 //! | `sequencing` | Reports durable records to a voter, and indexes the order events that assign their IDs. |
 //! | `read` | Serves reads from pop servers. |
-//! | `retention` | Measures topics, and deletes trimmed records from disk. |
+//! | `retention` | Measures topics, records the results in `usage`, and deletes trimmed records from disk. |
 //!
 //! The other components handle less common cases:
 //!
@@ -55,6 +55,7 @@ mod service;
 mod state;
 mod stats;
 mod stream_queue;
+mod usage;
 mod worker;
 
 use std::sync::Arc;
@@ -78,6 +79,7 @@ use metrics::Metrics;
 use repair::Repairer;
 use rpc_context::RpcContext;
 use stats::StoreStats;
+use usage::TopicUsage;
 use worker::{Worker, WorkerInit};
 
 /// How long draining waits for pending pushes to get their results.
@@ -103,6 +105,7 @@ pub async fn start(
     let layout = Layout::new(ctx.map(), me).ok_or(StartError::NotInMap(me))?;
     let recovered = disk::recover::recover(&*storage, &layout, me, ctx.identity.incarnation).await?;
     let (handle, inputs, wake) = WorkerHandle::new();
+    let usage = TopicUsage::register(metrics, options.metrics_topics_max);
     let metrics = Metrics::register(metrics);
     let stats = Arc::new(StoreStats::default());
     let repairer = Repairer::new(ctx.clone(), handle.clone(), storage.clone(), metrics.clone());
@@ -133,6 +136,7 @@ pub async fn start(
         chunk_disk,
         metrics,
         stats: stats.clone(),
+        usage,
     };
     process.spawn("replaced", replaced::stop_when_replaced(init.ctx.clone()));
     let worker = Worker::new(init, storage);

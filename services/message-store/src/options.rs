@@ -23,6 +23,9 @@ pub struct Options {
     /// Minimum: 1 second.
     #[serde(with = "humantime_serde")]
     pub reclaim_interval: Duration,
+    /// The maximum number of topics for which this store exports metrics with a `topic` label. Half of them are the
+    /// busiest topics, and the rest are the largest. With 0, no metric names a topic. Default: 250.
+    pub metrics_topics_max: usize,
 }
 
 impl Default for Options {
@@ -32,6 +35,7 @@ impl Default for Options {
             catch_up_bytes: ByteSize::mib(4),
             disk_reads_max: 32,
             reclaim_interval: Duration::from_secs(600),
+            metrics_topics_max: 250,
         }
     }
 }

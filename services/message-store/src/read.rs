@@ -4,9 +4,10 @@
 //! request is kept, so the window bounds the memory that a slow reader can occupy.
 //!
 //! [`lookup`] answers from memory, on the worker. The RPC's own task ([`stream`]) reads older messages
-//! ([`cold`]) and commit times ([`times`]) from disk.
+//! ([`cold`]) and commit times ([`times`]) from disk. [`describe`] reports the state of many topics at once.
 
 pub(crate) mod cold;
+pub(crate) mod describe;
 mod disk_permits;
 pub(crate) mod input;
 mod lookup;

@@ -96,6 +96,8 @@ pub(crate) struct Replication {
     followers: BTreeMap<NodeId, FollowerConnection>,
     follower: Follower<LogNo>,
     sources: BTreeMap<NodeId, Connection<ReplicateRequest>>,
+    /// See [`Self::take_missing_on_connect`].
+    missing_on_connect: u64,
     /// The task that connects to each peer, and the address that it uses.
     tasks: BTreeMap<NodeId, (Arc<str>, TaskGuard)>,
     /// Buffers for the output of the state machines. They are empty between flushes.
@@ -119,6 +121,7 @@ impl Replication {
             followers: BTreeMap::new(),
             follower: Follower::new(ctx.identity.incarnation),
             sources: BTreeMap::new(),
+            missing_on_connect: 0,
             tasks: BTreeMap::new(),
             source_output: Vec::new(),
             follower_output: Vec::new(),
@@ -245,6 +248,11 @@ impl Replication {
             behind_ms: u64::try_from(lag.time.as_millis()).unwrap_or(u64::MAX),
         })
         .collect()
+    }
+
+    /// Returns the largest number of records that this store lacked when a source connected, since the previous call.
+    pub(crate) fn take_missing_on_connect(&mut self) -> u64 {
+        std::mem::take(&mut self.missing_on_connect)
     }
 
     /// Checks that `incarnation` is the newest one of `node`. The error is a conflicting incarnation that
@@ -387,7 +395,7 @@ impl Replication {
         let incarnation = connection.incarnation;
         if let Err(other) = self.check_incarnation(store, node, incarnation) {
             if other.counter == incarnation.counter {
-                tracing::warn!(%node, %incarnation, %other, "rejecting a follower: two processes have this incarnation counter");
+                tracing::warn!(peer = %node, %incarnation, %other, "rejecting a follower: two processes have this incarnation counter");
             }
             return reject(&connection, replicate_rejected::Reason::OtherIncarnation(other.into()));
         }
@@ -409,11 +417,11 @@ impl Replication {
         match self.apply_follower_frame(store, node, incarnation.counter, frame) {
             Ok(()) => return,
             Err(FollowerError::Malformed(malformed)) => {
-                tracing::warn!(%node, %malformed, "closing a follower's stream after a malformed message");
+                tracing::warn!(peer = %node, %malformed, "closing a follower's stream after a malformed message");
             }
             Err(FollowerError::RolledBack(rollback)) => {
                 let Rollback { log, acknowledged_end, current_end } = rollback;
-                tracing::warn!(%node, %incarnation, %log, %acknowledged_end, %current_end, "rejecting a follower: its disk was rolled back");
+                tracing::warn!(peer = %node, %incarnation, %log, %acknowledged_end, %current_end, "rejecting a follower: its disk was rolled back");
                 if let Some(connection) = self.follower_connection(node, stream) {
                     reject(connection, messages::disk_behind(rollback));
                 }
@@ -617,7 +625,7 @@ impl Replication {
         let Some(source) = self.sources.get(&node).filter(|source| source.stream == stream) else { return };
         if let Err(malformed) = self.apply_source_frame(store, blobs, node, source.incarnation.counter, frame)
         {
-            tracing::warn!(%node, %malformed, "closing the stream from a source after a malformed message");
+            tracing::warn!(peer = %node, %malformed, "closing the stream from a source after a malformed message");
             self.sources.remove(&node); // The stream closes and its task reconnects.
             self.follower.close(node);
         }
@@ -646,6 +654,8 @@ impl Replication {
         }
         if frame.announced {
             self.follower.on_announcements_done(store, node, store.now());
+            let missing: u64 = self.follower.lag(store, store.now()).iter().map(|lag| lag.records).sum();
+            self.missing_on_connect = self.missing_on_connect.max(missing);
         }
         for records in frame.records {
             self.accept_records(store, blobs, node, counter, records)?;

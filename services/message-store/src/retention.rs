@@ -1,6 +1,6 @@
 //! Applies retention on this store. The ordering groups decide what expires, and commit it as trims.
 //!
-//! - [`sizes`] measures the topics that have a retention size, so that their groups can trim them.
+//! - [`sizes`] measures the topics, for statistics and so that their groups can trim them to a retention size.
 //! - [`purge`] deletes trimmed and discarded records from disk, and reclaims the space.
 
 pub(crate) mod input;

@@ -8,16 +8,16 @@ use trunkline_types::{Role, Sequence, TopicId};
 use trunkline_wire::convert::number;
 use trunkline_wire::internal::{
     AppendRequest, AppendResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
-    FetchRecordRequest, FetchRecordResponse, ReadPayloadRequest, ReadPayloadResponse, ReadRequest,
-    ReadResponse, ReadsRequest, ReadsResponse, ReplicateRequest, ReplicateResponse, ResolveRequest,
-    ResolveResponse, StoreFindTimeRequest, StoreFindTimeResponse, StoreFindTopicRequest,
-    StoreFindTopicResponse, UploadRequest, UploadResponse,
+    DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse,
+    ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse, ReadsRequest, ReadsResponse,
+    ReplicateRequest, ReplicateResponse, ResolveRequest, ResolveResponse, StoreFindTimeRequest,
+    StoreFindTimeResponse, StoreFindTopicRequest, StoreFindTopicResponse, UploadRequest, UploadResponse,
 };
 
 use crate::disk::rows;
 use crate::error::StoreError;
 use crate::read::input::ReadInput;
-use crate::read::{self, cold, times};
+use crate::read::{self, cold, describe, times};
 use crate::rpc_context::RpcContext;
 use crate::{append, blobs, catchup, convert, replication};
 
@@ -120,6 +120,15 @@ impl StoreService for Server {
         self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
         let _permit = self.rpc.acquire_disk_permit().await?;
         times::find(&*self.rpc.storage, &self.rpc.handle, &request).await
+    }
+
+    async fn describe_topics(
+        &self,
+        _: CallContext,
+        request: DescribeTopicsRequest,
+    ) -> Result<DescribeTopicsResponse, StoreError> {
+        self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
+        describe::serve(&self.rpc, &request.queries).await
     }
 }
 

@@ -24,6 +24,7 @@ use crate::blobs::Blobs;
 use crate::blobs::chunks::ChunkDisk;
 use crate::blobs::fetch::PayloadFetcher;
 use crate::catchup::CatchUp;
+use crate::catchup::progress::{CatchUpLog, Sample};
 use crate::disk::loader::{LoadPurpose, LoadResult};
 use crate::disk::recover::Recovered;
 use crate::disk::write_batcher::BatchCompletion;
@@ -34,7 +35,7 @@ use crate::layout::Layout;
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::publish;
-use crate::read::Readers;
+use crate::read::{Readers, describe};
 use crate::repair::{self, Repairer};
 use crate::replication::Replication;
 use crate::retention::purge::Purger;
@@ -42,6 +43,7 @@ use crate::retention::sizes::TopicSizes;
 use crate::sequencing::Sequencer;
 use crate::state::{Effect, StoreState};
 use crate::stats::StoreStats;
+use crate::usage::TopicUsage;
 
 /// The maximum number of inputs received in one batch.
 const INPUT_BATCH_MAX: usize = 256;
@@ -64,6 +66,7 @@ pub(crate) struct WorkerInit {
     pub(crate) chunk_disk: ChunkDisk,
     pub(crate) metrics: Metrics,
     pub(crate) stats: Arc<StoreStats>,
+    pub(crate) usage: TopicUsage,
 }
 
 /// The event loop of a message store, and its components.
@@ -75,6 +78,7 @@ pub(crate) struct Worker {
     readers: Readers,
     blobs: Blobs,
     catch_up: CatchUp,
+    catch_up_log: CatchUpLog,
     purger: Purger,
     sizes: TopicSizes,
 
@@ -99,8 +103,9 @@ impl Worker {
             init.recovered;
         let fetcher = PayloadFetcher::new(ctx.clone(), handle.clone(), init.chunk_disk);
         let buckets = layout.assigned.len();
+        let mut store =
+            StoreState::new(layout, catalog, effects, &storage, options.record_cache_bytes.as_usize());
         let mut worker = Self {
-            store: StoreState::new(layout, catalog, effects, &storage, options.record_cache_bytes.as_usize()),
             coordinator: Coordinator::new(
                 ctx.clone(),
                 shutdown.clone(),
@@ -126,8 +131,10 @@ impl Worker {
             readers: Readers::new(ctx.clone(), diverged.clone(), metrics.clone(), wake.clone()),
             blobs: Blobs::new(ctx.clone(), metrics.clone(), fetcher, unsequenced),
             catch_up: CatchUp::new(ctx.clone(), handle.clone(), storage.clone(), diverged, metrics.clone()),
+            catch_up_log: CatchUpLog::default(),
             purger: Purger::new(ctx.clone(), handle, metrics.clone(), storage, options.reclaim_interval),
-            sizes: TopicSizes::default(),
+            sizes: TopicSizes::new(&mut store, init.usage),
+            store,
             flush_timer: FlushTimer::new(ctx.batching.clone()),
             ctx,
             shutdown,
@@ -211,6 +218,9 @@ impl Worker {
                     |log, end| self.coordinator.waits_below(log, end),
                     input,
                 );
+            }
+            Input::Describe(input) => {
+                describe::on_input(store, &mut self.sizes, |group| self.catch_up.is_copying(group), input);
             }
             Input::Read(input) => {
                 self.readers.on_input(store, &|group| self.catch_up.is_copying(group), input)
@@ -414,6 +424,20 @@ impl Worker {
         self.purger.retry_deferred();
         self.purger.reclaim_space();
         self.publish();
+        self.log_catch_up();
+    }
+
+    fn log_catch_up(&mut self) {
+        let status = self.stats.status();
+        let store = status.store.unwrap_or_default();
+        let connected = status.replication.iter().filter(|source| source.connected);
+        let sample = Sample {
+            missing: store.records_missing.max(connected.map(|source| source.records_behind).sum()),
+            missing_on_connect: self.replication.take_missing_on_connect(),
+            copied: self.metrics.replicated_in.get(),
+            indexes_copying: store.indexes_copying,
+        };
+        self.catch_up_log.update(self.store.now(), sample);
     }
 
     fn publish(&mut self) {

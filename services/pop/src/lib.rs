@@ -118,27 +118,9 @@ pub async fn start(
     let metrics = Metrics::new(registry);
     let access = AccessControl::new(ctx.clone(), metrics.quota_rejections.clone());
     let peers = PeerSelector::new(ctx.clone());
-    let table = DispatcherTable::new(options.subscriptions_max, metrics.dispatched.clone());
-    let (topic_changes, subscription_changes) = invalidation::watch(&ctx, &table);
-    let topic_client = TopicClient::new(peers.clone(), topic_changes);
-    let topics = TopicResolver::new(topic_client, TOPICS_CACHED_MAX, options.auto_create_topics);
-    let positions = PositionClient::new(peers.clone(), subscription_changes);
-    let stores = StoreClient::new(peers.clone(), metrics.clone());
-    let dead_letters = DeadLetterPublisher::new(peers.clone(), topics.clone(), access.clone());
-    let dispatch = DispatchRouter::new(WorkerContext {
-        ctx: ctx.clone(),
-        positions: positions.clone(),
-        stores: stores.clone(),
-        topics: topics.clone(),
-        dead_letters,
-        table: table.clone(),
-        memory: MemoryBudget::new(options.buffer_bytes_max.as_u64()),
-        metrics: metrics.clone(),
-        counts: DeliveryCountTable::register(registry, options.metrics_subscriptions_max),
-        shutdown: shutdown.clone(),
-        clock_origin: Instant::now(),
-        idle_timeout: options.idle_timeout,
-    });
+    let context = worker_context(&peers, &access, &options, &shutdown, &metrics, registry);
+    let WorkerContext { topics, positions, stores, .. } = context.clone();
+    let dispatch = DispatchRouter::new(context);
     let starts = StartResolver::new(stores.clone());
     let administration = SubscriptionAdmin {
         access: access.clone(),
@@ -193,6 +175,39 @@ pub async fn start(
         metrics,
     };
     Ok(into_service(public, internal, shutdown))
+}
+
+/// Creates the clients of the other services, and the state that all workers share.
+fn worker_context(
+    peers: &PeerSelector,
+    access: &Arc<AccessControl>,
+    options: &Options,
+    shutdown: &Shutdown,
+    metrics: &Metrics,
+    registry: &mut Registry,
+) -> WorkerContext {
+    let ctx = peers.ctx();
+    let table = DispatcherTable::new(options.subscriptions_max, metrics.dispatched.clone());
+    let (topic_changes, subscription_changes) = invalidation::watch(ctx, &table);
+    let topic_client = TopicClient::new(peers.clone(), topic_changes);
+    let topics = TopicResolver::new(topic_client, TOPICS_CACHED_MAX, options.auto_create_topics);
+    let positions = PositionClient::new(peers.clone(), subscription_changes);
+    let stores = StoreClient::new(peers.clone(), metrics.clone());
+    let dead_letters = DeadLetterPublisher::new(peers.clone(), topics.clone(), access.clone());
+    WorkerContext {
+        ctx: ctx.clone(),
+        positions,
+        stores,
+        topics,
+        dead_letters,
+        table,
+        memory: MemoryBudget::new(options.buffer_bytes_max.as_u64()),
+        metrics: metrics.clone(),
+        counts: DeliveryCountTable::register(registry, options.metrics_subscriptions_max),
+        shutdown: shutdown.clone(),
+        clock_origin: Instant::now(),
+        idle_timeout: options.idle_timeout,
+    }
 }
 
 /// Returns the routers of both gRPC services, and the hook that releases all subscriptions when the server drains.

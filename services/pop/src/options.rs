@@ -26,6 +26,14 @@ pub struct Options {
     /// s. Default: 10 minutes.
     #[serde(with = "humantime_serde")]
     pub idle_timeout: Duration,
+    /// The time between two measurements of the lag of all subscriptions, for the metrics. At least 1 s. Default:
+    /// 10 s.
+    #[serde(with = "humantime_serde")]
+    pub lag_refresh_interval: Duration,
+    /// The maximum number of subscriptions for which this server exports a metric with `topic` and `consumer` labels.
+    /// Those with the greatest lag, or the most dead letters and redeliveries, are exported. With 0, no metric names a
+    /// subscription. Default: 500.
+    pub metrics_subscriptions_max: usize,
 }
 
 impl Default for Options {
@@ -35,6 +43,8 @@ impl Default for Options {
             subscriptions_max: 100_000,
             buffer_bytes_max: ByteSize::mib(512),
             idle_timeout: Duration::from_secs(600),
+            lag_refresh_interval: Duration::from_secs(10),
+            metrics_subscriptions_max: 500,
         }
     }
 }
@@ -50,6 +60,9 @@ impl Options {
         }
         if self.idle_timeout < Duration::from_secs(1) {
             return Err(StartError::Options("idle-timeout: must be at least 1s"));
+        }
+        if self.lag_refresh_interval < Duration::from_secs(1) {
+            return Err(StartError::Options("lag-refresh-interval: must be at least 1s"));
         }
         Ok(())
     }

@@ -103,6 +103,20 @@ pub(crate) struct ListFilter<'a> {
     pub(crate) consumer: &'a str,
 }
 
+/// Subscriptions of one position group.
+#[derive(Debug)]
+pub(crate) struct Listing {
+    pub(crate) subscriptions: Vec<StoredSubscription>,
+    /// Whether a voter that supplied them was behind its leader, or had none.
+    pub(crate) is_stale: bool,
+}
+
+/// Returns the highest ID up to which all IDs are acknowledged.
+pub(crate) fn position(stored: &StoredSubscription) -> u64 {
+    let first = stored.acknowledged.first().filter(|range| range.from <= stored.start_id);
+    first.map_or(stored.start_id, |range| range.to.max(stored.start_id)) - 1
+}
+
 /// The client of the position groups, shared by all handlers and workers.
 pub(crate) struct PositionClient {
     peers: PeerSelector,
@@ -378,11 +392,11 @@ impl PositionClient {
         after: (String, String),
         limit: usize,
         deadline: Instant,
-    ) -> Result<Vec<StoredSubscription>, PopError> {
+    ) -> Result<Listing, PopError> {
         let host = self.peers.ctx();
         let voters = self.peers.voters(group);
         let (mut after_topic, mut after_consumer) = after;
-        let mut found = Vec::new();
+        let (mut found, mut is_stale) = (Vec::new(), false);
         loop {
             let request = PositionListRequest {
                 envelope: Some(host.envelope()),
@@ -396,12 +410,13 @@ impl PositionClient {
                 limit: u32::try_from(limit - found.len()).unwrap_or(u32::MAX),
             };
             let page = self.peers.call(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?;
+            is_stale |= page.stale;
             // A voter of an earlier version ignores the prefix.
             found.extend(
                 page.subscriptions.into_iter().filter(|listed| listed.topic.starts_with(filter.prefix)),
             );
             if !page.more || found.len() >= limit {
-                return Ok(found);
+                return Ok(Listing { subscriptions: found, is_stale });
             }
             (after_topic, after_consumer) = (page.scanned_topic, page.scanned_consumer);
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_cluster::topics::{CreationLocks, Reach, TopicResolver};
@@ -221,7 +221,9 @@ impl SubscriptionHandler {
         deadline: Instant,
     ) -> Result<Vec<StoredSubscription>, PopError> {
         let pages = (0..self.ctx.map().position_groups).map(|group| {
-            self.positions.list(GroupId::position(group), filter, after.clone(), limit, deadline)
+            self.positions
+                .list(GroupId::position(group), filter, after.clone(), limit, deadline)
+                .map_ok(|listing| listing.subscriptions)
         });
         futures::stream::iter(pages).buffered(CONCURRENCY_MAX).try_concat().await
     }

@@ -9,6 +9,7 @@ use trunkline_ports::NodeContext;
 use trunkline_runtime::Shutdown;
 
 use crate::dead_letters::DeadLetterPublisher;
+use crate::delivery_counts::DeliveryCountTable;
 use crate::memory::MemoryBudget;
 use crate::metrics::Metrics;
 use crate::positions::PositionClient;
@@ -26,6 +27,7 @@ pub(crate) struct WorkerContext {
     pub(crate) table: Arc<DispatcherTable>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) metrics: Metrics,
+    pub(crate) counts: DeliveryCountTable,
     pub(crate) shutdown: Shutdown,
     /// The origin of the dispatchers' millisecond clock. It is shared so that their periodic commits coincide
     /// and can be batched.

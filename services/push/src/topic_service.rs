@@ -92,7 +92,11 @@ impl TopicService for TopicHandlers {
             let now = UNIX_EPOCH + Duration::from_millis(self.0.node.process.wall_clock_ms());
             return Ok(ListTopicsResponse { as_of: Some(now.into()), ..ListTopicsResponse::default() });
         }
-        Ok(merge(parts, size))
+        let mut page = merge(parts, size);
+        if request.with_stats {
+            page.stats = stores::stats(self.0.topics.client(), &page.topics, until).await;
+        }
+        Ok(page)
     }
 
     /// Creates a topic. Returns an existing topic if it has the same options, and `ALREADY_EXISTS` if its options differ.
@@ -113,7 +117,7 @@ impl TopicService for TopicHandlers {
         Ok(CreateTopicResponse { topic: Some(topic) })
     }
 
-    /// Returns a topic with its watermark and its earliest retained message ID.
+    /// Returns a topic with its watermark, its earliest retained message ID, its size and its rates.
     async fn get_topic(
         &self,
         call: CallContext,
@@ -141,10 +145,12 @@ impl TopicService for TopicHandlers {
             found = client.find_confirmed(&name, until).await?;
         }
         let topic = found.topic.ok_or_else(|| not_found(format!("there is no topic {name}")))?;
-        let ids =
-            stores::readable_ids(&self.0.node, TopicId(topic.topic_id), MessageId(found.next_id), until)
-                .await?;
-        Ok(GetTopicResponse { topic: Some(topic), watermark: ids.end().0, earliest: ids.start().0 })
+        let (ids, mut stats) = futures::join!(
+            stores::readable_ids(&self.0.node, TopicId(topic.topic_id), MessageId(found.next_id), until),
+            stores::stats(client, std::slice::from_ref(&topic), until)
+        );
+        let (ids, stats) = (ids?, stats.remove(&topic.name));
+        Ok(GetTopicResponse { topic: Some(topic), watermark: ids.end().0, earliest: ids.start().0, stats })
     }
 
     /// Updates the options in the request's mask, or all options if the mask is empty.
@@ -183,6 +189,9 @@ impl TopicService for TopicHandlers {
         let _call = self.0.admission.enter()?;
         let (name, until) = (self.managed_topic(&call, request.topic)?, respond_by(call.deadline));
         let response = self.0.topics.client().delete(&name, until).await?;
+        if response.deleted {
+            tracing::info!(topic = %name, "deleted a topic");
+        }
         self.0.topics.client().await_visible(&name, response.index, until).await?;
         Ok(DeleteTopicResponse { deleted: response.deleted })
     }
@@ -232,6 +241,7 @@ fn merge(parts: Vec<OrderListTopicsResponse>, size: usize) -> ListTopicsResponse
         topics,
         next_page_token: next_page_token.unwrap_or_default(),
         as_of: as_of.or(Some(Timestamp::default())),
+        ..ListTopicsResponse::default()
     }
 }
 

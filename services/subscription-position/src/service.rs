@@ -254,6 +254,7 @@ impl PositionService for PositionServer {
         let id = GroupId::from_u32(request.group).ok_or(Malformed("group"))?;
         let member = self.groups.get(id)?;
         member.catch_up(request.min_index).await?;
+        let stale = !member.group.is_current();
         let topic = if request.topic.is_empty() { None } else { Some(convert::topic(request.topic)?) };
         let consumer =
             if request.consumer.is_empty() { None } else { Some(convert::consumer(request.consumer)?) };
@@ -269,7 +270,7 @@ impl PositionService for PositionServer {
         let more = page.next_after.is_some();
         let (scanned_topic, scanned_consumer) =
             page.next_after.map(|(topic, consumer)| (topic.into(), consumer.into())).unwrap_or_default();
-        Ok(PositionListResponse { subscriptions, more, scanned_topic, scanned_consumer })
+        Ok(PositionListResponse { subscriptions, more, scanned_topic, scanned_consumer, stale })
     }
 }
 

@@ -13,7 +13,9 @@ use crate::markdown::{Markdown, code};
 use crate::page::{self, description};
 
 /// The title of each section and the name prefix of its metrics. The first match counts.
-const SECTIONS: [(&str, &str); 12] = [
+const SECTIONS: [(&str, &str); 14] = [
+    ("Subscriptions", "trunkline_subscription"),
+    ("Topics", "trunkline_topic"),
     ("Client listener", "trunkline_client_"),
     ("Push", "trunkline_push_"),
     ("Pop", "trunkline_pop_"),
@@ -30,7 +32,8 @@ const SECTIONS: [(&str, &str); 12] = [
 /// The labels that identify the node, and the histogram bound.
 const IMPLICIT_LABELS: [&str; 4] = ["node", "role", "datacenter", "le"];
 /// The labels whose values depend on the cluster or on its history.
-const OPEN_LABELS: [&str; 4] = ["at", "from", "to", "reason"];
+const OPEN_LABELS: &[&str] =
+    &["at", "from", "to", "reason", "topic", "consumer", "group", "peer_datacenter", "version", "commit"];
 
 #[derive(Default)]
 struct Metric<'a> {
@@ -111,8 +114,14 @@ async fn secured_metrics() -> String {
 #[tokio::test]
 async fn page_is_current() {
     let dev = Dev::start_with("none", &["--probe"]).await;
-    // These series are the last to appear, because their labels come from the cluster map.
-    let last = ["trunkline_probe_operations_total{", "trunkline_message_store_replication_lag_seconds{"];
+    // These series are the last to appear, because their labels come from the cluster map and from the probes.
+    let last = [
+        "trunkline_probe_operations_total{",
+        "trunkline_message_store_replication_lag_seconds{",
+        "trunkline_subscription_lag_seconds{",
+        "trunkline_subscription_redeliveries_total{",
+        "trunkline_topic_bytes_total{",
+    ];
     let text = eventually(Duration::from_secs(60), "all nodes to export their metrics", async || {
         Some(dev.page("/metrics")).filter(|text| last.iter().all(|series| text.contains(series)))
     })

@@ -53,7 +53,14 @@ async fn lag_fails_for_unknown_names() {
 async fn list_prints_table_or_json() {
     let fixture = Fixture::new();
     let (_, out, _) = fixture.run("topics list").await;
-    assert_eq!(out, "TOPIC      ID  ACK\na           7  local\norders  65543  local\n");
+    assert_eq!(
+        Vec::from_iter(out.lines()),
+        [
+            "TOPIC      ID  ACK    MESSAGES     SIZE  MESSAGES/S  BYTES/S",
+            "a           7  local         ?        ?           ?        ?",
+            "orders  65543  local        12  3.0 MiB        0.25    100 B",
+        ]
+    );
     let (_, out, _) = fixture.run("topics list --json").await;
     assert_eq!(
         out.lines().next(),

@@ -1,13 +1,19 @@
-//! Measures a topic's messages for size-based retention. Sizes are summed in chunks of consecutive IDs, so
-//! the trim point is accurate to within one chunk.
+//! Measures a topic's messages, for size-based retention and for statistics. Sizes are summed in chunks of
+//! consecutive IDs, so the trim point is accurate to within one chunk.
+//!
+//! A topic without a retention size is measured only for statistics. Its chunks are larger and may hold estimates,
+//! so they are marked as approximate and never decide a trim.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use trunkline_types::MessageId;
 
 /// A chunk is full at the retention size divided by this number, clamped to the bounds below.
 const CHUNKS_PER_LIMIT: u64 = 64;
-/// The minimum bounds the number of chunks. The maximum bounds how much a restart must count again.
+/// Without a retention size, a chunk is full at the topic's current size divided by this number.
+const CHUNKS_PER_TOPIC: u64 = 16;
+/// The minimum bounds the number of chunks. The maximum bounds how far a topic can exceed its retention size.
 const CHUNK_BYTES_MIN: u64 = 16 << 10;
 const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
@@ -21,6 +27,8 @@ pub struct SizeChunk {
     pub end: MessageId,
     /// The total size of the messages, in bytes.
     pub bytes: u64,
+    /// Whether any of the messages was counted while the topic had no retention size.
+    pub is_approximate: bool,
 }
 
 /// The sizes of a topic's retained messages, used to find those that exceed its retention size.
@@ -32,21 +40,24 @@ pub struct SizeTracker {
     bytes: u64,
     /// The first ID that has not been counted.
     next: MessageId,
+    /// The first ID whose size has not been saved to disk.
+    unsaved_from: MessageId,
 }
 
 impl SizeTracker {
-    /// Starts counting at message ID `first`, for a topic with a retention size of `limit` bytes.
+    /// Starts counting at message ID `first`, for a topic with a retention size of `limit` bytes. A limit of 0 means
+    /// that the topic has none.
     pub fn new(limit: u64, first: MessageId) -> Self {
-        Self { limit, chunks: VecDeque::new(), bytes: 0, next: first }
+        Self { limit, chunks: VecDeque::new(), bytes: 0, next: first, unsaved_from: first }
     }
 
     /// Restores a tracker at startup. `limit` and `first` are as for [`Self::new`].
     ///
-    /// `full` holds the chunks that were saved to disk, in ID order. Each chunk is the total size of a range of
+    /// `saved` holds the chunks that were saved to disk, in ID order. Each chunk is the total size of a range of
     /// consecutive messages. If the ranges have a gap, only the chunks after the last gap are kept.
-    pub fn recover(limit: u64, first: MessageId, full: impl IntoIterator<Item = SizeChunk>) -> Self {
+    pub fn recover(limit: u64, first: MessageId, saved: impl IntoIterator<Item = SizeChunk>) -> Self {
         let mut sizes = Self::new(limit, first);
-        for chunk in full {
+        for chunk in saved {
             if chunk.first != sizes.next {
                 (sizes.bytes, sizes.chunks) = (0, VecDeque::new());
             }
@@ -54,17 +65,25 @@ impl SizeTracker {
             sizes.bytes += chunk.bytes;
             sizes.chunks.push_back(chunk);
         }
+        sizes.unsaved_from = sizes.next;
         sizes
     }
 
-    /// Returns the retention size in bytes.
+    /// Returns the retention size in bytes, or 0 if there is none.
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// Sets the retention size in bytes.
+    /// Sets the retention size in bytes. Check [`Self::needs_recount`] afterward.
     pub fn set_limit(&mut self, limit: u64) {
         self.limit = limit;
+    }
+
+    /// Returns whether the topic has a retention size and approximate chunks. The caller must then delete the saved
+    /// chunks, and count the topic again with a new tracker.
+    pub fn needs_recount(&self) -> bool {
+        // Approximate chunks come last, because a recount precedes every exact chunk that could follow them.
+        self.limit > 0 && self.chunks.back().is_some_and(|last| last.is_approximate)
     }
 
     /// Returns the first message ID that the tracked sizes cover, or `None` if they cover no message.
@@ -77,21 +96,44 @@ impl SizeTracker {
         self.next
     }
 
-    /// Adds the size of the topic's next message. Sizes are summed in chunks of consecutive messages. If this
-    /// message fills its chunk, returns the chunk, which the caller must save to disk.
-    pub fn add(&mut self, bytes: u64) -> Option<SizeChunk> {
-        let full = (self.limit / CHUNKS_PER_LIMIT).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
-        let id = self.next;
-        self.next += 1;
+    /// Adds the topic's next `count` messages, which have a total size of `bytes`.
+    pub fn add(&mut self, count: u64, bytes: u64) {
+        let is_approximate = self.limit == 0;
+        let full = if is_approximate {
+            (self.bytes / CHUNKS_PER_TOPIC).max(CHUNK_BYTES_MIN)
+        } else {
+            (self.limit / CHUNKS_PER_LIMIT).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
+        };
+        let first = self.next;
+        self.next += count;
         self.bytes += bytes;
         match self.chunks.back_mut() {
             Some(last) if last.bytes < full => {
                 last.end = self.next;
                 last.bytes += bytes;
+                last.is_approximate |= is_approximate;
             }
-            _ => self.chunks.push_back(SizeChunk { first: id, end: self.next, bytes }),
+            _ => self.chunks.push_back(SizeChunk { first, end: self.next, bytes, is_approximate }),
         }
-        self.chunks.back().copied().filter(|last| last.bytes >= full)
+    }
+
+    /// Returns the chunks that have changed since the last call. The caller must save them to disk, where each
+    /// replaces the chunk with the same first ID.
+    pub fn take_unsaved(&mut self) -> Vec<SizeChunk> {
+        let from = std::mem::replace(&mut self.unsaved_from, self.next);
+        self.chunks.range(self.chunks.partition_point(|chunk| chunk.end <= from)..).copied().collect()
+    }
+
+    /// Returns the size in bytes of the topic's readable messages, whose IDs are `ids`. Call [`Self::trim`] first.
+    ///
+    /// A chunk that has partly expired counts in proportion to its remaining messages. Messages that have not been
+    /// counted are assumed to have the mean size.
+    pub fn retained_bytes(&self, ids: Range<MessageId>) -> u64 {
+        let Some(oldest) = self.chunks.front() else { return 0 };
+        let expired =
+            scale(oldest.bytes, ids.start.saturating_since(oldest.first), oldest.end - oldest.first);
+        let counted = self.next.saturating_since(ids.start.max(oldest.first));
+        scale(self.bytes.saturating_sub(expired), ids.end.saturating_since(ids.start), counted)
     }
 
     /// Stops tracking the messages with IDs below `below`, because they have expired. Sizes are summed in chunks of
@@ -105,7 +147,12 @@ impl SizeTracker {
 
     /// Returns the ID below which messages can be removed because the topic is larger than its retention size. The
     /// remaining messages still add up to at least the retention size, so the topic may stay slightly above it.
+    ///
+    /// Returns 1 if the topic has no retention size, or needs a recount.
     pub fn excess_below(&self) -> MessageId {
+        if self.limit == 0 || self.needs_recount() {
+            return MessageId::FIRST;
+        }
         let mut left = self.bytes;
         let mut below = self.chunks.front().map_or(MessageId::FIRST, |first| first.first);
         for chunk in &self.chunks {
@@ -119,6 +166,12 @@ impl SizeTracker {
     }
 }
 
+/// Returns `bytes * part / whole`, or 0 if `whole` is 0.
+fn scale(bytes: u64, part: u64, whole: u64) -> u64 {
+    let scaled = (u128::from(bytes) * u128::from(part)).checked_div(u128::from(whole)).unwrap_or(0);
+    u64::try_from(scaled).unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -128,8 +181,9 @@ mod tests {
     #[test]
     fn excess_is_accurate_to_one_chunk() {
         let mut sizes = SizeTracker::new(1 << 20, MessageId(5));
-        let full: Vec<SizeChunk> = (0..2_000).filter_map(|_| sizes.add(KIB)).collect();
-        assert_eq!(full[0], SizeChunk { first: MessageId(5), end: MessageId(21), bytes: 16 * KIB });
+        (0..2_000).for_each(|_| sizes.add(1, KIB));
+        let oldest = sizes.take_unsaved()[0];
+        assert_eq!((oldest.first, oldest.end, oldest.bytes), (MessageId(5), MessageId(21), 16 * KIB));
         let excess_below = sizes.excess_below();
         let kept = (MessageId(2_005) - excess_below) * KIB;
         assert!((1 << 20..(1 << 20) + 17 * KIB).contains(&kept), "{kept} bytes are kept");
@@ -144,11 +198,13 @@ mod tests {
     #[test]
     fn recovery_keeps_contiguous_chunks() {
         let mut sizes = SizeTracker::new(1 << 20, MessageId(1));
-        let full: Vec<SizeChunk> = (0..1_999).filter_map(|_| sizes.add(KIB)).collect();
+        (0..1_990).for_each(|_| sizes.add(1, KIB));
+        let full = sizes.take_unsaved();
+        (0..9).for_each(|_| sizes.add(1, KIB));
         let mut recovered = SizeTracker::recover(1 << 20, MessageId(1), full.iter().copied());
         assert_eq!(recovered.next(), full.last().unwrap().end);
         while recovered.next() < sizes.next() {
-            recovered.add(KIB);
+            recovered.add(1, KIB);
         }
         assert_eq!(recovered.excess_below(), sizes.excess_below());
         let with_gap = full.iter().copied().filter(|chunk| chunk.first != MessageId(33));
@@ -163,7 +219,44 @@ mod tests {
         let mut sizes = SizeTracker::new(1 << 20, MessageId(1));
         sizes.trim(MessageId(100));
         assert_eq!((sizes.next(), sizes.excess_below()), (MessageId(100), MessageId(1)));
-        sizes.add(KIB);
+        sizes.add(1, KIB);
         assert_eq!(sizes.chunks.front().unwrap().first, MessageId(100));
+    }
+
+    #[test]
+    fn only_changed_chunks_are_saved() {
+        let mut sizes = SizeTracker::new(1 << 20, MessageId(1));
+        (0..20).for_each(|_| sizes.add(1, KIB));
+        assert_eq!((sizes.take_unsaved().len(), sizes.take_unsaved().len()), (2, 0));
+        sizes.add(1, KIB);
+        let changed: Vec<_> = sizes.take_unsaved().iter().map(|chunk| (chunk.first.0, chunk.end.0)).collect();
+        assert_eq!(changed, [(17, 22)]);
+    }
+
+    #[test]
+    fn retained_bytes_follow_trims() {
+        let mut sizes = SizeTracker::new(0, MessageId(1));
+        (0..100).for_each(|_| sizes.add(1, 1_000 * KIB));
+        (0..1_000_000).for_each(|_| sizes.add(1, KIB));
+        assert!(sizes.chunks.len() < 100, "{} chunks", sizes.chunks.len());
+        let end = sizes.next();
+        assert_eq!(sizes.retained_bytes(MessageId(1)..end), 1_100_000 * KIB);
+        sizes.trim(MessageId(500_101));
+        assert_eq!(sizes.retained_bytes(MessageId(500_101)..end), 500_000 * KIB);
+        assert_eq!(sizes.retained_bytes(MessageId(500_101)..end + 7), 500_007 * KIB, "7 are not counted yet");
+        sizes.trim(end);
+        assert_eq!(sizes.retained_bytes(end..end), 0);
+    }
+
+    #[test]
+    fn approximate_sizes_never_decide_a_trim() {
+        let mut sizes = SizeTracker::new(0, MessageId(1));
+        (0..10).for_each(|_| sizes.add(1_000, 1 << 30));
+        assert_eq!((sizes.excess_below(), sizes.needs_recount()), (MessageId(1), false));
+        let recovered = SizeTracker::recover(1 << 20, MessageId(1), sizes.take_unsaved());
+        sizes.set_limit(1 << 20);
+        for limited in [sizes, recovered] {
+            assert_eq!((limited.excess_below(), limited.needs_recount()), (MessageId(1), true));
+        }
     }
 }

@@ -163,7 +163,7 @@ impl FakeStore {
     }
 
     fn router(&self) -> Router {
-        let [append, upload, reads, payload, read, resolve, time, find] =
+        let [append, upload, reads, payload, read, resolve, time, find, describe] =
             std::array::from_fn(|_| self.clone());
         Router::new()
             .streaming(store_service::APPEND, move |_, requests, responses| {
@@ -185,6 +185,10 @@ impl FakeStore {
             .unary(store_service::RESOLVE, move |_, _| ready(Ok(resolve.state().resolved)))
             .unary(store_service::FIND_TIME, move |_, request| ready(Ok(time.topics.find_time(&request))))
             .unary(store_service::FIND_TOPIC, move |_, request| ready(Ok(find.find_topic(&request))))
+            .unary(store_service::DESCRIBE_TOPICS, move |_, request| {
+                let watermark_max = describe.state().watermark_max.unwrap_or(u64::MAX);
+                ready(Ok(describe.topics.describe_topics(&request.queries, watermark_max)))
+            })
     }
 
     fn find_topic(&self, request: &StoreFindTopicRequest) -> StoreFindTopicResponse {

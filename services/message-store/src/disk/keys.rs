@@ -60,7 +60,7 @@ pub(crate) const TIMES: ColumnFamily = ColumnFamily::new("times");
 pub(crate) const TRIMS: ColumnFamily = ColumnFamily::new("trims");
 /// (log number, first sequence) → a run of discarded records that has not been purged yet.
 pub(crate) const DISCARDED: ColumnFamily = ColumnFamily::new("voids");
-/// (topic, first ID) → (end ID, bytes), for topics with a retention size limit.
+/// (topic, first ID) → (end ID, bytes), and one more byte if the size is approximate.
 pub(crate) const SIZES: ColumnFamily = ColumnFamily::new("sizes");
 /// The format version and other small state. [`Meta`] lists the kinds of rows.
 pub(crate) const META: ColumnFamily = ColumnFamily::new("meta");
@@ -249,10 +249,16 @@ pub(crate) fn decode_discarded(value: &[u8]) -> Option<Discarded> {
     Some(Discarded { count: value.number()?, group: value.u16()?, index: value.u64()? })
 }
 
+pub(crate) fn size_chunk_value(chunk: &SizeChunk) -> Bytes {
+    let marker: &[u8] = if chunk.is_approximate { &[1] } else { &[] };
+    [&pair_value(chunk.end.0, chunk.bytes)[..], marker].concat().into()
+}
+
 /// Decodes a row of [`SIZES`].
 pub(crate) fn decode_size_chunk(key: &[u8], value: &[u8]) -> Option<SizeChunk> {
     let (end, bytes) = decode_pair(value)?;
-    Some(SizeChunk { first: MessageId(FieldReader(key.get(8..)?).u64()?), end: MessageId(end), bytes })
+    let first = MessageId(FieldReader(key.get(8..)?).u64()?);
+    Some(SizeChunk { first, end: MessageId(end), bytes, is_approximate: value.get(16) == Some(&1) })
 }
 
 pub(crate) fn record_value(record: &Record) -> Bytes {
@@ -357,8 +363,12 @@ mod tests {
         let discarded = Discarded { count: 2, group: 3, index: 4 };
         assert_eq!(discarded_value(&discarded)[..], [0, 0, 0, 0, 0, 0, 0, 2, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4]);
         assert_eq!(decode_discarded(&discarded_value(&discarded)), Some(discarded));
-        let counted = SizeChunk { first: MessageId(5), end: MessageId(7), bytes: 9 };
-        assert_eq!(decode_size_chunk(&id_key(TopicId(3), MessageId(5)), &pair_value(7, 9)), Some(counted));
+        let counted = SizeChunk { first: MessageId(5), end: MessageId(7), bytes: 9, is_approximate: false };
+        let key = id_key(TopicId(3), MessageId(5));
+        assert_eq!(decode_size_chunk(&key, &pair_value(7, 9)), Some(counted));
+        for chunk in [counted, SizeChunk { is_approximate: true, ..counted }] {
+            assert_eq!(decode_size_chunk(&key, &size_chunk_value(&chunk)), Some(chunk));
+        }
         let dedup_key = ProducerSeq { producer: ProducerId([7; 16]), sequence: 9 };
         let duplicates = OrderedRun { first_id: MessageId(0), producer_seq: Some(dedup_key), ..order };
         assert_eq!(order_value(&duplicates)[24..], [&[7; 16][..], &[0, 0, 0, 0, 0, 0, 0, 9]].concat());

@@ -27,6 +27,8 @@ const UNIT_BYTES_MAX: usize = 256 << 10;
 struct CachedRecord {
     topic: TopicId,
     value: Bytes,
+    /// The size of the record's body, so that measuring a topic decodes no record.
+    body_bytes: u64,
 }
 
 /// The cached consecutive records of one log.
@@ -89,7 +91,8 @@ impl RecentRecords {
         if cache.records.is_empty() {
             cache.base = seq;
         }
-        cache.records.push_back(CachedRecord { topic: TopicId(record.topic_id), value: value.clone() });
+        let (topic, body_bytes) = (TopicId(record.topic_id), record.body.len() as u64);
+        cache.records.push_back(CachedRecord { topic, value: value.clone(), body_bytes });
         self.bytes += bytes;
         match self.units.back_mut() {
             Some(unit) if unit.log == log && unit.bytes + bytes <= UNIT_BYTES_MAX => {
@@ -116,6 +119,16 @@ impl RecentRecords {
     pub(crate) fn get(&self, log: LogNo, seq: Sequence) -> Option<Record> {
         self.find(log, seq)
             .map(|cached| keys::decode_record(cached.value.clone()).expect("encoded by `push`"))
+    }
+
+    /// Returns the body sizes of a log's cached records from `seq` on, in bytes. Returns nothing if that record is
+    /// not cached.
+    pub(crate) fn body_sizes(&self, log: LogNo, seq: Sequence) -> impl Iterator<Item = u64> + '_ {
+        let records = self.logs.get(&log).and_then(|cache| {
+            let at = usize::try_from(seq.0.checked_sub(cache.base.0)?).ok()?;
+            (at < cache.records.len()).then(|| cache.records.range(at..))
+        });
+        records.into_iter().flatten().map(|cached| cached.body_bytes)
     }
 
     pub(crate) fn contains(&self, log: LogNo, seq: Sequence) -> bool {

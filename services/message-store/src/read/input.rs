@@ -5,7 +5,8 @@ use trunkline_ordering::store::{IndexRun, LogNo};
 use trunkline_ports::Span;
 use trunkline_types::{LogId, MessageId, Sequence, TopicId};
 use trunkline_wire::internal::{
-    ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse, TaggedRead,
+    ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse, TaggedRead, TopicDescription,
+    TopicQuery,
 };
 
 use crate::error::StoreError;
@@ -33,6 +34,15 @@ pub(crate) enum ReadInput {
     Earliest { topic: TopicId, reply: oneshot::Sender<Option<MessageId>> },
     /// Returns the cached index runs of a message, or `None` if it is not readable here.
     LocateMessage { topic: TopicId, id: MessageId, reply: oneshot::Sender<Option<Vec<IndexRun>>> },
+}
+
+/// A request to describe topics.
+#[derive(Debug)]
+pub(crate) struct DescribeInput {
+    pub(crate) queries: Vec<TopicQuery>,
+    /// Receives one description per query. If commit times must be read from disk, it also receives a channel that
+    /// resolves when their rows are durable.
+    pub(crate) reply: oneshot::Sender<(Vec<TopicDescription>, Option<oneshot::Receiver<()>>)>,
 }
 
 /// The result of looking up a read in the worker's memory.

@@ -30,7 +30,7 @@ pub(crate) async fn replicate(ctx: NodeContext, handle: WorkerHandle, node: Node
     loop {
         if let Err(error) = replicate_once(&ctx, &handle, &mut dialer, node, &peer).await {
             if error.code() == Code::DataLoss {
-                tracing::warn!(%node, %error, "closing the replication stream because of corrupt data");
+                tracing::warn!(peer = %node, %error, "closing the replication stream because of corrupt data");
             } else {
                 tracing::debug!(%node, %error, "the replication stream from a source has ended");
             }

@@ -1,157 +1,299 @@
-//! Measures the topics that have a retention size limit.
+//! Measures the size of every topic, for its retention size limit and for [`TopicUsage`].
 //!
-//! Messages are counted as they become readable, from the cache or else from disk. Full size chunks are
-//! saved, so that a restart has little to count again.
+//! Messages are counted once a second, from the cache or else from disk. The sizes are saved, so that a restart
+//! has little to count again.
+//!
+//! A topic with a limit is counted exactly, because the result deletes messages. The others are measured only for
+//! statistics, which must not compete with readers for the disk. They therefore take turns to read, and a long run of
+//! uncached messages is estimated from samples.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
-use trunkline_ordering::store::{SizeChunk, SizeTracker, TopicIndex};
+use trunkline_ordering::store::{IndexRun, SizeChunk, SizeTracker, TopicIndex};
 use trunkline_types::{Lane, MessageId, TopicId};
 use trunkline_wire::Message as _;
-use trunkline_wire::v1::TopicOptions;
+use trunkline_wire::v1::{TopicOptions, TopicStats};
 
 use crate::disk::keys;
+use crate::disk::write_batcher::WriteBatcher;
 use crate::state::{Effect, StoreState};
+use crate::usage::{TopicUsage, Volume};
 
-/// The maximum number of cached messages counted per topic and second.
-const COUNTED_MAX: u64 = 100_000;
+/// The maximum number of cached messages of one topic that are counted at a time.
+const COUNTED_MAX: u64 = 200_000;
+/// The number of seconds between two saves of the sizes.
+const SAVE_EVERY: u64 = 10;
+/// The maximum number of concurrent disk reads for topics without a limit.
+const BACKGROUND_READS_MAX: usize = 2;
+/// The maximum number of messages in one such read.
+const SAMPLE_MESSAGES: u64 = 64;
+/// While a topic without a limit has more uncounted and uncached messages than this, each read is extrapolated to a
+/// quarter of them. Measuring a million messages then reads about 2,500.
+const EXACT_MESSAGES_MAX: u64 = 1_024;
 
+/// The measurement of one topic.
 #[derive(Debug)]
-enum SizeState {
-    /// The saved size chunks are being read.
-    Loading,
-    Counting {
-        sizes: SizeTracker,
-        /// Messages that are not in the cache are being read.
-        reading: bool,
-    },
+struct TopicSize {
+    sizes: SizeTracker,
+    /// False until the saved chunks have been read. `sizes` is a placeholder until then.
+    is_loaded: bool,
+    /// Whether a disk read is queued or in flight.
+    is_reading: bool,
+    /// The readable IDs at the last update.
+    ids: Range<MessageId>,
+    /// The result of [`TopicSizes::excess_below`] at the last update.
+    excess: (MessageId, u64),
+    /// Messages below this ID are not new traffic, because they precede the store's start or were counted before.
+    new_from: MessageId,
+    /// The new traffic that has not been passed to [`TopicUsage`] yet.
+    traffic: Volume,
 }
 
-/// The measured sizes of all topics that have a size limit.
-#[derive(Debug, Default)]
-pub(crate) struct TopicSizes(BTreeMap<TopicId, SizeState>);
-
-impl TopicSizes {
-    /// Returns the ID below which messages exceed the topic's size limit, and that limit in bytes. Returns
-    /// `(1, 0)` if the topic is not measured.
-    pub(crate) fn excess_below(&self, topic: TopicId) -> (MessageId, u64) {
-        match self.0.get(&topic) {
-            Some(SizeState::Counting { sizes, .. }) => (sizes.excess_below(), sizes.limit()),
-            Some(SizeState::Loading) | None => (MessageId::FIRST, 0),
+impl TopicSize {
+    fn new(is_loaded: bool, new_from: MessageId) -> Self {
+        Self {
+            sizes: SizeTracker::new(0, MessageId::FIRST),
+            is_loaded,
+            is_reading: false,
+            ids: MessageId::FIRST..MessageId::FIRST,
+            excess: (MessageId::FIRST, 0),
+            new_from,
+            traffic: Volume::default(),
         }
     }
 
+    fn is_current(&self, topic: &TopicIndex) -> bool {
+        self.ids == readable_ids(topic) && self.sizes.next() >= self.ids.end && self.excess.1 == limit(topic)
+    }
+
+    fn add(&mut self, messages: u64, bytes: u64) {
+        if self.sizes.next() >= self.new_from {
+            self.traffic += Volume { messages, bytes };
+        }
+        self.sizes.add(messages, bytes);
+        self.new_from = self.new_from.max(self.sizes.next());
+    }
+
+    /// Applies the topic's limit and its trims, and deletes the saved chunks that are no longer valid.
+    fn apply_retention(&mut self, batcher: &mut WriteBatcher, id: TopicId, topic: &TopicIndex) {
+        self.sizes.set_limit(limit(topic));
+        if self.sizes.needs_recount() {
+            self.sizes = SizeTracker::new(self.sizes.limit(), topic.earliest());
+            delete_chunks(batcher, id, MessageId::MAX);
+        }
+        let first = self.sizes.first();
+        self.sizes.trim(topic.earliest());
+        if self.sizes.first() != first {
+            delete_chunks(batcher, id, self.sizes.first().unwrap_or(self.sizes.next()));
+        }
+    }
+
+    /// Counts the readable messages that are in the cache. Returns `false` if it stopped at one that is not.
+    fn count_cached(&mut self, store: &StoreState, topic: &TopicIndex) -> bool {
+        let stop = readable_ids(topic).end.min(self.sizes.next() + COUNTED_MAX);
+        while self.sizes.next() < stop {
+            let from = self.sizes.next();
+            // The size of a large message must be read from disk.
+            let is_small =
+                |log| store.catalog.logs().get(log).is_some_and(|log| log.log_id.lane != Lane::LARGE);
+            let Some(run) = cached_run(store, topic, from).filter(|run| is_small(run.log)) else {
+                return false;
+            };
+            let ids = from.up_to(run.end().min(stop));
+            for (_, bytes) in ids.zip(store.recent.body_sizes(run.log, run.seq_of(from))) {
+                self.add(1, bytes);
+            }
+        }
+        true
+    }
+}
+
+/// The measured sizes of all topics.
+#[derive(Debug)]
+pub(crate) struct TopicSizes {
+    topics: BTreeMap<TopicId, TopicSize>,
+    /// The topics without a limit that wait for their turn to read.
+    queued: VecDeque<TopicId>,
+    /// The topics without a limit whose read is in flight.
+    reading: BTreeSet<TopicId>,
+    /// The topics whose sizes may have changed since the last save.
+    unsaved: BTreeSet<TopicId>,
+    seconds: u64,
+    usage: TopicUsage,
+}
+
+impl TopicSizes {
+    /// Starts to load the saved sizes of the topics that the store has recovered.
+    pub(crate) fn new(store: &mut StoreState, usage: TopicUsage) -> Self {
+        let recovered = store.catalog.topics().iter();
+        let topics = recovered.map(|(id, topic)| (id, TopicSize::new(false, topic.next_id()))).collect();
+        let (queued, reading, unsaved) = Default::default();
+        let mut sizes = Self { topics, queued, reading, unsaved, seconds: 0, usage };
+        for id in Vec::from_iter(sizes.topics.keys().copied()) {
+            sizes.update(store, id);
+        }
+        sizes
+    }
+
+    /// Returns the ID below which messages exceed the topic's size limit, and that limit in bytes. Returns
+    /// `(1, 0)` if the topic has no limit, or is not measured yet.
+    pub(crate) fn excess_below(&self, topic: TopicId) -> (MessageId, u64) {
+        self.topics.get(&topic).map_or((MessageId::FIRST, 0), |state| state.excess)
+    }
+
+    /// Returns the topic's current size and rates, or `None` if its saved sizes are still being loaded.
+    pub(crate) fn stats(&mut self, store: &mut StoreState, id: TopicId) -> Option<TopicStats> {
+        if self.needs_update(id, store.catalog.topic(id)?) {
+            self.update(store, id);
+        }
+        self.usage.stats(id)
+    }
+
     pub(crate) fn forget(&mut self, topic: TopicId) {
-        self.0.remove(&topic);
+        self.topics.remove(&topic);
+        self.usage.forget(topic);
     }
 
     /// Tracks changed limits and counts newly readable messages. Called once a second.
     pub(crate) fn each_second(&mut self, store: &mut StoreState) {
-        let limited = |(id, topic): (TopicId, &TopicIndex)| {
-            let limit = if topic.options.is_empty() { 0 } else { limit(topic) };
-            (limit > 0).then_some((id, limit))
-        };
-        let limits: BTreeMap<TopicId, u64> = store.catalog.topics().iter().filter_map(limited).collect();
-        let unlimited: Vec<TopicId> =
-            self.0.keys().copied().filter(|topic| !limits.contains_key(topic)).collect();
-        for topic in unlimited {
-            self.forget(topic);
-            let (from, to) = (keys::id_key(topic, MessageId(0)), keys::id_key(topic, MessageId::MAX));
-            store.batcher.edit_batch(|batch| batch.delete_range(keys::SIZES, from, to));
+        let changed = store.catalog.topics().iter().filter(|(id, topic)| self.needs_update(*id, topic));
+        for id in Vec::from_iter(changed.map(|(id, _)| id)) {
+            self.update(store, id);
         }
-        for (topic, limit) in limits {
-            match self.0.get_mut(&topic) {
-                None => {
-                    self.0.insert(topic, SizeState::Loading);
-                    store.loader.size_chunks(topic);
-                }
-                Some(SizeState::Loading) => {}
-                Some(SizeState::Counting { sizes, .. }) => {
-                    if sizes.limit() != limit {
-                        sizes.set_limit(limit);
-                        store.emit(Effect::TopicSizeChanged(topic));
-                    }
-                    self.count_topic(store, topic);
-                }
-            }
+        self.seconds += 1;
+        if self.seconds.is_multiple_of(SAVE_EVERY) {
+            self.save(&mut store.batcher);
         }
     }
 
     pub(crate) fn on_chunks_loaded(&mut self, store: &mut StoreState, id: TopicId, chunks: Vec<SizeChunk>) {
-        let Some(topic) = store.catalog.topic(id) else { return self.forget(id) };
-        let limit = limit(topic);
-        if limit == 0 {
-            return self.forget(id);
+        if let Some((state, topic)) = self.topics.get_mut(&id).zip(store.catalog.topic(id)) {
+            state.sizes = SizeTracker::recover(limit(topic), topic.earliest(), chunks);
+            (state.is_loaded, state.is_reading) = (true, false);
         }
-        let sizes = SizeTracker::recover(limit, topic.earliest(), chunks);
-        self.0.insert(id, SizeState::Counting { sizes, reading: false });
-        store.emit(Effect::TopicSizeChanged(id));
-        self.count_topic(store, id);
+        self.reading.remove(&id);
+        self.update(store, id);
+        self.start_queued_reads(store);
     }
 
     pub(crate) fn on_sizes_loaded(
         &mut self,
         store: &mut StoreState,
-        topic: TopicId,
+        id: TopicId,
         from: MessageId,
         bytes: &[u64],
     ) {
-        let Some(SizeState::Counting { sizes, reading }) = self.0.get_mut(&topic) else { return };
-        *reading = false;
-        if sizes.next() == from {
-            let full: Vec<SizeChunk> = bytes.iter().filter_map(|bytes| sizes.add(*bytes)).collect();
-            write_chunks(store, topic, &full);
-        }
-        // If nothing was read, the index rows may not be durable yet. The next periodic count retries.
-        if !bytes.is_empty() {
-            self.count_topic(store, topic);
-        }
-    }
-
-    /// Counts newly readable messages from the cache, and starts a disk read at the first one that is not
-    /// cached.
-    fn count_topic(&mut self, store: &mut StoreState, id: TopicId) {
-        let Some(topic) = store.catalog.topic(id) else { return };
-        let Some(SizeState::Counting { sizes, reading }) = self.0.get_mut(&id) else { return };
-        let before = sizes.excess_below();
-        sizes.trim(topic.earliest());
-        let (mut full, end) = (Vec::new(), topic.watermark() + 1);
-        let stop = end.min(sizes.next() + COUNTED_MAX);
-        while !*reading && sizes.next() < stop {
-            // The size of a large message must be read from disk.
-            let is_small =
-                |log| store.catalog.logs().get(log).is_some_and(|log| log.log_id.lane != Lane::LARGE);
-            let found = topic.find(sizes.next()).filter(|run| is_small(run.log));
-            let record = found.and_then(|run| store.recent.get(run.log, run.seq_of(sizes.next())));
-            match record {
-                Some(record) => full.extend(sizes.add(record.body.len() as u64)),
-                None => {
-                    *reading = true;
-                    store.loader.sizes(id, sizes.next(), end);
+        if let Some((state, topic)) = self.topics.get_mut(&id).zip(store.catalog.topic(id)) {
+            state.is_reading = false;
+            if state.sizes.next() == from && !bytes.is_empty() {
+                bytes.iter().for_each(|bytes| state.add(1, *bytes));
+                let uncounted = readable_ids(topic).end.saturating_since(state.sizes.next());
+                let is_cached = cached_run(store, topic, state.sizes.next()).is_some();
+                if state.sizes.limit() == 0 && uncounted > EXACT_MESSAGES_MAX && !is_cached {
+                    let (skipped, mean) = (uncounted / 4, bytes.iter().sum::<u64>() / bytes.len() as u64);
+                    state.add(skipped, skipped.saturating_mul(mean));
                 }
             }
         }
-        let (changed, first) = (sizes.excess_below() != before, sizes.first());
+        self.reading.remove(&id);
+        // If nothing was read, the index rows may not be durable yet. The next periodic count retries.
+        if !bytes.is_empty() {
+            self.update(store, id);
+        }
+        self.start_queued_reads(store);
+    }
 
-        if changed {
+    fn needs_update(&self, id: TopicId, topic: &TopicIndex) -> bool {
+        self.topics.get(&id).map_or(!topic.deleted, |state| topic.deleted || !state.is_current(topic))
+    }
+
+    /// Counts a topic's newly readable messages from the cache, and requests a disk read at the first one that is not
+    /// cached. Publishes the result.
+    fn update(&mut self, store: &mut StoreState, id: TopicId) {
+        let Some(topic) = store.catalog.topic(id).filter(|topic| !topic.deleted) else {
+            return self.forget(id);
+        };
+        // A topic that was not recovered has no saved sizes.
+        let state = self.topics.entry(id).or_insert_with(|| TopicSize::new(true, MessageId::FIRST));
+        let (limit, excess_before) = (limit(topic), state.excess);
+        let mut needs_read = !state.is_reading;
+        if state.is_loaded {
+            state.apply_retention(&mut store.batcher, id, topic);
+            needs_read = needs_read && !state.count_cached(store, topic);
+            (state.ids, state.excess) = (readable_ids(topic), (state.sizes.excess_below(), limit));
+            let retained = Volume {
+                messages: state.ids.end.saturating_since(state.ids.start),
+                bytes: state.sizes.retained_bytes(state.ids.clone()),
+            };
+            self.usage.record(id, &topic.name, retained, std::mem::take(&mut state.traffic));
+            self.unsaved.insert(id);
+        }
+        if state.excess != excess_before {
             store.emit(Effect::TopicSizeChanged(id));
         }
-        write_chunks(store, id, &full);
-        if changed && let Some(first) = first {
-            let (from, to) = (keys::id_key(id, MessageId(0)), keys::id_key(id, first));
-            store.batcher.edit_batch(|batch| batch.delete_range(keys::SIZES, from, to));
+        if needs_read && limit > 0 {
+            self.start_read(store, id);
+        } else if needs_read {
+            state.is_reading = true;
+            self.queued.push_back(id);
+            self.start_queued_reads(store);
+        }
+    }
+
+    fn start_queued_reads(&mut self, store: &mut StoreState) {
+        while self.reading.len() < BACKGROUND_READS_MAX
+            && let Some(id) = self.queued.pop_front()
+        {
+            if self.start_read(store, id) {
+                self.reading.insert(id);
+            }
+        }
+    }
+
+    /// Starts to read a topic's saved chunks, or the sizes of its next messages. Returns `false` if there is nothing
+    /// to read.
+    fn start_read(&mut self, store: &mut StoreState, id: TopicId) -> bool {
+        let Some((state, topic)) = self.topics.get_mut(&id).zip(store.catalog.topic(id)) else {
+            return false;
+        };
+        let (from, end) = (state.sizes.next(), readable_ids(topic).end);
+        state.is_reading = !state.is_loaded || from < end;
+        if !state.is_loaded {
+            store.loader.size_chunks(id);
+        } else if from < end {
+            let until = if state.sizes.limit() > 0 { end } else { end.min(from + SAMPLE_MESSAGES) };
+            store.loader.sizes(id, from, until);
+        }
+        state.is_reading
+    }
+
+    fn save(&mut self, batcher: &mut WriteBatcher) {
+        for id in std::mem::take(&mut self.unsaved) {
+            for chunk in self.topics.get_mut(&id).into_iter().flat_map(|state| state.sizes.take_unsaved()) {
+                let (key, value) = (keys::id_key(id, chunk.first), keys::size_chunk_value(&chunk));
+                batcher.edit_batch(|batch| batch.put(keys::SIZES, key, value));
+            }
         }
     }
 }
 
 /// Returns a topic's retention size limit in bytes, or 0 if it has none.
 fn limit(topic: &TopicIndex) -> u64 {
-    if topic.deleted { 0 } else { TopicOptions::decode(&topic.options[..]).map_or(0, |o| o.retention_bytes) }
+    TopicOptions::decode(&topic.options[..]).map_or(0, |options| options.retention_bytes)
 }
 
-fn write_chunks(store: &mut StoreState, topic: TopicId, full: &[SizeChunk]) {
-    for chunk in full {
-        let value = keys::pair_value(chunk.end.0, chunk.bytes);
-        store.batcher.edit_batch(|batch| batch.put(keys::SIZES, keys::id_key(topic, chunk.first), value));
-    }
+fn readable_ids(topic: &TopicIndex) -> Range<MessageId> {
+    topic.earliest()..topic.watermark() + 1
+}
+
+/// Returns the index run of message `id`, if that run and the message's record are in memory.
+fn cached_run(store: &StoreState, topic: &TopicIndex, id: MessageId) -> Option<IndexRun> {
+    topic.find(id).filter(|run| store.recent.contains(run.log, run.seq_of(id)))
+}
+
+/// Deletes a topic's saved chunks that start below the ID `below`.
+fn delete_chunks(batcher: &mut WriteBatcher, topic: TopicId, below: MessageId) {
+    let (from, to) = (keys::id_key(topic, MessageId(0)), keys::id_key(topic, below));
+    batcher.edit_batch(|batch| batch.delete_range(keys::SIZES, from, to));
 }

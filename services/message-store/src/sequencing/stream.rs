@@ -147,5 +147,8 @@ async fn ready_voter(ctx: &NodeContext, voters: &[Arc<str>], current: usize, sta
 async fn is_ready(ctx: &NodeContext, voter: &Arc<str>) -> bool {
     let peer = Peer::new(voter.clone(), TrafficClass::Calls);
     let until = CallOptions::until(Instant::now() + PROBE_TIMEOUT);
-    ctx.network.call(&peer, GET_STATUS, &GetStatusRequest {}, until).await.is_ok_and(|status| status.ready)
+    ctx.network
+        .call(&peer, GET_STATUS, &GetStatusRequest { skip_stats: true }, until)
+        .await
+        .is_ok_and(|status| status.ready)
 }

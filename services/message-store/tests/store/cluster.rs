@@ -16,10 +16,11 @@ use trunkline_testkit::{
 use trunkline_types::{ClusterMap, LogId, Node, NodeId, ProducerSeq, Role, TopicId, checksum};
 use trunkline_wire::Status;
 use trunkline_wire::convert::from_producer_seq;
-use trunkline_wire::internal::store_service::{APPEND, FIND_TIME, READ, RESOLVE};
+use trunkline_wire::internal::store_service::{APPEND, DESCRIBE_TOPICS, FIND_TIME, READ, RESOLVE};
 use trunkline_wire::internal::{
-    AppendRecord, AppendRequest, AppendResponse, Barrier, Envelope, ReadRequest, ReadResponse, Record,
-    ReplicationStatus, ResolveRequest, ResolveResponse, StoreFindTimeRequest, StoreStatus, append_result,
+    AppendRecord, AppendRequest, AppendResponse, Barrier, DescribeTopicsRequest, Envelope, ReadRequest,
+    ReadResponse, Record, ReplicationStatus, ResolveRequest, ResolveResponse, StoreFindTimeRequest,
+    StoreStatus, TopicDescription, TopicQuery, append_result,
 };
 use trunkline_wire::v1::AckLevel;
 
@@ -313,6 +314,14 @@ impl Cluster {
         let response = call(&ctx.network, &address, FIND_TIME, &request).await.unwrap();
         assert!(!response.unknown_topic && !response.topic_deleted);
         (response.first_id, response.commit_time_ms)
+    }
+
+    /// Describes a topic, with the commit time of `message_id` unless that is 0.
+    pub(crate) async fn describe(&self, store: &str, topic: TopicId, message_id: u64) -> TopicDescription {
+        let (ctx, address) = self.client_context(store);
+        let queries = vec![TopicQuery { topic_id: topic.0, message_id }];
+        let request = DescribeTopicsRequest { envelope: Some(ctx.envelope()), queries };
+        call(&ctx.network, &address, DESCRIBE_TOPICS, &request).await.unwrap().topics[0]
     }
 
     pub(crate) async fn resolve(

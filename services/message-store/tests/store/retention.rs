@@ -307,3 +307,54 @@ async fn trimmed_runs_merge_into_one_row() {
     }
     cluster.assert_no_store_exited();
 }
+
+/// Waits until nyc reports this number of retained messages and bytes. Returns its rate in bytes per minute.
+async fn wait_for_size(cluster: &Cluster, topic: TopicId, messages: u64, bytes: u64) -> f64 {
+    eventually(LONG, &format!("{messages} messages of {bytes} bytes"), async || {
+        let stats = cluster.describe(NYC, topic, 0).await.stats?;
+        let is_expected = (stats.retained_messages, stats.retained_bytes) == (messages, bytes);
+        is_expected.then(|| (stats.bytes_per_second * 60.0).round())
+    })
+    .await
+}
+
+#[tokio::test(start_paused = true)]
+async fn size_survives_restarts_and_follows_trims() {
+    let mut cluster = three_stores().await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut pusher = cluster.pusher(NYC).await;
+    pusher.push(topic, &vec!["x".repeat(20_000); 10]).await;
+    pusher.push(topic, &vec!["x".repeat(100); 40]).await;
+    assert_eq!(wait_for_size(&cluster, topic, 50, 204_000).await, 204_000.0);
+    restart(&mut cluster, &[NYC]).await;
+    wait_for_size(&cluster, topic, 50, 204_000).await;
+    eventually(LONG, "saved sizes", async || (rows(&cluster, NYC, "sizes") == 11).then_some(())).await;
+    restart(&mut cluster, &[NYC]).await;
+    assert_eq!(wait_for_size(&cluster, topic, 50, 204_000).await, 0.0, "old messages are not traffic");
+    cluster.orderer.trim(topic, 21);
+    wait_for_size(&cluster, topic, 30, 3_000).await;
+    cluster.orderer.delete_topic(topic);
+    eventually(LONG, "the deletion", async || {
+        cluster.describe(NYC, topic, 0).await.topic_deleted.then_some(())
+    })
+    .await;
+    cluster.assert_no_store_exited();
+}
+
+#[tokio::test(start_paused = true)]
+async fn uncached_messages_are_sampled_until_a_limit_is_set() {
+    let mut cluster = three_stores().await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut pusher = cluster.pusher(NYC).await;
+    // The first sample has only large messages, so the estimate is too high.
+    pusher.push(topic, &vec!["x".repeat(1_000); 64]).await;
+    for _ in 0..10 {
+        pusher.push(topic, &vec!["x".repeat(10); 200]).await;
+    }
+    cluster.read_all(NYC, topic, 2_064).await;
+    restart(&mut cluster, &[NYC]).await;
+    // A quarter of the 2,000 small messages is assumed to be large.
+    wait_for_size(&cluster, topic, 2_064, 564 * 1_000 + 1_500 * 10).await;
+    cluster.orderer.limit_bytes(topic, 1 << 20);
+    wait_for_size(&cluster, topic, 2_064, 64 * 1_000 + 2_000 * 10).await;
+}

@@ -28,7 +28,7 @@ async fn listing_pages_through_all_groups() {
             cluster.client.call(&cluster.peer(), topic_service::CREATE_TOPIC, &request, call_options()).await;
         assert_eq!(created.expect("created").topic.expect("a topic").name, format!("t{n:02}"));
     }
-    let mut request = ListTopicsRequest { prefix: "t".to_owned(), page_size: 7, page_token: String::new() };
+    let mut request = ListTopicsRequest { prefix: "t".to_owned(), page_size: 7, ..Default::default() };
     let mut names = Vec::new();
     loop {
         let page =

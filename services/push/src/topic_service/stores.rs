@@ -1,5 +1,6 @@
 //! The parts of the topic calls that involve the topic's stores.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -10,14 +11,16 @@ use trunkline_placement::{replicas, replicas_in};
 use trunkline_ports::{NodeContext, Peer, TrafficClass, trace};
 use trunkline_types::limits::EXPIRY_CHECK_INTERVAL;
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::{ReadRequest, StoreFindTopicRequest, store_service};
+use trunkline_wire::internal::{ReadRequest, StoreFindTopicRequest, TopicQuery, store_service};
 use trunkline_wire::retry::is_retryable_elsewhere;
 use trunkline_wire::status::{reason, unavailable};
-use trunkline_wire::v1::{Topic, TopicOptions};
+use trunkline_wire::v1::{Topic, TopicOptions, TopicStats};
 use trunkline_wire::{Code, Message as _, Status};
 
 /// Time to wait for one store, in addition to the round trip.
 const STORE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time to wait for the sizes and rates of topics. A response without them is still useful.
+const STATS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Enough for a store's progress report and the leader's next trim, which are both due once a second. The wait must be
 /// bounded, because no message is trimmed while a datacenter is unreachable.
 const UPDATE_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -49,6 +52,23 @@ pub(super) async fn readable_ids(
         }
     }
     Err(unavailable(reason::UNREACHABLE, format!("no store of topic {topic} can be reached")))
+}
+
+/// Returns the sizes and rates of `topics` by name. Omits the topics for which no store reports them.
+pub(super) async fn stats(
+    client: &TopicClient,
+    topics: &[Topic],
+    deadline: Instant,
+) -> BTreeMap<String, TopicStats> {
+    let queries: Vec<_> =
+        topics.iter().map(|topic| TopicQuery { topic_id: topic.topic_id, message_id: 0 }).collect();
+    let described = client.describe(&queries, deadline.min(Instant::now() + STATS_TIMEOUT)).await;
+    let stats = topics.iter().zip(described).filter_map(|(topic, found)| {
+        let found = found?;
+        // The stores learn of a new topic just after the voters.
+        Some((topic.name.clone(), found.stats.or(found.unknown_topic.then(TopicStats::default))?))
+    });
+    stats.collect()
 }
 
 /// Returns a read that starts after the last message, so that the response contains only the topic's range of IDs.

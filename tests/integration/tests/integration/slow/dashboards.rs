@@ -27,14 +27,17 @@ fn queries(dashboard: &str) -> Vec<(String, String)> {
         targets.into_iter().map(move |target| (title.clone(), target["expr"].as_str().map(str::to_owned)))
     };
     let all = panels.iter().flat_map(targets);
-    all.map(|(title, expression)| (title, expression.expect("a target has an expression"))).collect()
+    all.map(|(title, expression)| {
+        (title, expression.expect("a target has an expression").replace("$topic", ".*"))
+    })
+    .collect()
 }
 
 #[tokio::test]
 async fn no_panel_is_empty() {
     let mut dev = Dev::start_with("none", &["--probe", "--secure"]).await;
     if let Some(prometheus) = Prometheus::start_secure(&[dev.admin(0)], RULES, &dev.data()).await {
-        for (title, expression) in ["slo.json", "system.json"].into_iter().flat_map(queries) {
+        for (title, expression) in ["slo.json", "system.json", "topics.json"].into_iter().flat_map(queries) {
             if title == EXPECTED_EMPTY {
                 // The query must still be valid.
                 prometheus.query(&expression);

@@ -1,0 +1,85 @@
+//! Serves `DescribeTopics`: the range of IDs, the size and the rates of many topics, and commit times.
+
+use tokio::sync::oneshot;
+use trunkline_types::limits::TOPIC_QUERIES_MAX;
+use trunkline_types::{MessageId, TopicId};
+use trunkline_wire::internal::{DescribeTopicsResponse, TopicDescription, TopicQuery};
+
+use crate::disk::rows;
+use crate::error::{StoreError, WorkerStopped};
+use crate::read::input::DescribeInput;
+use crate::retention::sizes::TopicSizes;
+use crate::rpc_context::RpcContext;
+use crate::state::StoreState;
+
+/// Handles the call. The worker describes the topics, and this task reads the older commit times from disk.
+pub(crate) async fn serve(
+    rpc: &RpcContext,
+    queries: &[TopicQuery],
+) -> Result<DescribeTopicsResponse, StoreError> {
+    if queries.len() > TOPIC_QUERIES_MAX {
+        return Err(StoreError::Invalid("queries", "must have at most 256 entries"));
+    }
+    let (mut topics, on_disk) =
+        rpc.handle.request(|reply| DescribeInput { queries: queries.to_vec(), reply }).await?;
+    if let Some(on_disk) = on_disk {
+        on_disk.await.map_err(|_| WorkerStopped)?;
+    }
+    for (query, found) in queries.iter().zip(&mut topics) {
+        let topic = TopicId(query.topic_id);
+        if rpc.diverged.check(topic.bucket()).is_err() {
+            *found = unavailable();
+        } else if lacks_time(query, found) {
+            let _permit = rpc.acquire_disk_permit().await?;
+            let row = rows::commit_time(&*rpc.storage, topic, MessageId(query.message_id)).await?;
+            found.commit_time_ms = row.map_or(0, |(_, ms)| ms);
+        }
+    }
+    Ok(DescribeTopicsResponse { topics })
+}
+
+/// Describes the topics from the worker's memory. `is_copying` returns whether the index of an ordering group is being
+/// copied to this store.
+pub(crate) fn on_input(
+    store: &mut StoreState,
+    sizes: &mut TopicSizes,
+    is_copying: impl Fn(u16) -> bool,
+    DescribeInput { queries, reply }: DescribeInput,
+) {
+    let describe = |query: &TopicQuery| {
+        let id = TopicId(query.topic_id);
+        if is_copying(store.catalog.groups().group_of(id.bucket())) {
+            return unavailable();
+        }
+        let topic_deleted = store.catalog.topics().is_deleted(id);
+        let Some(topic) = store.catalog.topic(id).filter(|_| !topic_deleted) else {
+            return TopicDescription { topic_deleted, unknown_topic: !topic_deleted, ..Default::default() };
+        };
+        let found = TopicDescription {
+            watermark: topic.watermark().0,
+            indexed: topic.next_id().0 - 1,
+            earliest: topic.earliest().0,
+            commit_time_ms: topic.recent_commit_time(MessageId(query.message_id)).unwrap_or(0),
+            ..Default::default()
+        };
+        TopicDescription { stats: sizes.stats(store, id), ..found }
+    };
+    let topics: Vec<TopicDescription> = queries.iter().map(describe).collect();
+    // If a message's row is not on disk yet, a lookup finds an earlier row, whose time can be days older.
+    let on_disk = queries.iter().zip(&topics).any(|(query, found)| lacks_time(query, found)).then(|| {
+        let (waiter, on_disk) = oneshot::channel();
+        store.batcher.notify_when_durable(waiter);
+        on_disk
+    });
+    // The caller may be gone.
+    let _ = reply.send((topics, on_disk));
+}
+
+/// Returns whether the query requests a commit time that this store has only on disk.
+fn lacks_time(query: &TopicQuery, found: &TopicDescription) -> bool {
+    found.commit_time_ms == 0 && (found.earliest.max(1)..=found.indexed).contains(&query.message_id)
+}
+
+fn unavailable() -> TopicDescription {
+    TopicDescription { unavailable: true, ..TopicDescription::default() }
+}

@@ -1,0 +1,196 @@
+//! The size and the traffic of each topic, for the topic API and for Prometheus.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::ops::AddAssign;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use prometheus_client::registry::Registry;
+use tokio::time::Instant;
+use trunkline_runtime::metrics::{MetricWriter, collector};
+use trunkline_types::TopicId;
+use trunkline_wire::v1::TopicStats;
+
+/// The time over which rates are averaged.
+const RATE_WINDOW: Duration = Duration::from_secs(60);
+/// Traffic within this time shares one entry of the window.
+const RATE_RESOLUTION: Duration = Duration::from_secs(1);
+
+/// A number of messages, and their total size.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Volume {
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
+}
+
+impl AddAssign for Volume {
+    fn add_assign(&mut self, other: Self) {
+        self.messages += other.messages;
+        self.bytes += other.bytes;
+    }
+}
+
+#[derive(Debug, Default)]
+struct Usage {
+    name: Arc<str>,
+    retained: Volume,
+    /// The traffic since the store started.
+    total: Volume,
+    /// The latest traffic, oldest first, with the time at which it was counted.
+    window: VecDeque<(Instant, Volume)>,
+}
+
+impl Usage {
+    /// Returns the traffic of the last [`RATE_WINDOW`].
+    fn recent(&self, now: Instant) -> Volume {
+        let mut sum = Volume::default();
+        let entries = self.window.iter().rev().take_while(|(at, _)| now.duration_since(*at) < RATE_WINDOW);
+        entries.for_each(|(_, traffic)| sum += *traffic);
+        sum
+    }
+}
+
+/// The usage of all topics of this store. The worker records it, and clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TopicUsage(Arc<Mutex<BTreeMap<TopicId, Usage>>>);
+
+impl TopicUsage {
+    /// Creates an empty table, and exports up to `topics_max` of its topics through `registry`.
+    pub(crate) fn register(registry: &mut Registry, topics_max: usize) -> Self {
+        let usage = Self::default();
+        let exported = usage.clone();
+        registry.register_collector(collector(move |out| exported.write_metrics(out, topics_max)));
+        usage
+    }
+
+    /// Sets a topic's retained volume, and adds the messages that are new since the last call.
+    pub(crate) fn record(&self, id: TopicId, name: &str, retained: Volume, traffic: Volume) {
+        let (mut topics, now) = (self.lock(), Instant::now());
+        let usage = topics.entry(id).or_default();
+        if *usage.name != *name {
+            usage.name = name.into();
+        }
+        usage.retained = retained;
+        usage.total += traffic;
+        while usage.window.front().is_some_and(|(at, _)| now.duration_since(*at) >= RATE_WINDOW) {
+            usage.window.pop_front();
+        }
+        match usage.window.back_mut() {
+            Some((at, latest)) if now.duration_since(*at) < RATE_RESOLUTION => *latest += traffic,
+            _ if traffic.messages > 0 => usage.window.push_back((now, traffic)),
+            _ => {}
+        }
+    }
+
+    pub(crate) fn forget(&self, id: TopicId) {
+        self.lock().remove(&id);
+    }
+
+    /// Returns `None` if nothing has been recorded for the topic.
+    pub(crate) fn stats(&self, id: TopicId) -> Option<TopicStats> {
+        let topics = self.lock();
+        let usage = topics.get(&id)?;
+        let recent = usage.recent(Instant::now());
+        Some(TopicStats {
+            retained_messages: usage.retained.messages,
+            retained_bytes: usage.retained.bytes,
+            messages_per_second: recent.messages as f64 / RATE_WINDOW.as_secs_f64(),
+            bytes_per_second: recent.bytes as f64 / RATE_WINDOW.as_secs_f64(),
+        })
+    }
+
+    /// Writes the metrics of at most `topics_max` topics: half of them are the busiest, and the rest the largest.
+    fn write_metrics(&self, out: &mut MetricWriter<'_>, topics_max: usize) -> fmt::Result {
+        struct Row {
+            name: Arc<str>,
+            retained: Volume,
+            total: Volume,
+            recent_bytes: u64,
+        }
+        let now = Instant::now();
+        let row = |usage: &Usage| Row {
+            name: usage.name.clone(),
+            retained: usage.retained,
+            total: usage.total,
+            recent_bytes: usage.recent(now).bytes,
+        };
+        let mut rows: Vec<Row> =
+            self.lock().values().filter(|usage| !usage.name.is_empty()).map(row).collect();
+        let (count, retained_bytes) = (rows.len(), rows.iter().map(|row| row.retained.bytes).sum::<u64>());
+        rows.sort_by_key(|row| Reverse((row.recent_bytes, row.retained.bytes)));
+        rows[topics_max.div_ceil(2).min(count)..].sort_by_key(|row| Reverse(row.retained.bytes));
+        rows.truncate(topics_max);
+        // A re-created topic has the name of its predecessor, which is forgotten within a second.
+        let by_name: BTreeMap<&str, &Row> = rows.iter().map(|row| (&*row.name, row)).collect();
+        let series =
+            |value: fn(&Row) -> u64| by_name.iter().map(move |(name, row)| ([("topic", *name)], value(row)));
+
+        let help = "Messages of the topic that became readable on this store";
+        out.counters("topic_messages", help, series(|row| row.total.messages))?;
+        let help = "Bytes of the topic's messages that became readable on this store";
+        out.counters("topic_bytes", help, series(|row| row.total.bytes))?;
+        let help = "Messages of the topic that have not expired";
+        out.gauges("topic_retained_messages", help, series(|row| row.retained.messages))?;
+        let help = "Size of one copy of the topic's messages that have not expired";
+        out.gauges("topic_retained_bytes", help, series(|row| row.retained.bytes))?;
+        let help = "Size of the unexpired messages of all topics on this store, including omitted topics";
+        out.gauge("topics_retained_bytes", help, retained_bytes)?;
+        let help = "Topics on this store that have no series because of `message-store.metrics-topics-max`";
+        out.gauge("topics_omitted", help, count - rows.len())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<TopicId, Usage>> {
+        self.0.lock().expect("the lock is not poisoned")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prometheus_client::encoding::text::encode;
+
+    use super::*;
+
+    fn volume(messages: u64) -> Volume {
+        Volume { messages, bytes: 100 * messages }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rates_cover_the_last_minute() {
+        let (usage, id) = (TopicUsage::default(), TopicId(1));
+        for _ in 0..90 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            usage.record(id, "t", volume(7), volume(2));
+            usage.record(id, "t", volume(7), volume(1));
+        }
+        for (idle_seconds, rate) in [(0, 3.0), (30, 1.5), (30, 0.0)] {
+            tokio::time::advance(Duration::from_secs(idle_seconds)).await;
+            let stats = usage.stats(id).unwrap();
+            assert_eq!((stats.messages_per_second, stats.bytes_per_second), (rate, 100.0 * rate));
+        }
+        assert_eq!(usage.lock()[&id].window.len(), 60);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_busiest_and_largest_topics_have_series() {
+        let mut registry = Registry::default();
+        let usage = TopicUsage::register(&mut registry, 4);
+        for n in 1..=5_000 {
+            usage.record(TopicId(n), &format!("t{n}"), volume(n), volume(5_001 - n));
+        }
+        usage.forget(TopicId(5_000));
+        let mut text = String::new();
+        encode(&mut text, &registry).unwrap();
+        let series = text.lines().filter_map(|line| line.strip_prefix("topic_retained_bytes{topic="));
+        let expected = [r#""t1"} 100"#, r#""t2"} 200"#, r#""t4998"} 499800"#, r#""t4999"} 499900"#];
+        assert_eq!(Vec::from_iter(series), expected);
+        for line in [
+            r#"topic_messages_total{topic="t1"} 5000"#,
+            "topics_omitted 4995",
+            "topics_retained_bytes 1249750000",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line} in {text}");
+        }
+    }
+}
