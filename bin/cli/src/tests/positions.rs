@@ -72,6 +72,7 @@ fn start_server() -> (Fixture, RequestLog) {
             Ok(ListSubscriptionsResponse {
                 subscriptions: ["a", "b", "c"].map(|consumer| subscription(consumer, 7)).into(),
                 next_page_token: String::new(),
+                total_size: 3,
                 statuses: vec![
                     status(3),
                     SubscriptionStatus { error: failed, ..Default::default() },
