@@ -93,6 +93,7 @@ test-api: build ## Test the binary from outside with stock grpcio, in plaintext 
 test-slow: build ## Install Prometheus and Chromium, and run the tests that need them
 	@deploy/setup prometheus chromium
 	$(TEST) -p trunkline-integration --test integration slow::
+	TRUNKLINE_BIN="$(BINARY)" tests/api/run operability/in_chromium.py
 
 test-compare: ## Run the unit tests of tools/compare
 	$(call COMPARE_CARGO,test)
@@ -205,5 +206,7 @@ proto-baseline: ## Accept proto/ as the baseline of the compatibility check: at 
 faults: ## Measure how soon a probe detects each fault, and update docs/operations/slo.md
 	TRUNKLINE_WRITE_FAULTS=1 $(TEST) -p trunkline-probe --lib each_fault
 
-picture: build ## Take the screenshot docs/operations/probe.png with Chromium
-	TRUNKLINE_PICTURE=docs/operations/probe.png $(TEST) -p trunkline-integration --test integration browser
+picture: build ## Take the screenshot docs/operations/console.png with Chromium; those of the other pages go to target/pictures
+	@deploy/setup chromium && mkdir -p target/pictures
+	TRUNKLINE_PICTURES="$(CURDIR)/target/pictures" TRUNKLINE_BIN="$(BINARY)" tests/api/run operability/in_chromium.py -k tour
+	cp target/pictures/overview.png docs/operations/console.png

@@ -1,7 +1,7 @@
-//! The admin listener. One port serves AdminService, AccessService, `/metrics`, `/health` and, if a probe runs, its status
-//! page at `/`.
+//! The admin listener. One port serves AdminService, AccessService, `/metrics`, `/health` and the web console.
 
 mod access;
+mod console;
 mod fan_out;
 mod operator;
 mod pages;
@@ -55,12 +55,14 @@ pub(crate) struct AdminSpec {
     pub(crate) nodes: Arc<[NodeInfo]>,
     pub(crate) healthy: Arc<dyn Fn() -> bool + Send + Sync>,
     pub(crate) controls: Option<Arc<dyn NodeControls>>,
+    /// The settings of the web console, with the defaults that depend on other sections filled in.
+    pub(crate) console: trunkline_console::Options,
 }
 
 impl AdminListener {
     /// Opens the listener.
     pub(crate) async fn open(spec: AdminSpec, env: &Environment) -> Result<Self, StartupError> {
-        let AdminSpec { address, datacenter, role, map, nodes, healthy, controls } = spec;
+        let AdminSpec { address, datacenter, role, map, nodes, healthy, controls, console } = spec;
         let bound = BoundSocket::bind(&address).await?;
         let os_process = OsProcess::new(|_| ());
         let process = os_process.process();
@@ -92,7 +94,8 @@ impl AdminListener {
             wan,
             controls,
         };
-        let kind = ListenerKind::Admin(pages::pages(&state));
+        let pages = console::mount(pages::pages(&state), &console, &state.datacenter, env, &process)?;
+        let kind = ListenerKind::Admin(pages);
         let mut router = router(state);
         if role != Role::MessageId && env.security.as_ref().is_some_and(|security| security.dials_tls()) {
             router = router.map(reject_cluster_change);

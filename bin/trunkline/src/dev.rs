@@ -79,6 +79,9 @@ pub struct Dev {
     /// console show. Without this flag, `trunkline start nyc-probe` starts one later.
     #[arg(long)]
     probe: bool,
+    /// Do not serve the web console at the admin addresses.
+    #[arg(long)]
+    no_console: bool,
     /// Use TLS, and authenticate and authorize every call. Writes the CA certificate `ca.pem`, the administrator's
     /// token `admin.token` and the audit log `audit.log` to the data directory.
     #[arg(long)]
@@ -104,8 +107,13 @@ impl Dev {
     /// Fails if a flag is invalid or a node cannot start.
     pub async fn run(self) -> anyhow::Result<()> {
         let (hangups, had_terminal) = (hangups(), has_terminal());
-        let layout =
-            Layout { base_port: self.base_port, data: self.data, latency: self.wan, has_probes: self.probe };
+        let layout = Layout {
+            base_port: self.base_port,
+            data: self.data,
+            latency: self.wan,
+            has_probes: self.probe,
+            has_console: !self.no_console,
+        };
         if !layout.ports_fit() {
             return Err(StartupError::new(format!(
                 "--base-port {}: too high; the next 220 ports must also be valid",
@@ -278,6 +286,12 @@ async fn open_admin(
         nodes: layout.plans().iter().filter(|plan| !plan.role.is_stateful()).map(NodeInfo::from).collect(),
         healthy: embedded.readiness(),
         controls: Some(Arc::new(EmbeddedControls(embedded.clone()))),
+        console: trunkline_console::Options {
+            enabled: layout.has_console,
+            endpoints: layout.endpoints(),
+            ca: env.options.probe.ca.clone(),
+            hosts: Vec::new(),
+        },
     };
     AdminListener::open(spec, env).await
 }

@@ -253,6 +253,7 @@ async fn open_admin(
     let local_nodes: Arc<[NodeInfo]> = nodes.iter().map(NodeInfo::from).collect();
     let node = nodes.iter().find(|node| node.identity().role == Role::MessageId).unwrap_or(&nodes[0]);
     let readiness: Vec<_> = nodes.iter().map(Node::readiness).collect();
+    let roles: Vec<Role> = nodes.iter().map(|node| node.identity().role).collect();
     let spec = AdminSpec {
         address: config.listen.admin.clone(),
         datacenter: DatacenterName(config.node.datacenter.clone()),
@@ -261,6 +262,7 @@ async fn open_admin(
         nodes: local_nodes,
         healthy: Arc::new(move || readiness.iter().all(|ready| ready())),
         controls: None,
+        console: config.console_options(&roles),
     };
     AdminListener::open(spec, env).await
 }

@@ -20,7 +20,7 @@ pub struct Options {
     pub jwks_file: Option<PathBuf>,
     /// The principals that have every permission without a grant.
     pub superusers: Vec<String>,
-    /// Whether the admin listener serves `/metrics` and the status page to callers without credentials.
+    /// Whether the admin listener serves `/metrics` to callers without credentials.
     pub anonymous_metrics: bool,
     /// The external identity providers whose tokens are accepted. Each is a table with the keys `name`, `issuer`
     /// and `audience`, and optionally `jwks-file`, `jwks-url`, `ca` and `subject-claim`.

@@ -62,6 +62,18 @@ impl GrpcTransport {
         Ok(self.secured(Security::Client(credentials.load_tls()?), token))
     }
 
+    /// Returns a transport that shares the connections of this one, and sends `token` with its calls.
+    ///
+    /// # Errors
+    /// Fails if the token is malformed.
+    ///
+    /// # Panics
+    /// If this transport does not connect as a client with TLS.
+    pub fn with_token(&self, token: &str) -> Result<Self, CredentialsError> {
+        assert!(matches!(self.dialer.security, Some(Security::Client(_))), "a token needs a client's TLS");
+        Ok(Self { token: Credentials::default().token(token).load_token()?, ..self.clone() })
+    }
+
     /// Returns a transport that connects as a node, with mutual TLS. A server must be a node of the same cluster. A call
     /// is not sent unless `may_serve` accepts the server's roles for its method.
     #[must_use]

@@ -12,6 +12,8 @@ mod tests;
 use trunkline_types::ClusterMap;
 use trunkline_wire::internal::{DiskStatus, ProblemSeverity, StatusResponse};
 
+pub use crate::problems::{LAG_MS, disk_severity};
+
 /// Sets the derived fields of `response`: `problems`, `groups`, `replication`, and each node's `state` and `disk`.
 ///
 /// The inputs are `map`, which has version 0 if the cluster is not initialized, and the fields `nodes`, `datacenter`

@@ -14,8 +14,8 @@ use trunkline_wire::internal::{
 use crate::summary::{has_quorum, is_running, reports};
 use crate::{disk_left, used_percent};
 
-/// The replication lag from which there is a problem. A node that restarts is back sooner.
-const LAG_MS: u64 = 5_000;
+/// The replication lag in milliseconds from which there is a problem. A node that restarts is back sooner.
+pub const LAG_MS: u64 = 5_000;
 /// The capacity plan fills a disk to 85%, and never expects less than 16 days to be left.
 const DISK_PERCENT: u64 = 90;
 const DISK_DAYS: f64 = 14.0;
@@ -274,10 +274,9 @@ impl<'a> Cluster<'a> {
         let mut filling: BTreeMap<_, Vec<(&GetStatusResponse, &DiskStatus)>> = BTreeMap::new();
         for (node, status) in reports(&self.response.nodes) {
             let Some(disk) = &node.disk else { continue };
-            let (days, percent) = (disk.days_left.unwrap_or(f64::INFINITY), used_percent(disk));
-            let is_critical = disk.full || days < DISK_DAYS_CRITICAL;
-            if is_critical || days < DISK_DAYS || percent >= DISK_PERCENT {
-                filling.entry((disk.full, is_critical, percent)).or_default().push((status, disk));
+            if let Some(severity) = disk_severity(disk) {
+                let key = (disk.full, severity == Critical, used_percent(disk));
+                filling.entry(key).or_default().push((status, disk));
             }
         }
         let fullest_first = filling.into_iter().rev();
@@ -334,6 +333,15 @@ fn node_problem(node: &NodeStatus, status: &GetStatusResponse) -> Option<Problem
         )),
         NodeState::Unspecified | NodeState::Up | NodeState::NotReady => None,
     }
+}
+
+/// Returns the severity of the problem that is reported for `disk`, or `None` if it has enough space.
+pub fn disk_severity(disk: &DiskStatus) -> Option<ProblemSeverity> {
+    let days = disk.days_left.unwrap_or(f64::INFINITY);
+    if disk.full || days < DISK_DAYS_CRITICAL {
+        return Some(Critical);
+    }
+    (days < DISK_DAYS || used_percent(disk) >= DISK_PERCENT).then_some(Warning)
 }
 
 /// Describes the disks of `nodes`, which are equally full. `nodes` must not be empty.

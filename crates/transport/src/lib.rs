@@ -2,7 +2,8 @@
 //! [`trunkline_rpc`] encodes and decodes.
 //!
 //! - [`Listener`] serves a [`trunkline_rpc::Router`] over gRPC, with health checks. A listener for clients
-//!   adds reflection, limits and load shedding, and one for operators adds HTTP pages.
+//!   adds reflection, limits and load shedding, and one for operators adds HTTP pages and a web site, which
+//!   makes its calls through a [`Visitor`].
 //! - [`Protection`] adds TLS, authentication, authorization and an [`AuditLog`] to a listener. [`roles`] lists the
 //!   nodes that may call and serve each internal method.
 //! - [`GrpcTransport`], re-exported from [`trunkline_channel`], makes calls and opens streams to other nodes.
@@ -31,7 +32,7 @@ pub use handler_task::in_process;
 pub use in_process::{InProcessRegistration, InProcessTransport};
 pub use listener::{
     Accept, Accepted, Audience, AuditLog, BindError, BoundSocket, ClientLimits, ClientOptions, Listener,
-    ListenerKind, Page, Pages, Protection, Security, raise_open_files_limit,
+    ListenerKind, Page, Pages, Protection, Security, Visitor, raise_open_files_limit,
 };
 pub use routes::Routes;
 pub use trunkline_channel::{Credentials, Dial, GrpcTransport, Socket};

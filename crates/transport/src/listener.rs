@@ -34,11 +34,13 @@ mod protection;
 mod read_ahead;
 mod request;
 mod serving;
+mod visitor;
 
 pub use audit::AuditLog;
 pub use kind::{ListenerKind, Page, Pages};
 pub use limits::{ClientLimits, ClientOptions};
 pub use protection::{Audience, Protection, Security};
+pub use visitor::Visitor;
 
 /// Pause after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

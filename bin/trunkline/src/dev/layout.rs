@@ -87,6 +87,7 @@ pub(super) struct Layout {
     pub(super) latency: WanLatency,
     /// Whether the probes start with the cluster.
     pub(super) has_probes: bool,
+    pub(super) has_console: bool,
 }
 
 impl Layout {
@@ -236,7 +237,7 @@ mod tests {
 
     fn layout(latency: &str) -> Layout {
         let latency = latency.parse().expect("a distance");
-        Layout { base_port: 7100, data: "data".into(), latency, has_probes: false }
+        Layout { base_port: 7100, data: "data".into(), latency, has_probes: false, has_console: true }
     }
 
     #[test]

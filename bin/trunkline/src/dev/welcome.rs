@@ -32,13 +32,9 @@ pub(super) fn welcome(layout: &Layout, is_secure: bool, waiting: &[String]) -> S
             "{node} is new and has not joined the cluster; run: trunkline nodes replace {node} {node}"
         );
     }
-    let (scheme, login) = if is_secure { ("https", " (the password is a token)") } else { ("http", "") };
-    for datacenter in layout.datacenters().filter(|_| layout.has_probes) {
-        let _ = writeln!(
-            text,
-            "SLO status as seen from {datacenter}: {scheme}://{}/{login}",
-            layout.admin(&datacenter)
-        );
+    if let Some(datacenter) = layout.datacenters().next().filter(|_| layout.has_console) {
+        let (scheme, login) = if is_secure { ("https", " (sign in with admin.token)") } else { ("http", "") };
+        let _ = writeln!(text, "Web console: {scheme}://{}/{login}\n", layout.admin(&datacenter));
     }
     let endpoints = if layout.base_port == super::BASE_PORT { String::new() } else { export(layout) };
     let credentials = if is_secure { export_credentials(layout) } else { String::new() };

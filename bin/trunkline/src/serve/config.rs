@@ -27,8 +27,8 @@ const COUNT_MAX: u64 = 100_000_000;
 const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 const SIZE_MAX: ByteSize = ByteSize::pib(100);
 /// The sections that hold names, addresses and paths, which may look like durations or sizes.
-const TEXT_SECTIONS: [&str; 8] =
-    ["cluster", "node", "listen", "advertise", "data", "tls", "auth", "telemetry"];
+const TEXT_SECTIONS: [&str; 9] =
+    ["cluster", "node", "listen", "advertise", "data", "tls", "auth", "telemetry", "console"];
 
 /// The contents of the configuration file.
 ///
@@ -55,6 +55,8 @@ pub struct Config {
     pub auth: trunkline_auth::Options,
     /// Logs, audit records and traces.
     pub telemetry: trunkline_telemetry::Options,
+    /// The web console on the admin listener.
+    pub console: trunkline_console::Options,
     /// Settings of the push role.
     pub push: trunkline_push::Options,
     /// Settings of the pop role.
@@ -146,7 +148,7 @@ pub struct Listen {
     /// The internal listener of the probe role.
     pub probe: String,
     /// The admin listener. It serves operator commands such as `trunkline status`, Prometheus metrics at
-    /// `/metrics`, and a health check at `/health`.
+    /// `/metrics`, a health check at `/health`, and the web console at `/`.
     pub admin: String,
 }
 
@@ -309,6 +311,7 @@ impl Config {
         self.validate_upper_limits()?;
         self.options().validate().map_err(StartupError::new)?;
         self.telemetry.validate().map_err(StartupError::new)?;
+        self.console.validate().map_err(|why| StartupError::new(format!("[console] {why}")))?;
         self.validate_security()?;
         self.validate_listeners(roles)
     }
@@ -420,6 +423,24 @@ impl Config {
             advertise: self.advertised(role).to_owned(),
             data: role.is_stateful().then(directory),
         }
+    }
+
+    /// Returns the section `[console]` of a process that runs `roles`, with the defaults from other sections.
+    pub(crate) fn console_options(&self, roles: &[Role]) -> trunkline_console::Options {
+        let mut options = self.console.clone();
+        if options.endpoints.is_empty() {
+            options.endpoints.clone_from(&self.probe.endpoints);
+        }
+        if options.endpoints.is_empty() && roles.contains(&Role::Push) && roles.contains(&Role::Pop) {
+            // Certificates name the loopback address, but not the unspecified one.
+            let address = match self.listen.clients.parse::<SocketAddr>() {
+                Ok(address) if address.ip().is_unspecified() => format!("localhost:{}", address.port()),
+                _ => self.listen.clients.clone(),
+            };
+            options.endpoints = format!("{}={address}", self.node.datacenter);
+        }
+        options.ca = options.ca.or_else(|| self.probe.ca.clone()).or_else(|| self.tls.ca.clone());
+        options
     }
 
     pub(crate) fn options(&self) -> Options {

@@ -172,6 +172,10 @@ impl AcceptedConnection {
         self.peer.get_or_init(|| peer)
     }
 
+    pub(super) fn peer(&self) -> &Peer {
+        self.peer.get().expect("calls start after the handshake")
+    }
+
     /// Counts `bytes` against the response budget, and closes the connections that hold the most if it is exceeded.
     /// Returns `None` if the listener is not for clients.
     pub(crate) fn reserve_response(&self, bytes: usize) -> Option<Reservation> {
@@ -257,7 +261,11 @@ impl Drop for InFlight {
 
 impl Call {
     pub(super) fn peer(&self) -> &Peer {
-        self.connection.peer.get().expect("calls start after the handshake")
+        self.connection.peer()
+    }
+
+    pub(super) fn connection(&self) -> Arc<AcceptedConnection> {
+        self.connection.clone()
     }
 
     pub(crate) fn is_anonymous(&self) -> bool {

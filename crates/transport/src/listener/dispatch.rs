@@ -1,4 +1,4 @@
-//! Routes each request of a listener to a page, or through the layers to health, reflection or a handler.
+//! Routes each request of a listener to a page or site, or through the layers to health, reflection or a handler.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::Either;
-use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use tokio::time::{Instant, timeout};
@@ -29,6 +29,7 @@ use crate::listener::layers;
 use crate::listener::limits::CallClass;
 use crate::listener::peer::{Peer, TLS_REQUIRED};
 use crate::listener::request::Request;
+use crate::listener::visitor::Visitor;
 use crate::response_stream::ResponseStream;
 use crate::routes::Routes;
 
@@ -100,6 +101,17 @@ impl RequestDispatcher {
         let path = head.uri.path();
         let (in_flight, finished) = InFlight::start(connection, path);
         let peer = in_flight.call.peer();
+        if let Some(site) = self.pages.as_ref().and_then(|pages| pages.site_for(&head))
+            && !peer.lacks_tls()
+        {
+            let visitor = Visitor { connection: in_flight.call.connection(), routes: self.routes.clone() };
+            let response = site(visitor, http::Request::from_parts(head, body));
+            return Either::Left(Either::Right(response.map(move |response| {
+                drop(in_flight);
+                response.map(|body| Body::new(http_body_util::Full::new(body)))
+            })));
+        }
+        let respond = |page| Either::Left(Either::Left(ready(page_response(page))));
         if let Some(pages) = &self.pages
             && head.method == http::Method::GET
         {
@@ -107,10 +119,14 @@ impl RequestDispatcher {
                 Ok(()) => pages.find(path).unwrap_or_else(|| text_page(404, "not found")),
                 Err(error) => denial_page(peer, &error),
             };
-            return Either::Left(ready(page_response(page)));
+            return respond(page);
         }
         if peer.lacks_tls() && head.version < http::Version::HTTP_2 {
-            return Either::Left(ready(page_response(text_page(400, TLS_REQUIRED))));
+            return respond(text_page(400, TLS_REQUIRED));
+        }
+        // Without authentication, any web page could otherwise make an operator's browser call the admin methods.
+        if self.pages.is_some() && !peer.is_checked() && head.headers.contains_key(http::header::ORIGIN) {
+            return respond(text_page(403, "a browser may not make gRPC calls"));
         }
         let reader = RequestReader::new(in_flight.call.clone(), &head, body, finished);
         let target = self.target(path);

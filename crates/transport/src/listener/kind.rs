@@ -4,8 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use hyper::body::Incoming;
 
 use super::limits::ClientLimits;
+use super::visitor::Visitor;
 
 /// The kind of traffic that a listener accepts: from other nodes, from clients or from operators. It determines
 /// whether the listener offers gRPC reflection, enforces client limits or serves HTTP pages.
@@ -31,21 +34,45 @@ pub struct Page {
 }
 
 type FindPage = Arc<dyn Fn(&str) -> Option<Page> + Send + Sync>;
+type SiteResponse = BoxFuture<'static, http::Response<Bytes>>;
+type Site = Arc<dyn Fn(Visitor, http::Request<Incoming>) -> SiteResponse + Send + Sync>;
 
 /// The plain HTTP pages, such as `/metrics`, that a node serves to operators. It wraps a function that returns the
 /// page for a URL path.
 #[derive(Clone)]
-pub struct Pages(FindPage);
+pub struct Pages {
+    find: FindPage,
+    site: Option<Site>,
+}
 
 impl Pages {
     /// Creates the pages from a lookup function. `find` takes a URL path and returns its page, or `None` for a 404
     /// response.
     pub fn new(find: impl Fn(&str) -> Option<Page> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(find))
+        Self { find: Arc::new(find), site: None }
+    }
+
+    /// Adds a web site, which receives all requests except gRPC calls, `/metrics` and `/health`. The listener does not
+    /// authenticate these requests or limit their bodies, so the site must do both.
+    #[must_use]
+    pub fn with_site(
+        self,
+        site: impl Fn(Visitor, http::Request<Incoming>) -> SiteResponse + Send + Sync + 'static,
+    ) -> Self {
+        Self { site: Some(Arc::new(site)), ..self }
+    }
+
+    /// Returns the site, if there is one and the request is for it.
+    pub(super) fn site_for(&self, head: &http::request::Parts) -> Option<&Site> {
+        let (path, content_type) = (head.uri.path(), head.headers.get(http::header::CONTENT_TYPE));
+        let is_grpc = path.starts_with("/trunkline.")
+            || path.starts_with("/grpc.")
+            || content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+        self.site.as_ref().filter(|_| !is_grpc && !matches!(path, "/metrics" | "/health"))
     }
 
     pub(super) fn find(&self, path: &str) -> Option<Page> {
-        (self.0)(path)
+        (self.find)(path)
     }
 }
 

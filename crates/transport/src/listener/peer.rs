@@ -163,6 +163,16 @@ impl Peer {
         Ok(Some(credential))
     }
 
+    /// Verifies the token that a visitor of the listener's site has presented in `head`, and records a denial.
+    pub(super) fn authenticate_visitor(&self, head: &Parts) -> Result<Authentication, Status> {
+        let credential = self.authenticate_call(head).inspect_err(|error| {
+            if let Some(log) = self.protection.audit.as_ref().filter(|_| error.code() != Code::Unavailable) {
+                log.denied(&self.caller(head, None), "console sign-in", "", error);
+            }
+        })?;
+        Ok(self.caller(head, credential.as_ref()).authentication)
+    }
+
     /// Verifies the token in `authorization` or, if there is none, checks the connection's certificate.
     fn authenticate(&self, security: &Security, authorization: Option<&[u8]>) -> Result<Credential, Status> {
         match (authorization, &self.certificate) {
@@ -251,7 +261,7 @@ impl Drop for Peer {
 }
 
 fn is_monitoring_page(path: &str) -> bool {
-    matches!(path, "/" | "/metrics")
+    path == "/metrics"
 }
 
 fn token_status(error: &TokenError) -> Status {

@@ -31,7 +31,7 @@ pub struct Security {
     /// Whether plaintext callers may make every call, as during a migration to TLS. Otherwise they may make only
     /// health checks.
     pub allows_plaintext: bool,
-    /// Whether the pages `/metrics` and `/` need no credential.
+    /// Whether the page `/metrics` needs no credential.
     pub anonymous_metrics: bool,
     /// Counts the open plaintext connections that have made a gRPC call other than a health check.
     pub plaintext_connections: Gauge,

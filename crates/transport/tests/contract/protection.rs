@@ -217,7 +217,7 @@ async fn admin_listener_needs_an_administrator_except_for_monitoring() {
         (false, "/metrics", &*bearer, 400),
         (true, "/metrics", "", 401),
         (true, "/metrics", &*bearer, 200),
-        (true, "/", &*basic, 200),
+        (true, "/metrics", &*basic, 200),
         (true, "/other", &*bearer, 403),
     ] {
         let response = server.get(is_tls, path, authorization).await;

@@ -1,4 +1,4 @@
-//! Tests that need Prometheus or Chromium. `make test` skips every module named `slow`; `make test-all` runs them.
+//! Tests that need Prometheus. `make test` skips every module named `slow`; `make test-all` runs them.
 
 mod alerts;
 mod dashboards;

@@ -1,9 +1,8 @@
-//! Checks that every panel in deploy/dashboards has data, and that the probe's page renders.
+//! Checks that every panel in deploy/dashboards has data.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::fs;
+use std::path::Path;
 use std::time::Duration;
-use std::{env, fs};
 
 use serde_json::Value;
 use trunkline_integration::{Dev, Prometheus, eventually, skip};
@@ -51,35 +50,5 @@ async fn no_panel_is_empty() {
     } else {
         skip("prometheus is not installed");
     }
-    dev.stop().await;
-}
-
-/// The variable in which `make picture` passes the path of the screenshot.
-const PICTURE: &str = "TRUNKLINE_PICTURE";
-/// Minimum size of the screenshot. A blank page is a tenth of this.
-const BYTES_MIN: u64 = 30_000;
-
-#[tokio::test]
-async fn browser_renders_probe_page() {
-    let is_installed = Command::new("chromium").arg("--version").output().is_ok();
-    if !is_installed {
-        skip("chromium is not installed");
-        return;
-    }
-    let mut dev = Dev::start_with("real", &["--probe"]).await;
-    let wanted = env::var_os(PICTURE).map(PathBuf::from);
-    let shows = if wanted.is_some() { "all SLOs are met" } else { "The probe has run for" };
-    eventually(TIMEOUT * 5, shows, async || dev.page("/").contains(shows).then_some(())).await;
-    let picture =
-        wanted.map_or_else(|| dev.directory().join("page.png"), |wanted| Path::new(ROOT).join(wanted));
-    let output = Command::new("chromium")
-        .args(["--headless", "--no-sandbox", "--disable-gpu", "--hide-scrollbars", "--window-size=800,1230"])
-        .arg(format!("--user-data-dir={}", dev.directory().join("browser").display()))
-        .arg(format!("--screenshot={}", picture.display()))
-        .arg(format!("http://{}/", dev.admin(0)))
-        .output()
-        .expect("chromium can be run");
-    let bytes = fs::metadata(&picture).map_or(0, |file| file.len());
-    assert!(bytes > BYTES_MIN, "{bytes} bytes: {}", String::from_utf8_lossy(&output.stderr));
     dev.stop().await;
 }

@@ -1,0 +1,66 @@
+//! Mounts the web console on an admin listener.
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use trunkline_console::{Backend, Console, Options};
+use trunkline_ports::{Network, Process};
+use trunkline_transport::{Credentials, GrpcTransport, Pages, Visitor};
+use trunkline_types::DatacenterName;
+use trunkline_wire::{Status, status};
+
+use crate::environment::Environment;
+use crate::startup_error::StartupError;
+
+/// Adds the console to `pages`, unless it is turned off. `options.ca` must be set if the process has a certificate.
+pub(super) fn mount(
+    pages: Pages,
+    options: &Options,
+    datacenter: &DatacenterName,
+    env: &Environment,
+    process: &Process,
+) -> Result<Pages, StartupError> {
+    if !options.enabled {
+        return Ok(pages);
+    }
+    let console = Console::new(options, &datacenter.0, process.clone()).map_err(StartupError::new)?;
+    // Neither transport has the node's certificate, so a user can never act as the node.
+    let plaintext = env.grpc_transport(process, datacenter);
+    let tls =
+        options.ca.as_ref().map(|ca| plaintext.clone().with_credentials(&Credentials::default().ca(ca)));
+    let tls = tls.transpose().map_err(|error| StartupError::new(format!("console.ca: {error}")))?;
+    Ok(pages.with_site(move |visitor, request| {
+        console.handle(Connection { visitor, plaintext: plaintext.clone(), tls: tls.clone() }, request)
+    }))
+}
+
+/// A browser's connection, and the transports to the client listeners.
+struct Connection {
+    visitor: Visitor,
+    plaintext: GrpcTransport,
+    tls: Option<GrpcTransport>,
+}
+
+impl Backend for Connection {
+    fn needs_token(&self) -> bool {
+        self.visitor.needs_token()
+    }
+
+    fn authenticate(&self, token: &str) -> Result<String, Status> {
+        self.visitor.authenticate(token)
+    }
+
+    fn call_admin<'a>(
+        &'a self,
+        token: Option<&'a str>,
+        path: &'static str,
+        request: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, Status>> {
+        Box::pin(self.visitor.call(token, path, request))
+    }
+
+    fn network(&self, token: Option<&str>) -> Result<Network, Status> {
+        let Some(token) = token else { return Ok(Network::new(self.plaintext.clone())) };
+        let tls = self.tls.as_ref().ok_or_else(|| Status::internal("console.ca is not set"))?;
+        tls.with_token(token).map(Network::new).map_err(|error| status::unauthenticated(error.to_string()))
+    }
+}

@@ -1,0 +1,34 @@
+//! The console's access to the cluster.
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use trunkline_ports::Network;
+use trunkline_wire::Status;
+
+/// The authentication and the APIs that are available to one browser connection.
+///
+/// Calls carry the given token and no other credential. `None` is passed only if [`Backend::needs_token`] is false.
+pub trait Backend: Send + Sync + 'static {
+    /// Returns whether the user must sign in. If so, the connection must use TLS.
+    fn needs_token(&self) -> bool;
+
+    /// Verifies `token`, and returns the name of its principal.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED` if the token is invalid, or `UNAVAILABLE` if it cannot be verified at present.
+    fn authenticate(&self, token: &str) -> Result<String, Status>;
+
+    /// Calls the admin API's method at `path` with an encoded request, and returns the encoded response.
+    fn call_admin<'a>(
+        &'a self,
+        token: Option<&'a str>,
+        path: &'static str,
+        request: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, Status>>;
+
+    /// Returns a network for calls to the public API.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED` if the token cannot be sent.
+    fn network(&self, token: Option<&str>) -> Result<Network, Status>;
+}

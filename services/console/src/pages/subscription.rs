@@ -1,0 +1,154 @@
+//! The page of one subscription: the reason for a stall, the lag chart, the clients and the settings.
+
+use axum::Extension;
+use axum::extract::Query;
+use maud::{Markup, html};
+use serde::Deserialize;
+use trunkline_client::api::{AckMode, ClientState, ConnectedClient, Subscription, SubscriptionStatus};
+
+use super::subscriptions::{oldest_age, state};
+use crate::format::{self, NONE};
+use crate::layout::{Page, Section, Tone, empty, figure, heading, notice, table};
+use crate::session::Session;
+use crate::urls;
+
+#[derive(Deserialize)]
+pub(super) struct Name {
+    topic: String,
+    consumer: String,
+    /// The message to which the user has just moved the subscription.
+    moved: Option<u64>,
+}
+
+pub(super) async fn show(
+    Extension(session): Extension<Session>,
+    Query(Name { topic, consumer, moved }): Query<Name>,
+) -> Result<Page, Page> {
+    let response = session.client()?.subscription(&topic, &consumer).await?;
+    let (subscription, status) =
+        (response.subscription.unwrap_or_default(), response.status.unwrap_or_default());
+    session.lag_history().record(&topic, &consumer, status.lag_messages);
+    let subtitle = html! { "Subscription to " a href=(urls::topic(&topic)) { (topic) } };
+    let body = html! {
+        (heading(&consumer, subtitle, html! { div id="state" data-live { (state(&status)) } }))
+        @if let Some(id) = moved {
+            (notice(Tone::Good, "Done", &format!("The subscription was moved to message {id}"), "", None))
+        }
+        div.stack id="status" data-live {
+            @if let Some(stall) = &status.stall {
+                @let oldest = urls::message(&topic, status.oldest_unacknowledged);
+                (notice(Tone::Warning, "Stalled", &stall.cause, &stall.advice, Some((&oldest, "Oldest message"))))
+            }
+            (figures(&status))
+            section.card {
+                header { h2 { "Lag in messages" } small { "Sampled while the console is open" } }
+                (session.lag_history().chart(&topic, &consumer))
+            }
+            section.card { header { h2 { "Clients" } } (clients(&status)) }
+        }
+        div.columns {
+            section.card id="details" data-live { header { h2 { "Details" } } (details(&subscription, &status)) }
+            section.card {
+                header { h2 { "Seek" } }
+                form.fields action="/seek" {
+                    input type="hidden" name="topic" value=(topic);
+                    input type="hidden" name="consumer" value=(consumer);
+                    label { "Position" input name="to" required placeholder="earliest, latest, 1042, 2h ago or 2027-01-15T08:00:00Z"; }
+                    p.muted { "Move back to replay messages, or forward to skip them. The next page shows the effect and asks you to confirm." }
+                    div { button { "Review seek" } }
+                }
+            }
+        }
+    };
+    Ok(Page::new(Section::Subscriptions, format!("{consumer} of {topic}"), body))
+}
+
+fn figures(status: &SubscriptionStatus) -> Markup {
+    let lag_tone = if status.stall.is_some() { Tone::Warning } else { Tone::Neutral };
+    html! {
+        dl.card.figures {
+            (figure("Lag (messages)", format::count(status.lag_messages), lag_tone))
+            (figure("Oldest message", oldest_age(status), lag_tone))
+            (figure("Outstanding", format::count(status.outstanding), Tone::Neutral))
+            @if status.dispatcher_age.is_some() {
+                @let age = format::period(status.dispatcher_age);
+                (figure(&format!("Redeliveries in {age}"), format::count(status.redeliveries), Tone::Neutral))
+                (figure(&format!("Dead letters in {age}"), format::count(status.dead_letters), Tone::Neutral))
+            }
+        }
+    }
+}
+
+fn clients(status: &SubscriptionStatus) -> Markup {
+    if status.clients.is_empty() {
+        return empty("No client is connected", "Messages wait until a client pops or consumes them.");
+    }
+    let ago = |since| match since {
+        Some(since) => format!("{} ago", format::period(Some(since))),
+        None => "never".to_owned(),
+    };
+    let cells = |client: &ConnectedClient| {
+        let is_working = matches!(client.state(), ClientState::Waiting | ClientState::Busy);
+        html! {
+            td.name {
+                @if client.client_id.is_empty() { span.muted { "no ID" } } @else { (client.client_id) }
+                small { (client.principal) }
+            }
+            td { (format::or_none(&client.address)) small { "through " (client.datacenter) } }
+            td.nowrap {
+                @match &client.credit {
+                    Some(credit) => { "stream" small { "credit: " (format::count(credit.messages)) ", " (format::bytes(credit.bytes)) } }
+                    None => { "polling" }
+                }
+                @if let Some(shard) = &client.key_shard { small { "key shard " (shard.index) " of " (shard.count) } }
+            }
+            td.nowrap.warning[!is_working] { (client.state().label()) }
+            td.number { (format::count(client.outstanding)) }
+            td.number { (ago(client.since_last_activity)) }
+            td.number { (ago(client.since_last_ack)) }
+        }
+    };
+    let headings =
+        ["Client", "Address", "Method", "State", ">Outstanding", ">Last activity", ">Last ack or nack"];
+    html! {
+        (table(&headings, status.clients.iter().map(cells)))
+        @if status.client_count as usize > status.clients.len() {
+            footer { (status.clients.len()) " of " (status.client_count) " clients" }
+        }
+    }
+}
+
+fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
+    let Subscription { topic, consumer, position, .. } = subscription;
+    let options = subscription.options.clone().unwrap_or_default();
+    let ack_mode = match options.ack_mode() {
+        AckMode::Unspecified | AckMode::OnNextPop => "on next pop",
+        AckMode::Explicit => "explicit",
+        AckMode::Immediate => "immediate",
+    };
+    html! {
+        dl.facts {
+            dt { "Acknowledged up to" } dd { "message " (position) }
+            dt { "Oldest unacknowledged" }
+            dd {
+                @match status.oldest_unacknowledged {
+                    0 => { (NONE) }
+                    id => { a href=(urls::message(topic, id)) { "message " (id) } }
+                }
+                @if let Some(attempts) = &status.oldest_attempts {
+                    ", " (format::plural(attempts.attempts.into(), "attempt")) ", " (format::plural(attempts.nacks.into(), "nack"))
+                }
+            }
+            dt { "Dispatcher" } dd { (format::or_none(&status.dispatching_datacenter)) }
+            dt { "Ack mode" } dd { (ack_mode) }
+            @if options.ack_deadline.is_some() { dt { "Ack deadline" } dd { (format::period(options.ack_deadline)) } }
+            dt { "Dead-letter topic" }
+            dd {
+                @match &options.dead_letter {
+                    Some(policy) => { a href=(urls::dead_letters(topic, consumer)) { (policy.topic) } }
+                    None => { "none" }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The display of payloads, which can be binary or large.
+
+use std::fmt::Write as _;
+use std::str;
+
+use maud::{Markup, html};
+use trunkline_client::api::ReceivedMessage;
+
+use crate::format;
+
+/// The part of a payload that a table row shows.
+const PREVIEW_BYTES: usize = 200;
+/// The parts of a text payload and of a binary payload that a message's page shows.
+const TEXT_BYTES: usize = 64 << 10;
+const BINARY_BYTES: usize = 4 << 10;
+const BYTES_PER_LINE: usize = 16;
+
+/// Returns the size of a message's payload in bytes.
+pub(crate) fn size(received: &ReceivedMessage) -> u64 {
+    let inline = received.message.as_ref().map_or(0, |message| message.payload.len() as u64);
+    received.large.as_ref().map_or(inline, |large| large.bytes)
+}
+
+/// Returns the table cells for the key, the size and the start of the payload.
+pub(crate) fn cells(received: &ReceivedMessage) -> Markup {
+    let (key, payload) = match &received.message {
+        Some(message) => (message.key.as_str(), &message.payload[..]),
+        None => ("", &[][..]),
+    };
+    let shortened: String = key.chars().take(40).collect();
+    html! {
+        td.nowrap { (format::or_none(&shortened)) @if shortened.len() < key.len() { "…" } }
+        td.number { (format::bytes(size(received))) }
+        td.preview {
+            @match text(payload, PREVIEW_BYTES) {
+                _ if received.large.is_some() => { span.muted { "Large payload" } }
+                Some("") => { span.muted { "Empty" } }
+                Some(text) => { span.mono { (text) @if text.len() < payload.len() { "…" } } }
+                None => { span.muted { "Binary " } span.mono { (hex(&payload[..payload.len().min(BYTES_PER_LINE)])) } }
+            }
+        }
+    }
+}
+
+/// Returns the start of `payload` as text or as a hex dump, and the number of bytes that it covers.
+pub(crate) fn display(payload: &[u8]) -> (String, usize) {
+    if let Some(text) = text(payload, TEXT_BYTES) {
+        return (text.to_owned(), text.len());
+    }
+    let shown = &payload[..payload.len().min(BINARY_BYTES)];
+    let mut dump = String::new();
+    for (index, line) in shown.chunks(BYTES_PER_LINE).enumerate() {
+        let printable = |byte: &u8| if byte.is_ascii_graphic() { char::from(*byte) } else { '.' };
+        let characters: String = line.iter().map(printable).collect();
+        let _ = writeln!(dump, "{:08x}  {:48} {characters}", index * BYTES_PER_LINE, hex(line));
+    }
+    (dump, shown.len())
+}
+
+/// Returns up to `bytes_max` bytes of `payload` if they are UTF-8 without control characters other than white space.
+fn text(payload: &[u8], bytes_max: usize) -> Option<&str> {
+    let start = &payload[..payload.len().min(bytes_max)];
+    let text = match str::from_utf8(start) {
+        Ok(text) => text,
+        // The limit has cut a character in two.
+        Err(error) if error.error_len().is_none() && start.len() < payload.len() => {
+            str::from_utf8(&start[..error.valid_up_to()]).ok()?
+        }
+        Err(_) => return None,
+    };
+    text.chars().all(|character| !character.is_control() || character.is_ascii_whitespace()).then_some(text)
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_cut_between_characters() {
+        assert_eq!(text("aäb".as_bytes(), 2), Some("a"));
+        assert_eq!(text(b"a\tb\n", 10), Some("a\tb\n"));
+        for binary in [&b"a\xc3"[..], b"a\0b", b"\xff", b"\x1b[2J"] {
+            assert_eq!(text(binary, 10), None, "{binary:?}");
+        }
+    }
+
+    #[test]
+    fn binary_payload_becomes_a_bounded_hex_dump() {
+        assert_eq!(display(b"\0hi"), (format!("00000000  {:48} .hi\n", "00 68 69"), 3));
+        assert_eq!(display(&[0; 10_000]).1, BINARY_BYTES);
+    }
+}

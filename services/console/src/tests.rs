@@ -1,0 +1,221 @@
+//! Sends requests to a console whose admin API is a fake. tests/api/operability has the tests with a real cluster.
+
+use std::future::ready;
+
+use axum::body::Body;
+use axum::http::request::Builder;
+use axum::http::{Request, Response};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use trunkline_ports::Network;
+use trunkline_testkit::SimulatedProcess;
+use trunkline_wire::internal::{
+    DiskStatus, GetSlosResponse, GetStatusResponse, NodeState, NodeStatus, ProbeStatus, SloIndicator,
+    SloReport, SloVerdict, StatusResponse,
+};
+use trunkline_wire::{Message, Status};
+
+use crate::console::REQUESTS_MAX;
+use crate::{Backend, Console, Options};
+
+const TOKEN: &str = "ey.valid.token";
+const FORM: &str = "application/x-www-form-urlencoded";
+
+/// Answers every admin call that has the right token with `response`.
+#[derive(Clone, Default)]
+struct Fake {
+    is_secured: bool,
+    response: Bytes,
+}
+
+impl Fake {
+    fn responding(response: &impl Message) -> Self {
+        Self { is_secured: false, response: response.encode_to_vec().into() }
+    }
+}
+
+impl Backend for Fake {
+    fn needs_token(&self) -> bool {
+        self.is_secured
+    }
+
+    fn authenticate(&self, token: &str) -> Result<String, Status> {
+        if token == TOKEN {
+            Ok("<alice>".to_owned())
+        } else {
+            Err(Status::unauthenticated("the token has expired"))
+        }
+    }
+
+    fn call_admin<'a>(
+        &'a self,
+        token: Option<&'a str>,
+        _: &'static str,
+        _: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, Status>> {
+        assert_eq!(token, self.is_secured.then_some(TOKEN));
+        Box::pin(ready(Ok(self.response.clone())))
+    }
+
+    fn network(&self, _: Option<&str>) -> Result<Network, Status> {
+        unreachable!("the console has no endpoints")
+    }
+}
+
+fn console() -> Console {
+    let options = Options { hosts: vec!["ops.example".to_owned()], ..Options::default() };
+    Console::new(&options, "nyc", SimulatedProcess::standalone(1).process()).unwrap()
+}
+
+fn get(path: &str) -> Builder {
+    Request::get(path).header("host", "localhost:7120")
+}
+
+fn post(path: &str) -> Builder {
+    get(path).method("POST").header("content-type", FORM)
+}
+
+async fn send(backend: &Fake, request: Builder, body: &str) -> Response<String> {
+    let response =
+        console().handle(backend.clone(), request.body(Body::from(body.to_owned())).unwrap()).await;
+    response.map(|body| String::from_utf8(body.to_vec()).unwrap())
+}
+
+#[tokio::test]
+async fn unknown_host_names_are_rejected_without_authentication() {
+    for (host, is_secured, expected) in [
+        ("127.0.0.1:7120", false, 200),
+        ("[::1]:7120", false, 200),
+        ("OPS.example", false, 200),
+        ("attacker.example:7120", false, 403),
+        ("localhost.attacker.example", false, 403),
+        ("any.example", true, 401),
+    ] {
+        let backend = Fake { is_secured, ..Fake::default() };
+        assert_eq!(
+            send(&backend, Request::get("/").header("host", host), "").await.status(),
+            expected,
+            "{host}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn forms_must_come_from_the_same_origin() {
+    for (headers, expected) in [
+        (&[("origin", "http://localhost:7120")][..], 303),
+        (&[("sec-fetch-site", "same-origin"), ("origin", "https://proxy.example")][..], 303),
+        (&[][..], 403),
+        (&[("origin", "null")][..], 403),
+        (&[("origin", "http://localhost:3000")][..], 403),
+        (&[("origin", "https://localhost:7120")][..], 403),
+        (&[("sec-fetch-site", "same-site"), ("origin", "http://localhost:7120")][..], 403),
+    ] {
+        let request = headers
+            .iter()
+            .fold(post("/session/sign-out"), |request, (name, value)| request.header(*name, *value));
+        assert_eq!(send(&Fake::default(), request, "").await.status(), expected, "{headers:?}");
+    }
+}
+
+#[tokio::test]
+async fn sign_in_returns_only_to_a_page_of_the_console() {
+    let backend = Fake { is_secured: true, ..Fake::default() };
+    for (next, expected) in [
+        ("/slos", "/slos"),
+        ("//a.example", "/"),
+        ("/%5Ca.example", "/"),
+        ("/%09/a.example", "/"),
+        ("https://a.example", "/"),
+    ] {
+        let request = post("/session/sign-in").header("sec-fetch-site", "same-origin");
+        let response = send(&backend, request, &format!("token={TOKEN}%0D%0A&next={next}")).await;
+        assert_eq!(response.headers()["location"], expected, "{next}");
+    }
+}
+
+#[tokio::test]
+async fn cookie_is_verified_for_each_request() {
+    let backend = Fake { is_secured: true, ..Fake::default() };
+    let with =
+        |token: &str| get("/slos").header("cookie", format!("other=1; __Host-trunkline-token={token}"));
+    assert!(send(&backend, with(TOKEN), "").await.body().contains("&lt;alice&gt;"));
+    let rejected = send(&backend, with("ey.old.token"), "").await;
+    assert_eq!(rejected.status(), 401);
+    assert!(rejected.body().contains("the token has expired"));
+    assert!(rejected.headers()["set-cookie"].to_str().unwrap().ends_with("Max-Age=0"));
+}
+
+#[tokio::test]
+async fn bad_requests_get_an_error_page() {
+    let form = || post("/push").header("sec-fetch-site", "same-origin");
+    for (request, body, status, text) in [
+        (form(), format!("payload={}", "x".repeat(300_000)), 413, "too large"),
+        (form(), "topic=t&payload=kept&attributes=a".to_owned(), 400, "kept</textarea>"),
+        (get("/message?topic=t&id=x"), String::new(), 400, "id: invalid digit"),
+        (get("/missing"), String::new(), 404, "no such page"),
+        (get("/topics"), String::new(), 503, "console.endpoints"),
+    ] {
+        let response = send(&Fake::default(), request, &body).await;
+        assert_eq!(response.status(), status, "{text}");
+        assert!(
+            response.body().starts_with("<!DOCTYPE") && response.body().contains(text),
+            "{}",
+            response.body()
+        );
+    }
+}
+
+#[tokio::test]
+async fn unsent_responses_count_toward_the_request_limit() {
+    let console = console();
+    let request = || console.handle(Fake::default(), get("/").body(Body::empty()).unwrap());
+    let mut unsent = Vec::new();
+    for _ in 0..REQUESTS_MAX {
+        unsent.push(request().await);
+    }
+    assert_eq!(request().await.status(), 429);
+    unsent.pop();
+    assert_eq!(request().await.status(), 200);
+}
+
+#[tokio::test]
+async fn datacenter_shows_the_disk_that_fills_first() {
+    let node = |days_left: f64| NodeStatus {
+        status: Some(GetStatusResponse { datacenter: "nyc".to_owned(), ..GetStatusResponse::default() }),
+        state: NodeState::Up.into(),
+        disk: Some(DiskStatus { days_left: Some(days_left), ..DiskStatus::default() }),
+        ..NodeStatus::default()
+    };
+    let status = StatusResponse { nodes: vec![node(200.0), node(3.0)], ..StatusResponse::default() };
+    let page = send(&Fake::responding(&status), get("/"), "").await.into_body();
+    assert!(page.contains(r#"<dd class="warning">3 days</dd>"#) && page.contains("Degraded"), "{page}");
+}
+
+#[tokio::test]
+async fn slo_colors_agree_with_their_numbers() {
+    let indicator = SloIndicator {
+        target_ms: 1_000,
+        objective: 0.99,
+        good_fraction: Some(0.975),
+        p50_ms: Some(80.0),
+        p99_ms: Some(3_670.0),
+        verdict: SloVerdict::Tolerated.into(),
+        budget_left: -0.5,
+        ..SloIndicator::default()
+    };
+    let report = Some(SloReport { indicators: vec![indicator], ..SloReport::default() });
+    let slos = GetSlosResponse { probes: vec![ProbeStatus { report, ..ProbeStatus::default() }] };
+    let page = send(&Fake::responding(&slos), get("/slos"), "").await.into_body();
+    for cell in [r#"number">80 ms"#, r#"warning">3.7 s"#, r#"warning">97.5%"#, r#"bad">-50%"#] {
+        assert!(page.contains(cell), "{cell} in {page}");
+    }
+}
+
+#[test]
+fn invalid_settings_name_their_key() {
+    let hosts = Options { hosts: vec!["https://ops.example".to_owned()], ..Options::default() };
+    assert!(hosts.validate().unwrap_err().starts_with("hosts: "));
+    let endpoints = Options { endpoints: "nyc".to_owned(), ..Options::default() };
+    assert!(endpoints.validate().unwrap_err().starts_with("endpoints: "));
+}

@@ -1,0 +1,25 @@
+//! The addresses of the console's pages.
+
+/// Returns `path` with a query string. Parameters with an empty value are left out.
+pub(crate) fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
+    let parameters = parameters.iter().filter(|(_, value)| !value.is_empty());
+    let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(parameters).finish();
+    if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") }
+}
+
+// Names are parameters and not path segments, because `..` is a valid name.
+pub(crate) fn topic(topic: &str) -> String {
+    with_query("/topic", &[("topic", topic)])
+}
+
+pub(crate) fn message(topic: &str, id: u64) -> String {
+    with_query("/message", &[("topic", topic), ("id", &id.to_string())])
+}
+
+pub(crate) fn subscription(topic: &str, consumer: &str) -> String {
+    with_query("/subscription", &[("topic", topic), ("consumer", consumer)])
+}
+
+pub(crate) fn dead_letters(topic: &str, consumer: &str) -> String {
+    with_query("/subscription/dead-letters", &[("topic", topic), ("consumer", consumer)])
+}

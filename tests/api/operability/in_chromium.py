@@ -1,0 +1,224 @@
+"""The web console in a real browser. `make test-slow` runs this file, and `make test-api` does not collect it.
+
+With TRUNKLINE_PICTURES set to a directory, the tour saves a screenshot of each page there.
+"""
+
+import base64
+import contextlib
+import fcntl
+import itertools
+import json
+import os
+import signal
+import subprocess
+import threading
+from pathlib import Path
+
+import pytest
+from client import TIMEOUT, ApiError, seconds, tokens, wait_until
+from cluster import Dev
+
+
+class Browser:
+    """One tab of headless Chromium, controlled with the DevTools protocol over a pair of pipes."""
+
+    def __init__(self, directory):
+        (commands, self.commands), (self.replies, replies) = os.pipe(), os.pipe()
+        # Chromium expects the pipes as the descriptors 3 and 4. Higher numbers keep the redirections from colliding.
+        ends = [fcntl.fcntl(end, fcntl.F_DUPFD, 10) for end in (commands, replies)]
+        flags = "--headless --no-sandbox --disable-gpu --hide-scrollbars --no-proxy-server --ignore-certificate-errors"
+        command = f'exec chromium {flags} --remote-debugging-pipe --user-data-dir="$0" 3<&{ends[0]} 4>&{ends[1]}'
+        self.process = subprocess.Popen(["bash", "-c", command, directory], pass_fds=ends, start_new_session=True)
+        for end in (commands, replies, *ends):
+            os.close(end)
+        self.ids, self.unread, self.session, self.errors = itertools.count(1), b"", {}, []
+        target = self.call("Target.createTarget", url="about:blank")["targetId"]
+        self.session = {"sessionId": self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]}
+        self.call("Log.enable")
+        self.call("Runtime.enable")
+        self.call("Emulation.setFocusEmulationEnabled", enabled=True)
+        self.resize(1280, 800)
+
+    def close(self):
+        os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+        os.close(self.commands)
+        os.close(self.replies)
+
+    def call(self, method, **params):
+        number = next(self.ids)
+        os.write(self.commands, json.dumps({"id": number, "method": method, "params": params} | self.session).encode() + b"\0")
+        while True:
+            while b"\0" not in self.unread:
+                data = os.read(self.replies, 1 << 20)
+                assert data, "Chromium has exited"
+                self.unread += data
+            text, self.unread = self.unread.split(b"\0", 1)
+            reply = json.loads(text)
+            if reply.get("id") == number:
+                # A call fails while the tab navigates. Callers poll.
+                return reply.get("result", {})
+            is_blocked = reply.get("params", {}).get("entry", {}).get("source") == "security"
+            if is_blocked or reply.get("method") == "Runtime.exceptionThrown":
+                self.errors.append(reply["params"])
+
+    def evaluate(self, expression):
+        return self.call("Runtime.evaluate", expression=expression, returnByValue=True).get("result", {}).get("value")
+
+    def text(self):
+        return self.evaluate("document.readyState == 'complete' && document.body.innerText") or ""
+
+    def wait_for(self, text):
+        try:
+            wait_until(lambda: text in self.text(), 2 * TIMEOUT)
+        except AssertionError:
+            pytest.fail(f"{text!r} is not in: {self.text()[:3000]}")
+
+    def open(self, url, text):
+        self.call("Page.navigate", url=url)
+        self.wait_for(text)
+
+    def click(self, label, then):
+        """Clicks the first link or button whose text starts with `label`, and waits for the text `then`."""
+        found = f"[...document.querySelectorAll('a, button')].find(one => one.innerText.startsWith({json.dumps(label)}))"
+        assert self.evaluate(f"{found}.click(), true") is True, label
+        self.wait_for(then)
+
+    def type(self, name, text):
+        self.evaluate(f"document.querySelector('[name={name}]').focus()")
+        self.call("Input.insertText", text=text)
+
+    def resize(self, width, height):
+        self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
+
+    def check_layout(self, name, scheme="light", width=1280):
+        """Asserts that the page is styled and fits the window, and saves its screenshot if that is wanted."""
+        self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
+        self.resize(width, 800)
+        red = self.evaluate(r"+getComputedStyle(document.body).backgroundColor.match(/\d+/)[0]")
+        assert red > 200 if scheme == "light" else 0 < red < 50
+        assert self.evaluate("document.documentElement.scrollWidth") <= width, name
+        if directory := os.environ.get("TRUNKLINE_PICTURES"):
+            self.resize(width, self.evaluate("document.documentElement.scrollHeight"))
+            Path(directory, f"{name}.png").write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
+
+
+@pytest.fixture
+def browser(tmp_path):
+    with contextlib.closing(Browser(tmp_path / "profile")) as browser:
+        yield browser
+        assert not browser.errors
+
+
+def test_sign_in_push_and_live_updates(secured, browser, topic):
+    client, console = secured.client(topic=topic), f"https://{secured.admins['nyc']}"
+    client.subscribe()
+    browser.open(f"{console}/push?topic={topic}", "Paste the contents")
+    browser.check_layout("sign-in")
+    browser.type("token", secured.admin().token)
+    browser.click("Sign in", "Every subscription")
+    assert browser.evaluate("document.cookie") == ""
+    markup = "<img src=x onerror=alert(1)>"
+    browser.type("payload", markup)
+    browser.check_layout("push")
+    browser.click("Push", "Pushed message 1")
+    browser.wait_for(markup)
+
+    browser.type("from", "half typed")
+    client.push(b"second message")
+    browser.wait_for("second message")
+    assert browser.evaluate("document.activeElement.value") == "half typed"
+
+    browser.evaluate("getSelection().selectAllChildren(document.querySelector('.preview'))")
+    client.push(b"third message")
+    browser.wait_for("Paused")
+    assert browser.evaluate("getSelection().toString().trim()") == "second message"
+    browser.evaluate("getSelection().removeAllRanges()")
+    browser.wait_for("third message")
+
+    browser.call("Network.clearBrowserCookies")
+    browser.wait_for("Signed out")
+
+
+def test_another_site_cannot_submit_a_form(shared, nyc, browser, topic):
+    form = f'<form method=post action="http://{shared.admins["nyc"]}/push"><input name=topic value={topic}><button>Win</button>'
+    browser.open(f"data:text/html,{form}", "Win")
+    browser.click("Win", "not sent from a page of this console")
+    assert nyc.push(b"first") == [1]
+
+
+@contextlib.contextmanager
+def shop(cluster):
+    """Runs a small application. Its consumer `mailer` rejects one message forever, and `ledger` dead-letters some."""
+    orders, payments, emails = (cluster.client(topic=name) for name in ("orders", "payments", "emails"))
+    consumers = [
+        orders.using(consumer="billing", client_id="billing-1"),
+        orders.using(consumer="search-index", client_id="indexer-1"),
+        emails.using(consumer="mailer", client_id="mailer-1"),
+        payments.using(consumer="ledger", client_id="ledger-1"),
+    ]
+    for consumer in consumers[:3]:
+        consumer.subscribe()
+    consumers[3].subscribe(dead_letter={"topic": "payments.dead", "attempts": 2})
+    emails.push({"payload": b'{"to": "broken', "key": "customer-17"})
+    payments.push(*({"payload": b'{"amount": "broken-%d"}' % n, "key": f"card-{n}"} for n in range(3)))
+    stopped = threading.Event()
+
+    def work():
+        for step in itertools.takewhile(lambda _: not stopped.wait(0.1), itertools.count()):
+            with contextlib.suppress(ApiError):
+                for producer, count in ((orders, 6), (payments, 2), (emails, 1 + step % 3)):
+                    body = {"customer": step % 50, "items": count, "total": f"{step * 7 % 90 + 9}.90", "currency": "USD"}
+                    producer.Push(messages=[{"payload": json.dumps(body).encode(), "key": f"customer-{step % 50}"}] * count)
+                for consumer in consumers:
+                    deliveries = consumer.Pop(max_messages=100).deliveries
+                    broken = [one for one in deliveries if b"broken" in one.message.message.payload]
+                    if broken:
+                        consumer.Nack(tokens=tokens(broken), delay=seconds(0.5))
+                    if done := [one for one in deliveries if one not in broken]:
+                        consumer.Ack(tokens=tokens(done))
+
+    worker = threading.Thread(target=work)
+    worker.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        worker.join()
+
+
+def test_tour_from_the_overview_to_each_cause(tmp_path, browser):
+    with Dev(tmp_path) as cluster, shop(cluster.launch("real", "--probe")):
+        browser.open(f"http://{cluster.admins['nyc']}/", "Subscription mailer of emails: poison message")
+        browser.wait_for("has moved 3 poison messages")
+        browser.check_layout("overview")
+        browser.check_layout("overview-phone", width=390)
+        browser.click("Details", "mailer-1")
+        wait_until(lambda: browser.evaluate("document.querySelector('.chart polyline').points.length") >= 3)
+        browser.check_layout("subscription")
+        browser.click("Oldest message", '{"to": "broken')
+        browser.check_layout("message")
+        browser.click("Topics", "payments.dead")
+        browser.check_layout("topics")
+        browser.click("orders", "Browsing does not affect")
+        browser.check_layout("topic", "dark")
+
+        browser.click("Subscriptions", "Sorted by the age")
+        browser.check_layout("subscriptions")
+        browser.click("mailer", "Review seek")
+        browser.type("to", "2")
+        browser.click("Review seek", "will skip 1 message (ID 1)")
+        browser.check_layout("seek")
+        browser.click("Seek", "was moved to message 2")
+
+        browser.click("Dead letters", "3 dead letters")
+        browser.click("ledger", "broken-2")
+        browser.check_layout("dead-letters")
+        browser.click("Redrive all", "Redrove 3 dead letters")
+
+        browser.click("Overview", "Raft groups")
+        cluster.cli("cut", "sea")
+        browser.wait_for("Datacenter sea is unreachable")
+        browser.check_layout("overview-outage", "dark")
+        browser.click("SLOs", "99% within 1 s")
+        browser.check_layout("slos")
