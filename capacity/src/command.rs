@@ -19,7 +19,7 @@ pub const EXAMPLES: &str = "Examples:
   plan --model reference                     # line by line, with formulas
   plan --what-if retention=365d,size=20kB    # a key of the inputs, or a unique suffix of one
   plan --inputs my.toml --output plan        # writes plan/plan.md, plan.json and charts
-  plan --emit kubernetes                     # a component for deploy/kubernetes
+  plan --emit kubernetes                     # values for the Helm chart
   plan measure                               # updates capacity/measured.toml after `make bench`
 
 capacity/inputs.toml has the default inputs; docs/capacity.md explains how to read the plan.";

@@ -40,6 +40,8 @@ pub(crate) struct Fleet {
     pub(crate) cores: f64,
     /// The bytes per second that a voter writes, for ordering and for positions.
     pub(crate) entries: [f64; 2],
+    /// The numbers of Raft groups of the whole cluster, for ordering and for positions.
+    pub(crate) groups: [f64; 2],
     /// The time to refill an empty disk.
     pub(crate) refill: f64,
     /// The peak push rate of all datacenters.
@@ -60,7 +62,7 @@ pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet
     sheet.select_section(FEASIBLE);
     let stores = stores::compute(inputs, measured, &demand, &mut sheet);
     let frontends = frontends::compute(inputs, measured, &demand, &mut sheet);
-    let entries = groups::compute(inputs, measured, &demand, &frontends.count, &mut sheet);
+    let groups = groups::compute(inputs, measured, &demand, &frontends.count, &mut sheet);
     let machines = sheet.line("machines per datacenter", Unit::Count, &frontends.count + &stores.count);
     sheet.line("machines", Unit::Count, machines * &inputs.datacenters.count);
     let wan = wan_price(inputs, traffic, &mut sheet);
@@ -80,7 +82,8 @@ pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet
         memory: stores.memory.value,
         cache: stores.cache.value,
         cores: frontends.cores.value,
-        entries,
+        entries: groups.entries,
+        groups: groups.counts,
         refill: repair.refill.value,
         pushed: demand.pushed_peak.value,
         commit: stores.commit_interval.value,

@@ -40,7 +40,8 @@ impl Wan {
         Self { datacenters, trips }
     }
 
-    fn trip(&self, from: usize, to: usize) -> f64 {
+    /// Returns the round-trip time in seconds between two datacenters.
+    pub(crate) fn trip(&self, from: usize, to: usize) -> f64 {
         self.trips.get(&(from, to)).copied().unwrap_or_default()
     }
 

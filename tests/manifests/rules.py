@@ -37,6 +37,11 @@ class Datacenter:
         mounted = [volume["configMap"]["name"] for volume in pod["volumes"] if "configMap" in volume]
         return {file: text for name in mounted for file, text in maps.get(name, {}).items()}
 
+    def map(self):
+        """Returns the text of the cluster map file."""
+        (_, pod, _), = self.workloads(["Job"])
+        return self.files(pod)["map.toml"]
+
     def config(self, pod, container):
         """Returns a node's configuration file, or None if the workload is not a node."""
         arguments = container.get("args", [])
@@ -243,6 +248,47 @@ def default_deny(datacenter):
         yield f"{datacenter.name}: has no default-deny network policy"
 
 
+def matches(selector, found):
+    """Returns whether the labels match a selector that can have expressions."""
+    expressions = selector.get("matchExpressions", [])
+    in_sets = all((found.get(rule["key"]) in rule["values"]) == (rule["operator"] == "In") for rule in expressions)
+    return in_sets and selects(selector.get("matchLabels", {}), found)
+
+
+def allows(datacenter, source, target, port):
+    """Returns whether the network policies allow a connection between two workloads of the datacenter, to a named port."""
+    number = next(found["containerPort"] for found in target["spec"]["template"]["spec"]["containers"][0]["ports"] if found["name"] == port)
+    namespace = {"kubernetes.io/metadata.name": source["metadata"]["namespace"]}
+
+    def has_port(entry):
+        return entry["port"] == port if isinstance(entry["port"], str) else entry["port"] <= number <= entry.get("endPort", entry["port"])
+
+    def has_peer(entry, peer):
+        # Some network plugins never match a pod by its address.
+        return "ipBlock" not in entry and matches(entry.get("podSelector", {}), labels(peer)) and matches(entry.get("namespaceSelector", {}), namespace)
+
+    def permits(own, direction, side, peer):
+        policies = [policy["spec"] for policy in datacenter.of_kind("NetworkPolicy") if matches(policy["spec"]["podSelector"], labels(own))]
+        entries = [rule for policy in policies for rule in policy.get(direction, [])]
+        return any(any(map(has_port, rule["ports"])) and any(has_peer(entry, peer) for entry in rule.get(side, [{}])) for rule in entries)
+
+    return permits(source, "egress", "to", target) and permits(target, "ingress", "from", source)
+
+
+def connections(datacenter):
+    """The network policies allow the connections that pods need. The edge proxy cannot reach an internal listener."""
+    roles = {labels(workload)[COMPONENT]: workload for workload, _, _ in datacenter.workloads((*WORKLOADS, "Job"))}
+    nodes = sorted(roles.keys() - {"edge", "cluster-init"})
+    needed = [(source, target, "nodes") for source in (*nodes, "cluster-init") for target in nodes]
+    needed += [("edge", target, port) for target in ("push", "pop") for port in ("clients", "admin")]
+    needed += [("edge", "message-id", "admin"), ("probe", "edge", "clients"), ("message-id", "edge", "clients")]
+    forbidden = [("edge", target, "nodes") for target in nodes]
+    for source, target, port in needed + forbidden:
+        wanted = (source, target, port) in needed
+        if allows(datacenter, roles[source], roles[target], port) != wanted:
+            yield f"{source} {'cannot' if wanted else 'can'} connect to the port `{port}` of {target}"
+
+
 def pods(datacenter):
     """Yields each pod that has a stable name, with its internal port and whether it stores data."""
     for workload, _, container in datacenter.workloads():
@@ -255,20 +301,21 @@ def pods(datacenter):
 
 def names(datacenter):
     """The stateful pods are the nodes of the cluster map, and each stable name has a Service."""
-    files = (datacenter.files(pod) for _, pod, _ in datacenter.workloads())
-    text = next((mounted["map-full.toml"] for mounted in files if "map-full.toml" in mounted), "nodes = []")
-    nodes = tomllib.loads(text)["nodes"]
+    nodes = tomllib.loads(datacenter.map())["nodes"]
     mapped = {node["address"] for node in nodes if node["datacenter"] == datacenter.name}
     running = {f"{name}:{port}" for name, port, keeps_data in pods(datacenter) if keeps_data}
     if mapped != running:
         yield f"{datacenter.name}: only in the map or only in the manifests: {', '.join(sorted(mapped ^ running))}"
-    found = {(named(service), port["port"]) for service in datacenter.of_kind("Service") for port in service["spec"]["ports"]}
+    found = {named(service): service["spec"] for service in datacenter.of_kind("Service")}
     for name, port, _ in pods(datacenter):
-        if (name, port) not in found:
+        role, number = name.removeprefix(f"{datacenter.name}-").rsplit("-", 1)
+        if name not in found or found[name]["ports"][0]["port"] != port:
             yield f"{name}: no Service has its name and port {port}"
+        elif found[name]["selector"] != {COMPONENT: role, "apps.kubernetes.io/pod-index": number}:
+            yield f"{name}: its Service selects other pods"
 
 
-RULES = [resources, probes, security, tls, keys, ports, environment, termination, budgets, anti_affinity, services, default_deny, names]
+RULES = [resources, probes, security, tls, keys, ports, environment, termination, budgets, anti_affinity, services, default_deny, connections, names]
 
 
 def check(datacenter):

@@ -1,10 +1,13 @@
-"""Checks that the manifests of deploy/kubernetes render, match the Kubernetes schemas and agree with the rest of deploy/."""
+"""Checks that the Helm chart in deploy/kubernetes renders, matches the Kubernetes schemas and agrees with the rest of deploy/."""
 
 import base64
 import copy
 import functools
+import json
+import os
 import subprocess
 import tempfile
+import tomllib
 import unittest
 from pathlib import Path
 
@@ -15,11 +18,20 @@ import rules
 
 ROOT = Path(__file__).resolve().parents[2]
 MANIFESTS = ROOT / "deploy/kubernetes"
-OPTIONS = ("load-balancers", "monitoring", "cert-manager")
+TRUNKLINE, PLAN = os.environ["TRUNKLINE_BIN"], os.environ["PLAN_BIN"]
+OPTIONS = """
+loadBalancers: { nodes: true, annotations: { example.com/internal: "true" } }
+monitoring: { enabled: true, labels: { release: prometheus } }
+certManager: { enabled: true }
+image: { pullSecrets: [{ name: registry }] }
+network: { namespaces: [trunkline, other], extraEgress: [{ ports: [{ port: 443 }] }] }
+roles: { message-store: { nodeSelector: { disk: large }, tolerations: [{ key: storage, operator: Exists }] } }
+"""
 # From the oldest version that enables all features we use by default, to the newest with a schema.
 VERSIONS = ("1.28", schemas.latest_version())
 # The kinds of the Prometheus Operator and cert-manager, which have no Kubernetes schema.
 UNKNOWN = ("ServiceMonitor", "PrometheusRule", "Issuer", "Certificate")
+HOSTNAME = "external-dns.alpha.kubernetes.io/hostname"
 # The threshold of the alert TrunklineCertificateExpiresInAMonth.
 EXPIRY_ALERT_DAYS = 30
 
@@ -27,25 +39,31 @@ EXPIRY_ALERT_DAYS = 30
 schemas.schema_contents = functools.cache(schemas.schema_contents)
 
 
+def helm_template(release, values):
+    command = ["helm", "template", release, MANIFESTS, "--namespace=trunkline", f"--kube-version={VERSIONS[0]}", "--values=-"]
+    return subprocess.run(command, input=values, capture_output=True, text=True)
+
+
 @functools.cache
-def render(datacenter, *components):
-    """Renders a datacenter's overlay, with optional components added."""
-    with tempfile.TemporaryDirectory(dir=MANIFESTS) as folder:
-        text = yaml.safe_load((MANIFESTS / datacenter / "kustomization.yaml").read_text())
-        text["components"] += [f"../{component}" for component in components]
-        (Path(folder) / "kustomization.yaml").write_text(yaml.safe_dump(text))
-        rendered = subprocess.run(["kubectl", "kustomize", folder], check=True, capture_output=True, text=True)
-    return rules.Datacenter(datacenter, list(yaml.load_all(rendered.stdout, yaml.CSafeLoader)))
+def render(datacenter, values=""):
+    """Renders a datacenter's release with the text of a values file."""
+    rendered = helm_template(datacenter, values)
+    assert rendered.returncode == 0, rendered.stderr
+    return rules.Datacenter(datacenter, list(filter(None, yaml.load_all(rendered.stdout, yaml.CSafeLoader))))
+
+
+def trunkline(*arguments):
+    return subprocess.run([TRUNKLINE, *arguments], capture_output=True, text=True)
 
 
 class Manifests(unittest.TestCase):
     def test_each_datacenter_follows_the_rules(self):
-        for datacenter in (render("nyc"), render("nyc", *OPTIONS), render("mci"), render("sea")):
+        for datacenter in (render("nyc"), render("nyc", OPTIONS), render("mci"), render("sea")):
             with self.subTest(datacenter=datacenter.name):
                 self.assertEqual(rules.check(datacenter), [])
 
     def test_manifests_match_schemas(self):
-        for datacenter in (render("nyc"), render("nyc", *OPTIONS), render("mci"), render("sea")):
+        for datacenter in (render("nyc"), render("nyc", OPTIONS)):
             for document in datacenter.documents:
                 for version in VERSIONS if document["kind"] not in UNKNOWN else ():
                     with self.subTest(version=version, kind=document["kind"], name=rules.named(document)):
@@ -58,11 +76,52 @@ class Manifests(unittest.TestCase):
             with self.assertRaises(schemas.ValidationError):
                 schemas.validate(document, version, strict=True)
 
-    def test_settings_are_applied(self):
-        documents = render("nyc", *OPTIONS).documents
-        text = yaml.safe_dump([document for document in documents if document["kind"] != "ConfigMap"])
-        for left in ("NETWORK", "DOMAIN"):
-            self.assertNotIn(left, text)
+    def test_chart_has_the_version_of_the_workspace(self):
+        chart = yaml.safe_load((MANIFESTS / "Chart.yaml").read_text())
+        version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+        self.assertEqual((chart["version"], chart["appVersion"]), (version, version))
+
+    def test_invalid_values_are_rejected(self):
+        for values, expected in (
+            ("datacenter: lax", '"lax" is not in cluster.datacenters'),
+            ("roles: { push: { replica: 3 } }", "replica"),
+            ("roles: { push: { memory: 1GiB } }", "/roles/push/memory"),
+            ("roles: { probe: { replicas: 2 } }", "/roles/probe/replicas"),
+            ("roles: { message-id: { replicas: 2 } }", "at least cluster.votersPerDatacenter"),
+            ("roles: { message-store: { replicas: 1 } }", "at least cluster.replicasPerDatacenter"),
+            ("cluster: { buckets: 1000 }", "/cluster/buckets"),
+            ("cluster: { datacenters: [{ name: nyc }, { name: sea }] }", "between nyc and sea"),
+        ):
+            with self.subTest(values=values):
+                rendered = helm_template("nyc", values)
+                self.assertNotEqual(rendered.returncode, 0)
+                self.assertIn(expected, rendered.stderr)
+
+    def test_config_is_merged_and_keeps_its_types(self):
+        issuers = [{"issuer": "https://id.example/?a=1&b=2", "audiences": ["a", "b"]}]
+        common = {"auth": {"issuers": issuers}, "limits": {"count": 10_000_000, "share": 0.5, "on": True}}
+        nyc = render("nyc", json.dumps({"config": common, "roles": {"pop": {"config": {"limits": {"count": 0, "on": False}}}}}))
+        push, pop = (nyc.config(*workload(nyc, role)[1:]) for role in ("push", "pop"))
+        self.assertEqual(push["auth"], {"issuers": issuers, "jwks-file": f"{rules.CERTS}/jwks.json"})
+        # In JSON, because Python considers 1 and 1.0 equal.
+        self.assertEqual(json.dumps(push["limits"]), '{"count": 10000000, "on": true, "share": 0.5}')
+        self.assertEqual(json.dumps(pop["limits"]), '{"count": 0, "on": false, "share": 0.5}')
+
+    def test_changed_config_replaces_only_its_pods(self):
+        changed = render("nyc", "roles: { pop: { config: { node: { drain-timeout: 5s } } } }")
+        pairs = zip(render("nyc").of_kind(*rules.WORKLOADS), changed.of_kind(*rules.WORKLOADS))
+        self.assertEqual([rules.named(old) for old, new in pairs if old != new], ["nyc-pop"])
+
+    def test_load_balancers_are_additional_services(self):
+        """Kubernetes cannot turn a headless Service into a load balancer. Each name has one DNS record either way."""
+        direct, balanced = ({rules.named(found): found for found in render("nyc", values).of_kind("Service")} for values in ("", OPTIONS))
+        for name, service in direct.items():
+            self.assertEqual(balanced[name]["spec"], service["spec"])
+        names = ["nyc-edge", *(name for name, _, _ in rules.pods(render("nyc")))]
+        for services, suffix in ((direct, ""), (balanced, "-lb")):
+            records = [(name, found["metadata"].get("annotations", {}).get(HOSTNAME)) for name, found in services.items()]
+            wanted = [(name if name == "nyc-edge" else name + suffix, f"{name}.trunkline.example") for name in names]
+            self.assertCountEqual([record for record in records if record[1]], wanted)
 
     def test_memory_limits_match_compose(self):
         services = yaml.safe_load((ROOT / "deploy/compose/nodes.yml").read_text())["services"]
@@ -73,11 +132,11 @@ class Manifests(unittest.TestCase):
 
     def test_the_prometheus_operator_has_the_same_rules(self):
         alerts = yaml.safe_load((ROOT / "deploy/alerts/trunkline.yml").read_text())
-        rule, = render("nyc", *OPTIONS).of_kind("PrometheusRule")
-        self.assertEqual(rule["spec"], alerts, "`make rules` takes them over")
+        rule, = render("nyc", OPTIONS).of_kind("PrometheusRule")
+        self.assertEqual(rule["spec"], alerts)
 
     def test_cert_manager_issues_one_certificate_per_role(self):
-        nyc = render("nyc", *OPTIONS)
+        nyc = render("nyc", OPTIONS)
         issuer, = nyc.of_kind("Issuer")
         issued = {found["spec"]["secretName"]: found["spec"] for found in nyc.of_kind("Certificate")}
         self.assertEqual(issued.keys(), {name for name in mounted_secrets(nyc) if name.endswith("-tls")})
@@ -92,12 +151,77 @@ class Manifests(unittest.TestCase):
             self.assertIn("nyc-edge.trunkline.example", issued[secret]["dnsNames"])
 
 
+class Plan(unittest.TestCase):
+    """The output of `plan --emit kubernetes` deploys as it is."""
+
+    def setUp(self):
+        self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def plan(self, *changes):
+        """Uses fixed measurements, so that new ones do not break the tests."""
+        command = [PLAN, "--years=1", f"--measured={ROOT}/capacity/tests/measured.toml", "--emit=kubernetes"]
+        return subprocess.run([*command, *(f"--what-if={change}" for change in changes)], check=True, capture_output=True, text=True).stdout
+
+    def map_error(self, text):
+        """Returns the error of `trunkline cluster init`, which validates the map before it calls a node."""
+        (self.directory / "map.toml").write_text(text)
+        return trunkline("cluster", "init", "--map", self.directory / "map.toml", "--timeout=100ms").stderr
+
+    def test_sixteen_stores_get_services_and_a_map(self):
+        values = self.plan("retention=88d")
+        datacenters = [render(name, values) for name in ("nyc", "mci", "sea")]
+        for datacenter in datacenters:
+            self.assertEqual(rules.check(datacenter), [])
+            stores = [name for name in map(rules.named, datacenter.of_kind("Service")) if "-message-store-" in name]
+            self.assertCountEqual(stores, [f"{datacenter.name}-message-store-{number}" for number in range(1, 17)])
+            self.assertEqual(datacenter.map(), datacenters[0].map())
+        text = datacenters[0].map()
+        self.assertIn("nyc-message-id-1:7104", self.map_error(text), "the map is valid, and its first node is unreachable")
+        self.assertIn("map.toml: ", self.map_error(text.replace('"sea-message-store-16"', '"sea-message-store-15"')))
+
+    def test_inputs_reach_the_map(self):
+        values = self.plan("measured.nyc-sea=81ms", "trunkline.voters=5", "copies=3", "ordering-group-throughput=1000/s")
+        nyc = render("nyc", values)
+        self.assertEqual(rules.check(nyc), [])
+        found = tomllib.loads(nyc.map())
+        self.assertEqual(found["datacenters"][0], {"name": "nyc", "round-trip-ms": {"mci": 33, "sea": 81}})
+        keys = ("voters-per-datacenter", "replicas-per-datacenter", "ordering-groups", "position-groups")
+        self.assertEqual([found[key] for key in keys], [5, 3, 10, 2])
+
+    def test_small_and_large_loads_render(self):
+        for changes in (("load.topics=10", "consumers=10"), ("message-size=100B", "messages-per-topic=10000000/day", "retention=1d")):
+            with self.subTest(changes=changes):
+                nyc = render("nyc", self.plan(*changes))
+                self.assertEqual(rules.check(nyc), [])
+                pops, edge = workload(nyc, "pop")[0]["spec"]["replicas"], nyc.files(workload(nyc, "edge")[1])["edge.cfg"]
+                self.assertIn(f"server-template pop {2 * max(pops, 4)} ", edge)
+
+    def test_stores_get_the_planned_disk_and_cache(self):
+        nyc = render("nyc", self.plan() + "storageClasses: { ssd: fast, hdd: large }")
+        stores, pod, container = workload(nyc, "message-store")
+        claim = stores["spec"]["volumeClaimTemplates"][0]["spec"]
+        self.assertEqual((claim["storageClassName"], claim["resources"]["requests"]["storage"]), ("large", "3348Gi"))
+        self.assertEqual(nyc.config(pod, container)["storage"], {"block-cache": "2GiB"})
+
+    def test_nodes_accept_their_configuration(self):
+        certs = self.directory / "certs"
+        self.assertEqual(trunkline("certs", "init", "--dir", certs).returncode, 0)
+        nyc = render("nyc", self.plan())
+        for found, pod, container in nyc.workloads():
+            if container["name"] == "node":
+                role = rules.labels(found)[rules.COMPONENT]
+                file = self.directory / "node.toml"
+                file.write_text(nyc.files(pod)["node.toml"].replace(rules.CERTS, str(certs / role)))
+                checked = trunkline("config", "check", role, "--config", file, f"--set=advertise.{role}=node:7100")
+                self.assertEqual(checked.returncode, 0, checked.stderr)
+
+
 def mounted_secrets(datacenter):
     return {name for _, pod, _ in datacenter.workloads((*rules.WORKLOADS, "Job")) for name in rules.secrets(pod)}
 
 
 def print_secrets(*arguments):
-    """Runs deploy/kubernetes/secrets, and returns the Secrets."""
+    """Runs deploy/kubernetes/secrets, and returns the Namespace and the Secrets."""
     printed = subprocess.run([MANIFESTS / "secrets", *arguments], check=True, capture_output=True, text=True)
     return list(yaml.safe_load_all(printed.stdout))
 
@@ -114,7 +238,7 @@ class Secrets(unittest.TestCase):
 
     def secrets(self, *options):
         decode = lambda data: {key: base64.b64decode(value).decode() for key, value in data.items()}
-        return {rules.named(secret): decode(secret["data"]) for secret in print_secrets(*options, self.certs)}
+        return {rules.named(secret): decode(secret["data"]) for secret in print_secrets(*options, self.certs)[1:]}
 
     def new_ca(self, key):
         command = ["openssl", "req", "-x509", "-nodes", "-newkey", "ed25519", "-subj", "/CN=test", "-keyout", self.certs / key]
@@ -127,6 +251,11 @@ class Secrets(unittest.TestCase):
         self.assertEqual(secrets.pop("probe-token"), {"token": "probe/token"})
         for name, files in secrets.items():
             self.assertEqual(files, {file: f"{name.removesuffix('-tls')}/{file}" for file in ("tls.crt", "tls.key")})
+
+    def test_namespace_is_restricted(self):
+        namespace, *secrets = print_secrets(self.certs, "other")
+        self.assertEqual(namespace["metadata"], {"name": "other", "labels": {"pod-security.kubernetes.io/enforce": "restricted"}})
+        self.assertEqual({secret["metadata"]["namespace"] for secret in secrets}, {"other"})
 
     def test_cert_manager_gets_the_signing_ca(self):
         signing, other = self.new_ca("private/ca.key"), self.new_ca("private/other.key")
@@ -147,11 +276,9 @@ def without(datacenter, kind, name):
 
 
 def configured(datacenter, kind, old, new):
-    """Edits the configuration file of one kind of node."""
-    _, pod, _ = workload(datacenter, kind)
-    for found in datacenter.of_kind("ConfigMap"):
-        if rules.named(found) in (volume.get("configMap", {}).get("name") for volume in pod["volumes"]):
-            found["data"] = {name: text.replace(old, new) for name, text in found["data"].items()}
+    """Edits the configuration file of one kind of pod."""
+    found = next(found for found in datacenter.of_kind("ConfigMap") if rules.named(found) == f"nyc-{kind}")
+    found["data"] = {name: text.replace(old, new) for name, text in found["data"].items()}
 
 
 # Deliberate mistakes, each with the rule that must report it.
@@ -174,21 +301,24 @@ MISTAKES = [
     ("ports", lambda nyc: configured(nyc, "message-store", "0.0.0.0:7106", "0.0.0.0:7107")),
     ("ports", lambda nyc: workload(nyc, "message-id")[2]["readinessProbe"]["grpc"].update(port=7105)),
     ("ports", lambda nyc: workload(nyc, "message-id")[2]["env"][-1].update(value="$(TRUNKLINE_NODE__NAME):7105")),
-    ("ports", lambda nyc: workload(nyc, "push")[2]["ports"][0].update(name="subscription-position")),
+    ("ports", lambda nyc: workload(nyc, "push")[2]["ports"].append({"name": "subscription-position", "containerPort": 7120})),
     ("ports", lambda nyc: workload(nyc, "push")[1]["volumes"].clear()),
     ("environment", lambda nyc: workload(nyc, "pop")[2]["env"].reverse()),
     ("termination", lambda nyc: workload(nyc, "edge")[1].update(terminationGracePeriodSeconds=20)),
-    ("termination", lambda nyc: configured(nyc, "pop", "[listen]", '[node]\ndrain-timeout = "60s"\n[listen]')),
+    ("termination", lambda nyc: configured(nyc, "pop", "[node]", '[node]\ndrain-timeout = "60s"')),
     ("budgets", lambda nyc: without(nyc, "PodDisruptionBudget", "pop")),
     ("budgets", lambda nyc: nyc.of_kind("PodDisruptionBudget")[0]["spec"].update(maxUnavailable=0)),
     ("anti_affinity", lambda nyc: workload(nyc, "message-store")[1].pop("affinity")),
     ("anti_affinity", lambda nyc: workload(nyc, "push")[1]["topologySpreadConstraints"].pop()),
     ("services", lambda nyc: nyc.of_kind("Service")[0]["spec"]["selector"].update({rules.COMPONENT: "proxy"})),
     ("services", lambda nyc: nyc.of_kind("Service")[0]["spec"]["ports"][0].update(targetPort=80)),
-    ("default_deny", lambda nyc: without(nyc, "NetworkPolicy", "nothing")),
+    ("default_deny", lambda nyc: without(nyc, "NetworkPolicy", "default-deny")),
+    ("connections", lambda nyc: without(nyc, "NetworkPolicy", "from-edge")),
+    ("connections", lambda nyc: without(nyc, "NetworkPolicy", "to-edge")),
+    ("connections", lambda nyc: [policy["spec"].update(egress=[{"ports": [{"port": 7104}]}]) for policy in nyc.of_kind("NetworkPolicy")]),
     ("names", lambda nyc: workload(nyc, "message-id")[0]["spec"].update(replicas=4)),
     ("names", lambda nyc: workload(nyc, "message-id")[0]["spec"].pop("ordinals")),
-    ("names", lambda nyc: configured(nyc, "message-id", "nyc-message-store-2", "nyc-message-store-9")),
+    ("names", lambda nyc: configured(nyc, "cluster-init", "nyc-message-store-2", "nyc-message-store-9")),
     ("names", lambda nyc: without(nyc, "Service", "pop-2")),
 ]
 

@@ -10,15 +10,21 @@ use crate::sheet::Worksheet;
 use crate::term::Term;
 use crate::unit::Unit;
 
-/// Writes the lines of both kinds of groups. Returns the bytes per second of ordering entries and of position
-/// entries.
+/// The results for the ordering groups and for the position groups, in that order.
+pub(super) struct Groups {
+    pub(super) counts: [f64; 2],
+    /// The bytes per second of Raft entries.
+    pub(super) entries: [f64; 2],
+}
+
+/// Writes the lines of both kinds of groups.
 pub(super) fn compute(
     inputs: &Inputs,
     measured: &Measured,
     demand: &Demand,
     frontends: &Term,
     sheet: &mut Worksheet,
-) -> [f64; 2] {
+) -> Groups {
     let design = &inputs.trunkline;
     let commits = &demand.popped_peak / &design.messages_per_commit;
     let commits = sheet.step("position commits", Unit::PerSecond, commits);
@@ -47,12 +53,12 @@ pub(super) fn compute(
     });
     // A busy leader sends the entries of all its groups once per tick, and two databases write them.
     let together = Term::number(2.0) * frontends * &inputs.datacenters.count * ticks;
-    let fsyncs = (assignments * ordering + commits).min(together);
+    let fsyncs = (assignments * &ordering + commits).min(together);
     sheet.at_most("fsyncs per voter", Unit::PerSecond, fsyncs, &(Term::number(1.0) / &measured.fsync));
     sheet.note("all groups of a node share their fsyncs");
     sheet.line("store outage without an index copy", Unit::Time, &design.event_history / &demand.pushed);
     sheet.note("at the average push rate");
-    bytes
+    Groups { counts: [ordering.value, position.value], entries: bytes }
 }
 
 /// Returns the numbers of ordering groups and of position groups.

@@ -1,6 +1,7 @@
+{{- if .Values.monitoring.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-metadata: { name: nodes, namespace: trunkline }
+metadata: {{- include "trunkline.metadata" (list . "nodes" .Values.monitoring.labels) | nindent 2 }}
 spec:
   selector: { matchLabels: { scraped: "yes" } }
   # The alerting rules expect this job name.
@@ -13,15 +14,21 @@ spec:
       tlsConfig:
         ca: { secret: { name: trust, key: ca.pem } }
         # Every node's certificate has this name. None has its pod's address.
-        serverName: node.trunkline.trunkline.internal
+        serverName: node.{{ .Values.cluster.name }}.trunkline.internal
       authorization: { credentials: { name: prometheus-token, key: token } }
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata: {{- include "trunkline.metadata" (list . "alerts" .Values.monitoring.labels) | nindent 2 }}
+spec: {{- .Files.Get "files/alerts.yml" | nindent 2 }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: { name: monitoring, namespace: trunkline }
+metadata: {{- include "trunkline.metadata" (list . "monitoring") | nindent 2 }}
 spec:
   podSelector: {}
   policyTypes: [Ingress]
   ingress:
-    - from: [{ namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: monitoring } } }]
+    - from: [{ namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: {{ quote .Values.monitoring.namespace }} } } }]
       ports: [{ port: admin }]
+{{- end }}

@@ -1,0 +1,154 @@
+{{/* The name of this release's datacenter. It is the prefix of all resource names. */}}
+{{- define "trunkline.datacenter" -}}
+{{ .Values.datacenter | default .Release.Name }}
+{{- end }}
+
+{{/*
+The roles that are nodes. `port` is the internal listener, and `clients` marks the roles that serve the public API.
+`named` marks the roles whose pods need stable names: those in the cluster map, and pop nodes, which receive forwarded pops.
+*/}}
+{{- define "trunkline.nodes" -}}
+push: { port: 7102, clients: true }
+pop: { port: 7103, clients: true, named: true }
+message-id: { port: 7104, named: true }
+subscription-position: { port: 7105, named: true }
+message-store: { port: 7106, named: true }
+probe: { port: 7108 }
+{{- end }}
+
+{{/* The metadata of a resource. Arguments: the root context, the name without the prefix, and optionally more labels. */}}
+{{- define "trunkline.metadata" -}}
+{{- $root := first . -}}
+name: {{ include "trunkline.datacenter" $root }}-{{ index . 1 }}
+namespace: {{ $root.Release.Namespace | quote }}
+labels:
+  app.kubernetes.io/part-of: trunkline
+  {{- range slice . 2 }}
+  {{- range $key, $value := . }}
+  {{ $key }}: {{ $value | quote }}
+  {{- end }}
+  {{- end }}
+{{- end }}
+
+{{/* The labels of a pod. Arguments: the root context and the role. */}}
+{{- define "trunkline.podLabels" -}}
+app.kubernetes.io/name: {{ last . }}
+app.kubernetes.io/part-of: trunkline
+datacenter: {{ include "trunkline.datacenter" (first .) | quote }}
+{{- end }}
+
+{{/* The settings of all pods. Arguments: the root context, the role, and the name of the role's certificate. */}}
+{{- define "trunkline.pod" -}}
+{{- $root := first . }}
+{{- $role := index . 1 }}
+{{- $network := $root.Values.network -}}
+# No pod uses the Kubernetes API.
+automountServiceAccountToken: false
+enableServiceLinks: false
+{{- with $root.Values.image.pullSecrets }}
+imagePullSecrets: {{ toJson . }}
+{{- end }}
+{{- range $key, $value := pick (get $root.Values.roles $role | default dict) "nodeSelector" "tolerations" }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
+# Resolves the short names of the nodes in other datacenters.
+dnsConfig:
+  searches:
+    {{- range without $network.namespaces $root.Release.Namespace }}
+    - {{ . }}.svc.{{ $network.clusterDomain }}
+    {{- end }}
+    - {{ $network.domain }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+topologySpreadConstraints:
+  {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
+  - topologyKey: {{ . }}
+    maxSkew: 1
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector: { matchLabels: { app.kubernetes.io/name: {{ $role }} } }
+  {{- end }}
+volumes:
+  - { name: config, configMap: { name: {{ include "trunkline.datacenter" $root }}-{{ $role }} } }
+  - name: certs
+    projected:
+      defaultMode: 288 # 0440
+      sources:
+        - secret: { name: trust }
+        - secret: { name: {{ last . }}-tls, items: [{ key: tls.crt, path: tls.crt }, { key: tls.key, path: tls.key }] }
+        {{- if eq $role "probe" }}
+        - secret: { name: probe-token }
+        {{- end }}
+{{- end }}
+
+{{/* The settings of all containers. Arguments: the root context, the image's repository, and the role's values. */}}
+{{- define "trunkline.container" -}}
+{{- $root := first . }}
+{{- $values := last . -}}
+image: {{ printf "%s:%s" (index . 1) ($root.Values.image.tag | default $root.Chart.AppVersion) | quote }}
+imagePullPolicy: {{ $root.Values.image.pullPolicy }}
+resources:
+  requests: { cpu: {{ $values.cpu | quote }}, memory: {{ $values.memory }} }
+  limits: { memory: {{ $values.memory }} }
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+volumeMounts:
+  - { name: config, mountPath: /etc/trunkline, readOnly: true }
+  # Without subPath, so that the files follow changes of the Secrets.
+  - { name: certs, mountPath: /etc/trunkline-certs, readOnly: true }
+  {{- if $values.volume }}
+  - { name: data, mountPath: /var/lib/trunkline }
+  {{- end }}
+{{- end }}
+
+{{/* A value in TOML. Helm's toToml is no alternative, because it writes the integers of a values file as floats. */}}
+{{- define "trunkline.toml" -}}
+{{- if kindIs "map" . -}}
+{ {{ range $index, $key := keys . | sortAlpha }}{{ if $index }}, {{ end }}{{ $key }} = {{ include "trunkline.toml" (get $ $key) }}{{ end }} }
+{{- else if kindIs "slice" . -}}
+[{{ range $index, $item := . }}{{ if $index }}, {{ end }}{{ include "trunkline.toml" $item }}{{ end }}]
+{{- else -}}
+{{ toRawJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The configuration file of a node. Arguments: the root context and the role. */}}
+{{- define "trunkline.config" -}}
+{{- $root := first . }}
+{{- $role := last . }}
+{{- $node := get (include "trunkline.nodes" $root | fromYaml) $role }}
+{{- $datacenter := include "trunkline.datacenter" $root }}
+{{- $seeds := list }}
+{{- $endpoints := list }}
+{{- range $root.Values.cluster.datacenters }}
+{{- $seeds = append $seeds (printf "%s-message-id-1:7104" .name) }}
+{{- $endpoints = append $endpoints (printf "%s=%s-edge:7101" .name .name) }}
+{{- end }}
+{{- $config := dict
+  "cluster" (dict "name" $root.Values.cluster.name "seeds" $seeds)
+  "node" (dict "datacenter" $datacenter "data-dir" "/var/lib/trunkline")
+  "tls" (dict "ca" "/etc/trunkline-certs/ca.pem" "cert" "/etc/trunkline-certs/tls.crt" "key" "/etc/trunkline-certs/tls.key")
+  "auth" (dict "jwks-file" "/etc/trunkline-certs/jwks.json")
+  "listen" (dict $role (printf "0.0.0.0:%v" $node.port) "admin" "0.0.0.0:7120") }}
+{{- if $node.clients }}
+{{- $_ := set $config.listen "clients" "0.0.0.0:7101" }}
+{{- else if eq $role "probe" }}
+{{- $_ := set $config "probe" (dict "endpoints" (join "," $endpoints) "token-file" "/etc/trunkline-certs/token") }}
+{{- else if eq $role "message-id" }}
+{{- /* The web console uses the probe's endpoints by default. */}}
+{{- $_ := set $config "probe" (dict "endpoints" (join "," $endpoints)) }}
+{{- end }}
+{{- $own := (get $root.Values.roles $role).config | default dict }}
+{{- range $section, $settings := mergeOverwrite $config (deepCopy $root.Values.config) (deepCopy $own) }}
+[{{ $section }}]
+{{- range $key, $value := $settings }}
+{{ $key }} = {{ include "trunkline.toml" $value }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,75 @@
+{{- /* The pods of all datacenters: those in this Kubernetes cluster by their namespace, and the others by their address. */}}
+{{- $namespaces := append .Values.network.namespaces .Release.Namespace | uniq }}
+{{- $selector := dict "matchExpressions" (list (dict "key" "kubernetes.io/metadata.name" "operator" "In" "values" $namespaces)) }}
+{{- $datacenters := list (dict "namespaceSelector" $selector) (dict "ipBlock" (dict "cidr" .Values.network.cidr)) | toJson }}
+# Traffic is denied unless a policy below allows it.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "trunkline.metadata" (list . "default-deny") | nindent 2 }}
+spec:
+  podSelector: {}
+  policyTypes: [Ingress, Egress]
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "trunkline.metadata" (list . "dns") | nindent 2 }}
+spec:
+  podSelector: {}
+  policyTypes: [Egress]
+  egress:
+    - ports: [{ protocol: UDP, port: 53 }, { protocol: TCP, port: 53 }]
+---
+# Traffic between nodes, including those of other datacenters.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "trunkline.metadata" (list . "nodes") | nindent 2 }}
+spec:
+  podSelector:
+    matchExpressions: [{ key: app.kubernetes.io/name, operator: NotIn, values: [edge] }]
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from: {{ $datacenters }}
+      ports: [{ port: 7102, endPort: 7108 }]
+  egress:
+    - to: {{ $datacenters }}
+      ports: [{ port: 7102, endPort: 7108 }]
+    {{- range .Values.network.extraEgress }}
+    - {{ toJson . }}
+    {{- end }}
+---
+# The probe, and the web console of the message-id nodes, connect to the client address of every datacenter.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "trunkline.metadata" (list . "to-edge") | nindent 2 }}
+spec:
+  podSelector:
+    matchExpressions: [{ key: app.kubernetes.io/name, operator: In, values: [probe, message-id] }]
+  policyTypes: [Egress]
+  egress:
+    - to: {{ $datacenters }}
+      ports: [{ port: 7101 }]
+---
+# Clients and operators connect through the edge proxy.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "trunkline.metadata" (list . "edge") | nindent 2 }}
+spec:
+  podSelector: { matchLabels: { app.kubernetes.io/name: edge } }
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - ports: [{ port: clients }, { port: operators }]
+  egress:
+    - to: [{ podSelector: { matchExpressions: [{ key: app.kubernetes.io/name, operator: In, values: [push, pop, message-id] }] } }]
+      ports: [{ port: clients }, { port: admin }]
+---
+# The edge proxy checks the nodes' health on the admin port, and passes admin connections to the message-id nodes.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "trunkline.metadata" (list . "from-edge") | nindent 2 }}
+spec:
+  podSelector:
+    matchExpressions: [{ key: app.kubernetes.io/name, operator: In, values: [push, pop, message-id] }]
+  policyTypes: [Ingress]
+  ingress:
+    - from: [{ podSelector: { matchLabels: { app.kubernetes.io/name: edge } } }]
+      ports: [{ port: clients }, { port: admin }]

@@ -1,0 +1,78 @@
+{{- range $role, $node := include "trunkline.nodes" . | fromYaml }}
+{{- $values := get $.Values.roles $role }}
+{{- $config := include "trunkline.config" (list $ $role) | trim }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "trunkline.metadata" (list $ $role) | nindent 2 }}
+data:
+  node.toml: | {{- $config | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: {{ if $node.named }}StatefulSet{{ else }}Deployment{{ end }}
+metadata: {{- include "trunkline.metadata" (list $ $role) | nindent 2 }}
+spec:
+  replicas: {{ $values.replicas }}
+  minReadySeconds: {{ $.Values.minReadySeconds }}
+  selector: { matchLabels: { app.kubernetes.io/name: {{ $role }} } }
+  {{- if $node.named }}
+  # Pod names match the cluster map, for example nyc-message-store-1.
+  ordinals: { start: 1 }
+  serviceName: {{ include "trunkline.datacenter" $ }}-nodes
+  # The pods must start in parallel, because they wait for each other.
+  podManagementPolicy: Parallel
+  {{- else if eq $role "probe" }}
+  # Two probes in one datacenter would consume each other's messages.
+  strategy: { type: Recreate }
+  {{- end }}
+  template:
+    metadata:
+      labels: {{- include "trunkline.podLabels" (list $ $role) | nindent 8 }}
+      # A change of the configuration replaces the pods.
+      annotations: { checksum/config: {{ sha256sum $config | quote }} }
+    spec:
+      {{- include "trunkline.pod" (list $ $role $role) | nindent 6 }}
+      # No preStop hook is needed. On SIGTERM, a node reports that it is not ready, and gives requests in flight 10 s to
+      # finish (node.drain-timeout). A store then closes its database.
+      terminationGracePeriodSeconds: 30
+      {{- if and $values.volume $.Values.separateMachines }}
+      affinity:
+        podAntiAffinity:
+          # Two voters, or the two copies of a message, would fail together on one machine.
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: { matchLabels: { app.kubernetes.io/name: {{ $role }} } }
+      {{- end }}
+      containers:
+        - name: node
+          {{- include "trunkline.container" (list $ $.Values.image.repository $values) | nindent 10 }}
+          args: [serve, {{ $role }}, --config, /etc/trunkline/node.toml]
+          env:
+            - { name: TRUNKLINE_NODE__NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: HOST, valueFrom: { fieldRef: { fieldPath: {{ if $node.named }}metadata.name{{ else }}status.podIP{{ end }} } } }
+            - { name: TRUNKLINE_ADVERTISE__{{ $role | upper | replace "-" "_" }}, value: "$(HOST):{{ $node.port }}" }
+          ports:
+            - { name: nodes, containerPort: {{ $node.port }} }
+            - { name: admin, containerPort: 7120 }
+            {{- if $node.clients }}
+            - { name: clients, containerPort: 7101 }
+            {{- end }}
+          # The kubelet's probes are plaintext, which nodes allow for health checks only.
+          # A node responds once its database is open. A store may first have to replay 512 MiB of log.
+          startupProbe: { grpc: { port: {{ $node.port }}, service: alive }, periodSeconds: 5, timeoutSeconds: 3, failureThreshold: 120 }
+          # Checks only that the process responds, regardless of its peers.
+          livenessProbe: { grpc: { port: {{ $node.port }}, service: alive }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6 }
+          # Checks that the node can serve requests.
+          readinessProbe: { grpc: { port: {{ if $node.clients }}7101{{ else }}{{ $node.port }}{{ end }} }, periodSeconds: 5, timeoutSeconds: 3 }
+  {{- with $values.volume }}
+  persistentVolumeClaimRetentionPolicy: { whenDeleted: Retain, whenScaled: Retain }
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        {{- with get $.Values.storageClasses .medium }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        accessModes: [ReadWriteOnce]
+        resources: { requests: { storage: {{ .size }} } }
+  {{- end }}
+{{- end }}

@@ -1,0 +1,91 @@
+# One release is one datacenter. All releases of a cluster use the same values: docs/operations/kubernetes.md.
+
+# The datacenter of this release, one of cluster.datacenters. The default is the name of the release.
+datacenter: ""
+
+image:
+  repository: registry.example/trunkline
+  edgeRepository: registry.example/trunkline-edge
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# The settings of the cluster map. They are fixed after the first start, except that datacenters can be added.
+cluster:
+  # The name in the certificates (`trunkline certs init --cluster`).
+  name: trunkline
+  # The round-trip time between two datacenters is listed under one of them.
+  datacenters:
+    - { name: nyc, roundTripMs: { mci: 33, sea: 70 } }
+    - { name: mci, roundTripMs: { sea: 72 } }
+    - { name: sea }
+  replicasPerDatacenter: 2
+  votersPerDatacenter: 3
+  buckets: 4096
+  # The numbers of Raft groups. With 0, a new cluster gets the default, and an existing cluster keeps its own.
+  orderingGroups: 0
+  positionGroups: 0
+  # The `trunkline cluster` command that a Job runs after each install and upgrade: init, or add for new datacenters.
+  command: init
+
+# The pods of each datacenter. `make plan ARGS="--emit kubernetes"` calculates these values for a load.
+# `cpu` is a request without a limit. `memory` is both the request and the limit.
+# Each role also accepts `nodeSelector` and `tolerations`, and each role except edge accepts `config`.
+# The replicas of the roles with a volume are fixed after the first start.
+roles:
+  push: { replicas: 2, cpu: 1, memory: 1Gi }
+  pop: { replicas: 2, cpu: 1, memory: 2Gi }
+  message-id: { replicas: 3, cpu: 1, memory: 3Gi, volume: { medium: ssd, size: 20Gi } }
+  subscription-position: { replicas: 3, cpu: 1, memory: 3Gi, volume: { medium: ssd, size: 20Gi } }
+  message-store: { replicas: 2, cpu: 1, memory: 6Gi, volume: { medium: ssd, size: 500Gi } }
+  # At most one, because two probes in one datacenter would consume each other's messages.
+  probe: { replicas: 1, cpu: 250m, memory: 512Mi }
+  edge: { replicas: 2, cpu: 1, memory: 512Mi }
+
+# Settings for all nodes, by section (docs/reference/configuration.md). Example: { node: { drain-timeout: 5s } }
+config: {}
+
+# The storage class of each medium. An empty name selects the default class.
+storageClasses: { ssd: "", hdd: "" }
+
+# Never runs two stores, or two voters of one role, on the same machine. Turn this off only for a trial.
+separateMachines: true
+
+# How long a rolling upgrade waits after a new pod is ready. It must exceed the time for which DNS answers are cached,
+# usually 30 s, so that the other pods have found the new pod before the next one stops.
+minReadySeconds: 35
+
+network:
+  # The DNS domain that has the nodes of all datacenters, for example nyc-message-id-1.trunkline.example.
+  domain: trunkline.example
+  # The network of all nodes and clients. The load balancers and network policies reject other addresses.
+  cidr: 10.0.0.0/8
+  # The namespaces of all datacenters that share this Kubernetes cluster. They need no records in `domain`.
+  namespaces: []
+  # The DNS domain of the Kubernetes cluster.
+  clusterDomain: cluster.local
+  # Additional NetworkPolicy egress rules for the nodes, for example to an identity provider.
+  extraEgress: []
+
+loadBalancers:
+  # A load balancer for the edge proxy. Without it, only clients inside the Kubernetes cluster can connect.
+  edge: true
+  # A load balancer for each node that is addressed by name, for datacenters that cannot reach each other's pods.
+  nodes: false
+  # Gives the load balancers private addresses that other regions can reach. For Google Cloud:
+  #   networking.gke.io/load-balancer-type: Internal
+  #   networking.gke.io/internal-load-balancer-allow-global-access: "true"
+  annotations: {}
+
+certManager:
+  # Lets cert-manager issue and renew the certificates. Create the Secrets with `secrets --cert-manager`.
+  enabled: false
+
+monitoring:
+  # Creates a ServiceMonitor and the alerting rules for the Prometheus Operator.
+  enabled: false
+  # The namespace in which Prometheus runs.
+  namespace: monitoring
+  # The labels by which Prometheus selects these resources.
+  labels: {}
