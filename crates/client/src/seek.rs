@@ -118,9 +118,12 @@ impl Client {
         to: StartPosition,
     ) -> Result<SeekPreview, Status> {
         let position = self.subscription(topic, consumer).await?.subscription.unwrap_or_default().position;
-        let earliest = self.topic(topic).await?.earliest;
         let to = self.message_id_at(topic, to).await?;
-        Ok(SeekPreview { from: earliest.max(position + 1), to: earliest.max(to) })
+        let retained = self.topic(topic).await?;
+        let from = retained.earliest.max(position + 1);
+        // The position can be above the watermark if this datacenter is behind.
+        let end = from.max(retained.watermark + 1);
+        Ok(SeekPreview { from, to: to.clamp(retained.earliest, end) })
     }
 
     /// Returns the ID of the message at `position`. For the end of the topic, this is the next message's ID.

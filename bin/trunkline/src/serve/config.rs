@@ -228,6 +228,10 @@ impl Config {
         trunkline_telemetry::check(&self.telemetry)
             .map_err(|error| StartupError::new(format!("{error:#}")))?;
         self.load_security(roles, None)?;
+        if let Some(ca) = self.console_options(roles).ca.filter(|_| self.console.enabled) {
+            let invalid = |error| StartupError::new(format!("console.ca: {error}"));
+            trunkline_tls::ClientTls::load(Some(ca), None).map_err(invalid)?;
+        }
         if roles.contains(&Role::Probe) {
             let invalid = |why: String| StartupError::new(format!("[probe] {why}"));
             self.probe.endpoints_for(&self.node.datacenter).map_err(invalid)?;
