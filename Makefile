@@ -32,7 +32,7 @@ SEEDS ?= 200
 MINUTES ?= 2
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build build-optimized run install dist clean image up smoke drill down test test-api test-slow \
+.PHONY: help setup build build-optimized run install dist clean image up smoke drill three-machines down test test-api test-slow \
 	test-all chaos test-kubernetes sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts build-bench \
 	build-compare test-compare compare bench-baseline bench bench-full-load bench-security profile plan verify-plan reference proto-baseline faults picture
 
@@ -78,6 +78,9 @@ smoke: ## Push in one container datacenter and pop in the others
 drill: setup ## Under load: lose a datacenter, upgrade, roll back, lose a machine, restore a backup, rotate the CA (ONLY=1,3 RATE=100)
 	@deploy/earlier
 	@ONLY=$(ONLY) RATE=$(RATE) SLOW=$(SLOW) deploy/compose/all drill
+
+three-machines: ## Run one datacenter per Docker daemon, as root, and cut the power of one (FULL=1)
+	@FULL=$(FULL) tests/compose/three-machines
 
 down: ## Stop the containers and keep their data (WIPE=1: delete it)
 	@WIPE=$(WIPE) deploy/compose/all down

@@ -1,5 +1,5 @@
-# The nodes of Kansas City. In production, spread them over several machines: docs/operations/compose.md.
-#   docker-compose --env-file mci.env -f mci.yml up --detach
+# The nodes of Kansas City. See docs/operations/compose.md.
+# Each node has its own port, so that ./machine can publish all of them on one address.
 
 services:
   mci-push-1:
@@ -8,7 +8,10 @@ services:
   mci-push-2:
     extends: { file: nodes.yml, service: push }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: mci-push-2, TRUNKLINE_ADVERTISE__PUSH: "mci-push-2:7102" }
+    environment:
+      TRUNKLINE_NODE__NAME: mci-push-2
+      TRUNKLINE_LISTEN__PUSH: "0.0.0.0:7202"
+      TRUNKLINE_ADVERTISE__PUSH: "mci-push-2:7202"
 
   mci-pop-1:
     extends: { file: nodes.yml, service: pop }
@@ -16,7 +19,10 @@ services:
   mci-pop-2:
     extends: { file: nodes.yml, service: pop }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: mci-pop-2, TRUNKLINE_ADVERTISE__POP: "mci-pop-2:7103" }
+    environment:
+      TRUNKLINE_NODE__NAME: mci-pop-2
+      TRUNKLINE_LISTEN__POP: "0.0.0.0:7203"
+      TRUNKLINE_ADVERTISE__POP: "mci-pop-2:7203"
 
   mci-message-id-1:
     extends: { file: nodes.yml, service: message-id }
@@ -25,12 +31,18 @@ services:
   mci-message-id-2:
     extends: { file: nodes.yml, service: message-id }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: mci-message-id-2, TRUNKLINE_ADVERTISE__MESSAGE_ID: "mci-message-id-2:7104" }
+    environment:
+      TRUNKLINE_NODE__NAME: mci-message-id-2
+      TRUNKLINE_LISTEN__MESSAGE_ID: "0.0.0.0:7204"
+      TRUNKLINE_ADVERTISE__MESSAGE_ID: "mci-message-id-2:7204"
     volumes: ["message-id-2:/var/lib/trunkline"]
   mci-message-id-3:
     extends: { file: nodes.yml, service: message-id }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: mci-message-id-3, TRUNKLINE_ADVERTISE__MESSAGE_ID: "mci-message-id-3:7104" }
+    environment:
+      TRUNKLINE_NODE__NAME: mci-message-id-3
+      TRUNKLINE_LISTEN__MESSAGE_ID: "0.0.0.0:7304"
+      TRUNKLINE_ADVERTISE__MESSAGE_ID: "mci-message-id-3:7304"
     volumes: ["message-id-3:/var/lib/trunkline"]
 
   mci-subscription-position-1:
@@ -40,12 +52,18 @@ services:
   mci-subscription-position-2:
     extends: { file: nodes.yml, service: subscription-position }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: mci-subscription-position-2, TRUNKLINE_ADVERTISE__SUBSCRIPTION_POSITION: "mci-subscription-position-2:7105" }
+    environment:
+      TRUNKLINE_NODE__NAME: mci-subscription-position-2
+      TRUNKLINE_LISTEN__SUBSCRIPTION_POSITION: "0.0.0.0:7205"
+      TRUNKLINE_ADVERTISE__SUBSCRIPTION_POSITION: "mci-subscription-position-2:7205"
     volumes: ["subscription-position-2:/var/lib/trunkline"]
   mci-subscription-position-3:
     extends: { file: nodes.yml, service: subscription-position }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: mci-subscription-position-3, TRUNKLINE_ADVERTISE__SUBSCRIPTION_POSITION: "mci-subscription-position-3:7105" }
+    environment:
+      TRUNKLINE_NODE__NAME: mci-subscription-position-3
+      TRUNKLINE_LISTEN__SUBSCRIPTION_POSITION: "0.0.0.0:7305"
+      TRUNKLINE_ADVERTISE__SUBSCRIPTION_POSITION: "mci-subscription-position-3:7305"
     volumes: ["subscription-position-3:/var/lib/trunkline"]
 
   mci-message-store-1:
@@ -55,7 +73,10 @@ services:
   mci-message-store-2:
     extends: { file: nodes.yml, service: message-store }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: mci-message-store-2, TRUNKLINE_ADVERTISE__MESSAGE_STORE: "mci-message-store-2:7106" }
+    environment:
+      TRUNKLINE_NODE__NAME: mci-message-store-2
+      TRUNKLINE_LISTEN__MESSAGE_STORE: "0.0.0.0:7206"
+      TRUNKLINE_ADVERTISE__MESSAGE_STORE: "mci-message-store-2:7206"
     volumes: ["message-store-2:/var/lib/trunkline"]
 
   mci-probe-1:

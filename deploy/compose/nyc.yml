@@ -1,5 +1,5 @@
-# The nodes of New York. In production, spread them over several machines: docs/operations/compose.md.
-#   docker-compose --env-file nyc.env -f nyc.yml up --detach
+# The nodes of New York. See docs/operations/compose.md.
+# Each node has its own port, so that ./machine can publish all of them on one address.
 
 services:
   nyc-push-1:
@@ -8,7 +8,10 @@ services:
   nyc-push-2:
     extends: { file: nodes.yml, service: push }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: nyc-push-2, TRUNKLINE_ADVERTISE__PUSH: "nyc-push-2:7102" }
+    environment:
+      TRUNKLINE_NODE__NAME: nyc-push-2
+      TRUNKLINE_LISTEN__PUSH: "0.0.0.0:7202"
+      TRUNKLINE_ADVERTISE__PUSH: "nyc-push-2:7202"
 
   nyc-pop-1:
     extends: { file: nodes.yml, service: pop }
@@ -16,7 +19,10 @@ services:
   nyc-pop-2:
     extends: { file: nodes.yml, service: pop }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: nyc-pop-2, TRUNKLINE_ADVERTISE__POP: "nyc-pop-2:7103" }
+    environment:
+      TRUNKLINE_NODE__NAME: nyc-pop-2
+      TRUNKLINE_LISTEN__POP: "0.0.0.0:7203"
+      TRUNKLINE_ADVERTISE__POP: "nyc-pop-2:7203"
 
   nyc-message-id-1:
     extends: { file: nodes.yml, service: message-id }
@@ -25,12 +31,18 @@ services:
   nyc-message-id-2:
     extends: { file: nodes.yml, service: message-id }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: nyc-message-id-2, TRUNKLINE_ADVERTISE__MESSAGE_ID: "nyc-message-id-2:7104" }
+    environment:
+      TRUNKLINE_NODE__NAME: nyc-message-id-2
+      TRUNKLINE_LISTEN__MESSAGE_ID: "0.0.0.0:7204"
+      TRUNKLINE_ADVERTISE__MESSAGE_ID: "nyc-message-id-2:7204"
     volumes: ["message-id-2:/var/lib/trunkline"]
   nyc-message-id-3:
     extends: { file: nodes.yml, service: message-id }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: nyc-message-id-3, TRUNKLINE_ADVERTISE__MESSAGE_ID: "nyc-message-id-3:7104" }
+    environment:
+      TRUNKLINE_NODE__NAME: nyc-message-id-3
+      TRUNKLINE_LISTEN__MESSAGE_ID: "0.0.0.0:7304"
+      TRUNKLINE_ADVERTISE__MESSAGE_ID: "nyc-message-id-3:7304"
     volumes: ["message-id-3:/var/lib/trunkline"]
 
   nyc-subscription-position-1:
@@ -40,12 +52,18 @@ services:
   nyc-subscription-position-2:
     extends: { file: nodes.yml, service: subscription-position }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: nyc-subscription-position-2, TRUNKLINE_ADVERTISE__SUBSCRIPTION_POSITION: "nyc-subscription-position-2:7105" }
+    environment:
+      TRUNKLINE_NODE__NAME: nyc-subscription-position-2
+      TRUNKLINE_LISTEN__SUBSCRIPTION_POSITION: "0.0.0.0:7205"
+      TRUNKLINE_ADVERTISE__SUBSCRIPTION_POSITION: "nyc-subscription-position-2:7205"
     volumes: ["subscription-position-2:/var/lib/trunkline"]
   nyc-subscription-position-3:
     extends: { file: nodes.yml, service: subscription-position }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: nyc-subscription-position-3, TRUNKLINE_ADVERTISE__SUBSCRIPTION_POSITION: "nyc-subscription-position-3:7105" }
+    environment:
+      TRUNKLINE_NODE__NAME: nyc-subscription-position-3
+      TRUNKLINE_LISTEN__SUBSCRIPTION_POSITION: "0.0.0.0:7305"
+      TRUNKLINE_ADVERTISE__SUBSCRIPTION_POSITION: "nyc-subscription-position-3:7305"
     volumes: ["subscription-position-3:/var/lib/trunkline"]
 
   nyc-message-store-1:
@@ -55,7 +73,10 @@ services:
   nyc-message-store-2:
     extends: { file: nodes.yml, service: message-store }
     profiles: [full]
-    environment: { TRUNKLINE_NODE__NAME: nyc-message-store-2, TRUNKLINE_ADVERTISE__MESSAGE_STORE: "nyc-message-store-2:7106" }
+    environment:
+      TRUNKLINE_NODE__NAME: nyc-message-store-2
+      TRUNKLINE_LISTEN__MESSAGE_STORE: "0.0.0.0:7206"
+      TRUNKLINE_ADVERTISE__MESSAGE_STORE: "nyc-message-store-2:7206"
     volumes: ["message-store-2:/var/lib/trunkline"]
 
   nyc-probe-1:
