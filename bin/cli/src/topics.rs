@@ -158,7 +158,7 @@ struct Line<'a> {
 }
 
 /// The size and the rates of a topic.
-#[derive(Clone, Copy, Serialize)]
+#[derive(Clone, Copy, Debug, Serialize)]
 struct Stats {
     retained_messages: u64,
     retained_bytes: u64,
