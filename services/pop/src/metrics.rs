@@ -23,7 +23,7 @@ fn by_outcome(outcomes: &[&'static str]) -> Family<Outcome, Counter> {
     family
 }
 
-/// The pop service's metrics. [`Metrics::new`] has the description of each.
+/// The pop service's metrics. [`Metrics::register`] has the description of each.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     pub(crate) pops: Counter,
@@ -68,69 +68,68 @@ impl Metrics {
             dead_letters: by_outcome(&["moved", "failed"]),
             commit_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 14)),
         };
-        let to = registry.sub_registry_with_prefix("pop");
-        to.register("pops", "Pops handled by dispatchers on this server", metrics.pops.clone());
+        metrics.register(registry.sub_registry_with_prefix("pop"));
+        metrics
+    }
+
+    fn register(&self, to: &mut Registry) {
+        to.register("pops", "Pops handled by dispatchers on this server", self.pops.clone());
         to.register(
             "anonymous_pops",
             "Pops with neither a client ID nor tokens. Each acknowledges the previous response, even one \
              that the client never received",
-            metrics.anonymous_pops.clone(),
+            self.anonymous_pops.clone(),
         );
-        to.register("deliveries", "Messages delivered", metrics.deliveries.clone());
-        to.register("redeliveries", "Messages redelivered", metrics.redeliveries.clone());
-        to.register("nacks", "Deliveries nacked by clients", metrics.nacks.clone());
+        to.register("deliveries", "Messages delivered", self.deliveries.clone());
+        to.register("redeliveries", "Messages redelivered", self.redeliveries.clone());
+        to.register("nacks", "Deliveries nacked by clients", self.nacks.clone());
         to.register(
             "releases",
             "Deliveries that clients returned unprocessed, by releasing their tokens",
-            metrics.releases.clone(),
+            self.releases.clone(),
         );
         to.register(
             "quota_rejections",
             "Calls rejected by a principal's quota or by a quota on subscriptions",
-            metrics.quota_rejections.clone(),
+            self.quota_rejections.clone(),
         );
         to.register(
             "skipped",
             "Messages that a subscription passed without a delivery, because they were redriven to another one",
-            metrics.skipped.clone(),
+            self.skipped.clone(),
         );
-        to.register("redriven", "Dead letters returned to their subscription", metrics.redriven.clone());
-        to.register("streams", "Open Consume streams", metrics.streams.clone());
+        to.register("redriven", "Dead letters returned to their subscription", self.redriven.clone());
+        to.register("streams", "Open Consume streams", self.streams.clone());
         to.register(
             "dead_letters",
             "Attempts to move a message to a dead-letter topic",
-            metrics.dead_letters.clone(),
+            self.dead_letters.clone(),
         );
-        to.register("subscriptions", "Subscriptions dispatched by this server", metrics.dispatched.clone());
-        to.register(
-            "corrupt_records",
-            "Corrupt records received from stores",
-            metrics.corrupt_records.clone(),
-        );
+        to.register("subscriptions", "Subscriptions dispatched by this server", self.dispatched.clone());
+        to.register("corrupt_records", "Corrupt records received from stores", self.corrupt_records.clone());
         to.register(
             "remote_reads",
             "Reads served by a store in another datacenter",
-            metrics.remote_reads.clone(),
+            self.remote_reads.clone(),
         );
         to.register(
             "forwards",
             "Calls forwarded to a subscription's dispatcher on another server. If that server is no longer \
              the dispatcher, the outcome is `redirected` if it names a newer one, and `released` otherwise",
-            metrics.forwards.clone(),
+            self.forwards.clone(),
         );
         to.register(
             "acquires",
             "Attempts to become a subscription's dispatcher. `conflict` means that a concurrent change \
              came first",
-            metrics.acquires.clone(),
+            self.acquires.clone(),
         );
         to.register(
             "commits",
             "Commits of acknowledgements to the subscription-position service",
-            metrics.commits.clone(),
+            self.commits.clone(),
         );
-        to.register("commit_seconds", "Latency of acknowledgement commits", metrics.commit_seconds.clone());
-        metrics
+        to.register("commit_seconds", "Latency of acknowledgement commits", self.commit_seconds.clone());
     }
 
     pub(crate) fn record_forward(&self, outcome: &'static str) {
