@@ -352,6 +352,8 @@ async fn uncached_messages_are_sampled_until_a_limit_is_set() {
         pusher.push(topic, &vec!["x".repeat(10); 200]).await;
     }
     cluster.read_all(NYC, topic, 2_064).await;
+    // A lookup by time returns when the whole index is on disk.
+    cluster.find_time(NYC, topic, 1, 0).await;
     restart(&mut cluster, &[NYC]).await;
     // A quarter of the 2,000 small messages is assumed to be large.
     wait_for_size(&cluster, topic, 2_064, 564 * 1_000 + 1_500 * 10).await;
