@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use trunkline_ports::Network;
 use trunkline_transport::Wan;
-use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role};
+use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::status::failed_precondition;
 

@@ -69,7 +69,7 @@ impl Fixture {
         };
         let committed = cache.clone();
         let status =
-            move || GetStatusResponse { map_committed: committed.get().version, ..Default::default() };
+            move |_| GetStatusResponse { map_committed: committed.get().version, ..Default::default() };
         let router = node_service::router(&ctx, &cache, cluster, Arc::new(status), Arc::new(|| true));
         self.network.listen(&process, &node.address, router);
         if index < self.nodes.len() {
