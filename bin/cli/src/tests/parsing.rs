@@ -77,8 +77,6 @@ fn every_help_has_an_example() {
         let name = command.get_name().to_owned();
         pending.extend(subcommands(&command));
         let help = command.render_help().to_string();
-        let is_group = ["topics", "subscriptions", "commit-time", "datacenters", "acl", "quota"]
-            .contains(&name.as_str());
-        assert!(is_group || help.contains("Examples:\n  "), "{name}: {help}");
+        assert!(command.has_subcommands() || help.contains("Examples:\n  "), "{name}: {help}");
     }
 }
