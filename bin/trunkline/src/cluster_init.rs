@@ -195,7 +195,12 @@ impl Bootstrapper {
                 let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
                 let response = self
                     .network
-                    .call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, self.call_options())
+                    .call(
+                        &peer,
+                        node_service::GET_STATUS,
+                        &GetStatusRequest { skip_stats: true },
+                        self.call_options(),
+                    )
                     .await;
                 response.is_ok_and(|status| status.map_committed > 0)
             });

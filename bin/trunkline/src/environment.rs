@@ -12,6 +12,7 @@ use trunkline_transport::{
 };
 use trunkline_types::{ClusterMap, DatacenterName, Role};
 
+use crate::events::Events;
 use crate::map_cache::RoundTrips;
 use crate::metrics::Metrics;
 use crate::options::Options;
@@ -40,6 +41,7 @@ pub(crate) struct Environment {
     pub(crate) options: Arc<Options>,
     pub(crate) memory: SharedMemory,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) events: Arc<Events>,
     pub(crate) wan: Option<Arc<Wan>>,
     pub(crate) in_process: InProcessTransport,
     pub(crate) round_trips: Option<RoundTrips>,
@@ -81,7 +83,8 @@ impl Environment {
         if let Some(security) = &self.security {
             remote = security.secure_transport(remote, role);
         }
-        Network::new(self.in_process.transport(datacenter.clone(), RetryableDenials(remote)))
+        let remote = self.events.peers(datacenter).observe(RetryableDenials(remote));
+        Network::new(self.in_process.transport(datacenter.clone(), remote))
     }
 
     /// Returns a gRPC transport without credentials for a caller in `datacenter`. It passes through the emulated WAN, if

@@ -78,7 +78,7 @@ impl MapCache {
             let bytes = serde_json::to_vec_pretty(&map).map_err(StartupError::new)?;
             directory.save_in_background(DOCUMENT, bytes).await?;
         }
-        tracing::info!(node = self.owner, version = map.version, policy_version = map.policy.version, cluster = %map.cluster, "cluster map");
+        tracing::info!(node = self.owner, version = map.version, policy_version = map.policy.version, cluster = %map.cluster, "received a new cluster map");
         self.current.send_replace(Arc::new(map));
         Ok(())
     }

@@ -38,6 +38,6 @@ pub async fn router(ctx: &NodeContext, cluster_name: &str) -> Result<Router, Sta
         controls: None,
     };
     let node_routes =
-        node_service::router(ctx, &cache, cluster_name, Arc::new(Default::default), Arc::new(|| true));
+        node_service::router(ctx, &cache, cluster_name, Arc::new(|_| Default::default()), Arc::new(|| true));
     Ok(node_routes.merge(admin::router(state)))
 }

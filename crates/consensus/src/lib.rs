@@ -38,6 +38,7 @@ mod machine;
 mod member;
 mod members;
 mod membership;
+mod metrics;
 mod network;
 mod node;
 mod options;

@@ -146,6 +146,7 @@ impl Member {
             lease: timing.election_max,
             leader_contact: leader_contact_receiver,
             leadership: leadership_sender,
+            counters: counters.clone(),
             stopped: stopped.clone(),
         };
         ctx.process.spawn("raft-leadership", monitor.run());

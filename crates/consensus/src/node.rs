@@ -26,6 +26,7 @@ use crate::keys;
 use crate::member::{Member, NodeResources};
 use crate::members::MemberRegistry;
 use crate::membership::reconcile_membership;
+use crate::metrics::GroupMetrics;
 use crate::options::Options;
 use crate::peers::PeerLinks;
 use crate::rollback::RollbackGuard;
@@ -139,7 +140,7 @@ impl RaftNode {
         self.guard.clone().quarantine(move |peer| drop(peers.link(peer)))
     }
 
-    /// Adds two gauges to `registry`:
+    /// Adds the leader, term and leader changes of each group to `registry`, and two more gauges:
     /// - `groups_diverged` counts the Raft groups whose history on this node differs from another node's.
     /// - `voter_quarantined` is 1 while this voter stays out of Raft because its data directory was restored or moved,
     ///   and the other voters have not all confirmed that it is current. See [`RaftNode::quarantine`].
@@ -150,6 +151,7 @@ impl RaftNode {
         let help = "1 while this voter is inactive because its data directory was restored or moved, until \
                     all other voters confirm that the data is current";
         registry.register("voter_quarantined", help, self.guard.quarantined.clone());
+        registry.register_collector(Box::new(GroupMetrics(self.members.clone())));
     }
 
     /// Returns the statistics of each group, counted since it was started on this node.

@@ -14,6 +14,8 @@ pub struct GroupStats {
     pub raft_bytes: u64,
     /// Number of snapshots taken on this voter.
     pub snapshots: u64,
+    /// Number of terms in which this voter has seen a leader.
+    pub leader_changes: u64,
 }
 
 /// The live counters behind [`GroupStats`].
@@ -23,6 +25,7 @@ pub(crate) struct Counters {
     committed: AtomicU64,
     raft_bytes: AtomicU64,
     snapshots: AtomicU64,
+    leader_changes: AtomicU64,
 }
 
 impl Counters {
@@ -41,12 +44,17 @@ impl Counters {
         self.snapshots.fetch_add(1, Ordering::Relaxed);
     }
 
+    pub(crate) fn record_leader_change(&self) {
+        self.leader_changes.fetch_add(1, Ordering::Relaxed);
+    }
+
     pub(crate) fn stats(&self) -> GroupStats {
         GroupStats {
             proposals: self.proposals.load(Ordering::Relaxed),
             committed: self.committed.load(Ordering::Relaxed),
             raft_bytes: self.raft_bytes.load(Ordering::Relaxed),
             snapshots: self.snapshots.load(Ordering::Relaxed),
+            leader_changes: self.leader_changes.load(Ordering::Relaxed),
         }
     }
 }

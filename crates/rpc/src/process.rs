@@ -71,6 +71,10 @@ pub trait ProcessPort: Send + Sync + 'static {
     fn failure_timeout(&self) -> Duration {
         DEFAULT_FAILURE_TIMEOUT
     }
+    /// Returns the name of the node that runs in this process, for log lines. The default is `None`.
+    fn node_name(&self) -> Option<&str> {
+        None
+    }
     /// Returns 64 random bits.
     fn random(&self) -> u64;
     /// Stops the process like a crash, after a fatal error such as a failed fsync.
@@ -117,6 +121,11 @@ impl Process {
     /// Returns how long a peer may be silent before it counts as failed and its streams are closed.
     pub fn failure_timeout(&self) -> Duration {
         self.0.port.failure_timeout()
+    }
+
+    /// Returns the name of the node that runs in this process, or `None` if the tasks belong to no node.
+    pub fn node_name(&self) -> Option<&str> {
+        self.0.port.node_name()
     }
 
     /// Returns 64 random bits. In the simulator they depend only on the seed.

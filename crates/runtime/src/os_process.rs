@@ -22,6 +22,7 @@ use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 /// every node in one operating system process.
 #[derive(Clone)]
 pub struct OsProcess {
+    node_name: Option<Arc<str>>,
     failure_timeout: Duration,
     killed: KillSwitch,
     tasks: TaskTracker,
@@ -58,6 +59,7 @@ impl OsProcess {
         let on_failure = Arc::new(on_failure);
         let on_refusal = on_failure.clone();
         Self {
+            node_name: None,
             failure_timeout: DEFAULT_FAILURE_TIMEOUT,
             killed: KillSwitch::default(),
             tasks: TaskTracker::new(),
@@ -79,6 +81,12 @@ impl OsProcess {
     #[must_use]
     pub fn with_failure_timeout(self, failure_timeout: Duration) -> Self {
         Self { failure_timeout, ..self }
+    }
+
+    /// Sets the name that appears in the log lines of this node's tasks.
+    #[must_use]
+    pub fn with_node_name(self, name: &str) -> Self {
+        Self { node_name: Some(name.into()), ..self }
     }
 
     /// Returns the [`Process`] handle through which services spawn tasks on this node, read the clock and get
@@ -148,6 +156,10 @@ impl ProcessPort for OsProcess {
     fn wall_clock_ms(&self) -> u64 {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn node_name(&self) -> Option<&str> {
+        self.node_name.as_deref()
     }
 
     fn random(&self) -> u64 {

@@ -14,7 +14,7 @@ const INTERVALS_MAX: usize = 24;
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The time span that the history covers. A whole day includes both busy and quiet hours.
 const WINDOW: Duration = Duration::from_secs(24 * 3_600);
-const DAY_SECONDS: f64 = 86_400.0;
+pub(crate) const DAY_SECONDS: f64 = 86_400.0;
 /// A disk that lasts longer than this counts as not filling up.
 const HORIZON_DAYS: f64 = 365.0;
 
@@ -27,6 +27,14 @@ pub(crate) enum Forecast {
     Steady,
     /// The disk will be full in this many days at the current growth.
     Days(f64),
+}
+
+impl Forecast {
+    /// Returns the time of [`Forecast::Days`], and `None` for the other variants.
+    pub(crate) fn time_left(self) -> Option<Duration> {
+        let Self::Days(days) = self else { return None };
+        Duration::try_from_secs_f64(days * DAY_SECONDS).ok()
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]

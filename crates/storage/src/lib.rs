@@ -24,4 +24,4 @@ pub use directory::{Directory, DirectoryError};
 pub use error::OpenError;
 pub use memory::SharedMemory;
 pub use options::{Compression, Options};
-pub use rocks::{ReadStats, RocksStorage};
+pub use rocks::{DiskStatus, ReadStats, RocksStorage};

@@ -30,6 +30,7 @@ use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
 use self::chunks::ChunkStore;
 use self::disk_space::DiskSpace;
+pub use self::disk_space::DiskStatus;
 use self::integrity::Integrity;
 pub use self::metrics::ReadStats;
 use self::reader::{Direction, Range, ReadFailure};
@@ -131,6 +132,11 @@ impl RocksStorage {
     /// Adds this database's metrics to `registry`, under the prefix `storage`.
     pub fn register(&self, registry: &mut Registry) {
         self.shared.metrics.register(registry);
+    }
+
+    /// Returns the state of the disk, which is checked once per second. `None` before the first check.
+    pub fn disk_status(&self) -> Option<DiskStatus> {
+        self.shared.disk_space.status()
     }
 
     /// Returns the read counters since the database was opened.

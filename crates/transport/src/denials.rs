@@ -1,19 +1,11 @@
 //! Converts the denials of calls between nodes into errors that can be retried.
 
-use std::num::NonZeroU32;
-use std::sync::LazyLock;
-
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
-use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Status};
 use trunkline_rpc::{CallOptions, Peer, RawStream, Transport};
-
-/// Limits the warnings of all nodes of this process.
-static WARNINGS: LazyLock<DefaultDirectRateLimiter> =
-    LazyLock::new(|| RateLimiter::direct(Quota::per_minute(const { NonZeroU32::new(12).unwrap() })));
 
 /// A node's transport, on which `UNAUTHENTICATED` and `PERMISSION_DENIED` from internal methods become `UNAVAILABLE`.
 ///
@@ -55,9 +47,7 @@ fn convert(address: &str, path: &str, error: Status) -> Status {
     if !is_denial || !path.starts_with("/trunkline.internal.") {
         return error;
     }
-    if WARNINGS.check().is_ok() {
-        tracing::warn!(address, method = path, error = error.message(), "another node denied a call");
-    }
+    tracing::warn!(address, method = path, error = error.message(), "another node denied a call");
     let message = format!("{address} denied a call between nodes: {}", error.message());
     let unavailable = status::unavailable(reason::UNREACHABLE, message);
     if status::is_not_stored(&error) { status::not_stored(&unavailable) } else { unavailable }

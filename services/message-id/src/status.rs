@@ -1,12 +1,13 @@
 //! The node's status report, its readiness check, and the gauges that are computed from its groups.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use trunkline_ordering::group::GroupState;
 use trunkline_ports::Group;
 use trunkline_runtime::Shutdown;
-use trunkline_runtime::metrics::computed_gauge;
+use trunkline_runtime::metrics::{computed_gauge, computed_seconds};
 use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
 
 use crate::map::MapGroup;
@@ -39,11 +40,15 @@ pub(crate) fn register_gauges(registry: &mut Registry, members: &Arc<Members>, r
          records",
         |members| sum(members, |state| state.history().runs()),
     );
-    register(
-        "commit_time_ms",
-        "The latest commit time (the timestamp given to messages with their IDs) of this node's groups, in \
-         Unix milliseconds",
-        |members| members.iter().map(|member| member.read(GroupState::time).commit_ms).max().unwrap_or(0),
+    let members = members.clone();
+    let commit_time = computed_seconds(move || {
+        let times = members.iter().map(|member| member.read(GroupState::time).commit_ms);
+        Duration::from_millis(times.max().unwrap_or(0))
+    });
+    registry.register(
+        "commit_timestamp_seconds",
+        "The latest commit time (the timestamp given to messages with their IDs) of this node's groups, as Unix time",
+        commit_time,
     );
 }
 

@@ -24,7 +24,6 @@ use crate::{page, replay};
 
 /// Number of old messages per read.
 const OLD_READ_BATCH: u32 = 5;
-const DAY_SECONDS: f64 = 86_400.0;
 
 /// The arguments of `trunkline-bench verify-plan`.
 #[derive(Clone, Debug, clap::Args)]
@@ -141,8 +140,8 @@ async fn watch(
 fn forecast_growth(status: &StatusResponse) -> Option<f64> {
     let stats = status.nodes.iter().filter_map(|node| node.status.as_ref()).map(|status| &status.stats);
     let values: Vec<f64> =
-        stats.filter_map(|stats| stats.get("storage_growth_bytes_per_day").copied()).collect();
-    (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64 / DAY_SECONDS)
+        stats.filter_map(|stats| stats.get("storage_growth_bytes_per_second").copied()).collect();
+    (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
 }
 
 /// Repeatedly reads the first messages of some topics, cycling through the datacenters.
@@ -176,9 +175,9 @@ mod tests {
             let status = Some(GetStatusResponse { stats, ..GetStatusResponse::default() });
             NodeStatus { status, ..NodeStatus::default() }
         };
-        let growth = |value| node(&[("storage_growth_bytes_per_day", value), ("storage_free_bytes", 1.0)]);
+        let growth = |value| node(&[("storage_growth_bytes_per_second", value), ("storage_free_bytes", 1.0)]);
         let of = |nodes| forecast_growth(&StatusResponse { nodes, ..StatusResponse::default() });
-        assert_eq!(of(vec![growth(86_400.0), node(&[]), growth(3.0 * 86_400.0)]), Some(2.0));
+        assert_eq!(of(vec![growth(1.0), node(&[]), growth(3.0)]), Some(2.0));
         assert_eq!(of(vec![node(&[("storage_free_bytes", 1.0)])]), None, "they have not run for long enough");
     }
 }

@@ -18,8 +18,9 @@ use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, node_service};
 pub(super) async fn check(network: &Network, address: &str, options: CallOptions) -> anyhow::Result<()> {
     let peer = Peer::new(address, TrafficClass::Calls);
     let query = async {
-        let status =
-            network.call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, options.clone()).await?;
+        let status = network
+            .call(&peer, node_service::GET_STATUS, &GetStatusRequest { skip_stats: true }, options.clone())
+            .await?;
         let stopped = NodeId(status.node);
         if status.role.parse().is_ok_and(|role: Role| !role.is_stateful()) {
             return Ok((stopped, None));
@@ -42,7 +43,10 @@ pub(super) async fn check(network: &Network, address: &str, options: CallOptions
 /// Returns the node's ID if it is ready and has all its data.
 async fn healthy_id(network: &Network, node: &Node, options: CallOptions) -> Option<NodeId> {
     let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
-    let status = network.call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, options).await.ok()?;
+    let status = network
+        .call(&peer, node_service::GET_STATUS, &GetStatusRequest { skip_stats: true }, options)
+        .await
+        .ok()?;
     let is_copying = status.store.is_some_and(|store| store.indexes_copying > 0 || store.logs_incomplete > 0);
     (status.node == node.id.0 && status.ready && !is_copying).then_some(node.id)
 }

@@ -14,6 +14,7 @@ use trunkline_types::NodeId;
 use crate::machine::MachineAdapter;
 use crate::peers::PeerLinks;
 use crate::raft::{Raft, RaftInstant as _, ServerState, WatchReceiver as _};
+use crate::stats::Counters;
 
 /// Maximum random delay before an election, so that voters that lose the same leader do not campaign
 /// simultaneously.
@@ -32,6 +33,7 @@ pub(super) struct LeadershipMonitor {
     /// reported as unknown.
     pub(super) leader_contact: watch::Receiver<Instant>,
     pub(super) leadership: watch::Sender<Leadership>,
+    pub(super) counters: Arc<Counters>,
     pub(super) stopped: CancellationToken,
 }
 
@@ -40,7 +42,7 @@ impl LeadershipMonitor {
     pub(super) async fn run(self) {
         let (mut server, mut data) = (self.raft.server_metrics(), self.raft.data_metrics());
         let mut leader_contact = self.leader_contact.clone();
-        let (mut leader_since, mut announced_term) = (None, None);
+        let (mut leader_since, mut announced_term, mut counted_term) = (None, None, None);
         loop {
             let leader_contact_at = *leader_contact.borrow_and_update();
             let (current, is_leader, timeout_at, confirmed_at) = {
@@ -70,6 +72,9 @@ impl LeadershipMonitor {
                     acked_at.filter(|_| is_confirmed).unwrap_or_else(Instant::now),
                 )
             };
+            if current.leader.is_some() && counted_term.replace(current.term) != Some(current.term) {
+                self.counters.record_leader_change();
+            }
             self.leadership.send_if_modified(|published| std::mem::replace(published, current) != current);
             if is_leader && announced_term.replace(current.term) != Some(current.term) {
                 // A new leader needs its lease before the node's next round of heartbeats.

@@ -61,6 +61,7 @@ fn check_disk(shared: &Shared, history: &mut UsageHistory, at: Duration) {
     if let Some(disk) = shared.disk_space.refresh() {
         history.record(at, disk.used);
         shared.metrics.set_disk_usage(disk, history);
+        shared.disk_space.publish(disk, history.forecast(disk.above_reserve));
     }
 }
 

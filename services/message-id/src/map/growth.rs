@@ -66,7 +66,7 @@ async fn have_copied(ctx: &NodeContext, map: &ClusterMap, fence_version: u64, la
 async fn has_copied(ctx: &NodeContext, store: &Node, fence_version: u64, lag_max: u64) -> bool {
     let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
     let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
-    let response = ctx.network.call(&peer, GET_STATUS, &GetStatusRequest {}, options).await;
+    let response = ctx.network.call(&peer, GET_STATUS, &GetStatusRequest { skip_stats: true }, options).await;
     response.ok().and_then(|status| status.store).is_some_and(|store| {
         store.indexes_missing == 0
             && store.expansion_version >= fence_version

@@ -53,7 +53,8 @@ impl Fixture {
     /// Returns how far the commit time is ahead of the true time, in milliseconds.
     fn ahead_ms(&self) -> f64 {
         let true_ms = EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap();
-        self.cluster.metric(&self.leader, "message_id_commit_time_ms") - true_ms as f64
+        (self.cluster.metric(&self.leader, "message_id_commit_timestamp_seconds") * 1_000.0).round()
+            - true_ms as f64
     }
 
     fn is_stalled(&self) -> bool {
