@@ -291,7 +291,9 @@ def test_overview_names_a_stuck_consumer_and_a_poison_message(dev):
     with stuck.consume(client_id="frozen-worker") as stream:
         stream.take(1)
         wait_until(lambda: overview_has("Subscription c of orders: stuck consumer"))
-        assert "frozen-worker" in console.get(console.get("/").link("Details")).text
+        details = "/subscription?topic=orders&consumer=c"
+        assert f'href="{html.escape(details)}">Details' in console.get("/").source
+        assert "frozen-worker" in console.get(details).text
         wait_until(lambda: overview_has("Subscription c of emails: poison message"))
         stays(lambda: not overview_has("has no problems"), 0.2)
     details = console.get("/subscription", topic="emails", consumer="c")

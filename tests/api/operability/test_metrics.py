@@ -88,7 +88,8 @@ def test_failures_are_counted_and_deletion_removes_series(cluster, topic):
     client.push(b"poison")
     for _ in range(3):
         client.Nack(tokens=tokens(client.pop()), delay=seconds(0.01))
-    wait_until(lambda: series(cluster, "nyc-front", "subscription_dead_letters_total") == {"c": 1})
+    # A message is dead-lettered in place of its next delivery.
+    wait_until(lambda: not client.poll() and series(cluster, "nyc-front", "subscription_dead_letters_total") == {"c": 1})
     assert series(cluster, "nyc-front", "subscription_redeliveries_total") == {"c": 2}
     status = client.GetSubscription().status
     assert (status.redeliveries, status.dead_letters) == (2, 1)
