@@ -36,7 +36,7 @@ pub(crate) const VERSION: &str =
 /// How often a node's status and its disk are sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What the nodes of one process have logged so far.
+/// The state that the nodes of one process share, so that they log each event once.
 #[derive(Debug, Default)]
 pub(crate) struct Events {
     /// One monitor per datacenter. Only `trunkline dev` has several.

@@ -241,7 +241,7 @@ impl<M: Payload> Dispatcher<M> {
             Event::CommitRejected { .. } | Event::Time => {}
         }
         self.advance(now_ms, effects);
-        self.activity.record_oldest(now_ms, self.lowest(), &self.outstanding);
+        self.activity.record_oldest(now_ms, self.oldest_unfinished(), &self.outstanding);
     }
 
     /// Records the report of a client's pop server, for [`Dispatcher::diagnose`].

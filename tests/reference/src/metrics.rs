@@ -94,6 +94,7 @@ async fn secured_metrics() -> String {
         r#"
         cluster.seeds = ["{internal}"]
         node.datacenter = "nyc"
+        probe.endpoints = "nyc=127.0.0.1:1"
         listen = {{ probe = "{internal}", admin = "{admin}" }}
         [tls]
         mode = "allow"

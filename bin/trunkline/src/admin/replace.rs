@@ -1,7 +1,9 @@
 //! Implements `AdminService.Replace`: identifies the new node, submits the replacement to group 0, and waits
 //! until the cluster map lists the new node.
 
-use tokio::time::{Instant, timeout_at};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_placement::voters;
 use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::limits::DEADLINE_MARGIN;
@@ -18,6 +20,10 @@ use trunkline_wire::status::{self, reason};
 
 use super::state::{AdminState, rejected};
 use crate::map_voters;
+
+/// The new node often has the address of the old one, to which calls fail at once until the connection is back.
+const RECONNECT_WAIT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Replaces a node. If the deadline passes first, the response has `done` unset and the replacement
 /// continues.
@@ -90,14 +96,17 @@ async fn identify(
     deadline: Instant,
 ) -> Result<IdentifyResponse, Status> {
     let peer = Peer::new(address, TrafficClass::Calls);
-    let options = CallOptions::until(deadline);
-    let identity =
-        state.network.call(&peer, IDENTIFY, &IdentifyRequest {}, options).await.map_err(|error| {
-            status::unavailable(
-                reason::UNREACHABLE,
-                format!("the new node at {address}: {}", error.message()),
-            )
-        })?;
+    let retry_until = deadline.min(Instant::now() + RECONNECT_WAIT);
+    let identity = loop {
+        match state.network.call(&peer, IDENTIFY, &IdentifyRequest {}, CallOptions::until(deadline)).await {
+            Ok(identity) => break identity,
+            Err(_) if Instant::now() + RETRY_INTERVAL < retry_until => sleep(RETRY_INTERVAL).await,
+            Err(error) => {
+                let message = format!("the new node at {address}: {}", error.message());
+                return Err(status::unavailable(reason::UNREACHABLE, message));
+            }
+        }
+    };
     if identity.cluster_name != map.name {
         let (wanted, found) = (&map.name, &identity.cluster_name);
         return Err(rejected(format!(

@@ -124,9 +124,7 @@ impl<M: Payload> Dispatcher<M> {
     /// `watermark` is the highest ID that the caller knows of, or 0. The dispatcher itself learns of new messages only
     /// while clients pop. The time that this takes is linear in the number of clients and unacknowledged messages.
     pub fn diagnose(&self, now_ms: u64, watermark: MessageId) -> Diagnosis {
-        let (lowest, watermark) = (self.lowest(), watermark.max(self.activity.watermark()));
-        // In ack mode IMMEDIATE, reserved messages count as acknowledged although they wait for a client.
-        let id = self.outstanding.pending().next().filter(|_| self.is_immediate()).unwrap_or(lowest);
+        let (id, watermark) = (self.oldest_unfinished(), watermark.max(self.activity.watermark()));
         let history = self.outstanding.history(id).or_else(|| self.outstanding.dead_lettering(id));
         let inherited = self.initial_history(id, None);
         let history = history.unwrap_or(&inherited);
@@ -135,7 +133,7 @@ impl<M: Payload> Dispatcher<M> {
         let oldest =
             OldestMessage { dispatcher: self, now_ms, watermark, id, history, is_held, clients: &clients };
         let is_old = now_ms >= self.activity.oldest().since_ms + STALL_AFTER_MS;
-        let stall = if lowest <= watermark && is_old { oldest.stall() } else { None };
+        let stall = if id <= watermark && is_old { oldest.stall() } else { None };
         let (deliveries, nacks) = (history.reported_attempts(), history.counts().nacks);
         let attempts = (deliveries > 0).then(|| MessageAttempts {
             deliveries,
@@ -144,6 +142,13 @@ impl<M: Payload> Dispatcher<M> {
             is_held,
         });
         Diagnosis { clients, oldest: id, attempts, stall }
+    }
+
+    /// Returns the oldest message that still needs a client. In ack mode IMMEDIATE, that can be a reserved message,
+    /// which already counts as acknowledged.
+    pub(super) fn oldest_unfinished(&self) -> MessageId {
+        let reserved = if self.is_immediate() { self.outstanding.pending().next() } else { None };
+        reserved.unwrap_or_else(|| self.lowest())
     }
 
     fn connected_clients(&self, now_ms: u64, first: Option<&Client>) -> Vec<ClientStatus> {

@@ -144,6 +144,9 @@ fn datacenter(status: &StatusResponse, name: &str) -> Markup {
                 (figure("Repl. lag", lag_ms.map_or_else(|| NONE.to_owned(), format::millis), lag_tone(lag_ms)))
                 (figure("Leaders", leaders, Tone::Neutral))
                 @match disk {
+                    Some(disk) if !disk.full && !disk.steady && disk.days_left.is_none() => {
+                        (figure("Disk left", "measuring", Tone::Neutral))
+                    }
                     Some(disk) => { (figure("Disk left", disk_left(disk), disk_tone(disk))) }
                     None => { (figure("Disk left", NONE, Tone::Neutral)) }
                 }

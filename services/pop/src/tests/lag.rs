@@ -64,14 +64,19 @@ async fn lag_is_exported_only_while_positions_are_current() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn scan_fails_over_between_stores() {
+async fn scan_asks_the_sibling_of_a_store_that_is_behind() {
     let cluster = lagging_cluster().await;
     cluster.store(&cluster.stores("nyc", "m")[0]).limit_watermark(1);
+    sleep(SCAN).await;
+    assert_eq!(cluster.metric("nyc", "subscription_lag_messages{topic=\"m\""), 9);
+}
+
+#[tokio::test(start_paused = true)]
+async fn scan_fails_over_to_another_datacenter() {
+    let cluster = lagging_cluster().await;
     cluster.stores("sea", "m").iter().for_each(|store| cluster.nodes[store].process.crash());
     sleep(SCAN).await;
-    for datacenter in ["nyc", "sea"] {
-        assert_eq!(cluster.metric(datacenter, "subscription_lag_messages{topic=\"m\""), 9, "{datacenter}");
-    }
+    assert_eq!(cluster.metric("sea", "subscription_lag_messages{topic=\"m\""), 9);
 }
 
 #[tokio::test(start_paused = true)]
