@@ -12,18 +12,14 @@ use thiserror::Error;
 pub struct ColumnFamily {
     /// The name on disk.
     pub name: &'static str,
-    /// Whether the values are payloads. They are written once to blob files, and the storage does not cache
-    /// them.
-    pub blobs: bool,
+    /// Whether the values are payloads, which are stored in segment files outside the database and are not cached.
+    /// [`Storage`] lists the rules for them.
+    pub has_payloads: bool,
     /// The length in bytes of the key prefix that groups related rows, or 0 for none. A scan within one
     /// prefix skips the files that have no key with that prefix.
     pub prefix: u8,
-    /// Whether the values are chunks of large payloads, which are stored in files outside the database.
-    ///
-    /// A key is the payload's number (`u64`, big-endian) followed by the chunk's identifier. Chunks are read
-    /// individually with [`Storage::get`]. All chunks of a payload are deleted by one range deletion, after
-    /// which the payload must not be written again. See [`Storage`] for the ordering of these writes.
-    pub chunks: bool,
+    /// Whether every key is in a Bloom filter, which speeds up [`Storage::get`] and takes 10 bits of memory per row.
+    pub has_filter: bool,
     /// The expected access pattern.
     pub access: AccessPattern,
 }
@@ -33,7 +29,8 @@ pub struct ColumnFamily {
 pub enum AccessPattern {
     /// No particular pattern.
     Any,
-    /// Keys with the same prefix are mostly written in ascending order.
+    /// Keys with the same prefix are mostly written in ascending order. Payloads with the same prefix are read
+    /// together, so the storage keeps them close on disk.
     Appended {
         /// The length of the prefix in bytes.
         prefix: u8,
@@ -46,18 +43,18 @@ pub enum AccessPattern {
 impl ColumnFamily {
     /// Returns a column family for small values.
     pub const fn new(name: &'static str) -> Self {
-        Self { name, blobs: false, prefix: 0, chunks: false, access: AccessPattern::Any }
+        Self { name, has_payloads: false, prefix: 0, has_filter: false, access: AccessPattern::Any }
     }
 
-    /// Returns a column family for message payloads. Its values are written once to blob files and are not cached.
+    /// Returns a column family for payloads. Its keys have at most 255 bytes.
     pub const fn for_payloads(name: &'static str) -> Self {
-        Self { blobs: true, ..Self::new(name) }
+        Self { has_payloads: true, ..Self::new(name) }
     }
 
-    /// Returns a column family for the chunks of large payloads, which are stored in files outside the database.
-    /// See [`ColumnFamily::chunks`] for the format of its keys.
-    pub const fn for_chunks(name: &'static str) -> Self {
-        Self { chunks: true, ..Self::for_payloads(name) }
+    /// Adds a Bloom filter. It helps only if [`Storage::get`] is called often; scans do not use it.
+    #[must_use]
+    pub const fn with_filter(self) -> Self {
+        Self { has_filter: true, ..self }
     }
 
     /// Declares that related rows share the first `bytes` bytes of their key. A scan within one such prefix can
@@ -171,6 +168,19 @@ pub enum StorageError {
 /// A key and its value.
 pub type Row = (Bytes, Bytes);
 
+/// The result of one call of [`Storage::verify`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verified {
+    /// The number of bytes that were read.
+    pub bytes: u64,
+    /// The keys of payloads that are corrupt or unreadable. Writing such a key again repairs it.
+    pub corrupt: Vec<(ColumnFamily, Bytes)>,
+    /// An estimate of the bytes that the rest of the pass will read.
+    pub remaining_bytes: u64,
+    /// Where the pass continues, or `None` if it is complete. The cursor stays valid across restarts.
+    pub next: Option<Bytes>,
+}
+
 /// The persistent key-value store of one node.
 ///
 /// - Batches are atomic, and are applied in the order of the calls to `write`.
@@ -179,9 +189,12 @@ pub type Row = (Bytes, Bytes);
 /// - A read sees every batch whose `write` has resolved, and possibly later ones.
 /// - After a crash, the store contains a prefix of the batches that includes all resolved ones.
 ///
-/// There is one exception to this order, so that small writes do not wait for large ones. A batch that writes
-/// chunks of a large payload may be overtaken by any later batch, except one that deletes those chunks. If such a
-/// batch also writes ordinary rows, wait for it to resolve before writing the same rows again.
+/// Payloads ([`ColumnFamily::for_payloads`]) have two more rules, which let the storage move and delete them in the
+/// background:
+///
+/// - A key always has the same value. It is written again only to repair it.
+/// - A deletion is durable with its batch, but reads may return the deleted payloads for some time. A payload that is
+///   written to a deleted key during that time may be deleted too.
 pub trait Storage: Send + Sync + 'static {
     /// Writes a batch, and resolves when it is fsynced.
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>>;
@@ -215,15 +228,14 @@ pub trait Storage: Send + Sync + 'static {
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>>;
 
-    /// Frees the disk space of deleted rows in the given `[from, to)` ranges if that is worth the cost, and
-    /// returns the number of bytes freed. This can take long, but does not block reads or writes.
-    fn reclaim(
-        &self,
-        _family: ColumnFamily,
-        _ranges: Vec<(Bytes, Bytes)>,
-    ) -> BoxFuture<'static, Result<u64, StorageError>> {
-        Box::pin(async { Ok(0) })
-    }
+    /// Reads the next few megabytes of the stored data from disk, and checks them against their checksums.
+    ///
+    /// A *pass* starts with the cursor `None` and continues with [`Verified::next`]. It covers all data that existed
+    /// when it started. The caller sets the pace. A cursor that the storage does not understand starts a new pass.
+    ///
+    /// # Errors
+    /// [`StorageError::Corrupt`] if a row that is not a payload is corrupt, which cannot be repaired in place.
+    fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>>;
 
     /// Returns the rows of several key ranges, in the order of the ranges, until `limit` is reached.
     ///

@@ -49,7 +49,8 @@ pub(crate) const PRODUCERS: ColumnFamily =
 /// (log number, sequence) → (payload number, payload description), for records with large payloads.
 pub(crate) const PAYLOADS: ColumnFamily = ColumnFamily::new("payloads");
 /// (payload number, chunk index) → the chunk's bytes.
-pub(crate) const CHUNKS: ColumnFamily = ColumnFamily::for_chunks("chunks");
+pub(crate) const CHUNKS: ColumnFamily =
+    ColumnFamily::for_payloads("chunks").with_access(AccessPattern::Appended { prefix: 8 });
 /// Topic → [`TopicRow`].
 pub(crate) const TOPICS: ColumnFamily = ColumnFamily::new("topics");
 /// Topic → (next ID, first unreadable ID). The second value is a lower bound, which recovery advances.
