@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use trunkline_ports::storage::Row;
+use trunkline_ports::storage::{Row, Verified};
 use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage, StorageError};
 
 /// Controls the failures of a [`FaultyStorage`]. Clones control the same storage.
@@ -126,6 +126,13 @@ impl<S: Storage> Storage for FaultyStorage<S> {
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
         match self.faults.on_read() {
             Ok(()) => self.inner.scan_reverse(space, from, to, limit),
+            Err(error) => std::future::ready(Err(error)).boxed(),
+        }
+    }
+
+    fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>> {
+        match self.faults.on_read() {
+            Ok(()) => self.inner.verify(cursor),
             Err(error) => std::future::ready(Err(error)).boxed(),
         }
     }

@@ -1,5 +1,6 @@
 //! An in-memory storage port that simulates fsync latency and loses unsynced writes in a crash.
 
+mod checksums;
 mod rows;
 #[cfg(test)]
 mod tests;
@@ -13,11 +14,12 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use trunkline_ports::storage::{AccessPattern, Change, Row};
+use trunkline_ports::storage::{AccessPattern, Change, Row, Verified};
 use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage, StorageError};
 
 use crate::process::SimulatedProcess;
 use crate::random::Random;
+use checksums::Checksums;
 use rows::{Rows, Undo, apply, between, flipped, revert, take};
 
 /// When a written batch becomes visible to reads. The port's contract allows both options.
@@ -66,6 +68,7 @@ struct Disk {
     /// The rows visible to reads. With [`Visibility::AtOnce`], they include pending batches.
     rows: Rows,
     unreadable: BTreeSet<(&'static str, Bytes)>,
+    checksums: Checksums,
     /// Batches that are not yet durable, in write order.
     pending: VecDeque<Pending>,
     visibility: Visibility,
@@ -99,6 +102,7 @@ impl MemoryStorage {
         let disk = Disk {
             rows: Rows::default(),
             unreadable: BTreeSet::new(),
+            checksums: Checksums::default(),
             pending: VecDeque::new(),
             visibility: Visibility::AtOnce,
             sync_latency: Duration::ZERO,
@@ -149,8 +153,7 @@ impl MemoryStorage {
         process.on_end(move || storage.crash(&random));
     }
 
-    /// Simulates a crash. Keeps all durable batches and a random prefix of the pending ones. Within that
-    /// prefix, batches with payload chunks may still be lost, because chunks are synced separately.
+    /// Simulates a crash. Keeps all durable batches and a random prefix of the pending ones.
     pub fn crash(&self, random: &Random) {
         let mut disk = self.disk();
         if disk.generation != self.generation {
@@ -163,11 +166,7 @@ impl MemoryStorage {
             revert(&mut disk.rows, &pending.batch, pending.undo);
             batches.push_front(pending.batch);
         }
-        let is_chunk = |change: &Change| matches!(change, Change::Put(family, ..) if family.chunks);
         for batch in batches.into_iter().take(kept) {
-            if batch.changes.iter().any(is_chunk) && random.one_in(2) {
-                continue;
-            }
             if disk.visibility == Visibility::AtOnce {
                 apply(&mut disk.rows, &batch);
             }
@@ -195,6 +194,7 @@ impl MemoryStorage {
             revert(&mut rows, &pending.batch, pending.undo.clone());
         }
         other.disk().rows = rows;
+        other.disk().checksums = disk.checksums.clone();
         other
     }
 
@@ -203,10 +203,11 @@ impl MemoryStorage {
         let mut disk = self.disk();
         disk.pending.clear();
         disk.rows.clear();
+        disk.checksums = Checksums::default();
     }
 
     /// Corrupts the rows of `family` whose values contain `part`, until they are rewritten. Returns the
-    /// number of affected rows.
+    /// number of affected rows. [`Storage::verify`] reports them if they are payloads.
     pub fn damage(&self, family: ColumnFamily, part: &[u8], damage: Damage) -> usize {
         let mut disk = self.disk();
         disk.settle(Instant::now());
@@ -214,7 +215,8 @@ impl MemoryStorage {
         let rows = disk.rows.get(family.name).into_iter().flatten();
         let keys: Vec<Bytes> = rows.filter(|(_, value)| has(value)).map(|(key, _)| key.clone()).collect();
         for key in &keys {
-            let Disk { rows, unreadable, .. } = &mut *disk;
+            let Disk { rows, unreadable, checksums, .. } = &mut *disk;
+            checksums.damage(family, key);
             let rows = rows.entry(family.name).or_default();
             match damage {
                 Damage::Flipped => drop(rows.get_mut(key).map(|value| *value = flipped(value))),
@@ -223,6 +225,14 @@ impl MemoryStorage {
             }
         }
         keys.len()
+    }
+
+    /// Returns the number of payloads that [`MemoryStorage::damage`] has corrupted, and that were neither rewritten
+    /// nor deleted since.
+    pub fn damaged_payloads(&self) -> usize {
+        let mut disk = self.disk();
+        disk.settle(Instant::now());
+        disk.checksums.damaged()
     }
 
     /// Returns the number of fsyncs started so far.
@@ -293,6 +303,7 @@ impl Disk {
     }
 
     fn mark_durable(&mut self, batch: Batch) {
+        self.checksums.apply(&batch);
         if let Some(watcher) = &self.watcher {
             batch.changes.iter().for_each(|change| watcher(change));
         }
@@ -376,6 +387,11 @@ impl Storage for MemoryStorage {
             rows.get(family.name).map(|rows| take(between(rows, &from, &to).rev(), limit)).unwrap_or_default()
         });
         std::future::ready(found.and_then(|rows| self.check_readable(family, rows))).boxed()
+    }
+
+    fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>> {
+        let verified = self.read(|_| ()).map(|()| self.disk().checksums.verify(cursor.as_deref()));
+        std::future::ready(verified).boxed()
     }
 
     fn has_free_space(&self) -> bool {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use trunkline_ports::storage::Row;
+use trunkline_ports::storage::{Row, Verified};
 use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage, StorageError};
 use trunkline_types::NodeId;
 use trunkline_wire::internal::{AppendResponse, append_result, store_service};
@@ -64,6 +64,10 @@ impl Storage for NeverFull {
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
         self.0.scan_reverse(space, from, to, limit)
+    }
+
+    fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>> {
+        self.0.verify(cursor)
     }
 
     fn has_free_space(&self) -> bool {

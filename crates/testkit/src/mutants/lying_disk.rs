@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use trunkline_ports::storage::Row;
+use trunkline_ports::storage::{Row, Verified};
 use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage, StorageError};
 
 use super::tamper::lock;
@@ -79,6 +79,10 @@ impl Storage for LyingDisk {
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
         self.write_all_back();
         self.inner.scan_reverse(space, from, to, limit)
+    }
+
+    fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>> {
+        self.inner.verify(cursor)
     }
 
     fn has_free_space(&self) -> bool {

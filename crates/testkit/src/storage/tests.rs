@@ -59,20 +59,25 @@ async fn crash_keeps_prefix_with_completed_writes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn crash_may_lose_chunks_independently() {
-    let chunks = ColumnFamily::for_chunks("chunks");
-    let mut outcomes = BTreeSet::new();
-    for seed in 0..64 {
-        let storage = MemoryStorage::new().with_sync_latency(Duration::from_millis(5));
-        let mut chunk = Batch::new();
-        chunk.put(chunks, vec![0; 12], "a chunk");
-        drop(storage.write(chunk));
-        drop(storage.write(put(1)));
-        storage.crash(&Random::new(seed));
-        let after = storage.reopen();
-        outcomes.insert((after.len(chunks), after.len(FAMILY)));
+async fn verify_reports_damaged_payloads_in_pages() {
+    let payloads = ColumnFamily::for_payloads("payloads");
+    let storage = MemoryStorage::new();
+    let mut batch = Batch::new();
+    (0..100).for_each(|key| batch.put(payloads, vec![key], vec![key]));
+    storage.write(batch).await.unwrap();
+    for (key, damage) in [(1, Damage::Flipped), (70, Damage::Lost), (99, Damage::Unreadable)] {
+        assert_eq!(storage.damage(payloads, &[key], damage), 1);
     }
-    assert_eq!(outcomes.into_iter().collect::<Vec<_>>(), [(0, 0), (0, 1), (1, 0), (1, 1)]);
+    let keys = |page: &Verified| page.corrupt.iter().map(|(_, key)| key[0]).collect::<Vec<_>>();
+    let first = storage.verify(None).await.unwrap();
+    assert_eq!((keys(&first), first.bytes, first.remaining_bytes), (vec![1], 64, 36));
+    let second = storage.verify(first.next).await.unwrap();
+    assert_eq!((keys(&second), second.next), (vec![70, 99], None));
+    let mut batch = Batch::new();
+    batch.put(payloads, vec![1], vec![1]);
+    batch.delete_range(payloads, vec![60], vec![80]);
+    storage.write(batch).await.unwrap();
+    assert_eq!(storage.damaged_payloads(), 1);
 }
 
 #[tokio::test(start_paused = true)]
