@@ -20,7 +20,7 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// The database was written by a version with another format.
-    #[error("the store {} has format {found}, but this version reads only format {known}; start the version that wrote it", path.display())]
+    #[error("the store {} has format {found}, but this version reads only format {known}; start the version that wrote it. To upgrade, replace one node at a time: start it with an empty data directory and run `trunkline nodes replace`", path.display())]
     UnsupportedFormat {
         /// The database's directory.
         path: PathBuf,
@@ -42,9 +42,9 @@ pub enum OpenError {
     LostWrites {
         /// The database's directory.
         path: PathBuf,
-        /// The last RocksDB sequence number in the database, or 0 if the database is missing.
+        /// The number of the last write in the database, or 0 if the database is missing.
         found: u64,
-        /// The RocksDB sequence number that is known to have been fsynced.
+        /// The number of the last write that is known to have been fsynced.
         expected: u64,
     },
     /// Any other failure, usually an I/O error.

@@ -6,12 +6,13 @@
 //! - [`options`] holds the operator's settings.
 //! - [`memory`] holds the block cache and write buffers that all databases of a process share.
 //! - `forecast` predicts when a disk will be full.
+//! - `segment` defines the files that hold payloads.
 //! - [`rocks`] implements [`trunkline_ports::Storage`].
 //!
 //! `RocksStorage::write` queues each batch in call order. A single writer thread takes all queued batches,
-//! writes them as one WAL record, fsyncs once and completes them all. Chunks of large payloads are first
-//! written to plain files. A read is tried inline from memory, and then from disk on a bounded pool of
-//! blocking threads.
+//! appends them to the write-ahead log, fsyncs once and completes them all. A database with payloads uses its
+//! segment files as that log, so that each payload is written once. Other databases use RocksDB's own log. A read
+//! is tried inline from memory, and then from disk on a bounded pool of blocking threads.
 
 pub mod directory;
 pub mod error;
@@ -19,9 +20,10 @@ mod forecast;
 pub mod memory;
 pub mod options;
 pub mod rocks;
+mod segment;
 
 pub use directory::{Directory, DirectoryError};
 pub use error::OpenError;
 pub use memory::SharedMemory;
 pub use options::{Compression, Options};
-pub use rocks::{DiskStatus, ReadStats, RocksStorage};
+pub use rocks::{DiskStatus, ReadStats, RocksStorage, SegmentUsage};

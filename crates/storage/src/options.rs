@@ -12,12 +12,16 @@ const REPLAY_RATE_LIMIT_MIN: ByteSize = ByteSize::mib(4);
 /// Maximum time to flush one write buffer. The databases of a process share the flush threads, and writes
 /// stall when their buffers are full.
 const FLUSH_SECONDS_MAX: u64 = 4;
+pub(crate) const SEGMENT_SIZE_MIN: ByteSize = ByteSize::mib(1);
+/// Offsets in a segment have 32 bits, and its last commit may exceed the size.
+const SEGMENT_SIZE_MAX: ByteSize = ByteSize::gib(1);
+const RECLAIM_RATE_LIMIT_MIN: ByteSize = ByteSize::mib(1);
 const FORECAST_AFTER_MIN: Duration = Duration::from_secs(60);
 /// RocksDB starts a thread for each background job.
 const BACKGROUND_JOBS_MAX: u32 = 256;
 
-/// The compression algorithm for RocksDB's SST files. It does not apply to the payloads that RocksDB keeps in
-/// separate blob files. Those are never compressed, because clients can compress their payloads better.
+/// The compression algorithm for RocksDB's SST files. It does not apply to payloads, which are in
+/// segment files. Those are never compressed, because clients can compress their payloads better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Compression {
@@ -39,11 +43,19 @@ pub struct Options {
     pub write_buffers: ByteSize,
     /// Size at which the write buffer of one column family is flushed. Defaults to 64 MiB.
     pub write_buffer: ByteSize,
-    /// Maximum size of one database's write-ahead log, which bounds the restart time. Defaults to 512 MiB.
+    /// Maximum number of bytes of one database's write-ahead log that are replayed after a crash, which bounds the
+    /// restart time. Defaults to 512 MiB.
     pub write_ahead_log: ByteSize,
-    /// Size of one RocksDB blob file. Blob files hold message payloads separately from the table files.
-    /// Defaults to 256 MiB.
-    pub blob_file: ByteSize,
+    /// Maximum size of a segment file, in which a store keeps payloads. A store with little data or a small disk
+    /// uses smaller files. Defaults to 256 MiB.
+    pub segment_size: ByteSize,
+    /// Bytes per second that a store may read and write, together, to reclaim the space of deleted messages and to
+    /// sort segments. Defaults to 32 MiB.
+    pub reclaim_rate_limit: ByteSize,
+    /// Whether a store rewrites segments in which the messages of many topics are interleaved, so that reading old
+    /// messages needs few seeks. It does so only while it receives less than an eighth of `reclaim-rate-limit`.
+    /// Turn this off on SSDs. Defaults to true.
+    pub sort_segments: bool,
     /// The compression of table files. Defaults to LZ4.
     pub compression: Compression,
     /// Free space below which new pushes are rejected. Defaults to 5% of the disk, at most 20 GiB.
@@ -81,7 +93,9 @@ impl Default for Options {
             write_buffers: ByteSize::mib(512),
             write_buffer: ByteSize::mib(64),
             write_ahead_log: ByteSize::mib(512),
-            blob_file: ByteSize::mib(256),
+            segment_size: ByteSize::mib(256),
+            reclaim_rate_limit: ByteSize::mib(32),
+            sort_segments: true,
             compression: Compression::default(),
             disk_reserve: None,
             forecast_after: Duration::from_secs(3_600),
@@ -105,7 +119,6 @@ impl Options {
             write_buffers: ByteSize::mib(256),
             write_buffer: ByteSize::mib(8),
             write_ahead_log: ByteSize::mib(64),
-            blob_file: ByteSize::mib(64),
             forecast_after: Duration::from_secs(120),
             open_files_max: 256,
             parallel_reads: 8,
@@ -154,8 +167,13 @@ impl Options {
                 2 * GROUP_COMMIT_BYTES_MAX
             ));
         }
-        if self.blob_file < WRITE_BUFFER_MIN {
-            return Err(format!("storage.blob-file must be at least {WRITE_BUFFER_MIN}"));
+        if !(SEGMENT_SIZE_MIN..=SEGMENT_SIZE_MAX).contains(&self.segment_size) {
+            return Err(format!(
+                "storage.segment-size must be between {SEGMENT_SIZE_MIN} and {SEGMENT_SIZE_MAX}"
+            ));
+        }
+        if self.reclaim_rate_limit < RECLAIM_RATE_LIMIT_MIN {
+            return Err(format!("storage.reclaim-rate-limit must be at least {RECLAIM_RATE_LIMIT_MIN}"));
         }
         if self.forecast_after < FORECAST_AFTER_MIN {
             return Err(format!("storage.forecast-after must be at least {}s", FORECAST_AFTER_MIN.as_secs()));
@@ -200,7 +218,9 @@ mod tests {
             (Options { write_buffer: ByteSize(1), ..Options::default() }, "storage.write-buffer"),
             (Options { write_buffers: ByteSize::mib(1), ..Options::default() }, "storage.write-buffers"),
             (Options { write_ahead_log: ByteSize::mib(1), ..Options::default() }, "storage.write-ahead-log"),
-            (Options { blob_file: ByteSize(0), ..Options::default() }, "storage.blob-file"),
+            (Options { segment_size: ByteSize(0), ..Options::default() }, "storage.segment-size"),
+            (Options { segment_size: ByteSize::gib(2), ..Options::default() }, "storage.segment-size"),
+            (Options { reclaim_rate_limit: ByteSize(0), ..Options::default() }, "storage.reclaim-rate-limit"),
             (Options { forecast_after: Duration::ZERO, ..Options::default() }, "storage.forecast-after"),
         ];
         for (options, key) in cases {

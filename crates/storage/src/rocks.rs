@@ -1,17 +1,19 @@
-//! Implements [`Storage`] on RocksDB. Each database has one thread that writes rows and, if needed, one that
-//! writes chunks.
+//! Implements [`Storage`] on RocksDB. Each database has one thread that commits writes. A database with payloads
+//! keeps them in segment files, and has a second thread, the cleaner, that reclaims their space.
 
-mod chunk_writer;
-mod chunks;
+mod cleaner;
 mod disk_space;
 mod integrity;
+mod locations;
+mod log;
 mod metrics;
 mod open;
 mod reader;
-mod reclaim;
 mod replay_limiter;
+mod segments;
 mod shared;
 mod tuning;
+mod verify;
 mod write_queue;
 mod writer;
 
@@ -23,19 +25,17 @@ use std::thread::{self, JoinHandle};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
-use rocksdb::DB;
 use trunkline_ports::storage::{AccessPattern, Change, Row};
-use trunkline_ports::{Batch, ColumnFamily, KeyRange, Process, ScanLimit, Storage, StorageError};
-use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
+use trunkline_ports::{Batch, ColumnFamily, KeyRange, Process, ScanLimit, Storage, StorageError, Verified};
 
-use self::chunks::ChunkStore;
-use self::disk_space::DiskSpace;
-pub use self::disk_space::DiskStatus;
+pub use self::disk_space::{DiskStatus, SegmentUsage};
 use self::integrity::Integrity;
+use self::locations::ScanError;
 pub use self::metrics::ReadStats;
-use self::reader::{Direction, Range, ReadFailure};
+use self::open::Recovered;
+use self::reader::{Direction, Range};
 use self::shared::{Shared, closed, overflow_message};
-use self::write_queue::EnqueueError;
+use self::write_queue::{EnqueueError, WriteJob};
 use crate::directory::Directory;
 use crate::error::OpenError;
 use crate::forecast::UsageHistory;
@@ -52,13 +52,13 @@ use crate::options::Options;
 ///   in flight and closes the database. The directory can then be reopened immediately.
 pub struct RocksStorage {
     shared: Arc<Shared>,
-    writers: Mutex<Writers>,
+    threads: Mutex<Threads>,
 }
 
 #[derive(Debug, Default)]
-struct Writers {
-    chunks: Option<JoinHandle<()>>,
-    rows: Option<JoinHandle<()>>,
+struct Threads {
+    cleaner: Option<JoinHandle<()>>,
+    writer: Option<JoinHandle<()>>,
 }
 
 impl fmt::Debug for RocksStorage {
@@ -83,7 +83,15 @@ impl RocksStorage {
         memory: &SharedMemory,
         process: Process,
     ) -> Result<Arc<Self>, OpenError> {
-        Self::start(path, open::open(path, families, options, memory)?, None, families, options, process)
+        let families = open::all_families(families);
+        Self::start(
+            path,
+            open::recover(path, &families, options, memory, 0)?,
+            None,
+            families,
+            options,
+            process,
+        )
     }
 
     /// Opens or creates the database in a node's data directory. It works like [`RocksStorage::open`], and also
@@ -104,34 +112,39 @@ impl RocksStorage {
         memory: &SharedMemory,
         process: Process,
     ) -> Result<Arc<Self>, OpenError> {
-        let (integrity, database) = Integrity::open(directory, families, options, memory)?;
+        let families = open::all_families(families);
+        let (integrity, database) = Integrity::open(directory, &families, options, memory)?;
         Self::start(&directory.store(), database, Some(integrity), families, options, process)
     }
 
     fn start(
         path: &Path,
-        database: (DB, rocksdb::Options),
+        database: Recovered,
         integrity: Option<Integrity>,
-        families: &[ColumnFamily],
+        families: Vec<ColumnFamily>,
         options: &Options,
         process: Process,
     ) -> Result<Arc<Self>, OpenError> {
-        let disk_space = DiskSpace::new(path, options.disk_reserve);
-        let chunks = ChunkStore::new(path, STORAGE_QUEUE_BYTES_MAX);
-        let shared =
-            Arc::new(Shared::new(database, integrity, families, chunks, disk_space, options, process));
+        let shared = Arc::new(Shared::new(path, database, integrity, families, options, process));
         let failed =
             |error: std::io::Error| OpenError::Disk { path: path.to_owned(), why: error.to_string() };
-        let chunks = chunk_writer::start(shared.clone()).map_err(failed)?;
-        let rows = writer::start(shared.clone(), UsageHistory::new(options.forecast_after));
-        let rows = rows.inspect_err(|_| shared.chunks.close()).map_err(failed)?;
-        let writers = Writers { chunks, rows: Some(rows) };
-        Ok(Arc::new(Self { shared, writers: Mutex::new(writers) }))
+        let writer =
+            writer::start(shared.clone(), UsageHistory::new(options.forecast_after)).map_err(failed)?;
+        let mut storage =
+            Self { shared, threads: Mutex::new(Threads { cleaner: None, writer: Some(writer) }) };
+        if open::has_payloads(&storage.shared.families) {
+            let cleaner = cleaner::start(storage.shared.clone(), options.clone()).map_err(failed)?;
+            storage.threads.get_mut().unwrap_or_else(PoisonError::into_inner).cleaner = Some(cleaner);
+        }
+        Ok(Arc::new(storage))
     }
 
     /// Adds this database's metrics to `registry`, under the prefix `storage`.
     pub fn register(&self, registry: &mut Registry) {
         self.shared.metrics.register(registry);
+        if open::has_payloads(&self.shared.families) {
+            self.shared.metrics.register_segments(registry);
+        }
     }
 
     /// Returns the state of the disk, which is checked once per second. `None` before the first check.
@@ -141,18 +154,18 @@ impl RocksStorage {
 
     /// Returns the read counters since the database was opened.
     pub fn reads(&self) -> ReadStats {
-        ReadStats::from_options(&self.shared.tuning)
+        self.shared.metrics.read_stats(&self.shared.tuning)
     }
 
     /// Closes the database, even if other handles to it exist. Calls on those handles then return
     /// `StorageError::Failed`. Blocks until the queued writes are durable. Calling it again has no effect.
     pub fn close(&self) {
-        let Writers { chunks, rows } =
-            std::mem::take(&mut *self.writers.lock().unwrap_or_else(PoisonError::into_inner));
-        self.shared.chunks.close();
-        join_writer(chunks); // Joined first, because it still queues rows.
+        let Threads { cleaner, writer } =
+            std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        self.shared.stop();
         self.shared.write_queue.close();
-        join_writer(rows);
+        join(cleaner);
+        join(writer);
         self.shared.close();
     }
 
@@ -167,24 +180,18 @@ impl RocksStorage {
         if range.is_empty() {
             return Box::pin(async { Ok(Vec::new()) });
         }
-        let shared = self.shared.clone();
-        Box::pin(async move {
-            reader::read(&shared, move |shared, tier| {
-                let rows = |database: &DB| reader::rows(database, family, &range, limit, direction, tier);
-                shared.with_db(rows).map_err(ReadFailure::Failed)?
-            })
-            .await
-            .inspect_err(|error| shared.read_failed(family, error))
-        })
+        Box::pin(reader::read(self.shared.clone(), family, move |database, tier| {
+            reader::rows(database, family, &range, limit, direction, tier)
+        }))
     }
 }
 
-/// Waits for a writer thread to exit.
-fn join_writer(writer: Option<JoinHandle<()>>) {
-    // The handler of a failed write may close the database on the writer's own thread.
-    if let Some(writer) = writer.filter(|writer| writer.thread().id() != thread::current().id()) {
-        // A panic of the writer has already failed the process.
-        let _ = writer.join();
+/// Waits for one of the database's threads to exit.
+fn join(thread: Option<JoinHandle<()>>) {
+    // The handler of a failed write may close the database on the thread that failed.
+    if let Some(thread) = thread.filter(|thread| thread.thread().id() != thread::current().id()) {
+        // A panic of the thread has already failed the process.
+        let _ = thread.join();
     }
 }
 
@@ -201,8 +208,9 @@ impl Storage for RocksStorage {
                 change;
             self.shared.check(*family);
         }
-        let error = match self.shared.put(batch) {
-            Ok(completion) => {
+        let (job, completion) = WriteJob::new(batch);
+        let error = match self.shared.write_queue.put(job) {
+            Ok(()) => {
                 return Box::pin(async move { completion.await.unwrap_or_else(|_| Err(closed())) });
             }
             Err(EnqueueError::Closed) => self.shared.unavailable_error(),
@@ -220,13 +228,10 @@ impl Storage for RocksStorage {
         key: Bytes,
     ) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
         self.shared.check(family);
-        let shared = self.shared.clone();
-        if family.chunks {
-            return Box::pin(async move { reader::chunk(&shared, family, key).await });
-        }
-        Box::pin(async move {
-            reader::get(&shared, family, key).await.inspect_err(|error| shared.read_failed(family, error))
-        })
+        let rows = reader::read(self.shared.clone(), family, move |database, tier| {
+            reader::row(database, family, &key, tier)
+        });
+        Box::pin(async move { Ok(rows.await?.pop().map(|(_, value)| value)) })
     }
 
     fn scan(
@@ -250,13 +255,18 @@ impl Storage for RocksStorage {
         self.rows(family, Range { from, to }, limit, Direction::Descending)
     }
 
-    fn reclaim(
-        &self,
-        family: ColumnFamily,
-        ranges: Vec<(Bytes, Bytes)>,
-    ) -> BoxFuture<'static, Result<u64, StorageError>> {
-        self.shared.check(family);
-        Box::pin(reclaim::reclaim(self.shared.clone(), family, ranges))
+    fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>> {
+        let shared = self.shared.clone();
+        Box::pin(async move {
+            let permit = shared.reads.clone().acquire_owned().await.map_err(|_| closed())?;
+            let step = move || {
+                verify::step(&shared, cursor.as_deref()).map_err(|error| match error {
+                    ScanError::Database(error) => error,
+                    error => StorageError::Failed(error.to_string()),
+                })
+            };
+            reader::run_blocking(permit, step).await
+        })
     }
 
     fn replay(
@@ -266,12 +276,7 @@ impl Storage for RocksStorage {
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
         self.shared.check(family);
-        let shared = self.shared.clone();
-        Box::pin(async move {
-            reader::replay(&shared, family, parts, limit)
-                .await
-                .inspect_err(|error| shared.read_failed(family, error))
-        })
+        Box::pin(reader::replay(self.shared.clone(), family, parts, limit))
     }
 
     fn has_free_space(&self) -> bool {

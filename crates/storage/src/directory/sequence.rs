@@ -21,7 +21,7 @@ const FILE: &str = "sequence.json";
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Synced {
-    /// The RocksDB sequence number.
+    /// The index of the last frame in the log segments or, without payloads, the RocksDB sequence number.
     pub(crate) sequence: u64,
     /// The number and the size in bytes of the MANIFEST file.
     pub(crate) manifest: (u64, u64),

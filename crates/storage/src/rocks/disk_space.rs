@@ -20,6 +20,7 @@ pub(super) struct DiskSpace {
     reserve: Option<ByteSize>,
     enough: AtomicBool,
     status: Mutex<Option<DiskStatus>>,
+    segments: Mutex<Option<SegmentUsage>>,
 }
 
 /// The free space of the file system that holds a database.
@@ -31,6 +32,21 @@ pub struct DiskStatus {
     pub reserve: ByteSize,
     /// The time until only the reserve is free. `None` if there is no forecast yet, or if it exceeds a year.
     pub time_left: Option<Duration>,
+    /// The space that payloads take. `None` for a database without payloads.
+    pub segments: Option<SegmentUsage>,
+}
+
+/// The size of a store's segment files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SegmentUsage {
+    /// The number of files.
+    pub files: u64,
+    /// Their total size.
+    pub file_bytes: ByteSize,
+    /// The part of `file_bytes` that holds payloads that have not been deleted.
+    pub live_bytes: ByteSize,
+    /// The garbage that the store is reclaiming. It falls to 0 when the remaining garbage is within the allowance.
+    pub reclaimable_bytes: ByteSize,
 }
 
 /// The usage of the whole file system, in bytes.
@@ -45,8 +61,13 @@ pub(super) struct DiskUsage {
 
 impl DiskSpace {
     pub(super) fn new(path: &Path, reserve: Option<ByteSize>) -> Self {
-        let disk_space =
-            Self { path: path.to_owned(), reserve, enough: AtomicBool::new(true), status: Mutex::new(None) };
+        let disk_space = Self {
+            path: path.to_owned(),
+            reserve,
+            enough: AtomicBool::new(true),
+            status: Mutex::default(),
+            segments: Mutex::default(),
+        };
         disk_space.refresh();
         disk_space
     }
@@ -70,12 +91,24 @@ impl DiskSpace {
     /// Sets the value of [`Self::status`].
     pub(super) fn publish(&self, disk: DiskUsage, forecast: Forecast) {
         let reserve = ByteSize(disk.reserve);
-        let status = DiskStatus { free: ByteSize(disk.free), reserve, time_left: forecast.time_left() };
+        let status = DiskStatus {
+            free: ByteSize(disk.free),
+            reserve,
+            time_left: forecast.time_left(),
+            segments: None,
+        };
         *self.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
     }
 
+    /// Sets [`DiskStatus::segments`].
+    pub(super) fn publish_segments(&self, usage: SegmentUsage) {
+        *self.segments.lock().unwrap_or_else(PoisonError::into_inner) = Some(usage);
+    }
+
     pub(super) fn status(&self) -> Option<DiskStatus> {
-        *self.status.lock().unwrap_or_else(PoisonError::into_inner)
+        let segments = *self.segments.lock().unwrap_or_else(PoisonError::into_inner);
+        let status = *self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        status.map(|status| DiskStatus { segments, ..status })
     }
 
     fn reserve(&self, total: u64) -> u64 {

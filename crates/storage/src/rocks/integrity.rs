@@ -4,10 +4,9 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Once, PoisonError};
 
-use rocksdb::DB;
 use trunkline_ports::{ColumnFamily, Process};
 
-use super::open;
+use super::open::{self, Recovered};
 use crate::directory::{Directory, DirectoryError, SequenceFile, Synced, mark_corrupt};
 use crate::error::OpenError;
 use crate::memory::SharedMemory;
@@ -29,7 +28,7 @@ impl Integrity {
         families: &[ColumnFamily],
         options: &Options,
         memory: &SharedMemory,
-    ) -> Result<(Self, (DB, rocksdb::Options)), OpenError> {
+    ) -> Result<(Self, Recovered), OpenError> {
         let (store, directory) = (directory.store(), directory.path().to_owned());
         let io_error =
             |error: DirectoryError| OpenError::Disk { path: store.clone(), why: error.to_string() };
@@ -47,25 +46,25 @@ impl Integrity {
             mark_corrupt(&directory, &why);
             return Err(OpenError::Corrupt { path: store, why });
         }
-        let database = open::open(&store, families, options, memory).inspect_err(|error| {
+        let recovered = open::recover(&store, families, options, memory, expected).inspect_err(|error| {
             if let OpenError::Corrupt { why, .. } = error {
                 mark_corrupt(&directory, why);
             }
         })?;
-        let found = database.0.latest_sequence_number();
-        if found < expected {
-            return Err(OpenError::LostWrites { path: store, found, expected });
-        }
-        // RocksDB has flushed the replayed log by now, so `found` survives a power cut.
-        let synced = Synced { sequence: found, ..Synced::default() };
+        // Recovery has made the replayed writes durable, so this number survives a power cut.
+        let sequence = open::last_write(&recovered.database, recovered.log.as_ref());
+        let synced = Synced { sequence, ..Synced::default() };
         let sequence = SequenceFile::create(&directory, synced).map_err(io_error)?;
-        Ok((Self { directory, store, sequence, synced: Mutex::new(synced), reported: Once::new() }, database))
+        Ok((
+            Self { directory, store, sequence, synced: Mutex::new(synced), reported: Once::new() },
+            recovered,
+        ))
     }
 
     /// Call after each fsync, before its writes are acknowledged.
-    pub(super) fn synced(&self, database: &DB) {
+    pub(super) fn synced(&self, last_write: u64) {
         let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
-        synced.sequence = database.latest_sequence_number();
+        synced.sequence = last_write;
         self.sequence.update(*synced);
     }
 

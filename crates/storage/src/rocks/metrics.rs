@@ -6,10 +6,13 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
-use rocksdb::Options;
+use rocksdb::properties::{AGGREGATED_TABLE_PROPERTIES, TOTAL_SST_FILES_SIZE};
 use rocksdb::statistics::Ticker;
+use rocksdb::{DB, Options};
+use trunkline_ports::ColumnFamily;
 
-use super::disk_space::DiskUsage;
+use super::disk_space::{DiskUsage, SegmentUsage};
+use super::segments::handle;
 use crate::forecast::{DAY_SECONDS, Forecast, UsageHistory};
 
 #[derive(Clone, Debug)]
@@ -31,30 +34,27 @@ pub(super) struct Metrics {
     pub(super) replays: Counter,
     pub(super) file_reads: Counter,
     pub(super) filtered: Counter,
+    pub(super) payload_bytes: Counter,
+    pub(super) payload_seeks: Counter,
+    pub(super) reclaimed: Counter,
+    pub(super) rewritten: Counter,
+    segments: Gauge,
+    segment_bytes: Gauge,
+    live: Gauge,
+    reclaimable: Gauge,
+    index: Gauge,
+    index_memory: Gauge,
 }
 
-/// RocksDB's read counters since the database was opened.
+/// The read counters since the database was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadStats {
-    /// The number of file reads: table blocks that were not cached, and payloads.
+    /// The number of file reads: table blocks that were not cached, and runs of neighboring payloads.
     pub files: u64,
-    /// The bytes read from blob files, which hold payloads.
+    /// The bytes of the payloads that were read.
     pub payload_bytes: u64,
     /// The number of table lookups that a Bloom filter has avoided.
     pub filtered: u64,
-}
-
-impl ReadStats {
-    pub(super) fn from_options(tuning: &Options) -> Self {
-        let count = |ticker| tuning.get_ticker_count(ticker);
-        Self {
-            files: count(Ticker::LastLevelReadCount) + count(Ticker::NonLastLevelReadCount),
-            payload_bytes: count(Ticker::BlobDbBlobFileBytesRead),
-            filtered: count(Ticker::BloomFilterUseful)
-                + count(Ticker::LastLevelSeekFiltered)
-                + count(Ticker::NonLastLevelSeekFiltered),
-        }
-    }
 }
 
 impl Default for Metrics {
@@ -80,11 +80,59 @@ impl Default for Metrics {
             replays: Counter::default(),
             file_reads: Counter::default(),
             filtered: Counter::default(),
+            payload_bytes: Counter::default(),
+            payload_seeks: Counter::default(),
+            reclaimed: Counter::default(),
+            rewritten: Counter::default(),
+            segments: Gauge::default(),
+            segment_bytes: Gauge::default(),
+            live: Gauge::default(),
+            reclaimable: Gauge::default(),
+            index: Gauge::default(),
+            index_memory: Gauge::default(),
         }
     }
 }
 
 impl Metrics {
+    /// Returns the read counters. `tuning` holds those of RocksDB.
+    pub(super) fn read_stats(&self, tuning: &Options) -> ReadStats {
+        let count = |ticker| tuning.get_ticker_count(ticker);
+        ReadStats {
+            files: count(Ticker::LastLevelReadCount)
+                + count(Ticker::NonLastLevelReadCount)
+                + self.payload_seeks.get(),
+            payload_bytes: self.payload_bytes.get(),
+            filtered: count(Ticker::BloomFilterUseful)
+                + count(Ticker::LastLevelSeekFiltered)
+                + count(Ticker::NonLastLevelSeekFiltered),
+        }
+    }
+
+    pub(super) fn set_segment_usage(&self, usage: SegmentUsage) {
+        set(&self.segments, usage.files);
+        set(&self.segment_bytes, usage.file_bytes.as_u64());
+        set(&self.live, usage.live_bytes.as_u64());
+        set(&self.reclaimable, usage.reclaimable_bytes.as_u64());
+    }
+
+    /// Updates the gauges of RocksDB's table files.
+    pub(super) fn measure_index(&self, database: &DB, families: &[ColumnFamily]) {
+        let (mut bytes, mut memory) = (0, 0);
+        for family in families.iter().map(|family| handle(database, *family)) {
+            bytes += database.property_int_value_cf(family, TOTAL_SST_FILES_SIZE).ok().flatten().unwrap_or(0);
+            // The C API has these properties only as text, in the form "name=value; name=value".
+            let properties = database.property_value_cf(family, AGGREGATED_TABLE_PROPERTIES).ok().flatten();
+            let properties =
+                properties.iter().flat_map(|text| text.split("; ").filter_map(|pair| pair.rsplit_once('=')));
+            let sizes = properties
+                .filter(|(name, _)| name.starts_with("index block size") || *name == "filter block size");
+            memory += sizes.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum::<u64>();
+        }
+        set(&self.index, bytes);
+        set(&self.index_memory, memory);
+    }
+
     pub(super) fn set_read_stats(&self, reads: ReadStats) {
         self.file_reads.inner().store(reads.files, Ordering::Relaxed);
         self.filtered.inner().store(reads.filtered, Ordering::Relaxed);
@@ -95,7 +143,7 @@ impl Metrics {
         for (gauge, bytes) in
             [(&self.usable, disk.above_reserve), (&self.free, disk.free), (&self.used, disk.used)]
         {
-            gauge.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+            set(gauge, bytes);
         }
         self.growth.set(history.growth().map_or(f64::NAN, |per_day| per_day / DAY_SECONDS));
         self.time_left.set(match history.forecast(disk.above_reserve) {
@@ -150,13 +198,49 @@ impl Metrics {
         registry.register("disk_reads", "Database reads that needed disk access", self.disk_reads.clone());
         registry.register("memory_reads", "Database reads served from memory", self.memory_reads.clone());
         registry.register("replays", "Bulk reads of old rows", self.replays.clone());
-        registry.register("file_reads", "File reads by RocksDB", self.file_reads.clone());
+        registry.register("file_reads", "Reads of table files and segment files", self.file_reads.clone());
         registry.register(
             "bloom_filter_skips",
             "Table lookups that a Bloom filter has avoided",
             self.filtered.clone(),
         );
     }
+
+    /// Registers the metrics that only a database with payloads has.
+    pub(super) fn register_segments(&self, registry: &mut Registry) {
+        let registry = registry.sub_registry_with_prefix("storage");
+        registry.register("segments", "Segment files, which hold the payloads", self.segments.clone());
+        for (name, help, gauge) in [
+            ("segment", "Size of the segment files", &self.segment_bytes),
+            ("live", "Bytes in segment files that belong to retained messages", &self.live),
+            ("reclaimable", "Garbage in segment files that is still to be reclaimed", &self.reclaimable),
+            ("index", "Size of RocksDB's table files", &self.index),
+            (
+                "index_memory",
+                "Size of the Bloom filters and block indexes, which should fit in the block cache",
+                &self.index_memory,
+            ),
+        ] {
+            registry.register_with_unit(name, help, Unit::Bytes, gauge.clone());
+        }
+        for (name, help, counter) in [
+            ("reclaimed", "Size of the segment files that were deleted", &self.reclaimed),
+            (
+                "rewritten",
+                "Bytes of payloads that were copied to reclaim space or to sort them",
+                &self.rewritten,
+            ),
+            ("payload_read", "Bytes of payloads that were read from segment files", &self.payload_bytes),
+        ] {
+            registry.register_with_unit(name, help, Unit::Bytes, counter.clone());
+        }
+        let help = "Reads of payloads that were more than 64 KiB from the previous one";
+        registry.register("payload_seeks", help, self.payload_seeks.clone());
+    }
+}
+
+fn set(gauge: &Gauge, value: u64) {
+    gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
 }
 
 #[cfg(test)]

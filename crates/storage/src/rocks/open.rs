@@ -5,17 +5,75 @@ use std::path::Path;
 use rocksdb::{ColumnFamilyDescriptor, DB, WriteOptions};
 use trunkline_ports::ColumnFamily;
 
+use super::log::Log;
+use super::segments::{DELETIONS, SEGMENTS, SegmentTable, tag};
 use super::tuning;
 use crate::directory::create_durably;
 use crate::error::OpenError;
 use crate::memory::SharedMemory;
 use crate::options::Options;
+use crate::segment::SegmentFolder;
 
 /// The column family for this crate's own keys. RocksDB always creates it, so callers cannot use the name.
 pub(crate) const DEFAULT_FAMILY: &str = "default";
 const FORMAT_KEY: &[u8] = b"format";
-/// The format version. Raise it when the previous version can no longer read the data.
-pub(crate) const FORMAT: u32 = 3;
+/// The format version of a database without payloads. Raise it when the previous version can no longer read the data.
+const FORMAT: u32 = 3;
+/// The same for a database with payloads.
+const FORMAT_WITH_PAYLOADS: u32 = 4;
+
+pub(super) fn has_payloads(families: &[ColumnFamily]) -> bool {
+    families.iter().any(|family| family.has_payloads)
+}
+
+/// Returns the caller's column families, and those that this crate needs for them.
+pub(super) fn all_families(declared: &[ColumnFamily]) -> Vec<ColumnFamily> {
+    let mut tags: Vec<_> =
+        declared.iter().filter(|family| family.has_payloads).map(|family| tag(*family)).collect();
+    tags.sort_unstable();
+    assert!(tags.is_sorted_by(|a, b| a < b), "two column families of payloads have the same tag; rename one");
+    declared
+        .iter()
+        .copied()
+        .chain([SEGMENTS, DELETIONS].into_iter().filter(|_| has_payloads(declared)))
+        .collect()
+}
+
+/// An open database that has recovered from its write-ahead log.
+pub(super) struct Recovered {
+    pub(super) database: DB,
+    /// The database's options, which hold its statistics counters.
+    pub(super) tuning: rocksdb::Options,
+    /// `None` for a database without payloads.
+    pub(super) log: Option<Log>,
+    pub(super) segments: SegmentTable,
+}
+
+/// Returns the number of the latest durable write.
+pub(super) fn last_write(database: &DB, log: Option<&Log>) -> u64 {
+    log.map_or_else(|| database.latest_sequence_number(), Log::last_frame)
+}
+
+/// Opens the database, and checks that it contains the write with the number `synced`.
+pub(super) fn recover(
+    path: &Path,
+    families: &[ColumnFamily],
+    options: &Options,
+    memory: &SharedMemory,
+    synced: u64,
+) -> Result<Recovered, OpenError> {
+    let (database, tuning) = open(path, families, options, memory)?;
+    if has_payloads(families) {
+        let (log, segments) = Log::recover(path, &database, families, synced)?;
+        return Ok(Recovered { database, tuning, log: Some(log), segments });
+    }
+    match last_write(&database, None) {
+        found if found < synced => {
+            Err(OpenError::LostWrites { path: path.to_owned(), found, expected: synced })
+        }
+        _ => Ok(Recovered { database, tuning, log: None, segments: SegmentTable::default() }),
+    }
+}
 
 pub(super) fn open(
     path: &Path,
@@ -26,15 +84,22 @@ pub(super) fn open(
     let mut names: Vec<_> = families.iter().map(|family| family.name).chain([DEFAULT_FAMILY]).collect();
     names.sort_unstable();
     assert!(names.windows(2).all(|pair| pair[0] != pair[1]), "column family names must be unique: {names:?}");
-    create_durably(path)
-        .map_err(|error| OpenError::Disk { path: path.to_owned(), why: error.to_string() })?;
-    let db_options = tuning::database_options(options, memory);
+    let disk_error =
+        |error: std::io::Error| OpenError::Disk { path: path.to_owned(), why: error.to_string() };
+    create_durably(path).map_err(disk_error)?;
+    let has_payloads = has_payloads(families);
+    let db_options = tuning::database_options(has_payloads, options, memory);
     // RocksDB requires opening every existing column family, so unknown ones are opened and left untouched.
     let present = if path.join("CURRENT").exists() {
         DB::list_cf(&db_options, path).map_err(|error| OpenError::from_rocksdb(path, &error))?
     } else {
         Vec::new()
     };
+    if has_payloads {
+        check_segment_folder(path, &present)?;
+        // Created first, so that an interrupted first start is not mistaken for the previous format.
+        SegmentFolder::new(path).create_folder().map_err(disk_error)?;
+    }
     let unknown = present.into_iter().filter(|name| families.iter().all(|family| family.name != name));
     let names = families
         .iter()
@@ -47,30 +112,42 @@ pub(super) fn open(
     });
     let database = DB::open_cf_descriptors(&db_options, path, descriptors)
         .map_err(|error| OpenError::from_rocksdb(path, &error))?;
-    check_format(&database, path)?;
+    check_format(&database, path, if has_payloads { FORMAT_WITH_PAYLOADS } else { FORMAT })?;
     Ok((database, db_options))
 }
 
-fn put_format(database: &DB) -> Result<(), rocksdb::Error> {
-    let mut durable = WriteOptions::default();
-    durable.set_sync(true);
-    database.put_opt(FORMAT_KEY, FORMAT.to_string(), &durable)
+/// Checks, before RocksDB changes any file, that a database with the column families `present` has a segment folder.
+fn check_segment_folder(path: &Path, present: &[String]) -> Result<(), OpenError> {
+    let path = path.to_owned();
+    if present.is_empty() || SegmentFolder::new(&path).exists() {
+        Ok(())
+    } else if present.iter().any(|name| name == SEGMENTS.name) {
+        Err(OpenError::Corrupt { path, why: "its folder `segments` is missing".into() })
+    } else {
+        Err(OpenError::UnsupportedFormat { path, found: FORMAT, known: FORMAT_WITH_PAYLOADS })
+    }
 }
 
-fn check_format(database: &DB, path: &Path) -> Result<(), OpenError> {
+fn put_format(database: &DB, format: u32) -> Result<(), rocksdb::Error> {
+    let mut durable = WriteOptions::default();
+    durable.set_sync(true);
+    database.put_opt(FORMAT_KEY, format.to_string(), &durable)
+}
+
+fn check_format(database: &DB, path: &Path, known: u32) -> Result<(), OpenError> {
     let convert = |error: rocksdb::Error| OpenError::from_rocksdb(path, &error);
     let corrupt = |problem: &str| OpenError::Corrupt { path: path.to_owned(), why: problem.to_owned() };
     let Some(stored) = database.get(FORMAT_KEY).map_err(convert)? else {
         if database.latest_sequence_number() > 0 {
             return Err(corrupt("it has no format version"));
         }
-        return put_format(database).map_err(convert);
+        return put_format(database, known).map_err(convert);
     };
     let found = std::str::from_utf8(&stored).ok().and_then(|text| text.parse::<u32>().ok());
     match found {
         None => Err(corrupt("its format version is not a number")),
-        Some(found) if found != FORMAT => {
-            Err(OpenError::UnsupportedFormat { path: path.to_owned(), found, known: FORMAT })
+        Some(found) if found != known => {
+            Err(OpenError::UnsupportedFormat { path: path.to_owned(), found, known })
         }
         Some(_) => Ok(()),
     }
@@ -99,9 +176,11 @@ mod tests {
     fn other_format_is_rejected() {
         let error = reopen_after(|database| database.put(FORMAT_KEY, "7").unwrap()).unwrap_err();
         assert!(matches!(error, OpenError::UnsupportedFormat { found: 7, known: FORMAT, .. }), "{error}");
-        assert!(error.to_string().ends_with(
-            "has format 7, but this version reads only format 3; start the version that wrote it"
-        ));
+        assert!(
+            error.to_string().contains(
+                "has format 7, but this version reads only format 3; start the version that wrote it"
+            )
+        );
     }
 
     #[test]

@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
-use rocksdb::{DB, ErrorKind, ReadOptions, ReadTier};
+use bytes::Bytes;
+use rocksdb::{DB, ReadOptions, ReadTier};
 use tokio::sync::OwnedSemaphorePermit;
 use trunkline_ports::storage::Row;
 use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, StorageError};
-use trunkline_types::limits::PAYLOAD_CHUNK_BYTES;
 
-use super::shared::{Shared, closed};
-use crate::error;
+use super::segments::handle;
+use super::shared::{ReadFailure, Shared, closed};
+use crate::segment::{Location, is_damage};
 
 /// Limits of an inline read, which keep it to a fraction of a millisecond on the async runtime.
 const INLINE_BYTES_MAX: usize = 256 << 10;
@@ -24,23 +24,8 @@ pub(super) enum AccessTier {
     /// Only memtables and caches, within the inline limits.
     Memory,
     Disk,
-}
-
-/// The reason why a read has no result.
-#[derive(Debug)]
-pub(super) enum ReadFailure {
-    /// The read needs the disk or exceeds the inline limits.
-    NeedsDisk,
-    Failed(StorageError),
-}
-
-impl From<rocksdb::Error> for ReadFailure {
-    fn from(error: rocksdb::Error) -> Self {
-        match error.kind() {
-            ErrorKind::Incomplete => Self::NeedsDisk,
-            _ => Self::Failed(error::from_read_error(&error)),
-        }
-    }
+    /// The disk, without adding to the block cache.
+    Bulk,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +42,11 @@ pub(super) struct Range {
 }
 
 impl Range {
+    /// Returns a range that contains every key of up to 255 bytes.
+    pub(super) fn all() -> Self {
+        Self { from: Bytes::new(), to: Bytes::from_static(&[0xff; 256]) }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.from >= self.to
     }
@@ -68,125 +58,114 @@ impl Range {
     }
 }
 
-/// Runs `read_fn` inline on memory, and again on the pool with disk access if that is not enough.
-pub(super) async fn read<T, F>(shared: &Arc<Shared>, read_fn: F) -> Result<T, StorageError>
-where
-    T: Send + 'static,
-    F: Fn(&Shared, AccessTier) -> Result<T, ReadFailure> + Send + 'static,
-{
-    if let Some(result) = inline_result(shared, read_fn(shared, AccessTier::Memory)) {
-        return result;
-    }
-    let permit = shared.reads.clone().acquire_owned().await.map_err(|_| closed())?;
-    run_blocking(permit, shared.clone(), move |shared| read_fn(shared, AccessTier::Disk)).await
+/// Returns the lowest key above `key`.
+pub(super) fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
 }
 
-/// Like [`read`], for a single value.
-pub(super) async fn get(
-    shared: &Arc<Shared>,
+/// Runs `lookup` inline on memory, and again on the pool with disk access if that is not enough. Payloads always
+/// need the disk.
+pub(super) async fn read(
+    shared: Arc<Shared>,
     family: ColumnFamily,
-    key: Bytes,
-) -> Result<Option<Bytes>, StorageError> {
-    let found = value(shared, family, &key, AccessTier::Memory);
-    if let Some(result) = inline_result(shared, found) {
-        return result;
+    lookup: impl Fn(&DB, AccessTier) -> Result<Vec<Row>, ReadFailure> + Send + 'static,
+) -> Result<Vec<Row>, StorageError> {
+    if !family.has_payloads {
+        match shared.try_read(|database| lookup(database, AccessTier::Memory)) {
+            Ok(rows) => {
+                shared.metrics.memory_reads.inc();
+                return Ok(rows);
+            }
+            Err(ReadFailure::Failed(error)) => return Err(error),
+            Err(ReadFailure::NeedsDisk) => {}
+        }
     }
-    let permit = shared.reads.clone().acquire_owned().await.map_err(|_| closed())?;
-    let read_fn = move |shared: &Shared| value(shared, family, &key, AccessTier::Disk);
-    run_blocking(permit, shared.clone(), read_fn).await
-}
-
-/// Reads a chunk, which always needs the disk. The buffer is allocated before moving to the pool, because
-/// allocators cache memory per thread and the pool has many threads.
-pub(super) async fn chunk(
-    shared: &Arc<Shared>,
-    family: ColumnFamily,
-    key: Bytes,
-) -> Result<Option<Bytes>, StorageError> {
     shared.metrics.disk_reads.inc();
     let permit = shared.reads.clone().acquire_owned().await.map_err(|_| closed())?;
-    let buffer = BytesMut::with_capacity(PAYLOAD_CHUNK_BYTES as usize);
-    let read_fn = move |shared: &Shared| match value(shared, family, &key, AccessTier::Disk)? {
-        Some(row) => shared.chunks.read(&key, &row, buffer).map(Some).map_err(ReadFailure::Failed),
-        None => Ok(None),
-    };
-    run_blocking(permit, shared.clone(), read_fn).await
-}
-
-/// Counts an inline attempt and returns its result, or `None` if the read must go to disk.
-fn inline_result<T>(shared: &Shared, attempt: Result<T, ReadFailure>) -> Option<Result<T, StorageError>> {
-    match attempt {
-        Ok(result) => {
-            shared.metrics.memory_reads.inc();
-            Some(Ok(result))
-        }
-        Err(ReadFailure::Failed(error)) => Some(Err(error)),
-        Err(ReadFailure::NeedsDisk) => {
-            shared.metrics.disk_reads.inc();
-            None
-        }
-    }
+    run_blocking(permit, move || from_disk(&shared, family, |database| lookup(database, AccessTier::Disk)))
+        .await
 }
 
 /// Reads old rows from disk without an inline attempt. Replays have their own FIFO queue, separate from other
 /// reads, and are rate-limited.
 pub(super) async fn replay(
-    shared: &Arc<Shared>,
+    shared: Arc<Shared>,
     family: ColumnFamily,
-    runs: Vec<KeyRange>,
+    ranges: Vec<KeyRange>,
     limit: ScanLimit,
 ) -> Result<Vec<Row>, StorageError> {
     shared.metrics.replays.inc();
     let permit = shared.replays.clone().acquire_owned().await.map_err(|_| closed())?;
-    let bytes = limit.bytes.min(shared.replay_limiter.acquire().await);
-    run_blocking(permit, shared.clone(), move |shared| {
-        let rows = parts(shared, family, &runs, ScanLimit { bytes, ..limit })?;
+    let limit = ScanLimit { bytes: limit.bytes.min(shared.replay_limiter.acquire().await), ..limit };
+    run_blocking(permit, move || {
+        let rows = from_disk(&shared, family, |database| parts(database, family, &ranges, limit))?;
         shared.replay_limiter.charge(rows.iter().map(|(key, value)| key.len() + value.len()).sum());
         Ok(rows)
     })
     .await
 }
 
-async fn run_blocking<T, F>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     permit: OwnedSemaphorePermit,
-    shared: Arc<Shared>,
-    read_fn: F,
-) -> Result<T, StorageError>
-where
-    T: Send + 'static,
-    F: FnOnce(&Shared) -> Result<T, ReadFailure> + Send + 'static,
-{
+    read: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, StorageError> {
     #[allow(clippy::disallowed_methods, reason = "this is the adapter, and the semaphore bounds it")]
     let job = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        read_fn(&shared)
+        read()
     });
-    match job.await {
-        Ok(Ok(result)) => Ok(result),
-        Ok(Err(ReadFailure::Failed(error))) => Err(error),
-        Ok(Err(ReadFailure::NeedsDisk)) => {
-            Err(StorageError::Failed("a read from disk was incomplete".into()))
+    job.await.unwrap_or_else(|_| Err(StorageError::Failed("a read from disk was interrupted".into())))
+}
+
+/// Runs `lookup`, and replaces each location in its result with the payload.
+fn from_disk(
+    shared: &Shared,
+    family: ColumnFamily,
+    lookup: impl Fn(&DB) -> Result<Vec<Row>, ReadFailure>,
+) -> Result<Vec<Row>, StorageError> {
+    let mut rows = shared.read(&lookup)?;
+    if !family.has_payloads {
+        return Ok(rows);
+    }
+    loop {
+        let locations = rows.iter().map(|(_, row)| location(row)).collect::<Result<Vec<_>, _>>()?;
+        for at in locations.iter().filter(|_| shared.direct_reads) {
+            shared.folder.evict(at.segment, at.offset, at.size.into());
         }
-        Err(_) => Err(StorageError::Failed("a read from disk was interrupted".into())),
+        let error = match shared.folder.read(&locations) {
+            Ok(read) => {
+                shared.metrics.payload_seeks.inc_by(read.seeks);
+                shared.metrics.payload_bytes.inc_by(locations.iter().map(|at| u64::from(at.size)).sum());
+                return Ok(rows.into_iter().map(|(key, _)| key).zip(read.values).collect());
+            }
+            Err(error) if is_damage(&error) => error,
+            Err(error) => return Err(StorageError::Failed(error.to_string())),
+        };
+        // The cleaner may have moved the payloads and deleted their segment since the lookup.
+        let earlier = std::mem::replace(&mut rows, shared.read(&lookup)?);
+        if rows.starts_with(&earlier) {
+            return Err(StorageError::Corrupt(error.to_string()));
+        }
     }
 }
 
-/// Reads one value.
-fn value(
-    shared: &Shared,
-    family: ColumnFamily,
-    key: &[u8],
-    tier: AccessTier,
-) -> Result<Option<Bytes>, ReadFailure> {
-    shared
-        .with_db(|database| {
-            let handle = database.cf_handle(family.name).expect("every column family is open");
-            let value = database.get_pinned_cf_opt(&handle, key, &options(tier))?;
-            Ok(value.map(|value| Bytes::copy_from_slice(&value)))
-        })
-        .map_err(ReadFailure::Failed)?
+pub(super) fn location(row: &[u8]) -> Result<Location, ReadFailure> {
+    Ok(Location::decode(row)
+        .ok_or_else(|| StorageError::Corrupt("the location of a payload is malformed".into()))?)
 }
 
+/// Reads the row with `key`, if there is one.
+pub(super) fn row(
+    database: &DB,
+    family: ColumnFamily,
+    key: &Bytes,
+    tier: AccessTier,
+) -> Result<Vec<Row>, ReadFailure> {
+    let value = database.get_pinned_cf_opt(handle(database, family), key, &options(tier))?;
+    Ok(value.iter().map(|value| (key.clone(), Bytes::copy_from_slice(value))).collect())
+}
+
+/// Reads the rows in `range`. In a column family of payloads, their values are locations.
 pub(super) fn rows(
     database: &DB,
     family: ColumnFamily,
@@ -195,13 +174,12 @@ pub(super) fn rows(
     direction: Direction,
     tier: AccessTier,
 ) -> Result<Vec<Row>, ReadFailure> {
-    let handle = database.cf_handle(family.name).expect("every column family is open");
     let mut options = options(tier);
     // Bloom filters cover prefixes, so a range within one prefix can skip the tables without it.
     options.set_total_order_seek(!range.is_within(family.prefix));
     options.set_iterate_lower_bound(range.from.as_ref());
     options.set_iterate_upper_bound(range.to.as_ref());
-    let mut cursor = database.raw_iterator_cf_opt(&handle, options);
+    let mut cursor = database.raw_iterator_cf_opt(handle(database, family), options);
     if matches!(direction, Direction::Descending) && tier == AccessTier::Memory {
         // On an empty range, a backward seek walks through all earlier deleted ranges, while a forward seek
         // stops at the bound. Check forward first, but only in memory, because on disk it would cost another
@@ -215,7 +193,7 @@ pub(super) fn rows(
         Direction::Ascending => cursor.seek_to_first(),
         Direction::Descending => cursor.seek_to_last(),
     }
-    let mut collector = RowCollector::new(limit, tier);
+    let mut collector = RowCollector::new(family, limit, tier);
     while let Some((key, value)) = cursor.item() {
         if !collector.add(key, value)? {
             return Ok(collector.rows);
@@ -232,43 +210,35 @@ pub(super) fn rows(
 
 /// Reads the rows of each part in turn, with one iterator.
 fn parts(
-    shared: &Shared,
+    database: &DB,
     family: ColumnFamily,
     parts: &[KeyRange],
     limit: ScanLimit,
 ) -> Result<Vec<Row>, ReadFailure> {
-    shared
-        .with_db(|database| {
-            let handle = database.cf_handle(family.name).expect("every column family is open");
-            let mut options = options(AccessTier::Disk);
-            options.fill_cache(false);
-            let mut cursor = database.raw_iterator_cf_opt(&handle, options);
-            let mut collector = RowCollector::new(limit, AccessTier::Disk);
-            for part in parts {
-                cursor.seek(&part.from);
-                for row in 1..=part.rows {
-                    let Some((key, value)) = cursor.item().filter(|(key, _)| *key < &part.to[..]) else {
-                        break;
-                    };
-                    if !collector.add(key, value)? {
-                        return Ok(collector.rows);
-                    }
-                    // Do not advance past the last row, because the next one may be unrelated and large.
-                    if row < part.rows {
-                        cursor.next();
-                    }
-                }
-                cursor.status()?;
+    let mut cursor = database.raw_iterator_cf_opt(handle(database, family), options(AccessTier::Bulk));
+    let mut collector = RowCollector::new(family, limit, AccessTier::Bulk);
+    for part in parts {
+        // Ranges are often consecutive, and a seek would read the block again.
+        if cursor.key() != Some(&part.from[..]) {
+            cursor.seek(&part.from);
+        }
+        for _ in 0..part.rows {
+            let Some((key, value)) = cursor.item().filter(|(key, _)| *key < &part.to[..]) else { break };
+            if !collector.add(key, value)? {
+                return Ok(collector.rows);
             }
-            Ok(collector.rows)
-        })
-        .map_err(ReadFailure::Failed)?
+            cursor.next();
+        }
+        cursor.status()?;
+    }
+    Ok(collector.rows)
 }
 
 fn options(tier: AccessTier) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
     options.set_verify_checksums(true);
+    options.fill_cache(tier != AccessTier::Bulk);
     if tier == AccessTier::Memory {
         options.set_read_tier(ReadTier::BlockCache);
         options.set_max_skippable_internal_keys(INLINE_SKIPPED_MAX);
@@ -278,6 +248,7 @@ fn options(tier: AccessTier) -> ReadOptions {
 
 /// Collects the rows of one scan within its limits.
 struct RowCollector {
+    has_payloads: bool,
     rows: Vec<Row>,
     bytes: usize,
     limit: ScanLimit,
@@ -285,13 +256,14 @@ struct RowCollector {
 }
 
 impl RowCollector {
-    fn new(limit: ScanLimit, tier: AccessTier) -> Self {
-        Self { rows: Vec::new(), bytes: 0, limit, tier }
+    fn new(family: ColumnFamily, limit: ScanLimit, tier: AccessTier) -> Self {
+        Self { has_payloads: family.has_payloads, rows: Vec::new(), bytes: 0, limit, tier }
     }
 
     /// Adds a row unless it exceeds the byte limit. Returns whether the scan should continue.
     fn add(&mut self, key: &[u8], value: &[u8]) -> Result<bool, ReadFailure> {
-        let bytes = self.bytes.saturating_add(key.len() + value.len());
+        let size = if self.has_payloads { location(value)?.size as usize } else { value.len() };
+        let bytes = self.bytes.saturating_add(key.len() + size);
         if !self.rows.is_empty() && bytes > self.limit.bytes {
             return Ok(false);
         }

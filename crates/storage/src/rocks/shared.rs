@@ -1,19 +1,61 @@
-//! The state that a database's handle, writer threads and readers share.
+//! The state that a database's handle, threads and readers share.
 
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
 
-use rocksdb::DB;
+use rocksdb::{DB, ErrorKind};
 use tokio::sync::Semaphore;
-use trunkline_ports::{Batch, ColumnFamily, Process, StorageError};
+use trunkline_ports::{ColumnFamily, Process, StorageError};
 use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
-use super::chunks::{self, ChunkStore};
 use super::disk_space::DiskSpace;
 use super::integrity::Integrity;
+use super::log::{Log, WriteError};
 use super::metrics::Metrics;
+use super::open::Recovered;
 use super::replay_limiter::ReplayLimiter;
-use super::write_queue::{EnqueueError, WriteCompletion, WriteJob, WriteQueue};
+use super::segments::{SegmentTable, tag};
+use super::write_queue::WriteQueue;
 use crate::options::Options;
+use crate::segment::SegmentFolder;
+
+/// Background work must end, because the database has failed or is closing.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Stopped;
+
+/// The reason why a read has no result.
+#[derive(Debug)]
+pub(super) enum ReadFailure {
+    /// The read needs the disk or exceeds the inline limits.
+    NeedsDisk,
+    Failed(StorageError),
+}
+
+impl From<rocksdb::Error> for ReadFailure {
+    fn from(error: rocksdb::Error) -> Self {
+        match error.kind() {
+            ErrorKind::Incomplete => Self::NeedsDisk,
+            _ => Self::Failed(crate::error::from_read_error(&error)),
+        }
+    }
+}
+
+impl From<StorageError> for ReadFailure {
+    fn from(error: StorageError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl From<ReadFailure> for StorageError {
+    fn from(failure: ReadFailure) -> Self {
+        match failure {
+            ReadFailure::NeedsDisk => Self::Failed("a read from disk was incomplete".into()),
+            ReadFailure::Failed(error) => error,
+        }
+    }
+}
 
 /// Returns the failure message for a write queue that has overflowed.
 pub(super) fn overflow_message() -> String {
@@ -26,7 +68,14 @@ pub(super) struct Shared {
     database: RwLock<Option<DB>>,
     pub(super) families: Vec<ColumnFamily>,
     pub(super) write_queue: WriteQueue,
-    pub(super) chunks: ChunkStore,
+    /// `None` for a database without payloads.
+    log: Mutex<Option<Log>>,
+    pub(super) folder: SegmentFolder,
+    pub(super) segments: SegmentTable,
+    /// The size at which a log segment is sealed.
+    segment_bytes: AtomicU64,
+    /// Whether reads of payloads bypass the page cache.
+    pub(super) direct_reads: bool,
     pub(super) disk_space: DiskSpace,
     pub(super) metrics: Metrics,
     /// Limits the concurrent disk reads.
@@ -40,26 +89,31 @@ pub(super) struct Shared {
     /// `None` for a database outside a node's data directory.
     pub(super) integrity: Option<Integrity>,
     failed: OnceLock<String>,
+    is_stopped: Mutex<bool>,
+    stopped: Condvar,
     process: Process,
 }
 
 impl Shared {
     pub(super) fn new(
-        (database, tuning): (DB, rocksdb::Options),
+        path: &Path,
+        Recovered { database, tuning, log, segments }: Recovered,
         integrity: Option<Integrity>,
-        families: &[ColumnFamily],
-        chunks: ChunkStore,
-        disk_space: DiskSpace,
+        families: Vec<ColumnFamily>,
         options: &Options,
         process: Process,
     ) -> Self {
         let permits = |number: u32| Arc::new(Semaphore::new(usize::try_from(number).unwrap_or(usize::MAX)));
         Self {
             database: RwLock::new(Some(database)),
-            families: families.to_vec(),
+            families,
             write_queue: WriteQueue::new(STORAGE_QUEUE_BYTES_MAX),
-            chunks,
-            disk_space,
+            log: Mutex::new(log),
+            folder: SegmentFolder::new(path),
+            segments,
+            segment_bytes: AtomicU64::new(options.segment_size.as_u64()),
+            direct_reads: options.direct_reads,
+            disk_space: DiskSpace::new(path, options.disk_reserve),
             metrics: Metrics::default(),
             reads: permits(options.parallel_reads),
             replays: permits(options.parallel_replays),
@@ -67,6 +121,8 @@ impl Shared {
             tuning,
             integrity,
             failed: OnceLock::new(),
+            is_stopped: Mutex::new(false),
+            stopped: Condvar::new(),
             process,
         }
     }
@@ -80,35 +136,98 @@ impl Shared {
         );
     }
 
-    /// Queues a batch for writing, in call order.
-    pub(super) fn put(&self, batch: Batch) -> Result<WriteCompletion, EnqueueError> {
-        let deleted = chunks::deleted(&batch);
-        let (job, completion) = WriteJob::new(batch, deleted);
-        if chunks::has_chunks(&job.batch) {
-            self.chunks.put(job)?;
-        } else if job.deleted.is_empty() {
-            self.write_queue.put(job)?;
-        } else {
-            self.chunks.delete(job, |job| self.write_queue.put(job))?;
-        }
-        Ok(completion)
+    /// Returns the column family of payloads that has `tag`.
+    pub(super) fn family(&self, wanted: u8) -> ColumnFamily {
+        let family = self.families.iter().find(|family| family.has_payloads && tag(**family) == wanted);
+        *family.expect("the tag is that of a declared column family")
     }
 
-    pub(super) fn has_failed(&self) -> bool {
-        self.failed.get().is_some()
+    pub(super) fn log(&self) -> MutexGuard<'_, Option<Log>> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Ensures that no further commit appends to `segment`.
+    pub(super) fn seal(&self, segment: u32) -> Result<(), StorageError> {
+        self.write(|database| {
+            self.log().as_mut().map_or(Ok(()), |log| log.seal(database, &self.segments, segment))
+        })
+    }
+
+    pub(super) fn segment_bytes(&self) -> u64 {
+        self.segment_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_segment_bytes(&self, bytes: u64) {
+        self.segment_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Ends the background work.
+    pub(super) fn stop(&self) {
+        *self.is_stopped.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        self.stopped.notify_all();
+    }
+
+    /// Blocks for `duration`, or until [`Self::stop`] is called.
+    pub(super) fn sleep(&self, duration: Duration) -> Result<(), Stopped> {
+        let is_stopped = self.is_stopped.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.stopped.wait_timeout_while(is_stopped, duration, |is_stopped| !*is_stopped);
+        if *waited.unwrap_or_else(PoisonError::into_inner).0 { Err(Stopped) } else { Ok(()) }
+    }
+
+    pub(super) fn check_running(&self) -> Result<(), Stopped> {
+        self.sleep(Duration::ZERO)
+    }
+
+    /// Runs a read of RocksDB. Stops the node if it finds corruption, because only payloads can be repaired.
+    pub(super) fn read<T>(
+        &self,
+        read: impl FnOnce(&DB) -> Result<T, ReadFailure>,
+    ) -> Result<T, StorageError> {
+        self.try_read(read).map_err(StorageError::from)
+    }
+
+    /// Like [`Self::read`], for a read that may be restricted to memory.
+    pub(super) fn try_read<T>(
+        &self,
+        read: impl FnOnce(&DB) -> Result<T, ReadFailure>,
+    ) -> Result<T, ReadFailure> {
+        let result = self.with_db(read)?;
+        if let (Err(ReadFailure::Failed(StorageError::Corrupt(why))), Some(integrity)) =
+            (&result, &self.integrity)
+        {
+            integrity.report_corruption(why, &self.process);
+        }
+        result
+    }
+
+    /// Runs a write, and fails the database if it fails.
+    pub(super) fn write(
+        &self,
+        write: impl FnOnce(&DB) -> Result<(), WriteError>,
+    ) -> Result<(), StorageError> {
+        self.with_db(write)?.map_err(|error| {
+            // RocksDB rejects all writes after a compaction has read a corrupt table file.
+            if let (WriteError::Database(error), Some(integrity)) = (&error, &self.integrity)
+                && error.kind() == ErrorKind::Corruption
+            {
+                integrity.report_corruption(error.as_ref(), &self.process);
+            }
+            self.fail(&format!("the store cannot be written: {error}"));
+            self.unavailable_error()
+        })
     }
 
     /// Runs `f` on the database, unless it has failed or is closed.
     pub(super) fn with_db<T>(&self, f: impl FnOnce(&DB) -> T) -> Result<T, StorageError> {
-        if self.has_failed() {
+        if self.failed.get().is_some() {
             return Err(self.unavailable_error());
         }
         let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
         database.as_ref().map(f).ok_or_else(closed)
     }
 
-    /// Closes the database once the running reads and writes have finished. Interrupts compactions that
-    /// reclaim space.
+    /// Closes the database once the running reads and writes have finished. RocksDB first flushes the rows that
+    /// are not in its own log, so the next start has nothing to replay.
     pub(super) fn close(&self) {
         if let Some(database) = self.database.read().unwrap_or_else(PoisonError::into_inner).as_ref() {
             database.cancel_all_background_work(false);
@@ -122,28 +241,11 @@ impl Shared {
         if self.failed.set(message.to_owned()).is_ok() {
             self.process.fail(message);
         }
-        for job in self.write_queue.abandon().into_iter().chain(self.chunks.abandon()) {
+        self.stop();
+        for job in self.write_queue.abandon() {
             // The caller may have stopped waiting.
             let _ = job.done.send(Err(self.unavailable_error()));
         }
-    }
-
-    /// Stops the node if a read found corruption that the caller cannot repair. Only payloads can be repaired.
-    pub(super) fn read_failed(&self, family: ColumnFamily, error: &StorageError) {
-        if let (StorageError::Corrupt(message), Some(integrity), false) =
-            (error, &self.integrity, family.blobs)
-        {
-            integrity.report_corruption(message, &self.process);
-        }
-    }
-
-    /// Returns the message for a failed write, and stops the node if the cause is corruption. RocksDB rejects all
-    /// writes after a compaction has read a corrupt table file.
-    pub(super) fn write_failed(&self, error: &rocksdb::Error) -> String {
-        if let (rocksdb::ErrorKind::Corruption, Some(integrity)) = (error.kind(), &self.integrity) {
-            integrity.report_corruption(error.as_ref(), &self.process);
-        }
-        format!("the store cannot be written: {error}")
     }
 
     /// Returns the error for calls to a failed or closed database.
@@ -156,13 +258,13 @@ pub(super) fn closed() -> StorageError {
     StorageError::Failed("the store is closed".into())
 }
 
-/// Fails the database if a writer thread panics, so that callers do not wait forever.
+/// Fails the database if one of its threads panics, so that callers do not wait forever.
 pub(super) struct FailOnPanic<'a>(pub(super) &'a Shared);
 
 impl Drop for FailOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.fail("a writer thread panicked");
+            self.0.fail("a storage thread panicked");
         }
     }
 }

@@ -11,15 +11,14 @@ use trunkline_types::ByteSizeExt as _;
 use crate::memory::SharedMemory;
 use crate::options::{Compression, Options};
 
-/// In column families of payloads, values of at least this size go to blob files.
-const BLOB_BYTES_MIN: u64 = 1 << 10;
 const BLOCK_BYTES: usize = 16 << 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// The number of level-0 files that triggers a compaction.
 const L0_COMPACTION_FILES: i32 = 16;
-/// The same for column families of payloads, whose table files are many and tiny because they hold only blob
-/// references.
-const L0_COMPACTION_FILES_BLOBS: i32 = 32;
+/// The size of the first level below level 0. Deleted rows of about this size can stay on disk in an idle database.
+const BASE_LEVEL_BYTES: u64 = 64 << 20;
+/// Each checkpoint adds to the MANIFEST, which is rewritten at this size.
+const MANIFEST_BYTES: usize = 4 << 20;
 /// The number of level-0 files at which writes slow down. With a third more they stop.
 const L0_SLOWDOWN_FILES: i32 = 96;
 /// A small block size keeps rarely used column families cheap.
@@ -35,8 +34,20 @@ const FLUSH_FAIRNESS: i32 = 10;
 const LOG_FILE_BYTES: usize = 4 << 20;
 const LOG_FILES: usize = 2;
 
-pub(super) fn database_options(options: &Options, memory: &SharedMemory) -> rocksdb::Options {
+pub(super) fn database_options(
+    has_payloads: bool,
+    options: &Options,
+    memory: &SharedMemory,
+) -> rocksdb::Options {
     let mut database = rocksdb::Options::default();
+    if has_payloads {
+        // RocksDB's log stays empty, so preallocating it would waste space. The bindings have no setter for this.
+        database =
+            database.get_options_from_string("allow_fallocate=false").expect("an option that RocksDB has");
+        // Without that log, only an atomic flush leaves the column families consistent with each other.
+        database.set_atomic_flush(true);
+        database.set_max_manifest_file_size(MANIFEST_BYTES);
+    }
     database.create_if_missing(true);
     database.create_missing_column_families(true);
 
@@ -93,11 +104,10 @@ pub(super) fn family_options(
     let write_buffer = options.write_buffer.as_usize();
     tuned.set_write_buffer_size(write_buffer);
     tuned.set_arena_block_size(ARENA_BLOCK_BYTES.min(write_buffer / 4));
-    tuned.set_block_based_table_factory(&table_options(memory));
+    tuned.set_block_based_table_factory(&table_options(family, memory));
     tuned.set_level_compaction_dynamic_level_bytes(true);
-    let has_blobs = family.is_some_and(|family| family.blobs);
-    let l0_files = if has_blobs { L0_COMPACTION_FILES_BLOBS } else { L0_COMPACTION_FILES };
-    tuned.set_level_zero_file_num_compaction_trigger(l0_files);
+    tuned.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
+    tuned.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_FILES);
     tuned.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_FILES);
     tuned.set_level_zero_stop_writes_trigger(L0_SLOWDOWN_FILES / 3 * 4);
     tuned.set_compression_type(match options.compression {
@@ -106,17 +116,6 @@ pub(super) fn family_options(
     });
     if let Some(prefix) = family.map(|family| usize::from(family.prefix)).filter(|prefix| *prefix > 0) {
         tuned.set_prefix_extractor(SliceTransform::create_fixed_prefix(prefix));
-    }
-    if has_blobs {
-        // Payloads are written once, and compactions move only their keys and references. Space is freed when
-        // a blob file has no live payload; see `reclaim`.
-        tuned.set_enable_blob_files(true);
-        tuned.set_min_blob_size(BLOB_BYTES_MIN);
-        tuned.set_blob_file_size(options.blob_file.as_u64());
-        tuned.set_blob_compression_type(DBCompressionType::None);
-        tuned.set_enable_blob_gc(false);
-        // There is no blob cache, because the service keeps recent payloads in memory and old ones are read
-        // once. The block cache is left to keys and filters.
     }
     tuned
 }
@@ -138,11 +137,14 @@ fn memtable_options(usage: AccessPattern) -> rocksdb::Options {
     tuned
 }
 
-fn table_options(memory: &SharedMemory) -> BlockBasedOptions {
+fn table_options(family: Option<ColumnFamily>, memory: &SharedMemory) -> BlockBasedOptions {
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(&memory.cache);
     tables.set_block_size(BLOCK_BYTES);
-    tables.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
+    if let Some(family) = family.filter(|family| family.has_filter || family.prefix > 0) {
+        tables.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
+        tables.set_whole_key_filtering(family.has_filter);
+    }
     // Indexes and filters count against the shared cache and are evicted last.
     tables.set_cache_index_and_filter_blocks(true);
     tables.set_cache_index_and_filter_blocks_with_high_priority(true);

@@ -16,8 +16,6 @@ const CHANGE_BYTES: usize = 32;
 pub(super) struct WriteJob {
     pub(super) batch: Batch,
     pub(super) bytes: usize,
-    /// The payloads whose chunks the batch deletes.
-    pub(super) deleted: Vec<u64>,
     pub(super) done: oneshot::Sender<Result<(), StorageError>>,
 }
 
@@ -25,15 +23,10 @@ pub(super) struct WriteJob {
 pub(super) type WriteCompletion = oneshot::Receiver<Result<(), StorageError>>;
 
 impl WriteJob {
-    pub(super) fn new(batch: Batch, deleted: Vec<u64>) -> (Self, WriteCompletion) {
+    pub(super) fn new(batch: Batch) -> (Self, WriteCompletion) {
         let (done, completion) = oneshot::channel();
         let bytes = size(&batch);
-        (Self { batch, bytes, deleted, done }, completion)
-    }
-
-    /// Returns the job with its batch replaced.
-    pub(super) fn with_batch(self, batch: Batch) -> Self {
-        Self { bytes: size(&batch), batch, ..self }
+        (Self { batch, bytes, done }, completion)
     }
 }
 
@@ -146,7 +139,7 @@ impl WriteQueue {
 }
 
 /// Returns the approximate size of a batch in the write-ahead log.
-pub(super) fn size(batch: &Batch) -> usize {
+fn size(batch: &Batch) -> usize {
     let changes = batch.changes.iter().map(|change| match change {
         Change::Put(_, key, value) => key.len() + value.len(),
         Change::Delete(_, key) => key.len(),
@@ -170,7 +163,7 @@ mod tests {
     }
 
     fn put(queue: &WriteQueue, batch: Batch) -> Result<WriteCompletion, EnqueueError> {
-        let (job, completion) = WriteJob::new(batch, Vec::new());
+        let (job, completion) = WriteJob::new(batch);
         queue.put(job).map(|()| completion)
     }
 

@@ -14,7 +14,9 @@ use trunkline_ports::{ColumnFamily, StorageError};
 use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
 
 use super::disk_space;
-use super::metrics::ReadStats;
+use super::log::WriteError;
+use super::open::last_write;
+use super::segments::handle;
 use super::shared::{FailOnPanic, Shared};
 use super::write_queue::{Dequeued, WriteJob};
 use crate::forecast::UsageHistory;
@@ -32,12 +34,9 @@ fn run(shared: &Shared, mut history: UsageHistory) {
     loop {
         match shared.write_queue.take(GROUP_COMMIT_BYTES_MAX, disk_space::CHECK_INTERVAL) {
             Dequeued::Group(jobs) => {
-                if let Err(message) = commit(shared, &jobs) {
-                    shared.fail(&message);
-                    complete(jobs, &Err(StorageError::Failed(message)));
-                    return;
+                if let Err(error) = commit(shared, &jobs) {
+                    return complete(jobs, &Err(error));
                 }
-                shared.chunks.schedule_cleanup(jobs.iter().flat_map(|job| &job.deleted).copied().collect());
                 shared.replay_limiter.record_write();
                 complete(jobs, &Ok(()));
             }
@@ -46,7 +45,7 @@ fn run(shared: &Shared, mut history: UsageHistory) {
         }
         if checked_at.elapsed() >= disk_space::CHECK_INTERVAL {
             check_disk(shared, &mut history, started.elapsed());
-            shared.metrics.set_read_stats(ReadStats::from_options(&shared.tuning));
+            shared.metrics.set_read_stats(shared.metrics.read_stats(&shared.tuning));
             checked_at = Instant::now();
         }
         shared.metrics.waiting.set(i64::try_from(shared.write_queue.bytes()).unwrap_or(i64::MAX));
@@ -65,16 +64,11 @@ fn check_disk(shared: &Shared, history: &mut UsageHistory, at: Duration) {
     }
 }
 
-/// Writes the jobs' changes as one WAL record and fsyncs it. After an error, the state on disk is unknown.
-fn commit(shared: &Shared, jobs: &[WriteJob]) -> Result<(), String> {
+/// Writes the jobs' changes as one record of the write-ahead log and fsyncs it. An error fails the database.
+fn commit(shared: &Shared, jobs: &[WriteJob]) -> Result<(), StorageError> {
     let began = Instant::now();
     let bytes: usize = jobs.iter().map(|job| job.bytes).sum();
-    let written =
-        shared.with_db(|database| write(database, jobs, bytes)).map_err(|error| error.to_string())?;
-    written.map_err(|error| shared.write_failed(&error))?;
-    if let Some(integrity) = &shared.integrity {
-        shared.with_db(|database| integrity.synced(database)).map_err(|error| error.to_string())?;
-    }
+    shared.write(|database| write(shared, database, jobs))?;
     shared.metrics.commit.observe(began.elapsed().as_secs_f64());
     shared.metrics.group.observe(count(jobs.len()));
     shared.metrics.batches.inc_by(u64::try_from(jobs.len()).unwrap_or(u64::MAX));
@@ -82,18 +76,32 @@ fn commit(shared: &Shared, jobs: &[WriteJob]) -> Result<(), String> {
     Ok(())
 }
 
-fn write(database: &DB, jobs: &[WriteJob], bytes: usize) -> Result<(), rocksdb::Error> {
-    let mut batch = WriteBatch::with_capacity_bytes(bytes);
+fn write(shared: &Shared, database: &DB, jobs: &[WriteJob]) -> Result<(), WriteError> {
+    let (mut rows, mut payload_changes) = (WriteBatch::new(), Vec::new());
     for changes in jobs.iter().flat_map(|job| job.batch.changes.chunk_by(|a, b| family(a) == family(b))) {
-        add(&mut batch, database, changes);
+        if family(&changes[0]).has_payloads {
+            payload_changes.extend(changes);
+        } else {
+            add(&mut rows, database, changes);
+        }
     }
-    if batch.is_empty() {
+    if rows.is_empty() && payload_changes.is_empty() {
         // All earlier batches are already durable, which is all that an empty batch guarantees.
         return Ok(());
     }
-    let mut durable = WriteOptions::default();
-    durable.set_sync(true);
-    database.write_opt(batch, &durable)
+    let mut log = shared.log();
+    if let Some(log) = log.as_mut() {
+        log.seal_if_full(database, &shared.segments, shared.segment_bytes())?;
+        log.commit(database, &shared.segments, rows, &payload_changes)?;
+    } else {
+        let mut durable = WriteOptions::default();
+        durable.set_sync(true);
+        database.write_opt(rows, &durable)?;
+    }
+    if let Some(integrity) = &shared.integrity {
+        integrity.synced(last_write(database, log.as_ref()));
+    }
+    Ok(())
 }
 
 fn family(change: &Change) -> &ColumnFamily {
@@ -103,14 +111,14 @@ fn family(change: &Change) -> &ColumnFamily {
 
 /// Adds one or more changes of the same column family.
 fn add(batch: &mut WriteBatch, database: &DB, changes: &[Change]) {
-    let handle = database.cf_handle(family(&changes[0]).name).expect("every column family is open");
+    let handle = handle(database, *family(&changes[0]));
     for change in changes {
         match change {
-            Change::Put(_, key, value) => batch.put_cf(&handle, key, value),
-            Change::Delete(_, key) => batch.delete_cf(&handle, key),
+            Change::Put(_, key, value) => batch.put_cf(handle, key, value),
+            Change::Delete(_, key) => batch.delete_cf(handle, key),
             // RocksDB would fail the whole group for a range that ends before it begins.
             Change::DeleteRange(_, from, to) if from >= to => {}
-            Change::DeleteRange(_, from, to) => batch.delete_range_cf(&handle, from, to),
+            Change::DeleteRange(_, from, to) => batch.delete_range_cf(handle, from, to),
         }
     }
 }

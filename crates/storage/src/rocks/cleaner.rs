@@ -1,0 +1,366 @@
+//! The cleaner thread, which gives the space of deleted payloads back to the file system.
+//!
+//! It repeats three steps:
+//!
+//! 1. It applies queued deletions: it removes the payloads' locations, and counts their bytes as dead.
+//! 2. It copies the live payloads of the segments that [`policy`] selects into a new segment, sorted by key, and
+//!    points their locations there.
+//! 3. It takes a checkpoint, and then deletes the segments that are no longer used.
+//!
+//! Its changes to RocksDB are not logged. If a crash loses them, the old segments are still there, and the work is
+//! repeated. No other thread deletes or moves a payload. A commit can only replace one with the same value.
+
+mod policy;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rocksdb::{FlushOptions, WriteBatch};
+use tokio::time::Instant;
+use trunkline_ports::{ScanLimit, StorageError};
+
+use self::policy::Policy;
+use super::locations::{self, ScanError};
+use super::reader::{self, AccessTier, Direction, Range};
+use super::segments::{self, DELETIONS, Deletion, Written, handle, is_log};
+use super::shared::{FailOnPanic, Shared};
+use crate::options::Options;
+use crate::segment::{Entry, Payload, is_damage};
+
+/// How often an idle cleaner looks for work.
+const INTERVAL: Duration = Duration::from_secs(1);
+const INDEX_METRICS_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay after an error, and the first delay before a segment with corrupt payloads is tried again.
+const RETRY_FIRST: Duration = Duration::from_secs(10);
+const RETRY_MAX: Duration = Duration::from_secs(3_600);
+/// The size of the frames of a sorted segment. Each is fsynced, so that commits do not queue behind a burst.
+const FRAME_BYTES: u64 = 1 << 20;
+/// The maximum number of locations per write to RocksDB. A commit may have to wait for one such write.
+const LOCATIONS_PER_WRITE: usize = 1_024;
+/// Fewer locations are deleted one by one, because each range tombstone slows down reads.
+const RANGE_DELETION_MIN: usize = 64;
+
+/// Starts the cleaner thread, which ends after [`Shared::stop`].
+pub(super) fn start(shared: Arc<Shared>, options: Options) -> io::Result<JoinHandle<()>> {
+    let next_segment =
+        shared.segments.lock().keys().copied().rfind(|&segment| !is_log(segment)).map_or(1, |last| last + 2);
+    thread::Builder::new().name("storage-cleaner".into()).spawn(move || {
+        let _guard = FailOnPanic(&shared);
+        let now = Instant::now();
+        let mut cleaner = Cleaner {
+            shared: &shared,
+            options,
+            next_segment,
+            next_deletions: Bytes::new(),
+            checkpointed_bytes: 0,
+            paced_until: now,
+            last_sample: (now, 0),
+            index_measured_at: None,
+        };
+        cleaner.run();
+    })
+}
+
+/// The old and the new entry of a payload that was copied.
+type Move<'a> = (&'a Entry, Entry);
+
+struct Cleaner<'a> {
+    shared: &'a Shared,
+    options: Options,
+    /// The number of the next sorted segment.
+    next_segment: u32,
+    /// The lowest key that a queued deletion can have.
+    next_deletions: Bytes,
+    /// The bytes that had been committed at the last checkpoint.
+    checkpointed_bytes: u64,
+    /// The time at which the rate limit has paid for the work so far.
+    paced_until: Instant,
+    /// The bytes that had been committed at an earlier time.
+    last_sample: (Instant, u64),
+    index_measured_at: Option<Instant>,
+}
+
+impl Cleaner<'_> {
+    fn run(&mut self) {
+        // Otherwise, the frames that recovery has replayed would not count toward the next checkpoint.
+        if self.checkpoint().is_err() {
+            return;
+        }
+        loop {
+            let pause = match self.step() {
+                Ok(true) => Duration::ZERO,
+                Ok(false) => INTERVAL,
+                Err(ScanError::Stopped) => return,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot reclaim disk space; retrying in {RETRY_FIRST:?}");
+                    RETRY_FIRST
+                }
+            };
+            if self.shared.sleep(pause).is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Does a bounded amount of work, and returns whether there may be more.
+    fn step(&mut self) -> Result<bool, ScanError> {
+        self.checkpoint_if_due()?;
+        let has_deletions = self.apply_deletions()?;
+        self.publish();
+        let empty = self.decide(|policy| policy.empty());
+        if has_deletions || !empty.is_empty() {
+            // Copying would be premature, because more payloads are about to die.
+            return self.remove(&empty).map(|()| true);
+        }
+        let is_quiet = self.is_quiet();
+        let victims = self.decide(|policy| policy.victims(is_quiet));
+        if victims.is_empty() {
+            return Ok(false);
+        }
+        self.rewrite(&victims).map(|()| true)
+    }
+
+    fn decide<T>(&self, decide: impl FnOnce(&Policy<'_>) -> T) -> T {
+        // A copy, so that commits do not wait for the decision.
+        let (segments, disk) = (self.shared.segments.lock().clone(), self.shared.disk_space.refresh());
+        decide(&Policy { segments: &segments, options: &self.options, disk, now: Instant::now() })
+    }
+
+    /// Updates the size of new log segments, the status and the metrics.
+    fn publish(&mut self) {
+        let (segment_bytes, usage) = self.decide(|policy| (policy.segment_bytes(), policy.usage()));
+        self.shared.set_segment_bytes(segment_bytes);
+        self.shared.disk_space.publish_segments(usage);
+        self.shared.metrics.set_segment_usage(usage);
+        if self.index_measured_at.is_none_or(|at| at.elapsed() >= INDEX_METRICS_INTERVAL) {
+            self.index_measured_at = Some(Instant::now());
+            let _ = self
+                .shared
+                .with_db(|database| self.shared.metrics.measure_index(database, &self.shared.families));
+        }
+    }
+
+    /// Returns whether commits have used less than an eighth of the rate limit since the previous call.
+    fn is_quiet(&mut self) -> bool {
+        let (now, bytes) = (Instant::now(), self.shared.metrics.bytes.get());
+        let (then, earlier_bytes) = std::mem::replace(&mut self.last_sample, (now, bytes));
+        self.time_for(bytes - earlier_bytes) * 8 <= now - then
+    }
+
+    /// Applies queued deletions for about [`INTERVAL`], and returns whether more are queued.
+    fn apply_deletions(&mut self) -> Result<bool, ScanError> {
+        let started = Instant::now();
+        while started.elapsed() < INTERVAL {
+            let queue = Range { from: self.next_deletions.clone(), to: Bytes::from_static(&[0xff; 9]) };
+            let first = self.shared.read(|database| {
+                reader::rows(
+                    database,
+                    DELETIONS,
+                    &queue,
+                    ScanLimit::rows(1),
+                    Direction::Ascending,
+                    AccessTier::Disk,
+                )
+            })?;
+            let Some((key, value)) = first.into_iter().next() else { return Ok(false) };
+            let deletions: Vec<Deletion> = postcard::from_bytes(&value)
+                .map_err(|_| StorageError::Corrupt("a queued deletion is malformed".into()))?;
+            for Deletion { tag, from, to } in deletions {
+                let range = Range { from: from.into(), to: to.into() };
+                locations::scan(self.shared, tag, range, LOCATIONS_PER_WRITE, |page| self.delete(&page))?;
+            }
+            self.shared.write(|database| {
+                let mut batch = WriteBatch::new();
+                batch.delete_cf(handle(database, DELETIONS), &key);
+                Ok(segments::write(database, batch)?)
+            })?;
+            self.next_deletions = key;
+        }
+        Ok(true)
+    }
+
+    /// Deletes consecutive locations of one column family.
+    fn delete(&self, entries: &[Entry]) -> Result<(), ScanError> {
+        let (first, last) = (&entries[0], &entries[entries.len() - 1]);
+        let mut dead = BTreeMap::new();
+        for entry in entries {
+            *dead.entry(entry.location.segment).or_default() += entry.bytes().cast_signed();
+        }
+        Ok(self.shared.write(|database| {
+            let (mut batch, family) = (WriteBatch::new(), handle(database, self.shared.family(first.tag)));
+            if entries.len() < RANGE_DELETION_MIN {
+                entries.iter().for_each(|entry| batch.delete_cf(family, &entry.key));
+            } else {
+                batch.delete_range_cf(family, &first.key[..], &reader::successor(&last.key)[..]);
+            }
+            Ok(self.shared.segments.write_dead(database, batch, dead)?)
+        })?)
+    }
+
+    /// Moves the live payloads of `victims` to a new segment, and deletes the victims. One that has a corrupt payload
+    /// stays until the payload has been repaired or deleted.
+    fn rewrite(&mut self, victims: &[u32]) -> Result<(), ScanError> {
+        let mut live = Vec::new();
+        for &victim in victims {
+            self.shared.seal(victim)?;
+            live.extend(self.live_entries(victim)?);
+        }
+        live.sort_by(|a, b| (a.tag, &a.key).cmp(&(b.tag, &b.key)));
+
+        let mut blocked = BTreeSet::new();
+        if !live.is_empty() {
+            let segment = self.next_segment;
+            self.next_segment += 2;
+            let (written, moves) = self.copy(&live, segment, &mut blocked).inspect_err(|_| {
+                // Otherwise the file is deleted at the next start.
+                let _ = self.shared.folder.remove(segment);
+            })?;
+            self.relocate(segment, written, &moves)?;
+        }
+        for (number, segment) in
+            self.shared.segments.lock().iter_mut().filter(|(number, _)| blocked.contains(number))
+        {
+            let delay = segment.retry.map_or(RETRY_FIRST, |(_, delay)| RETRY_MAX.min(delay * 2));
+            segment.retry = Some((Instant::now() + delay, delay));
+            let path = self.shared.folder.path(*number);
+            tracing::warn!(path = %path.display(), "a segment has corrupt payloads; run `trunkline scrub` to repair them");
+        }
+        self.remove(&victims.iter().copied().filter(|victim| !blocked.contains(victim)).collect::<Vec<_>>())
+    }
+
+    /// Returns the payloads of a sealed segment that a location refers to. Reading the whole file in order also
+    /// brings it into the page cache, from which [`Self::copy`] reads it in key order.
+    fn live_entries(&mut self, segment: u32) -> Result<Vec<Entry>, ScanError> {
+        let end = self.shared.segments.lock()[&segment].written.bytes;
+        match self.all_entries(segment, end) {
+            Err(ScanError::Segment(error)) if is_damage(&error) => {
+                locations::find_in_segment(self.shared, segment)
+            }
+            entries => locations::retain_live(self.shared, entries?),
+        }
+    }
+
+    fn all_entries(&mut self, segment: u32, end: u32) -> Result<Vec<Entry>, ScanError> {
+        let (mut entries, mut frames) = (Vec::new(), self.shared.folder.frames(segment, 0)?);
+        while frames.offset() < end {
+            let start = frames.offset();
+            entries.extend(frames.next()?.entries);
+            self.pace((frames.offset() - start).into())?;
+        }
+        Ok(entries)
+    }
+
+    /// Writes the values of `entries` to the new `segment`. Adds the segments of corrupt values to `blocked`.
+    fn copy<'e>(
+        &mut self,
+        mut entries: &'e [Entry],
+        segment: u32,
+        blocked: &mut BTreeSet<u32>,
+    ) -> Result<(Written, Vec<Move<'e>>), ScanError> {
+        let mut file = self.shared.folder.append_to(segment, 0)?;
+        let mut moves = Vec::with_capacity(entries.len());
+        while !entries.is_empty() {
+            let mut bytes = 0;
+            let count = entries.iter().position(|entry| {
+                bytes += entry.bytes();
+                bytes >= FRAME_BYTES
+            });
+            let (frame, rest) = entries.split_at(count.map_or(entries.len(), |last| last + 1));
+            let (mut sources, mut payloads) = (Vec::new(), Vec::new());
+            for (entry, value) in frame.iter().zip(locations::read_each(self.shared, frame)?) {
+                let Some(value) = value else {
+                    blocked.insert(entry.location.segment);
+                    continue;
+                };
+                sources.push(entry);
+                payloads.push(Payload { tag: entry.tag, key: entry.key.clone(), value });
+            }
+            moves.extend(sources.into_iter().zip(file.append(0, &payloads, &[])?));
+            self.shared.metrics.rewritten.inc_by(bytes);
+            self.pace(bytes)?;
+            entries = rest;
+        }
+        let payload_bytes = moves.iter().map(|(_, entry)| entry.bytes()).sum();
+        Ok((
+            Written { bytes: file.end(), payload_bytes, payloads: moves.len() as u64, ..Written::default() },
+            moves,
+        ))
+    }
+
+    /// Points the locations to the copies in `segment`. A copy counts as dead until that has happened, so that the
+    /// counters are right if a checkpoint falls between two writes.
+    fn relocate(&self, segment: u32, written: Written, moves: &[Move<'_>]) -> Result<(), StorageError> {
+        let table = &self.shared.segments;
+        self.shared.write(|database| Ok(table.insert_unused(database, segment, written)?))?;
+        for page in moves.chunks(LOCATIONS_PER_WRITE) {
+            self.shared.write(|database| {
+                let (mut batch, mut dead) = (WriteBatch::new(), BTreeMap::new());
+                for (old, new) in page {
+                    batch.put_cf(
+                        handle(database, self.shared.family(new.tag)),
+                        &new.key,
+                        new.location.encode(),
+                    );
+                    *dead.entry(old.location.segment).or_default() += old.bytes().cast_signed();
+                    *dead.entry(segment).or_default() -= new.bytes().cast_signed();
+                }
+                Ok(table.write_dead(database, batch, dead)?)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Deletes segments that no location refers to.
+    fn remove(&mut self, segments: &[u32]) -> Result<(), ScanError> {
+        if segments.is_empty() {
+            return Ok(());
+        }
+        let mut freed = 0;
+        for &segment in segments {
+            freed += u64::from(self.shared.segments.lock()[&segment].written.bytes);
+            self.shared.write(|database| Ok(self.shared.segments.remove(database, segment)?))?;
+        }
+        self.checkpoint()?;
+        for &segment in segments {
+            self.shared.folder.remove(segment)?;
+        }
+        self.shared.metrics.reclaimed.inc_by(freed);
+        Ok(())
+    }
+
+    /// Bounds the part of the log that recovery has to replay.
+    fn checkpoint_if_due(&mut self) -> Result<(), StorageError> {
+        let bytes = self.shared.metrics.bytes.get() - self.checkpointed_bytes;
+        if bytes >= self.options.write_ahead_log.as_u64() { self.checkpoint() } else { Ok(()) }
+    }
+
+    /// Makes everything that has been written to RocksDB durable.
+    fn checkpoint(&mut self) -> Result<(), StorageError> {
+        self.checkpointed_bytes = self.shared.metrics.bytes.get();
+        self.shared.write(|database| {
+            let families: Vec<_> =
+                self.shared.families.iter().map(|family| handle(database, *family)).collect();
+            Ok(database.flush_cfs_opt(&families, &FlushOptions::default())?)
+        })
+    }
+
+    /// Waits until the rate limit allows `bytes` that were just read or written.
+    fn pace(&mut self, bytes: u64) -> Result<(), ScanError> {
+        const SLACK: Duration = Duration::from_millis(20);
+        self.checkpoint_if_due()?;
+        let now = Instant::now();
+        self.paced_until = self.paced_until.max(now - SLACK) + self.time_for(bytes);
+        let wait = self.paced_until - now;
+        Ok(self.shared.sleep(if wait > SLACK { wait } else { Duration::ZERO })?)
+    }
+
+    /// Returns the time that `bytes` take at the rate limit.
+    fn time_for(&self, bytes: u64) -> Duration {
+        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.options.reclaim_rate_limit.as_u64());
+        Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX / 8))
+    }
+}

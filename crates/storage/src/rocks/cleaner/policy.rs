@@ -1,0 +1,227 @@
+//! Decides which segments the cleaner rewrites. It is the greedy policy of log-structured file systems (Rosenblum and
+//! Ousterhout, SOSP '91): the emptiest segments go first, and only while there is too much garbage.
+
+use std::collections::BTreeMap;
+
+use tokio::time::Instant;
+use trunkline_types::ByteSize;
+
+use crate::options::{Options, SEGMENT_SIZE_MIN};
+use crate::rocks::disk_space::{DiskUsage, SegmentUsage};
+use crate::rocks::log::PAYLOADS_MAX;
+use crate::rocks::segments::{self, Segment};
+
+const MIB: u64 = 1 << 20;
+/// The size of a small store's segments. They grow with the store, so that the number of files stays low.
+const SEGMENT_BYTES_FIRST: u64 = 16 * MIB;
+/// Dead payloads may take this percentage of the live bytes. Rewriting a segment with less garbage would copy more
+/// than twelve bytes for each byte that it frees.
+const DEAD_PERCENT: u64 = 8;
+const DEAD_BYTES_MIN: u64 = 2 * MIB;
+/// The allowance for all garbage, which includes the rows in log segments. They are garbage after a checkpoint.
+const GARBAGE_PERCENT: u64 = 10;
+const GARBAGE_BYTES_EXTRA: u64 = 64 * MIB;
+/// Replaces both allowances when the disk is nearly full.
+const NEARLY_FULL_PERCENT: u64 = 1;
+/// A log segment with more seeks per MiB than this is worth sorting.
+const SEEKS_PER_MIB_MAX: u64 = 8;
+/// Small segments are merged once there are this many.
+const SMALL_SEGMENTS_MAX: usize = 8;
+
+/// The state on which the decisions are based.
+#[derive(Debug)]
+pub(super) struct Policy<'a> {
+    pub(super) segments: &'a BTreeMap<u32, Segment>,
+    pub(super) options: &'a Options,
+    pub(super) disk: Option<DiskUsage>,
+    pub(super) now: Instant,
+}
+
+impl Policy<'_> {
+    /// Returns the size that new segments should have.
+    pub(super) fn segment_bytes(&self) -> u64 {
+        // The default reserve is 5% of a small disk. It must have room for the segments that the cleaner writes.
+        let by_disk = self.disk.map_or(u64::MAX, |disk| (disk.used + disk.free) / 80);
+        let by_store = (self.live_bytes() / 32).max(SEGMENT_BYTES_FIRST);
+        by_store.min(by_disk).clamp(SEGMENT_SIZE_MIN.as_u64(), self.options.segment_size.as_u64())
+    }
+
+    pub(super) fn usage(&self) -> SegmentUsage {
+        SegmentUsage {
+            files: self.segments.len() as u64,
+            file_bytes: ByteSize(
+                self.segments.values().map(|segment| u64::from(segment.written.bytes)).sum(),
+            ),
+            live_bytes: ByteSize(self.live_bytes()),
+            reclaimable_bytes: ByteSize(self.excess()),
+        }
+    }
+
+    /// Returns the segments that can be deleted without being read.
+    pub(super) fn empty(&self) -> Vec<u32> {
+        let active = segments::active(self.segments);
+        let is_empty =
+            |&(&number, segment): &(&u32, &Segment)| segment.live_bytes() == 0 && Some(number) != active;
+        self.segments.iter().filter(is_empty).map(|(&number, _)| number).collect()
+    }
+
+    /// Returns the segments whose live payloads should be copied into one new segment. `is_quiet` means that the
+    /// disk has bandwidth to spare for sorting.
+    pub(super) fn victims(&self, is_quiet: bool) -> Vec<u32> {
+        let (active, segment_bytes) = (segments::active(self.segments), self.segment_bytes());
+        let sealed = || self.candidates().filter(|(number, ..)| Some(*number) != active);
+        let mut wanted = self.emptiest();
+        wanted.extend(sealed().filter(|(_, segment, _)| segment.is_damaged).map(|(number, ..)| number));
+        // The payloads of a small store are in the page cache, where their order does not matter.
+        if is_quiet
+            && self.options.sort_segments
+            && self.live_bytes() >= 4 * self.options.segment_size.as_u64()
+        {
+            let is_scattered = |segment: &Segment| {
+                segment.written.seeks * MIB > SEEKS_PER_MIB_MAX * u64::from(segment.written.bytes)
+            };
+            wanted
+                .extend(sealed().filter(|(_, segment, _)| is_scattered(segment)).map(|(number, ..)| number));
+        }
+        let is_small =
+            |segment: &Segment| u64::from(segment.written.bytes) < segment_bytes.min(SEGMENT_BYTES_FIRST) / 4;
+        let small: Vec<_> =
+            sealed().filter(|(_, segment, _)| is_small(segment)).map(|(number, ..)| number).collect();
+        if small.len() >= SMALL_SEGMENTS_MAX {
+            wanted.extend(small);
+        }
+
+        let room = segment_bytes.min(self.disk.map_or(u64::MAX, |disk| disk.free / 2));
+        let (mut victims, mut live_bytes, mut file_bytes, mut payloads) = (Vec::new(), 0, 0, 0);
+        for number in wanted {
+            let segment = &self.segments[&number];
+            if victims.contains(&number) {
+                continue;
+            }
+            live_bytes += segment.live_bytes();
+            file_bytes += u64::from(segment.written.bytes);
+            payloads += segment.written.payloads;
+            // The victims are read twice, so together they should fit into the page cache.
+            let is_full = live_bytes > room || file_bytes > 4 * segment_bytes || payloads > PAYLOADS_MAX;
+            if is_full && !victims.is_empty() {
+                break;
+            }
+            victims.push(number);
+        }
+        victims
+    }
+
+    /// Returns the segments with the highest share of garbage, as many as it takes to remove the excess.
+    fn emptiest(&self) -> Vec<u32> {
+        let mut excess = self.excess();
+        let mut candidates: Vec<_> =
+            self.candidates().filter(|(.., garbage)| excess > 0 && *garbage > 0).collect();
+        candidates.sort_by_key(|(_, segment, garbage)| segment.live_bytes() * 1_000 / garbage);
+        let needed = candidates.into_iter().take_while(|(.., garbage)| {
+            let is_needed = excess > 0;
+            excess = excess.saturating_sub(*garbage);
+            is_needed
+        });
+        needed.map(|(number, ..)| number).collect()
+    }
+
+    /// Returns the bytes of garbage above the allowance.
+    fn excess(&self) -> u64 {
+        let percent = |percent: u64| self.live_bytes() / 100 * percent;
+        let dead: u64 = self.candidates().map(|(_, segment, _)| segment.dead_bytes).sum();
+        let garbage: u64 = self.candidates().map(|(.., garbage)| garbage).sum();
+        if self.disk.is_some_and(|disk| disk.above_reserve < disk.reserve) {
+            return garbage.saturating_sub(percent(NEARLY_FULL_PERCENT).max(DEAD_BYTES_MIN));
+        }
+        let excess_dead = dead.saturating_sub(percent(DEAD_PERCENT).max(DEAD_BYTES_MIN));
+        excess_dead.max(garbage.saturating_sub(percent(GARBAGE_PERCENT) + GARBAGE_BYTES_EXTRA))
+    }
+
+    /// Returns the segments that may be rewritten now, each with its bytes of garbage.
+    fn candidates(&self) -> impl Iterator<Item = (u32, &Segment, u64)> {
+        let active = segments::active(self.segments);
+        let ready =
+            self.segments.iter().filter(|(_, segment)| segment.retry.is_none_or(|(at, _)| at <= self.now));
+        ready.map(move |(&number, segment)| {
+            // Rows alone are no reason to seal the active segment early.
+            let unused = u64::from(segment.written.bytes) - segment.live_bytes();
+            (number, segment, if Some(number) == active { segment.dead_bytes } else { unused })
+        })
+    }
+
+    fn live_bytes(&self) -> u64 {
+        self.segments.values().map(Segment::live_bytes).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::rocks::segments::Written;
+
+    const ROOMY: DiskUsage = DiskUsage { used: 0, free: 1 << 40, reserve: 1 << 30, above_reserve: 1 << 39 };
+
+    fn segment(mib: u32, dead_mib: u64) -> Segment {
+        let written = Written { bytes: mib << 20, payload_bytes: u64::from(mib) << 20, ..Written::default() };
+        Segment { written, dead_bytes: dead_mib << 20, ..Segment::default() }
+    }
+
+    /// Numbers `sealed` 0, 2, 4, … and adds an empty active segment.
+    fn table(sealed: impl IntoIterator<Item = Segment>) -> BTreeMap<u32, Segment> {
+        (0..).step_by(2).zip(sealed.into_iter().chain([Segment::default()])).collect()
+    }
+
+    fn victims(segments: &BTreeMap<u32, Segment>, disk: DiskUsage, is_quiet: bool) -> Vec<u32> {
+        Policy { segments, options: &Options::default(), disk: Some(disk), now: Instant::now() }
+            .victims(is_quiet)
+    }
+
+    #[test]
+    fn garbage_within_allowance_stays_until_disk_is_nearly_full() {
+        let segments = table([segment(16, 1); 20]);
+        assert_eq!(victims(&segments, ROOMY, true), [0; 0]);
+        assert_eq!(victims(&segments, DiskUsage { above_reserve: 0, ..ROOMY }, true), [0]);
+    }
+
+    #[test]
+    fn emptiest_segments_go_first() {
+        let segments = table([segment(16, 2), segment(16, 12), segment(16, 0), segment(16, 15)]);
+        assert_eq!(victims(&segments, ROOMY, false), [6, 2]);
+    }
+
+    #[test]
+    fn segment_with_corrupt_payloads_waits_for_its_retry() {
+        let delay = Duration::from_secs(3_600);
+        let blocked = Segment { retry: Some((Instant::now() + delay, delay)), ..segment(16, 15) };
+        assert_eq!(victims(&table([blocked, segment(16, 1)]), ROOMY, false), [0; 0]);
+    }
+
+    #[test]
+    fn only_large_quiet_store_is_sorted() {
+        let mut scattered = segment(64, 0);
+        scattered.written.seeks = 10_000;
+        assert_eq!(victims(&table([scattered; 20]), ROOMY, true), [0]);
+        assert_eq!(victims(&table([scattered; 20]), ROOMY, false), [0; 0]);
+        assert_eq!(victims(&table([scattered; 10]), ROOMY, true), [0; 0]);
+        assert_eq!(victims(&table([segment(64, 0); 20]), ROOMY, true), [0; 0]);
+    }
+
+    #[test]
+    fn many_small_segments_are_merged() {
+        assert_eq!(victims(&table([segment(1, 0); 7]), ROOMY, false), [0; 0]);
+        assert_eq!(victims(&table([segment(1, 0); 8]), ROOMY, false).len(), 8);
+    }
+
+    #[test]
+    fn segments_grow_with_store_and_fit_small_disks() {
+        let size = |segments, disk| {
+            let (options, now) = (Options::default(), Instant::now());
+            Policy { segments: &table(vec![segment(64, 0); segments]), options: &options, disk, now }
+                .segment_bytes()
+        };
+        assert_eq!([1, 32, 1_000].map(|segments| size(segments, Some(ROOMY)) / MIB), [16, 64, 256]);
+        assert_eq!(size(1, Some(DiskUsage { used: 60 * MIB, free: 100 * MIB, ..ROOMY })), 2 * MIB);
+    }
+}
