@@ -29,12 +29,12 @@ PREFIX ?= $(HOME)/.local
 DATA ?= ./data
 WAN ?= real
 SEEDS ?= 200
-MINUTES ?= 2
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build build-optimized run install dist clean image up smoke drill three-machines down test test-api test-slow \
-	test-all chaos test-kubernetes sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts build-bench \
-	build-compare test-compare compare bench-baseline bench bench-full-load bench-security profile plan verify-plan reference proto-baseline faults picture
+	test-all chaos soak test-kubernetes sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts build-bench \
+	build-compare test-compare compare bench-baseline bench bench-full-load bench-security bench-storage \
+	profile plan verify-plan reference proto-baseline faults picture
 
 help:
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -104,7 +104,10 @@ test-compare: ## Run the unit tests of tools/compare
 test-all: test test-api test-slow test-compare alerts sim ## Run `test`, `test-api`, `test-slow`, `test-compare`, `alerts` and `sim`
 
 chaos: build ## Run real processes under load and random faults, as root, and check what the clients saw (MINUTES=2 SEED=n)
-	TRUNKLINE_BIN="$(BINARY)" tests/chaos/run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+	TRUNKLINE_BIN="$(BINARY)" tests/chaos/run --minutes $(or $(MINUTES),2) $(if $(SEED),--seed $(SEED))
+
+soak: $(if $(BIN),,build-optimized) ## Compress 100 days of storage into an hour, and update docs/benchmarks (MINUTES=5: a trial; BIN=path)
+	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run soak $(if $(MINUTES),--minutes $(MINUTES)) $(ARGS)
 
 test-kubernetes: build ## Run the Helm chart on a local Kubernetes node, as root: delete pods and upgrade under load (FROM=earlier binary)
 	tests/kubernetes/run "$(BINARY)" $(FROM)
@@ -187,6 +190,9 @@ bench-full-load: build-bench ## Like `bench`, for the full planned load, 40 minu
 
 bench-security: build-bench ## Compare the CPU time per message with and without TLS and authentication (DURATION=5s: a trial)
 	$(BENCH) security $(if $(DURATION),--duration $(DURATION))
+
+bench-storage: $(if $(BIN),,build-optimized) ## Measure a store of 20 GB: start, cold reads, refill, reclaiming (GB=1: a trial; BIN=path)
+	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run large_store $(if $(GB),--gb $(GB)) $(ARGS)
 
 profile: build-bench ## Profile the full load with perf, as root, and draw target/profile.svg
 	@deploy/setup perf flamegraph pgrep python3

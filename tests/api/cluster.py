@@ -65,6 +65,16 @@ def is_healthy(address):
         return False
 
 
+def file_sizes(directory):
+    """The allocated bytes of each file below `directory`, by path. Files may be deleted meanwhile."""
+    sizes = {}
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                sizes[Path(parent, name)] = os.stat(Path(parent, name)).st_blocks * 512
+    return sizes
+
+
 def faketime_env(**settings):
     """The environment that makes libfaketime change the wall clock of a process, and no other clock."""
     library, *_ = glob.glob("/usr/lib*/faketime/libfaketimeMT.so.1") + glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
@@ -223,10 +233,11 @@ class Processes(Cluster):
         "store2": "message-store",
     }
 
-    def launch(self, datacenters=DATACENTERS, settings="", secure=False):
+    def launch(self, datacenters=DATACENTERS, settings="", secure=False, buckets=16):
         """Starts the cluster. `settings` is TOML for the configuration file of every process."""
         self.listen, self.flags = {}, {}
-        cluster_map = 'name = "test"\nbuckets = 16\nordering-groups = 1\nposition-groups = 1\n'
+        cluster_map = f'name = "test"\nbuckets = {buckets}\nordering-groups = 1\nposition-groups = 1\n'
+        cluster_map += f"replicas-per-datacenter = {list(self.ROLES.values()).count('message-store')}\n"
         for index, datacenter in enumerate(datacenters):
             round_trips = ", ".join(f"{other} = 70" for other in datacenters[:index])
             cluster_map += f'[[datacenters]]\nname = "{datacenter}"\nround-trip-ms = {{ {round_trips} }}\n'
@@ -301,6 +312,17 @@ class Processes(Cluster):
     def data(self, name):
         """The data directory of a voter or store."""
         return self.directory / name / self.role(name)
+
+    def disk_usage(self, name):
+        """The allocated bytes of the whole data directory of a voter or store."""
+        return sum(file_sizes(self.data(name)).values())
+
+    def metric(self, name, metric):
+        """The value of `trunkline_METRIC` in a process, summed over its labels."""
+        samples = self.metrics(self.listen[name]["admin"])
+        values = [value for key, value in samples.items() if key.split("{")[0] == f"trunkline_{metric}"]
+        assert values, f"{name} has no metric trunkline_{metric}"
+        return sum(values)
 
     def nodes_in(self, datacenter):
         return [name for name in self.listen if name.startswith(datacenter)]

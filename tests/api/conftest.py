@@ -1,5 +1,6 @@
 """Fixtures. Tests share a cluster and use a topic of their own, unless they stop, cut or measure something."""
 
+import subprocess
 import uuid
 
 import pytest
@@ -61,6 +62,17 @@ def processes(tmp_path):
     with Processes(tmp_path) as cluster:
         yield cluster
         cluster.assert_no_panic()
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    """A file system of 200 MiB for nyc-store1 of `processes`."""
+    disk = tmp_path / "nyc-store1"
+    disk.mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", disk], capture_output=True).returncode:
+        pytest.skip("needs permission to mount a tmpfs")
+    yield disk
+    subprocess.run(["umount", "--lazy", disk], check=True)
 
 
 @pytest.fixture

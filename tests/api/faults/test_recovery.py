@@ -4,10 +4,8 @@ import contextlib
 import re
 import signal
 import socket
-import subprocess
 import time
 
-import pytest
 from client import payloads, wait_until
 from cluster import DATACENTERS, ORDERING_GROUP, ROOT
 
@@ -17,16 +15,6 @@ FAILURE_TIMEOUT = 2
 def is_retried_by_systemd(exit_code):
     unit = (ROOT / "deploy/systemd/trunkline@.service").read_text()
     return exit_code != 0 and str(exit_code) not in re.search(r"RestartPreventExitStatus=(.*)", unit)[1].split()
-
-
-@pytest.fixture
-def small_disk(tmp_path):
-    disk = tmp_path / "nyc-store1"
-    disk.mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", disk], capture_output=True).returncode:
-        pytest.skip("needs permission to mount a tmpfs")
-    yield disk
-    subprocess.run(["umount", "--lazy", disk], check=True)
 
 
 def test_start_on_a_full_disk_is_retried(small_disk, processes):

@@ -38,6 +38,8 @@ pub enum Workload {
     Drain,
     /// One client nacks a backlog, which moves to the dead-letter topic.
     DeadLetters,
+    /// Four publishers fill an empty cluster with payloads of `size` bytes, as fast as possible.
+    Fill { size: usize, in_flight: usize },
 }
 
 /// One workload on one cluster.
@@ -52,6 +54,8 @@ pub struct Subject {
 pub enum Target {
     AtMost(f64),
     AtLeast(f64),
+    /// A bound of our own value, instead of the ratio.
+    ValueAtMost(f64),
 }
 
 /// One ratio: `metric` of `ours`, divided by `metric` of `reference`.
@@ -132,6 +136,20 @@ fn baseline_cases() -> Vec<Case> {
     let steady = fixed_rate(5_000, 723);
     let cpu = vec![row(steady, CpuPerMessage, Dev).target(AtMost(1.1)), row(steady, AckP99, Dev)];
     let throughput = row(saturated(100, 4_096), ReceiveRate, Three).target(AtLeast(2.0));
+    let large = vec![
+        row(saturated(5_000, 1_024), AckRate, Three).target(AtLeast(1.5)),
+        row(saturated(5_000, 1_024), ReceiveRate, Three),
+        row(saturated(5_000, 1_024), CpuPerMessage, Three),
+        row(saturated(5_000, 64), AckRate, Three),
+    ];
+    let written = |size, in_flight, target| {
+        let fill = Workload::Fill { size, in_flight };
+        vec![
+            Row { target, ..row(fill, WrittenPerByte, Three) },
+            row(fill, WrittenPerByteUnderLoad, Three),
+            row(fill, AckRate, Three),
+        ]
+    };
     let drain = row(Workload::Drain, ReceiveRate, Dev150ms).target(AtLeast(10.0));
     let dead_letters = row(Workload::DeadLetters, ReceiveRate, Dev150ms).target(AtLeast(10.0));
     let idle = row(Workload::Idle, Cores, Deployed).target(AtMost(0.1));
@@ -144,6 +162,9 @@ fn baseline_cases() -> Vec<Case> {
     vec![
         Case { name: "cpu", rows: cpu },
         Case { name: "throughput", rows: vec![throughput] },
+        Case { name: "throughput-5kb", rows: large },
+        Case { name: "written-5kb", rows: written(5_000, 1_024, Some(ValueAtMost(1.3))) },
+        Case { name: "written-200b", rows: written(200, 4_096, None) },
         Case { name: "drain", rows: vec![drain] },
         Case { name: "dead-letters", rows: vec![dead_letters] },
         Case { name: "idle", rows: vec![idle] },
@@ -158,6 +179,10 @@ fn fixed_rate(size: usize, rate: u64) -> Workload {
 
 fn saturated(size: usize, in_flight: usize) -> Workload {
     Workload::Publish { load: Load::Closed { in_flight }, size, is_sweep_point: false }
+}
+
+fn format_size(bytes: usize) -> String {
+    if bytes < 1_000 { format!("{bytes} B") } else { format!("{} kB", bytes / 1_000) }
 }
 
 impl Case {
@@ -179,10 +204,11 @@ impl Row {
 }
 
 impl Target {
-    pub fn is_met_by(self, ratio: f64) -> bool {
+    pub fn is_met_by(self, value: f64, ratio: f64) -> bool {
         match self {
             Self::AtMost(bound) => ratio <= bound,
             Self::AtLeast(bound) => ratio >= bound,
+            Self::ValueAtMost(bound) => value <= bound,
         }
     }
 }
@@ -192,6 +218,7 @@ impl fmt::Display for Target {
         match self {
             Self::AtMost(bound) => write!(f, "≤ {bound}"),
             Self::AtLeast(bound) => write!(f, "≥ {bound}"),
+            Self::ValueAtMost(bound) => write!(f, "current ≤ {bound}"),
         }
     }
 }
@@ -202,8 +229,9 @@ impl fmt::Display for Workload {
             Self::Idle => write!(f, "idle"),
             Self::Drain => write!(f, "backlog of one subscription"),
             Self::DeadLetters => write!(f, "dead letters"),
+            Self::Fill { size, .. } => write!(f, "filling with {}", format_size(size)),
             Self::Publish { load, size, is_sweep_point } => {
-                let size = if size < 1_000 { format!("{size} B") } else { format!("{} kB", size / 1_000) };
+                let size = format_size(size);
                 match load {
                     Load::Open { rate } if is_sweep_point => write!(f, "{size} at {rate}/s (sweep)"),
                     Load::Open { rate } => write!(f, "{size} at {rate}/s"),

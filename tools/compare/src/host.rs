@@ -69,6 +69,16 @@ pub async fn wait_until_quiet(timeout: Duration) -> Result<()> {
     Ok(())
 }
 
+/// Returns the bytes that a process has written to disks so far, without those of files that it deleted before they
+/// reached a disk.
+pub fn written_bytes(pid: u32) -> f64 {
+    let io = read(&format!("/proc/{pid}/io"));
+    let field = |name: &str| {
+        io.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok()).unwrap_or_default()
+    };
+    field("write_bytes:") - field("cancelled_write_bytes:")
+}
+
 pub fn cpu_model() -> String {
     let info = read("/proc/cpuinfo");
     let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));

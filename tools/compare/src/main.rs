@@ -3,13 +3,15 @@
 //! docs/benchmarks/comparison.md describes the method.
 //!
 //! - [`cases`] defines what is compared, and the targets.
-//! - [`runner`] starts each [`cluster`] and applies the workloads of [`load`] and [`backlog`] through a [`broker`].
+//! - [`runner`] starts each [`cluster`] and applies the workloads of [`load`], [`backlog`] and [`fill`] through a
+//!   [`broker`].
 //! - [`results`] holds the measurements, and [`report`] and [`plot`] present them.
 
 mod backlog;
 mod broker;
 mod cases;
 mod cluster;
+mod fill;
 mod host;
 mod load;
 mod plot;

@@ -85,7 +85,7 @@ fn ratio_line(case: &Case, row: &Row, result: &CaseResult) -> Option<Vec<String>
         (result.summary(row.ours, row.metric)?, result.summary(row.reference, row.metric)?);
     let ratio = ours.median / reference.median;
     let verdict = row.target.map_or_else(String::new, |target| {
-        format!("{target}: {}", if target.is_met_by(ratio) { "met" } else { "**missed**" })
+        format!("{target}: {}", if target.is_met_by(ours.median, ratio) { "met" } else { "**missed**" })
     });
     let cell = |Summary { min, median, max }| match result.conditions.runs {
         1 => number(median),
@@ -176,7 +176,8 @@ mod tests {
         let text = tables(&cases::all(Reference::Nats), &results(Reference::Nats));
         assert!(text.contains("≤ 2: met") && text.contains("≤ 1: **missed**"), "{text}");
         let text = tables(&cases::all(Reference::Baseline), &results(Reference::Baseline));
-        assert!(text.contains("≥ 2: **missed**"), "{text}");
+        assert!(text.contains("≥ 2: **missed**") && text.contains("≥ 1.5: met"), "{text}");
+        assert!(!cases::Target::ValueAtMost(1.3).is_met_by(1.4, 0.7));
     }
 
     #[test]

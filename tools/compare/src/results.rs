@@ -37,6 +37,10 @@ pub enum Metric {
     /// CPU use of the rest of the machine, including the kernel's own threads.
     OtherCores,
     DiskFlushesPerMessage,
+    /// Bytes that one store's process writes per payload byte, including the background work after the load.
+    WrittenPerByte,
+    /// The same, counted only until the last ack.
+    WrittenPerByteUnderLoad,
     Messages,
     PublishErrors,
     Duplicates,
@@ -91,6 +95,8 @@ impl Metric {
             Self::ClientCores => "client cores",
             Self::OtherCores => "other cores",
             Self::DiskFlushesPerMessage => "disk flushes per message",
+            Self::WrittenPerByte => "bytes written per payload byte",
+            Self::WrittenPerByteUnderLoad => "the same until the last ack",
             Self::Messages => "messages",
             Self::PublishErrors => "publish errors",
             Self::Duplicates => "duplicates",

@@ -12,7 +12,7 @@ use crate::broker::trunkline::Trunkline;
 use crate::cases::{Case, Subject, Workload};
 use crate::cluster::{Cluster, Launcher, Setup};
 use crate::results::{CaseResult, Conditions, Measurement, Metric, Results};
-use crate::{backlog, host, load, report};
+use crate::{backlog, fill, host, load, report};
 
 /// The time that a measurement may take in addition to its duration.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(240);
@@ -28,12 +28,14 @@ pub struct Schedule {
 
 /// Measures `cases`. A failed measurement is printed, and the cases that need it are left out of the results.
 pub async fn run(cases: &[Case], launcher: &Launcher, schedule: Schedule) -> Result<Results> {
-    let mut plan = BTreeMap::<Setup, BTreeSet<Workload>>::new();
+    let mut plan = BTreeMap::<(Option<Workload>, Setup), BTreeSet<Workload>>::new();
     for subject in cases.iter().flat_map(Case::subjects) {
-        plan.entry(subject.setup).or_default().insert(subject.workload);
+        // A fill gets a cluster of its own, so that it does not count the compactions of other workloads.
+        let fill = matches!(subject.workload, Workload::Fill { .. }).then_some(subject.workload);
+        plan.entry((fill, subject.setup)).or_default().insert(subject.workload);
     }
     let conditions = Conditions {
-        versions: launcher.prepare(plan.keys().copied()).await?,
+        versions: launcher.prepare(plan.keys().map(|&(_, setup)| setup)).await?,
         date: humantime::format_rfc3339(SystemTime::now()).to_string()[.."YYYY-MM-DD".len()].to_owned(),
         cpu_model: host::cpu_model(),
         cores: thread::available_parallelism()?.get(),
@@ -43,13 +45,14 @@ pub async fn run(cases: &[Case], launcher: &Launcher, schedule: Schedule) -> Res
 
     let (mut measured, start) = (BTreeMap::<Subject, Vec<Measurement>>::new(), Instant::now());
     for run in 1..=schedule.runs {
-        for (&setup, workloads) in &plan {
+        for (&(fill, setup), workloads) in &plan {
+            let time_factor = if fill.is_some() { fill::TIME_FACTOR } else { 4 };
             eprintln!("Run {run} of {}, after {} s: {setup}", schedule.runs, start.elapsed().as_secs());
             let measure_all = async {
                 let mut cluster = launcher.start(setup).await?;
                 for &workload in workloads {
                     let (subject, limit) =
-                        (Subject { setup, workload }, 4 * schedule.duration + MEASUREMENT_TIMEOUT);
+                        (Subject { setup, workload }, time_factor * schedule.duration + MEASUREMENT_TIMEOUT);
                     let result = timeout(limit, measure(&cluster, subject, schedule.duration)).await;
                     cluster.check_running()?;
                     let measurement =
@@ -84,6 +87,7 @@ async fn measure(cluster: &Cluster, subject: Subject, duration: Duration) -> Res
         Workload::Idle => idle(cluster, duration).await,
         Workload::Drain => backlog::drain(sea, duration).await,
         Workload::DeadLetters => backlog::dead_letters(sea, duration).await,
+        Workload::Fill { size, in_flight } => fill::measure(servers, &pids, size, in_flight, duration).await,
         Workload::Publish { load, size, is_sweep_point } => {
             let duration = if is_sweep_point { duration.mul_f64(SWEEP_SHARE) } else { duration };
             // The name selects the topic's stores and Raft groups, so it is the same for every binary and run.
