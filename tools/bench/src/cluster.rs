@@ -116,8 +116,8 @@ impl Site {
         }
     }
 
-    /// Returns the size of all table and blob files. Write-ahead logs are excluded because they are
-    /// transient.
+    /// Returns the size of all table and segment files. The voters' write-ahead logs are excluded because they
+    /// are transient.
     pub(crate) fn stored_bytes(&self) -> io::Result<u64> {
         stored_bytes(&self.data)
     }
@@ -208,6 +208,12 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Returns the bytes that the process has written to disk, or `None` on a system without Linux's `/proc/PID/io`.
+    pub(crate) fn written_bytes(&self) -> Option<f64> {
+        let counters = fs::read_to_string(format!("/proc/{}/io", self.child.id())).ok()?;
+        counters.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.parse().ok()
+    }
+
     /// Sends SIGINT and waits for a successful exit.
     pub(crate) async fn stop(mut self) -> Result<(), Failure> {
         let kill_status =
@@ -267,7 +273,7 @@ fn stored_bytes(directory: &Path) -> io::Result<u64> {
         let name = name.to_string_lossy();
         if entry.file_type()?.is_dir() {
             bytes += stored_bytes(&entry.path())?;
-        } else if name.ends_with(".sst") || name.ends_with(".blob") {
+        } else if name.ends_with(".sst") || name.ends_with(".seg") {
             // A compaction may have removed it meanwhile.
             bytes += entry.metadata().map_or(0, |file| file.len());
         }
@@ -289,11 +295,11 @@ mod tests {
     }
 
     #[test]
-    fn stored_bytes_counts_tables_and_blobs() {
+    fn stored_bytes_counts_tables_and_segments() {
         let directory = std::env::temp_dir().join(format!("trunkline-stored-{}", std::process::id()));
         let store = directory.join("nyc-store-1/store");
         fs::create_dir_all(&store).expect("created");
-        for (name, bytes) in [("000001.sst", 3), ("000002.blob", 40), ("000003.log", 500), ("LOG", 6_000)] {
+        for (name, bytes) in [("000001.sst", 3), ("000002.seg", 40), ("000003.log", 500), ("LOG", 6_000)] {
             fs::write(store.join(name), vec![0; bytes]).expect("written");
         }
         assert_eq!(stored_bytes(&directory).expect("read"), 43);
