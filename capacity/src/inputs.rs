@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use trunkline_types::limits::BUCKETS_MAX;
+
 use crate::document::Document;
 use crate::error::PlanError;
 use crate::term::Term;
@@ -31,6 +33,7 @@ pub struct Inputs {
 pub(crate) struct Load {
     pub(crate) topics: Term,
     pub(crate) messages_per_topic: Term,
+    pub(crate) largest_topic: Term,
     pub(crate) message_size: Term,
     pub(crate) message_size_max: Term,
     pub(crate) consumers: Term,
@@ -79,6 +82,7 @@ pub(crate) struct Reference {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Trunkline {
+    pub(crate) buckets: Term,
     pub(crate) voters: Term,
     pub(crate) growth_allowance: Term,
     pub(crate) ordering_group_throughput: Term,
@@ -92,15 +96,18 @@ pub(crate) struct Trunkline {
     pub(crate) event_history: Term,
     pub(crate) batch_threshold: Term,
     pub(crate) tick: Term,
-    pub(crate) filter: Term,
     pub(crate) cache: Term,
     pub(crate) failover: Term,
+    pub(crate) late_expiry: Term,
+    pub(crate) garbage_allowance: Term,
+    pub(crate) segment_file: Term,
+    pub(crate) cleaning_copies: Term,
+    pub(crate) scrub_interval: Term,
     pub(crate) full: Term,
     pub(crate) busy: Term,
     pub(crate) reads: Term,
     pub(crate) seeks_per_commit: Term,
     pub(crate) repair: Term,
-    pub(crate) writes_per_payload: Term,
     pub(crate) chunk: Term,
     pub(crate) chunks_uploaded: Term,
     pub(crate) chunks_fetched: Term,
@@ -154,12 +161,14 @@ impl Inputs {
         }
     }
 
-    /// Returns a copy with the topics and consumers multiplied by `factor`.
+    /// Returns a copy with the topics and consumers multiplied by `factor`. A larger cluster also gets more buckets.
     pub(crate) fn scaled(&self, factor: f64) -> Self {
         let mut scaled = self.clone();
         let load = &mut scaled.load;
         load.topics = Term::new("topics", load.topics.value * factor, Unit::Count);
         load.consumers = Term::new("consumers", load.consumers.value * factor, Unit::Count);
+        let buckets = self.trunkline.buckets.value * factor.max(1.0).log2().ceil().exp2();
+        scaled.trunkline.buckets = Term::new("buckets", buckets.min(BUCKETS_MAX.into()), Unit::Count);
         scaled
     }
 }
@@ -180,6 +189,7 @@ impl Load {
         Self {
             topics: document.quantity("load.topics", Unit::Count),
             messages_per_topic: document.quantity("load.messages-per-topic", Unit::PerDay),
+            largest_topic: document.quantity("load.largest-topic", Unit::PerDay),
             message_size: document.quantity("load.message-size", Unit::Bytes),
             message_size_max: document.quantity("load.message-size-max", Unit::Bytes),
             consumers: document.quantity("load.consumers", Unit::Count),
@@ -255,6 +265,7 @@ impl Trunkline {
     fn take(document: &mut Document) -> Self {
         let mut quantity = |key: &str, unit| document.quantity(&format!("trunkline.{key}"), unit);
         Self {
+            buckets: quantity("buckets", Unit::Count),
             voters: quantity("voters", Unit::Count),
             growth_allowance: quantity("growth-allowance", Unit::Factor),
             ordering_group_throughput: quantity("ordering-group-throughput", Unit::PerSecond),
@@ -268,15 +279,18 @@ impl Trunkline {
             event_history: quantity("event-history", Unit::Count),
             batch_threshold: quantity("batch-threshold", Unit::PerSecond),
             tick: quantity("batch-interval", Unit::Time),
-            filter: quantity("filter-bits", Unit::Count),
             cache: quantity("cache", Unit::Bytes),
             failover: quantity("failover", Unit::Time),
+            late_expiry: quantity("late-expiry", Unit::Share),
+            garbage_allowance: quantity("garbage-allowance", Unit::Share),
+            segment_file: quantity("segment-file", Unit::Bytes),
+            cleaning_copies: quantity("cleaning-copies", Unit::Factor),
+            scrub_interval: quantity("scrub-interval", Unit::Time),
             full: quantity("disk-usage-max", Unit::Share),
             busy: quantity("utilization-max", Unit::Share),
             reads: quantity("read-time-max", Unit::Share),
             seeks_per_commit: quantity("seeks-per-commit", Unit::Factor),
             repair: quantity("repair-share", Unit::Share),
-            writes_per_payload: quantity("writes-per-payload", Unit::Factor),
             chunk: quantity("chunk", Unit::Bytes),
             chunks_uploaded: quantity("chunks-uploaded", Unit::Count),
             chunks_fetched: quantity("chunks-fetched", Unit::Count),

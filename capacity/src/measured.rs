@@ -38,6 +38,9 @@ pub struct Measured {
     pub(crate) positions_per_pop: Term,
     pub(crate) wan_per_payload: Term,
     pub(crate) disk_per_payload: Term,
+    pub(crate) written_per_payload: Term,
+    pub(crate) index_per_message: Term,
+    pub(crate) filters_per_message: Term,
 }
 
 /// The definition of one constant: the benchmark cases that it needs, and how to compute it from them.
@@ -54,7 +57,7 @@ fn value(cases: &[&Value], name: &str) -> Option<f64> {
     cases.first()?.get("values")?.get(name)?.as_f64()
 }
 
-const CONSTANTS: [Constant; 14] = [
+const CONSTANTS: [Constant; 17] = [
     Constant {
         name: "cpu-per-push",
         description: "CPU time of the whole cluster per message, without subscribers",
@@ -156,6 +159,27 @@ const CONSTANTS: [Constant; 14] = [
         cases: &["start"],
         compute: |cases| value(cases, "disk_per_payload"),
     },
+    Constant {
+        name: "written-per-payload",
+        description: "bytes that a store writes per payload byte at the maximum push rate, when it neither sorts nor cleans",
+        unit: Unit::Factor,
+        cases: &["start"],
+        compute: |cases| value(cases, "written_per_payload"),
+    },
+    Constant {
+        name: "index-per-message",
+        description: "bytes of a store's table files per message, with 5,000 topics",
+        unit: Unit::Bytes,
+        cases: &["start"],
+        compute: |cases| value(cases, "index_per_message"),
+    },
+    Constant {
+        name: "filters-per-message",
+        description: "bytes of a store's Bloom filters and block indexes per message, with 5,000 topics",
+        unit: Unit::Bytes,
+        cases: &["start"],
+        compute: |cases| value(cases, "filters_per_message"),
+    },
 ];
 
 impl Measured {
@@ -192,6 +216,9 @@ impl Measured {
             positions_per_pop: constant("positions-per-pop"),
             wan_per_payload: constant("wan-per-payload"),
             disk_per_payload: constant("disk-per-payload"),
+            written_per_payload: constant("written-per-payload"),
+            index_per_message: constant("index-per-message"),
+            filters_per_message: constant("filters-per-message"),
         };
         document.finish()?;
         Ok(measured)

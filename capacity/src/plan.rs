@@ -37,6 +37,8 @@ pub struct GrowthPoint {
     pub reference: ClusterSize,
     /// The size of Trunkline.
     pub trunkline: ClusterSize,
+    /// Whether the data of Trunkline's fullest store fits on its disk.
+    pub fits: bool,
 }
 
 /// The machine count and the price of a design.
@@ -80,11 +82,13 @@ impl GrowthPoint {
     fn at(inputs: &Inputs, measured: &Measured, factor: f64) -> Self {
         let inputs = inputs.scaled(factor);
         let topics = inputs.load.topics.value;
+        let (sheet, fleet) = trunkline::compute(&inputs, measured);
         Self {
             topics,
             pushed: topics * inputs.load.messages_per_topic.value,
             reference: ClusterSize::of(&reference::compute(&inputs)),
-            trunkline: ClusterSize::of(&trunkline::compute(&inputs, measured).0),
+            trunkline: ClusterSize::of(&sheet),
+            fits: fleet.fits,
         }
     }
 }

@@ -224,6 +224,7 @@ fn plan(inputs: &Inputs, measured: &Measured, rate: u32, [topics, subscribers]: 
     load.topics = Term::new("topics", topics, Unit::Count);
     load.consumers = Term::new("consumers", f64::from(subscribers), Unit::Count);
     load.messages_per_topic = Term::new("messages per topic", rate / topics, Unit::PerDay);
+    load.largest_topic = load.messages_per_topic.clone();
     load.peak = Term::new("peak", 1.0, Unit::Factor);
     load.retention = Term::new("retention", 1.0, Unit::Time);
     // The test machine has the disk that was measured, not an HDD.
@@ -298,7 +299,7 @@ mod tests {
         );
     }
 
-    /// The predictions: 98 /s × 10.2 ms; × 5 kB × 2.12; × 5 kB × 1.1 × 6 copies; × (10.1 + 10 × 100) B.
+    /// The predictions: 98 /s × 10.2 ms; × 5 kB × 2.12; × (5 kB × 1.1 + 80 B) × 6 copies; × (10.1 + 10 × 100) B.
     #[test]
     fn table_compares_predictions_with_results() {
         let results = SampleResults {
@@ -322,7 +323,7 @@ mod tests {
             [
                 "| cores | cores used in total | 1 | 0.7 | +43 % | ± 30 % | **missed** |",
                 "| WAN traffic | traffic between datacenters | 8.31 Mb/s | 8.31 Mb/s | +0 % | ± 20 % | met |",
-                "| disk growth | storage per datacenter × 3 | 3.23 MB/s | 3 MB/s | +8 % | ± 20 % | met |",
+                "| disk growth | storage per datacenter × 3 | 3.28 MB/s | 3 MB/s | +9 % | ± 20 % | met |",
                 "| disk growth forecast | the stores' forecast in `trunkline status` | 2 MB/s | 3 MB/s | -33 % | ± 20 % | **missed** |",
                 "| Raft traffic | ordering log bytes + position log bytes | 99 kB/s | 10 kB/s | +890 % | upper bound | met |",
                 "| push p99 | push, measured round trips | 55 ms | 100 ms | -45 % | upper bound | **missed** |",

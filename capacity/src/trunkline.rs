@@ -1,5 +1,6 @@
 //! The capacity model of Trunkline's design. It also checks limits that the reference solution omits.
 //!
+//! - `space` computes the disk space, also that of the fullest store.
 //! - `stores` sizes the disks by space and by seeks, and picks the cheaper medium.
 //! - `frontends` sizes the machines of all other services.
 //! - `groups` chooses the numbers of Raft groups, and computes their traffic.
@@ -10,6 +11,7 @@ mod frontends;
 mod groups;
 mod latency;
 mod resilience;
+mod space;
 mod stores;
 
 use crate::demand::{Demand, demand};
@@ -30,8 +32,10 @@ pub(crate) struct Fleet {
     pub(crate) fits_one_machine: bool,
     /// The stores' disk type, `hdd` or `ssd`.
     pub(crate) medium: &'static str,
-    /// The bytes on the disk of one store.
+    /// The bytes on the disk of the fullest store.
     pub(crate) stored: f64,
+    /// Whether those bytes fit on the disk.
+    pub(crate) fits: bool,
     /// The memory of one store.
     pub(crate) memory: f64,
     /// The part of `memory` that is block cache.
@@ -69,7 +73,7 @@ pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet
     let frontends_price = &frontends.count * &inputs.datacenters.count * &inputs.ssd.price;
     sheet.line("price", Unit::PerMonth, &stores.price + frontends_price + wan);
     latency::compute(inputs, measured, &demand, &stores, &mut sheet);
-    let (losses, repair) = resilience::compute(inputs, measured, &demand, &stores, &frontends, &mut sheet);
+    let (losses, refill) = resilience::compute(inputs, measured, &demand, &stores, &frontends, &mut sheet);
     let (ssd, design) = (&inputs.ssd, &inputs.trunkline);
     let fleet = Fleet {
         fits_one_machine: stores.stored.value <= ssd.disk.value * design.full.value
@@ -78,13 +82,14 @@ pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet
         stores: stores.count.value,
         frontends: frontends.count.value,
         medium: stores.machine.name,
-        stored: repair.stored.value,
+        stored: stores.fullest.value,
+        fits: stores.fits,
         memory: stores.memory.value,
         cache: stores.cache.value,
         cores: frontends.cores.value,
         entries: groups.entries,
         groups: groups.counts,
-        refill: repair.refill.value,
+        refill: refill.value,
         pushed: demand.pushed_peak.value,
         commit: stores.commit_interval.value,
         lag: losses.lag.value,

@@ -168,7 +168,7 @@ class Plan(unittest.TestCase):
         return trunkline("cluster", "init", "--map", self.directory / "map.toml", "--timeout=100ms").stderr
 
     def test_sixteen_stores_get_services_and_a_map(self):
-        values = self.plan("retention=88d")
+        values = self.plan("retention=73d")
         datacenters = [render(name, values) for name in ("nyc", "mci", "sea")]
         for datacenter in datacenters:
             self.assertEqual(rules.check(datacenter), [])
@@ -200,7 +200,7 @@ class Plan(unittest.TestCase):
         nyc = render("nyc", self.plan() + "storageClasses: { ssd: fast, hdd: large }")
         stores, pod, container = workload(nyc, "message-store")
         claim = stores["spec"]["volumeClaimTemplates"][0]["spec"]
-        self.assertEqual((claim["storageClassName"], claim["resources"]["requests"]["storage"]), ("large", "3348Gi"))
+        self.assertEqual((claim["storageClassName"], claim["resources"]["requests"]["storage"]), ("large", "3712Gi"))
         self.assertEqual(nyc.config(pod, container)["storage"], {"block-cache": "2GiB"})
 
     def test_nodes_accept_their_configuration(self):

@@ -36,13 +36,14 @@ pub(super) fn side_by_side(plan: &Plan) -> Vec<(&'static str, Vec<[String; 3]>)>
 /// Returns the growth table, with one row per factor of ten.
 pub(super) fn growth(plan: &Plan) -> Table<6> {
     let row = |point: &GrowthPoint| {
+        let ours = |value| if point.fits { format_number(value) } else { "does not fit".to_owned() };
         [
             format_number(point.topics),
             Unit::PerSecond.show(point.pushed),
             format_number(point.reference.machines),
-            format_number(point.trunkline.machines),
+            ours(point.trunkline.machines),
             format_number(point.reference.price),
-            format_number(point.trunkline.price),
+            ours(point.trunkline.price),
         ]
     };
     let headings =

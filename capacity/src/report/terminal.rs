@@ -1,5 +1,7 @@
 //! Renders a plan as borderless tables for a terminal.
 
+use std::fmt::Write as _;
+
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
 
@@ -31,14 +33,21 @@ pub(crate) fn both(plan: &Plan) -> String {
 /// Describes the machines that Trunkline needs.
 fn result(plan: &Plan) -> String {
     let shown = |name| plan.trunkline.get(name).map_or("", |line| &line.shown);
-    let Fleet { stores, frontends, medium, fits_one_machine, .. } = plan.fleet;
+    let Fleet { stores, frontends, medium, fits, fits_one_machine, .. } = plan.fleet;
     let mut text = format!(
         "Trunkline needs {} machines, at {}. Each datacenter has {stores} stores on {medium} and {frontends} frontends,\n\
          which run the other services. This cluster tolerates the loss of a datacenter and of one more machine.\n",
         shown("machines"),
         shown("price"),
     );
-    if fits_one_machine {
+    if !fits {
+        let _ = writeln!(
+            text,
+            "The data DOES NOT FIT: the fullest store needs {}, because a topic or a bucket is never split.\n\
+             Split the largest topic, shorten the retention, or use more buckets or larger disks.",
+            shown("fullest store"),
+        );
+    } else if fits_one_machine {
         text += "This load also fits on one machine per datacenter. Such a cluster tolerates the loss of one of them.\n";
     }
     text + "For comparison, `reference` is the design from Google's SRE Classroom, sized for the same load.\n"

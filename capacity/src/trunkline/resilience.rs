@@ -16,13 +16,7 @@ pub(super) struct Losses {
     pub(super) lag: Term,
 }
 
-pub(super) struct Repair {
-    /// The bytes on the disk of one store.
-    pub(super) stored: Term,
-    /// The time to refill an empty store.
-    pub(super) refill: Term,
-}
-
+/// Returns the losses, and the time to refill an empty store.
 pub(super) fn compute(
     inputs: &Inputs,
     measured: &Measured,
@@ -30,7 +24,7 @@ pub(super) fn compute(
     stores: &Stores<'_>,
     frontends: &Frontends,
     sheet: &mut Worksheet,
-) -> (Losses, Repair) {
+) -> (Losses, Term) {
     sheet.select_section(RESILIENT);
     remaining_capacity(inputs, demand, stores, frontends, sheet);
     let losses = message_loss(inputs, demand, stores, sheet);
@@ -87,17 +81,18 @@ fn message_loss(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, sheet: &m
     Losses { budget, lag }
 }
 
+/// Returns the time to refill the fullest store.
 fn repair(
     inputs: &Inputs,
     measured: &Measured,
     demand: &Demand,
     stores: &Stores<'_>,
     sheet: &mut Worksheet,
-) -> Repair {
-    let stored = sheet.line("data per store", Unit::Bytes, &stores.stored / &stores.count);
-    let speed = &stores.write_rate * &inputs.trunkline.repair;
+) -> Term {
+    let sources = (&stores.count - Term::number(1.0)) * &stores.replay_rate * &inputs.trunkline.reads;
+    let speed = (&stores.write_rate * &inputs.trunkline.repair).min(sources);
     let speed = sheet.step("refill rate of a store", Unit::BytesPerSecond, speed);
-    let refill = sheet.line("time to refill a store", Unit::Time, &stored / &speed);
+    let refill = sheet.line("time to refill a store", Unit::Time, &stores.fullest / &speed);
     sheet.note("after its disk is lost");
     let traffic = speed * &stores.count / &inputs.datacenters.copies;
     sheet.at_most("traffic to refill a datacenter", Unit::BitsPerSecond, traffic, &inputs.datacenters.link);
@@ -111,5 +106,5 @@ fn repair(
         sheet.line("time to catch up after an outage", Unit::Time, missed / spare);
         sheet.note("at the throughput of the benchmark machine");
     }
-    Repair { stored, refill }
+    refill
 }

@@ -1,5 +1,6 @@
 //! Computes the number of stores and chooses their disk type.
 
+use super::space::Space;
 use crate::demand::Demand;
 use crate::inputs::{Inputs, Machine};
 use crate::measured::Measured;
@@ -15,6 +16,10 @@ pub(super) struct Stores<'a> {
     pub(super) price: Term,
     /// The bytes on the disks of one datacenter.
     pub(super) stored: Term,
+    /// The bytes on the disk of the fullest store.
+    pub(super) fullest: Term,
+    /// Whether the data of the fullest store fits on its disk.
+    pub(super) fits: bool,
     /// The memory of one store in bytes.
     pub(super) memory: Term,
     /// The part of `memory` that is block cache, mostly for filters.
@@ -27,6 +32,8 @@ pub(super) struct Stores<'a> {
     pub(super) commit_interval: Term,
     /// The payload bytes per second that an otherwise idle store can write.
     pub(super) write_rate: Term,
+    /// The bytes per second at which an otherwise idle store reads one old origin log.
+    pub(super) replay_rate: Term,
 }
 
 /// The number, price and commit time of the stores on one disk type.
@@ -45,17 +52,18 @@ pub(super) fn compute<'a>(
 ) -> Stores<'a> {
     let (load, datacenters) = (&inputs.load, &inputs.datacenters);
     let (one, others) = (Term::number(1.0), &datacenters.count - Term::number(1.0));
-    let stored = &demand.retained * &datacenters.copies * &measured.disk_per_payload;
-    let stored = sheet.line("storage per datacenter", Unit::Bytes, stored);
+    let space = Space::compute(inputs, measured, demand, sheet);
     let old = &one - &load.recent_reads;
     let reads = sheet.step("disk reads per datacenter", Unit::PerSecond, &demand.popped_peak * old / &others);
     sheet.note("while one datacenter is down");
-    let hdd = size_for(&inputs.hdd, inputs, measured, [&stored, &reads], sheet);
-    let ssd = size_for(&inputs.ssd, inputs, measured, [&stored, &reads], sheet);
+    let hdd = size_for(&inputs.hdd, inputs, measured, &space, &reads, sheet);
+    let ssd = size_for(&inputs.ssd, inputs, measured, &space, &reads, sheet);
     let DiskOption { machine, count, price, commit } =
         if ssd.price.value < hdd.price.value { ssd } else { hdd };
     let count = sheet.line("message store", Unit::Count, count);
     sheet.note(&format!("on {}, which costs less", machine.name));
+    let fullest = space.fullest_store(&count, machine, sheet);
+    let fits = fullest.value <= machine.disk.value * inputs.trunkline.full.value;
     let remaining = (&count - &one).max(one.clone());
     let reads =
         sheet.at_most("random reads per disk", Unit::PerSecond, reads / &remaining, &machine.random_reads);
@@ -64,29 +72,86 @@ pub(super) fn compute<'a>(
     sheet.line("random reads per disk without the cache", Unit::PerSecond, all);
     let [records, commit_interval] =
         commits(demand, &datacenters.copies, [&remaining, &reads, &commit], machine, sheet);
-    let [memory, cache] = memory(inputs, measured, demand, &count, sheet);
-    let write_rate =
-        (&machine.throughput / &inputs.trunkline.writes_per_payload).min(machine.network.clone());
+    let [memory, cache] = memory(inputs, measured, demand, [&count, &(&fullest / &space.per_message)], sheet);
+    let write_rate = (&machine.throughput / &measured.written_per_payload).min(machine.network.clone());
     let write_rate = sheet.step("write throughput per store", Unit::BytesPerSecond, write_rate);
-    sheet.note("each byte goes to the write-ahead log and to a blob file");
-    Stores { machine, count, price, stored, memory, cache, reads, records, commit_interval, write_rate }
+    sheet.note("sorting pauses at this rate");
+    let topic_peak = &space.largest_topic * &load.peak * &load.message_size;
+    sheet.at_most("peak of the largest topic", Unit::BytesPerSecond, topic_peak, &write_rate);
+    background_work(inputs, measured, [&records, &fullest], machine, sheet);
+    let replay_rate = replay_rate(inputs, &count, machine, sheet);
+    let stored = space.total;
+    Stores {
+        machine,
+        count,
+        price,
+        stored,
+        fullest,
+        fits,
+        memory,
+        cache,
+        reads,
+        records,
+        commit_interval,
+        write_rate,
+        replay_rate,
+    }
 }
 
-/// Sizes the stores for one disk type: enough for the space and for the reads, plus one spare.
+/// Checks the share of a disk's time that sequential transfers take: writing, sorting, cleaning and scrubbing.
+fn background_work(
+    inputs: &Inputs,
+    measured: &Measured,
+    [records, fullest]: [&Term; 2],
+    machine: &Machine,
+    sheet: &mut Worksheet,
+) {
+    let design = &inputs.trunkline;
+    let copied = (Term::number(1.0) + &design.cleaning_copies) * &measured.disk_per_payload;
+    let written = sheet.line("write amplification", Unit::Factor, &measured.written_per_payload + &copied);
+    sheet.note("a payload is written to a log segment, and copied by sorting and by cleaning");
+    let scrubbed =
+        sheet.step("scrub reads per store", Unit::BytesPerSecond, fullest / &design.scrub_interval);
+    let transferred = records * &inputs.load.message_size * (written + copied) + scrubbed;
+    let left = Term::number(1.0) - &design.reads;
+    sheet.at_most(
+        "disk time for writes and scrubbing",
+        Unit::Share,
+        transferred / &machine.throughput,
+        &left,
+    );
+    sheet.note("without seeks; each copy also reads the payload");
+}
+
+/// Returns the bytes per second at which a disk reads one origin log, which has one extent in each sorted segment.
+fn replay_rate(inputs: &Inputs, count: &Term, machine: &Machine, sheet: &mut Worksheet) -> Term {
+    let (load, datacenters, design) = (&inputs.load, &inputs.datacenters, &inputs.trunkline);
+    let buckets = design.buckets.clone().min(load.topics.clone());
+    let logs = (buckets * &datacenters.copies / count).ceil() * &datacenters.count;
+    let logs = sheet.step("open logs per store", Unit::Count, logs);
+    let extent = (&design.segment_file / logs).max(load.message_size.clone());
+    let extent = sheet.step("bytes per seek of a replay", Unit::Bytes, extent);
+    sheet.note("in sorted segments; in a log segment, each message may need a seek");
+    let time = Term::number(1.0) / &machine.random_reads + &extent / &machine.throughput;
+    sheet.line("replay throughput per store", Unit::BytesPerSecond, extent / time)
+}
+
+/// Sizes the stores for one disk type: enough for the space, and for the reads while one store is down.
 fn size_for<'a>(
     machine: &'a Machine,
     inputs: &Inputs,
     measured: &Measured,
-    [stored, reads]: [&Term; 2],
+    space: &Space<'_>,
+    reads: &Term,
     sheet: &mut Worksheet,
 ) -> DiskOption<'a> {
-    let Machine { name, disk, random_reads, price, .. } = machine;
+    let Machine { name, random_reads, price, .. } = machine;
     let design = &inputs.trunkline;
     let commit = (&design.seeks_per_commit / random_reads).max(measured.fsync.clone());
     let commit = sheet.step(&format!("commit time on {name}"), Unit::Time, commit);
-    let for_space = (stored / (disk * &design.full)).ceil();
+    let for_space = space.stores_needed(machine);
     let for_reads = (reads / (random_reads * &design.reads)).ceil();
-    let count = for_space.max(for_reads) + Term::number(1.0);
+    let count = for_space.max(for_reads + Term::number(1.0));
     let count = sheet.line(&format!("stores on {name}"), Unit::Count, count);
     let price = &count * &inputs.datacenters.count * price;
     let price = sheet.step(&format!("price of stores on {name}"), Unit::PerMonth, price);
@@ -116,22 +181,17 @@ fn commits(
     [records, commit_interval]
 }
 
-/// Returns the total memory and the cache size of one store.
+/// Returns the total memory and the cache size of the fullest store, which has `messages` messages.
 fn memory(
     inputs: &Inputs,
     measured: &Measured,
     demand: &Demand,
-    count: &Term,
+    [count, messages]: [&Term; 2],
     sheet: &mut Worksheet,
 ) -> [Term; 2] {
     let (load, copies) = (&inputs.load, &inputs.datacenters.copies);
-    // Each message has a record and an index row.
-    let rows = Term::number(2.0) * &demand.retained * copies / &load.message_size / count;
-    let filters = sheet.step(
-        "Bloom filters per store",
-        Unit::Bytes,
-        rows * &inputs.trunkline.filter / Term::number(8.0),
-    );
+    let filters =
+        sheet.step("Bloom filters per store", Unit::Bytes, messages * &measured.filters_per_message);
     let cache = sheet.step("block cache per store", Unit::Bytes, &filters + &inputs.trunkline.cache);
     sheet.note("the setting storage.block-cache, which --emit writes");
     let recent = &demand.pushed_peak * &load.message_size * &load.recent * copies / count;

@@ -39,6 +39,13 @@ fn only_small_load_fits_one_machine() {
 }
 
 #[test]
+fn oversized_topic_is_reported() {
+    let is_reported = |words| plan(words).expect("a plan").contains("The data DOES NOT FIT");
+    assert!(is_reported("--years 1 --what-if largest-topic=100/s"));
+    assert!(!is_reported("--years 1"));
+}
+
+#[test]
 fn seed_determines_plan() {
     let with = |seed| plan(&format!("--years 50 --seed {seed}")).expect("a plan");
     assert_eq!(with(7), with(7));
@@ -82,6 +89,9 @@ fn measure_derives_constants() {
         ("pops-per-core", "\"3,000 /s\""),
         ("positions-per-pop", "\"40 B\""),
         ("disk-per-payload", "1.05"),
+        ("written-per-payload", "1.1"),
+        ("index-per-message", "\"70 B\""),
+        ("filters-per-message", "\"2 B\""),
     ] {
         assert_eq!(constants[name]["value"].to_string(), value, "{name}");
         assert_eq!(constants[name]["machine"].as_str(), Some("laptop"));

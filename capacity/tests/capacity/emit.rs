@@ -49,7 +49,7 @@ fn resources_match_deploy() {
     assert_eq!(after(&values, "  message-id:", "size: "), minimum, "its entries alone need less");
 }
 
-/// The cache is 1.39 GB of filters plus the default 0.5 GiB, so a store needs 2 GiB more than nodes.yml gives
+/// The cache is 1.36 GB of filters plus the default 0.5 GiB, so a store needs 2 GiB more than nodes.yml gives
 /// it.
 #[test]
 fn store_cache_fits_filters() {
@@ -58,7 +58,7 @@ fn store_cache_fits_filters() {
     assert_eq!(after(&values, "  message-store:", "memory: "), Some(8));
     assert_eq!(after(&nodes, "  message-store:", "mem_limit: "), Some(6));
     let planned = planned("compose");
-    let last = "  nyc-message-store-18:";
+    let last = "  nyc-message-store-22:";
     assert_eq!(after(&planned, last, "--set storage.block-cache="), Some(2), "{planned}");
     assert_eq!(after(&planned, last, "mem_limit: "), Some(8));
     let command = nodes.lines().find(|line| line.contains("serve message-store")).expect("a command");
@@ -76,5 +76,5 @@ fn compose_output_contains_deployed_file() {
             "{line:?} is not there, or not in its place:\n{planned}"
         );
     }
-    assert!(planned.contains("\n  nyc-message-store-18:\n") && !planned.contains("nyc-message-store-19"));
+    assert!(planned.contains("\n  nyc-message-store-22:\n") && !planned.contains("nyc-message-store-23"));
 }

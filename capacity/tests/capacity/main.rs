@@ -4,3 +4,4 @@ mod command;
 mod emit;
 mod inputs;
 mod models;
+mod placement;

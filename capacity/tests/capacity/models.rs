@@ -7,7 +7,7 @@ use trunkline_types::limits;
 /// Fixed constants, so that new measurements do not break the tests.
 const MEASURED: &str = include_str!("../measured.toml");
 
-fn plan(changes: &[String]) -> Plan {
+pub(crate) fn plan(changes: &[String]) -> Plan {
     let inputs = Inputs::read(DEFAULT_INPUTS.0, DEFAULT_INPUTS.1, changes).expect("inputs");
     let measured = Measured::read("measured.toml", MEASURED).expect("constants");
     Plan::new(&inputs, &measured, 1, 1)
@@ -69,12 +69,20 @@ fn trunkline_model_checks_additional_limits() {
         ("store outage without an index copy", "30.2 min"),
         // 0.2 + 723 /s × (5 ms + 7 × 786 µs)
         ("cores used in total", "7.8"),
-        // 55 TB ÷ 18 ÷ (150 MB/s ÷ 2 × 50 %)
-        ("time to refill a store", "22.6 h"),
-        // 3 × 0.001 × (27.3 + 2 × 30 min × 434,028 ÷ 2)
+        // 10,000,000,000 copies × (5 kB × 1.1 + 80 B) × 1.031 × 1.08
+        ("disk space per datacenter", "62.1 TB"),
+        // 62.1 TB ÷ 22 × 1.2
+        ("fullest store", "3.39 TB ≤ 3.4 TB"),
+        // 1.2 + 2 × 1.1
+        ("write amplification", "3.4"),
+        // 256 MiB ÷ 1,119 logs = 240 kB, in 10 ms + 1.6 ms
+        ("replay throughput per store", "20.7 MB/s"),
+        // 3.39 TB ÷ (150 MB/s ÷ 1.2 × 50 %)
+        ("time to refill a store", "15.1 h"),
+        // 3 × 0.001 × (27.2 + 2 × 30 min × 434,028 ÷ 2)
         ("lost at LOCAL", "0.156 /year ≤ 1,825,000 /year"),
-        // 723 /s × 1.5 × 22.4 ms × 2.54, plus the loss at LOCAL.
-        ("lost at NONE", "61.8 /year ≤ 1,825,000 /year"),
+        // 723 /s × 1.5 × 21.9 ms × 2.54, plus the loss at LOCAL.
+        ("lost at NONE", "60.5 /year ≤ 1,825,000 /year"),
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
     }
@@ -158,31 +166,30 @@ fn simulated_loss_matches_formulas() {
     assert!((year.loss_budget - 1_825_000.0).abs() < 1.0);
 }
 
-/// Each latency is a measurement at these round trips or slower ones, plus 44.3 ms for two commits on an HDD
+/// Each latency is a measurement at these round trips or slower ones, plus 43.3 ms for two commits on an HDD
 /// instead of an SSD. The wait for an ID is 16 ms shorter, because the stores are below the batch threshold.
 #[test]
 fn planned_latency_covers_measurements() {
     let plan = plan(&[]);
     for (name, expected) in [
-        ("push, measured round trips", "99.3 ms ≤ 500 ms"),
-        ("visible everywhere, measured round trips", "266 ms ≤ 1 s"),
+        ("push, measured round trips", "98.3 ms ≤ 500 ms"),
+        ("visible everywhere, measured round trips", "265 ms ≤ 1 s"),
         // 480 ms were measured.
-        ("visible everywhere, exercise round trips", "536 ms ≤ 1 s"),
-        ("push ORDERED, exercise round trips", "421 ms ≤ 500 ms"),
+        ("visible everywhere, exercise round trips", "535 ms ≤ 1 s"),
+        ("push ORDERED, exercise round trips", "420 ms ≤ 500 ms"),
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
     }
 }
 
-/// The upload takes 96 rounds of 4 chunks, replication takes 48 rounds of 8, and each disk write takes 1.33
-/// s.
+/// The upload takes 96 rounds of 4 chunks, replication takes 48 rounds of 8, and each disk write takes 0.8 s.
 #[test]
 fn largest_message_exceeds_freshness_target() {
     let plan = plan(&[]);
     for (name, expected) in [
-        ("upload of the largest message", "5.63 s"),
-        ("largest message visible, measured round trips", "12.8 s > 1 s"),
-        ("largest message visible, exercise round trips", "16.8 s > 1 s"),
+        ("upload of the largest message", "5 s"),
+        ("largest message visible, measured round trips", "11.6 s > 1 s"),
+        ("largest message visible, exercise round trips", "15.6 s > 1 s"),
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
     }
