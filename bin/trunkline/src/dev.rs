@@ -36,8 +36,6 @@ use crate::options::Options;
 use crate::signals::{Signals, hangups};
 use crate::startup_error::StartupError;
 
-/// Development stores are small, so they reclaim the disk space of trimmed messages frequently.
-const RECLAIM_INTERVAL: Duration = Duration::from_secs(5);
 const BASE_PORT: u16 = 7100;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -177,7 +175,6 @@ async fn terminal_closed(mut hangups: Signal, had_terminal: bool, logging: &Guar
 fn options(small_caches: bool, record_cache_bytes: ByteSize) -> Options {
     let mut options = Options { storage: trunkline_storage::Options::small(), ..Options::default() };
     options.message_store.record_cache_bytes = record_cache_bytes.max(RECENT_RECORDS_BYTES);
-    options.message_store.reclaim_interval = RECLAIM_INTERVAL;
     if small_caches {
         options.message_store.record_cache_bytes = SMALL_RECENT_RECORDS_BYTES;
         options.storage.block_cache = SMALL_BLOCK_CACHE;

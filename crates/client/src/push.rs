@@ -28,7 +28,7 @@ pub struct Pushed {
     /// At level `EVERYWHERE`, the datacenters that have the message on disk.
     pub datacenters: Vec<String>,
     /// True if a message with the same producer ID and sequence number was pushed before. `message_id` is
-    /// then the ID of that message.
+    /// then the ID of that message, or `None` if retention has removed that message and its ID is no longer known.
     pub duplicate: bool,
 }
 

@@ -48,7 +48,7 @@ pub use log::{AcceptResult, LogNo, LogState};
 pub use pending_payloads::{PendingPayloads, QuotaKey};
 pub use producers::{ProducerLimitError, ProducerTracker};
 pub use progress::{LogProgress, StoreProgress};
-pub use purge::{DurableEnds, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
+pub use purge::{DurableEnds, MergePlan, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
 pub use reports::Reporter;
 pub use rollover::LogRollover;
 pub use sizes::{SizeChunk, SizeTracker};

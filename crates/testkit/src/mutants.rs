@@ -5,7 +5,7 @@
 //! code is in the shipped binary.
 //!
 //! - `tamper`: intercepts and modifies a node's requests and responses.
-//! - `lying_disk`, `full_disk`: storage bugs.
+//! - `lying_disk`, `full_disk`, `short_scrub`: storage bugs.
 //! - `sessions`, `destroyed_disks`: bugs in handling the stores' reports.
 //! - `entries`, `duplicates`: bugs in proposing and applying Raft entries.
 //! - `streams`: bugs in appending, replicating and forwarding.
@@ -20,6 +20,7 @@ mod entries;
 mod full_disk;
 mod lying_disk;
 mod sessions;
+mod short_scrub;
 mod streams;
 mod tamper;
 
@@ -82,6 +83,8 @@ pub enum Mutant {
     DedupeByCoordinator,
     /// Deduplication state is dropped while a retry may still be unordered.
     ProducerForgottenTooEarly,
+    /// A trim also drops the deduplication state of its topic.
+    TrimForgetsProducers,
     /// A LOCAL push is acknowledged only after it has been ordered.
     LocalWaitsForOrder,
     /// A coordinator appends the records of a request in reverse order.
@@ -122,11 +125,15 @@ pub enum Mutant {
     RedriveReachesEveryone,
     /// A redriven message names the wrong instance of its subscription, so that subscription skips it too.
     RedriveSkippedByRecipient,
+    /// The source of an index copy ignores the receiver's cursors, and sends all history.
+    IndexCopiedFromTheStart,
+    /// A scrubbing pass ends after its first page, so most data is never verified.
+    ScrubEndsEarly,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 39] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -143,6 +150,7 @@ impl Mutant {
         Self::DedupeByHighWaterMark,
         Self::DedupeByCoordinator,
         Self::ProducerForgottenTooEarly,
+        Self::TrimForgetsProducers,
         Self::LocalWaitsForOrder,
         Self::AppendsOutOfOrder,
         Self::FailuresReportedAsNotStored,
@@ -163,6 +171,8 @@ impl Mutant {
         Self::FailedCommitOpensWindow,
         Self::RedriveReachesEveryone,
         Self::RedriveSkippedByRecipient,
+        Self::IndexCopiedFromTheStart,
+        Self::ScrubEndsEarly,
     ];
 
     /// Returns the human-readable name that `docs/internals/mutants.md` uses.
@@ -184,6 +194,7 @@ impl Mutant {
             Self::DedupeByHighWaterMark => "deduplicate by the highest sequence number",
             Self::DedupeByCoordinator => "deduplicate only within one coordinator",
             Self::ProducerForgottenTooEarly => "expire a producer too early",
+            Self::TrimForgetsProducers => "forget sequence numbers when their messages expire",
             Self::LocalWaitsForOrder => "delay LOCAL acks until the message is ordered",
             Self::AppendsOutOfOrder => "append a batch in reverse order",
             Self::FailuresReportedAsNotStored => "report every failed push as not stored",
@@ -204,6 +215,8 @@ impl Mutant {
             Self::FailedCommitOpensWindow => "keep delivering after a failed commit",
             Self::RedriveReachesEveryone => "deliver a redriven message to every subscription",
             Self::RedriveSkippedByRecipient => "skip a redriven message in its own subscription",
+            Self::IndexCopiedFromTheStart => "copy the whole index after an absence",
+            Self::ScrubEndsEarly => "end a scrubbing pass after its first page",
         }
     }
 }
@@ -262,11 +275,13 @@ impl MutantHooks {
             Mutant::RedriveSkippedByRecipient => Some(Arc::new(delivery::EditsRedrives(|provenance| {
                 Some(Provenance { subscription_instance: provenance.subscription_instance + 1, ..provenance })
             }))),
+            Mutant::IndexCopiedFromTheStart => Some(Arc::new(streams::IgnoresIndexCursors)),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             // These mutants either need one interceptor per node or change a different port.
             Mutant::ReplicateOnlyFromOrigin
             | Mutant::OneFixedRouteForReports
             | Mutant::DiskFullReportedAsNotStored
+            | Mutant::ScrubEndsEarly
             | Mutant::OldLogContinued
             | Mutant::OrderAtOneDatacenter
             | Mutant::EntryAppliedAsWritten
@@ -274,6 +289,7 @@ impl MutantHooks {
             | Mutant::DedupeByHighWaterMark
             | Mutant::DedupeByCoordinator
             | Mutant::ProducerForgottenTooEarly
+            | Mutant::TrimForgetsProducers
             | Mutant::ChangeVisibleAtOnce
             | Mutant::UnreadResponsesUncounted
             | Mutant::AgeByTheAgreedClock
@@ -316,6 +332,7 @@ impl PortHooks for MutantHooks {
             Mutant::DiskFullReportedAsNotStored if identity.role == Role::MessageStore => {
                 self.full.storage(identity.node, storage)
             }
+            Mutant::ScrubEndsEarly => Arc::new(short_scrub::DropsCursor(storage)),
             _ => storage,
         }
     }
@@ -330,6 +347,7 @@ impl PortHooks for MutantHooks {
             Mutant::DedupeByHighWaterMark => OrderingBug::Duplicates(Dedupe::HighWater),
             Mutant::DedupeByCoordinator => OrderingBug::Duplicates(Dedupe::ByCoordinator),
             Mutant::ProducerForgottenTooEarly => OrderingBug::Duplicates(Dedupe::Forgets),
+            Mutant::TrimForgetsProducers => OrderingBug::Duplicates(Dedupe::ForgetsAtTrim),
             _ => return consensus,
         };
         let contexts = lock(&self.contexts);

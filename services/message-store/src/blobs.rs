@@ -7,9 +7,6 @@
 //! **Invariant** (I1, I2): a record is written, and therefore acknowledged and reported, only when all chunks
 //! of its payload are durable.
 //!
-//! This component tracks which payloads exist. Its tasks move the chunks: [`upload`] receives a payload from a
-//! push server, [`fetch`] from another store, and [`serve`] sends it to pop servers and other stores.
-//!
 //! **Invariant** (I10): chunks are deleted only with their record, or if their record was never acknowledged
 //! here.
 

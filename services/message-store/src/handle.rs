@@ -15,7 +15,6 @@ use crate::read::input::{DescribeInput, ReadInput};
 use crate::repair::input::RepairInput;
 
 use crate::replication::input::ReplicationInput;
-use crate::retention::input::RetentionInput;
 use crate::sequencing::input::SequencingInput;
 use crate::stream_queue::{StreamRx, StreamTx, channel};
 
@@ -38,7 +37,6 @@ pub(crate) enum Input {
     Read(ReadInput),
     Repair(RepairInput),
     Replication(ReplicationInput),
-    Retention(RetentionInput),
     Sequencing(SequencingInput),
 }
 
@@ -60,7 +58,6 @@ impl_from!(
     Read(ReadInput),
     Repair(RepairInput),
     Replication(ReplicationInput),
-    Retention(RetentionInput),
     Sequencing(SequencingInput)
 );
 

@@ -22,6 +22,8 @@ pub(crate) struct Metrics {
     pub(crate) rejected: Counter,
     pub(crate) replicated_in: Counter,
     pub(crate) replicated_out_bytes: Counter,
+    pub(crate) index_rows_copied: Counter,
+    pub(crate) index_copies: Counter,
     pub(crate) wan_bytes: Counter,
     pub(crate) writes: Counter,
     pub(crate) written_bytes: Counter,
@@ -31,12 +33,12 @@ pub(crate) struct Metrics {
     pub(crate) lost: Counter,
     pub(crate) purged: Counter,
     pub(crate) skipped: Counter,
-    pub(crate) reclaimed_bytes: Counter,
     pub(crate) payloads_uploaded: Counter,
     pub(crate) payloads_replicated: Counter,
     pub(crate) payload_bytes: Counter,
     pub(crate) pushes_waiting: Gauge,
     pub(crate) logs_open: Gauge,
+    pub(crate) purge_pending: Gauge,
     pub(crate) recent_bytes: Gauge,
     pub(crate) recent_seconds: Gauge,
     pub(crate) unknown_topics: Gauge,
@@ -56,6 +58,8 @@ impl Metrics {
             ("records_rejected", "Records rejected before anything was written", &metrics.rejected),
             ("records_replicated", "Records replicated from other stores", &metrics.replicated_in),
             ("replication_bytes_sent", "Bytes of records sent to followers", &metrics.replicated_out_bytes),
+            ("index_rows_copied", "Index rows copied from other stores", &metrics.index_rows_copied),
+            ("index_copies", "Completed copies of an ordering group's index to this store", &metrics.index_copies),
             ("wan_bytes_sent", "Bytes of records sent to followers in other datacenters", &metrics.wan_bytes),
             ("writes", "Batches written to disk, each with at most one fsync", &metrics.writes),
             ("written_bytes", "Bytes of records written", &metrics.written_bytes),
@@ -74,7 +78,6 @@ impl Metrics {
                 "Records that this store did not copy, because they had already expired",
                 &metrics.skipped,
             ),
-            ("reclaimed_bytes", "Bytes of disk space reclaimed", &metrics.reclaimed_bytes),
             ("payloads_uploaded", "Large payloads uploaded to this store", &metrics.payloads_uploaded),
             (
                 "payloads_replicated",
@@ -93,6 +96,8 @@ impl Metrics {
             "Origin logs on this store whose end is not final yet",
             metrics.logs_open.clone(),
         );
+        let help = "Messages that have expired or belong to a deleted topic, and are waiting to be deleted from disk";
+        registry.register("purge_pending_messages", help, metrics.purge_pending.clone());
         registry.register("cache_bytes", "Bytes of records in the cache", metrics.recent_bytes.clone());
         registry.register(
             "cache_age_seconds",

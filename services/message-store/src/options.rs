@@ -19,10 +19,10 @@ pub struct Options {
     /// The maximum number of concurrent disk reads of records that have left the cache. Default: 32. Minimum:
     /// 1.
     pub disk_reads_max: usize,
-    /// The minimum time between two passes that free the disk space of deleted records. Default: 10 minutes.
-    /// Minimum: 1 second.
+    /// The time in which a background pass verifies all stored data, and repairs it from other replicas. A pass reads at
+    /// least 1 MiB per second, so a small store finishes early. Default: 14 days. Minimum: 1 second.
     #[serde(with = "humantime_serde")]
-    pub reclaim_interval: Duration,
+    pub scrub_interval: Duration,
     /// The maximum number of topics for which this store exports metrics with a `topic` label. Half of them are the
     /// busiest topics, and the rest are the largest. With 0, no metric names a topic. Default: 250.
     pub metrics_topics_max: usize,
@@ -34,7 +34,7 @@ impl Default for Options {
             record_cache_bytes: ByteSize(RECENT_RECORDS_BYTES_DEFAULT as u64),
             catch_up_bytes: ByteSize::mib(4),
             disk_reads_max: 32,
-            reclaim_interval: Duration::from_secs(600),
+            scrub_interval: Duration::from_secs(14 * 24 * 3_600),
             metrics_topics_max: 250,
         }
     }
@@ -52,8 +52,8 @@ impl Options {
         if self.disk_reads_max == 0 {
             return Err("disk-reads-max must be at least 1".to_owned());
         }
-        if self.reclaim_interval < Duration::from_secs(1) {
-            return Err("reclaim-interval must be at least 1s".to_owned());
+        if self.scrub_interval < Duration::from_secs(1) {
+            return Err("scrub-interval must be at least 1s".to_owned());
         }
         Ok(())
     }

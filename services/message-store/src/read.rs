@@ -130,6 +130,9 @@ impl Readers {
                 drop(reply.send(lookup::locate_message(store, topic, id)))
             }
             ReadInput::FindTopic { request, reply } => drop(reply.send(lookup::find_topic(store, &request))),
+            ReadInput::IsSequenced { topic, key, reply } => {
+                lookup::is_sequenced(store, topic, key, is_copying, reply)
+            }
             ReadInput::Earliest { topic, reply } => drop(reply.send(lookup::earliest(store, topic))),
             ReadInput::DeclaredLostBelow { topic, reply } => {
                 let _ = reply.send(lookup::declared_lost_below(store, topic));

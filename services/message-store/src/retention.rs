@@ -1,8 +1,9 @@
 //! Applies retention on this store. The ordering groups decide what expires, and commit it as trims.
 //!
 //! - [`sizes`] measures the topics, for statistics and so that their groups can trim them to a retention size.
-//! - [`purge`] deletes trimmed and discarded records from disk, and reclaims the space.
+//! - [`purge`] deletes trimmed and discarded records from disk, with their index rows.
+//! - `merge` then merges the rows of `orders` that describe those records.
 
-pub(crate) mod input;
+mod merge;
 pub(crate) mod purge;
 pub(crate) mod sizes;

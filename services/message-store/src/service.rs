@@ -10,8 +10,9 @@ use trunkline_wire::internal::{
     AppendRequest, AppendResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
     DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse,
     ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse, ReadsRequest, ReadsResponse,
-    ReplicateRequest, ReplicateResponse, ResolveRequest, ResolveResponse, StoreFindTimeRequest,
-    StoreFindTimeResponse, StoreFindTopicRequest, StoreFindTopicResponse, UploadRequest, UploadResponse,
+    ReplicateRequest, ReplicateResponse, ResolveRequest, ResolveResponse, StartScrubRequest,
+    StartScrubResponse, StoreFindTimeRequest, StoreFindTimeResponse, StoreFindTopicRequest,
+    StoreFindTopicResponse, UploadRequest, UploadResponse,
 };
 
 use crate::disk::rows;
@@ -31,7 +32,7 @@ struct Server {
     rpc: RpcContext,
 }
 
-/// The RPCs that push and pop servers call.
+/// The RPCs that push and pop servers and the admin listener call.
 impl StoreService for Server {
     type Error = StoreError;
 
@@ -93,7 +94,7 @@ impl StoreService for Server {
         match self.rpc.locate(log).await? {
             Some(location) => {
                 let earliest = self.rpc.repairer.earliest(TopicId(request.topic_id)).await;
-                cold::resolve(&*self.rpc.storage, &request, location, earliest).await
+                cold::resolve(&*self.rpc.storage, &self.rpc.handle, &request, location, earliest).await
             }
             None => Ok(ResolveResponse::default()),
         }
@@ -129,6 +130,16 @@ impl StoreService for Server {
     ) -> Result<DescribeTopicsResponse, StoreError> {
         self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
         describe::serve(&self.rpc, &request.queries).await
+    }
+
+    async fn start_scrub(
+        &self,
+        _: CallContext,
+        request: StartScrubRequest,
+    ) -> Result<StartScrubResponse, StoreError> {
+        self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
+        let pass = self.rpc.scrubber.start_pass(request.bytes_per_second).await;
+        Ok(StartScrubResponse { pass: pass.map_err(StoreError::WriteFailed)? })
     }
 }
 

@@ -209,6 +209,7 @@ impl StoreState {
     /// Removes a closed and complete log. No component may refer to it any more.
     pub(crate) fn forget(&mut self, log: LogNo) {
         self.grown.remove(&log);
+        self.batcher.forget(log);
         self.catalog.logs_mut().forget(log);
     }
 }

@@ -24,7 +24,7 @@ use crate::blobs::Blobs;
 use crate::blobs::chunks::ChunkDisk;
 use crate::blobs::fetch::PayloadFetcher;
 use crate::catchup::CatchUp;
-use crate::catchup::progress::{CatchUpLog, Sample};
+use crate::catchup::progress::CatchUpLog;
 use crate::disk::loader::{LoadPurpose, LoadResult};
 use crate::disk::recover::Recovered;
 use crate::disk::write_batcher::BatchCompletion;
@@ -132,7 +132,7 @@ impl Worker {
             blobs: Blobs::new(ctx.clone(), metrics.clone(), fetcher, unsequenced),
             catch_up: CatchUp::new(ctx.clone(), handle.clone(), storage.clone(), diverged, metrics.clone()),
             catch_up_log: CatchUpLog::default(),
-            purger: Purger::new(ctx.clone(), handle, metrics.clone(), storage, options.reclaim_interval),
+            purger: Purger::new(metrics.clone()),
             sizes: TopicSizes::new(&mut store, init.usage),
             store,
             flush_timer: FlushTimer::new(ctx.batching.clone()),
@@ -227,7 +227,6 @@ impl Worker {
             }
             Input::Repair(input) => repair::on_input(store, input),
             Input::Replication(input) => self.replication.on_input(store, blobs, input),
-            Input::Retention(input) => self.purger.on_input(input),
             Input::Sequencing(input) => self.sequencer.on_input(store, input),
         }
         self.route_effects();
@@ -247,7 +246,6 @@ impl Worker {
         }
         self.store.publish(completion.settled);
         self.route_effects();
-        self.purger.schedule_merges(completion.merged);
         for (log, reply) in completion.rewritten {
             if let Some(log) = self.store.catalog.logs().find(&log) {
                 self.store.mark_grown(log); // Followers may wait for the repaired record.
@@ -271,11 +269,8 @@ impl Worker {
             }
             LoadResult::PurgePage(page) => self.purger.purge_page(store, &page),
             LoadResult::Discarded(page) => self.purger.purge_discarded(store, page),
+            LoadResult::MergePage(page) => self.purger.merge_page(store, &page, self.catch_up.index_version()),
             LoadResult::OrderedRuns { log, orders, purpose } => match purpose {
-                LoadPurpose::Prefix { index_version } => {
-                    let is_current = self.catch_up.index_version() == Some(index_version);
-                    self.purger.merge_prefix(store, log, &orders, is_current);
-                }
                 LoadPurpose::Skip { until } => self.replication.skip(store, &self.blobs, log, until, &orders),
                 LoadPurpose::Payload { seq } => self.blobs.on_fetch_failed(store, log, seq, &orders),
                 LoadPurpose::Serve(read) => self.replication.on_record_missing(store, read, &orders),
@@ -421,29 +416,13 @@ impl Worker {
         self.replication.retry_skips(&mut self.store);
         self.sizes.each_second(&mut self.store);
         self.route_effects();
-        self.purger.retry_deferred();
-        self.purger.reclaim_space();
+        self.purger.each_second(&self.store);
         self.publish();
-        self.log_catch_up();
-    }
-
-    fn log_catch_up(&mut self) {
-        let status = self.stats.status();
-        let store = status.store.unwrap_or_default();
-        let connected = status.replication.iter().filter(|source| source.connected);
-        let sample = Sample {
-            missing: store.records_missing.max(connected.map(|source| source.records_behind).sum()),
-            missing_on_connect: self.replication.take_missing_on_connect(),
-            copied: self.metrics.replicated_in.get(),
-            indexes_copying: store.indexes_copying,
-        };
-        self.catch_up_log.update(self.store.now(), sample);
     }
 
     fn publish(&mut self) {
-        let replication = self.replication.status(&self.store);
-        let is_copying = |group| self.catch_up.is_copying(group);
-        publish::publish(&self.store, replication, is_copying, &self.stats, &self.metrics);
+        let Self { store, replication, catch_up, catch_up_log, .. } = self;
+        publish::publish(store, replication, catch_up, catch_up_log, &self.stats, &self.metrics);
     }
 
     /// Adopts a new version of the cluster map.

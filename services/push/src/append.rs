@@ -140,6 +140,7 @@ pub(crate) enum AppendOutcome {
     /// The record got this ID. `MessageId(0)` means that it was discarded because the topic was deleted.
     Ordered(MessageId),
     /// The record is a duplicate of the message with this ID. `None` means that the ID must be requested from replicas.
+    /// The ID is 0 if that message has expired and its ID is no longer known.
     Duplicate(Option<MessageId>),
     /// The record is durable in every datacenter. Holds their names.
     Everywhere(Vec<String>),

@@ -28,7 +28,8 @@ const POLLS_MAX: usize = 256;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RecordStatus {
     /// Set once the record is sequenced: its ID or, for a duplicate, the ID of the original. 0 means that the
-    /// topic was deleted, in which case the replica may have forgotten an earlier ID.
+    /// topic was deleted, in which case the replica may have forgotten an earlier ID. For a duplicate, 0 means that
+    /// the original has expired.
     pub(crate) sequenced: Option<MessageId>,
     pub(crate) duplicate: bool,
     /// The record's log was closed before the record's sequence.
@@ -53,8 +54,8 @@ impl RecordStatus {
             let datacenters = if response.duplicate { &mut self.original_on_disk } else { &mut self.on_disk };
             datacenters.insert(datacenter);
         }
-        // Ignore a duplicate's ID if this replica does not know the original message.
-        if response.sequenced && (!response.duplicate || response.message_id > 0) {
+        // Ignore a duplicate if this replica knows neither the ID of the original message nor that it has expired.
+        if response.sequenced && (!response.duplicate || response.message_id > 0 || response.expired) {
             self.sequenced = self.sequenced.max(Some(MessageId(response.message_id)));
         }
         self.never_stored |= response.beyond_end;
@@ -151,7 +152,7 @@ fn outcomes(status: &RecordStatus, level: AckLevel, datacenters: usize) -> Optio
     let id = status.sequenced?;
     let ordered =
         if status.duplicate { AppendOutcome::Duplicate(Some(id)) } else { AppendOutcome::Ordered(id) };
-    if id.0 == 0 || level <= AckLevel::Ordered {
+    if (id.0 == 0 && !status.duplicate) || level <= AckLevel::Ordered {
         return Some(vec![ordered]);
     }
     // A message is trimmed only after it has reached every datacenter.
@@ -194,7 +195,8 @@ mod tests {
     #[test]
     fn expired_message_satisfies_every_level() {
         let trimmed = ResolveResponse { sequenced: true, message_id: 7, expired: true, ..Default::default() };
-        for response in [trimmed, ResolveResponse { duplicate: true, ..trimmed }] {
+        let duplicate = ResolveResponse { duplicate: true, ..trimmed };
+        for response in [trimmed, duplicate, ResolveResponse { message_id: 0, ..duplicate }] {
             let mut status = RecordStatus::default();
             status.merge("nyc".into(), &response);
             let reached = outcomes(&status, AckLevel::Everywhere, 3);

@@ -107,6 +107,7 @@ impl Load {
         }
         let process = cluster.clients().process();
         let mut tasks = vec![process.spawn("deleter", ephemeral::delete(shared.clone())).abort_on_drop()];
+        tasks.push(process.spawn("brief-producer", ephemeral::retry(shared.clone())).abort_on_drop());
         for subscriber in &plan.subscribers {
             let (shared, plan) = (shared.clone(), subscriber.clone());
             let task = if plan.by_stream {

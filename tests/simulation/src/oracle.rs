@@ -21,7 +21,7 @@ use trunkline_wire::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
 pub use access::{AccessCall, AccessHistory, Decision, Tenant};
 pub use deletions::{Deletion, Deletions, TopicUse};
 pub use disks::{Copies, Disks};
-pub use ephemeral::{EphemeralPush, EphemeralTopics};
+pub use ephemeral::{EphemeralPush, EphemeralRetry, EphemeralTopics};
 pub use record::{
     Acked, Deployment, Era, Fault, KeyHold, LivenessResult, MessageNumber, Mode, PUBLISHER_ABORTED,
     PushAttempt, PushOutcome, ReportedPosition, ResolvedReceipt, RestoreOutcome, RewoundSubscription,

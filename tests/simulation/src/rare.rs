@@ -40,6 +40,8 @@ pub enum RareState {
     TopicDeletedInUse,
     /// A duplicate that was pushed through another datacenter got no ID.
     DuplicateElsewhere,
+    /// A retry was reported as a duplicate after its original was purged.
+    DuplicateOfExpired,
     /// A message was moved to the dead-letter topic.
     DeadLetter,
     /// A large payload was pushed and fetched in chunks.
@@ -58,7 +60,7 @@ pub enum RareState {
 
 impl RareState {
     /// All rare states.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::RelaySwitched,
         Self::IndexCopied,
         Self::DeadOriginFinished,
@@ -71,6 +73,7 @@ impl RareState {
         Self::TrimmedRecordsSkipped,
         Self::TopicDeletedInUse,
         Self::DuplicateElsewhere,
+        Self::DuplicateOfExpired,
         Self::DeadLetter,
         Self::LargeFetched,
         Self::SeekWhilePopping,
@@ -95,6 +98,7 @@ impl RareState {
             Self::TrimmedRecordsSkipped => "trimmed records skipped after downtime",
             Self::TopicDeletedInUse => "topic deleted during pushes",
             Self::DuplicateElsewhere => "duplicate detected across datacenters",
+            Self::DuplicateOfExpired => "retry of an expired message deduplicated",
             Self::DeadLetter => "message dead-lettered",
             Self::LargeFetched => "payload pushed and fetched in chunks",
             Self::SeekWhilePopping => "seek during pops",
@@ -149,7 +153,11 @@ impl RareStates {
                 (event.number("in_flight") > 0).then_some(RareState::LeaderChangedInFlight)
             }
             "a log's source has changed" => classify_source_change(event, cluster),
-            "the index was copied" => Some(RareState::IndexCopied),
+            "the index was copied" => {
+                let copy = (event.at, event.node.clone(), event.number("repeated"));
+                oracle.with(|record| record.index_copies.push(copy));
+                Some(RareState::IndexCopied)
+            }
             "acquired the subscription" => {
                 has_outstanding(event, oracle).then_some(RareState::DispatcherMoved)
             }
@@ -186,6 +194,8 @@ impl RareStates {
         self.count((!record.ephemeral.expired.is_empty()).then_some(RareState::Expired));
         self.count((!record.deletions.returned.is_empty()).then_some(RareState::TopicDeletedInUse));
         self.count(has_duplicate_elsewhere(record).then_some(RareState::DuplicateElsewhere));
+        let has_late_retry = record.ephemeral.retries.iter().any(|retry| retry.duplicate && retry.id == 0);
+        self.count(has_late_retry.then_some(RareState::DuplicateOfExpired));
         let has_dead_letter =
             record.subscriptions.values().any(|subscription| !subscription.dead_letters.is_empty());
         self.count(has_dead_letter.then_some(RareState::DeadLetter));

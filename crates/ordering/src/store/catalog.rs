@@ -21,7 +21,7 @@ use super::events::{EntryEvents, InconsistentEvent, OrderEvent};
 use super::log::{LogNo, LogState};
 use super::producers::ProducerTracker;
 use super::progress::StoreProgress;
-use super::purge::{PurgeBatch, PurgePlan, TRIMMED_TOPIC};
+use super::purge::{MergePlan, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
 use super::topic::{IndexRun, TopicIndex};
 use crate::group::OrderedRun;
 
@@ -473,6 +473,51 @@ impl Catalog {
             plan.next_page(runs, all, |snapshot, log, end| self.logs.was_durable(snapshot, log, end));
         self.topics.record_purged(plan.topic, purged_below, page.whole_topic);
         Some(page)
+    }
+
+    /// Returns the number of the topic's messages that may be deleted from disk, and have not been deleted yet.
+    pub fn unpurged_messages(&self, id: TopicId) -> u64 {
+        let Some(topic) = self.topics.get(id) else { return 0 };
+        let is_whole = topic.may_purge_whole(self.groups.durable_everywhere_of(id));
+        let until = if is_whole { topic.staged_next } else { topic.earliest() };
+        until.saturating_since(topic.purged_below)
+    }
+
+    /// Decides which rows of a log's ordered runs are merged, because their records are trimmed.
+    ///
+    /// `orders` and `markers` are as for [`Catalog::trimmed_until`], but `orders` may have gaps. `kept_until` holds the
+    /// IDs that earlier plans have returned in [`MergePlan::kept`], by first sequence.
+    ///
+    /// A run of duplicates answers their receipts. It is kept until a later message of its topic is trimmed, so a
+    /// merged duplicate always has a trimmed original.
+    pub fn plan_merge(
+        &self,
+        orders: &[(Sequence, OrderedRun)],
+        markers: &BTreeMap<Sequence, Discarded>,
+        kept_until: &BTreeMap<Sequence, MessageId>,
+    ) -> MergePlan {
+        let mut plan = MergePlan::default();
+        // The end of the previous row, if that row is trimmed.
+        let mut trimmed_end = None;
+        for (at, &(seq, run)) in orders.iter().enumerate() {
+            let mut is_trimmed = self.trimmed_count(&run, markers.get(&seq)) == run.count;
+            if run.is_duplicate()
+                && let Some(topic) = self.topics.get(run.topic)
+                && !topic.may_purge_whole(self.groups.durable_everywhere_of(run.topic))
+            {
+                let until = kept_until.get(&seq);
+                plan.kept.extend(until.is_none().then_some((seq, run, topic.staged_next)));
+                is_trimmed &= until.is_some_and(|until| *until < topic.earliest());
+            }
+            if is_trimmed && trimmed_end == Some(seq) {
+                match plan.merged.last_mut() {
+                    Some(rows) if rows.end == at => rows.end += 1,
+                    _ => plan.merged.push(at - 1..at + 1),
+                }
+            }
+            trimmed_end = is_trimmed.then_some(seq + run.count);
+        }
+        plan
     }
 
     /// Returns the sequence of the first record of an origin log, at or after `from`, that must still be kept. A

@@ -122,6 +122,11 @@ impl ProducerTracker {
         self.get(topic, producer).map(|state| &state.sequenced)
     }
 
+    /// Returns the tracked producers of `topic`, each with its producer sequence numbers that have message IDs.
+    pub fn of_topic(&self, topic: TopicId) -> impl Iterator<Item = (ProducerId, &IntervalSet)> + '_ {
+        self.topics.get(&topic).into_iter().flatten().map(|(producer, state)| (*producer, &state.sequenced))
+    }
+
     /// Drops the producer sequence numbers that have message IDs, because the group has forgotten the producer.
     /// Numbers that are still waiting for an ID are kept.
     pub(super) fn forget(&mut self, topic: TopicId, producer: &ProducerId) {

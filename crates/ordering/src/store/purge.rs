@@ -11,6 +11,7 @@ use trunkline_types::{MessageId, Sequence, TopicId};
 
 use super::log::LogNo;
 use super::topic::{IndexRun, TopicIndex};
+use crate::group::OrderedRun;
 
 /// The topic ID that a store's database rows use for records that have been deleted from disk. The rows still cover
 /// those records' sequences, but no longer name their real topic.
@@ -42,7 +43,8 @@ pub struct PurgePlan {
     pub topic: TopicId,
     /// The message ID from which the driver must read the topic's index.
     pub from: MessageId,
-    until: MessageId,
+    /// The first message ID that must stay. The driver need not read index runs from there on.
+    pub until: MessageId,
     whole_topic: bool,
     snapshot: DurableEnds,
 }
@@ -62,6 +64,17 @@ pub struct PurgeBatch {
     pub must_retry: bool,
     /// Whether the topic is deleted and this page removes the last of it.
     pub whole_topic: bool,
+}
+
+/// The changes to some rows of a log's ordered runs, from [`Catalog::plan_merge`](super::Catalog::plan_merge).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MergePlan {
+    /// Ranges of at least two adjacent rows, as indexes into the given rows. Each range must be replaced with one row
+    /// of [`TRIMMED_TOPIC`].
+    pub merged: Vec<Range<usize>>,
+    /// Runs of duplicates with their first sequence, and the message ID until whose trim they are kept. The driver
+    /// must save that ID, and plan again after the trim.
+    pub kept: Vec<(Sequence, OrderedRun, MessageId)>,
 }
 
 impl PurgePlan {

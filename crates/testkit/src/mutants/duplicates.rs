@@ -18,6 +18,8 @@ pub(super) enum Dedupe {
     ByCoordinator,
     /// Producers are forgotten after a fixed number of entries, even if a store still has an unordered retry.
     Forgets,
+    /// Each trim of a topic forgets its producers.
+    ForgetsAtTrim,
 }
 
 impl Dedupe {
@@ -71,6 +73,10 @@ impl Dedupe {
         match self {
             Self::ByCoordinator => vec![with_salted_producer(run, producer_seq, origin.0)],
             Self::Forgets => vec![with_salted_producer(run, producer_seq, index / FORGOTTEN_AFTER)],
+            Self::ForgetsAtTrim => {
+                let trimmed = state.topics().get(run.topic).map_or(0, |topic| topic.earliest_id.0 - 1);
+                vec![with_salted_producer(run, producer_seq, trimmed)]
+            }
             Self::HighWater => {
                 let number = state.producers().number(run.topic, &producer_seq.producer);
                 let producer = number.and_then(|number| state.producers().get(run.topic, number));

@@ -106,7 +106,7 @@ impl ChunkWriter {
 
     pub(crate) fn push(&mut self, bytes: Bytes) {
         let mut batch = Batch::new();
-        // Write the pending marker with every chunk, because a later chunk may reach the disk first.
+        // Write the pending marker with every chunk, because the pacing may submit a later chunk first.
         batch.put(keys::META, keys::pending_payload_key(self.payload), Bytes::new());
         batch.put(keys::CHUNKS, keys::chunk_key(self.payload, self.next), bytes);
         self.next += 1;

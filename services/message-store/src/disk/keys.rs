@@ -9,7 +9,7 @@ mod meta;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
-use trunkline_ordering::store::{Discarded, IndexRun, LogNo, Run, SizeChunk};
+use trunkline_ordering::store::{Discarded, IndexRun, LogNo, Run, SizeChunk, TRIMMED_TOPIC};
 use trunkline_ports::ColumnFamily;
 use trunkline_ports::storage::AccessPattern;
 use trunkline_types::{
@@ -33,16 +33,23 @@ pub(crate) const LOGS: ColumnFamily = ColumnFamily::new("logs");
 /// Log ID → (log number, end). Contains only logs that are closed and complete.
 pub(crate) const CLOSED: ColumnFamily = ColumnFamily::new("closed");
 /// (log number, first sequence) → the runs of one write batch. Gives the topics and producers of records
-/// without reading them.
+/// without reading them. Rows are deleted in bulk after their records are sequenced.
 pub(crate) const RUNS: ColumnFamily = ColumnFamily::new("runs").with_access(BY_SEQUENCE);
 /// (topic, first ID) → (log number, first sequence, count). The topic is the key prefix, so lookups skip
 /// files without rows of that topic.
 pub(crate) const INDEX: ColumnFamily = ColumnFamily::new("index").with_prefix(8);
 /// (log number, first sequence) → (topic, first ID, count). Runs of duplicates also have their first
-/// deduplication key.
+/// deduplication key, and later the ID until whose trim they are kept. Adjacent trimmed runs are merged.
 pub(crate) const ORDERS: ColumnFamily = ColumnFamily::new("orders").with_access(BY_SEQUENCE);
-/// (topic, producer, first sequence number) → (first ID, count).
+/// (topic, producer, first sequence number, first ID) → (first ID, count). Gives the original of a duplicate.
+/// The ID is part of the key because a forgotten producer can use its sequence numbers again, and the trim of the old
+/// messages must not delete the new rows.
 pub(crate) const SEQUENCES: ColumnFamily = ColumnFamily::new("sequences");
+/// (topic, first ID) → (producer, first sequence number, count). Finds the rows of [`SEQUENCES`] by ID, so that they
+/// can be trimmed with their messages. Also has the rows of forgotten producers until then.
+pub(crate) const SEQUENCE_IDS: ColumnFamily = ColumnFamily::new("sequence-ids");
+/// [`MergeMarker`] → nothing. The parts of [`ORDERS`] that may have rows to merge.
+pub(crate) const MERGES: ColumnFamily = ColumnFamily::new("merges");
 /// (topic, producer) → the ranges of its sequence numbers that have IDs.
 pub(crate) const PRODUCERS: ColumnFamily =
     ColumnFamily::new("producers").with_access(AccessPattern::ReadAtStart);
@@ -68,8 +75,25 @@ pub(crate) const META: ColumnFamily = ColumnFamily::new("meta");
 
 /// All column families of a message store. Open the storage that is passed to [`crate::start`] with these.
 pub const COLUMN_FAMILIES: &[ColumnFamily] = &[
-    RECORDS, LOGS, CLOSED, RUNS, INDEX, ORDERS, SEQUENCES, PRODUCERS, TOPICS, MARKS, TIMES, TRIMS, DISCARDED,
-    SIZES, META, PAYLOADS, CHUNKS,
+    RECORDS,
+    LOGS,
+    CLOSED,
+    RUNS,
+    INDEX,
+    ORDERS,
+    SEQUENCES,
+    PRODUCERS,
+    TOPICS,
+    MARKS,
+    TIMES,
+    TRIMS,
+    DISCARDED,
+    SIZES,
+    META,
+    PAYLOADS,
+    CHUNKS,
+    SEQUENCE_IDS,
+    MERGES,
 ];
 
 /// Returns the key of a sequence in a log, for the column families that are keyed by both.
@@ -89,10 +113,6 @@ pub(crate) fn log_end_key(log: LogNo) -> Bytes {
 
 pub(crate) fn log_key(log: LogNo) -> Bytes {
     Bytes::copy_from_slice(&log.0.to_be_bytes())
-}
-
-pub(crate) fn decode_log_key(key: &[u8]) -> Option<LogNo> {
-    FieldReader(key).u32().map(LogNo)
 }
 
 pub(crate) fn topic_key(topic: TopicId) -> Bytes {
@@ -148,6 +168,63 @@ pub(crate) fn decode_sequence_key(key: &[u8]) -> Option<(TopicId, ProducerSeq)> 
     Some((topic, ProducerSeq { producer, sequence: key.u64()? }))
 }
 
+/// Consecutive producer sequence numbers that have consecutive message IDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SequenceRow {
+    pub(crate) first: ProducerSeq,
+    pub(crate) first_id: MessageId,
+    pub(crate) count: u64,
+}
+
+impl SequenceRow {
+    /// Returns the key in [`SEQUENCES`].
+    pub(crate) fn key(&self, topic: TopicId) -> Bytes {
+        [&sequence_key(topic, &self.first)[..], &self.first_id.0.to_be_bytes()].concat().into()
+    }
+
+    /// Returns the value in [`SEQUENCE_IDS`].
+    pub(crate) fn id_value(&self) -> Bytes {
+        encode(&(self.first, self.count))
+    }
+
+    /// Decodes a row of [`SEQUENCE_IDS`].
+    pub(crate) fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
+        let first_id = MessageId(FieldReader(key.get(8..)?).number()?);
+        let (first, count) = decode(value)?;
+        (count <= NUMBER_MAX).then_some(Self { first, first_id, count })
+    }
+}
+
+/// A request to merge the rows of [`ORDERS`] that start in one block of a log's sequences.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MergeMarker {
+    /// The message after whose trim the merge is due. A marker that is due now has [`Self::DUE`].
+    pub(crate) after: (TopicId, MessageId),
+    pub(crate) log: LogNo,
+    /// The first sequence of the block.
+    pub(crate) block: Sequence,
+}
+
+impl MergeMarker {
+    /// The number of sequences in a block.
+    pub(crate) const BLOCK: u64 = 256;
+    pub(crate) const DUE: (TopicId, MessageId) = (TRIMMED_TOPIC, MessageId(0));
+
+    /// Returns a marker that is due now, for the row that starts at `seq`.
+    pub(crate) fn due(log: LogNo, seq: Sequence) -> Self {
+        Self { after: Self::DUE, log, block: Sequence(seq.0 - seq.0 % Self::BLOCK) }
+    }
+
+    pub(crate) fn key(&self) -> Bytes {
+        [id_key(self.after.0, self.after.1), record_key(self.log, self.block)].concat().into()
+    }
+
+    pub(crate) fn decode(key: &[u8]) -> Option<Self> {
+        let (log, block) = decode_record_key(key.get(16..)?)?;
+        Some(Self { after: decode_id_key(key)?, log, block })
+    }
+}
+
 /// Returns the exclusive upper bound of the keys that start with `topic`.
 pub(crate) fn topic_end_key(topic: TopicId) -> Bytes {
     topic_key(TopicId(topic.0.saturating_add(1)))
@@ -178,6 +255,14 @@ pub(crate) fn log_id_key(log: &LogId) -> Bytes {
         (bucket.0.to_be_bytes(), node.0.to_be_bytes(), incarnation.counter.to_be_bytes());
     let (random, ordinal) = (incarnation.random.to_be_bytes(), ordinal.0.to_be_bytes());
     [&bucket[..], &node, &counter, &random, &[lane.0], &ordinal].concat().into()
+}
+
+pub(crate) fn decode_log_id_key(key: &[u8]) -> Option<LogId> {
+    let mut key = FieldReader(key);
+    let (bucket, node) = (Bucket(key.u16()?), NodeId(key.u64()?));
+    let incarnation = Incarnation { counter: key.u32()?, random: key.u64()? };
+    let [lane] = key.take()?;
+    Some(LogId { bucket, node, incarnation, lane: Lane(lane), ordinal: Ordinal(key.u32()?) })
 }
 
 pub(crate) fn closed_value(log: LogNo, end: Sequence) -> Bytes {
@@ -228,6 +313,16 @@ pub(crate) fn decode_ordered_run(value: &[u8]) -> Option<OrderedRun> {
         None => None,
     };
     Some(OrderedRun { topic, first_id: MessageId(first_id), count, producer_seq })
+}
+
+/// Encodes a run of duplicates that is kept until the message `until` of its topic is trimmed.
+pub(crate) fn kept_duplicates_value(run: &OrderedRun, until: MessageId) -> Bytes {
+    [&order_value(run)[..], &until.0.to_be_bytes()].concat().into()
+}
+
+/// Returns the ID in a [`kept_duplicates_value`], or `None` for any other row of [`ORDERS`].
+pub(crate) fn decode_kept_until(value: &[u8]) -> Option<MessageId> {
+    FieldReader(value.get(48..)?).u64().map(MessageId)
 }
 
 pub(crate) fn pair_value(a: u64, b: u64) -> Bytes {
@@ -378,6 +473,19 @@ mod tests {
         let key = sequence_key(TopicId(3), &dedup_key);
         assert_eq!(key[..], [&[0, 0, 0, 0, 0, 0, 0, 3][..], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 9]].concat());
         assert_eq!(decode_sequence_key(&key), Some((TopicId(3), dedup_key)));
+        let row = SequenceRow { first: dedup_key, first_id: MessageId(5), count: 2 };
+        assert_eq!(row.key(TopicId(3))[..], [&key[..], &[0, 0, 0, 0, 0, 0, 0, 5]].concat());
+        assert_eq!(row.id_value()[..], [&[7; 16][..], &[9, 2]].concat());
+        assert_eq!(SequenceRow::decode(&id_key(TopicId(3), MessageId(5)), &row.id_value()), Some(row));
+        let kept = kept_duplicates_value(&duplicates, MessageId(6));
+        assert_eq!(
+            (decode_ordered_run(&kept), decode_kept_until(&kept)),
+            (Some(duplicates), Some(MessageId(6)))
+        );
+        assert_eq!(decode_kept_until(&order_value(&duplicates)), None);
+        let marker = MergeMarker::due(LogNo(1), Sequence(300));
+        assert_eq!(marker.key()[..], [&[0; 16][..], &[0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, 0]].concat());
+        assert_eq!(MergeMarker::decode(&marker.key()), Some(marker));
         assert_eq!(producer_key(TopicId(3), &dedup_key.producer)[..], key[..24]);
         assert_eq!(decode_producer_key(&key[..24]), Some((TopicId(3), dedup_key.producer)));
         let sequences: IntervalSet = [1..300, 301..302].into_iter().collect();

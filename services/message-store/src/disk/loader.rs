@@ -10,18 +10,21 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use tokio::sync::oneshot;
 use trunkline_ordering::store::{Discarded, DurableEnds, IndexRun, LogNo, PurgePlan, Run, SizeChunk};
 use trunkline_ports::{ScanLimit, Storage, StorageError};
 use trunkline_types::{MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::internal::Record;
 
-use crate::disk::keys::{self, PayloadNo};
+use crate::disk::keys::{self, MergeMarker, PayloadNo, SequenceRow};
 use crate::disk::payloads;
 use crate::disk::rows::{self, OrderedRuns, ROWS_MAX};
 
 const LOADS_MAX: usize = 32;
 /// The maximum number of record bytes per read when measuring a topic.
 const SIZES_BYTES: usize = 1 << 20;
+/// The approximate maximum number of rows in a [`MergePage`].
+const MERGE_ROWS_MAX: usize = 32 * ROWS_MAX;
 
 /// The rows needed to purge the next part of a topic.
 #[derive(Debug)]
@@ -34,6 +37,21 @@ pub(crate) struct PurgePage {
     /// The first ID of the commit time row that covers the first run. Earlier time rows can be deleted.
     pub(crate) times_from: MessageId,
     pub(crate) payloads: PayloadNumbers,
+    /// The producer sequence numbers of the messages in `runs`.
+    pub(crate) sequences: Vec<SequenceRow>,
+    /// The merges that wait for the trim of a message in `runs`, or of an earlier one.
+    pub(crate) merges: Vec<MergeMarker>,
+}
+
+/// The ordered runs around the first merge markers that are due.
+#[derive(Debug, Default)]
+pub(crate) struct MergePage {
+    /// The runs of each log, in ascending order. There may be gaps between them.
+    pub(crate) logs: BTreeMap<LogNo, OrderedRuns>,
+    /// The last marker that `logs` covers, or `None` if no marker is due.
+    pub(crate) last: Option<MergeMarker>,
+    /// Whether more markers may be due.
+    pub(crate) more: bool,
 }
 
 /// One page of discarded runs to purge.
@@ -80,6 +98,7 @@ pub(crate) enum LoadResult {
     },
     PurgePage(PurgePage),
     Discarded(DiscardedPage),
+    MergePage(MergePage),
     OrderedRuns {
         log: LogNo,
         orders: OrderedRuns,
@@ -102,9 +121,6 @@ pub(crate) enum LoadResult {
 /// The reason for reading a log's ordered runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoadPurpose {
-    /// To merge the log's trimmed prefix into one row. `index_version` detects an index copy that replaces
-    /// the rows in the meantime.
-    Prefix { index_version: u64 },
     /// To verify a source's claim that the records below `until` are trimmed.
     Skip { until: Sequence },
     /// To check whether a missing record that a follower needs is trimmed.
@@ -190,17 +206,49 @@ impl Loader {
         });
     }
 
+    /// Reads records like [`Self::records`], but as a bulk read that is rate-limited and bypasses the caches.
+    pub(crate) fn backlog(&mut self, read: FollowerRead, until: Sequence, bytes: usize) {
+        let storage = self.storage.clone();
+        self.push(async move {
+            let limit = ScanLimit { bytes, ..rows::PAGE_LIMIT };
+            let records = rows::replay(&*storage, &[(read.log, read.from..until)], limit).await?;
+            Ok(LoadResult::Records { read, damaged: records.is_empty(), records })
+        });
+    }
+
     /// Reads the next page of a topic's purge.
     pub(crate) fn purge_page(&mut self, purge: PurgePlan) {
         let (storage, topic, from) = (self.storage.clone(), purge.topic, purge.from);
         self.push(async move {
-            let runs = rows::index_runs(&*storage, topic, from, MessageId::MAX, ROWS_MAX).await?;
+            let runs = rows::index_runs(&*storage, topic, from, purge.until, ROWS_MAX).await?;
             let is_last = runs.len() < ROWS_MAX - 1;
             let times_from =
                 rows::commit_time(&*storage, topic, from).await?.map_or(MessageId(0), |(first, _)| first);
             let ranges = runs.iter().map(|run| (run.log, run.seq..run.seq + run.count));
             let payloads = payload_numbers(&*storage, ranges).await?;
-            Ok(LoadResult::PurgePage(PurgePage { purge, runs, is_last, times_from, payloads }))
+            let first = runs.first().map_or(from, |run| run.first.min(from));
+            let end = runs.last().filter(|_| !is_last).map_or(purge.until, IndexRun::end);
+            let sequences = rows::sequence_ids(&*storage, topic, first..end, usize::MAX).await?;
+            let merges = merge_markers(&*storage, topic, end, usize::MAX).await?;
+            Ok(LoadResult::PurgePage(PurgePage {
+                purge,
+                runs,
+                is_last,
+                times_from,
+                payloads,
+                sequences,
+                merges,
+            }))
+        });
+    }
+
+    /// Reads the next rows to merge, after `written` has resolved.
+    pub(crate) fn merge_page(&mut self, written: oneshot::Receiver<()>) {
+        let storage = self.storage.clone();
+        self.push(async move {
+            // The sender is dropped only together with the worker, which owns this read.
+            let _ = written.await;
+            Ok(LoadResult::MergePage(merge_page(&*storage).await?))
         });
     }
 
@@ -231,8 +279,7 @@ impl Loader {
     pub(crate) fn orders(&mut self, log: LogNo, from: Sequence, purpose: LoadPurpose) {
         let storage = self.storage.clone();
         self.push(async move {
-            let orders =
-                rows::orders(&*storage, log, from, matches!(purpose, LoadPurpose::Prefix { .. })).await?;
+            let orders = rows::orders(&*storage, log, from).await?;
             Ok(LoadResult::OrderedRuns { log, orders, purpose })
         });
     }
@@ -286,14 +333,64 @@ impl Loader {
     }
 }
 
+/// Returns the large payloads of the records in `ranges`.
 async fn payload_numbers(
     storage: &dyn Storage,
     ranges: impl Iterator<Item = (LogNo, Range<Sequence>)>,
 ) -> Result<PayloadNumbers, StorageError> {
+    let mut logs: BTreeMap<LogNo, Vec<Range<Sequence>>> = BTreeMap::new();
+    ranges.for_each(|(log, range)| logs.entry(log).or_default().push(range));
     let mut payloads = PayloadNumbers::new();
-    for (log, ranges) in ranges {
-        let found = payloads::find_in_range(storage, log, ranges).await?;
-        payloads.extend(found.into_iter().map(|(seq, payload)| ((log, seq), payload.number)));
+    for (log, ranges) in logs {
+        // Most logs have no large payloads, which one read shows. The catalog does not know the lanes of closed logs.
+        let first = ranges.iter().map(|range| range.start).min().unwrap_or_default();
+        let (from, to) = (keys::record_key(log, first), keys::log_end_key(log));
+        if storage.scan(keys::PAYLOADS, from, to, ScanLimit::rows(1)).await?.is_empty() {
+            continue;
+        }
+        for range in ranges {
+            let found = payloads::find_in_range(storage, log, range).await?;
+            payloads.extend(found.into_iter().map(|(seq, payload)| ((log, seq), payload.number)));
+        }
     }
     Ok(payloads)
+}
+
+/// Reads at most `max` of the markers that wait for a message of `topic` below the ID `end`.
+async fn merge_markers(
+    storage: &dyn Storage,
+    topic: TopicId,
+    end: MessageId,
+    max: usize,
+) -> Result<Vec<MergeMarker>, StorageError> {
+    let (from, to) = (keys::topic_key(topic), keys::id_key(topic, end));
+    let rows = storage.scan(keys::MERGES, from, to, ScanLimit::rows(max)).await?;
+    rows.iter().map(|(key, _)| MergeMarker::decode(key).ok_or_else(|| rows::corrupt("merges"))).collect()
+}
+
+async fn merge_page(storage: &dyn Storage) -> Result<MergePage, StorageError> {
+    // One read of `orders` covers a block and the rows on both sides of it.
+    const _: () = assert!(MergeMarker::BLOCK < ROWS_MAX as u64);
+    let (topic, id) = MergeMarker::DUE;
+    let markers = merge_markers(storage, topic, id + 1, ROWS_MAX).await?;
+    let mut page = MergePage { more: markers.len() == ROWS_MAX, ..MergePage::default() };
+    let mut rows_read = 0;
+    for marker in markers {
+        if rows_read >= MERGE_ROWS_MAX {
+            page.more = true;
+            break;
+        }
+        page.last = Some(marker);
+        let orders = page.logs.entry(marker.log).or_default();
+        let last_row = orders.runs.last().map(|(seq, _)| *seq);
+        if last_row.is_some_and(|seq| seq >= marker.block + MergeMarker::BLOCK) {
+            continue;
+        }
+        let read = rows::orders(storage, marker.log, Sequence(marker.block.0.saturating_sub(1))).await?;
+        rows_read += read.runs.len();
+        orders.runs.extend(read.runs.into_iter().filter(|(seq, _)| Some(*seq) > last_row));
+        orders.discarded_runs.extend(read.discarded_runs);
+        orders.kept_until.extend(read.kept_until);
+    }
+    Ok(page)
 }

@@ -3,6 +3,7 @@
 //! A payload is written before its record, and the record's batch links the two. A payload that has no record
 //! after a crash was therefore never acknowledged, and is deleted at the next start.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -34,6 +35,27 @@ pub(crate) async fn find_for_record(
     let Some(row) = storage.get(keys::PAYLOADS, keys::record_key(log, seq)).await? else { return Ok(None) };
     let (number, descriptor) = keys::decode_payload(&row).ok_or_else(|| rows::corrupt("payloads"))?;
     Ok(Some(PayloadRef { number, descriptor: Arc::new(descriptor) }))
+}
+
+/// The record and the description of payloads, by number.
+pub(crate) type PayloadOwners = BTreeMap<PayloadNo, ((LogNo, Sequence), PayloadRef)>;
+
+/// Returns the records of the payloads `numbers`. This scans the rows of all payloads, because only repairs need it.
+pub(crate) async fn find_by_number(
+    storage: &dyn Storage,
+    numbers: BTreeSet<PayloadNo>,
+) -> Result<PayloadOwners, StorageError> {
+    let (mut owners, mut scanner) = (PayloadOwners::new(), rows::RowScanner::new(keys::PAYLOADS));
+    while owners.len() < numbers.len()
+        && let Some((key, value)) = scanner.next(storage).await?
+    {
+        let row = keys::decode_record_key(&key).zip(keys::decode_payload(&value));
+        let (at, (number, descriptor)) = row.ok_or_else(|| rows::corrupt("payloads"))?;
+        if numbers.contains(&number) {
+            owners.insert(number, (at, PayloadRef { number, descriptor: Arc::new(descriptor) }));
+        }
+    }
+    Ok(owners)
 }
 
 /// Reads one chunk. Returns `None` if it is missing, unreadable or corrupt.

@@ -78,6 +78,7 @@ pub(crate) async fn recover(
                     catalog.log_mut(log).record_store_ack(node, counter, peer.datacenter, end);
                 }
             }
+            Some(Meta::Scrub) => {}
             None if &key[..] == keys::FORMAT_KEY => {}
             None => return Err(StartError::Corrupt("meta")),
         }

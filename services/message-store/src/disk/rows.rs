@@ -10,10 +10,12 @@ use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, Storage, StorageError};
 use trunkline_types::{MessageId, Sequence, TopicId, checksum};
 use trunkline_wire::internal::Record;
 
-use crate::disk::keys;
+use crate::disk::keys::{self, SequenceRow};
 
 /// The maximum number of rows per read.
 pub(crate) const ROWS_MAX: usize = 512;
+/// The maximum number of point reads that one function has in flight, so that other reads do not queue behind them.
+const CONCURRENT_GETS: usize = 16;
 /// The page size of a scan over a whole range.
 pub(crate) const PAGE_LIMIT: ScanLimit = ScanLimit::rows(4_096);
 
@@ -24,28 +26,28 @@ pub(crate) struct OrderedRuns {
     pub(crate) runs: Vec<(Sequence, OrderedRun)>,
     /// Discarded runs that have not been purged, by first sequence.
     pub(crate) discarded_runs: BTreeMap<Sequence, Discarded>,
-    /// The first sequences of the log's oldest remaining write batches, in ascending order.
-    pub(crate) writes: Vec<Sequence>,
+    /// For runs of duplicates, by first sequence: the ID until whose trim the run is kept, once that is decided.
+    pub(crate) kept_until: BTreeMap<Sequence, MessageId>,
 }
 
-/// Reads one page of a log's ordered runs, starting with the run that contains `from`. With `with_writes`,
-/// also reads where the log's write batches start.
+/// Reads one page of a log's ordered runs, starting with the run that contains `from`.
 pub(crate) async fn orders(
     storage: &dyn Storage,
     log: LogNo,
     from: Sequence,
-    with_writes: bool,
 ) -> Result<OrderedRuns, StorageError> {
     let (begin, end) = (keys::log_start_key(log), keys::log_end_key(log));
     let after = keys::record_key(log, from.saturating_add(1));
-    let mut rows =
-        storage.scan_reverse(keys::ORDERS, begin.clone(), after.clone(), ScanLimit::rows(1)).await?;
-    rows.extend(storage.scan(keys::ORDERS, after, end.clone(), ScanLimit::rows(ROWS_MAX)).await?);
+    let mut rows = storage.scan_reverse(keys::ORDERS, begin, after.clone(), ScanLimit::rows(1)).await?;
+    rows.extend(storage.scan(keys::ORDERS, after, end, ScanLimit::rows(ROWS_MAX)).await?);
     let run = |(key, value): &(Bytes, Bytes)| {
         Some((keys::decode_record_key(key)?.1, keys::decode_ordered_run(value)?))
     };
     let runs: Option<Vec<(Sequence, OrderedRun)>> = rows.iter().map(run).collect();
     let runs = runs.ok_or_else(|| corrupt("orders"))?;
+    let kept = runs.iter().zip(&rows);
+    let kept_until =
+        kept.filter_map(|((seq, _), (_, value))| Some((*seq, keys::decode_kept_until(value)?))).collect();
     let Some(until) = runs.last().map(|(seq, run)| *seq + run.count) else {
         return Ok(OrderedRuns::default());
     };
@@ -56,13 +58,7 @@ pub(crate) async fn orders(
         Some((keys::decode_record_key(key)?.1, keys::decode_discarded(value)?))
     };
     let discarded_runs = rows.iter().map(discarded).collect::<Option<_>>().ok_or_else(|| corrupt("voids"))?;
-    let mut writes = Vec::new();
-    if with_writes {
-        let rows = storage.scan(keys::RUNS, begin, end, ScanLimit::rows(ROWS_MAX)).await?;
-        let ranges = rows.iter().map(|(key, _)| Some(keys::decode_record_key(key)?.1));
-        writes = ranges.collect::<Option<_>>().ok_or_else(|| corrupt("runs"))?;
-    }
-    Ok(OrderedRuns { runs, discarded_runs, writes })
+    Ok(OrderedRuns { runs, discarded_runs, kept_until })
 }
 
 /// Returns the error for an undecodable row of the named column family.
@@ -87,6 +83,41 @@ pub(crate) async fn index_runs(
     let run =
         |(key, value): &(Bytes, Bytes)| keys::decode_index_run(key, value).ok_or_else(|| corrupt("index"));
     rows.iter().map(run).collect()
+}
+
+/// Reads at most `max` rows of `sequence-ids` whose first ID is in `ids`, including those of forgotten producers.
+pub(crate) async fn sequence_ids(
+    storage: &dyn Storage,
+    topic: TopicId,
+    ids: Range<MessageId>,
+    max: usize,
+) -> Result<Vec<SequenceRow>, StorageError> {
+    let (from, to) = (keys::id_key(topic, ids.start), keys::id_key(topic, ids.end));
+    let rows = storage.scan(keys::SEQUENCE_IDS, from, to, ScanLimit::rows(max)).await?;
+    rows.iter()
+        .map(|(key, value)| SequenceRow::decode(key, value).ok_or_else(|| corrupt("sequence-ids")))
+        .collect()
+}
+
+/// Reads at most `max` rows of `sequences` whose first ID is in `from..until`, in ID order. Also returns the ID at
+/// which the next page starts, if there may be one.
+pub(crate) async fn sequences_from(
+    storage: &dyn Storage,
+    topic: TopicId,
+    from: MessageId,
+    until: MessageId,
+    max: usize,
+) -> Result<(Vec<SequenceRow>, Option<MessageId>), StorageError> {
+    let rows = sequence_ids(storage, topic, from..until, max).await?;
+    let next = rows.last().filter(|_| rows.len() == max).map(|last| last.first_id + 1);
+    let mut current = Vec::with_capacity(rows.len());
+    for rows in rows.chunks(CONCURRENT_GETS) {
+        let gets = rows.iter().map(|row| storage.get(keys::SEQUENCES, row.key(topic)));
+        let found = futures::future::try_join_all(gets).await?;
+        // The rows of a forgotten producer are missing from `sequences`.
+        current.extend(rows.iter().zip(found).filter_map(|(row, found)| found.map(|_| *row)));
+    }
+    Ok((current, next))
 }
 
 /// Reads the durable records `from..until` of a log, within `limit`. Returns the leading intact records, and

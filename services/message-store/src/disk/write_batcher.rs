@@ -21,11 +21,44 @@ use trunkline_types::limits::{BACKGROUND_LINGER, GROUP_COMMIT_BYTES_MAX};
 use trunkline_types::{Incarnation, LogId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::internal::{AppliedHash, Record};
 
-use crate::disk::keys::{self, PayloadNo, PeerProgress};
+use crate::disk::keys::{self, PayloadNo, PeerProgress, SequenceRow};
 use crate::disk::payloads::{self, PayloadRef};
 
 /// The maximum number of batches in flight. Further writes accumulate in the next batch.
 const WRITES_MAX: usize = 4;
+/// The number of rows of `runs` that a log collects before they are deleted with one range tombstone.
+const RUNS_PER_DELETION: u32 = 256;
+/// The approximate size of a row in a batch, in bytes.
+const ROW_BYTES: usize = 64;
+
+/// The rows of `runs` of one open log that are deleted next. A row is needed only until its records are sequenced.
+#[derive(Debug, Default)]
+struct OldRuns {
+    /// The first sequences of the rows, as a half-open range.
+    from: Sequence,
+    until: Sequence,
+    /// The number of rows that were written from `until` on.
+    later_rows: u32,
+}
+
+impl OldRuns {
+    /// Notes that `batch` has a row at `seq`. Adds the deletion of the old rows to it, if that is due.
+    fn on_row(&mut self, batch: &mut Batch, log: LogNo, seq: Sequence, ordered_end: Sequence) {
+        self.later_rows = self.later_rows.saturating_add(1);
+        // The row at `until` stays, because recovery derives the log's end from the last row. It has a sequenced
+        // record, so closing the log does not drop it either.
+        if self.later_rows >= RUNS_PER_DELETION && self.until < ordered_end {
+            if self.from < self.until {
+                batch.delete_range(
+                    keys::RUNS,
+                    keys::record_key(log, self.from),
+                    keys::record_key(log, self.until),
+                );
+            }
+            *self = Self { from: self.until, until: seq, later_rows: 1 };
+        }
+    }
+}
 
 /// The state changes and notifications that become due when a batch is durable.
 #[derive(Default)]
@@ -40,8 +73,6 @@ pub(crate) struct BatchCompletion {
     pub(crate) waiters: Vec<oneshot::Sender<()>>,
     /// The logs of repaired records, and the callers that wait for the repairs.
     pub(crate) rewritten: Vec<(LogId, oneshot::Sender<()>)>,
-    /// Logs whose trimmed prefix was merged into a single row.
-    pub(crate) merged: Vec<LogNo>,
     /// The approximate size of the batch.
     pub(crate) bytes: usize,
     /// The queue capacity that the batch's records occupy. Released on drop.
@@ -80,6 +111,7 @@ pub(crate) struct WriteBatcher {
     open: OpenBatch,
     /// Peer progress that has not been added to a batch yet.
     peer_progress: BTreeMap<NodeId, PeerProgress>,
+    old_runs: BTreeMap<LogNo, OldRuns>,
     /// Closed batches that wait for a free write slot.
     sealed: VecDeque<(Batch, BatchCompletion)>,
     in_flight: VecDeque<BatchCompletion>,
@@ -98,6 +130,7 @@ impl WriteBatcher {
             storage,
             open: OpenBatch::default(),
             peer_progress: BTreeMap::new(),
+            old_runs: BTreeMap::new(),
             sealed: VecDeque::new(),
             in_flight: VecDeque::new(),
             writes: FuturesOrdered::new(),
@@ -234,7 +267,7 @@ impl WriteBatcher {
 
     fn add_row(&mut self, catalog: &Catalog, row: RowWrite) {
         let batch = &mut self.open.batch;
-        self.open.completion.bytes += 64;
+        self.open.completion.bytes += ROW_BYTES;
         match row {
             RowWrite::Log(log_no) => put_log(batch, catalog, log_no),
             RowWrite::DropBeyond { log, end } => {
@@ -276,11 +309,9 @@ impl WriteBatcher {
                 batch.put(keys::META, keys::everywhere_key(group), index.to_be_bytes().to_vec());
             }
             RowWrite::Sequences { topic, first, first_id, count } => {
-                batch.put(
-                    keys::SEQUENCES,
-                    keys::sequence_key(topic, &first),
-                    keys::pair_value(first_id.0, count),
-                );
+                let row = SequenceRow { first, first_id, count };
+                batch.put(keys::SEQUENCES, row.key(topic), keys::pair_value(first_id.0, count));
+                batch.put(keys::SEQUENCE_IDS, keys::id_key(topic, first_id), row.id_value());
             }
             RowWrite::Producer { topic, producer } => drop(self.open.producers.insert((topic, producer))),
             RowWrite::ForgetProducer { topic, producer } => {
@@ -289,7 +320,7 @@ impl WriteBatcher {
                 batch.delete(keys::PRODUCERS, keys::producer_key(topic, &producer));
             }
             RowWrite::ForgetProducers(topic) => {
-                for family in [keys::SEQUENCES, keys::PRODUCERS] {
+                for family in [keys::SEQUENCES, keys::SEQUENCE_IDS, keys::PRODUCERS] {
                     batch.delete_range(family, keys::topic_key(topic), keys::topic_end_key(topic));
                 }
             }
@@ -316,14 +347,21 @@ impl WriteBatcher {
         runs.push(Run { topic: TRIMMED_TOPIC, count: to - from, producer_seq: None });
     }
 
-    /// Notes that the open batch merges the trimmed prefix of `log`.
-    pub(crate) fn note_merged(&mut self, log: LogNo) {
-        self.open.completion.merged.push(log);
+    /// Drops the state of a log that is closed and complete.
+    pub(crate) fn forget(&mut self, log: LogNo) {
+        self.old_runs.remove(&log);
+    }
+
+    /// Returns whether full batches are waiting for the disk. Background work should then add no more writes.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        !self.sealed.is_empty()
     }
 
     /// Lets `edit` add operations, usually deletions, to the next write.
     pub(crate) fn edit_batch(&mut self, edit: impl FnOnce(&mut Batch)) {
+        let before = self.open.batch.changes.len();
         edit(&mut self.open.batch);
+        self.open.completion.bytes += (self.open.batch.changes.len() - before) * ROW_BYTES;
     }
 
     /// Returns when the open batch must be written, or `None` if it has no deadline or no write slot is free.
@@ -360,6 +398,9 @@ impl WriteBatcher {
         let OpenBatch { mut batch, completion, runs, marks, producers, .. } = std::mem::take(&mut self.open);
         for (log, (seq, runs)) in runs {
             batch.put(keys::RUNS, keys::record_key(log, seq), keys::runs_value(&runs));
+            if let Some(state) = catalog.logs().get(log) {
+                self.old_runs.entry(log).or_default().on_row(&mut batch, log, seq, state.ordered_end());
+            }
         }
         for id in marks {
             if let Some(topic) = catalog.topic(id) {

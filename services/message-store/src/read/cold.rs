@@ -13,7 +13,8 @@ use trunkline_wire::internal::{ReadRequest, ReadResponse, ResolveRequest, Resolv
 
 use crate::disk::{keys, rows};
 use crate::error::{RepairError, StoreError};
-use crate::read::input::LogLocation;
+use crate::handle::WorkerHandle;
+use crate::read::input::{LogLocation, ReadInput};
 use crate::read::lookup::read_limits;
 use crate::repair::Repairer;
 
@@ -120,6 +121,7 @@ pub(crate) async fn locate_closed(
 /// ID, or `None` if the topic is unknown or deleted.
 pub(crate) async fn resolve(
     storage: &dyn Storage,
+    handle: &WorkerHandle,
     request: &ResolveRequest,
     location: LogLocation,
     earliest: Option<MessageId>,
@@ -148,18 +150,27 @@ pub(crate) async fn resolve(
         let is_expired = !run.is_discarded() && earliest.is_some_and(|earliest| run.first_id < earliest);
         response.expired = is_expired || (is_trimmed && earliest.is_some());
         if let Some(key) = run.producer_seq.filter(|_| run.is_duplicate()) {
-            let first = find_original(storage, run.topic, key).await?;
-            (response.duplicate, response.on_disk) = (true, first.is_some_and(|(_, on_disk)| on_disk));
-            response.message_id = first.map_or(0, |(id, _)| id.0);
+            let mut original = find_original(storage, run.topic, key).await?;
+            let mut has_id = original.is_some();
+            if !has_id && earliest.is_some_and(|earliest| earliest > MessageId::FIRST) {
+                // If the key had an ID and has no row even after all writes, the row was trimmed with its message.
+                has_id =
+                    handle.request(|reply| ReadInput::IsSequenced { topic: run.topic, key, reply }).await?;
+                original = find_original(storage, run.topic, key).await?;
+            }
+            (response.duplicate, response.on_disk) = (true, original.is_some_and(|(_, on_disk)| on_disk));
+            response.message_id = original.map_or(0, |(id, _)| id.0);
             response.expired =
-                response.message_id > 0 && earliest.is_some_and(|at| response.message_id < at.0);
+                original.map_or(has_id, |(id, _)| earliest.is_some_and(|earliest| id < earliest));
         }
     }
+    // A purged record stays readable for a while.
+    response.on_disk &= !response.expired;
     Ok(response)
 }
 
 /// Returns the ID of the message with this deduplication key, and whether that message is on this disk.
-/// Returns `None` if the key is unknown, for example because the producer was forgotten.
+/// Returns `None` if the message has been purged, or if the producer was forgotten.
 async fn find_original(
     storage: &dyn Storage,
     topic: TopicId,

@@ -3,7 +3,7 @@
 use tokio::sync::oneshot;
 use trunkline_ordering::store::{IndexRun, LogNo};
 use trunkline_ports::Span;
-use trunkline_types::{LogId, MessageId, Sequence, TopicId};
+use trunkline_types::{LogId, MessageId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::internal::{
     ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse, TaggedRead, TopicDescription,
     TopicQuery,
@@ -32,6 +32,9 @@ pub(crate) enum ReadInput {
     DeclaredLostBelow { topic: TopicId, reply: oneshot::Sender<MessageId> },
     /// Returns the topic's lowest retained ID.
     Earliest { topic: TopicId, reply: oneshot::Sender<Option<MessageId>> },
+    /// Returns whether a message with this deduplication key is known to have had an ID. Replies `true` only after
+    /// the index rows of that message are durable.
+    IsSequenced { topic: TopicId, key: ProducerSeq, reply: oneshot::Sender<bool> },
     /// Returns the cached index runs of a message, or `None` if it is not readable here.
     LocateMessage { topic: TopicId, id: MessageId, reply: oneshot::Sender<Option<Vec<IndexRun>>> },
 }

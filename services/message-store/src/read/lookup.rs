@@ -3,7 +3,7 @@
 use tokio::sync::oneshot;
 use trunkline_ordering::store::{IndexRun, TopicIndex};
 use trunkline_types::limits::{READ_BYTES_MAX, READ_MESSAGES_MAX};
-use trunkline_types::{LogId, MessageId, TopicId};
+use trunkline_types::{LogId, MessageId, ProducerSeq, TopicId};
 use trunkline_wire::Message as _;
 use trunkline_wire::internal::{ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse};
 use trunkline_wire::v1::TopicOptions;
@@ -54,6 +54,22 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
 /// Returns a topic's lowest retained ID, or `None` if the topic is unknown or deleted.
 pub(super) fn earliest(store: &StoreState, topic: TopicId) -> Option<MessageId> {
     store.catalog.topic(topic).filter(|topic| !topic.deleted).map(TopicIndex::earliest)
+}
+
+/// Handles [`ReadInput::IsSequenced`](super::input::ReadInput::IsSequenced).
+pub(super) fn is_sequenced(
+    store: &mut StoreState,
+    topic: TopicId,
+    key: ProducerSeq,
+    is_copying: impl Fn(u16) -> bool,
+    reply: oneshot::Sender<bool>,
+) {
+    let sequences = store.catalog.producers().sequences(topic, &key.producer);
+    // During an index copy, the rows of a sequenced message may be missing.
+    let is_sequenced = sequences.is_some_and(|sequences| sequences.contains(key.sequence))
+        && !is_copying(store.catalog.groups().group_of(topic.bucket()));
+    let send = move || reply.send(is_sequenced).unwrap_or_default();
+    if is_sequenced { store.batcher.run_when_durable(send) } else { send() }
 }
 
 /// Returns the topic's `declared_lost_below` option, or 0 if the topic is unknown.

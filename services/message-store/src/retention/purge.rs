@@ -1,100 +1,77 @@
 //! Deletes data that is no longer retained, one page at a time: the records and index rows of trimmed and
-//! deleted topics, and discarded records.
+//! deleted topics, and discarded records. The storage then frees the disk space by itself.
 //!
-//! The ordered runs of a log's trimmed prefix are then merged into one row, and the disk space is reclaimed
-//! periodically.
+//! Topics take turns, so that the deletion of a large topic does not delay the others.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use bytes::Bytes;
-use tokio::time::Instant;
-use trunkline_ordering::group::OrderedRun;
-use trunkline_ordering::store::{LogNo, TRIMMED_TOPIC};
-use trunkline_ports::{Batch, NodeContext, Storage};
+use tokio::sync::oneshot;
+use trunkline_ordering::store::LogNo;
+use trunkline_ports::Batch;
 use trunkline_types::{MessageId, Sequence, TopicId};
 
-use crate::disk::keys::{self, TopicRow};
-use crate::disk::loader::{DiscardedPage, LoadPurpose, PayloadNumbers, PurgePage};
+use crate::disk::keys::{self, MergeMarker, SequenceRow, TopicRow};
+use crate::disk::loader::{DiscardedPage, MergePage, PayloadNumbers, PurgePage};
 use crate::disk::payloads;
-use crate::disk::rows::OrderedRuns;
-use crate::handle::WorkerHandle;
 use crate::metrics::Metrics;
-use crate::retention::input::RetentionInput;
+use crate::retention::merge;
 use crate::state::{Effect, StoreState};
 
-/// The maximum number of logs whose ranges are reclaimed individually. With more, the whole column family is
-/// reclaimed.
-const RANGES_MAX: usize = 256;
-/// The minimum number of rows that are worth merging.
-const MERGE_MIN: usize = 2;
-
-/// The pending purge work. One page is processed at a time.
-pub(crate) struct Purger {
-    ctx: NodeContext,
-    handle: WorkerHandle,
-    metrics: Metrics,
-    storage: Arc<dyn Storage>,
-    topics: BTreeSet<TopicId>,
-    /// Discarded runs may be ready to purge.
-    discarded: bool,
-    /// Topics whose trimmed records have not all been written here yet. They are retried every second.
-    deferred_topics: BTreeSet<TopicId>,
-    /// The same for discarded runs.
-    deferred_discarded: bool,
-    /// Logs with purged records, whose prefix may be mergeable.
-    logs: BTreeSet<LogNo>,
-
-    /// Payloads have been deleted since the last reclaim.
-    payloads_deleted: bool,
-    is_busy: bool,
-    interval: Duration,
-    /// The sequence range of each log that has been purged since the last reclaim.
-    purged_ranges: BTreeMap<LogNo, (Sequence, Sequence)>,
-    reclaimed_at: Option<Instant>,
-    is_reclaiming: bool,
+/// The kinds of pages, which take turns.
+#[derive(Clone, Copy, Debug)]
+enum PageKind {
+    Topic,
+    Discarded,
+    Merge,
 }
 
-impl fmt::Debug for Purger {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Purger").field("topics", &self.topics.len()).finish_non_exhaustive()
-    }
+/// The pending purge work. One page is processed at a time.
+#[derive(Debug)]
+pub(crate) struct Purger {
+    metrics: Metrics,
+    is_busy: bool,
+    /// The kinds of pages, starting with the one whose turn it is.
+    turns: [PageKind; 3],
+
+    topics: BTreeSet<TopicId>,
+    /// The topic that had the last turn.
+    last_topic: TopicId,
+    /// Topics whose trimmed records have not all been written here yet. They are retried every second.
+    deferred_topics: BTreeSet<TopicId>,
+
+    /// Discarded runs may be ready to purge, so another pass over them is needed.
+    discarded: bool,
+    /// The key at which the current pass over the discarded runs continues.
+    discarded_from: Option<Bytes>,
+    /// Some discarded records have not been written here yet. They are retried every second.
+    deferred_discarded: bool,
+
+    /// Merge markers may be due, and a page of them is read at the next turn.
+    merge: bool,
+    /// Merge markers were written in this second. Merges wait, because each page costs an fsync.
+    deferred_merge: bool,
+    /// The index version when the last merge page was requested.
+    merge_version: u64,
 }
 
 impl Purger {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        handle: WorkerHandle,
-        metrics: Metrics,
-        storage: Arc<dyn Storage>,
-        interval: Duration,
-    ) -> Self {
+    pub(crate) fn new(metrics: Metrics) -> Self {
         Self {
-            ctx,
-            handle,
             metrics,
-            storage,
-            topics: BTreeSet::new(),
-            discarded: false,
-            deferred_topics: BTreeSet::new(),
-            deferred_discarded: false,
-            logs: BTreeSet::new(),
-
-            payloads_deleted: false,
             is_busy: false,
-            interval,
-            purged_ranges: BTreeMap::new(),
-            reclaimed_at: None,
-            is_reclaiming: false,
+            turns: [PageKind::Topic, PageKind::Discarded, PageKind::Merge],
+            topics: BTreeSet::new(),
+            last_topic: TopicId(0),
+            deferred_topics: BTreeSet::new(),
+            discarded: false,
+            discarded_from: None,
+            deferred_discarded: false,
+            merge: false,
+            deferred_merge: false,
+            merge_version: 0,
         }
-    }
-
-    pub(crate) fn on_input(&mut self, input: RetentionInput) {
-        let RetentionInput::Reclaimed { bytes } = input;
-        self.is_reclaiming = false;
-        self.metrics.reclaimed_bytes.inc_by(bytes);
     }
 
     /// Schedules a topic for purging.
@@ -107,32 +84,70 @@ impl Purger {
         self.discarded = true;
     }
 
-    /// Schedules these logs for another merge attempt.
-    pub(crate) fn schedule_merges(&mut self, logs: Vec<LogNo>) {
-        self.logs.extend(logs);
+    /// Returns the number of messages that may be deleted from disk and have not been deleted yet.
+    pub(crate) fn pending_messages(&self, store: &StoreState) -> u64 {
+        // The topic that is being read is in neither set.
+        let mut topics: BTreeSet<TopicId> = self.topics.union(&self.deferred_topics).copied().collect();
+        topics.insert(self.last_topic);
+        topics.into_iter().map(|topic| store.catalog.unpurged_messages(topic)).sum()
+    }
+
+    /// Schedules the deferred work, and updates the gauge. Called once a second.
+    pub(crate) fn each_second(&mut self, store: &StoreState) {
+        self.topics.append(&mut self.deferred_topics);
+        self.discarded |= std::mem::take(&mut self.deferred_discarded);
+        self.merge |= std::mem::take(&mut self.deferred_merge);
+        self.metrics.purge_pending.set(i64::try_from(self.pending_messages(store)).unwrap_or(i64::MAX));
     }
 
     /// Starts reading the next page, unless one is in flight. `index_version` is `None` while the index is being
     /// copied to or from this store, which prevents merges.
     pub(crate) fn flush(&mut self, store: &mut StoreState, index_version: Option<u64>) {
-        if self.is_busy {
-            return;
+        for _ in 0..self.turns.len() {
+            if self.is_busy || store.batcher.is_backlogged() {
+                return;
+            }
+            self.is_busy = match self.turns[0] {
+                PageKind::Topic => self.read_topic_page(store),
+                PageKind::Discarded => self.read_discarded_page(store),
+                PageKind::Merge => index_version.is_some_and(|version| self.read_merge_page(store, version)),
+            };
+            self.turns.rotate_left(1);
         }
-        while let Some(topic) = self.topics.pop_first() {
+    }
+
+    /// Starts reading a page of the next topic. Returns `false` if no topic has anything to purge.
+    fn read_topic_page(&mut self, store: &mut StoreState) -> bool {
+        loop {
+            let mut later = self.topics.range((Bound::Excluded(self.last_topic), Bound::Unbounded));
+            let Some(&topic) = later.next().or(self.topics.first()) else { return false };
+            self.topics.remove(&topic);
+            self.last_topic = topic;
             if let Some(purge) = store.catalog.begin_purge(topic) {
-                self.is_busy = true;
-                return store.loader.purge_page(purge);
+                store.loader.purge_page(purge);
+                return true;
             }
         }
-        if std::mem::take(&mut self.discarded) {
-            self.is_busy = true;
-            store.loader.discarded_runs(Bytes::new(), store.catalog.logs().snapshot_durable_ends());
-        } else if let Some(index_version) = index_version
-            && let Some(log) = self.logs.pop_first()
-        {
-            self.is_busy = true;
-            store.loader.orders(log, Sequence::FIRST, LoadPurpose::Prefix { index_version });
+    }
+
+    fn read_discarded_page(&mut self, store: &mut StoreState) -> bool {
+        let from =
+            self.discarded_from.take().or_else(|| std::mem::take(&mut self.discarded).then(Bytes::new));
+        let Some(from) = from else { return false };
+        store.loader.discarded_runs(from, store.catalog.logs().snapshot_durable_ends());
+        true
+    }
+
+    fn read_merge_page(&mut self, store: &mut StoreState, index_version: u64) -> bool {
+        if !std::mem::take(&mut self.merge) {
+            return false;
         }
+        // The read must see all earlier merges and markers. A merge of outdated rows could leave a gap.
+        let (notify, written) = oneshot::channel();
+        store.batcher.notify_when_durable(notify);
+        store.loader.merge_page(written);
+        (self.merge_version, self.deferred_merge) = (index_version, false);
+        true
     }
 
     /// Deletes the records and index rows of one page of a topic.
@@ -140,12 +155,9 @@ impl Purger {
         self.is_busy = false;
         let topic = loaded.purge.topic;
         let Some(page) = store.catalog.purge(&loaded.purge, &loaded.runs, loaded.is_last) else { return };
-        self.payloads_deleted |= !loaded.payloads.is_empty();
-        for (log, range) in &page.records {
-            self.metrics.purged.inc_by(range.end - range.start);
-            self.note_purged(*log, range.start, range.end);
-        }
+        self.metrics.purged.inc_by(page.records.iter().map(|(_, range)| range.end - range.start).sum());
         let purged = store.catalog.topic(topic).map(|topic| (topic.earliest(), topic.purged_below));
+        let purged_below = purged.map_or(MessageId::MAX, |(_, purged_below)| purged_below);
         store.batcher.edit_batch(|batch| {
             for (log, range) in &page.records {
                 delete_records(batch, *log, range.start, range.end, &loaded.payloads);
@@ -158,6 +170,8 @@ impl Purger {
             for (family, end) in [(keys::INDEX, index_end), (keys::TIMES, times_end)] {
                 batch.delete_range(family, keys::id_key(topic, MessageId(0)), keys::id_key(topic, end));
             }
+            delete_sequences(batch, topic, &loaded.sequences, purged_below);
+            self.deferred_merge |= merge::mark_purged(batch, loaded, purged_below);
             match purged {
                 Some((earliest, purged)) => {
                     batch.put(keys::TRIMS, keys::topic_key(topic), keys::pair_value(earliest.0, purged.0));
@@ -180,8 +194,7 @@ impl Purger {
     /// Deletes the discarded runs of one page that every datacenter knows to be discarded.
     pub(crate) fn purge_discarded(&mut self, store: &mut StoreState, page: DiscardedPage) {
         let DiscardedPage { discarded_runs, payloads, written, next } = page;
-        self.is_busy = false;
-        self.payloads_deleted |= !payloads.is_empty();
+        (self.is_busy, self.discarded_from) = (false, next);
         for (log, seq, discarded) in discarded_runs {
             if discarded.index > store.catalog.groups().durable_everywhere(discarded.group) {
                 continue;
@@ -191,108 +204,38 @@ impl Purger {
                 continue;
             }
             self.metrics.purged.inc_by(discarded.count);
-            self.note_purged(log, seq, seq + discarded.count);
+            self.deferred_merge = true;
             store.batcher.edit_batch(|batch| {
                 delete_records(batch, log, seq, seq + discarded.count, &payloads);
                 batch.delete(keys::DISCARDED, keys::record_key(log, seq));
+                batch.put(keys::MERGES, MergeMarker::due(log, seq).key(), Bytes::new());
             });
         }
-        if let Some(next) = next {
-            self.is_busy = true;
-            store.loader.discarded_runs(next, store.catalog.logs().snapshot_durable_ends());
-        }
     }
 
-    /// Replaces the ordered runs of a log's trimmed prefix with one row, and deletes the prefix's write runs.
-    /// `is_current` is false if an index copy is in progress, or has changed rows since `orders` was read.
-    pub(crate) fn merge_prefix(
+    /// Merges the trimmed runs of one page, unless an index copy may have changed or be reading them.
+    pub(crate) fn merge_page(
         &mut self,
         store: &mut StoreState,
-        log: LogNo,
-        orders: &OrderedRuns,
-        is_current: bool,
+        page: &MergePage,
+        index_version: Option<u64>,
     ) {
         self.is_busy = false;
-        if !is_current {
-            return self.schedule_merges(vec![log]);
+        let is_current = index_version == Some(self.merge_version);
+        self.merge |= page.more || !is_current;
+        if is_current {
+            store.batcher.edit_batch(|batch| merge::merge(batch, &store.catalog, page));
         }
-        let end = store.catalog.trimmed_until(Sequence::FIRST, &orders.runs, &orders.discarded_runs);
-        let merged =
-            orders.runs.iter().take_while(|(seq, run)| *seq + run.count <= end && !has_receipts(store, run));
-        let (rows, end) =
-            merged.fold((0, Sequence::FIRST), |(rows, _), (seq, run)| (rows + 1, *seq + run.count));
-        if rows < MERGE_MIN {
-            return;
-        }
-        // Keep the row of the last write, because recovery derives the log's end from it.
-        let write = orders.writes.iter().copied().take_while(|write| *write < end).last().unwrap_or_default();
-        let trimmed = OrderedRun {
-            topic: TRIMMED_TOPIC,
-            first_id: OrderedRun::DISCARDED,
-            count: end - Sequence::FIRST,
-            producer_seq: None,
-        };
-        store.batcher.edit_batch(|batch| {
-            batch.delete_range(keys::ORDERS, keys::log_start_key(log), keys::record_key(log, end));
-            batch.put(keys::ORDERS, keys::record_key(log, Sequence::FIRST), keys::order_value(&trimmed));
-            batch.delete_range(keys::RUNS, keys::log_start_key(log), keys::record_key(log, write));
-        });
-        store.batcher.note_merged(log);
-    }
-
-    /// Retries purges that were waiting for records to arrive. Called once a second.
-    pub(crate) fn retry_deferred(&mut self) {
-        self.topics.append(&mut self.deferred_topics);
-        self.discarded |= std::mem::take(&mut self.deferred_discarded);
-    }
-
-    /// Starts reclaiming disk space, if no purge is pending and the reclaim interval has passed.
-    pub(crate) fn reclaim_space(&mut self) {
-        let is_early = self.reclaimed_at.is_some_and(|at| at.elapsed() < self.interval);
-        let is_purging = self.is_busy || self.discarded || !self.topics.is_empty();
-        if self.is_reclaiming || self.purged_ranges.is_empty() || is_early || is_purging {
-            return;
-        }
-        let purged_ranges = std::mem::take(&mut self.purged_ranges);
-        let ranges = if purged_ranges.len() > RANGES_MAX {
-            vec![(Bytes::new(), Bytes::from_static(&[0xff; 16]))]
-        } else {
-            purged_ranges
-                .into_iter()
-                .map(|(log, (from, to))| (keys::record_key(log, from), keys::record_key(log, to)))
-                .collect()
-        };
-        (self.is_reclaiming, self.reclaimed_at) = (true, Some(Instant::now()));
-        let (storage, handle) = (self.storage.clone(), self.handle.clone());
-        let mut families = vec![(keys::RECORDS, ranges)];
-        if std::mem::take(&mut self.payloads_deleted) {
-            families.push((keys::CHUNKS, vec![(Bytes::new(), Bytes::from_static(&[0xff; 16]))]));
-        }
-        let reclaim = async move {
-            let mut bytes = 0;
-            for (family, ranges) in families {
-                match storage.reclaim(family, ranges).await {
-                    Ok(reclaimed) => bytes += reclaimed,
-                    Err(error) => tracing::debug!(%error, "failed to reclaim disk space"),
-                }
-            }
-            let _ = handle.send(RetentionInput::Reclaimed { bytes }).await;
-        };
-        self.ctx.process.spawn("store-reclaim", reclaim);
-    }
-
-    fn note_purged(&mut self, log: LogNo, from: Sequence, to: Sequence) {
-        self.logs.insert(log);
-        let range = self.purged_ranges.entry(log).or_insert((from, to));
-        *range = (range.0.min(from), range.1.max(to));
     }
 }
 
-/// Returns whether a run contains duplicates of a producer that is still known. Such a run must be kept
-/// to resolve their receipts.
-fn has_receipts(store: &StoreState, run: &OrderedRun) -> bool {
-    let key = run.producer_seq.filter(|_| run.is_duplicate());
-    key.is_some_and(|key| store.catalog.producers().sequences(run.topic, &key.producer).is_some())
+/// Deletes those of a topic's `rows` whose messages are all below the ID `below`. The producers' ranges of sequence
+/// numbers stay, so a retry of such a message is still a duplicate (I6).
+fn delete_sequences(batch: &mut Batch, topic: TopicId, rows: &[SequenceRow], below: MessageId) {
+    let rows = &rows[..rows.partition_point(|row| row.first_id + row.count <= below)];
+    let Some(last) = rows.last() else { return };
+    rows.iter().for_each(|row| batch.delete(keys::SEQUENCES, row.key(topic)));
+    batch.delete_range(keys::SEQUENCE_IDS, keys::topic_key(topic), keys::id_key(topic, last.first_id + 1));
 }
 
 /// Deletes the records `from..to` of a log and their payloads.
@@ -300,12 +243,7 @@ fn delete_records(batch: &mut Batch, log: LogNo, from: Sequence, to: Sequence, p
     for (&(_, seq), &payload) in payloads.range((log, from)..(log, to)) {
         payloads::drop_with_record(batch, log, seq, payload);
     }
-    // A range tombstone slows down later reads of nearby keys, and a point tombstone does not.
-    if to == from + 1 {
-        batch.delete(keys::RECORDS, keys::record_key(log, from));
-    } else {
-        batch.delete_range(keys::RECORDS, keys::record_key(log, from), keys::record_key(log, to));
-    }
+    batch.delete_range(keys::RECORDS, keys::record_key(log, from), keys::record_key(log, to));
 }
 
 /// Deletes a topic's remaining rows and leaves a tombstone.

@@ -100,6 +100,14 @@ impl Orderer {
         })
     }
 
+    /// Creates a topic in the bucket of `other`, so that the two share origin logs. Its name starts with `prefix`.
+    pub(crate) fn create_topic_beside(&self, prefix: &str, other: TopicId) -> TopicId {
+        let buckets = self.with(|state| state.map.buckets);
+        let mut names = (0..u32::MAX).map(|n| format!("{prefix}-{n}"));
+        let name = names.find(|name| TopicName::new(name).unwrap().bucket(buckets) == other.bucket());
+        self.create_topic(&name.unwrap())
+    }
+
     fn emit_for_topic(&self, topic: TopicId, kind: order_event::Kind) -> u64 {
         self.with(|state| {
             let group = state.map.ordering_group(topic.bucket()).number;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use trunkline_ports::{ColumnFamily, ScanLimit, Storage as _};
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::limits::PRODUCERS_PER_TOPIC_MAX;
 use trunkline_types::{LogId, ProducerId, ProducerSeq, TopicId};
@@ -13,6 +14,7 @@ use trunkline_wire::status::{from_message, is_not_stored, reason, reason_of};
 use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, LONG, Pusher, Stored, bodies};
+use crate::retention::{rows, wait_for_rows};
 
 const NYC: &str = "nyc-message-store-1";
 const MCI: &str = "mci-message-store-1";
@@ -103,8 +105,7 @@ async fn index_copy_replaces_producer_state() {
     nyc.push_ordered(topic, key(1, 1), "one").await;
     nyc.push_ordered(topic, key(2, 1), "two").await;
     cluster.read_all(SEA, topic, 2).await;
-    let sequences =
-        |cluster: &Cluster| cluster.disk(SEA).reopen().len(trunkline_ports::ColumnFamily::new("sequences"));
+    let sequences = |cluster: &Cluster| cluster.disk(SEA).reopen().len(ColumnFamily::new("sequences"));
     eventually(LONG, "the rows of both", async || (sequences(&cluster) == 2).then_some(())).await;
     cluster.crash(SEA);
     cluster.orderer.forget_producer(topic, key(1, 1).producer);
@@ -122,6 +123,27 @@ async fn index_copy_replaces_producer_state() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn index_copy_replaces_a_producer_that_has_returned() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut nyc = cluster.pusher(NYC).await;
+    nyc.push_ordered(topic, key(1, 1), "one").await;
+    let sequences = |cluster: &Cluster| cluster.disk(SEA).reopen().len(ColumnFamily::new("sequences"));
+    eventually(LONG, "its row", async || (sequences(&cluster) == 1).then_some(())).await;
+    cluster.crash(SEA);
+    cluster.orderer.forget_producer(topic, key(1, 1).producer);
+    assert_eq!(nyc.push_ordered(topic, key(1, 1), "one, long after").await.1, ordered(2));
+    let (stored, _) = nyc.push_ordered(topic, key(1, 1), "a retry").await;
+    for store in cluster.stores().iter().filter(|store| *store != SEA) {
+        resolve_duplicate(&cluster, store, topic, &stored, "a retry").await;
+    }
+    cluster.orderer.drop_events();
+    cluster.start(SEA).await;
+    assert_eq!(resolve_duplicate(&cluster, SEA, topic, &stored, "a retry").await.message_id, 2);
+    assert_eq!(sequences(&cluster), 1, "the row from before it was forgotten is gone");
+}
+
+#[tokio::test(start_paused = true)]
 async fn forgotten_producer_no_longer_resolves() {
     let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
@@ -136,6 +158,75 @@ async fn forgotten_producer_no_longer_resolves() {
         (resolved.message_id == 0 && !resolved.on_disk).then_some(())
     })
     .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_of_trimmed_message_is_an_expired_duplicate() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut nyc = cluster.pusher(NYC).await;
+    // The IDs do not rise with the sequence numbers.
+    for (id, key) in (1..).zip([key(1, 9), key(2, 1), key(1, 3)]) {
+        assert_eq!(nyc.push_ordered(topic, key, "original").await.1, ordered(id));
+    }
+    cluster.read_all(SEA, topic, 3).await;
+    cluster.orderer.trim(topic, 3);
+    for family in ["sequence-ids", "sequences"] {
+        wait_for_rows(&cluster, SEA, family, 1).await;
+    }
+    cluster.crash(SEA);
+    cluster.start(SEA).await;
+    for (key, expected) in [(key(1, 9), (0, true)), (key(2, 1), (0, true)), (key(1, 3), (3, false))] {
+        let (again, result) = nyc.push_ordered(topic, key, "again").await;
+        assert!(matches!(result, Kind::Duplicate(_)), "{result:?}");
+        let resolved = eventually(LONG, "sea to resolve the retry", async || {
+            Some(cluster.resolve(SEA, topic, &again, "again").await).filter(|resolved| resolved.duplicate)
+        })
+        .await;
+        assert_eq!((resolved.message_id, resolved.expired), expected, "{key:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn trim_keeps_rows_of_a_reused_sequence_number() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut nyc = cluster.pusher(NYC).await;
+    nyc.push_ordered(topic, key(1, 1), "old").await;
+    cluster.orderer.forget_producer(topic, key(1, 1).producer);
+    assert_eq!(nyc.push_ordered(topic, key(1, 1), "new").await.1, ordered(2));
+    wait_for_rows(&cluster, NYC, "sequence-ids", 2).await;
+    cluster.orderer.trim(topic, 2);
+    wait_for_rows(&cluster, NYC, "sequence-ids", 1).await;
+    let (again, _) = nyc.push_ordered(topic, key(1, 1), "new again").await;
+    assert_eq!(resolve_duplicate(&cluster, NYC, topic, &again, "new again").await.message_id, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn duplicate_row_expires_with_the_next_message() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut nyc = cluster.pusher(NYC).await;
+    nyc.push_ordered(topic, key(1, 1), "one").await;
+    let (again, _) = nyc.push_ordered(topic, key(1, 1), "one again").await;
+    let later = cluster.orderer.delete_topic(cluster.orderer.create_topic_beside("u", topic));
+    cluster.orderer.everywhere(topic, later);
+    cluster.orderer.trim(topic, 2);
+    wait_for_rows(&cluster, NYC, "records", 0).await;
+    eventually(LONG, "a merge that waits for a trim of the topic", async || {
+        let (from, to) = (topic.0.to_be_bytes().to_vec().into(), vec![u8::MAX].into());
+        let disk = cluster.disk(NYC).reopen();
+        disk.scan(ColumnFamily::new("merges"), from, to, ScanLimit::rows(1)).await.unwrap().pop()
+    })
+    .await;
+    let resolved = cluster.resolve(NYC, topic, &again, "one again").await;
+    assert!(resolved.duplicate && resolved.expired, "{resolved:?}");
+    assert_eq!(rows(&cluster, NYC, "orders"), 2);
+    assert_eq!(nyc.push_ordered(topic, key(1, 2), "two").await.1, ordered(2));
+    cluster.orderer.trim(topic, 3);
+    wait_for_rows(&cluster, NYC, "orders", 1).await;
+    wait_for_rows(&cluster, NYC, "merges", 0).await;
+    assert!(cluster.resolve(NYC, topic, &again, "one again").await.expired);
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,7 +15,7 @@ const NYC: &str = "nyc-message-store-1";
 const MCI: &str = "mci-message-store-1";
 const SEA: &str = "sea-message-store-1";
 
-fn rows(cluster: &Cluster, store: &str, family: &'static str) -> usize {
+pub(crate) fn rows(cluster: &Cluster, store: &str, family: &'static str) -> usize {
     let family =
         COLUMN_FAMILIES.iter().find(|candidate| candidate.name == family).expect("a store column family");
     cluster.disk(store).reopen().len(*family)
@@ -291,7 +291,6 @@ async fn trimmed_runs_merge_into_one_row() {
     for store in cluster.stores() {
         wait_for_records(&cluster, &store, 10).await;
         eventually(LONG, "few rows", async || (rows(&cluster, &store, "orders") == 11).then_some(())).await;
-        assert!(rows(&cluster, &store, "runs") <= 12, "{store}: {}", rows(&cluster, &store, "runs"));
         assert_eq!(rows(&cluster, &store, "index"), 10, "{store}");
     }
     for store in cluster.stores() {
@@ -306,6 +305,55 @@ async fn trimmed_runs_merge_into_one_row() {
         assert_eq!((read.records.len(), read.earliest), (1, 51), "{store}");
     }
     cluster.assert_no_store_exited();
+}
+
+/// Waits until a column family of a store has exactly `count` rows.
+pub(crate) async fn wait_for_rows(cluster: &Cluster, store: &str, family: &'static str, count: usize) {
+    let description = format!("{count} rows of {family} on {store}");
+    eventually(LONG, &description, async || (rows(cluster, store, family) == count).then_some(())).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn retained_message_does_not_pin_later_rows() {
+    let mut cluster = three_stores().await;
+    let topic = cluster.orderer.create_topic("t");
+    // There are more rows than one page holds. The retained message is at the start of the same log.
+    let kept = cluster.orderer.create_topic_beside("kept", topic);
+    fill(&cluster, kept, "k", 0..1, 1).await;
+    let mut pusher = cluster.pusher(NYC).await;
+    for n in 0..700 {
+        pusher.push(topic, &bodies("a", n..n + 1)).await;
+        let read = cluster.read(NYC, topic, n + 1, Duration::from_secs(5)).await;
+        assert_eq!(read.records.len(), 1);
+    }
+    wait_for_rows(&cluster, NYC, "orders", 701).await;
+    let runs = rows(&cluster, NYC, "runs");
+    assert!(runs <= 512, "{runs} rows of runs outlive the sequencing of their records");
+    cluster.orderer.trim(topic, 691);
+    for store in cluster.stores() {
+        wait_for_rows(&cluster, &store, "orders", 12).await;
+        wait_for_rows(&cluster, &store, "merges", 0).await;
+    }
+    restart(&mut cluster, &[NYC, MCI, SEA]).await;
+    fill(&cluster, kept, "k", 1..2, 2).await;
+    assert_eq!(cluster.read(SEA, topic, 1, Duration::from_secs(5)).await.records.len(), 10);
+    cluster.assert_no_store_exited();
+}
+
+#[tokio::test(start_paused = true)]
+async fn pending_gauge_counts_messages_that_wait_for_their_purge() {
+    let cluster = three_stores().await;
+    let topic = cluster.orderer.create_topic("t");
+    fill(&cluster, topic, "a", 0..10, 10).await;
+    cluster.cut_off("sea");
+    cluster.pusher(NYC).await.push(topic, &bodies("b", 0..5)).await;
+    cluster.read_all(NYC, topic, 15).await;
+    // Sea cannot purge the five messages that it has not received.
+    cluster.orderer.trim(topic, 16);
+    let pending = async |count: f64| (cluster.stat(SEA, "purge_pending_messages") == count).then_some(());
+    eventually(LONG, "five pending messages", async || pending(5.0).await).await;
+    cluster.network.heal_all();
+    eventually(LONG, "no pending messages", async || pending(0.0).await).await;
 }
 
 /// Waits until nyc reports this number of retained messages and bytes. Returns its rate in bytes per minute.

@@ -1,5 +1,6 @@
 //! I6: at most one message per (topic, producer, sequence) gets an ID, regardless of the datacenter it was
-//! pushed through. A push that is reported as a duplicate is given the ID of that message.
+//! pushed through. A push that is reported as a duplicate is given the ID of that message. A retry of a message that
+//! retention has removed is still a duplicate, but may be given no ID.
 
 use trunkline_wire::v1::ReceiptState;
 
@@ -8,7 +9,7 @@ use crate::oracle::{MessageNumber, PushOutcome, RunRecord, TopicMessageId};
 
 pub(super) fn check(record: &RunRecord) -> Findings {
     let ids = record.ids();
-    let mut findings = Findings::new();
+    let mut findings = record.ephemeral.retry_findings();
     for ((topic, producer_seq), messages) in record.by_dedup_key() {
         let with_id: Vec<_> =
             messages.iter().filter_map(|message| Some((message, ids.get(message)?))).collect();

@@ -9,14 +9,17 @@ use std::time::Duration;
 use tokio::time::timeout;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, Random, fixture};
-use trunkline_types::{Receipt, Role};
+use trunkline_types::{ProducerId, ProducerSeq, Receipt, Role};
 use trunkline_wire::v1::{
     self, AckLevel, CreateTopicRequest, DeleteTopicRequest, PopRequest, PushRequest, ReadRequest,
     TopicOptions, pop_service, push_service, topic_service,
 };
 
+use super::producer::{random_producer_id, with_producer_seq};
 use super::{ERROR_BACKOFF, LoadContext};
-use crate::oracle::{Deletion, EphemeralPush, EphemeralTopics, MessageNumber, TopicUse, number_of, payload};
+use crate::oracle::{
+    Deletion, EphemeralPush, EphemeralRetry, EphemeralTopics, MessageNumber, TopicUse, number_of, payload,
+};
 use crate::plan::{between, index};
 
 pub(super) const SHORT_RETENTION_TOPIC: &str = "brief";
@@ -94,6 +97,53 @@ async fn push(shared: &LoadContext, datacenter: usize, topic: &str, level: AckLe
             push.id = (result.message_id > 0).then_some(result.message_id);
         });
     }
+}
+
+/// Pushes to the short-retention topic with a producer ID, and retries earlier messages, many of which have expired.
+pub(super) async fn retry(shared: Arc<LoadContext>) {
+    let random = shared.random("brief producer");
+    let producer = ProducerId(random_producer_id(&random));
+    // The deduplication key, the ID and the time of the push of each message that is known to have an ID.
+    let mut originals = Vec::new();
+    for sequence in 1.. {
+        tokio::time::sleep(Duration::from_millis(900 + random.below(900))).await;
+        while !shared.is_pushing() {
+            tokio::time::sleep(ERROR_BACKOFF).await;
+        }
+        let (key, sent) = (ProducerSeq { producer, sequence }, shared.oracle.now());
+        let result =
+            push_with_key(&shared, index(&random, shared.clients.len()), key, AckLevel::Ordered).await;
+        originals.extend(
+            result.filter(|result| result.message_id > 0).map(|result| (key, result.message_id, sent)),
+        );
+        if originals.is_empty() || !shared.is_pushing() {
+            continue;
+        }
+        let (key, original, sent) = originals[index(&random, originals.len())];
+        let level = if random.one_in(3) { AckLevel::Everywhere } else { AckLevel::Ordered };
+        if let Some(result) = push_with_key(&shared, index(&random, shared.clients.len()), key, level).await {
+            let age = shared.oracle.now().saturating_sub(sent);
+            let retry = EphemeralRetry { original, age, duplicate: result.duplicate, id: result.message_id };
+            shared.oracle.with(|record| record.ephemeral.retries.push(retry));
+        }
+    }
+}
+
+/// Pushes one message to the short-retention topic. Returns the result if the push has reached `level`.
+async fn push_with_key(
+    shared: &LoadContext,
+    datacenter: usize,
+    key: ProducerSeq,
+    level: AckLevel,
+) -> Option<v1::PushResult> {
+    let sent = shared.oracle.now();
+    let message = shared.oracle.with(|record| record.ephemeral.start_push(SHORT_RETENTION_TOPIC, sent));
+    let body = v1::Message { payload: payload(message, BYTES).into(), ..v1::Message::default() };
+    let (topic, messages) = (SHORT_RETENTION_TOPIC.to_owned(), vec![with_producer_seq(body, Some(key))]);
+    let request = PushRequest { topic, messages, ack_level: level.into() };
+    let client = &shared.clients[datacenter][datacenter];
+    let response = client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await.ok()?;
+    response.results.into_iter().next().filter(|result| result.error.is_none())
 }
 
 /// Reads both topics in the client's own datacenter, and sometimes rewinds to an earlier ID.

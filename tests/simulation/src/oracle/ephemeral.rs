@@ -26,6 +26,19 @@ pub struct EphemeralPush {
     pub id: Option<u64>,
 }
 
+/// The successful result of a push to the short-retention topic that repeats the deduplication key of a message.
+#[derive(Clone, Copy, Debug)]
+pub struct EphemeralRetry {
+    /// The ID of the original message.
+    pub original: u64,
+    /// The time from the first push with this key until the result.
+    pub age: Duration,
+    /// Whether the retry was reported as a duplicate.
+    pub duplicate: bool,
+    /// The reported message ID, or 0 if there was none.
+    pub id: u64,
+}
+
 /// The observations of the two topics whose messages disappear.
 #[derive(Clone, Debug, Default)]
 pub struct EphemeralTopics {
@@ -33,6 +46,8 @@ pub struct EphemeralTopics {
     pub retention: Duration,
     /// All pushes, indexed by message number minus [`FIRST_EPHEMERAL_MESSAGE`].
     pub pushes: Vec<EphemeralPush>,
+    /// The retries of messages that had an ID, and may have expired since.
+    pub retries: Vec<EphemeralRetry>,
     /// The message that was read under each ID of the short-retention topic.
     ids: BTreeMap<u64, MessageNumber>,
     /// Exclusive upper bound of the IDs that were reported as expired.
@@ -109,6 +124,24 @@ impl EphemeralTopics {
         }
     }
 
+    /// Returns the violations of I6 among the retries. A retry is a duplicate, even after the original has expired. It
+    /// reports the original's ID, which it may omit only after the retention has passed.
+    pub fn retry_findings(&self) -> Vec<String> {
+        let finding = |&EphemeralRetry { original, age, duplicate, id }: &EphemeralRetry| {
+            let problem = if !duplicate {
+                format!("was stored again as ID {id}")
+            } else if id == 0 && age + EXPIRY_TOLERANCE < self.retention {
+                "reported no ID before the retention had passed".to_owned()
+            } else if id != 0 && id != original {
+                format!("was reported as a duplicate of ID {id}")
+            } else {
+                return None;
+            };
+            Some(format!("a retry of ID {original} of the short-retention topic {problem}"))
+        };
+        self.retries.iter().filter_map(finding).collect()
+    }
+
     /// Returns all violations, including messages that expired too early or before all datacenters had them.
     pub fn findings(&self, datacenters: usize) -> Vec<String> {
         let mut findings: Vec<String> = self.violations.clone();
@@ -165,6 +198,21 @@ mod tests {
         topics.expired.remove(&2);
         topics.leftover = 7;
         assert_eq!(topics.findings(2), ["7 messages that should have been deleted are still on disk"]);
+    }
+
+    #[test]
+    fn detects_wrong_results_of_retries() {
+        let mut topics = topics();
+        for (age, duplicate, id, violations) in [
+            (1_000, true, 7, 0),
+            (9_000, true, 0, 0),
+            (1_000, true, 0, 1),
+            (9_000, true, 8, 1),
+            (9_000, false, 8, 1),
+        ] {
+            topics.retries = vec![EphemeralRetry { original: 7, age: ms(age), duplicate, id }];
+            assert_eq!(topics.retry_findings().len(), violations, "{:?}", topics.retries);
+        }
     }
 
     #[test]

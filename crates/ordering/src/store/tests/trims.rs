@@ -199,6 +199,48 @@ fn only_committed_events_remove_records() {
 }
 
 #[test]
+fn merge_covers_trimmed_runs_anywhere_in_a_log() {
+    let (mut store, _) = two_topics();
+    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: MessageId(8) }]);
+    assert_eq!(
+        (store.catalog.unpurged_messages(topic(1)), store.catalog.unpurged_messages(topic(2))),
+        (7, 0)
+    );
+    let orders = [
+        (1, run(2, 1, 1)),
+        (2, run(1, 1, 1)),
+        (3, run(1, 2, 1)),
+        (4, run(1, 3, 1)),
+        (5, run(2, 2, 1)),
+        (6, run(1, 4, 1)),
+        // The row at sequence 7 was not read.
+        (8, run(1, 5, 1)),
+        (9, run(1, 6, 1)),
+        // This run is trimmed only in part.
+        (10, run(1, 7, 2)),
+    ]
+    .map(|(seq, run)| (Sequence(seq), run));
+    let plan = store.catalog.plan_merge(&orders, &BTreeMap::new(), &BTreeMap::new());
+    assert_eq!((plan.merged, plan.kept), (vec![1..4, 6..8], Vec::new()));
+}
+
+#[test]
+fn duplicates_are_merged_after_a_later_message_expires() {
+    let (mut store, _) = two_topics();
+    let key = trunkline_types::ProducerSeq { producer: trunkline_types::ProducerId([7; 16]), sequence: 1 };
+    let duplicate = OrderedRun { producer_seq: Some(key), ..run(1, 0, 1) };
+    let orders = [(Sequence(1), run(1, 1, 1)), (Sequence(2), duplicate)];
+    let plan = |store: &Store, kept| store.catalog.plan_merge(&orders, &BTreeMap::new(), kept);
+    let (undecided, kept) = (BTreeMap::new(), BTreeMap::from([(Sequence(2), MessageId(5))]));
+    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: MessageId(5) }]);
+    let first = plan(&store, &undecided);
+    assert_eq!((first.merged.len(), first.kept), (0, vec![(Sequence(2), duplicate, MessageId(11))]));
+    assert_eq!(plan(&store, &kept), MergePlan::default());
+    apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: MessageId(6) }]);
+    assert_eq!(plan(&store, &kept).merged.first(), Some(&(0..2)));
+}
+
+#[test]
 fn skip_stops_at_ordered_end() {
     let (mut store, _) = two_topics();
     let later = log_id(1, 2);

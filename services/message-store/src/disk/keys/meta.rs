@@ -8,7 +8,7 @@ use trunkline_wire::internal::AppliedHash;
 use super::fields::{FieldReader, PayloadNo};
 
 /// The version of the on-disk format.
-pub(crate) const FORMAT: u32 = 7;
+pub(crate) const FORMAT: u32 = 8;
 
 /// The key of the format version.
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
@@ -22,6 +22,7 @@ const PENDING_PAYLOAD: u8 = b'p';
 const CHECKPOINT: u8 = b'h';
 const DIVERGED: u8 = b'd';
 const PEER_PROGRESS: u8 = b't';
+const SCRUB: u8 = b'v';
 /// Stored instead of a log number if this store does not replicate the log.
 const NOT_REPLICATED: u32 = u32::MAX;
 
@@ -82,6 +83,10 @@ pub(crate) fn pending_payload_key(payload: PayloadNo) -> Bytes {
     [&[PENDING_PAYLOAD][..], &payload.0.to_be_bytes()].concat().into()
 }
 
+pub(crate) fn scrub_key() -> Bytes {
+    Bytes::from_static(&[SCRUB])
+}
+
 /// A decoded row of `meta`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Meta {
@@ -106,6 +111,8 @@ pub(crate) enum Meta {
     PeerProgress { node: NodeId, progress: PeerProgress },
     /// A payload that has chunks on disk but no record yet.
     PendingPayload(PayloadNo),
+    /// The state of the scrubber, which decodes the row itself.
+    Scrub,
 }
 
 pub(crate) fn decode_meta(key: &[u8], value: &[u8]) -> Option<Meta> {
@@ -134,6 +141,7 @@ pub(crate) fn decode_meta(key: &[u8], value: &[u8]) -> Option<Meta> {
                 PeerProgress { counter: value.u32()?, log: LogNo(value.u32()?), end: Sequence(value.u64()?) };
             Some(Meta::PeerProgress { node: NodeId(key.u64()?), progress })
         }
+        SCRUB => Some(Meta::Scrub),
         PENDING_PAYLOAD => Some(Meta::PendingPayload(PayloadNo(key.u64()?))),
         INCARNATIONS_ENDED => Some(Meta::IncarnationsEnded {
             group: key.u16()?,
@@ -203,6 +211,6 @@ mod tests {
     fn format_names_the_kinds_of_rows() {
         let is_known = |kind: &u8| decode_meta(&[*kind; 32], &[0; 32]).is_some();
         let kinds: String = (0..=u8::MAX).filter(is_known).map(char::from).collect();
-        assert_eq!((FORMAT, kinds.as_str()), (7, "bcdefhnpst"));
+        assert_eq!((FORMAT, kinds.as_str()), (8, "bcdefhnpstv"));
     }
 }
