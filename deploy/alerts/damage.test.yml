@@ -28,3 +28,63 @@ tests:
             exp_annotations:
               summary: nyc-message-id does not vote, because its data directory is a copy and another voter is unreachable
               runbook: docs/operations/alerts.md#trunklinevoterquarantined
+
+  - name: corruption opens a ticket, and pages only if it is not repaired
+    interval: 1m
+    input_series:
+      - series: trunkline_message_store_scrub_corrupt_total{node="nyc-store-1"}
+        values: 0x4 3x25
+      - series: trunkline_message_store_scrub_corrupt_total{node="nyc-store-2"}
+        values: 0x30
+      - series: trunkline_message_store_scrub_unrepaired{node="nyc-store-1"}
+        values: 0x4 3x5 0x20
+      - series: trunkline_message_store_scrub_unrepaired{node="nyc-store-2"}
+        values: 0x4 1x25
+      - series: trunkline_message_store_scrub_index_corrupt{node="nyc-store-2"}
+        values: 0x30
+      - series: trunkline_message_store_scrub_unrepaired{node="mci-store-1"}
+        values: 0x30
+      - series: trunkline_message_store_scrub_index_corrupt{node="mci-store-1"}
+        values: 0x4 1x25
+    alert_rule_test:
+      - { eval_time: 4m, alertname: TrunklineDiskCorruptsData }
+      - eval_time: 6m
+        alertname: TrunklineDiskCorruptsData
+        exp_alerts:
+          - exp_labels: { severity: ticket, node: nyc-store-1 }
+            exp_annotations:
+              summary: nyc-store-1 has found corrupt data on its disk
+              runbook: docs/operations/alerts.md#trunklinediskcorruptsdata
+      - { eval_time: 19m, alertname: TrunklineDataCorrupt }
+      - eval_time: 21m
+        alertname: TrunklineDataCorrupt
+        exp_alerts:
+          - exp_labels: { severity: page, node: nyc-store-2 }
+            exp_annotations:
+              summary: nyc-store-2 has corrupt data that it cannot repair
+              runbook: docs/operations/alerts.md#trunklinedatacorrupt
+          - exp_labels: { severity: page, node: mci-store-1 }
+            exp_annotations:
+              summary: mci-store-1 has corrupt data that it cannot repair
+              runbook: docs/operations/alerts.md#trunklinedatacorrupt
+
+  - name: a scrubbing pass may take a whole interval, but not several
+    interval: 1m
+    input_series:
+      - series: trunkline_message_store_scrub_age_seconds{node="nyc-store-1"}
+        values: 3024000+60x70
+      - series: trunkline_message_store_scrub_interval_seconds{node="nyc-store-1"}
+        values: 1209600x70
+      - series: trunkline_message_store_scrub_age_seconds{node="nyc-store-2"}
+        values: 2419200+60x70
+      - series: trunkline_message_store_scrub_interval_seconds{node="nyc-store-2"}
+        values: 1209600x70
+    alert_rule_test:
+      - { eval_time: 30m, alertname: TrunklineScrubOverdue }
+      - eval_time: 65m
+        alertname: TrunklineScrubOverdue
+        exp_alerts:
+          - exp_labels: { severity: ticket, node: nyc-store-1 }
+            exp_annotations:
+              summary: nyc-store-1 has not verified its data in time
+              runbook: docs/operations/alerts.md#trunklinescruboverdue

@@ -306,6 +306,29 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has found messages that are corrupt on every replica"
           runbook: docs/operations/alerts.md#trunklinerecordslost
+      - alert: TrunklineDataCorrupt
+        expr: >-
+          trunkline_message_store_scrub_unrepaired > 0 or trunkline_message_store_scrub_index_corrupt > 0
+        for: 15m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.node }} has corrupt data that it cannot repair"
+          runbook: docs/operations/alerts.md#trunklinedatacorrupt
+      - alert: TrunklineDiskCorruptsData
+        expr: >-
+          increase(trunkline_message_store_scrub_corrupt_total[1d]) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.node }} has found corrupt data on its disk"
+          runbook: docs/operations/alerts.md#trunklinediskcorruptsdata
+      - alert: TrunklineScrubOverdue
+        expr: >-
+          trunkline_message_store_scrub_age_seconds > 2.5 * trunkline_message_store_scrub_interval_seconds
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.node }} has not verified its data in time"
+          runbook: docs/operations/alerts.md#trunklinescruboverdue
       # An automatic issuer must renew earlier than this. With the Helm chart, cert-manager renews with 45 days left.
       - alert: TrunklineCertificateExpiresInAMonth
         expr: >-

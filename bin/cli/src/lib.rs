@@ -32,6 +32,7 @@ mod pop;
 mod probe_topics;
 mod push;
 mod quota;
+mod scrub;
 mod seek;
 mod slo;
 mod status;
@@ -100,6 +101,9 @@ pub enum Command {
     /// Show the SLOs and error budgets that the running probes have measured
     #[command(after_help = slo::EXAMPLES)]
     Slo(slo::Args),
+    /// Verify the data of the stores now, and repair what is corrupt from other replicas
+    #[command(after_help = scrub::EXAMPLES)]
+    Scrub(scrub::Args),
     /// Replace a node whose disk is lost
     #[command(subcommand, after_help = nodes::REPLACE_EXAMPLES)]
     Nodes(nodes::Command),
@@ -145,6 +149,7 @@ pub async fn run(command: Command, mut context: Context) -> Exit {
         Command::Quota(command) => quota::run(command, &mut context).await,
         Command::Status(args) => status::run(args, &mut context).await,
         Command::Slo(args) => slo::run(args, &mut context).await,
+        Command::Scrub(args) => scrub::run(args, &mut context).await,
         Command::Nodes(command) => nodes::run(command, &mut context).await,
         Command::Cut(args) => admin::cut(args, &mut context).await,
         Command::Heal(args) => admin::heal(args, &mut context).await,

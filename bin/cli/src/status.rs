@@ -1,8 +1,8 @@
 //! `trunkline status`: shows problems, nodes, Raft groups and replication between datacenters.
 
 use serde_json::{Value, json};
-use trunkline_health::{assess, disk_left, is_healthy, used_percent};
-use trunkline_types::ClusterMap;
+use trunkline_health::{assess, disk_left, is_healthy, scrub_state, segment_space, used_percent};
+use trunkline_types::{ByteSize, ClusterMap};
 use trunkline_wire::internal::{
     NodeState, NodeStatus, ProblemSeverity, StatusRequest, StatusResponse, admin_service,
 };
@@ -22,6 +22,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
 Problems are printed first, each with the next step (docs/operations/troubleshooting.md).
 
 DISK LEFT estimates the time until a node has no space for pushes, at its current growth rate. \"steady\" means more than a year, and \"-\" means that the node has not run long enough for an estimate (docs/operations/disks.md).
+
+STORED is the size of a store's segment files, and LIVE is the part that holds retained messages. TO RECLAIM falls to 0 while the store frees the space of deleted messages.
 
 Exit codes: 0 if the cluster is healthy, 1 if it has a warning or a critical problem, is not initialized, or cannot be reached. Notices do not affect the exit code.";
 
@@ -87,10 +89,27 @@ fn print(context: &mut Context, response: &StatusResponse) -> Result<(), Failure
     }
     output::print(context, &nodes)?;
     if *map_version > 0 {
+        print_storage(context, response)?;
         print_groups(context, response)?;
         print_replication(context, response)?;
     }
     Ok(())
+}
+
+fn print_storage(context: &mut Context, response: &StatusResponse) -> Result<(), Failure> {
+    let mut table = output::table(&["store", "stored", "live", "to reclaim", "scrubbing"], &[1, 2, 3]);
+    for status in response.nodes.iter().filter_map(|node| node.status.as_ref()) {
+        let Some(scrub) = &status.scrub else { continue };
+        let [stored, live, reclaimable] = segment_space(status).map_or_else(Default::default, |space| {
+            [space.stored, space.live, space.reclaimable].map(|bytes| ByteSize(bytes).to_string())
+        });
+        table.add_row([escape(&status.name).into_owned(), stored, live, reclaimable, scrub_state(scrub)]);
+    }
+    if table.is_empty() {
+        return Ok(());
+    }
+    writeln!(context.stdout)?;
+    Ok(output::print(context, &table)?)
 }
 
 fn print_groups(context: &mut Context, response: &StatusResponse) -> Result<(), Failure> {
@@ -173,7 +192,15 @@ fn node_json(node: &NodeStatus) -> Option<Value> {
         line["store"] = json!({
             "topics": store.topics, "indexes_copying": store.indexes_copying, "indexes_missing": store.indexes_missing,
             "logs_incomplete": store.logs_incomplete, "records_missing": store.records_missing,
+            "catching_up": store.catching_up, "records_copied": store.records_copied,
+            "index_entries_copied": store.index_entries_copied, "index_entries_missing": store.index_entries_missing,
         });
+    }
+    if let Some(space) = segment_space(status) {
+        line["segments"] = json!({ "stored_bytes": space.stored, "live_bytes": space.live, "reclaimable_bytes": space.reclaimable });
+    }
+    if let Some(scrub) = &status.scrub {
+        line["scrub"] = crate::scrub::to_json(scrub);
     }
     Some(line)
 }

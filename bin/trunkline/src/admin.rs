@@ -23,8 +23,9 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::{
     AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CutRequest, CutResponse,
     DeclareDatacenterRequest, DeclareDatacenterResponse, GetSlosRequest, GetSlosResponse, HealRequest,
-    HealResponse, ReplaceRequest, ReplaceResponse, StartNodeRequest, StartNodeResponse, StatusRequest,
-    StatusResponse, StopNodeRequest, StopNodeResponse, access_service, admin_service,
+    HealResponse, ReplaceRequest, ReplaceResponse, ScrubRequest, ScrubResponse, StartNodeRequest,
+    StartNodeResponse, StatusRequest, StatusResponse, StopNodeRequest, StopNodeResponse, access_service,
+    admin_service,
 };
 use trunkline_wire::status::{self, reason};
 
@@ -122,8 +123,9 @@ pub(crate) fn router(state: AdminState) -> Router {
 /// Replaces the handler of a method that needs the certificate of the message-id role. The error is `UNAVAILABLE`, so that
 /// the CLI tries its next address.
 fn reject_cluster_change(path: &'static str, handler: Handler) -> Handler {
-    const CHANGES: [&str; 7] = [
+    const CHANGES: [&str; 8] = [
         admin_service::REPLACE.path(),
+        admin_service::SCRUB.path(),
         admin_service::DECLARE_DATACENTER.path(),
         admin_service::CONFIRM_COMMIT_TIME.path(),
         access_service::GRANT.path(),
@@ -194,6 +196,10 @@ impl AdminService for AdminState {
         request: ReplaceRequest,
     ) -> Result<ReplaceResponse, Status> {
         replace::replace(self, &request, context.deadline).await
+    }
+
+    async fn scrub(&self, _: CallContext, request: ScrubRequest) -> Result<ScrubResponse, Status> {
+        operator::scrub(self, &request).await
     }
 }
 

@@ -5,6 +5,7 @@
 //! has the rules that find problems in them.
 
 mod problems;
+mod stores;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -13,6 +14,7 @@ use trunkline_types::ClusterMap;
 use trunkline_wire::internal::{DiskStatus, ProblemSeverity, StatusResponse};
 
 pub use crate::problems::{LAG_MS, disk_severity};
+pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};
 
 /// Sets the derived fields of `response`: `problems`, `groups`, `replication`, and each node's `state` and `disk`.
 ///

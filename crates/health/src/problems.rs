@@ -36,11 +36,13 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap) -> Vec<Problem> 
     let mut problems = cluster.datacenters();
     problems.extend(cluster.disks());
     problems.extend(cluster.nodes());
+    problems.extend(cluster.running().filter_map(damage));
     for datacenter in map.datacenters.iter().filter(|datacenter| cluster.is_reachable(&datacenter.name.0)) {
         problems.extend(cluster.buckets_without_store(datacenter));
         problems
             .extend([Role::Push, Role::Pop].into_iter().filter_map(|role| cluster.missing(role, datacenter)));
     }
+    problems.extend(cluster.copying());
     problems.extend(cluster.replication());
     if !cluster.is_isolated() {
         let leaderless = cluster.groups();
@@ -48,7 +50,7 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap) -> Vec<Problem> 
         problems.extend(cluster.not_ready().filter(|_| leaderless.is_empty()));
         problems.extend(leaderless);
     }
-    problems.extend([cluster.copying(), cluster.slos(), cluster.versions()].into_iter().flatten());
+    problems.extend([cluster.slos(), cluster.versions()].into_iter().flatten());
     problems.sort_by_key(|problem| Reverse(problem.severity));
     problems
 }
@@ -178,7 +180,10 @@ impl<'a> Cluster<'a> {
     }
 
     fn not_ready(&self) -> Option<Problem> {
-        let nodes = self.response.nodes.iter().filter(|node| node.state() == NodeState::NotReady);
+        // A store that is catching up has its own problem.
+        let is_catching_up = |node: &NodeStatus| node.status.as_ref().and_then(catch_up_progress).is_some();
+        let nodes = self.response.nodes.iter();
+        let nodes = nodes.filter(|node| node.state() == NodeState::NotReady && !is_catching_up(node));
         let names: Vec<&str> = nodes.map(|node| node.name.as_str()).collect();
         let next_step = "Wait if a node has just started. Otherwise, its log shows what it is waiting for.";
         let summary = format!("{} {} not ready", list(&names), inflect(&names, "is", "are"));
@@ -283,12 +288,12 @@ impl<'a> Cluster<'a> {
         fullest_first.map(|((_, is_critical, _), nodes)| disk_problem(is_critical, nodes)).collect()
     }
 
-    fn copying(&self) -> Option<Problem> {
-        let names = self.names_where(|status| status.store.is_some_and(|store| store.indexes_copying > 0));
-        let summary =
-            format!("{} {} copying data from other stores", list(&names), inflect(&names, "is", "are"));
-        let next_step = "Wait for the copy to finish before you stop another store.";
-        (!names.is_empty()).then(|| problem(Notice, "store_copying", summary, next_step))
+    fn copying(&self) -> impl Iterator<Item = Problem> {
+        self.running().filter_map(|status| {
+            let summary = format!("{} is catching up: {}", status.name, catch_up_progress(status)?);
+            let next_step = "Wait until it is ready before you stop another store.";
+            Some(located(&status.datacenter, problem(Warning, "store_copying", summary, next_step)))
+        })
     }
 
     /// This is only a notice, because a probe's verdict lags behind a repair by five minutes.
@@ -309,6 +314,17 @@ impl<'a> Cluster<'a> {
     fn names_where(&self, condition: impl Fn(&GetStatusResponse) -> bool) -> Vec<&'a str> {
         self.running().filter(|status| condition(status)).map(|status| status.name.as_str()).collect()
     }
+}
+
+/// Returns how much a store has copied and how much is left, or `None` if the node is not a store that is catching up.
+fn catch_up_progress(status: &GetStatusResponse) -> Option<String> {
+    let store = status.store.filter(|store| store.catching_up || store.indexes_copying > 0)?;
+    Some(if store.indexes_copying > 0 {
+        let (copied, left) = (store.index_entries_copied, store.index_entries_missing);
+        format!("{copied} index entries copied, at least {left} left")
+    } else {
+        format!("{} records copied, {} left", store.records_copied, store.records_missing)
+    })
 }
 
 fn node_problem(node: &NodeStatus, status: &GetStatusResponse) -> Option<Problem> {
@@ -333,6 +349,22 @@ fn node_problem(node: &NodeStatus, status: &GetStatusResponse) -> Option<Problem
         )),
         NodeState::Unspecified | NodeState::Up | NodeState::NotReady => None,
     }
+}
+
+/// Reports the damage that a store's scrubber could not repair.
+fn damage(status: &GetStatusResponse) -> Option<Problem> {
+    let (name, scrub) = (&status.name, status.scrub.filter(crate::is_damaged)?);
+    let found = if scrub.index_corrupt {
+        let next_step = "Check its disk, and replace the store (docs/operations/replacing-a-node.md).";
+        problem(Warning, "index_corrupt", format!("the index of {name} is corrupt"), next_step)
+    } else {
+        let items = if scrub.unrepaired == 1 { "record or chunk" } else { "records or chunks" };
+        let summary = format!("{name} cannot repair {} corrupt {items}", scrub.unrepaired);
+        let next_step = "Start the stores that are down, because they may have intact copies. If all are running, see \
+                         docs/operations/scrubbing.md.";
+        problem(Warning, "data_corrupt", summary, next_step)
+    };
+    Some(located(&status.datacenter, found))
 }
 
 /// Returns the severity of the problem that is reported for `disk`, or `None` if it has enough space.

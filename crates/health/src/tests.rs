@@ -147,6 +147,27 @@ fn unreachable_datacenter_is_one_problem() {
 }
 
 #[test]
+fn store_that_is_catching_up_shows_its_progress() {
+    let store = trunkline_wire::internal::StoreStatus {
+        catching_up: true,
+        index_entries_copied: 70,
+        index_entries_missing: 30,
+        records_copied: 5,
+        records_missing: 95,
+        ..Default::default()
+    };
+    for (indexes_copying, expected) in [
+        (1, "Warning: sea-message-store-1 is catching up: 70 index entries copied, at least 30 left"),
+        (0, "Warning: sea-message-store-1 is catching up: 5 records copied, 95 left"),
+    ] {
+        let store = Some(trunkline_wire::internal::StoreStatus { indexes_copying, ..store });
+        Fixture::seen_from("nyc")
+            .edit("sea-message-store-1", |status| (status.ready, status.store) = (false, store))
+            .assert_problems(&[expected]);
+    }
+}
+
+#[test]
 fn isolated_datacenter_names_itself() {
     let mut fixture = Fixture::seen_from("sea");
     fixture
@@ -235,4 +256,23 @@ fn shared_disk_is_one_problem() {
         "Warning: the disks of nyc-message-store-1, nyc-message-store-2, nyc-message-id-1 and 1 more are 92% full \
          and will be full in 5 days",
     ]);
+}
+
+#[test]
+fn unrepaired_damage_is_a_warning() {
+    use trunkline_wire::internal::{ScrubPass, ScrubStatus};
+    let last = Some(ScrubPass { corrupt: 5, repaired: 5, ..ScrubPass::default() });
+    let repaired = ScrubStatus { last, age_seconds: 3 * 86_400, ..ScrubStatus::default() };
+    let damaged = ScrubStatus { unrepaired: 2, ..repaired };
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.edit("mci-message-store", |status| status.scrub = Some(repaired)).assert_problems(&[]);
+    fixture.edit("mci-message-store-1", |status| status.scrub = Some(damaged));
+    fixture.edit("sea-message-store-2", |status| {
+        status.scrub = Some(ScrubStatus { index_corrupt: true, ..repaired })
+    });
+    fixture.assert_problems(&[
+        "Warning: mci-message-store-1 cannot repair 2 corrupt records or chunks",
+        "Warning: the index of sea-message-store-2 is corrupt",
+    ]);
+    assert_eq!(scrub_state(&damaged), "2 unrepaired, verified 3 days ago");
 }

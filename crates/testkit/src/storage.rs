@@ -207,7 +207,7 @@ impl MemoryStorage {
     }
 
     /// Corrupts the rows of `family` whose values contain `part`, until they are rewritten. Returns the
-    /// number of affected rows. [`Storage::verify`] reports them if they are payloads.
+    /// number of affected rows. [`Storage::verify`] reports the payloads among them, unless they are [`Damage::Lost`].
     pub fn damage(&self, family: ColumnFamily, part: &[u8], damage: Damage) -> usize {
         let mut disk = self.disk();
         disk.settle(Instant::now());
@@ -216,7 +216,7 @@ impl MemoryStorage {
         let keys: Vec<Bytes> = rows.filter(|(_, value)| has(value)).map(|(key, _)| key.clone()).collect();
         for key in &keys {
             let Disk { rows, unreadable, checksums, .. } = &mut *disk;
-            checksums.damage(family, key);
+            checksums.damage(family, key, damage);
             let rows = rows.entry(family.name).or_default();
             match damage {
                 Damage::Flipped => drop(rows.get_mut(key).map(|value| *value = flipped(value))),

@@ -40,6 +40,7 @@ const RULES: &[Rule] = &[
     (store::FIND_TIME.path(), &[POP], &[STORE]),
     (store::DESCRIBE_TOPICS.path(), &[PUSH, POP], &[STORE]),
     (store::UPLOAD.path(), &[PUSH, POP], &[STORE]),
+    (store::START_SCRUB.path(), &[ID], &[STORE]),
     (store::READ_PAYLOAD.path(), &[POP, STORE], &[STORE]),
     (replication::REPLICATE.path(), &[STORE], &[STORE]),
     (replication::COPY_INDEX.path(), &[STORE], &[STORE]),

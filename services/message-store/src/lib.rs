@@ -21,6 +21,7 @@
 //! | `blobs` | Transfers large payloads in chunks, before their records are written. |
 //! | `catchup` | Copies the index and closed logs from other stores, after a long absence. |
 //! | `repair` | Replaces a corrupt record or chunk with a copy from another replica. |
+//! | `scrub` | Verifies all stored data in the background, and has `repair` replace what is corrupt. |
 //!
 //! The components share `state`, which holds the catalog and gives access to the `disk`. `service` implements
 //! the RPCs, which reach the worker through its `handle`.
@@ -50,6 +51,7 @@ mod repair;
 mod replication;
 mod retention;
 mod rpc_context;
+mod scrub;
 mod sequencing;
 mod service;
 mod state;
@@ -66,6 +68,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use trunkline_ports::{NodeContext, Router, Storage};
 use trunkline_runtime::{Service, Shutdown, replaced};
+use trunkline_wire::internal::GetStatusResponse;
 
 pub use disk::keys::COLUMN_FAMILIES;
 pub use error::StartError;
@@ -78,6 +81,7 @@ use layout::Layout;
 use metrics::Metrics;
 use repair::Repairer;
 use rpc_context::RpcContext;
+use scrub::Scrubber;
 use stats::StoreStats;
 use usage::TopicUsage;
 use worker::{Worker, WorkerInit};
@@ -98,17 +102,25 @@ pub async fn start(
     storage: Arc<dyn Storage>,
     options: Options,
     shutdown: Shutdown,
-    metrics: &mut Registry,
+    registry: &mut Registry,
 ) -> Result<Service, StartError> {
     options.validate().map_err(StartError::Options)?;
     let me = ctx.identity.node;
     let layout = Layout::new(ctx.map(), me).ok_or(StartError::NotInMap(me))?;
     let recovered = disk::recover::recover(&*storage, &layout, me, ctx.identity.incarnation).await?;
     let (handle, inputs, wake) = WorkerHandle::new();
-    let usage = TopicUsage::register(metrics, options.metrics_topics_max);
-    let metrics = Metrics::register(metrics);
+    let usage = TopicUsage::register(registry, options.metrics_topics_max);
+    let metrics = Metrics::register(registry);
     let stats = Arc::new(StoreStats::default());
     let repairer = Repairer::new(ctx.clone(), handle.clone(), storage.clone(), metrics.clone());
+    let scrubber = Scrubber::start(
+        ctx.process.clone(),
+        storage.clone(),
+        repairer.clone(),
+        options.scrub_interval,
+        registry,
+    )
+    .await?;
     let chunk_disk = ChunkDisk::new(storage.clone());
     let diverged = DivergedGroups::new(ctx.clone(), metrics.groups_diverged.clone(), &recovered.diverged);
     let rpc = RpcContext {
@@ -119,6 +131,7 @@ pub async fn start(
         chunk_disk: chunk_disk.clone(),
         cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
         repairer: repairer.clone(),
+        scrubber: scrubber.clone(),
         metrics: metrics.clone(),
     };
     let process = ctx.process.clone();
@@ -145,7 +158,7 @@ pub async fn start(
     Ok(Service {
         internal: service::router(rpc),
         public: Router::new(),
-        status: Arc::new(move || status.status()),
+        status: Arc::new(move || GetStatusResponse { scrub: Some(scrubber.status()), ..status.status() }),
         ready: Arc::new(move || ready.is_ready()),
         drained: Box::pin(drained(stats)),
     })

@@ -1,26 +1,32 @@
 //! Repairs an unreadable or corrupt record or payload chunk by fetching it from another replica and writing it
-//! back. Repairs run one at a time, so that a badly damaged disk overloads neither this store nor its peers.
+//! back. The repairs that reads start run one at a time, and those of the scrubber have a fixed concurrency, so that
+//! a badly damaged disk overloads neither this store nor its peers.
 
 pub(crate) mod input;
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 use trunkline_ordering::store::LogNo;
-use trunkline_ports::{Batch, CallOptions, NodeContext, Peer, Storage, TrafficClass};
+use trunkline_ports::{
+    Batch, CallOptions, ColumnFamily, NodeContext, Peer, ScanLimit, Storage, TrafficClass,
+};
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, REPAIRS_WAITING_MAX};
 use trunkline_types::{LogId, MessageId, Sequence, TopicId, checksum};
 use trunkline_wire::Code;
 use trunkline_wire::internal::replication_service::FETCH_RECORD;
 use trunkline_wire::internal::{FetchRecordRequest, Record, RecordAddress};
 
-use self::input::RepairInput;
+use self::input::{RepairInput, RunOnDisk};
 use crate::blobs::fetch;
-use crate::disk::keys::{self, LogRow};
-use crate::disk::payloads::{self, PayloadRef};
+use crate::disk::keys::{self, LogRow, PayloadNo};
+use crate::disk::payloads::{self, PayloadOwners, PayloadRef};
 use crate::disk::rows;
 use crate::error::RepairError;
 use crate::handle::WorkerHandle;
@@ -31,6 +37,51 @@ use crate::state::StoreState;
 /// The number of lost records to remember, so that each is logged once. Beyond this, a record may be logged
 /// again.
 const LOST_MAX: usize = 1_024;
+/// The number of concurrent repairs of [`Repairer::repair_all`]. They share fsyncs, and each holds about 1 MiB at most.
+const BULK_IN_FLIGHT_MAX: usize = 64;
+/// How long a series of repairs skips a replica that has failed.
+const OUTAGE: Duration = Duration::from_secs(10);
+
+/// A record or a chunk on this store's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Item {
+    Record { log: u32, seq: u64 },
+    Chunk { payload: u64, index: u32 },
+}
+
+impl Item {
+    /// Returns the item that is stored under `key`, or `None` if the key is malformed.
+    pub(crate) fn from_key(family: ColumnFamily, key: &[u8]) -> Option<Self> {
+        if family == keys::CHUNKS {
+            let (payload, index) = key.split_first_chunk()?;
+            let index = u32::from_be_bytes(index.try_into().ok()?);
+            return Some(Self::Chunk { payload: u64::from_be_bytes(*payload), index });
+        }
+        keys::decode_record_key(key).map(|(log, seq)| Self::Record { log: log.0, seq: seq.0 })
+    }
+
+    fn key(self) -> (ColumnFamily, Bytes) {
+        match self {
+            Self::Record { log, seq } => (keys::RECORDS, keys::record_key(LogNo(log), Sequence(seq))),
+            Self::Chunk { payload, index } => (keys::CHUNKS, keys::chunk_key(PayloadNo(payload), index)),
+        }
+    }
+}
+
+/// The replicas that have just failed, so that not every repair of a series waits for their timeout.
+#[derive(Default)]
+struct Outages(std::sync::Mutex<BTreeMap<Arc<str>, Instant>>);
+
+impl Outages {
+    fn add(&self, address: &Arc<str>) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(address.clone(), Instant::now());
+    }
+
+    fn contains(&self, address: &str) -> bool {
+        let failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        failures.get(address).is_some_and(|at| at.elapsed() < OUTAGE)
+    }
+}
 
 /// Repairs records and payload chunks. Cheap to clone.
 #[derive(Clone)]
@@ -42,7 +93,7 @@ struct Inner {
     storage: Arc<dyn Storage>,
     metrics: Metrics,
     waiting: Semaphore,
-    /// The records that are known to be lost. The lock also serializes repairs.
+    /// The records that are known to be lost. The lock also serializes the repairs that reads start.
     lost: Mutex<BTreeSet<(LogNo, Sequence)>>,
 }
 
@@ -72,22 +123,15 @@ impl Repairer {
         if let Ok(Some(record)) = rows::read_intact(&*inner.storage, log, seq).await {
             return Ok(record);
         }
-        let name = inner.log_id(log).await.ok_or(RepairError::Deleted)?;
-        let replicas = inner.handle.request(|reply| RepairInput::Replicas { log: name, seq, reply }).await;
-        let replicas = replicas.ok().flatten().ok_or(RepairError::Deleted)?;
-        match inner.fetch(name, seq, &replicas).await {
+        match inner.restore_record((log, seq), &Outages::default()).await {
             Ok((record, from)) => {
-                let at = (log, seq);
-                let rewritten = |reply| RepairInput::Rewrite { log: name, at, record: record.clone(), reply };
-                inner.handle.request(rewritten).await.map_err(|_| RepairError::Deleted)?;
-                tracing::warn!(log = %name, %seq, %from, "repaired an unreadable record from another replica");
-                inner.metrics.repaired.inc();
+                tracing::warn!(log = log.0, %seq, %from, "repaired an unreadable record from another replica");
                 lost.remove(&(log, seq));
                 Ok(record)
             }
             Err(RepairError::Lost) => {
                 if !lost.contains(&(log, seq)) {
-                    tracing::error!(log = %name, %seq, "a record is corrupt on every replica");
+                    tracing::error!(log = log.0, %seq, "a record is corrupt on every replica");
                     inner.metrics.lost.inc();
                 }
                 if lost.len() >= LOST_MAX {
@@ -136,39 +180,40 @@ impl Repairer {
         if let Some(bytes) = payloads::read_chunk(&*inner.storage, payload_ref, chunk).await {
             return Ok(bytes);
         }
-        // A purged payload needs no repair.
-        if !inner.has_payload(at, payload_ref).await {
-            return Err(RepairError::Deleted);
+        let (log, seq) = (at.0.0, at.1);
+        match inner.restore_chunk(at, payload_ref, chunk, &Outages::default()).await {
+            Ok((bytes, from)) => {
+                tracing::warn!(log, %seq, chunk, %from, "repaired an unreadable chunk from another replica");
+                Ok(bytes)
+            }
+            Err(RepairError::Lost) => {
+                tracing::error!(log, %seq, chunk, "a chunk is corrupt on every replica");
+                inner.metrics.lost.inc();
+                Err(RepairError::Lost)
+            }
+            Err(error) => Err(error),
         }
-        let log = inner.log_id(at.0).await.ok_or(RepairError::Deleted)?;
-        let replicas = inner.handle.request(|reply| RepairInput::Replicas { log, seq: at.1, reply }).await;
-        let replicas = replicas.ok().flatten().ok_or(RepairError::Deleted)?;
-        let (bytes, from) =
-            inner.fetch_chunk(log, at.1, payload_ref, chunk, &replicas).await.inspect_err(|error| {
-                if *error == RepairError::Lost {
-                    tracing::error!(%log, seq = %at.1, chunk, "a chunk is corrupt on every replica");
-                    inner.metrics.lost.inc();
-                }
-            })?;
-        // Check again, because the fetch may have been slow. If the payload has been purged, a crash between
-        // the write and the final check would leak the chunk.
-        if !inner.has_payload(at, payload_ref).await {
-            return Err(RepairError::Deleted);
-        }
-        let mut batch = Batch::new();
-        batch.put(keys::CHUNKS, keys::chunk_key(payload_ref.number, chunk), bytes.clone());
-        // A disk failure stops the process elsewhere.
-        inner.storage.write(batch).await.map_err(|_| RepairError::Deleted)?;
-        if !inner.has_payload(at, payload_ref).await {
-            // The payload was purged during the write, so delete the chunk again.
-            let mut batch = Batch::new();
-            payloads::drop_chunks(&mut batch, payload_ref.number);
-            let _ = inner.storage.write(batch).await;
-            return Err(RepairError::Deleted);
-        }
-        tracing::warn!(%log, seq = %at.1, chunk, %from, "repaired an unreadable chunk from another replica");
-        inner.metrics.repaired.inc();
-        Ok(bytes)
+    }
+
+    /// Repairs items that the storage has reported as corrupt, and returns the result of each, in any order. Logs
+    /// nothing, and does not delay the repairs that reads wait for.
+    pub(crate) async fn repair_all(&self, items: &[Item]) -> Vec<(Item, Result<(), RepairError>)> {
+        let inner = &*self.0;
+        let numbers = items.iter().filter_map(|item| match item {
+            Item::Chunk { payload, .. } => Some(PayloadNo(*payload)),
+            Item::Record { .. } => None,
+        });
+        // If the rows cannot be read, the chunks count as not repaired.
+        let owners = payloads::find_by_number(&*inner.storage, numbers.collect()).await.unwrap_or_default();
+        let (owners, outages) = (&owners, &Outages::default());
+        let repair = |item: Item| async move { (item, inner.restore_item(item, owners, outages).await) };
+        let repairs: Vec<_> = items.iter().copied().map(repair).collect();
+        futures::stream::iter(repairs).buffer_unordered(BULK_IN_FLIGHT_MAX).collect().await
+    }
+
+    /// Counts items that [`Self::repair_all`] has found corrupt on every replica.
+    pub(crate) fn count_lost(&self, count: u64) {
+        self.0.metrics.lost.inc_by(count);
     }
 
     /// Starts repairing a chunk in a background task.
@@ -184,9 +229,113 @@ impl Repairer {
 }
 
 impl Inner {
-    async fn log_id(&self, log: LogNo) -> Option<LogId> {
-        let row = self.storage.get(keys::LOGS, keys::log_key(log)).await.ok().flatten()?;
-        keys::decode(&row).map(|row: LogRow| row.name())
+    async fn restore_item(
+        &self,
+        item: Item,
+        owners: &PayloadOwners,
+        outages: &Outages,
+    ) -> Result<(), RepairError> {
+        let storage = &*self.storage;
+        let (family, key) = item.key();
+        if storage.get(family, key).await == Ok(None) {
+            return Err(RepairError::Deleted);
+        }
+        // An item that can be read is still rewritten, because the read may have come from the page cache. A failure
+        // then does not count, because a reader may have repaired the item.
+        match item {
+            Item::Record { log, seq } => {
+                let (log, seq) = (LogNo(log), Sequence(seq));
+                let Err(error) = self.restore_record((log, seq), outages).await else { return Ok(()) };
+                let is_intact = matches!(rows::read_intact(storage, log, seq).await, Ok(Some(_)));
+                if is_intact && error != RepairError::Deleted { Ok(()) } else { Err(error) }
+            }
+            Item::Chunk { payload, index } => {
+                // A payload without a record is still arriving, or is about to be deleted.
+                let (at, payload_ref) = owners.get(&PayloadNo(payload)).ok_or(RepairError::Busy)?;
+                let Err(error) = self.restore_chunk(*at, payload_ref, index, outages).await else {
+                    return Ok(());
+                };
+                let is_intact = payloads::read_chunk(storage, payload_ref, index).await.is_some();
+                if is_intact && error != RepairError::Deleted { Ok(()) } else { Err(error) }
+            }
+        }
+    }
+
+    /// Fetches a record and writes it. Returns it, and the address of the replica that provided it.
+    async fn restore_record(
+        &self,
+        at: (LogNo, Sequence),
+        outages: &Outages,
+    ) -> Result<(Record, Arc<str>), RepairError> {
+        let (log, replicas) = self.replicas(at).await?;
+        let (record, from) = self.fetch(log, at.1, &replicas, outages).await?;
+        // Read the order again, because the record may have got its ID and expired during the fetch.
+        let order = self.order(at).await;
+        let rewrite = |reply| RepairInput::Rewrite { log, at, order, record: record.clone(), reply };
+        self.handle.request(rewrite).await.map_err(|_| RepairError::Deleted)?;
+        self.metrics.repaired.inc();
+        Ok((record, from))
+    }
+
+    /// Fetches a chunk and writes it. Returns it, and the address of the replica that provided it.
+    async fn restore_chunk(
+        &self,
+        at: (LogNo, Sequence),
+        payload_ref: &PayloadRef,
+        chunk: u32,
+        outages: &Outages,
+    ) -> Result<(Bytes, Arc<str>), RepairError> {
+        // A purged payload needs no repair.
+        if !self.has_payload(at, payload_ref).await {
+            return Err(RepairError::Deleted);
+        }
+        let (log, replicas) = self.replicas(at).await?;
+        let (bytes, from) = self.fetch_chunk(log, at.1, payload_ref, chunk, &replicas, outages).await?;
+        // Check again, because the fetch may have been slow. If the payload has been purged, a crash between
+        // the write and the final check would leak the chunk.
+        if !self.has_payload(at, payload_ref).await {
+            return Err(RepairError::Deleted);
+        }
+        let mut batch = Batch::new();
+        batch.put(keys::CHUNKS, keys::chunk_key(payload_ref.number, chunk), bytes.clone());
+        // A disk failure stops the process elsewhere.
+        self.storage.write(batch).await.map_err(|_| RepairError::Deleted)?;
+        if !self.has_payload(at, payload_ref).await {
+            // The payload was purged during the write, so delete the chunk again.
+            let mut batch = Batch::new();
+            payloads::drop_chunks(&mut batch, payload_ref.number);
+            let _ = self.storage.write(batch).await;
+            return Err(RepairError::Deleted);
+        }
+        self.metrics.repaired.inc();
+        Ok((bytes, from))
+    }
+
+    /// Returns the ID of a record's log and the addresses of its other replicas, nearest first.
+    async fn replicas(&self, at: (LogNo, Sequence)) -> Result<(LogId, Vec<Arc<str>>), RepairError> {
+        let row = self.storage.get(keys::LOGS, keys::log_key(at.0)).await.ok().flatten();
+        let row = row.and_then(|row| keys::decode::<LogRow>(&row));
+        let row = row.filter(|row| row.closed.is_none_or(|end| at.1 < end)).ok_or(RepairError::Deleted)?;
+        let (log, order) = (row.name(), self.order(at).await);
+        let replicas =
+            self.handle.request(|reply| RepairInput::Replicas { log, seq: at.1, order, reply }).await;
+        Ok((log, replicas.ok().flatten().ok_or(RepairError::Deleted)?))
+    }
+
+    /// Reads the last ordered run that starts at or before a record. Returns `None` if there is none or it is
+    /// unreadable, and the record then counts as retained.
+    async fn order(&self, (log, seq): (LogNo, Sequence)) -> Option<Box<RunOnDisk>> {
+        let (from, to) = (keys::log_start_key(log), keys::record_key(log, seq.saturating_add(1)));
+        let (key, value) =
+            self.storage.scan_reverse(keys::ORDERS, from, to, ScanLimit::rows(1)).await.ok()?.pop()?;
+        let (first, run) = (keys::decode_record_key(&key)?.1, keys::decode_ordered_run(&value)?);
+        let marker =
+            if run.is_discarded() { self.storage.get(keys::DISCARDED, key).await.ok()? } else { None };
+        Some(Box::new(RunOnDisk {
+            first,
+            run,
+            discarded: marker.and_then(|value| keys::decode_discarded(&value)),
+        }))
     }
 
     /// Returns an intact copy of a record and the address of the replica that provided it.
@@ -195,9 +344,14 @@ impl Inner {
         log: LogId,
         sequence: Sequence,
         replicas: &[Arc<str>],
+        outages: &Outages,
     ) -> Result<(Record, Arc<str>), RepairError> {
         let mut unreachable = false;
         for address in replicas {
+            if outages.contains(address) {
+                unreachable = true;
+                continue;
+            }
             let envelope = Some(self.ctx.envelope());
             let request = FetchRecordRequest { envelope, log: Some(log.into()), sequence: sequence.0 };
             let peer = Peer::new(address.clone(), TrafficClass::Calls);
@@ -210,6 +364,7 @@ impl Inner {
                 }
                 Err(status) => {
                     tracing::debug!(%address, %status, "failed to fetch a record from a replica");
+                    outages.add(address);
                     unreachable = true;
                 }
             }
@@ -232,16 +387,24 @@ impl Inner {
         payload_ref: &PayloadRef,
         chunk: u32,
         replicas: &[Arc<str>],
+        outages: &Outages,
     ) -> Result<(Bytes, Arc<str>), RepairError> {
         let mut unreachable = false;
         for address in replicas {
+            if outages.contains(address) {
+                unreachable = true;
+                continue;
+            }
             let record = RecordAddress { log: Some(log.into()), sequence: sequence.0 };
             match fetch::fetch_chunk(&self.ctx, address, record, payload_ref, chunk).await {
                 Ok(Some(bytes)) => return Ok((bytes, address.clone())),
                 Ok(None) => {}
                 Err(error) => {
                     tracing::debug!(%address, %error, "failed to fetch a chunk from a replica");
-                    unreachable |= !matches!(error.code(), Code::NotFound | Code::DataLoss);
+                    if !matches!(error.code(), Code::NotFound | Code::DataLoss) {
+                        outages.add(address);
+                        unreachable = true;
+                    }
                 }
             }
         }
@@ -256,19 +419,24 @@ fn is_intact(record: &Record, log: LogId) -> bool {
 /// Runs a step of a repair on the worker.
 pub(crate) fn on_input(store: &mut StoreState, input: RepairInput) {
     match input {
-        RepairInput::Replicas { log, seq, reply } => {
-            let _ =
-                reply.send(is_kept(store, &log, seq).then(|| store.topology().replica_addresses(log.bucket)));
+        RepairInput::Replicas { log, seq, order, reply } => {
+            let is_kept = is_kept(store, &log, seq, order.as_deref());
+            let _ = reply.send(is_kept.then(|| store.topology().replica_addresses(log.bucket)));
         }
-        RepairInput::Rewrite { log, at: (log_no, seq), record, reply } => {
-            if is_kept(store, &log, seq) {
+        RepairInput::Rewrite { log, at: (log_no, seq), order, record, reply } => {
+            if is_kept(store, &log, seq, order.as_deref()) {
                 store.batcher.rewrite(log_no, seq, &record, (log, reply));
             }
         }
     }
 }
 
-/// Returns `false` if a formerly durable record was dropped because it lay beyond its log's end.
-fn is_kept(store: &StoreState, log: &LogId, seq: Sequence) -> bool {
-    store.catalog.logs().find(log).is_none_or(|log| seq < store.catalog.log(log).durable_end())
+/// Returns `false` if a formerly durable record has expired, or was dropped because it lay beyond its log's end. Such
+/// a record must not be written, because nothing would delete it again.
+fn is_kept(store: &StoreState, log: &LogId, seq: Sequence, order: Option<&RunOnDisk>) -> bool {
+    let is_trimmed = order.is_some_and(|order| {
+        let markers = order.discarded.map(|marker| (order.first, marker)).into_iter().collect();
+        store.catalog.trimmed_until(seq, &[(order.first, order.run)], &markers) > seq
+    });
+    !is_trimmed && store.catalog.logs().find(log).is_none_or(|log| seq < store.catalog.log(log).durable_end())
 }

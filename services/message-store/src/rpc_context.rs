@@ -19,6 +19,7 @@ use crate::metrics::Metrics;
 use crate::read::cold;
 use crate::read::input::{LogLocation, ReadInput, ReadLookup};
 use crate::repair::Repairer;
+use crate::scrub::Scrubber;
 
 /// Gives an RPC handler access to the worker and, for reads and payloads, directly to the disk.
 pub(crate) struct RpcContext {
@@ -30,6 +31,7 @@ pub(crate) struct RpcContext {
     /// Limits the number of concurrent disk reads.
     pub(crate) cold_reads: Arc<Semaphore>,
     pub(crate) repairer: Repairer,
+    pub(crate) scrubber: Scrubber,
     pub(crate) metrics: Metrics,
 }
 

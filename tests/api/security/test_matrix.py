@@ -54,10 +54,11 @@ INTERNAL = {
         ("Resolve", {PUSH}),
         ("Reads FindTime", {POP}),
         ("ReadPayload", {POP, STORE}),
+        ("StartScrub", {ID}),
     ),
 }
 ADMIN = {
-    *(f"AdminService/{name}" for name in "Status GetSlos Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Replace".split()),
+    *(f"AdminService/{name}" for name in "Status GetSlos Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Replace Scrub".split()),
     *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas".split()),
 }
 HEALTH = {"Health/Check", "Health/Watch"}

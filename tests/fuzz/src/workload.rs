@@ -191,7 +191,7 @@ pub(crate) fn grown(map: &ClusterMap) -> ClusterMap {
 }
 
 /// Returns samples of the calls that change the cluster map or its policy. The workload does not make them.
-pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 12] {
+pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 13] {
     fn call<Q: prost::Message, A>(to: &Node, method: Unary<Q, A>, request: &Q) -> Call {
         let requests = vec![request.encode_to_vec().into()];
         Call { path: method.path(), address: to.address.clone(), requests, responses: Vec::new() }
@@ -231,6 +231,7 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 12] {
         call(voter, map_service::CHANGE_POLICY, &internal::ChangePolicyRequest { cluster, change }),
         call(voter, map_service::GET_POLICY, &internal::GetPolicyRequest { cluster }),
         call(&new, node_service::BOOTSTRAP, &internal::BootstrapRequest { map: json(&founded) }),
+        call(&admin, admin_service::SCRUB, &internal::ScrubRequest::default()),
         call(&admin, admin_service::REPLACE, &replace),
         call(voter, map_service::REPLACE_NODE, &replace_node),
         call(voter, map_service::ADD_DATACENTERS, &add),

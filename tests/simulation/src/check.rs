@@ -1,5 +1,5 @@
 //! One checker per invariant, named after the constants in `crates/types/src/invariants.rs`, plus checkers
-//! for the guarantees G1 to G3 and G5 below. Each checker reads the oracle's record, and each has a test that shows
+//! for the guarantees G1 to G3, G5 and G7 below. Each checker reads the oracle's record, and each has a test that shows
 //! that it can fail.
 
 #[cfg(test)]
@@ -8,6 +8,7 @@ mod g1_read_your_writes;
 mod g2_stale_voter_stops;
 mod g3_time_recovers;
 mod g5_access_follows_policy;
+mod g7_incremental_catch_up;
 mod i10_explicit_deletion;
 mod i1_durability;
 mod i2_datacenter_redundancy;
@@ -77,8 +78,19 @@ pub(crate) const DUPLICATES_ARE_BOUNDED: Invariant = Invariant {
     name: "duplicates are bounded",
     description: "A dispatcher that is cut off delivers at most one commit window of further messages.",
 };
+/// Checked by [`crate::bit_rot`], because a read would repair the data too.
+pub(crate) const CORRUPTION_IS_REPAIRED: Invariant = Invariant {
+    id: "G8",
+    name: "corruption is repaired",
+    description: "The next scrubbing pass repairs corrupt records that no client reads, if a replica has them.",
+};
+const INCREMENTAL_CATCH_UP: Invariant = Invariant {
+    id: "G7",
+    name: "catch-up is incremental",
+    description: "An index copy transfers the order only of records that the store has missed, also after a restart.",
+};
 
-const CHECKS: [(Invariant, Check); 15] = [
+const CHECKS: [(Invariant, Check); 16] = [
     (invariants::DURABILITY, i1_durability::check),
     (invariants::DATACENTER_REDUNDANCY, i2_datacenter_redundancy::check),
     (invariants::TOTAL_ORDER, i3_total_order::check),
@@ -94,6 +106,7 @@ const CHECKS: [(Invariant, Check); 15] = [
     (STALE_VOTER_STOPS, g2_stale_voter_stops::check),
     (TIME_RECOVERS, g3_time_recovers::check),
     (ACCESS_FOLLOWS_POLICY, g5_access_follows_policy::check),
+    (INCREMENTAL_CATCH_UP, g7_incremental_catch_up::check),
 ];
 
 /// Runs all checkers on `record` and returns the violations.
@@ -106,10 +119,11 @@ pub fn all(record: &RunRecord) -> Vec<Violation> {
 
 /// Returns whether `finding` is the text of a [`Violation`], and not a panic or a logged error.
 pub fn is_violation(finding: &str) -> bool {
-    let mut checked = CHECKS
-        .iter()
-        .map(|(invariant, _)| invariant)
-        .chain([&SLOW_CLIENTS_ARE_BOUNDED, &DUPLICATES_ARE_BOUNDED]);
+    let mut checked = CHECKS.iter().map(|(invariant, _)| invariant).chain([
+        &SLOW_CLIENTS_ARE_BOUNDED,
+        &DUPLICATES_ARE_BOUNDED,
+        &CORRUPTION_IS_REPAIRED,
+    ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }
 

@@ -1,5 +1,5 @@
-//! Forwards operator decisions to the voters: confirming that the clocks are correct, and declaring a
-//! datacenter lost.
+//! Forwards operator decisions to the nodes: confirming that the clocks are correct, declaring a datacenter lost,
+//! and starting a scrubbing pass.
 
 use std::time::Duration;
 
@@ -8,13 +8,15 @@ use tokio::time::Instant;
 use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{Incarnation, NodeId, Role};
 use trunkline_wire::internal::order_service::{CONFIRM_COMMIT_TIME, DECLARE_DATACENTER};
+use trunkline_wire::internal::store_service::START_SCRUB;
 use trunkline_wire::internal::{
     AdminConfirmCommitTimeResponse, ConfirmCommitTimeRequest, DeclareDatacenterRequest,
-    DeclareDatacenterResponse, Envelope, OrderDeclareDatacenterRequest,
+    DeclareDatacenterResponse, Envelope, OrderDeclareDatacenterRequest, ScrubRequest, ScrubResponse,
+    ScrubStart, StartScrubRequest,
 };
 use trunkline_wire::{Code, Status};
 
-use super::state::AdminState;
+use super::state::{AdminState, rejected};
 use crate::map_voters;
 
 /// Timeout of the request to one node.
@@ -60,4 +62,33 @@ pub(super) async fn declare_datacenter(
     let is_final = |error: &Status| error.code() == Code::InvalidArgument;
     map_voters::call_any(&state.network, &map, DECLARE_DATACENTER, &request, options, is_final).await?;
     Ok(DeclareDatacenterResponse {})
+}
+
+/// Starts a scrubbing pass on the requested stores.
+pub(super) async fn scrub(state: &AdminState, request: &ScrubRequest) -> Result<ScrubResponse, Status> {
+    let map = state.map.borrow().clone();
+    let start =
+        StartScrubRequest { envelope: Some(envelope(state)), bytes_per_second: request.bytes_per_second };
+    let stores = map
+        .nodes_of(Role::MessageStore)
+        .filter(|node| request.store.is_empty() || node.name == request.store);
+    let calls = stores.map(|node| {
+        let (start, peer) = (&start, Peer::new(node.address.as_str(), TrafficClass::Calls));
+        async move {
+            let options = CallOptions::until(Instant::now() + NODE_TIMEOUT);
+            let (pass, error) = match state.network.call(&peer, START_SCRUB, start, options).await {
+                Ok(response) => (response.pass, String::new()),
+                Err(error) => (0, format!("{}: {}", error.code().description(), error.message())),
+            };
+            ScrubStart { store: node.name.clone(), pass, error }
+        }
+    });
+    let stores = join_all(calls).await;
+    if stores.is_empty() {
+        return Err(rejected(format!(
+            "no store is named {:?}; `trunkline status` lists the stores",
+            request.store
+        )));
+    }
+    Ok(ScrubResponse { stores })
 }

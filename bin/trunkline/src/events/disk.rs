@@ -94,7 +94,8 @@ mod tests {
             (900, Some(18), Level::Enough),
         ] {
             let time_left = days_left.map(|days: u64| Duration::from_secs(days * 24 * 3_600));
-            level = level.next(DiskStatus { free: ByteSize(free), reserve: ByteSize(100), time_left });
+            let disk = DiskStatus { free: ByteSize(free), reserve: ByteSize(100), time_left, segments: None };
+            level = level.next(disk);
             assert_eq!(level, expected, "{free} bytes, {days_left:?} days");
         }
     }

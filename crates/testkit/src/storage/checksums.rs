@@ -6,6 +6,8 @@ use bytes::Bytes;
 use trunkline_ports::storage::{Change, Verified};
 use trunkline_ports::{Batch, ColumnFamily};
 
+use super::Damage;
+
 /// The number of payloads per call of `verify`. It is small, so that a pass takes several calls in a test.
 const PAGE_ROWS: usize = 64;
 
@@ -47,8 +49,10 @@ impl Checksums {
         }
     }
 
-    pub(super) fn damage(&mut self, family: ColumnFamily, key: &[u8]) {
-        if let Some(payload) = self.0.get_mut(&position(family, key)) {
+    pub(super) fn damage(&mut self, family: ColumnFamily, key: &[u8], damage: Damage) {
+        if damage == Damage::Lost {
+            self.0.remove(&position(family, key));
+        } else if let Some(payload) = self.0.get_mut(&position(family, key)) {
             payload.is_damaged = true;
         }
     }

@@ -65,7 +65,7 @@ async fn verify_reports_damaged_payloads_in_pages() {
     let mut batch = Batch::new();
     (0..100).for_each(|key| batch.put(payloads, vec![key], vec![key]));
     storage.write(batch).await.unwrap();
-    for (key, damage) in [(1, Damage::Flipped), (70, Damage::Lost), (99, Damage::Unreadable)] {
+    for (key, damage) in [(1, Damage::Flipped), (70, Damage::Flipped), (99, Damage::Unreadable)] {
         assert_eq!(storage.damage(payloads, &[key], damage), 1);
     }
     let keys = |page: &Verified| page.corrupt.iter().map(|(_, key)| key[0]).collect::<Vec<_>>();

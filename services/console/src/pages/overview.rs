@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use axum::Extension;
 use maud::{Markup, html};
-use trunkline_health::{LAG_MS, disk_left, disk_severity, used_percent};
+use trunkline_health::{
+    LAG_MS, disk_left, disk_severity, is_damaged, scrub_state, segment_space, used_percent,
+};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
     DiskStatus, GroupSummary, NodeState, NodeStatus, ProblemSeverity, ReplicationSummary, StatusRequest,
@@ -46,6 +48,7 @@ pub(super) async fn show(Extension(session): Extension<Session>) -> Page {
             }
             @if let Ok(status) = &status {
                 div.columns { (replication(&status.replication)) (groups(&status.groups)) }
+                (storage(&status.nodes))
             }
         }
     };
@@ -157,8 +160,10 @@ fn datacenter(status: &StatusResponse, name: &str) -> Markup {
 }
 
 fn node_cells(node: &NodeStatus) -> Markup {
+    let store = node.status.as_ref().and_then(|status| status.store);
     let (tone, state) = match node.state() {
         NodeState::Up => (Tone::Good, "up"),
+        NodeState::NotReady if store.is_some_and(|store| store.catching_up) => (Tone::Warning, "catching up"),
         NodeState::NotReady => (Tone::Warning, "not ready"),
         NodeState::NeedsReplacement => (Tone::Bad, "to be replaced"),
         NodeState::Unreachable | NodeState::Unspecified => (Tone::Bad, "unreachable"),
@@ -201,6 +206,26 @@ fn replication(pairs: &[ReplicationSummary]) -> Markup {
         section.card.compact {
             header { h2 { "Replication" } }
             (table(&["Direction", "Streams", ">Records behind", ">Lag"], pairs.iter().map(cells)))
+        }
+    }
+}
+
+fn storage(nodes: &[NodeStatus]) -> Markup {
+    let cells = |node: &NodeStatus| {
+        let status = node.status.as_ref()?;
+        let (scrub, space) = (status.scrub.as_ref()?, segment_space(status));
+        let sizes = space.map_or([None; 3], |space| [space.stored, space.live, space.reclaimable].map(Some));
+        let tone = if is_damaged(scrub) { Tone::Warning } else { Tone::Good };
+        Some(html! {
+            td.name { (node.name) }
+            td.nowrap { span.dot.(tone) { (scrub_state(scrub)) } }
+            @for bytes in sizes { td.number { (bytes.map_or_else(|| NONE.to_owned(), format::bytes)) } }
+        })
+    };
+    html! {
+        section.card.compact {
+            header { h2 { "Storage" } }
+            (table(&["Store", "Scrubbing", ">Stored", ">Live", ">To reclaim"], nodes.iter().filter_map(cells)))
         }
     }
 }

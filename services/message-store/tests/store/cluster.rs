@@ -195,8 +195,16 @@ impl Cluster {
         *values.get(&format!("{metric}_total")).unwrap_or_else(|| &values[&metric])
     }
 
+    pub(crate) fn is_ready(&self, name: &str) -> bool {
+        (self.running[name].service.ready)()
+    }
+
     pub(crate) fn store_status(&self, name: &str) -> Option<StoreStatus> {
         (self.running[name].service.status)().store
+    }
+
+    pub(crate) fn scrub_status(&self, name: &str) -> trunkline_wire::internal::ScrubStatus {
+        (self.running[name].service.status)().scrub.unwrap()
     }
 
     /// Returns a store's replication status for its sources in the datacenter `from`.

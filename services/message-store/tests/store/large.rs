@@ -321,6 +321,22 @@ async fn damaged_chunk_is_repaired_if_possible() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn scrubbing_repairs_a_chunk() {
+    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut large = payload(1, 9 * CHUNK);
+    large[4 * CHUNK..5 * CHUNK].fill(b'!');
+    let mut pusher = cluster.pusher(ONE).await;
+    let _upload = push(&cluster, ONE, &mut pusher, topic, &large, AckLevel::Ordered).await;
+    pusher.results(2).await;
+    assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large);
+    assert_eq!(cluster.disk(TWO).damage(column_family("chunks"), b"!!!!", Damage::Flipped), 1);
+    assert_eq!(crate::scrub::counts(crate::scrub::scrub(&cluster, TWO).await), (1, 1, 0));
+    cluster.crash(ONE);
+    assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large);
+}
+
+#[tokio::test(start_paused = true)]
 async fn dropped_records_lose_their_chunks() {
     for restarted in [false, true] {
         let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;

@@ -23,6 +23,7 @@ mod repair;
 mod replace;
 mod retention;
 mod routes;
+mod scrub;
 mod three_datacenters;
 mod times;
 mod timing;

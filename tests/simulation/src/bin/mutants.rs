@@ -14,7 +14,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use trunkline_simulation::faults::FaultKind;
 use trunkline_simulation::plan::{LastingFailure, Plan};
 use trunkline_simulation::services::{NoHooks, PortHooks};
-use trunkline_simulation::{Simulation, World, check, redrive, replaced_dispatcher, run, slow_clients};
+use trunkline_simulation::{
+    Simulation, World, bit_rot, check, redrive, replaced_dispatcher, run, slow_clients,
+};
 use trunkline_testkit::{Mutant, MutantHooks};
 
 /// Each mutant must be caught by one of the seeds from 1 to this.
@@ -51,6 +53,7 @@ enum Scenario {
     SlowClients,
     ReplacedDispatcher,
     Redrive,
+    BitRot,
 }
 
 impl Scenario {
@@ -59,6 +62,7 @@ impl Scenario {
             Mutant::UnreadResponsesUncounted => Self::SlowClients,
             Mutant::FailedCommitOpensWindow => Self::ReplacedDispatcher,
             Mutant::RedriveReachesEveryone | Mutant::RedriveSkippedByRecipient => Self::Redrive,
+            Mutant::ScrubEndsEarly => Self::BitRot,
             _ => Self::Faults,
         }
     }
@@ -68,6 +72,7 @@ impl Scenario {
             Self::Faults => Box::pin(run::explore_with(world, hooks)).await.failures,
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
+            Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
             Self::Redrive => Box::pin(redrive::explore_with(world, hooks)).await,
         }
     }
@@ -96,6 +101,7 @@ fn is_promising(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::DiskFullReportedAsNotStored => has(FaultKind::DiskFull),
         Mutant::DestroyedDiskBelieved => has(FaultKind::OnlyRemoteReplicaLost),
         Mutant::OldLogContinued => has(FaultKind::DirectoryRestored),
+        Mutant::IndexCopiedFromTheStart => plan.small_limits && has(FaultKind::Outage),
         Mutant::PeerProgressIgnored => has(FaultKind::VoterRestored),
         _ => true,
     }

@@ -1,5 +1,6 @@
 //! Tests that run the production services in the simulator.
 
+mod bit_rot;
 mod dead_letters;
 mod drain;
 mod frames;

@@ -77,6 +77,7 @@ pub(super) fn describe(path: &str, request: &[u8]) -> Option<String> {
         .or_else(|| call.all_fields(admin_service::START_NODE))
         .or_else(|| call.all_fields(admin_service::DECLARE_DATACENTER))
         .or_else(|| call.all_fields(admin_service::REPLACE))
+        .or_else(|| call.all_fields(admin_service::SCRUB))
 }
 
 struct EncodedCall<'a> {

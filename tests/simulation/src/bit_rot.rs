@@ -1,0 +1,86 @@
+//! Checks G8: corruption of data that no client reads is repaired by the next scrubbing pass.
+//!
+//! Records decay on two stores. A third store stops, and one of the two keeps restarting at a fraction of the scrubbing
+//! interval. The randomized scenario cannot include this, because its clients read every message, which also repairs it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use trunkline_message_store::COLUMN_FAMILIES;
+use trunkline_testkit::storage::Damage;
+use trunkline_testkit::{MapBuilder, eventually};
+use trunkline_types::Role;
+use trunkline_wire::v1::{AckLevel, Message, PushRequest, push_service};
+
+use crate::check::{CORRUPTION_IS_REPAIRED, Violation};
+use crate::cluster::Cluster;
+use crate::plan::index;
+use crate::services::{Options, PortHooks};
+use crate::simulation::World;
+
+const TOPIC: &str = "archive";
+const MESSAGES: usize = 500;
+/// Each damaged store gets one corrupt record in every group of this many.
+const GROUP: usize = 50;
+const INTERVAL: Duration = Duration::from_secs(40);
+const RESTART_INTERVAL: Duration = Duration::from_secs(12);
+/// The next pass starts within one interval, and takes at most one more.
+const REPAIR_TIMEOUT: Duration = INTERVAL.saturating_mul(2);
+
+fn payload(number: usize) -> String {
+    format!("message {number:04}")
+}
+
+/// Runs the scenario and returns its violations.
+///
+/// # Panics
+/// Panics if the cluster fails before the corruption.
+pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+    let map = MapBuilder::three_datacenters().round_trips(70).groups(1, 1).build();
+    let mut options = Options::default();
+    options.message_store.scrub_interval = INTERVAL;
+    let mut cluster = Cluster::new(&world, &map, hooks, options);
+    cluster.start_all().await;
+    let client = cluster.clients_everywhere().remove(0);
+    client.create_topic(TOPIC).await.expect("there are no faults");
+    let message = |number| Message { payload: payload(number).into(), ..Message::default() };
+    let request = PushRequest {
+        topic: TOPIC.to_owned(),
+        messages: (0..MESSAGES).map(message).collect(),
+        ack_level: AckLevel::Everywhere.into(),
+    };
+    client.call(push_service::PUSH, &request).await.expect("there are no faults");
+
+    let records =
+        *COLUMN_FAMILIES.iter().find(|family| family.name == "records").expect("stores have records");
+    let mut stores: Vec<&str> = map.nodes_of(Role::MessageStore).map(|node| node.name.as_str()).collect();
+    eventually(INTERVAL, "all stores to have the records", async || {
+        stores.iter().all(|store| cluster.disk(store).len(records) == MESSAGES).then_some(())
+    })
+    .await;
+    sleep(Duration::from_secs(2 + world.random.below(INTERVAL.as_secs()))).await;
+    let [stopped, restarting, steady] = [(); 3].map(|()| stores.remove(index(&world.random, stores.len())));
+    cluster.crash(stopped);
+    for store in [restarting, steady] {
+        for first in (0..MESSAGES).step_by(GROUP) {
+            let damage = if world.random.one_in(2) { Damage::Flipped } else { Damage::Unreadable };
+            let part = payload(first + index(&world.random, GROUP));
+            assert_eq!(cluster.disk(store).damage(records, part.as_bytes(), damage), 1);
+        }
+    }
+    let until = Instant::now() + REPAIR_TIMEOUT;
+    let remaining =
+        |cluster: &Cluster| [restarting, steady].map(|store| (store, cluster.disk(store).damaged_payloads()));
+    while Instant::now() < until && remaining(&cluster).iter().any(|(_, count)| *count > 0) {
+        cluster.crash(restarting);
+        cluster.start_node(restarting);
+        sleep(RESTART_INTERVAL).await;
+    }
+    cluster.assert_alive();
+    let violation = |(store, count)| {
+        let description = format!("{store} still has {count} corrupt records after two scrubbing intervals");
+        Violation { invariant: CORRUPTION_IS_REPAIRED, description }.to_string()
+    };
+    remaining(&cluster).into_iter().filter(|(_, count)| *count > 0).map(violation).collect()
+}
