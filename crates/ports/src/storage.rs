@@ -194,7 +194,7 @@ pub struct Verified {
 ///
 /// - A key always has the same value. It is written again only to repair it.
 /// - A deletion is durable with its batch, but reads may return the deleted payloads for some time. A payload that is
-///   written to a deleted key during that time may be deleted too.
+///   written to a deleted key may be deleted too, even much later.
 pub trait Storage: Send + Sync + 'static {
     /// Writes a batch, and resolves when it is fsynced.
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>>;

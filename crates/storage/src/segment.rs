@@ -178,6 +178,24 @@ impl SegmentFolder {
         })
     }
 
+    /// Fsyncs a segment, and returns its size.
+    pub(crate) fn sync(&self, segment: u32) -> io::Result<u64> {
+        let file = File::open(self.path(segment))?;
+        file.sync_data()?;
+        Ok(file.metadata()?.len())
+    }
+
+    /// Returns whether a valid header of a frame after `index` starts anywhere from `offset` on.
+    pub(crate) fn has_frame_after(&self, segment: u32, offset: u32, index: u64) -> io::Result<bool> {
+        let (mut file, mut rest) = (File::open(self.path(segment))?, Vec::new());
+        file.seek(SeekFrom::Start(offset.into()))?;
+        file.read_to_end(&mut rest)?;
+        let later = index + 1..=index + (rest.len() / HEADER_BYTES) as u64;
+        Ok(rest.windows(HEADER_BYTES).zip(offset..).any(|(header, offset)| {
+            later.contains(&{ header }.get_u64()) && Header::decode(header, segment, offset).is_some()
+        }))
+    }
+
     /// Drops a part of a segment from the page cache, so that the next read comes from the disk.
     pub(crate) fn evict(&self, segment: u32, offset: u32, bytes: u64) {
         #[cfg(target_os = "linux")]
@@ -318,8 +336,7 @@ impl FrameReader {
     /// Reads the next frame.
     ///
     /// # Errors
-    /// An error for which [`is_damage`] holds if there is no intact frame. The offset has then advanced past the
-    /// frame if its header is intact and the file contains all of it.
+    /// An error for which [`is_damage`] holds if there is no intact frame.
     pub(crate) fn next(&mut self) -> io::Result<Frame> {
         let start = self.offset;
         let broken = |what: &str| damage(format!("the frame at offset {start} {what}"));

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use trunkline_ports::{ScanLimit, StorageError};
 
 use self::policy::Policy;
+use super::integrity::Integrity;
 use super::locations::{self, ScanError};
 use super::reader::{self, AccessTier, Direction, Range};
 use super::segments::{self, DELETIONS, Deletion, Written, handle, is_log};
@@ -321,10 +322,14 @@ impl Cleaner<'_> {
         }
         let mut freed = 0;
         for &segment in segments {
+            // Waits for a commit that has only begun to start the next log segment.
+            self.shared.seal(segment)?;
             freed += u64::from(self.shared.segments.lock()[&segment].written.bytes);
             self.shared.write(|database| Ok(self.shared.segments.remove(database, segment)?))?;
         }
         self.checkpoint()?;
+        // Without this checkpoint, recovery would look for the deleted files, and delete the new one.
+        self.shared.integrity.iter().for_each(Integrity::record_manifest);
         for &segment in segments {
             self.shared.folder.remove(segment)?;
         }

@@ -76,7 +76,6 @@ impl Log {
             return Err(OpenError::LostWrites { path: path.to_owned(), found, expected });
         }
 
-        // This also fsyncs a last frame that a killed process left in the page cache.
         let file = folder.append_to(tail.segment, tail.written.bytes).map_err(io_error)?;
         tail.apply(database, &table, WriteBatch::new(), &[]).map_err(rocksdb_error)?;
         // The cleaner was interrupted while it wrote such a file, or before it deleted it.
@@ -202,19 +201,24 @@ impl Tail {
     ) -> Result<(), WriteError> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why).into();
         let mut frames = folder.frames(self.segment, self.written.bytes)?;
-        if folder.path(self.segment).metadata()?.len() < self.written.bytes.into() {
+        // A killed process may have left its last frame in the page cache, and a checkpoint must not get ahead of it.
+        if folder.sync(self.segment)? < self.written.bytes.into() {
             return Err(invalid(format!("it is shorter than the {} bytes that it had", self.written.bytes)));
         }
         while !frames.is_at_end() {
             let index = self.written.last_frame + 1;
             let frame = frames.next();
-            let has_successor = frames.offset() > self.written.bytes && !frames.is_at_end();
-            let may_be_torn = is_last && index > synced && !has_successor;
-            let frame = match frame {
-                Ok(frame) if may_be_torn && !frame.corrupt.is_empty() => break,
-                Err(error) if may_be_torn && is_damage(&error) && error.raw_os_error().is_none() => break,
-                frame => frame?,
+            let is_incomplete = match &frame {
+                Ok(frame) => !frame.corrupt.is_empty(),
+                Err(error) => {
+                    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+                }
             };
+            let may_be_torn = is_incomplete && is_last && index > synced;
+            if may_be_torn && !folder.has_frame_after(self.segment, self.written.bytes, index)? {
+                break;
+            }
+            let frame = frame?;
             if frame.index != index {
                 return Err(invalid(format!("frame {} is in the place of frame {index}", frame.index)));
             }

@@ -87,22 +87,25 @@ impl Policy<'_> {
             |segment: &Segment| u64::from(segment.written.bytes) < segment_bytes.min(SEGMENT_BYTES_FIRST) / 4;
         let small: Vec<_> =
             sealed().filter(|(_, segment, _)| is_small(segment)).map(|(number, ..)| number).collect();
-        if small.len() >= SMALL_SEGMENTS_MAX {
+        // Half of the free space is left to commits, because one that finds the disk full stops the process.
+        let space = self.disk.map_or(u64::MAX, |disk| disk.free / 2);
+        if small.len() >= SMALL_SEGMENTS_MAX && space >= segment_bytes {
             wanted.extend(small);
         }
 
-        let room = segment_bytes.min(self.disk.map_or(u64::MAX, |disk| disk.free / 2));
         let (mut victims, mut live_bytes, mut file_bytes, mut payloads) = (Vec::new(), 0, 0, 0);
         for number in wanted {
             let segment = &self.segments[&number];
-            if victims.contains(&number) {
+            if victims.contains(&number) || segment.live_bytes() > space {
                 continue;
             }
             live_bytes += segment.live_bytes();
             file_bytes += u64::from(segment.written.bytes);
             payloads += segment.written.payloads;
             // The victims are read twice, so together they should fit into the page cache.
-            let is_full = live_bytes > room || file_bytes > 4 * segment_bytes || payloads > PAYLOADS_MAX;
+            let is_full = live_bytes > segment_bytes.min(space)
+                || file_bytes > 4 * segment_bytes
+                || payloads > PAYLOADS_MAX;
             if is_full && !victims.is_empty() {
                 break;
             }
@@ -183,6 +186,15 @@ mod tests {
         let segments = table([segment(16, 1); 20]);
         assert_eq!(victims(&segments, ROOMY, true), [0; 0]);
         assert_eq!(victims(&segments, DiskUsage { above_reserve: 0, ..ROOMY }, true), [0]);
+    }
+
+    #[test]
+    fn copies_fit_into_half_of_the_free_space() {
+        let (segments, free) = (table([segment(16, 8), segment(4, 1)]), 10 * MIB);
+        assert_eq!(
+            victims(&segments, DiskUsage { used: 1 << 40, free, above_reserve: 0, ..ROOMY }, true),
+            [2]
+        );
     }
 
     #[test]
