@@ -6,7 +6,7 @@ use trunkline_types::{Bucket, IntervalSet, Lane, LogId, NodeId};
 
 /// An exact set of logs, stored as intervals of `incarnation counter << 32 | ordinal`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ClosedLogs {
+pub struct ClosedLogs {
     ranges: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>,
 }
 
@@ -16,7 +16,8 @@ impl ClosedLogs {
         self.ranges.entry((log.bucket, log.node, log.lane)).or_default().insert(key..key + 1);
     }
 
-    pub(crate) fn contains(&self, log: &LogId) -> bool {
+    /// Returns `true` if the set contains `log`.
+    pub fn contains(&self, log: &LogId) -> bool {
         self.ranges
             .get(&(log.bucket, log.node, log.lane))
             .is_some_and(|closed| closed.contains(closed_key(log)))
@@ -29,13 +30,13 @@ impl ClosedLogs {
         closed.is_some_and(|closed| closed.missing(later.clone()) != [later])
     }
 
-    /// Returns the intervals of each bucket, node and lane, for a snapshot.
-    pub(crate) fn intervals(&self) -> impl Iterator<Item = ((Bucket, NodeId, Lane), &IntervalSet)> + '_ {
+    /// Returns the intervals of each bucket, node and lane, for a snapshot or an index copy.
+    pub fn intervals(&self) -> impl Iterator<Item = ((Bucket, NodeId, Lane), &IntervalSet)> + '_ {
         self.ranges.iter().map(|(&key, intervals)| (key, intervals))
     }
 
     /// Rebuilds the set from the result of [`ClosedLogs::intervals`].
-    pub(crate) fn from_intervals(ranges: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>) -> Self {
+    pub fn from_intervals(ranges: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>) -> Self {
         Self { ranges }
     }
 }

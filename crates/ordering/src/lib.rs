@@ -32,3 +32,5 @@
 mod closed_logs;
 pub mod group;
 pub mod store;
+
+pub use closed_logs::ClosedLogs;

@@ -1,13 +1,14 @@
 //! Catches up on what replication and voter sessions can no longer deliver, by copying it from other stores.
 //!
 //! **The index** of an ordering group is copied when this store is too far behind for the voters to still have
-//! the order events that it needs. Each bucket is copied whole from one store and reflects all events that this
-//! source has applied. Some of those events may be received again afterwards. Until every bucket has been
-//! copied, a marker row on disk flags the index as incomplete, so that a restart repeats the copy.
-//! [`index_serve`] sends a copy, [`index_fetch`] receives and validates it, and this file applies it.
+//! the order events that it needs. The store sends its [`cursors`], and receives only the rows that follow them.
+//! Afterwards, each bucket reflects all events that its source has applied. Some of those events may be received
+//! again. Until every bucket has been copied, a marker row on disk flags the index as incomplete, so that a restart
+//! resumes the copy. [`index_serve`] sends a copy, [`index_fetch`] receives and validates it, and this file applies it.
 //!
 //! **Closed logs** are copied by [`logs`], because replication streams carry only open logs.
 
+mod cursors;
 mod index_fetch;
 pub(crate) mod index_serve;
 pub(crate) mod input;
@@ -28,8 +29,9 @@ use trunkline_replication::PeerStore;
 use trunkline_types::limits::LOGS_COPIED_LISTED;
 use trunkline_types::{Bucket, Lane, Sequence};
 
+use self::cursors::LocalIndex;
 use self::index_fetch::{CopyPlan, CopySource};
-use self::input::{CatchUpInput, CopiedRecords, IndexPart, IndexSnapshot, SourceSequences};
+use self::input::{CatchUpInput, CopiedRecords, IndexPart, IndexSnapshot, SourceRuns, SourceSequences};
 use self::logs::IncompleteLog;
 use crate::blobs::Blobs;
 use crate::convert;
@@ -53,6 +55,8 @@ pub(crate) struct CatchUp {
     index_tasks: BTreeMap<u16, TaskGuard>,
     /// The number of incoming index copy parts applied so far.
     parts_applied: u64,
+    /// The number of records whose order has been copied to this store since it started.
+    entries_copied: u64,
     /// Each outgoing index copy holds a clone.
     merge_guard: Arc<()>,
     /// The task that copies closed logs.
@@ -76,6 +80,7 @@ impl CatchUp {
             index_copies: BTreeMap::new(),
             index_tasks: BTreeMap::new(),
             parts_applied: 0,
+            entries_copied: 0,
             merge_guard: Arc::new(()),
             logs_task: None,
         }
@@ -93,6 +98,11 @@ impl CatchUp {
             CatchUpInput::CopySnapshot { group, buckets, reply } => {
                 self.copy_snapshot(store, group, &buckets, reply)
             }
+            CatchUpInput::CopyStream { group, stream, buckets, reply } => {
+                if let Some(local) = self.begin_stream(store, group, stream, &buckets) {
+                    let _ = reply.send(local);
+                }
+            }
             CatchUpInput::CopyPart { group, stream, part, permit } => {
                 self.on_copy_part(store, is_awaited, group, stream, part, permit)
             }
@@ -109,6 +119,13 @@ impl CatchUp {
     /// Returns whether the index of `group` is being copied to this store.
     pub(crate) fn is_copying(&self, group: u16) -> bool {
         self.index_copies.contains_key(&group)
+    }
+
+    /// Returns the number of records whose order has been copied since the start, and the number that the current
+    /// streams have yet to deliver.
+    pub(crate) fn index_progress(&self) -> (u64, u64) {
+        let left = self.index_copies.values().map(|copy| copy.stream.records_left);
+        (self.entries_copied, left.fold(0, u64::saturating_add))
     }
 
     /// Returns a number that changes whenever a copy replaces index rows. Returns `None` while the index is being
@@ -142,13 +159,19 @@ impl CatchUp {
         self.fetch_index(store, group);
     }
 
-    /// Restarts a copy that was interrupted by a restart. The rows on disk reflect events up to
-    /// `saved_index`, so the new copy must not be older.
+    /// Resumes a copy that was interrupted by a restart. The rows on disk reflect events up to
+    /// `saved_index`, so the rest must not come from an older index.
     pub(crate) fn resume_index_copy(&mut self, store: &StoreState, group: u16, saved_index: u64) {
-        tracing::info!(group, "restarting an interrupted index copy");
+        tracing::info!(group, "resuming an interrupted index copy");
         self.index_copies.insert(
             group,
-            IndexCopy { event_index: saved_index, saved_index, group, ..IndexCopy::default() },
+            IndexCopy {
+                event_index: saved_index,
+                saved_index,
+                group,
+                is_resumed: true,
+                ..IndexCopy::default()
+            },
         );
         self.fetch_index(store, group);
     }
@@ -177,9 +200,36 @@ impl CatchUp {
         };
         let sources = peers.iter().map(source).collect();
         let plan = CopyPlan { group, event_index: copy.event_index, buckets, sources };
-        let task = index_fetch::fetch(self.ctx.clone(), self.handle.clone(), plan);
+        let task = index_fetch::fetch(self.ctx.clone(), self.handle.clone(), self.storage.clone(), plan);
         let guard = self.ctx.process.spawn("store-copy-index", task).abort_on_drop();
         self.index_tasks.insert(group, guard);
+    }
+
+    /// Makes `stream` the current stream of a group's copy, and returns the index that it must continue.
+    fn begin_stream(
+        &mut self,
+        store: &StoreState,
+        group: u16,
+        stream: u64,
+        buckets: &BTreeSet<Bucket>,
+    ) -> Option<LocalIndex> {
+        let copy = self.index_copies.get_mut(&group).filter(|copy| copy.stream.id < stream)?;
+        copy.is_resumed |= copy.stream.is_partial;
+        copy.stream =
+            CopyStream { id: stream, records_left: copy.stream.records_left, ..CopyStream::default() };
+        let own = (store.me(), self.ctx.identity.incarnation);
+        let log_cursor = |log| {
+            let (state, written) = (store.catalog.log(log), copy.rows_end(store, log));
+            // Waiting pushes get their results from a complete stream, so it must contain their records.
+            let may_be_awaited = (state.log_id.node, state.log_id.incarnation) == own;
+            if may_be_awaited { written.min(state.staged_end()) } else { written }
+        };
+        let mut local = LocalIndex::new(&store.catalog, buckets, log_cursor);
+        local.is_resumed = copy.is_resumed;
+        if self.diverged.contains(group) {
+            local.cursors = None;
+        }
+        Some(local)
     }
 
     /// Applies one message of a copy stream.
@@ -192,19 +242,9 @@ impl CatchUp {
         part: IndexPart,
         permit: OwnedSemaphorePermit,
     ) {
-        if self.index_copies.get(&group).is_none_or(|copy| stream < copy.stream) {
+        let Some(copy) = self.index_copies.get_mut(&group).filter(|copy| copy.stream.id == stream) else {
             return; // The part belongs to an abandoned stream.
-        }
-        let Some(mut copy) = self.index_copies.remove(&group) else { return };
-        if copy.stream != stream {
-            copy = IndexCopy {
-                event_index: copy.event_index,
-                saved_index: copy.saved_index,
-                stream,
-                group,
-                ..IndexCopy::default()
-            };
-        }
+        };
         copy.event_index = copy.event_index.max(part.event_index);
         let mut rows = Vec::new();
         if copy.saved_index < part.event_index {
@@ -213,18 +253,23 @@ impl CatchUp {
         }
         let (done, mut settled) = (part.done, Vec::new());
         self.parts_applied += 1;
+        let runs = || part.ordered.iter().flat_map(|ordered| &ordered.runs);
+        self.entries_copied += runs().map(|run| run.count).sum::<u64>();
+        self.metrics
+            .index_rows_copied
+            .inc_by((runs().count() + part.sequences.len() + part.times.len()) as u64);
         copy.apply(store, is_awaited, part, &mut rows);
         if done {
-            tracing::debug!(group, "the index was copied");
+            let stream = std::mem::take(&mut copy.stream);
+            copy.stream.id = stream.id;
+            tracing::debug!(group, repeated = stream.repeated, "the index was copied");
             // These runs are committed, so waiting pushes get their results immediately, as they do for order
             // events.
-            for (log, from, runs) in std::mem::take(&mut copy.awaited) {
+            for (log, from, runs) in stream.awaited {
                 store.emit(Effect::OrderCopied { log, from, runs });
             }
-            let copied = std::mem::take(&mut copy.copied);
-            store.catalog.stage_copy(group, copied, &mut rows, &mut settled);
+            store.catalog.stage_copy(group, stream.copied, &mut rows, &mut settled);
         }
-        self.index_copies.insert(group, copy);
         store.apply_staged(rows, settled);
         store.batcher.hold_permit(permit);
     }
@@ -237,6 +282,7 @@ impl CatchUp {
             store.catalog.end_copy(group, event_index, &mut rows, &mut settled);
             store.apply_staged(rows, settled);
             self.index_tasks.remove(&group);
+            self.metrics.index_copies.inc();
             store.emit(Effect::IndexCopied(group));
         }
     }
@@ -327,17 +373,37 @@ struct IndexCopy {
     event_index: u64,
     /// The event index in the marker row on disk.
     saved_index: u64,
-    /// The ID of the stream that is being applied.
-    stream: u64,
+    /// Whether a stream has been interrupted, so that there may be rows of which the catalog does not know.
+    is_resumed: bool,
+    /// The exclusive end of the ordered runs that this copy has written, for each log.
+    written: BTreeMap<LogNo, Sequence>,
+    stream: CopyStream,
+    group: u16,
+}
+
+/// The stream that an index copy is applying.
+#[derive(Debug, Default)]
+struct CopyStream {
+    id: u64,
+    /// Whether some of its messages have been applied, but not the last one.
+    is_partial: bool,
     /// Maps the stream's log numbers to this store's.
     numbers: BTreeMap<u32, LogNo>,
     copied: CopiedIndex,
     /// Ordered runs that pushes are waiting for. They are processed once the stream is complete.
     awaited: Vec<(LogNo, Sequence, Vec<OrderedRun>)>,
-    group: u16,
+    /// The number of records whose order has yet to arrive.
+    records_left: u64,
+    /// The number of records whose order has arrived although the catalog had it.
+    repeated: u64,
 }
 
 impl IndexCopy {
+    /// Returns the exclusive end of a log's ordered runs on disk, including writes in flight.
+    fn rows_end(&self, store: &StoreState, log: LogNo) -> Sequence {
+        self.written.get(&log).copied().unwrap_or_else(|| store.catalog.log(log).staged_end())
+    }
+
     /// Collects one message of the stream, and adds its rows to `rows`.
     fn apply(
         &mut self,
@@ -346,55 +412,83 @@ impl IndexCopy {
         part: IndexPart,
         rows: &mut Vec<RowWrite>,
     ) {
-        self.copied.incarnations_ended.extend(part.incarnations_ended);
-        self.copied.durable_everywhere = self.copied.durable_everywhere.max(part.everywhere);
-        self.copied.event_index = part.event_index;
-        // The copy replaces the producer state of these topics.
-        rows.extend(part.topics.iter().map(|topic| RowWrite::ForgetProducers(topic.topic)));
-        self.copied.topics.extend(part.topics);
+        let stream = &mut self.stream;
+        (stream.is_partial, stream.records_left) = (true, part.records_left);
+        stream.copied.incarnations_ended.extend(part.incarnations_ended);
+        stream.copied.durable_everywhere = stream.copied.durable_everywhere.max(part.everywhere);
+        stream.copied.event_index = part.event_index;
+        for topic in part.topics {
+            if !part.is_incremental {
+                rows.push(RowWrite::ForgetProducers(topic.topic));
+            } else if store.catalog.topics().is_purged(topic.topic) {
+                continue;
+            }
+            // A topic must be in the catalog to have a cursor when the copy resumes.
+            if topic.deleted_at == 0 && !topic.name.is_empty() {
+                let (name, options) = (topic.name.clone(), topic.options.clone());
+                store.catalog.topics_mut().stage_created(topic.topic, name, options, rows);
+            }
+            stream.copied.topics.push(topic);
+        }
         for SourceSequences { topic, first, first_id, count } in part.sequences {
             rows.push(RowWrite::Sequences { topic, first, first_id, count });
-            let sequences = self.copied.producers.entry((topic, first.producer)).or_default();
+            // An older source does not list its producers.
+            let sequences = stream.copied.producers.entry((topic, first.producer)).or_default();
             sequences.insert(first.sequence..first.sequence + count);
         }
+        stream.copied.producers.extend(part.producers);
         rows.extend(part.times.into_iter().map(|(topic, id, ms)| RowWrite::CommitTime { topic, id, ms }));
         for copied_log in part.logs {
             // A log that is already closed here is also ordered to its end here.
             if !store.catalog.logs().is_closed(&copied_log.name) {
                 let log = store.catalog.logs_mut().open(copied_log.name, copied_log.predecessor, rows);
-                self.numbers.insert(copied_log.stream_number, log);
+                stream.numbers.insert(copied_log.stream_number, log);
                 let (number, ordered) = (copied_log.number, copied_log.ordered);
-                self.copied.logs.push(CopiedLog { log, number, ordered });
+                stream.copied.logs.push(CopiedLog { log, number, ordered });
             }
         }
         for ordered in part.ordered {
-            let Some(&log) = self.numbers.get(&ordered.stream_number) else { continue };
-            let mut seq = ordered.from;
-            // Delete the local rows first. If the source has merged its trimmed prefix, finer local rows
-            // would otherwise remain and take precedence.
-            let upto = seq + ordered.runs.iter().map(|run| run.count).sum::<u64>();
-            store.batcher.edit_batch(|batch| {
-                batch.delete_range(keys::ORDERS, keys::record_key(log, seq), keys::record_key(log, upto));
-            });
-            for &run in &ordered.runs {
-                rows.push(RowWrite::Order { log, seq, run });
-                // If the source gives no event index for a discarded run, it has already purged the run.
-                // Index 0 lets this store purge it too, whether it has the records now or receives them
-                // later.
-                let already_purged = run.is_discarded().then_some(&0);
-                if let Some(&index) = ordered.discarded_runs.get(&seq).or(already_purged) {
-                    let discarded = Discarded { count: run.count, group: self.group, index };
-                    rows.push(RowWrite::Discarded { log, seq, discarded });
-                }
-                if !run.is_discarded() {
-                    let indexed = IndexRun { first: run.first_id, log, seq, count: run.count };
-                    rows.push(RowWrite::Index { topic: run.topic, run: indexed });
-                }
-                seq += run.count;
-            }
-            if is_awaited(log, seq) {
-                self.awaited.push((log, ordered.from, ordered.runs));
+            let Some(&log) = self.stream.numbers.get(&ordered.stream_number) else { continue };
+            let end = self.apply_runs(store, log, &ordered, rows);
+            if is_awaited(log, end) {
+                self.stream.awaited.push((log, ordered.from, ordered.runs));
             }
         }
+    }
+
+    /// Adds the rows of consecutive ordered runs to `rows`, and returns their exclusive end.
+    fn apply_runs(
+        &mut self,
+        store: &mut StoreState,
+        log: LogNo,
+        ordered: &SourceRuns,
+        rows: &mut Vec<RowWrite>,
+    ) -> Sequence {
+        let mut seq = ordered.from;
+        if seq < self.rows_end(store, log) {
+            // The local rows may have other boundaries, because each store merges trimmed rows on its own. All
+            // later rows are deleted, so that an interruption leaves a prefix without holes.
+            store.batcher.edit_batch(|batch| {
+                batch.delete_range(keys::ORDERS, keys::record_key(log, seq), keys::log_end_key(log));
+            });
+        }
+        for &run in &ordered.runs {
+            rows.push(RowWrite::Order { log, seq, run });
+            // If the source gives no event index for a discarded run, it has already purged the run.
+            // Index 0 lets this store purge it too, whether it has the records now or receives them later.
+            let already_purged = run.is_discarded().then_some(&0);
+            if let Some(&index) = ordered.discarded_runs.get(&seq).or(already_purged) {
+                let discarded = Discarded { count: run.count, group: self.group, index };
+                rows.push(RowWrite::Discarded { log, seq, discarded });
+            }
+            if !run.is_discarded() {
+                let indexed = IndexRun { first: run.first_id, log, seq, count: run.count };
+                rows.push(RowWrite::Index { topic: run.topic, run: indexed });
+            }
+            seq += run.count;
+        }
+        self.written.insert(log, seq);
+        self.stream.repeated += seq.min(store.catalog.log(log).staged_end()).saturating_since(ordered.from);
+        seq
     }
 }

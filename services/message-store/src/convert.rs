@@ -2,7 +2,7 @@
 
 use trunkline_ordering::group::{OrderedRun, Predecessor, TopicProgress};
 use trunkline_ordering::store::{EntryEvents, LogProgress, OrderEvent, Report, Run, StoreProgress};
-use trunkline_types::{GroupId, LogId, MessageId, NodeId, Sequence, TopicId};
+use trunkline_types::{GroupId, IntervalSet, LogId, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::Message as _;
 use trunkline_wire::convert::{
     Malformed, from_producer_seq, number, producer, producer_seq, producer_seq_run,
@@ -47,6 +47,20 @@ pub(crate) fn positive(value: u64, field: &'static str) -> Result<u64, Malformed
 /// Validates a sequence, or the exclusive end of a range of them.
 pub(crate) fn sequence(value: u64, field: &'static str) -> Result<Sequence, Malformed> {
     positive(value, field).map(Sequence)
+}
+
+/// Returns a set's ranges as pairs of a start and an exclusive end.
+pub(crate) fn pack_ranges(set: &IntervalSet) -> Vec<u64> {
+    set.iter().flat_map(|range| [range.start, range.end]).collect()
+}
+
+/// Decodes the result of [`pack_ranges`].
+pub(crate) fn ranges(packed: &[u64], field: &'static str) -> Result<IntervalSet, Malformed> {
+    let range = |pair: &[u64]| match *pair {
+        [start, end] if start < end => Ok(start..end),
+        _ => Err(Malformed(field)),
+    };
+    packed.chunks(2).map(range).collect()
 }
 
 /// Returns the first sequence and the consecutive runs that start there. Rejects values and sums that are out

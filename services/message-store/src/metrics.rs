@@ -59,7 +59,11 @@ impl Metrics {
             ("records_replicated", "Records replicated from other stores", &metrics.replicated_in),
             ("replication_bytes_sent", "Bytes of records sent to followers", &metrics.replicated_out_bytes),
             ("index_rows_copied", "Index rows copied from other stores", &metrics.index_rows_copied),
-            ("index_copies", "Completed copies of an ordering group's index to this store", &metrics.index_copies),
+            (
+                "index_copies",
+                "Completed copies of an ordering group's index to this store",
+                &metrics.index_copies,
+            ),
             ("wan_bytes_sent", "Bytes of records sent to followers in other datacenters", &metrics.wan_bytes),
             ("writes", "Batches written to disk, each with at most one fsync", &metrics.writes),
             ("written_bytes", "Bytes of records written", &metrics.written_bytes),

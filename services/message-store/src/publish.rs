@@ -2,21 +2,27 @@
 
 use std::time::Duration;
 
-use trunkline_wire::internal::{ReplicationStatus, StoreStatus};
+use trunkline_wire::internal::StoreStatus;
 
+use crate::catchup::CatchUp;
+use crate::catchup::progress::{CatchUpLog, Sample};
 use crate::metrics::Metrics;
+use crate::replication::Replication;
 use crate::state::StoreState;
 use crate::stats::StoreStats;
 
-/// Publishes the status and the gauges. `is_copying` returns whether the index of an ordering group is being
-/// copied to this store.
+/// Publishes the status and the gauges, and passes a sample of the status to `catch_up_log`.
 pub(crate) fn publish(
     store: &StoreState,
-    replication: Vec<ReplicationStatus>,
-    is_copying: impl Fn(u16) -> bool,
+    replication: &mut Replication,
+    catch_up: &CatchUp,
+    catch_up_log: &mut CatchUpLog,
     stats: &StoreStats,
     metrics: &Metrics,
 ) {
+    let (missing_on_connect, replication) =
+        (replication.take_missing_on_connect(), replication.status(store));
+    let is_copying = |group| catch_up.is_copying(group);
     let open = store.catalog.logs().all_open().count();
     metrics.logs_open.set(i64::try_from(open).unwrap_or(i64::MAX));
     metrics.recent_bytes.set(i64::try_from(store.recent.bytes()).unwrap_or(i64::MAX));
@@ -29,13 +35,29 @@ pub(crate) fn publish(
     let groups = || store.layout.plans.iter().flat_map(|plan| plan.groups.iter().copied());
     let lacks_index = |group: &u16| is_copying(*group) || store.catalog.groups().event_index(*group) == 0;
     let expansion_version = groups().map(|group| store.catalog.logs().expansion_version(group)).min();
-    let status = StoreStatus {
+    let (index_entries, index_entries_missing) = catch_up.index_progress();
+    let mut status = StoreStatus {
         topics: store.catalog.topics().iter().count() as u64,
         indexes_copying: groups().filter(|group| is_copying(*group)).count() as u64,
         indexes_missing: groups().filter(lacks_index).count() as u64,
         logs_incomplete: store.catalog.logs().incomplete_count() as u64,
         records_missing: groups().map(|group| store.catalog.logs().missing_record_count(group)).sum(),
         expansion_version: expansion_version.map_or(0, u64::from),
+        index_entries_missing,
+        ..StoreStatus::default()
     };
+    let connected = replication.iter().filter(|source| source.connected);
+    let sample = Sample {
+        missing: status.records_missing.max(connected.map(|source| source.records_behind).sum()),
+        missing_on_connect,
+        copied: metrics.replicated_in.get(),
+        indexes_copying: status.indexes_copying,
+        index_entries,
+    };
+    catch_up_log.update(store.now(), sample);
+    if let Some(progress) = catch_up_log.progress(store.now()) {
+        status.catching_up = true;
+        (status.records_copied, status.index_entries_copied) = (progress.records, progress.index_entries);
+    }
     stats.publish(replication, status);
 }

@@ -4,6 +4,7 @@
 //! [`Follower`] on the stream that this store has opened. This component validates the messages, applies them
 //! to the catalog and to the state machines, and sends what those produce. [`stream`] is the network side.
 
+mod backlogs;
 pub(crate) mod input;
 mod messages;
 pub(crate) mod stream;
@@ -28,6 +29,7 @@ use trunkline_wire::internal::{
     replicate_rejected,
 };
 
+use self::backlogs::Backlogs;
 use self::input::{ReplicationInput, SkipResult};
 use crate::blobs::Blobs;
 use crate::disk::keys::PeerProgress;
@@ -55,6 +57,7 @@ struct FollowerConnection {
     connection: Connection<ReplicateResponse>,
     /// Trimmed ranges to send with the next message.
     skips: Vec<LogSkip>,
+    backlogs: Backlogs,
 }
 
 /// The reason for closing a follower's stream.
@@ -94,6 +97,8 @@ pub(crate) struct Replication {
     incarnations: IncarnationTracker,
     source: Source<LogNo, Record>,
     followers: BTreeMap<NodeId, FollowerConnection>,
+    /// The size of one disk read of a follower's backlog. It is a fraction of the bytes that may be in flight.
+    backlog_read_bytes: usize,
     follower: Follower<LogNo>,
     sources: BTreeMap<NodeId, Connection<ReplicateRequest>>,
     /// See [`Self::take_missing_on_connect`].
@@ -119,6 +124,7 @@ impl Replication {
         Self {
             source: Source::new(catch_up_bytes),
             followers: BTreeMap::new(),
+            backlog_read_bytes: catch_up_bytes / 8,
             follower: Follower::new(ctx.identity.incarnation),
             sources: BTreeMap::new(),
             missing_on_connect: 0,
@@ -199,6 +205,7 @@ impl Replication {
     pub(crate) fn forget(&mut self, store: &StoreState, log: LogNo) {
         self.source.forget(log, store.now());
         self.follower.forget(log);
+        self.followers.values_mut().for_each(|follower| follower.backlogs.forget(log));
     }
 
     /// Sends the messages that are due, as far as the streams have capacity.
@@ -357,6 +364,7 @@ impl Replication {
             && self.source.on_trimmed(node, log, from, to)
         {
             follower.skips.push(messages::skip(state, from, to));
+            follower.backlogs.on_skip(log);
         }
     }
 
@@ -403,7 +411,7 @@ impl Replication {
             store.emit(Effect::RemoteFollowerConnected(node));
         }
         self.source.connect(&peer, incarnation);
-        self.followers.insert(node, FollowerConnection { connection, skips: Vec::new() });
+        self.followers.insert(node, FollowerConnection { connection, skips: Vec::new(), backlogs: Backlogs::default() });
     }
 
     fn on_follower_frame(
@@ -508,7 +516,7 @@ impl Replication {
 
     fn flush_followers(&mut self, store: &mut StoreState, blobs: &Blobs, is_tick: bool) {
         let now = store.now();
-        for (&node, FollowerConnection { connection, skips }) in &mut self.followers {
+        for (&node, FollowerConnection { connection, skips, backlogs }) in &mut self.followers {
             while (self.source.is_due(node, now, is_tick) || !skips.is_empty())
                 && connection.tx.has_capacity()
             {
@@ -529,7 +537,11 @@ impl Replication {
                         }
                         SourceOutput::Load { log, from, until, bytes } => {
                             let read = FollowerRead { node, stream: connection.stream, log, from };
-                            store.loader.records(read, until, bytes);
+                            if backlogs.contains(log, from, until) {
+                                store.loader.backlog(read, until, bytes.max(self.backlog_read_bytes));
+                            } else {
+                                store.loader.records(read, until, bytes);
+                            }
                         }
                     }
                 }

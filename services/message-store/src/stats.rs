@@ -14,18 +14,18 @@ pub(crate) struct StoreStats {
 }
 
 impl StoreStats {
-    /// Replaces the published status and marks the store as ready.
+    /// Replaces the published status and marks the store as ready unless it is catching up.
     pub(crate) fn publish(&self, replication: Vec<ReplicationStatus>, store: StoreStatus) {
         *self.status.lock().unwrap_or_else(PoisonError::into_inner) =
             GetStatusResponse { replication, store: Some(store), ..GetStatusResponse::default() };
-        self.ready.store(true, Ordering::Relaxed);
+        self.ready.store(!store.catching_up, Ordering::Relaxed);
     }
 
     pub(crate) fn status(&self) -> GetStatusResponse {
         self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns whether the worker has started.
+    /// Returns whether the worker has started and the store is not catching up.
     pub(crate) fn is_ready(&self) -> bool {
         self.ready.load(Ordering::Relaxed)
     }

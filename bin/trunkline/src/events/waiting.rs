@@ -21,6 +21,7 @@ enum Wait {
     Quorum,
     RaftEntries,
     Store,
+    CatchUp,
     Loading,
 }
 
@@ -37,6 +38,8 @@ impl Wait {
             None
         } else if !status.groups.is_empty() {
             Some(Self::RaftEntries)
+        } else if status.store.is_some_and(|store| store.catching_up) {
+            Some(Self::CatchUp)
         } else if identity.role == Role::Push {
             Some(Self::Store)
         } else {
@@ -68,6 +71,7 @@ impl Wait {
             ),
             Self::RaftEntries => tracing::info!(%waited, "waiting to catch up with the Raft leaders"),
             Self::Store => tracing::warn!(%waited, "waiting for a store; none is reachable, so pushes fail"),
+            Self::CatchUp => tracing::info!(%waited, "waiting to catch up with other stores"),
             Self::Loading => tracing::info!(%waited, "waiting for the service to load its state"),
         }
     }

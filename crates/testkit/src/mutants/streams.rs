@@ -8,8 +8,8 @@ use trunkline_types::NodeId;
 use trunkline_wire::Status;
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::{
-    AppendRequest, AppendResponse, RaftFrames, ReplicateResponse, append_result, raft_service,
-    replication_service, store_service,
+    AppendRequest, AppendResponse, CopyIndexRequest, RaftFrames, ReplicateResponse, append_result,
+    raft_service, replication_service, store_service,
 };
 use trunkline_wire::status;
 use trunkline_wire::v1::{AckLevel, PushResponse, push_service};
@@ -60,6 +60,22 @@ impl TamperStream for DropsPeerProgress {
 
     fn response(&mut self, frame: Bytes) -> Bytes {
         self.request(frame)
+    }
+}
+
+/// Makes the source of an index copy send all history.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct IgnoresIndexCursors;
+
+impl Tamper for IgnoresIndexCursors {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        (path == replication_service::COPY_INDEX.path()).then(|| Box::new(*self) as Box<dyn TamperStream>)
+    }
+}
+
+impl TamperStream for IgnoresIndexCursors {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |request: &mut CopyIndexRequest| request.cursors = None)
     }
 }
 

@@ -8,14 +8,15 @@ use std::time::Duration;
 use tokio::time::timeout;
 use trunkline_ordering::store::{CopiedTopic, TRIMMED_TOPIC};
 use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{Backoff, CallOptions, NodeContext, Peer, TrafficClass};
+use trunkline_ports::{Backoff, CallOptions, NodeContext, Peer, Storage, TrafficClass};
 use trunkline_types::limits::CONNECT_TIMEOUT;
-use trunkline_types::{Bucket, LogId, MessageId, NodeId, Sequence, TopicId};
-use trunkline_wire::convert::{Malformed, number, producer_seq_run};
+use trunkline_types::{Bucket, IntervalSet, LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
+use trunkline_wire::convert::{Malformed, number, producer, producer_seq_run};
 use trunkline_wire::internal::replication_service::COPY_INDEX;
 use trunkline_wire::internal::{self, CopyIndexRequest, CopyIndexResponse};
 use trunkline_wire::{Code, Message as _};
 
+use crate::catchup::cursors::{Cursors, LocalIndex};
 use crate::catchup::input::{CatchUpInput, IndexPart, SourceLog, SourceRuns, SourceSequences};
 use crate::convert;
 use crate::error::TransferError;
@@ -43,83 +44,137 @@ pub(super) struct CopySource {
 }
 
 /// Copies each bucket from the first source that provides it. Retries until all buckets are copied.
-pub(super) async fn fetch(ctx: NodeContext, handle: WorkerHandle, mut plan: CopyPlan) {
+pub(super) async fn fetch(ctx: NodeContext, handle: WorkerHandle, storage: Arc<dyn Storage>, plan: CopyPlan) {
+    let CopyPlan { group, event_index, buckets, sources } = plan;
+    let mut fetcher = IndexFetcher {
+        ctx,
+        handle,
+        storage,
+        group,
+        required_index: event_index,
+        copied_index: u64::MAX,
+        remaining: buckets,
+        suspect: BTreeSet::new(),
+    };
     let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
-    let group = plan.group;
-    let mut event_index = u64::MAX;
     loop {
-        for source in std::mem::take(&mut plan.sources) {
-            let buckets: BTreeSet<Bucket> = source.buckets.intersection(&plan.buckets).copied().collect();
-            if !buckets.is_empty() {
-                match fetch_once(&ctx, &handle, &mut plan, &source.address, &buckets).await {
-                    Ok(copied_index) => {
-                        event_index = event_index.min(copied_index);
-                        plan.buckets.retain(|bucket| !buckets.contains(bucket));
-                    }
-                    Err(error) if matches!(error.code(), Code::DataLoss | Code::InvalidArgument) => {
-                        tracing::warn!(group, address = %source.address, %error, "the source's index is corrupt or malformed");
-                    }
-                    Err(error) => {
-                        tracing::debug!(group, address = %source.address, %error, "failed to copy the index from this source");
-                    }
+        for source in &sources {
+            match fetcher.fetch_from(source).await {
+                Ok(()) => {}
+                Err(error) if matches!(error.code(), Code::DataLoss | Code::InvalidArgument) => {
+                    tracing::warn!(group, address = %source.address, %error, "the source's index is corrupt or malformed");
+                }
+                Err(error) => {
+                    tracing::debug!(group, address = %source.address, %error, "failed to copy the index from this source");
                 }
             }
-            plan.sources.push(source);
         }
-        if plan.buckets.is_empty() {
-            let _ = handle.send(CatchUpInput::CopyEnded { group, event_index }).await;
+        if fetcher.remaining.is_empty() {
+            let event_index = fetcher.copied_index;
+            let _ = fetcher.handle.send(CatchUpInput::CopyEnded { group, event_index }).await;
             return;
         }
-        backoff.wait(&ctx.process).await;
+        backoff.wait(&fetcher.ctx.process).await;
     }
 }
 
-/// Copies `buckets` from one store and returns the event index of the copy.
-async fn fetch_once(
-    ctx: &NodeContext,
-    handle: &WorkerHandle,
-    plan: &mut CopyPlan,
-    address: &Arc<str>,
-    buckets: &BTreeSet<Bucket>,
-) -> Result<u64, TransferError> {
-    let group = plan.group;
-    let peer = Peer::new(address.clone(), TrafficClass::Calls);
-    let opening = ctx.network.open(&peer, COPY_INDEX, CallOptions::default());
-    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await??;
-    let request = CopyIndexRequest {
-        envelope: Some(ctx.envelope()),
-        group: convert::pack_group(group),
-        buckets: buckets.iter().map(|bucket| bucket.0.into()).collect(),
-    };
-    sender.send(&request).await?;
-    let stream = handle.next_stream_id();
-    let mut validator = None;
-    while let Some(frame) = timeout(failure_timeout() * 5, receiver.next()).await?? {
-        let permit = handle.reserve_replication(frame.encoded_len()).await?;
-        let validator =
-            validator.get_or_insert_with(|| CopyValidator::new(buckets.clone(), frame.event_index));
-        let part = validator.validate(frame)?;
-        if part.event_index < plan.event_index {
-            return Err(TransferError::Incomplete("the source has not applied enough order events"));
-        }
-        // Rows from this copy are about to be written, so older copies are no longer acceptable.
-        plan.event_index = part.event_index;
-        let (done, event_index) = (part.done, part.event_index);
-        handle.send(CatchUpInput::CopyPart { group, stream, part, permit }).await?;
-        if done {
-            return Ok(event_index);
-        }
-    }
-    Err(TransferError::Incomplete("the copy ended before it was complete"))
+struct IndexFetcher {
+    ctx: NodeContext,
+    handle: WorkerHandle,
+    storage: Arc<dyn Storage>,
+    group: u16,
+    /// The minimum event index of an acceptable stream.
+    required_index: u64,
+    /// The lowest event index of the completed streams.
+    copied_index: u64,
+    remaining: BTreeSet<Bucket>,
+    /// Buckets of which a stream was inconsistent, in itself or with the local index. The local rows may be wrong, so
+    /// these buckets are copied from the start.
+    suspect: BTreeSet<Bucket>,
 }
 
-/// Checks that the messages of one copy stream are consistent and complete.
+impl IndexFetcher {
+    /// Copies the remaining buckets that `source` replicates, in as many streams as their cursors require.
+    async fn fetch_from(&mut self, source: &CopySource) -> Result<(), TransferError> {
+        loop {
+            let mut buckets = &source.buckets & &self.remaining;
+            if buckets.is_empty() {
+                return Ok(());
+            }
+            let is_suspect = !buckets.is_disjoint(&self.suspect);
+            buckets.retain(|bucket| self.suspect.contains(bucket) == is_suspect);
+            let (group, stream) = (self.group, self.handle.next_stream_id());
+            let mut local = self
+                .handle
+                .request(|reply| CatchUpInput::CopyStream { group, stream, buckets, reply })
+                .await?;
+            if is_suspect {
+                local.cursors = None;
+            }
+            local.resume(&*self.storage).await?;
+            let requested = local.buckets.clone();
+            let result = self.fetch_stream(&source.address, stream, local).await;
+            if matches!(result, Err(TransferError::Malformed(_))) {
+                self.suspect.extend(&requested);
+            }
+            self.copied_index = self.copied_index.min(result?);
+            self.remaining.retain(|bucket| !requested.contains(bucket));
+        }
+    }
+
+    /// Copies the buckets of `local` in one stream, and returns the event index of the copy.
+    async fn fetch_stream(
+        &mut self,
+        address: &Arc<str>,
+        stream: u64,
+        local: LocalIndex,
+    ) -> Result<u64, TransferError> {
+        let group = self.group;
+        let peer = Peer::new(address.clone(), TrafficClass::Calls);
+        let opening = self.ctx.network.open(&peer, COPY_INDEX, CallOptions::default());
+        let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await??;
+        let request = CopyIndexRequest {
+            envelope: Some(self.ctx.envelope()),
+            group: convert::pack_group(group),
+            buckets: local.buckets.iter().map(|bucket| bucket.0.into()).collect(),
+            cursors: local.cursors.clone(),
+        };
+        sender.send(&request).await?;
+        let mut next_frame = async || -> Result<CopyIndexResponse, TransferError> {
+            let frame = timeout(failure_timeout() * 5, receiver.next()).await??;
+            frame.ok_or(TransferError::Incomplete("the copy ended before it was complete"))
+        };
+        let mut frame = next_frame().await?;
+        let mut validator = CopyValidator::new(local, &frame)?;
+        loop {
+            if validator.event_index < self.required_index || validator.is_ahead_of(&frame) {
+                return Err(TransferError::Incomplete("the source has not applied enough order events"));
+            }
+            let permit = self.handle.reserve_replication(frame.encoded_len()).await?;
+            let part = validator.validate(frame)?;
+            // Rows from this copy are about to be written, so older copies are no longer acceptable.
+            self.required_index = part.event_index;
+            let done = part.done;
+            self.handle.send(CatchUpInput::CopyPart { group, stream, part, permit }).await?;
+            if done {
+                return Ok(self.required_index);
+            }
+            frame = next_frame().await?;
+        }
+    }
+}
+
+/// Checks that the messages of one copy stream are consistent and complete, and that they continue the local index.
 #[derive(Debug)]
 struct CopyValidator {
-    buckets: BTreeSet<Bucket>,
+    /// The index that the stream continues. It has only buckets if the stream starts from the beginning.
+    local: LocalIndex,
+    cursors: Cursors,
     event_index: u64,
     /// The bucket, next expected sequence and ordered end of each log.
     logs: BTreeMap<u32, (Bucket, Sequence, Sequence)>,
+    /// The number of records between the next expected sequences and the ends.
+    records_left: u64,
     ids: BTreeMap<TopicId, IdCounts>,
     /// The number of records that the stream describes only as trimmed.
     trimmed_records: u64,
@@ -128,6 +183,8 @@ struct CopyValidator {
 /// Counts the message IDs of one topic, to detect an incomplete copy.
 #[derive(Clone, Copy, Debug)]
 struct IdCounts {
+    /// The number of IDs that the local index had before the stream.
+    known: u64,
     /// The number of IDs received so far.
     received: u64,
     /// The number of IDs that the topic has assigned.
@@ -139,24 +196,67 @@ struct IdCounts {
 
 impl IdCounts {
     fn missing(&self) -> u64 {
-        if self.is_deleted { 0 } else { self.total.saturating_sub(self.received) }
+        if self.is_deleted { 0 } else { self.total.saturating_sub(self.known + self.received) }
     }
 
-    fn is_complete(&self) -> bool {
-        self.is_deleted || (self.received <= self.total && self.missing() <= self.trimmed)
+    fn has_excess(&self) -> bool {
+        !self.is_deleted && self.known + self.received > self.total
+    }
+
+    fn lacks_retained(&self) -> bool {
+        self.missing() > self.trimmed.saturating_sub(self.known)
     }
 }
 
 impl CopyValidator {
-    fn new(buckets: BTreeSet<Bucket>, event_index: u64) -> Self {
-        Self { buckets, event_index, logs: BTreeMap::new(), ids: BTreeMap::new(), trimmed_records: 0 }
+    /// Creates a validator for the stream that starts with `first`, in response to the cursors of `local`.
+    fn new(mut local: LocalIndex, first: &CopyIndexResponse) -> Result<Self, Malformed> {
+        if !first.incremental || local.cursors.is_none() {
+            local = LocalIndex { buckets: local.buckets, ..LocalIndex::default() };
+        }
+        Ok(Self {
+            cursors: local.cursors.as_ref().map(Cursors::parse).transpose()?.unwrap_or_default(),
+            local,
+            event_index: number(first.event_index, "event_index")?,
+            logs: BTreeMap::new(),
+            records_left: 0,
+            ids: BTreeMap::new(),
+            trimmed_records: 0,
+        })
+    }
+
+    /// Returns whether the local index has more of a log or topic than the source. An earlier copy can have taken a
+    /// bucket beyond the group's event index.
+    fn is_ahead_of(&self, frame: &CopyIndexResponse) -> bool {
+        let has_more_ids = |copied: &internal::CopiedTopic| {
+            let id = TopicId(copied.topic.as_ref().map_or(0, |topic| topic.topic_id));
+            copied.deleted_at == 0 && self.next_id(id).0 > copied.next_id
+        };
+        let has_more_records = |copied: &internal::CopiedLog| {
+            convert::log_id(copied.log).is_ok_and(|log| self.cursors.log(&log).0 > copied.ordered)
+        };
+        frame.topics.iter().any(has_more_ids) || frame.logs.iter().any(has_more_records)
+    }
+
+    /// Returns a topic's next ID in the local index.
+    fn next_id(&self, topic: TopicId) -> MessageId {
+        self.local.next_ids.get(&topic).copied().unwrap_or(MessageId::FIRST)
+    }
+
+    fn is_complete(&self) -> bool {
+        let lacks_ids = self.ids.values().any(IdCounts::lacks_retained)
+            || self.ids.values().map(IdCounts::missing).fold(0, u64::saturating_add) > self.trimmed_records;
+        // The number of IDs that interrupted streams have delivered is unknown.
+        self.logs.values().all(|(_, next, ordered)| next == ordered)
+            && !self.ids.values().any(IdCounts::has_excess)
+            && (self.local.is_resumed || !lacks_ids)
     }
 
     fn validate(&mut self, frame: CopyIndexResponse) -> Result<IndexPart, Malformed> {
-        let event_index = number(self.event_index, "event_index")?;
         let ended = frame.incarnations_ended.iter().map(|ended| (NodeId(ended.node), ended.counter));
         let part = IndexPart {
-            event_index,
+            event_index: self.event_index,
+            is_incremental: self.local.cursors.is_some(),
             everywhere: number(frame.durable_everywhere, "everywhere")?,
             incarnations_ended: ended.collect(),
             topics: frame.topics.into_iter().map(|topic| self.topic(topic)).collect::<Result<_, _>>()?,
@@ -167,13 +267,16 @@ impl CopyValidator {
                 .iter()
                 .map(|copied| self.sequences(copied))
                 .collect::<Result<_, _>>()?,
+            producers: frame
+                .producers
+                .iter()
+                .map(|copied| self.producer(copied))
+                .collect::<Result<_, _>>()?,
             times: frame.times.iter().map(|time| self.time(time)).collect::<Result<_, _>>()?,
+            records_left: self.records_left,
             done: frame.done,
         };
-        let complete = self.logs.values().all(|(_, next, ordered)| next == ordered)
-            && self.ids.values().all(IdCounts::is_complete)
-            && self.ids.values().map(IdCounts::missing).sum::<u64>() <= self.trimmed_records;
-        if part.done && !complete { Err(Malformed("done")) } else { Ok(part) }
+        if part.done && !self.is_complete() { Err(Malformed("done")) } else { Ok(part) }
     }
 
     fn topic(&mut self, copied: internal::CopiedTopic) -> Result<CopiedTopic, Malformed> {
@@ -181,9 +284,15 @@ impl CopyValidator {
         let (id, next) = (TopicId(topic.topic_id), convert::positive(copied.next_id, "topics.next_id")?);
         let earliest = convert::positive(copied.earliest.max(1), "topics.earliest")?;
         let deleted_at = number(copied.deleted_at, "topics.deleted_at")?;
-        let ids =
-            IdCounts { received: 0, total: next - 1, trimmed: earliest - 1, is_deleted: deleted_at > 0 };
-        if earliest > next || !self.buckets.contains(&id.bucket()) || self.ids.insert(id, ids).is_some() {
+        let ids = IdCounts {
+            known: self.next_id(id).0 - 1,
+            received: 0,
+            total: next - 1,
+            trimmed: earliest - 1,
+            is_deleted: deleted_at > 0,
+        };
+        if earliest > next || !self.local.buckets.contains(&id.bucket()) || self.ids.insert(id, ids).is_some()
+        {
             return Err(Malformed("topics.topic_id"));
         }
         let options = convert::options_bytes(topic.options.as_ref());
@@ -200,8 +309,10 @@ impl CopyValidator {
     fn log(&mut self, copied: internal::CopiedLog) -> Result<SourceLog, Malformed> {
         let name: LogId = convert::log_id(copied.log)?;
         let ordered = convert::sequence(copied.ordered, "logs.ordered")?;
-        let is_repeated = self.logs.insert(copied.number, (name.bucket, Sequence::FIRST, ordered)).is_some();
-        if is_repeated || !self.buckets.contains(&name.bucket) {
+        let from = self.cursors.log(&name);
+        self.records_left = self.records_left.saturating_add(ordered.saturating_since(from));
+        let is_repeated = self.logs.insert(copied.number, (name.bucket, from, ordered)).is_some();
+        if is_repeated || !self.local.buckets.contains(&name.bucket) {
             return Err(Malformed("logs.log"));
         }
         let predecessor = convert::predecessor(copied.predecessor);
@@ -219,7 +330,30 @@ impl CopyValidator {
         if first_id + count - 1 > ids.total {
             return Err(Malformed("sequences.count"));
         }
+        // A known number gets a new ID only after its producer was forgotten. The local rows are outdated then.
+        let numbers = first.sequence..first.sequence + count;
+        let known = self.local.producers.get(&(topic, first.producer)).filter(|_| first_id > ids.known);
+        if known.is_some_and(|known| known.missing(numbers.clone()) != [numbers]) {
+            return Err(Malformed("sequences.producer_sequence"));
+        }
         Ok(SourceSequences { topic, first, first_id: MessageId(first_id), count })
+    }
+
+    fn producer(
+        &self,
+        copied: &internal::CopiedProducer,
+    ) -> Result<((TopicId, ProducerId), IntervalSet), Malformed> {
+        let key = (TopicId(copied.topic_id), producer(&copied.producer_id)?);
+        if !self.ids.contains_key(&key.0) {
+            return Err(Malformed("producers.topic_id"));
+        }
+        let numbers = convert::ranges(&copied.ranges, "producers.ranges")?;
+        // A producer loses numbers only if it was forgotten and has returned. The local rows are outdated then.
+        let mut known = self.local.producers.get(&key).into_iter().flat_map(IntervalSet::iter);
+        if !known.all(|range| numbers.contains_range(range)) {
+            return Err(Malformed("producers.ranges"));
+        }
+        Ok((key, numbers))
     }
 
     fn time(&self, copied: &internal::CopiedTime) -> Result<(TopicId, MessageId, u64), Malformed> {
@@ -239,6 +373,7 @@ impl CopyValidator {
             return Err(Malformed("ordered.from"));
         }
         *next = upto;
+        self.records_left = self.records_left.saturating_sub(upto - from);
         let (mut discarded_runs, mut seq) = (BTreeMap::new(), from);
         for (run, encoded) in runs.iter().zip(&message.runs) {
             if run.topic == TRIMMED_TOPIC && run.is_discarded() {
@@ -369,12 +504,63 @@ mod tests {
         for (name, expected, change) in cases {
             let mut frame = valid();
             change(&mut frame);
-            let result = CopyValidator::new([Bucket(3)].into(), 7).validate(frame);
+            let local = LocalIndex { buckets: [Bucket(3)].into(), ..LocalIndex::default() };
+            let result = CopyValidator::new(local, &frame).unwrap().validate(frame);
             assert_eq!(result.err().map(|malformed| malformed.0), expected, "{name}");
         }
-        assert_eq!(
-            CopyValidator::new([Bucket(3)].into(), u64::MAX).validate(valid()),
-            Err(Malformed("event_index"))
-        );
+        let frame = CopyIndexResponse { event_index: u64::MAX, ..valid() };
+        assert_eq!(CopyValidator::new(LocalIndex::default(), &frame).err(), Some(Malformed("event_index")));
+    }
+
+    #[test]
+    fn incremental_copy_must_continue_the_local_index() {
+        let local = || LocalIndex {
+            buckets: [Bucket(3)].into(),
+            cursors: Some(internal::IndexCursors {
+                logs: vec![internal::IndexLogCursor { log: log(1, 3, 0).log, from: 3 }],
+                ..internal::IndexCursors::default()
+            }),
+            next_ids: [(topic(1), MessageId(3))].into(),
+            producers: [((topic(1), ProducerId([7; 16])), std::iter::once(3..5).collect())].into(),
+            is_resumed: false,
+        };
+        let valid = || CopyIndexResponse {
+            incremental: true,
+            topics: vec![copied_topic(1, 4)],
+            logs: vec![log(1, 3, 4)],
+            ordered: vec![ordered(1, 3, &[(1, 3, 1)])],
+            sequences: vec![sequences(1, 3, 1)],
+            producers: vec![internal::CopiedProducer {
+                topic_id: topic(1).0,
+                producer_id: bytes::Bytes::from_static(&[7; 16]),
+                ranges: vec![3, 6],
+            }],
+            done: true,
+            ..CopyIndexResponse::default()
+        };
+        type Change = fn(&mut CopyIndexResponse);
+        let cases: [(&str, Option<&str>, Change); 6] = [
+            ("the rest", None, |_| {}),
+            ("an older source sends everything", None, |frame| {
+                frame.incremental = false;
+                frame.ordered[0] = ordered(1, 1, &[(1, 1, 3)]);
+            }),
+            ("not from the cursor", Some("ordered.from"), |frame| frame.ordered[0].from = 2),
+            ("an ID is missing", Some("done"), |frame| frame.topics[0].next_id = 5),
+            ("a number has a second ID", Some("sequences.producer_sequence"), |frame| {
+                frame.sequences[0].producer_sequence = 4;
+            }),
+            ("a number is gone", Some("producers.ranges"), |frame| frame.producers[0].ranges[0] = 4),
+        ];
+        for (name, expected, change) in cases {
+            let mut frame = valid();
+            change(&mut frame);
+            let mut validator = CopyValidator::new(local(), &frame).unwrap();
+            assert!(!validator.is_ahead_of(&frame), "{name}");
+            assert_eq!(validator.validate(frame).err().map(|malformed| malformed.0), expected, "{name}");
+        }
+        let validator = CopyValidator::new(local(), &valid()).unwrap();
+        assert!(validator.is_ahead_of(&CopyIndexResponse { logs: vec![log(1, 3, 2)], ..valid() }));
+        assert!(validator.is_ahead_of(&CopyIndexResponse { topics: vec![copied_topic(1, 2)], ..valid() }));
     }
 }

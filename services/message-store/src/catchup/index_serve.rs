@@ -1,24 +1,28 @@
-//! The sending side of an index copy: takes a snapshot of the catalog, then streams the rows on disk that the
-//! snapshot covers.
+//! The sending side of an index copy: takes a snapshot of the catalog, then streams the rows on disk that lie
+//! between the receiver's cursors and the snapshot.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{LogNo, TRIMMED_TOPIC};
-use trunkline_ports::{Receiver, Responder, ScanLimit, Storage, StorageError};
+use trunkline_ports::{Receiver, Responder, Storage, StorageError};
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 use trunkline_wire::Message;
 use trunkline_wire::convert::{Malformed, from_producer_seq};
 use trunkline_wire::internal::{
-    self, CopiedLog, CopiedSequences, CopiedTime, CopiedTopic, CopyIndexRequest, CopyIndexResponse,
-    IncarnationsEnded, RecordsOrdered,
+    self, CopiedLog, CopiedProducer, CopiedSequences, CopiedTime, CopiedTopic, CopyIndexRequest,
+    CopyIndexResponse, IncarnationsEnded, RecordsOrdered,
 };
 use trunkline_wire::v1::{Topic, TopicOptions};
 
+use crate::catchup::cursors::Cursors;
 use crate::catchup::input::{CatchUpInput, IndexSnapshot};
 use crate::convert;
-use crate::disk::keys::{self, LogRow};
+use crate::disk::keys::{self, LogRow, SequenceRow};
 use crate::disk::rows::{self, RowScanner};
 use crate::error::StoreError;
 use crate::rpc_context::{RpcContext, first_request};
@@ -46,7 +50,17 @@ pub(super) fn snapshot(
         closed: log.closed.is_some(),
     });
     let topics = store.catalog.topics().iter().filter(|(id, _)| buckets.contains(&id.bucket()));
-    let topics = topics.map(|(id, topic)| CopiedTopic {
+    let topics: Vec<_> = topics.collect();
+    let mut producers = Vec::new();
+    for &(id, _) in &topics {
+        let known = store.catalog.producers().of_topic(id).filter(|(_, numbers)| !numbers.is_empty());
+        producers.extend(known.map(|(producer, numbers)| CopiedProducer {
+            topic_id: id.0,
+            producer_id: Bytes::copy_from_slice(&producer.0),
+            ranges: convert::pack_ranges(numbers),
+        }));
+    }
+    let topics = topics.into_iter().map(|(id, topic)| CopiedTopic {
         topic: Some(Topic {
             name: topic.name.clone(),
             topic_id: id.0,
@@ -64,15 +78,19 @@ pub(super) fn snapshot(
             next_id: 1,
             earliest: 1,
         });
-    let topics = topics.chain(purged);
     let ended = store.catalog.logs().incarnations_ended(group);
-    let incarnations_ended =
-        ended.map(|(node, counter)| IncarnationsEnded { node: node.0, counter }).collect();
-    let next_log = store.catalog.logs().next_log();
-    let everywhere = store.catalog.groups().durable_everywhere(group);
-    let (logs, topics) = (logs.collect(), topics.collect());
-
-    IndexSnapshot { event_index, logs, topics, incarnations_ended, everywhere, next_log, merge_guard }
+    let ended = ended.map(|(node, counter)| IncarnationsEnded { node: node.0, counter });
+    IndexSnapshot {
+        event_index,
+        logs: logs.collect(),
+        in_memory: store.catalog.logs().open_in(group).collect(),
+        topics: topics.chain(purged).collect(),
+        producers,
+        incarnations_ended: ended.collect(),
+        everywhere: store.catalog.groups().durable_everywhere(group),
+        next_log: store.catalog.logs().next_log(),
+        merge_guard,
+    }
 }
 
 /// Handles a `COPY_INDEX` call.
@@ -86,88 +104,92 @@ pub(crate) async fn serve(
     let group = convert::ordering_group(request.group)?;
     let bucket = |&bucket: &u32| u16::try_from(bucket).map(Bucket).map_err(|_| Malformed("buckets"));
     let buckets = request.buckets.iter().map(bucket).collect::<Result<BTreeSet<_>, _>>()?;
+    let cursors = request.cursors.as_ref().map(Cursors::parse).transpose()?.unwrap_or_default();
     let (requested, storage) = (buckets.clone(), &*rpc.storage);
     let snapshot =
         rpc.handle.request(|reply| CatchUpInput::CopySnapshot { group, buckets: requested, reply }).await??;
-    let IndexSnapshot {
-        event_index,
-        mut logs,
-        topics,
-        incarnations_ended,
-        everywhere,
-        next_log,
-        merge_guard: _merge_guard,
-    } = snapshot;
+    let IndexSnapshot { mut logs, in_memory, topics, producers, next_log, merge_guard: _merge_guard, .. } =
+        snapshot;
     let first = CopyIndexResponse {
-        event_index,
-        incarnations_ended,
-        durable_everywhere: everywhere,
+        event_index: snapshot.event_index,
+        incarnations_ended: snapshot.incarnations_ended,
+        durable_everywhere: snapshot.everywhere,
+        incremental: request.cursors.is_some(),
         ..CopyIndexResponse::default()
     };
     send(&responses, first).await?;
-    logs.extend(closed_logs(storage, &buckets, &logs, next_log).await?);
-    let ends: Vec<(LogNo, Sequence)> =
-        logs.iter().map(|log| (LogNo(log.number), Sequence(log.ordered))).collect();
+    for bucket in buckets {
+        let is_in_snapshot = |log| log < next_log && !in_memory.contains(&log);
+        logs.extend(closed_logs(storage, bucket, &cursors, is_in_snapshot).await?);
+    }
+    let mut orders = Vec::new();
+    for log in &logs {
+        orders.push((LogNo(log.number), cursors.log(&convert::log_id(log.log)?)..Sequence(log.ordered)));
+    }
     let id_of = |topic: &CopiedTopic| topic.topic.as_ref().map_or(0, |topic| topic.topic_id);
     let next_ids: Vec<(TopicId, MessageId)> =
         topics.iter().map(|topic| (TopicId(id_of(topic)), MessageId(topic.next_id))).collect();
-    for topics in pages(topics) {
+    for topics in pages(topics, PAGE_BYTES_MAX) {
         send(&responses, CopyIndexResponse { topics, ..CopyIndexResponse::default() }).await?;
     }
-    for (topic, next_id) in next_ids {
-        send_sequences(&responses, storage, topic, next_id).await?;
-        send_times(&responses, storage, topic, next_id).await?;
-    }
-    for logs in pages(logs) {
+    for logs in pages(logs, PAGE_BYTES_MAX) {
         send(&responses, CopyIndexResponse { logs, ..CopyIndexResponse::default() }).await?;
     }
-    for (log, ordered) in ends {
-        send_orders(&responses, storage, log, ordered).await?;
+    for (topic, next_id) in next_ids {
+        let cursor = cursors.topic(topic);
+        send_sequences(&responses, storage, topic, cursor.sequences_from..next_id).await?;
+        send_times(&responses, storage, topic, cursor.times_from..next_id).await?;
+    }
+    for (log, range) in orders {
+        send_orders(&responses, storage, log, range).await?;
+    }
+    for producers in pages(producers, PAGE_BYTES_MAX) {
+        send(&responses, CopyIndexResponse { producers, ..CopyIndexResponse::default() }).await?;
     }
     send(&responses, CopyIndexResponse { done: true, ..CopyIndexResponse::default() }).await
 }
 
-/// Reads the closed and complete logs of `buckets`, which are kept only on disk. Skips logs that are in
-/// `in_memory` or not below `next_log`.
+/// Reads the closed and complete logs of `bucket` that the receiver lacks. Such logs are kept only on disk.
+/// `is_in_snapshot` returns whether a log was already complete when the snapshot was taken.
 async fn closed_logs(
     storage: &dyn Storage,
-    buckets: &BTreeSet<Bucket>,
-    in_memory: &[CopiedLog],
-    next_log: LogNo,
+    bucket: Bucket,
+    cursors: &Cursors,
+    is_in_snapshot: impl Fn(LogNo) -> bool,
 ) -> Result<Vec<CopiedLog>, StorageError> {
-    let in_memory: BTreeSet<u32> = in_memory.iter().map(|log| log.number).collect();
+    let prefix = bucket.0.to_be_bytes();
+    let after = [&prefix[..], &[0xff; 32]].concat();
+    let mut scanner = RowScanner::within(keys::CLOSED, Bytes::copy_from_slice(&prefix), after.into());
     let mut closed = Vec::new();
-    let mut rows = RowScanner::new(keys::LOGS);
-    while let Some((key, value)) = rows.next(storage).await? {
-        let corrupt = || StorageError::Corrupt("a row of logs".to_owned());
-        let number = keys::decode_log_key(&key).ok_or_else(corrupt)?.0;
-        let row: LogRow = keys::decode(&value).ok_or_else(corrupt)?;
-        let wanted = row.complete && buckets.contains(&row.name().bucket);
-        if let Some(end) =
-            row.closed.filter(|_| wanted && number < next_log.0 && !in_memory.contains(&number))
-        {
-            closed.push(CopiedLog {
-                number,
-                log: Some(row.name().into()),
-                predecessor: convert::to_predecessor(row.predecessor),
-                group_number: 0,
-                ordered: end.0,
-                closed: true,
-            });
+    while let Some((key, value)) = scanner.next(storage).await? {
+        let row = keys::decode_log_id_key(&key).zip(keys::decode_closed(&value));
+        let (name, (log, end)) = row.ok_or_else(|| rows::corrupt("closed"))?;
+        if cursors.has_closed(&name) || !is_in_snapshot(log) {
+            continue;
         }
+        let row = storage.get(keys::LOGS, keys::log_key(log)).await?;
+        let row: LogRow = row.as_deref().and_then(keys::decode).ok_or_else(|| rows::corrupt("logs"))?;
+        closed.push(CopiedLog {
+            number: log.0,
+            log: Some(name.into()),
+            predecessor: convert::to_predecessor(row.predecessor),
+            group_number: 0,
+            ordered: end.0,
+            closed: true,
+        });
     }
     Ok(closed)
 }
 
-/// Splits entries into pages of at most [`PAGE_BYTES_MAX`]. A larger entry gets a page of its own.
-fn pages<M: Message>(entries: Vec<M>) -> Vec<Vec<M>> {
+/// Splits entries into pages of at most `bytes_max`. A larger entry gets a page of its own.
+pub(super) fn pages<M: Message>(entries: Vec<M>, bytes_max: usize) -> Vec<Vec<M>> {
     let mut pages: Vec<Vec<M>> = Vec::new();
     let mut bytes = 0;
     for entry in entries {
         let more = entry.encoded_len();
         bytes += more;
         match pages.last_mut() {
-            Some(page) if bytes <= PAGE_BYTES_MAX => page.push(entry),
+            Some(page) if bytes <= bytes_max => page.push(entry),
             _ => {
                 bytes = more;
                 pages.push(vec![entry]);
@@ -177,14 +199,18 @@ fn pages<M: Message>(entries: Vec<M>) -> Vec<Vec<M>> {
     pages
 }
 
-/// Sends the commit times of a topic's messages below `next_id`.
+/// Sends the commit times of a topic's messages `ids`.
 async fn send_times(
     responses: &Responder<CopyIndexResponse>,
     storage: &dyn Storage,
     topic: TopicId,
-    next_id: MessageId,
+    ids: Range<MessageId>,
 ) -> Result<(), StoreError> {
-    let mut rows = RowScanner::within(keys::TIMES, keys::topic_key(topic), keys::id_key(topic, next_id));
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let from = rows::commit_time(storage, topic, ids.start).await?.map_or(ids.start, |(first, _)| first);
+    let mut rows = RowScanner::within(keys::TIMES, keys::id_key(topic, from), keys::id_key(topic, ids.end));
     let mut times = Vec::new();
     while let Some((key, value)) = rows.next(storage).await? {
         let row = keys::decode_id_key(&key).zip(keys::decode_time(&value));
@@ -201,41 +227,31 @@ async fn send_times(
     send(responses, CopyIndexResponse { times, ..CopyIndexResponse::default() }).await
 }
 
-/// Sends the ordered runs of a log below the sequence `ordered`.
+/// Sends the ordered runs of a log's records `range`.
 async fn send_orders(
     responses: &Responder<CopyIndexResponse>,
     storage: &dyn Storage,
     log: LogNo,
-    ordered: Sequence,
+    range: Range<Sequence>,
 ) -> Result<(), StoreError> {
-    let mut from = Sequence::FIRST;
-    while from < ordered {
-        let limit = ScanLimit::rows(ROWS_MAX);
-        let rows = storage
-            .scan(keys::ORDERS, keys::record_key(log, from), keys::record_key(log, ordered), limit)
-            .await;
-        let rows = rows?;
-        let mut runs = Vec::with_capacity(rows.len());
-        let mut next = from;
-        for (key, value) in rows {
-            let run = keys::decode_ordered_run(&value).ok_or_else(|| rows::corrupt("orders"))?;
-            if keys::decode_record_key(&key) != Some((log, next)) {
+    let mut from = range.start;
+    while from < range.end {
+        let page = rows::orders(storage, log, from).await?;
+        let (mut runs, mut next) = (Vec::new(), from);
+        let unsent = page.runs.iter().skip_while(|(seq, run)| *seq + run.count <= from);
+        for &(seq, run) in unsent.take_while(|(seq, _)| *seq < range.end) {
+            if seq.max(from) != next {
                 return Err(StoreError::IndexGap);
             }
-            let discarded = if run.is_discarded() && run.topic != TRIMMED_TOPIC {
-                storage.get(keys::DISCARDED, keys::record_key(log, next)).await?
-            } else {
-                None
-            };
-            let discard_index =
-                discarded.as_deref().and_then(keys::decode_discarded).map_or(0, |discarded| discarded.index);
+            let discard_index = page.discarded_runs.get(&seq).map_or(0, |discarded| discarded.index);
             // Discarded records that have been purged are sent as trimmed. Duplicates keep their topic and
             // deduplication key.
             let is_purged = run.is_discarded() && discard_index == 0 && !run.is_duplicate();
             let topic = if is_purged { TRIMMED_TOPIC } else { run.topic };
-            next += run.count;
-            let ordered = convert::ordered_run(&run);
-            runs.push(internal::OrderedRun { topic_id: topic.0, discard_index, ..ordered });
+            // The receiver's cursor can lie inside a row, because each store merges its trimmed rows on its own.
+            let rest = convert::ordered_run(&without_first(run, next - seq));
+            runs.push(internal::OrderedRun { topic_id: topic.0, discard_index, ..rest });
+            next = seq + run.count;
         }
         if next == from {
             return Err(StoreError::IndexGap);
@@ -247,34 +263,39 @@ async fn send_orders(
     Ok(())
 }
 
-/// Sends a topic's mapping from producer sequence numbers to the IDs below `next_id`.
+/// Returns `run` without its first `count` records.
+fn without_first(run: OrderedRun, count: u64) -> OrderedRun {
+    OrderedRun {
+        first_id: if run.is_discarded() { run.first_id } else { run.first_id + count },
+        count: run.count - count,
+        producer_seq: run.producer_seq.map(|key| key.plus(count)),
+        ..run
+    }
+}
+
+/// Sends the producer sequence numbers of a topic's messages `ids`.
 async fn send_sequences(
     responses: &Responder<CopyIndexResponse>,
     storage: &dyn Storage,
     topic: TopicId,
-    next_id: MessageId,
+    ids: Range<MessageId>,
 ) -> Result<(), StoreError> {
-    let mut rows = RowScanner::within(keys::SEQUENCES, keys::topic_key(topic), keys::topic_end_key(topic));
-    let mut sequences = Vec::new();
-    while let Some((key, value)) = rows.next(storage).await? {
-        let corrupt = || rows::corrupt("sequences");
-        let (_, of) = keys::decode_sequence_key(&key).ok_or_else(corrupt)?;
-        let (first_id, count) = keys::decode_pair(&value).ok_or_else(corrupt)?;
-        let count = count.min(next_id.saturating_since(MessageId(first_id)));
-        if count > 0 {
-            let (producer_id, producer_sequence) = from_producer_seq(Some(of));
-            let topic_id = topic.0;
-            sequences.push(CopiedSequences { topic_id, producer_id, producer_sequence, first_id, count });
-        }
-        if sequences.len() == ROWS_MAX {
-            let sequences = std::mem::take(&mut sequences);
+    let copied = |row: SequenceRow| {
+        let (producer_id, producer_sequence) = from_producer_seq(Some(row.first));
+        let (topic_id, first_id, count) = (topic.0, row.first_id.0, row.count);
+        CopiedSequences { topic_id, producer_id, producer_sequence, first_id, count }
+    };
+    let mut next = Some(ids.start);
+    while let Some(from) = next.filter(|from| *from < ids.end) {
+        let page;
+        (page, next) = rows::sequences_from(storage, topic, from, ids.end, ROWS_MAX).await?;
+        // An empty page in the middle is sent too, so that the receiver does not time out.
+        if !page.is_empty() || next.is_some() {
+            let sequences = page.into_iter().map(copied).collect();
             send(responses, CopyIndexResponse { sequences, ..CopyIndexResponse::default() }).await?;
         }
     }
-    if sequences.is_empty() {
-        return Ok(());
-    }
-    send(responses, CopyIndexResponse { sequences, ..CopyIndexResponse::default() }).await
+    Ok(())
 }
 
 async fn send(responses: &Responder<CopyIndexResponse>, frame: CopyIndexResponse) -> Result<(), StoreError> {
@@ -293,13 +314,13 @@ mod tests {
             topic: Some(Topic { name: format!("t{topic_id}"), topic_id, options: options.clone() }),
             ..CopiedTopic::default()
         };
-        let paged = pages((0..550).map(topic).collect());
+        let paged = pages((0..550).map(topic).collect(), PAGE_BYTES_MAX);
         assert!(paged.len() > 8);
         for page in &paged {
             assert!(page.iter().map(Message::encoded_len).sum::<usize>() <= PAGE_BYTES_MAX);
         }
         assert_eq!(paged.concat().len(), 550);
         let large = vec![Topic { name: "x".repeat(2 * PAGE_BYTES_MAX), ..Topic::default() }; 2];
-        assert_eq!(pages(large).len(), 2, "an oversized entry gets its own page");
+        assert_eq!(pages(large, PAGE_BYTES_MAX).len(), 2, "an oversized entry gets its own page");
     }
 }

@@ -6,9 +6,12 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{CopiedTopic, LogNo};
-use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId};
+use trunkline_types::{
+    Bucket, IntervalSet, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId,
+};
 use trunkline_wire::internal::{self, IncarnationsEnded, Record};
 
+use crate::catchup::cursors::LocalIndex;
 use crate::disk::rows::OrderedRuns;
 use crate::error::StoreError;
 
@@ -21,6 +24,9 @@ pub(crate) enum CatchUpInput {
         buckets: BTreeSet<Bucket>,
         reply: oneshot::Sender<Result<IndexSnapshot, StoreError>>,
     },
+    /// Starts a stream of an incoming index copy. The reply has the cursors of as many of `buckets` as fit in one
+    /// request.
+    CopyStream { group: u16, stream: u64, buckets: BTreeSet<Bucket>, reply: oneshot::Sender<LocalIndex> },
     /// One message of an incoming index copy.
     CopyPart { group: u16, stream: u64, part: IndexPart, permit: OwnedSemaphorePermit },
     /// All buckets of an incoming index copy have arrived.
@@ -44,7 +50,10 @@ pub(crate) struct CopiedRecords {
 pub(crate) struct IndexSnapshot {
     pub(super) event_index: u64,
     pub(super) logs: Vec<internal::CopiedLog>,
+    /// The numbers of the logs that were in memory, including those that the ordering group does not know.
+    pub(super) in_memory: BTreeSet<LogNo>,
     pub(super) topics: Vec<internal::CopiedTopic>,
+    pub(super) producers: Vec<internal::CopiedProducer>,
     pub(super) incarnations_ended: Vec<IncarnationsEnded>,
     pub(super) everywhere: u64,
     /// Logs with this number or a higher one were opened after the snapshot.
@@ -58,15 +67,20 @@ pub(crate) struct IndexSnapshot {
 pub(crate) struct IndexPart {
     /// The event index that the whole stream reflects.
     pub(super) event_index: u64,
+    /// Whether the stream starts at this store's cursors. Otherwise, it replaces the rows of its logs and topics.
+    pub(super) is_incremental: bool,
     /// Events up to this index are durable in every datacenter. Set only in the first message.
     pub(super) everywhere: u64,
     pub(super) incarnations_ended: Vec<(NodeId, u32)>,
     pub(super) topics: Vec<CopiedTopic>,
     pub(super) logs: Vec<SourceLog>,
     pub(super) ordered: Vec<SourceRuns>,
+    pub(super) producers: Vec<((TopicId, ProducerId), IntervalSet)>,
     pub(super) sequences: Vec<SourceSequences>,
     /// Tuples of topic, first ID and commit time in milliseconds.
     pub(super) times: Vec<(TopicId, MessageId, u64)>,
+    /// The number of records whose order the rest of the stream contains, as far as its logs have been listed.
+    pub(super) records_left: u64,
     /// True for the last message of a complete copy.
     pub(super) done: bool,
 }

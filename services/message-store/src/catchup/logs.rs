@@ -24,6 +24,7 @@ use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::replication_service::COPY_LOG;
 use trunkline_wire::internal::{CopyLogRequest, CopyLogResponse, Record};
 
+use crate::catchup::index_serve::pages;
 use crate::catchup::input::{CatchUpInput, CopiedRecords};
 use crate::convert;
 use crate::disk::rows;
@@ -33,8 +34,10 @@ use crate::replication::input::ReplicationInput;
 use crate::rpc_context::{RpcContext, first_request};
 use crate::state::StoreState;
 
-/// The size limit of one message. A single larger record is sent alone.
-const FRAME_LIMIT: ScanLimit = ScanLimit { rows: 512, bytes: 256 << 10 };
+/// The size limit of one disk read. It is large, because each read of a hard disk costs a seek.
+const READ_LIMIT: ScanLimit = ScanLimit { rows: 16_384, bytes: 2 << 20 };
+/// The size limit of one message, which shares its connection with new records. A larger record is sent alone.
+const FRAME_BYTES: usize = 256 << 10;
 /// The delay after a round in which no source returned any records.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The backoff between checks for pending payloads.
@@ -110,7 +113,8 @@ impl LogFetcher {
         let request = CopyLogRequest { envelope, log: Some(log.name.into()), from: log.next.0 };
         sender.send(&request).await?;
         while log.next < log.end {
-            let frame = timeout(failure_timeout() * 2, receiver.next()).await??;
+            // The source may wait for its replay rate limit, which all copies and cold reads share.
+            let frame = timeout(failure_timeout() * 5, receiver.next()).await??;
             let Some(frame) = frame else {
                 return Err(TransferError::Incomplete("the source's log is also incomplete"));
             };
@@ -130,7 +134,7 @@ impl LogFetcher {
     async fn skip_trimmed(&self, log: &mut IncompleteLog, until: Sequence) -> Result<(), TransferError> {
         let (deadline, mut backoff) = (Instant::now() + COPIED_PAYLOADS_WAIT_MAX, PAYLOAD_POLL);
         while log.next < until {
-            let orders = rows::orders(&*self.storage, log.log, log.next, false).await?;
+            let orders = rows::orders(&*self.storage, log.log, log.next).await?;
             let (log_no, before) = (log.log, log.next);
             let result = self
                 .handle
@@ -181,20 +185,31 @@ pub(crate) async fn serve(
     let (log, mut from) = (convert::log_id(request.log)?, Sequence(number(request.from, "from")?));
     let Some(location) = rpc.locate(log).await? else { return Ok(()) };
     let mut outbound = Outbound::from(responses);
+    // The sequence that follows the last record sent.
+    let mut sent_end = from;
     while from < location.durable {
-        let (records, _) =
-            rows::records(&*rpc.storage, location.log, from, location.durable, FRAME_LIMIT).await?;
-        if records.is_empty() {
+        let ranges =
+            rows::replay_log(&*rpc.storage, location.log, from..location.durable, READ_LIMIT).await?;
+        if ranges.is_empty() {
             from = trimmed_end(rpc, location.log, from).await?;
-            // No later record can imply the trimmed range, so send an empty message at the end.
-            if from == location.durable {
-                outbound.send(&CopyLogResponse { from: from.0, records }).await?;
-            }
-        } else {
-            let next = from + records.len() as u64;
-            outbound.send(&CopyLogResponse { from: from.0, records }).await?;
-            from = next;
         }
+        // One read spans many trimmed ranges if the log's topics differ in their retention.
+        for (first, mut records) in ranges {
+            while from < first {
+                from = trimmed_end(rpc, location.log, from).await?;
+            }
+            // Trimmed records can be on disk until they are purged.
+            records.drain(..usize::try_from(from - first).unwrap_or(usize::MAX).min(records.len()));
+            for records in pages(records, FRAME_BYTES) {
+                sent_end = from + records.len() as u64;
+                outbound.send(&CopyLogResponse { from: from.0, records }).await?;
+                from = sent_end;
+            }
+        }
+    }
+    // No later record can imply a trimmed range at the end, so send an empty message.
+    if sent_end < from && from == location.durable {
+        outbound.send(&CopyLogResponse { from: from.0, records: Vec::new() }).await?;
     }
     Ok(())
 }
@@ -202,7 +217,7 @@ pub(crate) async fn serve(
 /// Returns the end of the trimmed range that starts at the unreadable record `from`. If the record is
 /// corrupt instead of trimmed, starts a repair and fails.
 async fn trimmed_end(rpc: &RpcContext, log: LogNo, from: Sequence) -> Result<Sequence, StoreError> {
-    let orders = rows::orders(&*rpc.storage, log, from, false).await?;
+    let orders = rows::orders(&*rpc.storage, log, from).await?;
     let next = rpc.handle.request(|reply| CatchUpInput::TrimmedUntil { from, orders, reply }).await?;
     if next == from {
         rpc.repairer.in_background(log, from);

@@ -1,4 +1,5 @@
-//! Logs when this store begins to catch up with other stores, how far it has come, and when it has caught up.
+//! Tracks whether this store is catching up with other stores and how far it has come, for its log, its status and
+//! its readiness.
 //!
 //! A busy store always lacks the records that are in flight. It therefore counts as behind only if it has not copied,
 //! within one sample interval, as many records as it lacked at the previous sample.
@@ -10,6 +11,11 @@ const BEHIND_FOR: Duration = Duration::from_secs(5);
 /// A store that lacks this many records when it connects to a peer is catching up, however quickly it copies them.
 const BACKLOG_RECORDS_MIN: u64 = 100;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// A store that lacks this many records when it connects to a peer is not ready until it has caught up.
+const FAR_BEHIND_RECORDS: u64 = 10_000;
+/// A store with a complete index is ready again if it has copied no record for this long. Its sources are
+/// unreachable then, or the records are lost, and waiting would not help.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
 
 /// The state of a store's replication at one instant.
 #[derive(Clone, Copy, Debug, Default)]
@@ -22,6 +28,15 @@ pub(crate) struct Sample {
     pub(crate) copied: u64,
     /// The number of ordering groups whose index is being copied.
     pub(crate) indexes_copying: u64,
+    /// The number of records whose index entries this store has copied since it started.
+    pub(crate) index_entries: u64,
+}
+
+/// The work that a store has done since it fell far behind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Progress {
+    pub(crate) records: u64,
+    pub(crate) index_entries: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -34,11 +49,16 @@ enum Line {
 #[derive(Debug)]
 struct Period {
     began: Duration,
-    copied_before: u64,
+    /// The last sample before the period.
+    before: Sample,
+    /// Whether the store has missed an index or many records. A store that is merely slow is not far behind.
+    is_far_behind: bool,
+    /// When the store last copied a record or was copying an index.
+    active_at: Duration,
     logged_at: Option<Duration>,
 }
 
-/// Derives the log lines of catch-ups from one sample per second.
+/// Derives the log lines and the progress of catch-ups from one sample per second.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUpLog {
     previous: Sample,
@@ -61,19 +81,36 @@ impl CatchUpLog {
         }
     }
 
+    /// Returns the progress of the current catch-up, or `None` if the store is not far behind or cannot catch up.
+    pub(crate) fn progress(&self, now: Duration) -> Option<Progress> {
+        let period = self.period.as_ref()?;
+        (period.is_far_behind && now - period.active_at < STALLED_AFTER).then(|| Progress {
+            records: self.previous.copied - period.before.copied,
+            index_entries: self.previous.index_entries - period.before.index_entries,
+        })
+    }
+
     fn line(&mut self, now: Duration, sample: Sample) -> Option<Line> {
         let previous = std::mem::replace(&mut self.previous, sample);
-        let is_evident = sample.missing_on_connect >= BACKLOG_RECORDS_MIN || sample.indexes_copying > 0;
+        // A copy of the index may have begun or ended between the samples, and shown that records are missing.
+        let is_copying = sample.indexes_copying + previous.indexes_copying > 0
+            || sample.index_entries > previous.index_entries;
+        let is_evident = sample.missing_on_connect >= BACKLOG_RECORDS_MIN || is_copying;
         let is_slow = sample.missing > 0 && sample.copied - previous.copied < previous.missing;
         if !is_evident && !is_slow {
             let period = self.period.take().filter(|period| period.logged_at.is_some())?;
             return Some(Line::CaughtUp {
-                copied: sample.copied - period.copied_before,
+                copied: sample.copied - period.before.copied,
                 duration: now - period.began,
             });
         }
-        let period =
-            self.period.get_or_insert(Period { began: now, copied_before: previous.copied, logged_at: None });
+        let first =
+            Period { began: now, before: previous, is_far_behind: false, active_at: now, logged_at: None };
+        let period = self.period.get_or_insert(first);
+        period.is_far_behind |= is_copying || sample.missing_on_connect >= FAR_BEHIND_RECORDS;
+        if is_copying || sample.copied > previous.copied {
+            period.active_at = now;
+        }
         let is_due = match period.logged_at {
             Some(at) => now - at >= REPEAT_INTERVAL,
             None => is_evident || now - period.began >= BEHIND_FOR,
@@ -102,6 +139,32 @@ mod tests {
             lines(100, |second| Sample { missing: 5_000, copied: second * 50_000, ..Sample::default() }),
             []
         );
+    }
+
+    /// Returns the seconds in which the store is not ready.
+    fn unready(seconds: u64, sample: impl Fn(u64) -> Sample) -> Vec<u64> {
+        let mut log = CatchUpLog::default();
+        let is_unready = |&second: &u64| {
+            let now = Duration::from_secs(second);
+            log.line(now, sample(second));
+            log.progress(now).is_some()
+        };
+        (0..seconds).filter(is_unready).collect()
+    }
+
+    #[test]
+    fn only_a_large_backlog_that_shrinks_makes_a_store_unready() {
+        let sample = |on_connect, copied_max: u64| {
+            move |second: u64| {
+                let copied = (second * 10_000).min(copied_max);
+                let missing_on_connect = if second == 0 { on_connect } else { 0 };
+                Sample { missing: 50_000 - copied, missing_on_connect, copied, ..Sample::default() }
+            }
+        };
+        assert_eq!(unready(60, sample(50_000, 50_000)), [0, 1, 2, 3, 4]);
+        assert_eq!(unready(60, sample(50_000, 20_000)).last(), Some(&11), "cut off after 2 s");
+        assert!(unready(60, sample(0, 20_000)).is_empty(), "slow under load, without an absence");
+        assert_eq!(unready(60, |_| Sample { indexes_copying: 1, ..Sample::default() }).len(), 60);
     }
 
     #[test]

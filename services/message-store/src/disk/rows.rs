@@ -177,6 +177,37 @@ pub(crate) async fn replay(
     Ok(next.map_while(|(_, (_, value))| decode_intact(value)).collect())
 }
 
+/// Reads the durable records `range` of a log as a bulk read, within `limit`. Returns each series of consecutive
+/// intact records with its first sequence.
+pub(crate) async fn replay_log(
+    storage: &dyn Storage,
+    log: LogNo,
+    range: Range<Sequence>,
+    limit: ScanLimit,
+) -> Result<Vec<(Sequence, Vec<Record>)>, StorageError> {
+    let (from, to) = (keys::record_key(log, range.start), keys::record_key(log, range.end));
+    let rows = match storage.replay(keys::RECORDS, vec![KeyRange { from, to, rows: limit.rows }], limit).await
+    {
+        // Part of the range is corrupt, so read as much of its start as possible.
+        Err(StorageError::Corrupt(_)) => {
+            let (records, _) = read_individually(storage, log, range.clone(), limit).await?;
+            return Ok(if records.is_empty() { Vec::new() } else { vec![(range.start, records)] });
+        }
+        rows => rows?,
+    };
+    let mut series: Vec<(Sequence, Vec<Record>)> = Vec::new();
+    for (key, value) in rows {
+        let Some(((_, seq), record)) = keys::decode_record_key(&key).zip(decode_intact(value)) else {
+            continue;
+        };
+        match series.last_mut() {
+            Some((first, records)) if *first + records.len() as u64 == seq => records.push(record),
+            _ => series.push((seq, vec![record])),
+        }
+    }
+    Ok(series)
+}
+
 async fn read_individually(
     storage: &dyn Storage,
     log: LogNo,

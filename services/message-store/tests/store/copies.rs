@@ -3,7 +3,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use trunkline_ports::{ColumnFamily, Receiver, Responder, Router, Storage as _};
+use trunkline_ports::{
+    CallOptions, ColumnFamily, Peer, Receiver, Responder, Router, Storage as _, TrafficClass,
+};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{MapBuilder, SimulatedNode, eventually};
 use trunkline_types::{Bucket, Role, TopicId};
@@ -15,7 +17,7 @@ use trunkline_wire::internal::{
 use trunkline_wire::v1::{AckLevel, Topic};
 use trunkline_wire::{Code, Status};
 
-use crate::cluster::{Cluster, LONG, bodies};
+use crate::cluster::{Cluster, LONG, Pusher, bodies};
 
 const NYC: &str = "nyc-message-store-1";
 const MCI: &str = "mci-message-store-1";
@@ -89,7 +91,7 @@ async fn interleave(cluster: &Cluster, topics: [TopicId; 2], count: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn interrupted_copy_is_repeated() {
+async fn interrupted_copy_is_completed() {
     let mut halves = 0;
     for pause in (2..).step_by(5) {
         // Vary the count so that each attempt gets a different random schedule.
@@ -131,6 +133,166 @@ async fn interrupted_copy_is_repeated() {
             return;
         }
     }
+}
+
+/// Returns a cluster with one bucket and two topics, in which `SEA` has crashed with `4 * count` messages on disk.
+async fn crashed_after_history(count: u64) -> (Cluster, [TopicId; 2]) {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters().buckets(1).groups(1, 1)).await;
+    let topics = ["one", "two"].map(|name| cluster.orderer.create_topic(name));
+    interleave(&cluster, topics, count).await;
+    let is_written = async || (indexed(&cluster, SEA) as u64 == 4 * count).then_some(());
+    eventually(LONG, "the history to be on disk", is_written).await;
+    cluster.crash(SEA);
+    (cluster, topics)
+}
+
+/// Waits until `SEA` has the same `count` messages of each topic as `NYC`.
+async fn assert_caught_up(cluster: &Cluster, topics: [TopicId; 2], count: u64) {
+    for topic in topics {
+        assert_eq!(cluster.read_all(SEA, topic, count).await, cluster.read_all(NYC, topic, count).await);
+    }
+}
+
+/// Drops the order events once all stores but `SEA` have `count` messages of each topic.
+async fn drop_events_after(cluster: &Cluster, topics: [TopicId; 2], count: u64) {
+    for store in cluster.stores().iter().filter(|store| *store != SEA) {
+        for topic in topics {
+            cluster.read_all(store, topic, count).await;
+        }
+    }
+    cluster.orderer.drop_events();
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_absence_copies_only_missed_rows() {
+    let (mut cluster, topics) = crashed_after_history(1_000).await;
+    // The first round continues open logs, and ends with closed ones. The second one must not copy those.
+    for (round, count) in [(0, 2_010), (1, 2_020)] {
+        interleave(&cluster, topics, 5).await;
+        drop_events_after(&cluster, topics, count).await;
+        cluster.start(SEA).await;
+        assert_caught_up(&cluster, topics, count).await;
+        // Each of the 20 missed messages has an ordered run and at most one time. Each topic may repeat one time.
+        let rows = cluster.stat(SEA, "index_rows_copied");
+        assert!((20.0..=42.0).contains(&rows), "{rows} rows in round {round}");
+        for origin in [NYC, MCI] {
+            cluster.crash(origin);
+            cluster.start(origin).await;
+        }
+        cluster.orderer.close_all();
+        let is_closed = async || (cluster.stat(SEA, "logs_open") < 1.0).then_some(());
+        tokio::time::sleep(Duration::from_secs(2)).await; // The gauge is set, and the rows are written.
+        eventually(LONG, "the logs to close", is_closed).await;
+        cluster.crash(SEA);
+    }
+}
+
+/// Replaces the nearest source of `SEA` with a node that relays copies from `NYC`, but stalls after the first
+/// ordered runs.
+fn start_stalling_source(cluster: &mut Cluster) -> SimulatedNode {
+    const SIBLING: &str = "sea-message-store-2";
+    cluster.crash(SIBLING);
+    let node = SimulatedNode::start(&cluster.network, &cluster.map, cluster.node(SIBLING), 2);
+    let network = node.ctx.network.clone();
+    let source = Peer::new(cluster.node(NYC).address.clone(), TrafficClass::Calls);
+    node.listen(Router::new().streaming(
+        COPY_INDEX,
+        move |_, mut requests: Receiver<CopyIndexRequest>, responses: Responder<CopyIndexResponse>| {
+            let (network, source) = (network.clone(), source.clone());
+            async move {
+                let (sender, mut receiver) =
+                    network.open(&source, COPY_INDEX, CallOptions::default()).await.unwrap();
+                sender.send(&requests.next().await?.unwrap()).await.unwrap();
+                while let Some(frame) = receiver.next().await? {
+                    responses.send(&frame).await.unwrap();
+                    if !frame.ordered.is_empty() {
+                        std::future::pending::<()>().await;
+                    }
+                }
+                Ok::<(), Status>(())
+            }
+        },
+    ));
+    node
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_resumes_from_another_source_and_after_restart() {
+    for restarts in [false, true] {
+        let (mut cluster, topics) = crashed_after_history(10).await;
+        interleave(&cluster, topics, 500).await;
+        drop_events_after(&cluster, topics, 1_020).await;
+        let stalling = start_stalling_source(&mut cluster);
+        cluster.start(SEA).await;
+        let status = eventually(LONG, "a part of the copy to be on disk", async || {
+            let status = cluster.store_status(SEA).filter(|status| status.index_entries_copied > 0)?;
+            (indexed(&cluster, SEA) as u64 == 40 + status.index_entries_copied).then_some(status)
+        })
+        .await;
+        assert!(status.catching_up && !cluster.is_ready(SEA) && cluster.is_ready(NYC));
+        assert!(status.index_entries_missing > 0);
+        assert_eq!(status.index_entries_copied + status.index_entries_missing, 2_000);
+
+        let mut rows_before = cluster.stat(SEA, "index_rows_copied");
+        if restarts {
+            cluster.crash(SEA);
+        }
+        stalling.process.crash();
+        if restarts {
+            cluster.start(SEA).await;
+            rows_before = 0.0;
+        }
+        assert_caught_up(&cluster, topics, 1_020).await;
+        // All times came before the interruption, but each topic may repeat one.
+        let rows = cluster.stat(SEA, "index_rows_copied") - rows_before;
+        assert!(rows <= (status.index_entries_missing + 2) as f64, "{rows} rows, restart: {restarts}");
+        eventually(LONG, "readiness", async || cluster.is_ready(SEA).then_some(())).await;
+    }
+}
+
+/// A steady load, under which the voters keep events only until two datacenters have reported them.
+struct Load {
+    pusher: Pusher,
+    topics: [TopicId; 2],
+    /// The number of messages pushed to each topic.
+    count: u64,
+}
+
+impl Load {
+    async fn run_until(&mut self, cluster: &Cluster, what: &str, is_done: impl Fn(&Self) -> bool) {
+        let deadline = tokio::time::Instant::now() + LONG;
+        while !is_done(self) {
+            assert!(tokio::time::Instant::now() < deadline, "timed out waiting for {what}");
+            for topic in self.topics {
+                self.pusher.push(topic, &bodies("load", self.count..self.count + 1)).await;
+            }
+            self.count += 1;
+            cluster.orderer.drop_replicated_events();
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_converges_under_load_with_a_short_event_window() {
+    let (mut cluster, topics) = crashed_after_history(1_000).await;
+    let mut load = Load { pusher: cluster.pusher(NYC).await, topics, count: 0 };
+    load.run_until(&cluster, "an absence", |load| load.count == 200).await;
+    // Stores report their events once a second, so each copy now outlasts the window.
+    for store in cluster.stores().iter().filter(|store| *store != SEA) {
+        cluster.network.slow_one_way(&Side::node(store), &Side::node(SEA), Duration::from_millis(1_600));
+    }
+    cluster.start(SEA).await;
+    load.run_until(&cluster, "three copies", |_| cluster.stat(SEA, "index_copies") >= 3.0).await;
+    cluster.network.heal_all();
+    load.run_until(&cluster, "readiness", |_| cluster.is_ready(SEA)).await;
+    let (copies, until) = (cluster.stat(SEA, "index_copies"), load.count + 200);
+    load.run_until(&cluster, "more load", |load| load.count == until).await;
+    assert!(cluster.stat(SEA, "index_copies") <= copies, "the store follows the events again");
+    assert_caught_up(&cluster, topics, 2_000 + load.count).await;
+    // Each message has an ordered run and at most one time. Each copy may repeat one time of each topic.
+    let rows = cluster.stat(SEA, "index_rows_copied");
+    assert!(rows <= 4.0 * load.count as f64 + 2.0 * copies, "{rows} rows in {copies} copies");
 }
 
 #[tokio::test(start_paused = true)]

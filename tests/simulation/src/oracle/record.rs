@@ -382,6 +382,8 @@ pub struct RunRecord {
     pub faults: Vec<Fault>,
     /// The time and datacenter of each case in which a coordinator let new messages overtake its backlog.
     pub overtakes: Vec<(Duration, String)>,
+    /// The time and receiving store of each index copy, and the number of copied records whose order the store had.
+    pub index_copies: Vec<(Duration, String, u64)>,
     /// The receipts that were resolved at the end of the run.
     pub receipts: Vec<ResolvedReceipt>,
     /// Descriptions of the expired ranges reported for topics with long retention.

@@ -87,6 +87,16 @@ impl LogCatalog {
         self.closed.contains(log_id)
     }
 
+    /// Returns the origin logs that [`LogCatalog::forget`] has not dropped.
+    pub fn in_memory(&self) -> impl Iterator<Item = LogNo> + '_ {
+        self.logs.keys().copied()
+    }
+
+    /// Returns the origin logs for which [`LogCatalog::is_closed_and_complete`] is `true`.
+    pub fn closed_and_complete(&self) -> &ClosedLogs {
+        &self.closed
+    }
+
     /// Returns the first sequence of an origin log that is not durable in this store. Returns `Sequence::MAX` if
     /// [`LogCatalog::forget`] has dropped the log, because all its records are then durable.
     pub fn durable_end(&self, no: LogNo) -> Sequence {

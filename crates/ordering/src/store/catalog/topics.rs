@@ -64,7 +64,8 @@ impl TopicCatalog {
         self.purged_topics.iter().copied()
     }
 
-    pub(super) fn is_purged(&self, id: TopicId) -> bool {
+    /// Returns `true` if the topic is deleted and all its records have been removed from disk.
+    pub fn is_purged(&self, id: TopicId) -> bool {
         self.purged_topics.contains(&id)
     }
 
@@ -89,8 +90,8 @@ impl TopicCatalog {
 
 /// Changes that come from order events.
 impl TopicCatalog {
-    /// Stages the creation of a topic, unless it is already known.
-    pub(super) fn stage_created(
+    /// Stages the creation of a topic, unless it is already known. Appends the database rows to write to `rows`.
+    pub fn stage_created(
         &mut self,
         id: TopicId,
         name: String,
