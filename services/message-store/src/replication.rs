@@ -411,7 +411,10 @@ impl Replication {
             store.emit(Effect::RemoteFollowerConnected(node));
         }
         self.source.connect(&peer, incarnation);
-        self.followers.insert(node, FollowerConnection { connection, skips: Vec::new(), backlogs: Backlogs::default() });
+        self.followers.insert(
+            node,
+            FollowerConnection { connection, skips: Vec::new(), backlogs: Backlogs::default() },
+        );
     }
 
     fn on_follower_frame(
