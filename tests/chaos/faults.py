@@ -176,14 +176,14 @@ class Faults:
         node = self.target
         self._damage(node)
         # Choosing the type first gives the small files the same chance as the many tables. LOG and OPTIONS are never read.
-        immutable = ["store/*.sst", "store/*.blob", "store/chunks/*"]
-        patterns = [*immutable, "store/*.log", "store/MANIFEST-*", "store/CURRENT", "*.json", "documents/*"]
+        append_only = ["store/*.sst", "store/segments/*.seg"]
+        patterns = [*append_only, "store/*.log", "store/MANIFEST-*", "store/CURRENT", "*.json", "documents/*"]
         rng.shuffle(patterns)
         candidates = (sorted(path for path in self.machines.data(node).glob(one) if path.stat().st_size) for one in patterns)
         path = rng.choice(next(filter(None, candidates)))
         offset, mask = rng.randrange(path.stat().st_size), 1 << rng.randrange(8)
         flip(path, offset, mask)
-        if any(map(path.match, immutable)):
+        if any(map(path.match, append_only)):
             self.flipped = path, offset, mask, path.read_bytes()
         yield f"{node}, byte {offset} of {path.name}"
 
@@ -211,7 +211,8 @@ class Faults:
         if self.flipped:
             (path, offset, mask, content), self.flipped = self.flipped, None
             with contextlib.suppress(FileNotFoundError):
-                if path.read_bytes() == content:
+                # A segment may have grown since. A replaced node may have another file of the same name.
+                if path.read_bytes().startswith(content):
                     flip(path, offset, mask)
 
 

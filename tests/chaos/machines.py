@@ -19,13 +19,15 @@ NODES = [f"{datacenter}-{kind}" for datacenter in DATACENTERS for kind in Proces
 STATEFUL = [node for node in NODES if not node.endswith("front")]
 DISK_BYTES = 4 << 30
 LIFETIME = "--ttl", "1000d"
-# Small buffers make RocksDB flush and compact during a short run, and let unread responses reach their limit.
+# Small buffers and segments make the nodes flush, compact and rewrite segments during a short run, and let unread
+# responses reach their limit.
 SETTINGS = """
 [storage]
 block-cache = "16MiB"
 write-buffers = "32MiB"
 write-buffer = "1MiB"
 write-ahead-log = "16MiB"
+segment-size = "1MiB"
 [clients]
 response-bytes-max = "32MiB"
 """

@@ -30,7 +30,7 @@ CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 200), ("grpc.max_reconn
 
 
 def encode(value, is_large=False):
-    """The payload of a value: 16 bytes, or sometimes enough to be stored in a blob file."""
+    """The payload of a value: 16 bytes, sometimes 5 kB, or more than 1 MiB if it is large."""
     head = value.to_bytes(8, "big")
     return head + hashlib.shake_128(head).digest(MIB if is_large else 8 if value % 500 else 5_000)
 

@@ -7,7 +7,7 @@ import urllib.request
 
 import pytest
 from client import ApiError, payloads, stays, tokens, wait_until
-from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_NONE
+from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 from trunkline.v1.push_pb2 import RECEIPT_STATE_PENDING
 
 # The exit code that supervisors do not retry.
@@ -149,33 +149,30 @@ def delete(path):
 
 
 @pytest.mark.parametrize(
-    ("node", "files", "damage", "is_repaired"),
+    ("node", "files", "damage"),
     [
-        ("nyc-id", "store", delete, False),
-        ("nyc-id", "store/*.log", truncate, False),
-        ("nyc-id", "documents/cluster-map", flip, False),
-        ("nyc-position", "store/*.log", flip, False),
-        ("nyc-position", "identity.json", flip, False),
-        ("nyc-store1", "incarnation.json", delete, False),
-        ("nyc-store1", "store/CURRENT", flip, False),
-        ("nyc-store1", "store/MANIFEST-*", flip, False),
-        ("nyc-store1", "store/MANIFEST-*", truncate, False),
-        ("nyc-store1", "store/*.sst", delete, False),
-        ("nyc-store1", "store/*.sst", truncate, False),
-        ("nyc-store1", "store/*.blob", flip, True),
-        ("nyc-store1", "store/*.blob", truncate, True),
-        ("nyc-store1", "store/*.blob", delete, True),
-        ("nyc-store1", "store/chunks/*", flip, True),
-        ("nyc-store1", "store/chunks/*", delete, True),
+        ("nyc-id", "store", delete),
+        ("nyc-id", "store/*.log", truncate),
+        ("nyc-id", "documents/cluster-map", flip),
+        ("nyc-position", "store/*.log", flip),
+        ("nyc-position", "identity.json", flip),
+        ("nyc-store1", "incarnation.json", delete),
+        ("nyc-store1", "store/CURRENT", flip),
+        ("nyc-store1", "store/MANIFEST-*", flip),
+        ("nyc-store1", "store/MANIFEST-*", truncate),
+        ("nyc-store1", "store/*.sst", delete),
+        ("nyc-store1", "store/*.sst", truncate),
+        # The only segment is the write-ahead log.
+        ("nyc-store1", "store/segments", delete),
+        ("nyc-store1", "store/segments/*", delete),
+        ("nyc-store1", "store/segments/*", truncate),
     ],
 )
-def test_damaged_file_is_repaired_or_reported_once(processes, node, files, damage, is_repaired):
+def test_damaged_file_is_reported_once(processes, node, files, damage):
     client = processes.launch(["nyc"]).client()
-    contents, large = [b"%04d" % n * 1250 for n in range(20)], bytes(range(256)) * 6000
-    client.push(*contents)
-    (processes.directory / "large").write_bytes(large)
-    processes.cli("push", "t", "--file", processes.directory / "large", "--ack", "ordered")
-    # The restart moves the writes so far from the write-ahead log into table and blob files.
+    client.push(*[b"%04d" % n * 1250 for n in range(20)])
+    # A clean restart moves the rows so far from the write-ahead log into table files.
+    processes.stop(node)
     processes.restart(node)
     client.subscribe()
     processes.kill(node)
@@ -185,27 +182,80 @@ def test_damaged_file_is_repaired_or_reported_once(processes, node, files, damag
         damage(path)
 
     processes.start(node)
-    if not is_repaired:
-        assert wait_until(lambda: processes.exit_code(node)) == REFUSED
-        assert "Replace " in processes.log(node)
-        processes.start(node)
-        wait_until(lambda: "waiting to be stopped" in processes.log(node))
-        processes.stop(node)
-        return
+    assert wait_until(lambda: processes.exit_code(node)) == REFUSED
+    assert "Replace " in processes.log(node)
+    processes.start(node)
+    wait_until(lambda: "waiting to be stopped" in processes.log(node))
+    processes.stop(node)
+
+
+@pytest.mark.parametrize("damage", [flip, truncate, delete])
+@pytest.mark.parametrize("is_large", [False, True])
+def test_damaged_segment_is_repaired_by_reads(processes, damage, is_large):
+    client = processes.launch(["nyc"], '[storage]\nsegment-size = "1MiB"\n').client()
+    store, large = "nyc-store1", bytes(range(256)) * 16_000
+    contents = [b"%04d" % n * 25_000 for n in range(30)]
+    if is_large:
+        client.push_large(large)
+    else:
+        client.push(*contents, batch=1)
+    # These messages fill the newest segment, which a store cannot lose because it is the write-ahead log.
+    client.using(topic="filler").push(*[bytes(600_000)] * 4, batch=1)
+    processes.stop(store)
+    part = large[:256] if is_large else contents[0]
+    damage(min(path for path in processes.data(store).glob("store/segments/*") if part in path.read_bytes()))
 
     def is_intact():
-        chunks = b"".join(response.data for response in client.Fetch(message_id=21))
-        return chunks == large and payloads(client.read(20)) == contents
+        if is_large:
+            return b"".join(response.data for response in client.Fetch(message_id=1, timeout=5)) == large
+        return all(payloads(client.Read(from_=n + 1, max_messages=1, timeout=5).messages) == [contents[n]] for n in range(30))
 
     # The damaged store serves the reads, because its sibling is unreachable at first.
-    processes.wait_healthy(node)
+    processes.restart(store)
     processes.kill("nyc-store2")
     with pytest.raises((ApiError, AssertionError)):
-        client.Fetch(message_id=21, timeout=5)
-        assert len(client.Read(from_=1, max_messages=20, timeout=5).messages) == 20
+        assert is_intact()
     processes.restart("nyc-store2")
     wait_until(is_intact)
-    assert processes.exit_code(node) is None
+    assert processes.exit_code(store) is None
+
+
+def test_store_of_previous_format_is_refused_and_replaced(processes):
+    """The steps of docs/operations/upgrade.md."""
+    client = processes.launch(["nyc"]).client()
+    store, data = "nyc-store1", processes.data("nyc-store1")
+    client.push(b"before")
+    # A voter's database still has the format that a store's had before segment files.
+    processes.stop(store)
+    processes.stop("nyc-position")
+    shutil.rmtree(data / "store")
+    shutil.copytree(processes.data("nyc-position") / "store", data / "store")
+    shutil.copy(processes.data("nyc-position") / "sequence.json", data)
+    processes.restart("nyc-position")
+
+    def database():
+        return {path: path.is_file() and path.read_bytes() for path in [*data.glob("store/**/*"), data / "sequence.json"]}
+
+    before = database()
+    processes.start(store)
+    assert wait_until(lambda: processes.exit_code(store)) == REFUSED
+    assert "has format 3" in processes.log(store) and "trunkline nodes replace" in processes.log(store)
+    assert database() == before and not (data / "corrupt.json").exists()
+
+    shutil.rmtree(data)
+    processes.start(store)
+    wait_until(lambda: processes.node_call(store, "Identify"))
+    processes.cli("nodes", "replace", "--yes", store, store)
+    processes.wait_healthy(store)
+    assert client.push(b"after") == [2]
+
+    def has_copied():
+        status = processes.node_call(store, "GetStatus").store
+        return not status.indexes_missing and not status.records_missing
+
+    wait_until(has_copied)
+    processes.kill("nyc-store2")
+    assert payloads(client.read(2)) == [b"before", b"after"]
 
 
 def test_corrupt_map_does_not_spread(processes):
@@ -231,28 +281,22 @@ def test_corrupt_map_does_not_spread(processes):
 
 
 def test_corrupt_table_causes_no_crash_loop(processes):
-    client = processes.launch(["nyc"], '[message-store]\nreclaim-interval = "1s"\n').client()
+    client = processes.launch(["nyc"]).client()
     store, contents = "nyc-store1", [b"%04d" % n * 1250 for n in range(20)]
     for topic in ("t", "doomed"):
         client.using(topic=topic).push(*contents)
-    # The restart moves the records from the write-ahead log into a table file.
-    processes.restart(store)
-    processes.kill(store)
+    # A clean stop writes the locations of the records to a table file.
+    processes.stop(store)
     table = next(path for path in processes.data(store).glob("store/*.sst") if b"namerecords" in path.read_bytes())
     damaged = bytearray(table.read_bytes())
     damaged[50] ^= 4
     table.write_bytes(damaged)
 
-    # Deleting a topic makes the store compact the damaged file. An ORDERED push needs both stores, so it waits for the start.
+    # Deleting a topic makes the store read the damaged file. An ORDERED push needs both stores, so it waits for the start.
     processes.start(store)
     client.push(b"x")
     client.DeleteTopic(topic="doomed")
-
-    def exit_code_after_a_write():
-        client.Push(messages=[{}], ack_level=ACK_LEVEL_NONE, timeout=1)
-        return processes.exit_code(store)
-
-    assert wait_until(lambda: processes.exit_code(store) or exit_code_after_a_write()) == REFUSED
+    assert wait_until(lambda: processes.exit_code(store)) == REFUSED
     assert "nodes replace" in processes.log(store)
 
     # A supervisor that ignores the exit code starts the store again.

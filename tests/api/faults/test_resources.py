@@ -164,13 +164,13 @@ def test_blocked_streams_do_not_block_their_connection(dev):
 
 
 def test_idle_connections_do_not_abort_a_store(processes):
-    # The small write buffer makes the store open new files soon.
-    client = processes.launch(["nyc"], '[storage]\nwrite-buffer = "1MiB"\n').client()
+    # Small segments make the store open new files soon.
+    client = processes.launch(["nyc"], '[storage]\nsegment-size = "1MiB"\n').client()
     store = "nyc-store1"
     client.push(b"x")
     resource.prlimit(processes.processes[store].pid, resource.RLIMIT_NOFILE, (256, 256))
     host, port = processes.address(store).split(":")
-    tables = set(processes.data(store).glob("store/*.sst"))
+    segments = set(processes.data(store).glob("store/segments/*"))
 
     with contextlib.ExitStack() as connections:
         for _ in range(300):
@@ -178,7 +178,7 @@ def test_idle_connections_do_not_abort_a_store(processes):
             with contextlib.suppress(OSError):
                 connections.enter_context(socket.create_connection((host, port), timeout=0.1)).sendall(HTTP2_PREFACE)
         client.push(*[b"x" * 100_000] * 40, batch=5)
-        wait_until(lambda: processes.exit_code(store) is not None or set(processes.data(store).glob("store/*.sst")) - tables)
+        wait_until(lambda: processes.exit_code(store) is not None or set(processes.data(store).glob("store/segments/*")) - segments)
         assert processes.exit_code(store) is None, processes.log(store)[-500:]
     processes.wait_healthy(store)
 

@@ -1,21 +1,27 @@
 //! The contract of `Storage`, as one test suite that runs against every implementation.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use trunkline_ports::storage::{AccessPattern, Row};
 use trunkline_ports::{Batch, ColumnFamily, KeyRange, ScanLimit, Storage};
+use trunkline_types::hash64;
 
 pub(crate) const INDEX: ColumnFamily = ColumnFamily::new("index");
-pub(crate) const OTHER: ColumnFamily = ColumnFamily::new("other");
+pub(crate) const OTHER: ColumnFamily = ColumnFamily::new("other").with_filter();
 pub(crate) const PAYLOADS: ColumnFamily = ColumnFamily::for_payloads("payloads");
 pub(crate) const PREFIXED: ColumnFamily = ColumnFamily::new("prefixed").with_prefix(1);
-pub(crate) const CHUNKS: ColumnFamily = ColumnFamily::for_chunks("chunks");
+pub(crate) const RECORDS: ColumnFamily =
+    ColumnFamily::for_payloads("records").with_access(AccessPattern::Appended { prefix: 4 });
 const MARKS: ColumnFamily = ColumnFamily::new("marks").with_access(AccessPattern::ReadAtStart);
-pub(crate) const FAMILIES: [ColumnFamily; 6] = [INDEX, OTHER, PAYLOADS, PREFIXED, CHUNKS, MARKS];
+/// The families of a database with payloads, whose segments are its write-ahead log.
+pub(crate) const STORE: &[ColumnFamily] = &[INDEX, OTHER, PREFIXED, MARKS, PAYLOADS, RECORDS];
+/// The families of a database without payloads, which uses RocksDB's write-ahead log.
+pub(crate) const VOTER: &[ColumnFamily] = &[INDEX, OTHER, PREFIXED, MARKS];
 
-const ALL: ScanLimit = ScanLimit { rows: usize::MAX, bytes: usize::MAX };
+pub(crate) const ALL: ScanLimit = ScanLimit { rows: usize::MAX, bytes: usize::MAX };
 
 pub(crate) fn put(family: ColumnFamily, key: &str, value: impl Into<Bytes>) -> Batch {
     let mut batch = Batch::new();
@@ -25,6 +31,61 @@ pub(crate) fn put(family: ColumnFamily, key: &str, value: impl Into<Bytes>) -> B
 
 pub(crate) async fn get(store: &dyn Storage, family: ColumnFamily, key: &str) -> Option<Bytes> {
     store.get(family, Bytes::from(key.to_owned())).await.unwrap()
+}
+
+/// Returns all rows of a family, except those whose keys start with the byte 255.
+pub(crate) async fn all_rows(store: &dyn Storage, family: ColumnFamily) -> Vec<Row> {
+    store.scan(family, Bytes::new(), Bytes::from_static(&[0xff]), ALL).await.unwrap()
+}
+
+/// Returns up to 1 MiB that does not compress. The first 8 bytes differ for each seed.
+pub(crate) fn noise(seed: u64, length: usize) -> Bytes {
+    // Copying from a pool is much faster than hashing, because these tests are not optimized.
+    static POOL: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        (0..1_u64 << 18).flat_map(|word| hash64(&word.to_be_bytes()).to_be_bytes()).collect()
+    });
+    let hash = hash64(&seed.to_le_bytes());
+    let start = usize::try_from(hash % (1 << 20)).unwrap();
+    Bytes::from([&hash.to_le_bytes(), &POOL[start..start + length]].concat()).slice(..length)
+}
+
+/// Returns the key of a record in [`RECORDS`].
+pub(crate) fn record_key(log: u32, sequence: u32) -> Bytes {
+    [log.to_be_bytes(), sequence.to_be_bytes()].concat().into()
+}
+
+/// Returns the value that belongs to a payload's key.
+pub(crate) fn value_of(key: &[u8], length: usize) -> Bytes {
+    noise(hash64(key), length)
+}
+
+/// Waits until background work has made `condition` true.
+pub(crate) async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let waiting = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), waiting)
+        .await
+        .unwrap_or_else(|_| panic!("timed out: {what}"));
+}
+
+/// Continues a pass of `verify` to its end. Returns the bytes that it read and the corrupt keys, sorted.
+pub(crate) async fn verify_from(store: &dyn Storage, mut cursor: Option<Bytes>) -> (u64, Vec<Bytes>) {
+    let (mut bytes, mut corrupt) = (0, Vec::new());
+    for _ in 0..10_000 {
+        let step = store.verify(cursor).await.unwrap();
+        bytes += step.bytes;
+        corrupt.extend(step.corrupt.into_iter().map(|(_, key)| key));
+        cursor = step.next;
+        if cursor.is_none() {
+            corrupt.sort();
+            corrupt.dedup();
+            return (bytes, corrupt);
+        }
+    }
+    panic!("the pass does not end");
 }
 
 async fn scan(store: &dyn Storage, from: &'static str, to: &'static str, limit: ScanLimit) -> Vec<Row> {
@@ -50,6 +111,18 @@ async fn write_letters(store: &dyn Storage, letters: &str) {
 
 /// Runs all checks that do not reopen the store. `make` must return a new empty store on each call.
 pub(crate) async fn check_all(make: impl Fn() -> Arc<dyn Storage>) {
+    check_rows(&make).await;
+    payload_families_are_isolated(&*make()).await;
+    payloads_of_all_sizes_round_trip(&*make()).await;
+    payload_scans_are_ordered_and_limited(&*make()).await;
+    deleted_payloads_disappear(&*make()).await;
+    deletion_covers_payloads_in_flight(&*make()).await;
+    large_payloads_are_not_overtaken(&*make()).await;
+    verify_reads_all_payloads(&*make()).await;
+}
+
+/// Runs the checks that need no payload family.
+pub(crate) async fn check_rows(make: impl Fn() -> Arc<dyn Storage>) {
     reads_return_latest_write(&*make()).await;
     families_are_isolated(&*make()).await;
     last_change_in_batch_wins(&*make()).await;
@@ -63,9 +136,7 @@ pub(crate) async fn check_all(make: impl Fn() -> Arc<dyn Storage>) {
     prefix_scan_finds_all_keys(&*make()).await;
     keys_are_ordered_as_unsigned_bytes(&*make()).await;
     large_scans_are_complete(&*make()).await;
-    payloads_of_all_sizes_round_trip(&*make()).await;
-    chunks_are_readable_until_deleted(&*make()).await;
-    deletion_covers_chunks_in_flight(&*make()).await;
+    verify_accepts_intact_rows(&*make()).await;
     batches_apply_in_call_order(&*make()).await;
     completion_implies_earlier_writes(&*make()).await;
     dropped_future_still_writes(&*make()).await;
@@ -95,12 +166,12 @@ async fn reads_return_latest_write(store: &dyn Storage) {
 async fn families_are_isolated(store: &dyn Storage) {
     let mut batch = put(INDEX, "a", "index");
     batch.put(OTHER, "a", "other");
-    batch.put(PAYLOADS, "a", "payload");
+    batch.put(PREFIXED, "a", "prefixed");
     batch.delete(OTHER, "a");
     store.write(batch).await.unwrap();
     assert_eq!(get(store, INDEX, "a").await.unwrap(), "index");
     assert_eq!(get(store, OTHER, "a").await, None);
-    assert_eq!(get(store, PAYLOADS, "a").await.unwrap(), "payload");
+    assert_eq!(get(store, PREFIXED, "a").await.unwrap(), "prefixed");
 }
 
 async fn last_change_in_batch_wins(store: &dyn Storage) {
@@ -229,55 +300,109 @@ async fn prefix_scan_finds_all_keys(store: &dyn Storage) {
     }
 }
 
-/// Returns the key of a chunk.
-pub(crate) fn chunk_key(payload: u64, chunk: u32) -> Bytes {
-    [&payload.to_be_bytes()[..], &chunk.to_be_bytes()].concat().into()
+async fn payload_families_are_isolated(store: &dyn Storage) {
+    let longest = "k".repeat(255);
+    let mut batch = put(INDEX, "a", "index");
+    batch.put(PAYLOADS, "a", "payload");
+    batch.put(PAYLOADS, longest.clone(), "longest key");
+    batch.put(RECORDS, record_key(1, 1), "record");
+    batch.put(PAYLOADS, record_key(1, 1), "same key");
+    batch.delete_range(RECORDS, record_key(0, 0), "zzzzzzzz");
+    store.write(batch).await.unwrap();
+    wait_until("the deletion", async || all_rows(store, RECORDS).await.is_empty()).await;
+    assert_eq!(get(store, INDEX, "a").await.unwrap(), "index");
+    assert_eq!(get(store, PAYLOADS, "a").await.unwrap(), "payload");
+    assert_eq!(get(store, PAYLOADS, &longest).await.unwrap(), "longest key");
+    assert_eq!(store.get(PAYLOADS, record_key(1, 1)).await.unwrap().unwrap(), "same key");
 }
 
-/// Returns a batch with one chunk and an index row for its payload.
-pub(crate) fn put_chunk(payload: u64, chunk: u32, bytes: impl Into<Bytes>) -> Batch {
-    let mut batch = put(INDEX, &payload.to_string(), "has begun");
-    batch.put(CHUNKS, chunk_key(payload, chunk), bytes);
-    batch
+/// Writes one payload of 100 bytes per letter, each in its own batch.
+async fn write_payloads(store: &dyn Storage, letters: &str) {
+    for key in letters.chars().map(String::from) {
+        store.write(put(PAYLOADS, &key, value_of(key.as_bytes(), 100))).await.unwrap();
+    }
 }
 
-pub(crate) fn delete_payload(payload: u64) -> Batch {
+async fn payload_scans_are_ordered_and_limited(store: &dyn Storage) {
+    write_payloads(store, "dafbec").await;
+    let checked = |rows: Vec<Row>| {
+        assert!(rows.iter().all(|(key, value)| *value == value_of(key, 100)));
+        keys(&rows)
+    };
+    let bytes = |bytes| ScanLimit { rows: usize::MAX, bytes };
+    // The limit counts the bytes of the payloads, and not those of their locations.
+    for (limit, ascending, descending, replayed) in [
+        (ALL, "b c d e", "e d c b", "e a b"),
+        (ScanLimit::rows(2), "b c", "e d", "e a"),
+        (bytes(1), "b", "e", "e"),
+        (bytes(202), "b c", "e d", "e a"),
+        (bytes(302), "b c", "e d", "e a"),
+    ] {
+        assert_eq!(checked(store.scan(PAYLOADS, "b".into(), "f".into(), limit).await.unwrap()), ascending);
+        let rows = store.scan_reverse(PAYLOADS, "b".into(), "f".into(), limit).await.unwrap();
+        assert_eq!(checked(rows), descending);
+        let ranges = [("e", "f"), ("x", "z"), ("a", "z")].map(|(from, to)| KeyRange {
+            from: from.into(),
+            to: to.into(),
+            rows: 2,
+        });
+        assert_eq!(checked(store.replay(PAYLOADS, ranges.to_vec(), limit).await.unwrap()), replayed);
+    }
+}
+
+async fn deleted_payloads_disappear(store: &dyn Storage) {
+    write_payloads(store, "abcdefgh").await;
+    write_payloads(store, "c").await;
     let mut batch = Batch::new();
-    batch.delete_range(CHUNKS, chunk_key(payload, 0), chunk_key(payload + 1, 0));
-    batch.delete(INDEX, payload.to_string());
-    batch
+    batch.delete_range(PAYLOADS, "h", "a");
+    batch.delete_range(PAYLOADS, "a", "a");
+    batch.delete_range(PAYLOADS, "b", "d");
+    batch.delete_range(PAYLOADS, "b", "c");
+    batch.delete_range(PAYLOADS, "c", "e");
+    batch.delete(PAYLOADS, "never there");
+    batch.delete(PAYLOADS, "g");
+    batch.put(PAYLOADS, "g0", "follows a deleted key");
+    store.write(batch).await.unwrap();
+    wait_until("the deletions", async || keys(&all_rows(store, PAYLOADS).await) == "a e f g0 h").await;
+    assert_eq!(get(store, PAYLOADS, "c").await, None);
 }
 
-pub(crate) async fn get_chunk(store: &dyn Storage, payload: u64, chunk: u32) -> Option<Bytes> {
-    store.get(CHUNKS, chunk_key(payload, chunk)).await.unwrap()
+async fn deletion_covers_payloads_in_flight(store: &dyn Storage) {
+    for sequence in 0..9 {
+        let mut batch = Batch::new();
+        batch.put(RECORDS, record_key(7, sequence), vec![1; 100_000]);
+        drop(store.write(batch));
+    }
+    let mut batch = Batch::new();
+    batch.delete_range(RECORDS, record_key(7, 0), record_key(8, 0));
+    store.write(batch).await.unwrap();
+    wait_until("the deletion", async || all_rows(store, RECORDS).await.is_empty()).await;
 }
 
-async fn chunks_are_readable_until_deleted(store: &dyn Storage) {
-    for (chunk, bytes) in [(0, vec![1; 300_000]), (2, vec![2; 70_000]), (1, Vec::new())] {
-        store.write(put_chunk(7, chunk, bytes)).await.unwrap();
+async fn large_payloads_are_not_overtaken(store: &dyn Storage) {
+    for key in ["a", "b", "c"] {
+        drop(store.write(put(PAYLOADS, key, vec![1; 4 << 20])));
     }
-    store.write(put_chunk(8, 0, "of another")).await.unwrap();
-    store.write(put_chunk(7, 2, "again")).await.unwrap();
-    let mut found = Vec::new();
-    for chunk in 0..4 {
-        found.push(get_chunk(store, 7, chunk).await.map(|bytes| bytes.len()));
-    }
-    assert_eq!(found, [Some(300_000), Some(0), Some(5), None]);
-    store.write(delete_payload(7)).await.unwrap();
-    assert_eq!(get_chunk(store, 7, 0).await, None);
-    assert_eq!(get_chunk(store, 8, 0).await.unwrap(), "of another");
+    store.write(put(INDEX, "small", "")).await.unwrap();
+    assert_eq!(keys(&all_rows(store, PAYLOADS).await), "a b c");
 }
 
-async fn deletion_covers_chunks_in_flight(store: &dyn Storage) {
-    let in_flight: Vec<_> = (0..9).map(|chunk| store.write(put_chunk(7, chunk, vec![1; 100_000]))).collect();
-    store.write(delete_payload(7)).await.unwrap();
-    for written in in_flight {
-        written.await.unwrap();
+async fn verify_accepts_intact_rows(store: &dyn Storage) {
+    assert!(verify_from(store, None).await.1.is_empty());
+    write_letters(store, "abc").await;
+    assert!(verify_from(store, None).await.1.is_empty());
+}
+
+async fn verify_reads_all_payloads(store: &dyn Storage) {
+    for sequence in 0..12 {
+        let mut batch = Batch::new();
+        batch.put(RECORDS, record_key(1, sequence), vec![1; 1 << 20]);
+        store.write(batch).await.unwrap();
     }
-    for chunk in 0..9 {
-        assert_eq!(get_chunk(store, 7, chunk).await, None);
+    for cursor in [None, Some(Bytes::new()), Some("not a cursor".into())] {
+        let (bytes, corrupt) = verify_from(store, cursor.clone()).await;
+        assert!(bytes >= 12 << 20 && corrupt.is_empty(), "from {cursor:?}: {bytes} bytes, {corrupt:?}");
     }
-    assert_eq!(get(store, INDEX, "7").await, None, "the other rows of those batches are deleted too");
 }
 
 async fn keys_are_ordered_as_unsigned_bytes(store: &dyn Storage) {

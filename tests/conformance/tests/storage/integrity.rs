@@ -4,27 +4,36 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tempfile::TempDir;
-use trunkline_ports::{Process, Storage as _, StorageError};
+use trunkline_ports::{Batch, ColumnFamily, Process, Storage as _, StorageError};
 use trunkline_storage::{Directory, DirectoryError, OpenError, Options, RocksStorage, SharedMemory};
 use trunkline_types::Role;
 
-use crate::contract::{FAMILIES, INDEX, PAYLOADS, get, put};
-use crate::rocks::{FailureRecorder, file_with, flip_bit};
+use crate::contract::{INDEX, PAYLOADS, STORE, VOTER, get, noise, put, wait_until};
+use crate::files::{crash_copy, damage_payload, flip_bit, length, locate, newest_with, set_length};
+use crate::rocks::{FailureRecorder, numbered};
 
-fn open(path: &Path, recorder: &FailureRecorder) -> Result<Arc<RocksStorage>, OpenError> {
+fn open_with(
+    path: &Path,
+    families: &[ColumnFamily],
+    recorder: &FailureRecorder,
+) -> Result<Arc<RocksStorage>, OpenError> {
     let (directory, options) = (Directory::open(path, Role::MessageId).unwrap(), Options::small());
     let process = Process::new(recorder.clone());
-    RocksStorage::open_in(&directory, &FAMILIES, &options, &SharedMemory::new(&options), process)
+    RocksStorage::open_in(&directory, families, &options, &SharedMemory::new(&options), process)
 }
 
-/// Returns a closed directory whose write-ahead log ends with one row.
-async fn written(family: trunkline_ports::ColumnFamily) -> TempDir {
+fn open(path: &Path, families: &[ColumnFamily]) -> Result<Arc<RocksStorage>, OpenError> {
+    open_with(path, families, &FailureRecorder::default())
+}
+
+/// Returns the crash image of a directory after one acknowledged write, and the size of its log before that write.
+async fn crashed_after(batch: Batch, families: &[ColumnFamily], log_extension: &str) -> (TempDir, u64) {
     let directory = tempfile::tempdir().unwrap();
-    let store = open(directory.path(), &FailureRecorder::default()).unwrap();
-    store.write(put(family, "key", "value")).await.unwrap();
-    directory
+    let store = open(directory.path(), families).unwrap();
+    let before = length(&newest_with(directory.path(), log_extension));
+    store.write(batch).await.unwrap();
+    (crash_copy(directory.path()), before)
 }
 
 fn assert_reported(path: &Path, recorder: &FailureRecorder) {
@@ -35,70 +44,107 @@ fn assert_reported(path: &Path, recorder: &FailureRecorder) {
 
 #[tokio::test]
 async fn lost_writes_are_rejected_at_every_start() {
-    let truncate: fn(&Path) = |store| {
-        let log = fs::File::options().write(true).open(file_with(store, "log")).unwrap();
-        log.set_len(log.metadata().unwrap().len() - 1).unwrap();
-    };
-    for (damage, found) in [(truncate, 1), (|store| fs::remove_dir_all(store).unwrap(), 0)] {
-        let directory = written(INDEX).await;
-        let path = directory.path().join("store");
-        damage(&path);
-        for _ in 0..2 {
-            let error = open(directory.path(), &FailureRecorder::default()).unwrap_err();
-            assert_eq!(error, OpenError::LostWrites { path: path.clone(), found, expected: 2 });
+    for (families, extension) in [(STORE, "seg"), (VOTER, "log")] {
+        for found in [0, 1] {
+            let (directory, before) = crashed_after(put(INDEX, "key", "value"), families, extension).await;
+            let path = directory.path().join("store");
+            match found {
+                0 => fs::remove_dir_all(&path).unwrap(),
+                _ => set_length(&newest_with(&path, extension), before),
+            }
+            for _ in 0..2 {
+                let error = open(directory.path(), families).unwrap_err();
+                assert_eq!(error, OpenError::LostWrites { path: path.clone(), found, expected: 2 });
+            }
         }
     }
 }
 
 #[tokio::test]
-async fn stale_or_torn_sequence_file_is_harmless() {
-    let directory = written(INDEX).await;
-    let file = directory.path().join("sequence.json");
-    for content in [fs::read(&file).unwrap(), Vec::new()] {
-        let store = open(directory.path(), &FailureRecorder::default()).unwrap();
-        store.write(put(INDEX, "later", "")).await.unwrap();
-        drop(store);
-        fs::write(&file, content).unwrap();
-        assert!(
-            get(&*open(directory.path(), &FailureRecorder::default()).unwrap(), INDEX, "later")
-                .await
-                .is_some()
-        );
+async fn acknowledged_record_is_not_taken_for_torn() {
+    let truncate: fn(&Path, u64) = |log, _| set_length(log, length(log) - 1);
+    for (families, extension) in [(STORE, "seg"), (VOTER, "log")] {
+        for damage in [truncate, flip_bit, |log, _| flip_bit(log, length(log) - 1)] {
+            let (directory, before) = crashed_after(put(INDEX, "key", "value"), families, extension).await;
+            damage(&newest_with(directory.path(), extension), before);
+            let error = open(directory.path(), families).unwrap_err();
+            assert!(matches!(error, OpenError::Corrupt { .. } | OpenError::LostWrites { .. }), "{error}");
+        }
     }
 }
 
-/// Returns a directory with a table file of several blocks. The first one holds the row "key" and has a flipped bit.
-async fn with_corrupt_table(family: trunkline_ports::ColumnFamily) -> TempDir {
-    let directory = tempfile::tempdir().unwrap();
-    let mut batch = put(family, "key", "value");
-    for number in 10..60 {
-        batch.put(family, format!("row{number}"), vec![b'v'; 900]);
+#[tokio::test]
+async fn acknowledged_last_frame_survives_damaged_payload() {
+    let mut batch = put(INDEX, "key", "value");
+    batch.put(PAYLOADS, "key", noise(1, 1_000));
+    let ((directory, _), recorder) = (crashed_after(batch, STORE, "seg").await, FailureRecorder::default());
+    damage_payload(directory.path(), &noise(1, 1_000));
+    let store = open_with(directory.path(), STORE, &recorder).unwrap();
+    assert_eq!(get(&*store, INDEX, "key").await.unwrap(), "value");
+    assert!(matches!(store.get(PAYLOADS, "key".into()).await, Err(StorageError::Corrupt(_))));
+    assert!(recorder.failures.lock().unwrap().is_empty(), "a replica can supply the payload");
+}
+
+#[tokio::test]
+async fn stale_or_torn_sequence_file_is_harmless() {
+    for (families, extension) in [(STORE, "seg"), (VOTER, "log")] {
+        let (directory, _) = crashed_after(put(INDEX, "key", "value"), families, extension).await;
+        let file = directory.path().join("sequence.json");
+        for (key, content) in [("stale", fs::read(&file).unwrap()), ("torn", Vec::new())] {
+            open(directory.path(), families).unwrap().write(put(INDEX, key, "")).await.unwrap();
+            fs::write(&file, content).unwrap();
+            assert!(get(&*open(directory.path(), families).unwrap(), INDEX, key).await.is_some());
+        }
     }
-    open(directory.path(), &FailureRecorder::default()).unwrap().write(batch).await.unwrap();
-    // Opening moves the rows from the write-ahead log into a table file.
-    drop(open(directory.path(), &FailureRecorder::default()).unwrap());
-    flip_bit(&file_with(&directory.path().join("store"), "sst"), |_| 5);
+}
+
+/// Returns a directory with a table file of several blocks. The first one holds the key "000000" and has a flipped bit.
+async fn with_corrupt_table(families: &[ColumnFamily], family: ColumnFamily) -> TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    let mut batch = Batch::new();
+    for number in 0..3_000 {
+        batch.put(family, numbered(number), noise(number.into(), 16));
+    }
+    open(directory.path(), families).unwrap().write(batch).await.unwrap();
+    // Opening moves the rows from RocksDB's write-ahead log into a table file.
+    drop(open(directory.path(), families).unwrap());
+    // A table file has the name of its column family as a property.
+    flip_bit(&locate(directory.path(), "sst", format!("name{}", family.name).as_bytes()).0, 5);
     directory
 }
 
 #[tokio::test]
-async fn corrupt_index_read_stops_the_node() {
-    let (directory, recorder) = (with_corrupt_table(INDEX).await, FailureRecorder::default());
-    let store = open(directory.path(), &recorder).unwrap();
-    assert!(matches!(store.get(INDEX, "key".into()).await, Err(StorageError::Corrupt(_))));
-    assert_reported(directory.path(), &recorder);
+async fn reading_corrupt_table_stops_the_node() {
+    for (families, family) in [(VOTER, INDEX), (STORE, INDEX), (STORE, PAYLOADS)] {
+        let (directory, recorder) = (with_corrupt_table(families, family).await, FailureRecorder::default());
+        let store = open_with(directory.path(), families, &recorder).unwrap();
+        assert!(matches!(store.get(family, numbered(0).into()).await, Err(StorageError::Corrupt(_))));
+        assert_reported(directory.path(), &recorder);
+    }
 }
 
 #[tokio::test]
-async fn corrupt_payload_table_stops_the_node_only_when_compacted() {
-    let (directory, recorder) = (with_corrupt_table(PAYLOADS).await, FailureRecorder::default());
-    let store = open(directory.path(), &recorder).unwrap();
-    assert!(matches!(store.get(PAYLOADS, "key".into()).await, Err(StorageError::Corrupt(_))));
-    store.write(put(PAYLOADS, "key", "repaired")).await.unwrap();
-    assert!(recorder.failures.lock().unwrap().is_empty());
-    // With overlapping key ranges, the compaction must read both table files and cannot just move them.
-    store.write(put(PAYLOADS, "row59", "overwritten")).await.unwrap();
-    store.reclaim(PAYLOADS, vec![(Bytes::from("a"), Bytes::from("z"))]).await.unwrap();
-    store.write(put(INDEX, "next", "")).await.unwrap_err();
+async fn verifying_corrupt_table_stops_the_node() {
+    for (families, family) in [(VOTER, INDEX), (STORE, INDEX), (STORE, PAYLOADS)] {
+        let (directory, recorder) = (with_corrupt_table(families, family).await, FailureRecorder::default());
+        let store = open_with(directory.path(), families, &recorder).unwrap();
+        let mut step = store.verify(None).await;
+        while let Ok(verified) = step {
+            step = store.verify(Some(verified.next.expect("the pass must not complete"))).await;
+        }
+        assert!(matches!(step, Err(StorageError::Corrupt(_))), "{step:?}");
+        assert_reported(directory.path(), &recorder);
+    }
+}
+
+/// The cleaner must not take payloads whose locations are unreadable for dead ones.
+#[tokio::test]
+async fn cleaning_with_corrupt_table_stops_the_node() {
+    let (directory, recorder) = (with_corrupt_table(STORE, PAYLOADS).await, FailureRecorder::default());
+    let store = open_with(directory.path(), STORE, &recorder).unwrap();
+    let mut batch = Batch::new();
+    batch.delete_range(PAYLOADS, numbered(0), numbered(10));
+    store.write(batch).await.unwrap();
+    wait_until("the failure", async || !recorder.failures.lock().unwrap().is_empty()).await;
     assert_reported(directory.path(), &recorder);
 }

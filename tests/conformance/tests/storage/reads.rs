@@ -7,11 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::time::Instant;
-use trunkline_ports::{Batch, ColumnFamily, KeyRange, Process, ScanLimit, Storage};
-use trunkline_storage::{Options, ReadStats, RocksStorage, SharedMemory};
-use trunkline_types::{ByteSize, hash64};
+use trunkline_ports::{Batch, ColumnFamily, KeyRange, ScanLimit, Storage};
+use trunkline_storage::{Options, ReadStats, RocksStorage};
+use trunkline_types::ByteSize;
 
-use crate::rocks::FailureRecorder;
+use crate::contract::noise;
+use crate::rocks;
 
 const TOPICS: ColumnFamily = ColumnFamily::new("topics").with_prefix(8);
 const SMALL: ColumnFamily = ColumnFamily::for_payloads("small");
@@ -29,18 +30,10 @@ fn open(path: &Path, cache: ByteSize) -> Arc<RocksStorage> {
 }
 
 fn open_with(path: &Path, options: &Options) -> Arc<RocksStorage> {
-    let memory = SharedMemory::new(options);
-    let process = Process::new(FailureRecorder::default());
-    RocksStorage::open(path, &[TOPICS, SMALL, LARGE], options, &memory, process).unwrap()
+    rocks::open_with(path, &[TOPICS, SMALL, LARGE], options).unwrap()
 }
 
-/// Bytes that cannot be compressed.
-fn noise(number: usize, bytes: usize) -> Vec<u8> {
-    let word = |at: usize| hash64([number, at].map(usize::to_le_bytes).as_flattened()).to_le_bytes();
-    (0..bytes.div_ceil(8)).flat_map(word).take(bytes).collect()
-}
-
-/// Returns a store whose rows are all in table files. Reopening it flushes the write-ahead log.
+/// Returns a store whose rows are all in table files. Closing it flushes them.
 async fn filled(
     rows: impl Iterator<Item = (ColumnFamily, Bytes, usize)>,
     cache: ByteSize,
@@ -48,7 +41,7 @@ async fn filled(
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path(), cache);
     let mut batch = Batch::new();
-    for (number, (space, key, bytes)) in rows.enumerate() {
+    for (number, (space, key, bytes)) in (0..).zip(rows) {
         batch.put(space, key, noise(number, bytes));
         if batch.changes.len() == 1_000 {
             store.write(std::mem::take(&mut batch)).await.unwrap();

@@ -13,12 +13,12 @@ const PAYLOAD_BYTES: usize = 64 << 10;
 /// Number of messages per push.
 const BATCH_SIZE: usize = 20;
 
-/// Returns the total size of the blob files under a directory.
+/// Returns the total size of the segment files under a directory.
 fn payload_bytes(directory: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(directory) else { return 0 };
     let size_of_entry = |entry: fs::DirEntry| {
         let path = entry.path();
-        let is_payload = path.extension().is_some_and(|extension| extension == "blob");
+        let is_payload = path.extension().is_some_and(|extension| extension == "seg");
         match entry.metadata() {
             Ok(meta) if meta.is_dir() => payload_bytes(&path),
             Ok(meta) if is_payload => meta.len(),
@@ -60,13 +60,12 @@ async fn wait_for_watermark(dev: &Dev, topic: &str, min: u64) {
     }
 }
 
-/// Pushes 500 messages, about 190 MB over six stores. This exceeds the write buffers, so the stores write
-/// blob files.
+/// Pushes 500 messages, about 190 MB over six stores.
 async fn fill_payload_files(dev: &Dev, topic: &str) {
     fill(dev, topic, 500).await;
     wait_for_watermark(dev, topic, 500).await;
     let is_much = async || (payload_bytes(&dev.data()) > 80 << 20).then_some(());
-    eventually(WAIT, "80 MiB in payload files", is_much).await;
+    eventually(WAIT, "80 MiB in segment files", is_much).await;
 }
 
 async fn wait_for_freed_space(dev: &Dev) {
