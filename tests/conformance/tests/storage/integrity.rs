@@ -11,7 +11,7 @@ use trunkline_types::Role;
 
 use crate::contract::{INDEX, PAYLOADS, STORE, VOTER, get, noise, put, wait_until};
 use crate::files::{crash_copy, damage_payload, flip_bit, length, locate, newest_with, set_length};
-use crate::rocks::{FailureRecorder, numbered};
+use crate::rocks::{FailureRecorder, numbered, wait_for_first_checkpoint};
 
 fn open_with(
     path: &Path,
@@ -31,6 +31,9 @@ fn open(path: &Path, families: &[ColumnFamily]) -> Result<Arc<RocksStorage>, Ope
 async fn crashed_after(batch: Batch, families: &[ColumnFamily], log_extension: &str) -> (TempDir, u64) {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path(), families).unwrap();
+    if families == STORE {
+        wait_for_first_checkpoint(&store).await;
+    }
     let before = length(&newest_with(directory.path(), log_extension));
     store.write(batch).await.unwrap();
     (crash_copy(directory.path()), before)

@@ -11,7 +11,7 @@ use trunkline_ports::{Batch, ColumnFamily, Process, ProcessPort, Storage, Storag
 use trunkline_storage::{OpenError, Options, RocksStorage, SharedMemory};
 use trunkline_types::ByteSize;
 
-use crate::contract::{self, INDEX, PAYLOADS, STORE, VOTER, all_rows, get, noise, put};
+use crate::contract::{self, INDEX, PAYLOADS, STORE, VOTER, all_rows, get, noise, put, wait_until};
 use crate::files::crash_copy;
 
 /// A process that records failures and closes the store instead of exiting.
@@ -58,6 +58,13 @@ pub(crate) fn open(path: &Path, families: &[ColumnFamily]) -> Result<Arc<RocksSt
 /// Returns options with segments of 1 MiB, which are rewritten only to remove garbage.
 pub(crate) fn small_segments() -> Options {
     Options { segment_size: ByteSize::mib(1), sort_segments: false, ..Options::small() }
+}
+
+/// Waits for the checkpoint that follows each start, so that a crash image replays all later writes.
+pub(crate) async fn wait_for_first_checkpoint(store: &RocksStorage) {
+    // The cleaner reports the usage only after that checkpoint.
+    let has_usage = async || store.disk_status().is_some_and(|status| status.segments.is_some());
+    wait_until("the first checkpoint", has_usage).await;
 }
 
 pub(crate) fn numbered(number: u32) -> String {

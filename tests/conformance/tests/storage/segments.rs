@@ -16,7 +16,7 @@ use crate::contract::{INDEX, PAYLOADS, STORE, VOTER, all_rows, get, noise, put, 
 use crate::files::{
     crash_copy, damage_payload, files_with, flip_bit, length, newest_with, overwrite, set_length, sizes,
 };
-use crate::rocks::{count, numbered, open, open_with, small_segments};
+use crate::rocks::{count, numbered, open, open_with, small_segments, wait_for_first_checkpoint};
 
 const VALUE_BYTES: usize = 40_000;
 
@@ -52,6 +52,7 @@ impl FiveFrames {
     async fn write() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path(), STORE).unwrap();
+        wait_for_first_checkpoint(&store).await;
         let mut frames = Vec::new();
         let mut start = files_with(directory.path(), "seg").last().map_or(0, |file| length(file));
         for number in 0..5 {
@@ -151,6 +152,7 @@ async fn frames_inside_torn_payload_are_ignored() {
     let (live, segment) = written.crash();
     let frames = fs::read(segment).unwrap();
     let store = open(live.path(), STORE).unwrap();
+    wait_for_first_checkpoint(&store).await;
     store.write(put(PAYLOADS, "nested", frames.clone())).await.unwrap();
     let copy = crash_copy(live.path());
     let segment = newest_with(copy.path(), "seg");
@@ -197,6 +199,7 @@ async fn unreadable(store: &RocksStorage, frames: u32) -> Vec<u32> {
 async fn four_segments() -> (Arc<RocksStorage>, TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let store = open_with(directory.path(), STORE, &small_segments()).unwrap();
+    wait_for_first_checkpoint(&store).await;
     write_frames(&store, 0..100).await;
     assert_eq!(files_with(directory.path(), "seg").len(), 4);
     (store, directory)
@@ -268,6 +271,7 @@ async fn checkpoints_bound_the_replay() {
     let directory = tempfile::tempdir().unwrap();
     let options = Options { write_ahead_log: ByteSize::kib(512), ..small_segments() };
     let store = open_with(directory.path(), STORE, &options).unwrap();
+    wait_for_first_checkpoint(&store).await;
     write_frames(&store, 0..100).await;
     // A start that replayed the first frame would be refused.
     let opens_with_damaged_first_frame = async || {
