@@ -104,6 +104,7 @@ impl Metrics {
                 + self.payload_seeks.get(),
             payload_bytes: self.payload_bytes.get(),
             filtered: count(Ticker::BloomFilterUseful)
+                + count(Ticker::BloomFilterPrefixUseful)
                 + count(Ticker::LastLevelSeekFiltered)
                 + count(Ticker::NonLastLevelSeekFiltered),
         }
