@@ -12,7 +12,7 @@ use trunkline_wire::method::Unary;
 
 use crate::args::AdminConnection;
 use crate::context::Context;
-use crate::failure::{Failure, describe};
+use crate::failure::Failure;
 
 pub(crate) const CUT_EXAMPLES: &str = "Examples:
   # sea still accepts local pushes to existing topics
@@ -122,12 +122,5 @@ pub async fn call_first<Q: Message, A: Message + Default>(
             result => return Ok(result?),
         }
     }
-    if is_connect_failure(&last_error) {
-        return Err(Failure::Failed(format!(
-            "{}\nIf no server is running, start one with `trunkline dev`. To use another cluster, set --admin or \
-             TRUNKLINE_ADMIN.",
-            describe(&last_error)
-        )));
-    }
-    Err(last_error.into())
+    Err(Failure::from_status(&last_error, "--admin or TRUNKLINE_ADMIN"))
 }

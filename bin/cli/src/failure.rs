@@ -6,6 +6,8 @@ use trunkline_client::status::is_connect_failure;
 use trunkline_client::{Code, Status, UnknownDatacenter};
 use trunkline_wire::status::is_not_stored;
 
+const ENDPOINTS_SETTING: &str = "--endpoints or TRUNKLINE_ENDPOINTS";
+
 /// The reason why a command failed. It determines the exit code and the message.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
@@ -28,7 +30,14 @@ pub enum Failure {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        let text = describe(&status) + no_server_hint(&status);
+        Self::from_status(&status, ENDPOINTS_SETTING)
+    }
+}
+
+impl Failure {
+    /// Converts the error of a call. `setting` names the flag and the variable that select the called address.
+    pub(crate) fn from_status(status: &Status, setting: &str) -> Self {
+        let text = format!("{}{}", describe(status), no_server_hint(status, setting));
         match status.code() {
             Code::InvalidArgument | Code::OutOfRange => Self::Usage(text),
             _ => Self::Failed(text),
@@ -65,16 +74,17 @@ pub(crate) fn describe_push(failure: &trunkline_client::PushError) -> String {
         None if is_not_stored(&failure.status) => "not stored",
         None => "may have been stored",
     };
-    format!("{}; {stored}{}", describe(&failure.status), no_server_hint(&failure.status))
+    format!("{}; {stored}{}", describe(&failure.status), no_server_hint(&failure.status, ENDPOINTS_SETTING))
 }
 
-/// Returns a further line of advice if `status` reports that nothing listens at a client endpoint.
-fn no_server_hint(status: &Status) -> &'static str {
+/// Returns a further line of advice if `status` reports that nothing listens at the address that `setting` selects.
+fn no_server_hint(status: &Status, setting: &str) -> String {
     if !is_connect_failure(status) {
-        return "";
+        return String::new();
     }
-    "\nIf no server is running, start one with `trunkline dev`. To use another cluster, set --endpoints or \
-     TRUNKLINE_ENDPOINTS."
+    format!(
+        "\nIf no server is running, start one with `trunkline dev`. To use another cluster, set {setting}."
+    )
 }
 
 /// Returns the canonical gRPC name of a code.

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 /// Maximum number of lines to read ahead.
 const READ_AHEAD_LINES_MAX: usize = 256;
 
-/// Reads lines and strips their newlines. Uses a thread, because reading from a terminal or pipe blocks.
+/// Reads lines and strips their line endings. Uses a thread, because reading from a terminal or pipe blocks.
 #[allow(clippy::disallowed_methods, reason = "reading standard input blocks; this is its adapter")]
 pub(crate) fn lines(mut input: Box<dyn BufRead + Send>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
     let (lines, receiver) = mpsc::channel(READ_AHEAD_LINES_MAX);
@@ -32,11 +32,15 @@ fn read_line(input: &mut impl BufRead) -> io::Result<Option<Vec<u8>>> {
     if input.read_until(b'\n', &mut line)? == 0 {
         return Ok(None);
     }
-    // Keep a carriage return, so that the payload matches the input byte for byte.
-    if line.last() == Some(&b'\n') {
-        line.pop();
-    }
+    strip_line_ending(&mut line);
     Ok(Some(line))
+}
+
+/// Removes a final `\n` or `\r\n`.
+pub(crate) fn strip_line_ending(line: &mut Vec<u8>) {
+    if line.pop_if(|byte| *byte == b'\n').is_some() {
+        line.pop_if(|byte| *byte == b'\r');
+    }
 }
 
 #[cfg(test)]
@@ -44,12 +48,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_newline_ends_a_line() {
-        let mut lines = lines(Box::new(io::Cursor::new(b"one\r\n\ntwo \xff\nlast".to_vec())));
+    async fn lf_and_crlf_end_a_line() {
+        let mut lines = lines(Box::new(io::Cursor::new(b"one\r\n\ntwo\r\xff\nlast\r".to_vec())));
         let mut all = Vec::new();
         while let Some(line) = lines.recv().await {
             all.push(line.expect("read"));
         }
-        assert_eq!(all, [&b"one\r"[..], b"", b"two \xff", b"last"]);
+        assert_eq!(all, [&b"one"[..], b"", b"two\r\xff", b"last\r"]);
     }
 }

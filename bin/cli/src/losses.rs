@@ -5,17 +5,20 @@
 
 use std::time::Duration;
 
-use trunkline_client::api::{GetTopicResponse, ListSubscriptionsRequest, StartPosition, TopicOptions};
+use trunkline_client::api::{
+    GetTopicResponse, ListSubscriptionsRequest, StartPosition, Subscription, TopicOptions,
+};
 use trunkline_client::{Client, Code, StartAt};
 use trunkline_types::limits::RETENTION_AGE_DEFAULT;
 use trunkline_types::{ByteSize, NodeId, Role};
+use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::{GetStatusResponse, NodeStatus, StatusRequest, admin_service};
 
-use crate::admin;
 use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::{Failure, describe};
 use crate::output::{self, count};
+use crate::{admin, subscriptions};
 
 /// Maximum number of subscriptions that are listed by name.
 const SUBSCRIPTIONS_LISTED_MAX: usize = 10;
@@ -70,7 +73,30 @@ pub(crate) async fn of_topic(client: &Client, topic: &str) -> Result<String, Fai
         Err(error) => lines
             .push(format!("It also deletes its subscriptions, which cannot be listed: {}", describe(&error))),
     }
+    match subscriptions::list_all(client, "", "").await {
+        Ok(all) => lines.extend(dead_letter_sources(&all, topic)),
+        Err(error) => lines.push(format!("It is unknown whether it is a dead-letter topic: {error}")),
+    }
     Ok(lines.join("\n"))
+}
+
+/// Returns the lines that name the subscriptions whose dead-letter topic is `topic`, if there are any.
+fn dead_letter_sources(all: &[Subscription], topic: &str) -> Vec<String> {
+    let is_source = |subscription: &&Subscription| {
+        let policy = subscription.options.as_ref().and_then(|options| options.dead_letter.as_ref());
+        policy.is_some_and(|policy| policy.topic == topic)
+    };
+    let sources: Vec<_> = all.iter().filter(is_source).collect();
+    if sources.is_empty() {
+        return Vec::new();
+    }
+    let mut lines = vec![format!(
+        "Warning: it is the dead-letter topic of {}, including:",
+        count(sources.len() as u64, "subscription")
+    )];
+    let listed = sources.into_iter().take(SUBSCRIPTIONS_LISTED_MAX);
+    lines.extend(listed.map(|source| format!("  {} of topic {}", source.consumer, source.topic)));
+    lines
 }
 
 /// Describes the deletion of a subscription.
@@ -116,9 +142,7 @@ pub(crate) async fn of_update(
 ) -> Result<Option<String>, Failure> {
     let found = find_topic(client, topic).await?;
     let old = found.topic.clone().and_then(|topic| topic.options).unwrap_or_default();
-    let duration = |time: Option<prost_types::Duration>| {
-        time.and_then(|time| Duration::try_from(time).ok()).filter(|time| !time.is_zero())
-    };
+    let duration = |time: Option<prost_types::Duration>| time.and_then(to_std).filter(|time| !time.is_zero());
     let age = |options: &TopicOptions| duration(options.retention_age).unwrap_or(RETENTION_AGE_DEFAULT);
     let show = |time: Duration| output::age(time.as_secs());
     let total = count(messages_below(&found, u64::MAX), "message");

@@ -41,12 +41,12 @@ pub struct Args {
     /// The topic, [A-Za-z0-9._-]{1,255}
     topic: String,
     /// The payload, as text. Without it, all of standard input is one message. If that input is a single line of
-    /// text, its newline is removed
+    /// text, its line ending (LF or CRLF) is removed
     message: Option<String>,
     /// Take the payload from a file
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Push each line of standard input, in order, over one stream
+    /// Push each line of standard input, in order, over one stream. Line endings (LF or CRLF) are removed
     #[arg(long)]
     lines: bool,
     /// The message key. Messages with the same key are delivered in order, to one client at a time
@@ -144,7 +144,7 @@ fn read_payload(context: &mut Context) -> Result<Vec<u8>, Failure> {
     }
     let line = str::from_utf8(&payload).ok().and_then(|text| text.strip_suffix('\n'));
     if line.is_some_and(|line| !line.contains('\n')) {
-        payload.pop();
+        input::strip_line_ending(&mut payload);
     }
     Ok(payload)
 }

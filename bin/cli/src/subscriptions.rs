@@ -10,6 +10,7 @@ use trunkline_client::api::{
     AckMode, DeadLetterPolicy, ListSubscriptionsRequest, RetryPolicy, Subscription, SubscriptionOptions,
     UpdateSubscriptionRequest,
 };
+use trunkline_wire::convert::duration::to_std;
 
 use crate::args::{Connection, duration};
 use crate::confirm::Confirm;
@@ -202,7 +203,7 @@ async fn update(
 
 fn format_options(options: &SubscriptionOptions) -> String {
     let time = |value: Option<prost_types::Duration>| {
-        let value = value.and_then(|value| Duration::try_from(value).ok());
+        let value = value.and_then(to_std);
         humantime::format_duration(value.unwrap_or_default()).to_string()
     };
     let mode = match options.ack_mode() {
@@ -221,7 +222,11 @@ fn format_options(options: &SubscriptionOptions) -> String {
 }
 
 /// Returns the matching subscriptions from all pages.
-async fn list_all(client: &Client, topic: &str, consumer: &str) -> Result<Vec<Subscription>, Failure> {
+pub(crate) async fn list_all(
+    client: &Client,
+    topic: &str,
+    consumer: &str,
+) -> Result<Vec<Subscription>, Failure> {
     let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
     let mut request = ListSubscriptionsRequest { topic, consumer, ..ListSubscriptionsRequest::default() };
     let mut subscriptions = Vec::new();

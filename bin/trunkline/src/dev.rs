@@ -156,7 +156,9 @@ impl Dev {
             tracing::info!("stopping");
         }
         signals.wait_or_exit(cluster.stop(Instant::now() + DRAIN_TIMEOUT)).await;
-        Ok(outcome?)
+        outcome?;
+        tracing::info!("stopped");
+        Ok(())
     }
 }
 

@@ -24,13 +24,7 @@ pub(crate) async fn query_node(network: &Network, node: NodeInfo, deadline: Inst
     let error = match &response {
         Err(error) if error.message().is_empty() => error.code().description().to_owned(),
         Err(error) => error.message().to_owned(),
-        Ok(status) if ![0, status.node].contains(&node.id.0) => {
-            let (other, name) = (NodeId(status.node), &node.name);
-            format!(
-                "a new node, {other}, responds at this address; run: trunkline nodes replace {name} {name}"
-            )
-        }
-        Ok(_) => String::new(),
+        Ok(status) => check_identity(status, node.id, &node.name).err().unwrap_or_default(),
     };
     let status = response.unwrap_or_else(|_| GetStatusResponse {
         name: node.name.clone(),
@@ -46,4 +40,13 @@ pub(crate) async fn query_node(network: &Network, node: NodeInfo, deadline: Inst
         status: Some(status),
         ..NodeStatus::default()
     }
+}
+
+/// Fails with the next step if `status` is not from the node `id`, whose name is `name`. The ID 0 matches every node.
+pub(crate) fn check_identity(status: &GetStatusResponse, id: NodeId, name: &str) -> Result<(), String> {
+    if [0, status.node].contains(&id.0) {
+        return Ok(());
+    }
+    let other = NodeId(status.node);
+    Err(format!("a new node, {other}, responds at this address; run: trunkline nodes replace {name} {name}"))
 }

@@ -132,8 +132,10 @@ pub struct Clients {
     pub polls_max: usize,
     /// Maximum total size of the requests that are being received or processed, counted separately for Push,
     /// PushStream, calls that wait for messages, and all other calls. At least 32 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub request_bytes_max: ByteSize,
     /// Maximum total size of the responses that are not yet written to a socket. At least 32 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub response_bytes_max: ByteSize,
 }
 

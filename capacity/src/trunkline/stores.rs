@@ -72,7 +72,8 @@ pub(super) fn compute<'a>(
     Stores { machine, count, price, stored, memory, cache, reads, records, commit_interval, write_rate }
 }
 
-/// Sizes the stores for one disk type: enough for the space and for the reads, plus one spare.
+/// Sizes the stores for one disk type: enough for the space and for the reads, plus one spare. Each copy needs a
+/// store of its own.
 fn size_for<'a>(
     machine: &'a Machine,
     inputs: &Inputs,
@@ -86,7 +87,7 @@ fn size_for<'a>(
     let commit = sheet.step(&format!("commit time on {name}"), Unit::Time, commit);
     let for_space = (stored / (disk * &design.full)).ceil();
     let for_reads = (reads / (random_reads * &design.reads)).ceil();
-    let count = for_space.max(for_reads) + Term::number(1.0);
+    let count = (for_space.max(for_reads) + Term::number(1.0)).max(inputs.datacenters.copies.clone());
     let count = sheet.line(&format!("stores on {name}"), Unit::Count, count);
     let price = &count * &inputs.datacenters.count * price;
     let price = sheet.step(&format!("price of stores on {name}"), Unit::PerMonth, price);

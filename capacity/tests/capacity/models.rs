@@ -49,6 +49,12 @@ fn the_reference_answer_is_reproduced() {
 }
 
 #[test]
+fn each_copy_has_a_store() {
+    let plan = plan(&["topics=10", "consumers=10", "datacenters.copies=3"].map(str::to_owned));
+    assert_eq!(shown(&plan.trunkline, "message store"), "3");
+}
+
+#[test]
 fn reference_steps_sum_to_totals() {
     let plan = plan(&[]);
     for (call, total) in [("push: ", 0.36), ("pop: ", 0.5)] {

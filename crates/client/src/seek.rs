@@ -110,7 +110,8 @@ impl Client {
     /// Returns which messages [`Client::seek`] would skip or replay. Changes nothing.
     ///
     /// # Errors
-    /// Fails like [`Client::subscription`] and [`Client::message_id_at`].
+    /// Fails like [`Client::subscription`] and [`Client::message_id_at`]. Like a seek, fails with `OUT_OF_RANGE` if `to`
+    /// is an ID beyond the end of the topic. The end is that of the datacenter that responds.
     pub async fn preview_seek(
         &self,
         topic: &str,
@@ -118,11 +119,18 @@ impl Client {
         to: StartPosition,
     ) -> Result<SeekPreview, Status> {
         let position = self.subscription(topic, consumer).await?.subscription.unwrap_or_default().position;
+        let is_id = matches!(to.at, Some(At::MessageId(_)));
         let to = self.message_id_at(topic, to).await?;
         let retained = self.topic(topic).await?;
         let from = retained.earliest.max(position + 1);
         // The position can be above the watermark if this datacenter is behind.
         let end = from.max(retained.watermark + 1);
+        if is_id && to > end {
+            return Err(Status::out_of_range(format!(
+                "to.message_id is {to}, the highest message that can be read is {}: at most {end} is allowed",
+                end - 1
+            )));
+        }
         Ok(SeekPreview { from, to: to.clamp(retained.earliest, end) })
     }
 

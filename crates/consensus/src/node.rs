@@ -26,7 +26,7 @@ use crate::keys;
 use crate::member::{Member, NodeResources};
 use crate::members::MemberRegistry;
 use crate::membership::reconcile_membership;
-use crate::metrics::GroupMetrics;
+use crate::metrics::group_metrics;
 use crate::options::Options;
 use crate::peers::PeerLinks;
 use crate::rollback::RollbackGuard;
@@ -151,7 +151,7 @@ impl RaftNode {
         let help = "1 while this voter is inactive because its data directory was restored or moved, until \
                     all other voters confirm that the data is current";
         registry.register("voter_quarantined", help, self.guard.quarantined.clone());
-        registry.register_collector(Box::new(GroupMetrics(self.members.clone())));
+        registry.register_collector(group_metrics(self.members.clone()));
     }
 
     /// Returns the statistics of each group, counted since it was started on this node.

@@ -16,16 +16,19 @@ pub struct Options {
     /// Number of entries after which a snapshot is taken. Default: 100,000.
     pub snapshot_entries: u64,
     /// Bytes of applied entries after which a snapshot is taken. Default: 32 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub snapshot_bytes: ByteSize,
     /// Number of entries that stay in the log although a snapshot covers them, so that a slightly lagging
     /// voter needs no snapshot. Default: 5,000.
     pub trailing_entries: u64,
     /// Bytes of each group's newest entries that are cached in memory. Default: 4 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub log_cache_bytes: ByteSize,
     /// Maximum number of entries per append request. Default: 512.
     pub entries_per_append_max: u64,
     /// Maximum bytes of uncommitted proposals per group. Further proposals are rejected. At least 1 MiB.
     /// Default: 16 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub proposals_bytes_max: ByteSize,
     /// Interval at which each group's leadership is moved back to its preferred voter, the one that placement
     /// selects as the group's leader. Zero disables balancing. Default: 3 s.

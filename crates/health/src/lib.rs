@@ -12,7 +12,7 @@ mod tests;
 use trunkline_types::ClusterMap;
 use trunkline_wire::internal::{DiskStatus, ProblemSeverity, StatusResponse};
 
-pub use crate::problems::{LAG_MS, disk_severity};
+pub use crate::problems::{DISK_TIME_LEFT_MIN, LAG_MS, disk_severity};
 
 /// Sets the derived fields of `response`: `problems`, `groups`, `replication`, and each node's `state` and `disk`.
 ///

@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use trunkline_placement::replicas_in;
 use trunkline_types::{Bucket, ClusterMap, Datacenter, NodeId, Role};
@@ -11,14 +12,15 @@ use trunkline_wire::internal::{
     DiskStatus, GetStatusResponse, NodeState, NodeStatus, Problem, SloVerdict, StatusResponse,
 };
 
-use crate::summary::{has_quorum, is_running, reports};
+use crate::summary::{DAY_SECONDS, has_quorum, is_running, reports};
 use crate::{disk_left, used_percent};
 
 /// The replication lag in milliseconds from which there is a problem. A node that restarts is back sooner.
 pub const LAG_MS: u64 = 5_000;
-/// The capacity plan fills a disk to 85%, and never expects less than 16 days to be left.
+/// A disk that will be full sooner than this is a problem. The capacity plan never expects less than 16 days to be left.
+pub const DISK_TIME_LEFT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600);
+/// The capacity plan fills a disk to 85%.
 const DISK_PERCENT: u64 = 90;
-const DISK_DAYS: f64 = 14.0;
 const DISK_DAYS_CRITICAL: f64 = 1.0;
 /// The number of names that a summary lists before it counts the rest.
 const NAMES_MAX: usize = 3;
@@ -341,7 +343,8 @@ pub fn disk_severity(disk: &DiskStatus) -> Option<ProblemSeverity> {
     if disk.full || days < DISK_DAYS_CRITICAL {
         return Some(Critical);
     }
-    (days < DISK_DAYS || used_percent(disk) >= DISK_PERCENT).then_some(Warning)
+    let is_soon = days * DAY_SECONDS < DISK_TIME_LEFT_MIN.as_secs_f64();
+    (is_soon || used_percent(disk) >= DISK_PERCENT).then_some(Warning)
 }
 
 /// Describes the disks of `nodes`, which are equally full. `nodes` must not be empty.

@@ -7,7 +7,8 @@ use trunkline_wire::internal::{
     DiskStatus, GetStatusResponse, GroupStatus, GroupSummary, NodeState, NodeStatus, ReplicationSummary,
 };
 
-const DAY_SECONDS: f64 = 86_400.0;
+pub(crate) const DAY_SECONDS: f64 = 86_400.0;
+const YEAR_SECONDS: f64 = 365.0 * DAY_SECONDS;
 
 /// Returns each node together with its report. An unreachable node's report has only its identity.
 pub(crate) fn reports(nodes: &[NodeStatus]) -> impl Iterator<Item = (&NodeStatus, &GetStatusResponse)> {
@@ -37,13 +38,17 @@ pub(crate) fn disk(node: &NodeStatus) -> Option<DiskStatus> {
     let bytes = |name: &str| stats.get(name).map(|bytes| *bytes as u64);
     let (used_bytes, free_bytes) = (bytes("storage_used_bytes").unwrap_or(0), bytes("storage_free_bytes")?);
     let days_left = stats.get("storage_time_left_seconds").map(|seconds| seconds / DAY_SECONDS);
+    // The time left is absent both if it is infinite and if it is unknown.
+    let growth_and_space =
+        stats.get("storage_growth_bytes_per_second").zip(stats.get("storage_usable_bytes"));
     // All gauges are 0 until the node has checked its disk for the first time.
     (used_bytes > 0 || free_bytes > 0).then(|| DiskStatus {
         used_bytes,
         free_bytes,
         full: bytes("storage_usable_bytes") == Some(0),
         days_left,
-        steady: days_left.is_none() && stats.contains_key("storage_growth_bytes_per_second"),
+        steady: days_left.is_none()
+            && growth_and_space.is_some_and(|(growth, usable)| growth * YEAR_SECONDS <= *usable),
     })
 }
 

@@ -229,6 +229,18 @@ fn filling_disk_is_named() {
 }
 
 #[test]
+fn growing_disk_without_a_forecast_is_not_steady() {
+    for (growth, expected) in [(0.0, "steady"), (0.01, "-")] {
+        let mut fixture = Fixture::seen_from("nyc");
+        fixture.disk("", 40.0, None).edit("", |status| {
+            status.stats.insert("storage_growth_bytes_per_second".to_owned(), growth);
+        });
+        fixture.assert_problems(&[]);
+        assert_eq!(crate::disk_left(&fixture.assessed().nodes[0].disk.unwrap()), expected);
+    }
+}
+
+#[test]
 fn shared_disk_is_one_problem() {
     let mut fixture = Fixture::seen_from("nyc");
     fixture.disk("nyc-message", 92.0, None).disk("nyc-subscription", 92.0, Some(5.0)).assert_problems(&[

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Duration;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{
@@ -25,29 +24,6 @@ pub fn computed_gauge(read: impl Fn() -> u64 + Send + Sync + 'static) -> impl Me
 /// Returns a counter that calls `read` whenever the registry is encoded.
 pub fn computed_counter(read: impl Fn() -> u64 + Send + Sync + 'static) -> impl Metric {
     Computed { kind: MetricType::Counter, read }
-}
-
-/// Returns a gauge in seconds, with fractions, that calls `read` whenever the registry is encoded.
-pub fn computed_seconds(read: impl Fn() -> Duration + Send + Sync + 'static) -> impl Metric {
-    Seconds(Box::new(read))
-}
-
-struct Seconds(Box<dyn Fn() -> Duration + Send + Sync>);
-
-impl EncodeMetric for Seconds {
-    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        encoder.encode_gauge(&(self.0)().as_secs_f64())
-    }
-
-    fn metric_type(&self) -> MetricType {
-        MetricType::Gauge
-    }
-}
-
-impl fmt::Debug for Seconds {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Seconds")
-    }
 }
 
 struct Computed<F> {

@@ -17,11 +17,14 @@ const WINDOW: Duration = Duration::from_secs(24 * 3_600);
 pub(crate) const DAY_SECONDS: f64 = 86_400.0;
 /// A disk that lasts longer than this counts as not filling up.
 const HORIZON_DAYS: f64 = 365.0;
+/// Until the history covers [`WINDOW`], a forecast reaches at most this many times as far as the history. A short burst
+/// of writes, also by another program, would otherwise look like lasting growth.
+const EXTRAPOLATION_MAX: f64 = 20.0;
 
 /// The time until a disk is full.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Forecast {
-    /// The history is too short for a forecast.
+    /// The history is too short for a forecast, or too short for one that reaches this far.
     Unknown,
     /// The disk will not be full within a year.
     Steady,
@@ -114,10 +117,13 @@ impl UsageHistory {
     /// Returns when `free_bytes` more bytes will have been used.
     #[allow(clippy::cast_precision_loss, reason = "a forecast needs no more than 52 bits")]
     pub(crate) fn forecast(&self, free_bytes: u64) -> Forecast {
+        let covered = self.covered();
+        let reach_days = covered.as_secs_f64() * EXTRAPOLATION_MAX / DAY_SECONDS;
         match self.growth() {
             _ if free_bytes == 0 => Forecast::Days(0.0),
             None => Forecast::Unknown,
             Some(growth) if growth * HORIZON_DAYS <= free_bytes as f64 => Forecast::Steady,
+            Some(growth) if covered < WINDOW && growth * reach_days < free_bytes as f64 => Forecast::Unknown,
             Some(growth) => Forecast::Days(free_bytes as f64 / growth),
         }
     }
@@ -153,8 +159,20 @@ mod tests {
     #[test]
     fn linear_growth_is_forecast_exactly() {
         for hours in [2, 10, 24, 100] {
-            assert_days(&sampled(hours * HOUR, linear), 240 * GB, 10.0, 0.001);
+            assert_days(&sampled(hours * HOUR, linear), 24 * GB, 1.0, 0.001);
         }
+    }
+
+    #[test]
+    fn short_history_limits_the_reach() {
+        // Two minutes of 10 MB per second.
+        let mut burst = UsageHistory::new(Duration::from_secs(60));
+        (0..=120).for_each(|second| burst.record(Duration::from_secs(second), second * GB / 100));
+        assert_eq!(burst.forecast(50 * GB), Forecast::Unknown);
+        assert_days(&burst, 18 * GB, 1_800.0 / DAY_SECONDS, 0.001);
+
+        assert_eq!(sampled(10 * HOUR, linear).forecast(240 * GB), Forecast::Unknown);
+        assert_days(&sampled(30 * HOUR, linear), 7_200 * GB, 300.0, 0.001);
     }
 
     #[test]
@@ -181,7 +199,7 @@ mod tests {
         assert_eq!(sampled(24 * HOUR, used).forecast(240 * GB), Forecast::Steady);
         // Linear growth is still detected under the same fluctuation.
         assert_days(&sampled(24 * HOUR, |second| used(second) + linear(second)), 240 * GB, 10.0, 0.03);
-        assert_days(&sampled(3 * HOUR, |second| used(second) + linear(second)), 240 * GB, 10.0, 0.2);
+        assert_days(&sampled(3 * HOUR, |second| used(second) + linear(second)), 24 * GB, 1.0, 0.2);
     }
 
     #[test]

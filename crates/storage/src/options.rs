@@ -34,19 +34,25 @@ pub enum Compression {
 pub struct Options {
     /// Size of the cache for data, index and filter blocks, shared by all databases of the process. Defaults
     /// to 512 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub block_cache: ByteSize,
     /// Total size of the write buffers (memtables) of all databases of the process. Defaults to 512 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub write_buffers: ByteSize,
     /// Size at which the write buffer of one column family is flushed. Defaults to 64 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub write_buffer: ByteSize,
     /// Maximum size of one database's write-ahead log, which bounds the restart time. Defaults to 512 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub write_ahead_log: ByteSize,
     /// Size of one RocksDB blob file. Blob files hold message payloads separately from the table files.
     /// Defaults to 256 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub blob_file: ByteSize,
     /// The compression of table files. Defaults to LZ4.
     pub compression: Compression,
     /// Free space below which new pushes are rejected. Defaults to 5% of the disk, at most 20 GiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub disk_reserve: Option<ByteSize>,
     /// How long a node observes its disk usage after startup before it first estimates the days until the
     /// disk is full. Over a shorter time, fluctuations in the size of the write-ahead log, for example, would
@@ -62,12 +68,14 @@ pub struct Options {
     pub parallel_replays: u32,
     /// Bytes per second that replays (bulk reads of old rows) may read while the database is being written
     /// to. The limit keeps replays from slowing down writes. Defaults to 64 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub replay_rate_limit: ByteSize,
     /// Maximum number of concurrent flushes and compactions per database. Defaults to 4.
     pub background_jobs: u32,
     /// Bytes per second that one database's flushes and compactions may write. If set, they write in small
     /// steps with `O_DIRECT`, so that an fsync never waits behind a burst of their writes. The limit also
     /// caps the rate at which the database can accept writes in the long run. Unlimited by default.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub flush_rate_limit: Option<ByteSize>,
     /// Whether reads bypass the page cache. Benchmarks use this to emulate data that is much larger than
     /// memory.

@@ -31,6 +31,23 @@ pub use map::{
 pub use names::{ConsumerName, InvalidName, TopicName};
 pub use receipt::Receipt;
 
+/// Serializes a [`ByteSize`] of the configuration, or an optional one, in the largest unit that is exact, such as
+/// `"2304MiB"`. The type's own serialization rounds to one decimal place.
+///
+/// # Errors
+/// Returns the error of `serializer`.
+pub fn serialize_size<T, S>(size: &T, serializer: S) -> Result<S::Ok, S::Error>
+where
+    T: Copy + Into<Option<ByteSize>>,
+    S: serde::Serializer,
+{
+    let Some(ByteSize(bytes)) = (*size).into() else { return serializer.serialize_none() };
+    let mut units = [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)].into_iter();
+    let (unit, factor) =
+        units.find(|(_, factor)| bytes > 0 && bytes.is_multiple_of(*factor)).unwrap_or(("B", 1));
+    serializer.collect_str(&format_args!("{}{unit}", bytes / factor))
+}
+
 /// Converts a [`ByteSize`] from the configuration to `usize`, for comparison with the lengths of buffers.
 pub trait ByteSizeExt {
     /// Returns the size in bytes, saturating at `usize::MAX`.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use trunkline_client::prost_types::{self, Timestamp};
 use trunkline_types::ByteSize;
+use trunkline_wire::convert::duration::to_std;
 
 /// Stands for a value that is unknown or does not apply.
 pub(crate) const NONE: &str = "–";
@@ -62,7 +63,7 @@ pub(crate) fn seconds(seconds: u64) -> String {
 
 /// Formats an optional duration of the API.
 pub(crate) fn period(period: Option<prost_types::Duration>) -> String {
-    period.and_then(|period| period.try_into().ok()).map_or_else(|| NONE.to_owned(), duration)
+    period.and_then(to_std).map_or_else(|| NONE.to_owned(), duration)
 }
 
 /// Formats a time in UTC, such as "2027-01-15 08:00:00".

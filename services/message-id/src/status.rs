@@ -7,7 +7,7 @@ use prometheus_client::registry::Registry;
 use trunkline_ordering::group::GroupState;
 use trunkline_ports::Group;
 use trunkline_runtime::Shutdown;
-use trunkline_runtime::metrics::{computed_gauge, computed_seconds};
+use trunkline_runtime::metrics::{collector, computed_gauge};
 use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
 
 use crate::map::MapGroup;
@@ -41,15 +41,14 @@ pub(crate) fn register_gauges(registry: &mut Registry, members: &Arc<Members>, r
         |members| sum(members, |state| state.history().runs()),
     );
     let members = members.clone();
-    let commit_time = computed_seconds(move || {
+    registry.register_collector(collector(move |writer| {
         let times = members.iter().map(|member| member.read(GroupState::time).commit_ms);
-        Duration::from_millis(times.max().unwrap_or(0))
-    });
-    registry.register(
-        "commit_timestamp_seconds",
-        "The latest commit time (the timestamp given to messages with their IDs) of this node's groups, as Unix time",
-        commit_time,
-    );
+        writer.gauge(
+            "commit_timestamp_seconds",
+            "The latest commit time (the timestamp given to messages with their IDs) of this node's groups, as Unix time.",
+            Duration::from_millis(times.max().unwrap_or(0)).as_secs_f64(),
+        )
+    }));
 }
 
 fn sum(members: &Members, count: fn(&GroupState) -> usize) -> u64 {

@@ -12,9 +12,11 @@ use trunkline_types::limits::RECENT_RECORDS_BYTES_DEFAULT;
 pub struct Options {
     /// The size of the cache of recent records, shared by all logs. Readers and followers are served
     /// from it without disk access. Default: 2,304 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub record_cache_bytes: ByteSize,
     /// The maximum bytes of old records in flight to one replica that is catching up. The limit keeps old
     /// records from delaying the replication of new ones. Default: 4 MiB. Minimum: 64 KiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub catch_up_bytes: ByteSize,
     /// The maximum number of concurrent disk reads of records that have left the cache. Default: 32. Minimum:
     /// 1.

@@ -21,6 +21,7 @@ pub struct Options {
     pub subscriptions_max: usize,
     /// Soft limit on the memory for cached messages of all dispatched subscriptions. Above it, dispatchers
     /// read in small batches and evict messages that no Pop is waiting for. Default: 512 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub buffer_bytes_max: ByteSize,
     /// How long a dispatcher keeps a subscription that receives no calls and has no pending work. At least 1
     /// s. Default: 10 minutes.

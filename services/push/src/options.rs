@@ -18,6 +18,7 @@ pub struct Options {
     /// Maximum total size of the messages that are waiting to reach their ack level. ORDERED, EVERYWHERE and
     /// LOCAL each have a budget of this size, and NONE shares that of LOCAL. One topic may use three quarters
     /// of a budget. At the limit, a Push is rejected and a PushStream waits. Defaults to 64 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub inflight_bytes_max: ByteSize,
     /// Maximum number of messages that are waiting to reach their ack level. Like `inflight-bytes-max`, it
     /// applies separately to LOCAL, ORDERED and EVERYWHERE. Defaults to 65,536.
@@ -29,8 +30,10 @@ pub struct Options {
     pub stream_deadline: Duration,
     /// Maximum size of a payload that is pushed in one piece. Larger payloads must be sent in chunks, and
     /// only those may be. Must be the same on all servers.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub inline_bytes_max: ByteSize,
     /// Size of every chunk of a large payload except the last. Must be the same on all servers.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub chunk_bytes: ByteSize,
     /// Maximum number of topics whose ID and options are cached. Defaults to 65,536.
     pub topics_cached_max: usize,

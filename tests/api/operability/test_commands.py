@@ -112,6 +112,21 @@ def test_missing_server_is_reported_at_once(shared, command):
     assert time.monotonic() - began < 5, "retries would take about 10 s"
 
 
+@pytest.mark.parametrize(
+    "command, port", [("push t x", "client"), ("topics list", "client"), ("pop t c", "client"), ("status", "admin"), ("acl list", "admin")]
+)
+def test_wrong_port_is_named(shared, command, port):
+    env = {"TRUNKLINE_ENDPOINTS": shared.admins["nyc"], "TRUNKLINE_ADMIN": shared.endpoints["nyc"]}
+    done = shared.cli(*command.split(), env=env, check=False)
+    assert done.returncode != 0 and f"use the {port} port" in done.stderr, done.stderr
+
+
+def test_wrong_port_is_named_without_the_admin_permission(secured):
+    env = {"TRUNKLINE_ENDPOINTS": secured.admins["nyc"]}
+    done = secured.cli("push", "t", "x", env=env, credential=secured.principal("stranger"), check=False)
+    assert "use the client port" in done.stderr, done.stderr
+
+
 def test_refusing_endpoint_does_not_prevent_failover(shared, nyc):
     shared.cli("push", nyc.topic, "x", env={"TRUNKLINE_ENDPOINTS": f"127.0.0.1:1,{nyc.address}"})
 

@@ -160,6 +160,8 @@ def test_push_and_seek(console, nyc, topic):
     assert "moved to message 4" in console.submit("/seek", **skip.hidden_fields()).text
     assert ids(nyc.pop()) == [4]
     console.wait_for("will receive 2 messages (IDs 2 to 3) again", "/seek", topic=topic, consumer="c", to=2)
+    beyond = console.get("/seek", topic=topic, consumer="c", to=99)
+    assert beyond.status == 400 and "at most 5 is allowed" in beyond.text, beyond.text
 
 
 def test_dead_letters_are_listed_and_redriven(console, nyc, topic):

@@ -6,7 +6,7 @@ import shutil
 import signal
 import time
 
-from client import wait_until
+from client import TIMEOUT, wait_until
 from cluster import DATACENTERS, ORDERING_GROUP
 from trunkline.v1.message_pb2 import ACK_LEVEL_NONE
 
@@ -120,6 +120,12 @@ def test_filling_and_full_disks_are_logged(processes):
     processes.flags["nyc-store1"] = ["--set=storage.disk-reserve=1000000GiB"]
     processes.restart("nyc-store1")
     wait_for(processes, "nyc-store1", "the disk is full")
+
+
+def test_dev_logs_its_stop(dev):
+    dev.processes["dev"].send_signal(signal.SIGTERM)
+    assert dev.processes["dev"].wait(TIMEOUT) == 0
+    assert re.search(r" stopping$.* stopped$", dev.log("dev"), re.MULTILINE | re.DOTALL), dev.log("dev")
 
 
 def test_dev_names_a_cut_and_a_stopped_node_in_a_few_lines(dev):

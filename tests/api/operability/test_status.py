@@ -92,7 +92,9 @@ def test_uninitialized_cluster_is_not_healthy(processes):
 
 def test_filling_and_full_disks_are_named(processes):
     processes.launch(["nyc"])
-    processes.flags["nyc-store1"] = ["--set=storage.forecast-after=60s"]
+    # A young node forecasts only the near future, so a large disk gets a reserve that leaves 30 GiB.
+    reserve = max(1 << 20, shutil.disk_usage(processes.directory).free - (30 << 30))
+    processes.flags["nyc-store1"] = ["--set=storage.forecast-after=60s", f"--set=storage.disk-reserve={reserve}"]
     processes.flags["nyc-store2"] = ["--set=storage.disk-reserve=1000000GiB"]
     processes.restart("nyc-store1", "nyc-store2")
     wait_until(lambda: "the disk of nyc-store2 is full" in problems(processes))

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use trunkline_wire::internal::{GetStatusResponse, NodeStatus, StatusResponse};
 use trunkline_wire::v1::{
-    DeleteTopicResponse, ReadResponse, Subscription, SubscriptionStatus, TopicStats, UpdateTopicResponse,
+    DeadLetterPolicy, DeleteTopicResponse, ReadResponse, Subscription, SubscriptionOptions,
+    SubscriptionStatus, TopicStats, UpdateTopicResponse,
 };
 
 use super::*;
@@ -13,7 +14,17 @@ use super::*;
 fn start_server() -> (Fixture, Arc<AtomicUsize>) {
     let changes = Arc::new(AtomicUsize::new(0));
     let [deletions, updates] = [changes.clone(), changes.clone()];
-    let billing = || Subscription { consumer: "billing".to_owned(), position: 40, ..Default::default() };
+    let billing = || {
+        let dead_letter = Some(DeadLetterPolicy { topic: "dead".to_owned(), attempts: 5 });
+        let options = Some(SubscriptionOptions { dead_letter, ..Default::default() });
+        Subscription {
+            topic: "t".to_owned(),
+            consumer: "billing".to_owned(),
+            options,
+            position: 40,
+            generation: 0,
+        }
+    };
     let status = || SubscriptionStatus { lag_messages: 70, ..Default::default() };
     let router = Router::new()
         .unary(topic_service::GET_TOPIC, |_, _| async {
@@ -57,11 +68,13 @@ async fn losses_are_described_and_need_a_terminal() {
     for (args, expected) in [
         ("topics delete t", "100 messages (3.0 MiB)"),
         ("topics delete t", "billing, with 70 unacknowledged messages"),
+        ("topics delete dead", "dead-letter topic of 1 subscription, including:\n  billing of topic t"),
         ("topics update t --retention-age 7d", "from 100days to 7days. Older than that: 20 of 100 messages"),
         ("topics update t --retention-bytes 1MiB", "Above that: 2.0 MiB of 3.0 MiB"),
         ("topics update t --declare-lost-below 16", "(5 of 100 messages)"),
         ("subscriptions delete t billing", "position 40 and has 70 unacknowledged messages"),
         ("seek t billing --to latest", "skip 70 messages (IDs 41 to 110)"),
+        ("seek t billing --to 111", "skip 70 messages"),
         ("seek t billing --to 1", "receive 30 messages (IDs 11 to 40) again"),
         ("seek t billing --to 1h", "receive 10 messages (IDs 31 to 40) again"),
         ("datacenters declare-lost sea", "sea that respond: 1 of 2"),
@@ -73,6 +86,13 @@ async fn losses_are_described_and_need_a_terminal() {
         assert!(err.contains(expected) && err.contains("--yes"), "{args}: {err}");
     }
     assert_eq!(changes.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn seek_beyond_the_end_fails_before_the_question() {
+    let (exit, _, err) = start_server().0.run("seek t billing --to 112").await;
+    assert_eq!(exit, Exit::Usage);
+    assert!(err.contains("at most 111 is allowed (OUT_OF_RANGE)") && !err.contains("--yes"), "{err}");
 }
 
 #[tokio::test(start_paused = true)]

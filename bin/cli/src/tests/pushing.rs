@@ -39,13 +39,15 @@ async fn push_reports_duplicates() {
 async fn standard_input_is_one_message() {
     let fixture = Fixture::new();
     let input = |bytes: &'static [u8]| move |context: &mut Context| context.stdin = Some(Box::new(bytes));
-    for (bytes, payload) in [(&b"x\n"[..], &b"x"[..]), (b"a\nb\n", b"a\nb\n"), (b"\xff\n", b"\xff\n")] {
+    for (bytes, payload) in
+        [(&b"x\n"[..], &b"x"[..]), (b"a\r\n", b"a"), (b"a\nb\n", b"a\nb\n"), (b"\xff\n", b"\xff\n")]
+    {
         assert_eq!(fixture.run_with("push orders", input(bytes)).await.0, Exit::Done);
         assert_eq!(fixture.server.messages().last().unwrap().payload, payload);
     }
     let (exit, _, err) = fixture.run_with("push orders", input(b"")).await;
     assert!(exit == Exit::Usage && err.contains("a message is missing"), "{exit:?} {err}");
-    assert_eq!(fixture.server.messages().len(), 3);
+    assert_eq!(fixture.server.messages().len(), 4);
 }
 
 #[tokio::test]

@@ -4,18 +4,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_health::DISK_TIME_LEFT_MIN;
 use trunkline_storage::DiskStatus;
 
 use super::text::seconds;
 
-/// A disk is filling if it will be full within this time, or if its free space is less than twice the reserve.
-const TIME_LEFT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Level {
     #[default]
     Enough,
+    /// The disk will be full within [`DISK_TIME_LEFT_MIN`], or its free space is less than twice the reserve.
     Filling,
     Full,
 }
@@ -26,7 +26,7 @@ impl Level {
     fn next(self, disk: DiskStatus) -> Self {
         let quarters: u32 = if self == Self::Enough { 4 } else { 5 };
         let is_low = disk.free.as_u64() < (disk.reserve.as_u64() / 2).saturating_mul(quarters.into());
-        let is_soon = disk.time_left.is_some_and(|left| left < TIME_LEFT_MIN / 4 * quarters);
+        let is_soon = disk.time_left.is_some_and(|left| left < DISK_TIME_LEFT_MIN / 4 * quarters);
         if disk.free < disk.reserve {
             Self::Full
         } else if is_low || is_soon {

@@ -16,12 +16,13 @@ use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use trunkline_ports::{CallOptions, NodeContext, Peer, RawStream, TrafficClass, Transport};
-use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId};
+use trunkline_types::{ClusterMap, DatacenterName, Node};
 use trunkline_wire::internal::{GetStatusRequest, node_service};
 use trunkline_wire::{Code, Status};
 
 use super::outages::{Change, Check, Outages};
 use super::text::{list, seconds};
+use crate::node_query::check_identity;
 
 /// The pause between two rounds of checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -117,13 +118,9 @@ async fn check(ctx: &NodeContext, node: &Node) -> Result<(), String> {
         .call(&peer, node_service::GET_STATUS, &GetStatusRequest { skip_stats: true }, options)
         .await
     {
-        Ok(status) if status.node != node.id.0 => Err(format!(
-            "a new node, {}, responds at {}; run `trunkline nodes replace`",
-            NodeId(status.node),
-            node.address
-        )),
+        Ok(status) => check_identity(&status, node.id, &node.name),
         Err(error) if is_network_failure(&error) => Err(error.message().to_owned()),
-        Ok(_) | Err(_) => Ok(()),
+        Err(_) => Ok(()),
     }
 }
 

@@ -7,6 +7,8 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use figment::Figment;
+use figment::providers::Serialized;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use trunkline_runtime::OsProcess;
@@ -26,6 +28,7 @@ const ENVIRONMENT: &str = "TRUNKLINE_";
 const COUNT_MAX: u64 = 100_000_000;
 const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 const SIZE_MAX: ByteSize = ByteSize::pib(100);
+const SIZE_MAX_TEXT: &str = "100PiB";
 /// The sections that hold names, addresses and paths, which may look like durations or sizes.
 const TEXT_SECTIONS: [&str; 9] =
     ["cluster", "node", "listen", "advertise", "data", "tls", "auth", "telemetry", "console"];
@@ -213,14 +216,6 @@ impl<T> PerRole<T> {
 }
 
 impl Config {
-    /// Reads the configuration from the [`Sources`], without validating it.
-    ///
-    /// # Errors
-    /// Fails if the file is missing, an override is malformed, or a key is unknown or has the wrong type.
-    pub fn read(file: &Path, set: &[String]) -> Result<Self, StartupError> {
-        Sources::read(file, set)?.config()
-    }
-
     /// Validates the configuration for a process that runs `roles`, and loads the files that it names. Opens no port and
     /// no data directory.
     pub(crate) fn check(&self, roles: &[Role]) -> Result<(), StartupError> {
@@ -333,7 +328,7 @@ impl Config {
         self.auth.validate().map_err(StartupError::new)
     }
 
-    /// Returns the `section.key` and value of every setting. Sizes are rounded.
+    /// Returns the `section.key` and value of every setting.
     fn values(&self) -> Vec<(String, Value)> {
         let Ok(Value::Object(sections)) = serde_json::to_value(self) else { return Vec::new() };
         let mut settings = Vec::new();
@@ -360,7 +355,7 @@ impl Config {
             } else if humantime::parse_duration(text).is_ok_and(|duration| duration > DURATION_MAX) {
                 "365 days".to_owned()
             } else if text.parse::<ByteSize>().is_ok_and(|size| size > SIZE_MAX) {
-                "100PiB".to_owned()
+                SIZE_MAX_TEXT.to_owned()
             } else {
                 continue;
             };
@@ -466,9 +461,12 @@ impl Config {
 /// Converts an error in reading the configuration. For a size, the parser's own message does not help.
 fn describe(error: &figment::Error) -> StartupError {
     let key = error.path.join(".");
-    let is_size = |value: &Value| value.as_str().is_some_and(|text| text.parse::<ByteSize>().is_ok());
-    if Config::default().tuning_settings().iter().any(|(name, default)| *name == key && is_size(default)) {
-        return StartupError::new(format!("{key}: must be a number of bytes, or a size such as \"512MiB\""));
+    // The default cannot show the type, because an optional size has none.
+    let accepts = |text: &str| Figment::from(Serialized::default(&key, text)).extract::<Config>().is_ok();
+    if accepts("1B") && !accepts("B") {
+        return StartupError::new(format!(
+            "{key}: must be a number of bytes, or a size such as \"512MiB\", of at most {SIZE_MAX_TEXT}"
+        ));
     }
     // figment prefixes the key with its profile, which the configuration file does not have.
     StartupError::new(error.to_string().replace("for key \"default.", "for key \""))

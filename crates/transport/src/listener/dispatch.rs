@@ -24,7 +24,7 @@ use crate::listener::connections::{AcceptedConnection, InFlight};
 use crate::listener::credential::{Credential, while_valid};
 use crate::listener::framing::{self, RequestReader};
 use crate::listener::health::Health;
-use crate::listener::kind::{ListenerKind, Page, Pages};
+use crate::listener::kind::{ListenerKind, Page, Pages, port_of};
 use crate::listener::layers;
 use crate::listener::limits::CallClass;
 use crate::listener::peer::{Peer, TLS_REQUIRED};
@@ -143,7 +143,28 @@ impl RequestDispatcher {
             Some((_, v1alpha)) if path.starts_with("/grpc.reflection.v1alpha.") => {
                 Target::Tonic(v1alpha.clone())
             }
-            _ => self.routes.find(path).map_or_else(Target::Missing, Target::Handler),
+            _ => match self.routes.find(path) {
+                Ok(handler) => Target::Handler(handler),
+                Err(error) => Target::Missing(self.name_right_port(path, error)),
+            },
+        }
+    }
+
+    /// Adds the right port to the `error` for a method that another kind of listener serves.
+    fn name_right_port(&self, path: &str, error: Status) -> Status {
+        let this = match (self.is_for_clients(), self.pages.is_some()) {
+            (true, _) => "client",
+            (_, true) => "admin",
+            _ => "internal",
+        };
+        match port_of(path) {
+            Some((right, number)) if right != this && error.code() == Code::Unimplemented => {
+                Status::unimplemented(format!(
+                    "{}, because this is the {this} port; use the {right} port, which is {number} by default",
+                    error.message()
+                ))
+            }
+            _ => error,
         }
     }
 }

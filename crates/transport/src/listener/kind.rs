@@ -22,6 +22,16 @@ pub enum ListenerKind {
     Admin(Pages),
 }
 
+/// Returns the name and the default number of the port at which users call the method `path`. Returns `None` for a
+/// method that only nodes call.
+pub(super) fn port_of(path: &str) -> Option<(&'static str, u16)> {
+    match path.split('/').nth(1)? {
+        "trunkline.internal.v1.AdminService" | "trunkline.internal.v1.AccessService" => Some(("admin", 7120)),
+        service if service.starts_with("trunkline.v1.") => Some(("client", 7101)),
+        _ => None,
+    }
+}
+
 /// A response to a plain HTTP GET from a browser or a metrics scraper.
 #[derive(Clone, Debug)]
 pub struct Page {

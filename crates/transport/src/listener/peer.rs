@@ -218,7 +218,14 @@ impl Peer {
                     let message = "this process has no cluster map yet, so only superusers can administer it";
                     return Err(status::not_stored(&status::unavailable(reason::UNREACHABLE, message)));
                 }
-                "does not have the admin permission; see `trunkline acl grant`".into()
+                match super::kind::port_of(path) {
+                    Some(("client", number)) => {
+                        format!(
+                            "has called the admin port; use the client port, which is {number} by default"
+                        )
+                    }
+                    _ => "does not have the admin permission; see `trunkline acl grant`".into(),
+                }
             }
             _ => {
                 "is not a principal; use a token or a client certificate instead of a node certificate".into()

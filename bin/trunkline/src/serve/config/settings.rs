@@ -6,7 +6,6 @@ use figment::providers::{Env, Format as _, Serialized, Toml};
 use figment::value::{Dict, Map};
 use figment::{Figment, Metadata, Profile, Provider};
 use serde_json::Value;
-use trunkline_types::ByteSize;
 
 use super::{Config, ENVIRONMENT, describe};
 use crate::startup_error::StartupError;
@@ -88,14 +87,12 @@ impl Sources {
     /// # Errors
     /// Fails like [`Self::config`].
     pub fn settings(&self) -> Result<Vec<Setting>, StartupError> {
-        let config = self.config()?;
-        let debug = format!("{config:#?}");
         let setting = |(key, value): (String, Value)| Setting {
             source: self.0.find_metadata(&key).map_or("default", |metadata| &*metadata.name).to_owned(),
-            value: exact_size(&debug, &key, &value).unwrap_or(value),
+            value,
             key,
         };
-        Ok(config.values().into_iter().map(setting).collect())
+        Ok(self.config()?.values().into_iter().map(setting).collect())
     }
 }
 
@@ -124,23 +121,6 @@ fn parse_override(flag: &str) -> Result<figment::providers::Data<Toml>, StartupE
         Err(_) => toml::Value::String(value.to_owned()).to_string(),
     };
     Ok(Toml::string(&format!("{key} = {value}")))
-}
-
-/// Returns the exact form of `value` if it is a size.
-///
-/// A `ByteSize` is serialized with only one decimal place. The number of bytes is therefore taken from `debug`, the
-/// configuration's pretty-printed debug output, which has `2.3 GiB (2415919104 bytes)`.
-fn exact_size(debug: &str, key: &str, value: &Value) -> Option<Value> {
-    let rounded = value.as_str().filter(|text| text.parse::<ByteSize>().is_ok())?;
-    let path = key.replace('-', "_");
-    let (section, field) = path.split_once('.')?;
-    let (_, rest) = debug.split_once(&format!("\n    {section}: "))?;
-    let (_, rest) = rest.split_once(&format!("\n        {field}: "))?;
-    let rest = rest.trim_start_matches("Some(").trim_start().strip_prefix(rounded)?.strip_prefix(" (")?;
-    let bytes: u64 = rest.split_once(" bytes)")?.0.parse().ok()?;
-    let mut units = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)].into_iter();
-    let unit = units.find(|(_, size)| bytes > 0 && bytes.is_multiple_of(*size));
-    Some(unit.map_or_else(|| bytes.into(), |(unit, size)| format!("{}{unit}", bytes / size).into()))
 }
 
 /// Removes secrets. Settings name the files that hold keys and tokens, so a value contains a secret only in a URL, or
@@ -188,13 +168,21 @@ mod tests {
         for (key, value, source) in [
             ("storage.block-cache", json!("2304MiB"), in_file.as_str()),
             ("node.datacenter", json!("5B"), in_file.as_str()),
-            ("storage.flush-rate-limit", json!(5_000), "flag --set"),
+            ("storage.flush-rate-limit", json!("5000B"), "flag --set"),
             ("node.name", json!("b"), "flag --set"),
             ("node.drain-timeout", json!("10s"), "default"),
             ("tls.ca", Value::Null, "default"),
         ] {
             let expected = Setting { key: key.to_owned(), value, source: source.to_owned() };
             assert_eq!(settings.iter().find(|setting| setting.key == key), Some(&expected));
+        }
+    }
+
+    /// A size that lacks `serialize_size` is rounded, and has a space before its unit.
+    #[test]
+    fn no_default_size_is_rounded() {
+        for (key, value) in Config::default().tuning_settings() {
+            assert!(!value.as_str().is_some_and(|text| text.ends_with('B') && text.contains(' ')), "{key}");
         }
     }
 

@@ -2,11 +2,15 @@ use std::collections::BTreeSet;
 
 use super::*;
 
+fn read_file(file: &Path, set: &[String]) -> Result<Config, StartupError> {
+    Sources::read(file, set)?.config()
+}
+
 fn read(text: &str) -> Result<Config, StartupError> {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let path = folder.path().join("nyc.toml");
     std::fs::write(&path, text).expect("written");
-    Config::read(&path, &[])
+    read_file(&path, &[])
 }
 
 const NYC: &str = r#"
@@ -46,10 +50,10 @@ fn flags_win_over_the_file() {
     std::fs::write(&path, NYC).expect("written");
     let set =
         ["listen.admin=127.0.0.1:9", "node.insecure=true", "cluster.seeds=[\"a:1\"]"].map(str::to_owned);
-    let config = Config::read(&path, &set).expect("valid");
+    let config = read_file(&path, &set).expect("valid");
     assert_eq!((config.listen.admin.as_str(), config.node.insecure), ("127.0.0.1:9", true));
     assert_eq!(config.cluster.seeds, ["a:1"]);
-    let error = Config::read(&path, &["insecure".to_owned()]).expect_err("refused");
+    let error = read_file(&path, &["insecure".to_owned()]).expect_err("refused");
     assert_eq!(error.to_string(), "--set insecure: is not SECTION.KEY=VALUE");
 }
 
@@ -159,7 +163,7 @@ fn every_example_is_valid() {
         if path.file_name().is_some_and(|name| name == "map.toml") {
             crate::map_file::MapFile::read(&path).expect("a valid map");
         } else {
-            let config = Config::read(&path, &[]).expect("a valid file");
+            let config = read_file(&path, &[]).expect("a valid file");
             assert_eq!(config.validate(&Role::ALL), Ok(()), "{}", path.display());
         }
         examples += 1;
@@ -179,7 +183,7 @@ fn systemd_configs_match_maps() {
         assert_eq!(map.nodes.len(), nodes, "{file}");
         for node in map.nodes {
             let path = folder.join(format!("{}.toml", node.datacenter));
-            let config = Config::read(&path, &[]).expect("a valid file");
+            let config = read_file(&path, &[]).expect("a valid file");
             assert_eq!(config.validate(&roles), Ok(()), "{}", path.display());
             let plan = config.node_spec(node.role, false);
             assert_eq!((plan.name, plan.advertise), (node.name, node.address));
@@ -191,7 +195,7 @@ fn systemd_configs_match_maps() {
 fn compose(role: Role) -> Config {
     let file = format!("../../deploy/compose/config/{role}.toml");
     let set = ["node.datacenter=nyc".to_owned(), format!("advertise.{role}=nyc-{role}-1:1")];
-    Config::read(Path::new(&file), &set).expect("a valid file")
+    read_file(Path::new(&file), &set).expect("a valid file")
 }
 
 #[test]
@@ -236,7 +240,7 @@ fn parse_command(command: &str) -> (Vec<Role>, Vec<String>) {
     let ["trunkline", "serve", roles, "--config", file] = words[..] else { panic!("{command}") };
     let roles: Vec<Role> = roles.split(',').map(|role| role.parse().expect("a role")).collect();
     let file = Path::new("../..").join(file);
-    let config = Config::read(&file, &set).expect("a valid file");
+    let config = read_file(&file, &set).expect("a valid file");
     assert_eq!(config.validate(&roles), Ok(()), "{command}");
     let listeners = config.listeners(&roles).map(|(_, address)| address.to_owned()).collect();
     (roles, listeners)
@@ -279,7 +283,9 @@ fn examples_cover_roles_without_conflicts() {
 
 #[test]
 fn huge_or_malformed_values_name_the_key_and_the_limit() {
-    let size = "storage.block-cache: must be a number of bytes, or a size such as \"512MiB\"";
+    let size =
+        "storage.block-cache: must be a number of bytes, or a size such as \"512MiB\", of at most 100PiB";
+    let optional_size = size.replace("block-cache", "disk-reserve");
     let table = [
         (
             "message-store.disk-reads-max=9223372036854775807",
@@ -289,13 +295,16 @@ fn huge_or_malformed_values_name_the_key_and_the_limit() {
         ("node.drain-timeout=366d", "node.drain-timeout: must be at most 365 days"),
         ("storage.background-jobs=257", "storage.background-jobs must be at most 256"),
         ("storage.disk-reserve=16777216TiB", "storage.disk-reserve: must be at most 100PiB"),
+        ("storage.block-cache=102401TiB", "storage.block-cache: must be at most 100PiB"),
+        ("storage.block-cache=99999999999999999999", size),
+        ("storage.disk-reserve=99999999999999999999", optional_size.as_str()),
         ("storage.block-cache=-1", size),
         ("storage.block-cache=abc", size),
     ];
     let folder = tempfile::tempdir().expect("a temporary directory");
     let path = folder.path().join("nyc.toml");
     std::fs::write(&path, NYC).expect("written");
-    let check = |flag: &str| Config::read(&path, &[flag.to_owned()])?.validate(&[Role::Pop]);
+    let check = |flag: &str| read_file(&path, &[flag.to_owned()])?.validate(&[Role::Pop]);
     for (flag, expected) in table {
         let error = check(flag).expect_err(flag).to_string();
         assert!(error.ends_with(expected), "{flag}: {error}");
