@@ -236,7 +236,7 @@ fn growing_disk_without_a_forecast_is_not_steady() {
             status.stats.insert("storage_growth_bytes_per_second".to_owned(), growth);
         });
         fixture.assert_problems(&[]);
-        assert_eq!(crate::disk_left(&fixture.assessed().nodes[0].disk.unwrap()), expected);
+        assert_eq!(disk_left(&fixture.assessed().nodes[0].disk.unwrap()), expected);
     }
 }
 
