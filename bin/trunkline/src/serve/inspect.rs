@@ -123,7 +123,7 @@ mod tests {
             "storage.block-cache = 123456789\n\
              auth.issuers = [{ name = \"a\", issuer = \"https://a\", audience = \"b\" }]",
         );
-        assert!(shown.contains("block-cache = 123456789 "), "{shown}");
+        assert!(shown.contains("block-cache = \"123456789B\" "), "{shown}");
         assert_eq!(values(&shown).1, original);
     }
 }
