@@ -136,7 +136,8 @@ fn replay_rate(inputs: &Inputs, count: &Term, machine: &Machine, sheet: &mut Wor
     sheet.line("replay throughput per store", Unit::BytesPerSecond, extent / time)
 }
 
-/// Sizes the stores for one disk type: enough for the space, and for the reads while one store is down.
+/// Sizes the stores for one disk type: enough for the space, and for the reads while one store is down. Each
+/// copy needs a store of its own.
 fn size_for<'a>(
     machine: &'a Machine,
     inputs: &Inputs,
@@ -151,7 +152,7 @@ fn size_for<'a>(
     let commit = sheet.step(&format!("commit time on {name}"), Unit::Time, commit);
     let for_space = space.stores_needed(machine);
     let for_reads = (reads / (random_reads * &design.reads)).ceil();
-    let count = for_space.max(for_reads + Term::number(1.0));
+    let count = for_space.max(for_reads + Term::number(1.0)).max(inputs.datacenters.copies.clone());
     let count = sheet.line(&format!("stores on {name}"), Unit::Count, count);
     let price = &count * &inputs.datacenters.count * price;
     let price = sheet.step(&format!("price of stores on {name}"), Unit::PerMonth, price);
