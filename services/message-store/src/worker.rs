@@ -269,7 +269,9 @@ impl Worker {
             }
             LoadResult::PurgePage(page) => self.purger.purge_page(store, &page),
             LoadResult::Discarded(page) => self.purger.purge_discarded(store, page),
-            LoadResult::MergePage(page) => self.purger.merge_page(store, &page, self.catch_up.index_version()),
+            LoadResult::MergePage(page) => {
+                self.purger.merge_page(store, &page, self.catch_up.index_version())
+            }
             LoadResult::OrderedRuns { log, orders, purpose } => match purpose {
                 LoadPurpose::Skip { until } => self.replication.skip(store, &self.blobs, log, until, &orders),
                 LoadPurpose::Payload { seq } => self.blobs.on_fetch_failed(store, log, seq, &orders),

@@ -91,13 +91,7 @@ impl TopicCatalog {
 /// Changes that come from order events.
 impl TopicCatalog {
     /// Stages the creation of a topic, unless it is already known. Appends the database rows to write to `rows`.
-    pub fn stage_created(
-        &mut self,
-        id: TopicId,
-        name: String,
-        options: Vec<u8>,
-        rows: &mut Vec<RowWrite>,
-    ) {
+    pub fn stage_created(&mut self, id: TopicId, name: String, options: Vec<u8>, rows: &mut Vec<RowWrite>) {
         if self.topics.contains_key(&id) || self.is_purged(id) {
             return;
         }
