@@ -48,7 +48,8 @@ pub fn disk_left(disk: &DiskStatus) -> String {
         _ if disk.full => "full".to_owned(),
         Some(days) if days >= 2.0 => format!("{days:.0} days"),
         Some(days) if days * 24.0 >= 2.0 => format!("{:.0} hours", days * 24.0),
-        Some(days) => format!("{:.0} minutes", days * 24.0 * 60.0),
+        Some(days) if days * 24.0 * 60.0 >= 1.5 => format!("{:.0} minutes", days * 24.0 * 60.0),
+        Some(_) => "1 minute".to_owned(),
         None if disk.steady => "steady".to_owned(),
         None => "-".to_owned(),
     }

@@ -397,7 +397,8 @@ fn disk_problem(is_critical: bool, mut nodes: Vec<(&GetStatusResponse, &DiskStat
     let (noun, is) = (inflect(&names, "disk", "disks"), inflect(&names, "is", "are"));
     let summary = format!("the {noun} of {} {is} {condition}", list(&names));
     let next_step = "A store rejects pushes while its disk is full. Delete other files, enlarge the disk, or shorten \
-                     retention with `trunkline topics update TOPIC --retention-age AGE`.";
+                     retention with `trunkline topics update TOPIC --retention-age AGE`. \
+                     `trunkline topics list` shows the size of each topic.";
     let is_local = nodes.iter().all(|(status, _)| status.datacenter == first.datacenter);
     let found = problem(if is_critical { Critical } else { Warning }, reason, summary, next_step);
     if is_local { located(&first.datacenter, found) } else { found }

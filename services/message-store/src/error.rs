@@ -91,7 +91,9 @@ pub(crate) enum StoreError {
     /// The named queue is full. The caller may retry after [`OVERLOAD_RETRY`].
     #[error("{0}")]
     Overloaded(&'static str),
-    #[error("the disk's free space is below its reserve")]
+    #[error(
+        "a store's disk is full: its free space is below the reserve. `trunkline status` names the store"
+    )]
     DiskFull,
     #[error("the store is draining")]
     Draining,

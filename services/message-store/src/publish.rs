@@ -20,6 +20,7 @@ pub(crate) fn publish(
     stats: &StoreStats,
     metrics: &Metrics,
 ) {
+    let is_first = stats.status().store.is_none();
     let (missing_on_connect, replication) =
         (replication.take_missing_on_connect(), replication.status(store));
     let is_copying = |group| catch_up.is_copying(group);
@@ -59,5 +60,9 @@ pub(crate) fn publish(
         status.catching_up = true;
         (status.records_copied, status.index_entries_copied) = (progress.records, progress.index_entries);
     }
+    // A store that has restarted learns only from its first connections whether it is behind.
+    let is_unsure = is_first && status.topics > 0;
+    let is_ready = !status.catching_up && !is_unsure;
     stats.publish(replication, status);
+    stats.set_ready(is_ready);
 }

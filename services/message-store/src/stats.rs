@@ -14,11 +14,14 @@ pub(crate) struct StoreStats {
 }
 
 impl StoreStats {
-    /// Replaces the published status and marks the store as ready unless it is catching up.
+    /// Replaces the published status.
     pub(crate) fn publish(&self, replication: Vec<ReplicationStatus>, store: StoreStatus) {
         *self.status.lock().unwrap_or_else(PoisonError::into_inner) =
             GetStatusResponse { replication, store: Some(store), ..GetStatusResponse::default() };
-        self.ready.store(!store.catching_up, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_ready(&self, is_ready: bool) {
+        self.ready.store(is_ready, Ordering::Relaxed);
     }
 
     pub(crate) fn status(&self) -> GetStatusResponse {

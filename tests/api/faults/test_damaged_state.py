@@ -292,9 +292,8 @@ def test_corrupt_table_causes_no_crash_loop(processes):
     damaged[50] ^= 4
     table.write_bytes(damaged)
 
-    # Deleting a topic makes the store read the damaged file. An ORDERED push needs both stores, so it waits for the start.
+    # Deleting a topic makes the store read the damaged file, unless it has done so while starting.
     processes.start(store)
-    client.push(b"x")
     client.DeleteTopic(topic="doomed")
     assert wait_until(lambda: processes.exit_code(store)) == REFUSED
     assert "nodes replace" in processes.log(store)

@@ -159,10 +159,10 @@ impl RequestDispatcher {
         };
         match port_of(path) {
             Some((right, number)) if right != this && error.code() == Code::Unimplemented => {
-                Status::unimplemented(format!(
+                status::not_stored(&Status::unimplemented(format!(
                     "{}, because this is the {this} port; use the {right} port, which is {number} by default",
                     error.message()
-                ))
+                )))
             }
             _ => error,
         }
