@@ -93,10 +93,10 @@ test: build ## Run the unit, conformance, simulator and integration tests
 test-api: build ## Test the binary from outside with stock grpcio, in plaintext and with TLS through HAProxy (ARGS="-k seek")
 	TRUNKLINE_BIN="$(BINARY)" tests/api/run $(ARGS)
 
-test-slow: build ## Install Prometheus and Chromium, and run the tests that need them
+test-slow: build ## Install Prometheus, Chromium and SeaweedFS, and run the tests that need them
 	@deploy/setup prometheus chromium
 	$(TEST) -p trunkline-integration --test integration slow::
-	TRUNKLINE_BIN="$(BINARY)" tests/api/run operability/in_chromium.py
+	TRUNKLINE_BIN="$(BINARY)" tests/api/run operability/in_chromium.py operability/on_s3.py
 
 test-compare: ## Run the unit tests of tools/compare
 	$(call COMPARE_CARGO,test)

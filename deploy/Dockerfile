@@ -26,6 +26,9 @@ RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends iproute
 ENTRYPOINT ["python3", "/wan.py"]
 
 FROM ${BASE} AS runtime
+# The system's CAs verify the object store of `trunkline backup`.
+RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends ca-certificates >/dev/null \
+    && apt-get clean && rm -rf /var/lib/apt/lists/*
 # A new volume that is mounted here inherits the directory's owner.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /var/lib/trunkline --shell /usr/sbin/nologin trunkline \
     && install --directory --owner trunkline --group trunkline --mode 750 /var/lib/trunkline

@@ -329,6 +329,16 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has not verified its data in time"
           runbook: docs/operations/alerts.md#trunklinescruboverdue
+      # A voter that is cut off reports an outdated backup, so the lowest age counts. The limit is 0 without backups.
+      - alert: TrunklineBackupOverdue
+        expr: >-
+          min(trunkline_message_id_backup_age_seconds and trunkline_message_id_backup_age_max_seconds > 0)
+          > max(trunkline_message_id_backup_age_max_seconds)
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "No backup has succeeded for {{ $value | humanizeDuration }}"
+          runbook: docs/operations/alerts.md#trunklinebackupoverdue
       # An automatic issuer must renew earlier than this. With the Helm chart, cert-manager renews with 45 days left.
       - alert: TrunklineCertificateExpiresInAMonth
         expr: >-

@@ -78,6 +78,24 @@ loadBalancers:
   #   networking.gke.io/internal-load-balancer-allow-global-access: "true"
   annotations: {}
 
+# A CronJob that backs up the cluster: docs/operations/backup.md.
+backup:
+  # The location, such as s3://bucket/prefix. Without it, there is no CronJob.
+  url: ""
+  # The datacenter that runs the CronJob. The default is the first of cluster.datacenters.
+  datacenter: ""
+  schedule: "0 3 * * *"
+  # The number of backups to retain.
+  keep: 7
+  # The age of the last backup at which TrunklineBackupOverdue fires.
+  alertAfter: 48h
+  # A Secret with environment variables: TRUNKLINE_TOKEN, and the credentials of the object store.
+  secretName: backup
+  # NetworkPolicy egress rules that allow connections to the object store.
+  egress: [{ ports: [{ port: 443 }] }]
+  cpu: 1
+  memory: 2Gi
+
 certManager:
   # Lets cert-manager issue and renew the certificates. Create the Secrets with `secrets --cert-manager`.
   enabled: false

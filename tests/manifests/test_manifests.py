@@ -23,6 +23,7 @@ OPTIONS = """
 loadBalancers: { nodes: true, annotations: { example.com/internal: "true" } }
 monitoring: { enabled: true, labels: { release: prometheus } }
 certManager: { enabled: true }
+backup: { url: "s3://bucket/prefix" }
 image: { pullSecrets: [{ name: registry }] }
 network: { namespaces: [trunkline, other], extraEgress: [{ ports: [{ port: 443 }] }] }
 roles: { message-store: { nodeSelector: { disk: large }, tolerations: [{ key: storage, operator: Exists }] } }
@@ -89,6 +90,8 @@ class Manifests(unittest.TestCase):
             ("roles: { probe: { replicas: 2 } }", "/roles/probe/replicas"),
             ("roles: { message-id: { replicas: 2 } }", "at least cluster.votersPerDatacenter"),
             ("roles: { message-store: { replicas: 1 } }", "at least cluster.replicasPerDatacenter"),
+            ("backup: { url: /backups }", "/backup/url"),
+            ("backup: { datacenter: lax }", 'backup.datacenter is "lax"'),
             ("cluster: { buckets: 1000 }", "/cluster/buckets"),
             ("cluster: { datacenters: [{ name: nyc }, { name: sea }] }", "between nyc and sea"),
         ):
@@ -122,6 +125,18 @@ class Manifests(unittest.TestCase):
             records = [(name, found["metadata"].get("annotations", {}).get(HOSTNAME)) for name, found in services.items()]
             wanted = [(name if name == "nyc-edge" else name + suffix, f"{name}.trunkline.example") for name in names]
             self.assertCountEqual([record for record in records if record[1]], wanted)
+
+    def test_one_datacenter_runs_the_backup(self):
+        self.assertEqual(render("nyc").of_kind("CronJob") + render("sea", OPTIONS).of_kind("CronJob"), [])
+        nyc = render("nyc", OPTIONS)
+        schedule, = nyc.of_kind("CronJob")
+        job = {"kind": "Job", "metadata": schedule["metadata"], **schedule["spec"]["jobTemplate"]}
+        self.assertEqual(list(rules.security(rules.Datacenter("nyc", [job]))), [])
+        pod = job["spec"]["template"]["spec"]
+        self.assertEqual(rules.secrets(pod), {"trust"})
+        self.assertEqual(trunkline(*pod["containers"][0]["args"], "--help").stderr, "")
+        for role, port, wanted in (("edge", "clients", True), ("edge", "operators", True), ("message-store", "nodes", False)):
+            self.assertEqual(rules.allows(nyc, job, workload(nyc, role)[0], port), wanted, port)
 
     def test_memory_limits_match_compose(self):
         services = yaml.safe_load((ROOT / "deploy/compose/nodes.yml").read_text())["services"]

@@ -107,6 +107,17 @@ pub async fn call_first<Q: Message, A: Message + Default>(
     method: Unary<Q, A>,
     request: &Q,
 ) -> Result<A, Failure> {
+    let result = call_any(network, addresses, method, request).await;
+    result.map_err(|error| Failure::from_status(&error, "--admin or TRUNKLINE_ADMIN"))
+}
+
+/// Like [`call_first`], for a caller that needs the status.
+pub(crate) async fn call_any<Q: Message, A: Message + Default>(
+    network: &Network,
+    addresses: &[String],
+    method: Unary<Q, A>,
+    request: &Q,
+) -> Result<A, Status> {
     let mut last_error =
         Status::invalid_argument("no admin address is given; use --admin or TRUNKLINE_ADMIN");
     for address in addresses {
@@ -119,8 +130,8 @@ pub async fn call_first<Q: Message, A: Message + Default>(
                     last_error = error;
                 }
             }
-            result => return Ok(result?),
+            result => return result,
         }
     }
-    Err(Failure::from_status(&last_error, "--admin or TRUNKLINE_ADMIN"))
+    Err(last_error)
 }

@@ -101,20 +101,24 @@ async fn read_inline(client: &Client, topic: &str, id: u64) -> Result<Bytes, Fai
 /// A file that is written under a temporary name, and removed unless it is finished.
 ///
 /// A device, pipe or symbolic link is written directly, because renaming a file over it would destroy it.
-struct Output<'a> {
+pub(crate) struct Output<'a> {
     file: File,
     path: &'a Path,
     temporary: Option<PathBuf>,
 }
 
 impl<'a> Output<'a> {
-    fn create(path: &'a Path) -> io::Result<Self> {
+    pub(crate) fn create(path: &'a Path) -> io::Result<Self> {
         let is_special = path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file());
         let temporary = (!is_special).then(|| path.with_added_extension("part"));
         Ok(Self { file: File::create(temporary.as_deref().unwrap_or(path))?, path, temporary })
     }
 
-    fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
+    pub(crate) fn finish(mut self) -> io::Result<()> {
         if let Some(temporary) = &self.temporary {
             std::fs::rename(temporary, self.path)?;
             self.temporary = None;
@@ -131,6 +135,6 @@ impl Drop for Output<'_> {
     }
 }
 
-fn file_error(path: &Path, error: &io::Error) -> Failure {
+pub(crate) fn file_error(path: &Path, error: &io::Error) -> Failure {
     Failure::Failed(format!("{}: {error}", path.display()))
 }

@@ -11,6 +11,7 @@
 mod acl;
 mod admin;
 mod args;
+mod backup;
 pub mod bench;
 mod confirm;
 mod consume;
@@ -95,6 +96,15 @@ pub enum Command {
     /// Limit the traffic of principals, and the topics, subscriptions and retention of topic prefixes
     #[command(subcommand)]
     Quota(quota::Command),
+    /// Create, list, verify, restore and prune backups
+    #[command(subcommand)]
+    Backup(backup::Command),
+    /// Write a topic's options and messages as JSON Lines
+    #[command(after_help = backup::lines::EXAMPLES)]
+    Export(backup::lines::ExportArgs),
+    /// Create a topic from an export, with the same message IDs and timestamps. Repeat the command to resume it
+    #[command(after_help = backup::lines::EXAMPLES)]
+    Import(backup::lines::ImportArgs),
     /// Show the cluster's problems, nodes, Raft leaders and replication between datacenters
     #[command(after_help = status::EXAMPLES)]
     Status(status::Args),
@@ -147,6 +157,9 @@ pub async fn run(command: Command, mut context: Context) -> Exit {
         Command::Lag(args) => lag::run(args, &mut context).await,
         Command::Acl(command) => acl::run(command, &mut context).await,
         Command::Quota(command) => quota::run(command, &mut context).await,
+        Command::Backup(command) => Box::pin(backup::run(command, &mut context)).await,
+        Command::Export(args) => Box::pin(backup::lines::export(args, &mut context)).await,
+        Command::Import(args) => Box::pin(backup::lines::import(args, &mut context)).await,
         Command::Status(args) => status::run(args, &mut context).await,
         Command::Slo(args) => slo::run(args, &mut context).await,
         Command::Scrub(args) => scrub::run(args, &mut context).await,

@@ -153,8 +153,18 @@ struct Line<'a> {
     earliest: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     watermark: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restore: Option<Restore>,
     #[serde(flatten)]
     stats: Option<Stats>,
+}
+
+/// The origin of a restored or imported topic.
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Restore {
+    source_topic_id: u64,
+    last_id: u64,
+    complete: bool,
 }
 
 /// The size and the rates of a topic.
@@ -356,6 +366,10 @@ fn describe(
     if let Some(id) = line.declared_lost_below {
         rows.push(("declared lost", format!("corrupt messages below message {id}")));
     }
+    if let Some(Restore { source_topic_id, last_id, complete }) = line.restore {
+        let name = if complete { "restored" } else { "being restored" };
+        rows.push((name, format!("from topic ID {source_topic_id}, up to message {last_id}")));
+    }
     if let Some(state) = state {
         rows.push(("readable from message", state.earliest.to_string()));
         rows.push(("readable up to message", state.watermark.to_string()));
@@ -398,6 +412,11 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
         declared_lost_below: Some(options.declared_lost_below).filter(|&id| id > 0),
         earliest: state.map(|state| state.earliest),
         watermark: state.map(|state| state.watermark),
+        restore: options.restore.as_ref().map(|restore| Restore {
+            source_topic_id: restore.source_topic_id,
+            last_id: restore.last_id,
+            complete: restore.complete,
+        }),
         stats: state.and_then(|state| state.stats.as_ref()).map(Stats::new),
     }
 }

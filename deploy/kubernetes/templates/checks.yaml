@@ -15,6 +15,9 @@
 {{- if not (has $datacenter $names) }}
 {{- fail (printf "the datacenter %q is not in cluster.datacenters (%s); name the release after one of them, or set `datacenter`" $datacenter (join ", " $names)) }}
 {{- end }}
+{{- if and .Values.backup.datacenter (not (has .Values.backup.datacenter $names)) }}
+{{- fail (printf "backup.datacenter is %q, but must be one of cluster.datacenters (%s)" .Values.backup.datacenter (join ", " $names)) }}
+{{- end }}
 
 {{- range $role, $key := dict "message-id" "votersPerDatacenter" "subscription-position" "votersPerDatacenter" "message-store" "replicasPerDatacenter" }}
 {{- $replicas := int (get $.Values.roles $role).replicas }}

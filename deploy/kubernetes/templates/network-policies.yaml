@@ -25,7 +25,7 @@ kind: NetworkPolicy
 metadata: {{- include "trunkline.metadata" (list . "nodes") | nindent 2 }}
 spec:
   podSelector:
-    matchExpressions: [{ key: app.kubernetes.io/name, operator: NotIn, values: [edge] }]
+    matchExpressions: [{ key: app.kubernetes.io/name, operator: NotIn, values: [edge, backup] }]
   policyTypes: [Ingress, Egress]
   ingress:
     - from: {{ $datacenters }}

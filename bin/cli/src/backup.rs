@@ -1,0 +1,353 @@
+//! `trunkline backup`: creates, lists, verifies, restores and prunes backups.
+
+mod cluster;
+mod create;
+pub(crate) mod lines;
+
+use std::cell::Cell;
+use std::time::{Duration, SystemTime};
+
+use serde_json::json;
+use trunkline_backup::{Error, Location, Progress, PruneOptions, RestoreOptions, RestoredTopic, Stage};
+use trunkline_types::ByteSize;
+
+use crate::args::{Admin, Connection, duration, size};
+use crate::confirm::Confirm;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output::{self, count};
+use cluster::RemoteCluster;
+
+/// The subcommands of `trunkline backup`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Command {
+    /// Back up the running cluster. Copies only what the previous backup lacks. Safe to interrupt
+    #[command(after_help = create::EXAMPLES)]
+    Create(create::Args),
+    /// List the backups in a location, or the topics of one backup
+    #[command(after_help = "Examples:
+  trunkline backup list --from s3://example-backups/trunkline
+  trunkline backup list --from /mnt/backups --backup 7 --json")]
+    List {
+        /// List the topics of the backup with this number
+        #[arg(long, value_name = "N")]
+        backup: Option<u64>,
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Read a whole backup, and fail if any part is damaged or missing
+    #[command(after_help = "Examples:
+  trunkline backup verify --from s3://example-backups/trunkline
+  trunkline backup verify --from /mnt/backups --all")]
+    Verify {
+        /// The backup's number [default: the newest]
+        #[arg(long, value_name = "N")]
+        backup: Option<u64>,
+        /// Verify all retained backups
+        #[arg(long, conflicts_with = "backup")]
+        all: bool,
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Verify a backup, and then restore all its topics or one of them. Repeat the command to resume it
+    #[command(after_help = "Examples:
+  # everything, into a new cluster
+  trunkline backup restore --from s3://example-backups/trunkline
+  # one topic, next to the existing one
+  trunkline backup restore --from /mnt/backups --topic orders --as orders-old
+
+Messages keep their IDs and timestamps, but each topic gets a new topic ID. Upgrade all nodes first.")]
+    Restore(RestoreArgs),
+    /// Delete old backups, and the data that only they need
+    #[command(after_help = "Examples:
+  trunkline backup prune --from /mnt/backups --keep 7
+  trunkline backup prune --from /mnt/backups --keep 1 --keep-within 30d")]
+    Prune(PruneArgs),
+}
+
+/// The flags of the commands that need only a location, and no cluster.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Source {
+    /// The location: a directory, or a URL that starts with s3://, gs:// or az://
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// Print one JSON object per line
+    #[arg(long)]
+    json: bool,
+}
+
+/// The arguments of `trunkline backup restore`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RestoreArgs {
+    /// The location: a directory, or a URL that starts with s3://, gs:// or az://
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// The backup's number [default: the newest; with --topic, the newest that has the topic]
+    #[arg(long, value_name = "N")]
+    backup: Option<u64>,
+    /// Restore only this topic with its subscriptions, and no grants or quotas
+    #[arg(long)]
+    topic: Option<String>,
+    /// Restore the topic under this name
+    #[arg(long = "as", value_name = "NAME", requires = "topic")]
+    rename: Option<String>,
+    /// Do not restore grants and quotas
+    #[arg(long)]
+    no_acls: bool,
+    /// Maximum bytes per second, such as 50MB [default: no limit]
+    #[arg(long, value_name = "SIZE", value_parser = rate)]
+    rate: Option<ByteSize>,
+    /// Verify the backup and check that the topics' names are free, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
+    #[command(flatten)]
+    admin: Admin,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// The arguments of `trunkline backup prune`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct PruneArgs {
+    /// Retain this many of the newest backups
+    #[arg(long, value_name = "N", value_parser = keep)]
+    keep: usize,
+    /// Also retain all backups that are younger than this, such as 30d
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    keep_within: Option<Duration>,
+    /// Print what would be deleted, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
+    #[command(flatten)]
+    source: Source,
+}
+
+fn rate(text: &str) -> Result<ByteSize, String> {
+    Some(size(text)?).filter(|&bytes| bytes > 0).map(ByteSize).ok_or_else(|| "must be above 0".to_owned())
+}
+
+fn keep(text: &str) -> Result<usize, String> {
+    text.parse().ok().filter(|&count| count > 0).ok_or_else(|| "must be a number of at least 1".to_owned())
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Cluster(status) => status.into(),
+            Error::Io(error) => error.into(),
+            Error::InvalidLocation { .. } => Self::Usage(error.to_string()),
+            _ => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
+    match command {
+        Command::Create(args) => create::run(args, context).await,
+        Command::List { backup: None, source } => list(&source, context).await,
+        Command::List { backup: Some(backup), source } => list_topics(backup, &source, context).await,
+        Command::Verify { backup, all, source } => verify(backup, all, &source, context).await,
+        Command::Restore(args) => restore(args, context).await,
+        Command::Prune(args) => prune(args, context).await,
+    }
+}
+
+/// Returns a callback that draws a progress bar. The bar disappears when the callback is dropped.
+fn progress(context: &Context) -> impl Fn(Progress) + use<> {
+    let bar = context.progress_bar(Duration::ZERO);
+    let (verb, total_bytes) = (Cell::new("copied"), Cell::new(0));
+    move |event| match event {
+        Progress::Stage { stage, messages } => {
+            verb.set(match stage {
+                Stage::Copy => "copied",
+                Stage::Verify => "verified",
+                Stage::Restore => "restored",
+            });
+            total_bytes.set(0);
+            bar.set_position(0);
+            bar.set_length(messages);
+        }
+        Progress::Found { messages } => bar.inc_length(messages),
+        Progress::Done { messages, bytes } => {
+            total_bytes.set(total_bytes.get() + bytes);
+            bar.inc(messages);
+            let (messages, size) = (count(bar.position(), "message"), ByteSize(total_bytes.get()));
+            bar.set_message(format!("{} {messages}, {size}", verb.get()));
+        }
+    }
+}
+
+async fn list(source: &Source, context: &mut Context) -> Result<(), Failure> {
+    let backups = trunkline_backup::list(&Location::open(&source.from)?).await?;
+    let mut table =
+        output::table(&["backup", "started", "topics", "messages", "size", "new"], &[0, 2, 3, 4, 5]);
+    for backup in &backups {
+        if source.json {
+            output::json(context, backup)?;
+        }
+        table.add_row([
+            backup.number.to_string(),
+            humantime::format_rfc3339_seconds(backup.started).to_string(),
+            backup.topics.to_string(),
+            backup.messages.to_string(),
+            ByteSize(backup.bytes).to_string(),
+            ByteSize(backup.new_bytes).to_string(),
+        ]);
+    }
+    if !source.json {
+        output::print(context, &table)?;
+    }
+    Ok(())
+}
+
+async fn list_topics(backup: u64, source: &Source, context: &mut Context) -> Result<(), Failure> {
+    let mut table = output::table(&["topic", "id", "first message", "last message"], &[1, 2, 3]);
+    for topic in trunkline_backup::list_topics(&Location::open(&source.from)?, Some(backup)).await? {
+        let (name, topic_id, first_id, last_id) = (topic.name, topic.topic_id, topic.first_id, topic.last_id);
+        if source.json {
+            let line =
+                json!({ "topic": name, "topic_id": topic_id, "first_id": first_id, "last_id": last_id });
+            output::json(context, &line)?;
+        }
+        let id = |id: u64| if last_id < first_id { "-".to_owned() } else { id.to_string() };
+        table.add_row([output::escape(&name).into_owned(), topic_id.to_string(), id(first_id), id(last_id)]);
+    }
+    if !source.json {
+        output::print(context, &table)?;
+    }
+    Ok(())
+}
+
+async fn verify(
+    backup: Option<u64>,
+    all: bool,
+    source: &Source,
+    context: &mut Context,
+) -> Result<(), Failure> {
+    let location = Location::open(&source.from)?;
+    let selected = match all {
+        true => trunkline_backup::list(&location).await?.iter().map(|backup| Some(backup.number)).collect(),
+        false => vec![backup],
+    };
+    if selected.is_empty() {
+        return Err(Error::NoBackup.into());
+    }
+    let (mut is_damaged, mut printed) = (false, Ok(()));
+    for backup in selected {
+        let report = trunkline_backup::verify(&location, backup, &progress(context)).await?;
+        let (backup, topics, messages, bytes) = (report.backup, report.topics, report.messages, report.bytes);
+        is_damaged |= !report.damaged.is_empty();
+        let result = if source.json {
+            let line = json!({
+                "backup": backup,
+                "topics": topics,
+                "messages": messages,
+                "bytes": bytes,
+                "damaged": report.damaged,
+            });
+            output::json(context, &line)
+        } else if report.damaged.is_empty() {
+            writeln!(context.stdout, "backup {backup} is intact: {}", contents(topics, messages, bytes))
+        } else {
+            report.damaged.iter().try_for_each(|damage| writeln!(context.stdout, "backup {backup}: {damage}"))
+        };
+        printed = printed.and(result);
+    }
+    // The exit code must report damage even if standard output is closed.
+    if is_damaged {
+        let _ = context.stdout.flush();
+        let next_step = "take a new one with `trunkline backup create --full`";
+        return Err(Failure::Failed(format!("a backup is damaged; {next_step}")));
+    }
+    Ok(printed?)
+}
+
+/// Returns a phrase such as `3 topics, 900 messages, 4.5 MiB`.
+fn contents(topics: u64, messages: u64, bytes: u64) -> String {
+    format!("{}, {}, {}", count(topics, "topic"), count(messages, "message"), ByteSize(bytes))
+}
+
+async fn restore(args: RestoreArgs, context: &mut Context) -> Result<(), Failure> {
+    let RestoreArgs { from, backup, topic, rename, no_acls, rate, dry_run, confirm, admin, connection } =
+        args;
+    let cluster = RemoteCluster::with_admin(context, &connection, &admin)?;
+    let location = Location::open(&from)?;
+    if topic.is_none() && !no_acls && !dry_run {
+        let consequences = "This restores all topics of the backup. It also adds the backup's grants, including \
+                            those that were revoked later, and overwrites quotas. To avoid that, use --no-acls.";
+        confirm.ask(context, consequences)?;
+    }
+    let options = RestoreOptions { backup, topic, rename, skip_policy: no_acls, rate, dry_run };
+    let report = trunkline_backup::restore(&cluster, &location, &options, &progress(context)).await?;
+    for topic in &report.topics {
+        print_restored(context, connection.json, Some(report.backup), topic)?;
+    }
+    if !connection.json {
+        let verb = if dry_run { "would restore" } else { "restored" };
+        let topics = count(report.topics.len() as u64, "topic");
+        let policy = if report.policy { ", the grants and the quotas" } else { "" };
+        writeln!(context.stdout, "{verb} {topics}{policy} from backup {}", report.backup)?;
+    }
+    Ok(())
+}
+
+/// Prints a restored or imported topic. Its topic ID is 0 in a dry run.
+fn print_restored(
+    context: &mut Context,
+    json: bool,
+    backup: Option<u64>,
+    topic: &RestoredTopic,
+) -> std::io::Result<()> {
+    let RestoredTopic { name, topic_id, source_topic_id, first_id, last_id, subscriptions } = topic;
+    let topic_id = Some(*topic_id).filter(|&id| id > 0);
+    if json {
+        let line = json!({
+            "topic": name,
+            "backup": backup,
+            "topic_id": topic_id,
+            "source_topic_id": source_topic_id,
+            "first_id": first_id,
+            "last_id": last_id,
+            "subscriptions": subscriptions,
+        });
+        return output::json(context, &line);
+    }
+    let identity = topic_id.map(|id| format!(", new topic ID {id}")).unwrap_or_default();
+    let (messages, subscriptions) = (id_range(*first_id, *last_id), count(*subscriptions, "subscription"));
+    writeln!(context.stdout, "{}: {messages}, {subscriptions}{identity}", output::escape(name))
+}
+
+fn id_range(first_id: u64, last_id: u64) -> String {
+    if last_id < first_id { "no messages".to_owned() } else { format!("messages {first_id} to {last_id}") }
+}
+
+async fn prune(args: PruneArgs, context: &mut Context) -> Result<(), Failure> {
+    let location = Location::open(&args.source.from)?;
+    let now = Duration::from_millis(context.process.wall_clock_ms());
+    let keep_since = args.keep_within.map(|age| SystemTime::UNIX_EPOCH + now.saturating_sub(age));
+    let options = |dry_run| PruneOptions { keep: args.keep, keep_since, dry_run };
+    if args.confirm.is_needed() && !args.dry_run {
+        let planned = trunkline_backup::prune(&location, &options(true)).await?;
+        if !planned.removed.is_empty() {
+            args.confirm.ask(context, &format!("This deletes {} for good.", describe_prune(&planned)))?;
+        }
+    }
+    let report = trunkline_backup::prune(&location, &options(args.dry_run)).await?;
+    if args.source.json {
+        return Ok(output::json(context, &report)?);
+    }
+    let verb = if args.dry_run { "would delete" } else { "deleted" };
+    let retained = count(report.retained.len() as u64, "backup");
+    Ok(writeln!(context.stdout, "{verb} {}; {retained} retained", describe_prune(&report))?)
+}
+
+/// Returns a phrase such as `2 backups (4, 5) and 1.5 GiB of data`.
+fn describe_prune(report: &trunkline_backup::PruneReport) -> String {
+    let numbers: Vec<String> = report.removed.iter().map(u64::to_string).collect();
+    let list = if numbers.is_empty() { String::new() } else { format!(" ({})", numbers.join(", ")) };
+    format!("{}{list} and {} of data", count(numbers.len() as u64, "backup"), ByteSize(report.bytes))
+}

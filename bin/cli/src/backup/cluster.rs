@@ -1,0 +1,263 @@
+//! Implements the calls that a backup or a restore makes, with the client and the admin listeners.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::sleep;
+use trunkline_backup::Cluster;
+use trunkline_client::{Backup, Client, Code, Status, api};
+use trunkline_ports::Network;
+use trunkline_types::ClusterMap;
+use trunkline_types::access::{AccessPolicy, Grant, PrefixQuota, PrincipalQuota};
+use trunkline_wire::Message;
+use trunkline_wire::convert::permission;
+use trunkline_wire::internal::{
+    AccessGrant, GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest,
+    ListQuotasResponse, SetPrefixQuotaRequest, SetPrincipalQuotaRequest, StatusRequest, access_service,
+    admin_service,
+};
+use trunkline_wire::method::Unary;
+
+use crate::admin;
+use crate::args::{Admin, Connection};
+use crate::context::Context;
+use crate::failure::Failure;
+
+/// How often an admin call or a read of the access policy is tried. The attempts outlast a Raft election.
+const ATTEMPTS: u32 = 10;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// A running cluster, as the source of a backup or the target of a restore.
+pub(super) struct RemoteCluster {
+    client: Client,
+    backup: Backup,
+    network: Network,
+    admin_addresses: Vec<String>,
+}
+
+impl RemoteCluster {
+    /// Connects for an export or an import, which call no admin listener.
+    pub(super) fn new(context: &Context, connection: &Connection) -> Result<Self, Failure> {
+        let network = context.network_for(&connection.credentials)?;
+        let client = context.client_over(network.clone(), connection)?;
+        Ok(Self { backup: client.backup(), client, network, admin_addresses: Vec::new() })
+    }
+
+    /// Connects for a backup or a restore. Fails if the admin addresses are unknown.
+    pub(super) fn with_admin(
+        context: &Context,
+        connection: &Connection,
+        admin: &Admin,
+    ) -> Result<Self, Failure> {
+        let admin_addresses = admin.addresses_for(connection);
+        if admin_addresses.is_empty() {
+            let problem = "the cluster's admin addresses are not set: use --admin or TRUNKLINE_ADMIN";
+            return Err(Failure::Usage(problem.to_owned()));
+        }
+        Ok(Self { admin_addresses, ..Self::new(context, connection)? })
+    }
+
+    pub(super) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Makes an idempotent admin call, and retries it while it is unavailable.
+    async fn call_admin<Q: Message, A: Message + Default>(
+        &self,
+        method: Unary<Q, A>,
+        request: &Q,
+    ) -> Result<A, Status> {
+        for _ in 1..ATTEMPTS {
+            match admin::call_any(&self.network, &self.admin_addresses, method, request).await {
+                Err(error) if error.code() == Code::Unavailable => sleep(RETRY_DELAY).await,
+                result => return result,
+            }
+        }
+        admin::call_any(&self.network, &self.admin_addresses, method, request).await
+    }
+}
+
+impl Cluster for RemoteCluster {
+    async fn cluster_id(&self) -> Result<u64, Status> {
+        let status = self.call_admin(admin_service::STATUS, &StatusRequest {}).await?;
+        match serde_json::from_slice::<ClusterMap>(&status.map) {
+            Ok(map) if status.map_version > 0 => Ok(map.cluster.0),
+            _ => Err(Status::failed_precondition("the node has no cluster map; see `trunkline status`")),
+        }
+    }
+
+    async fn list_topics(&self) -> Result<Vec<api::Topic>, Status> {
+        let (mut request, mut topics) = (api::ListTopicsRequest::default(), Vec::new());
+        loop {
+            let page = self.client.list_topics(&request).await?;
+            topics.extend(page.topics);
+            request.page_token = page.next_page_token;
+            if request.page_token.is_empty() {
+                return Ok(topics);
+            }
+        }
+    }
+
+    async fn policy(&self) -> Result<AccessPolicy, Status> {
+        for _ in 0..ATTEMPTS {
+            let grants = self.call_admin(access_service::LIST_GRANTS, &ListGrantsRequest::default()).await?;
+            let quotas = self.call_admin(access_service::LIST_QUOTAS, &ListQuotasRequest {}).await?;
+            if !grants.stale && !quotas.stale && grants.policy_version == quotas.policy_version {
+                return decode_policy(&grants, &quotas).ok_or_else(|| {
+                    Status::internal("this version cannot read the cluster's grants and quotas; upgrade it")
+                });
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        Err(Status::unavailable("no quorum confirmed the grants and quotas; see `trunkline status`"))
+    }
+
+    async fn add_policy(&self, policy: &AccessPolicy) -> Result<(), Status> {
+        let set = |value| Some(LimitUpdate { value });
+        let default =
+            Some(("", &policy.default_quota)).filter(|(_, quota)| **quota != PrincipalQuota::default());
+        let own = policy.principal_quotas.iter().map(|(name, quota)| (name.as_str(), quota));
+        for (principal, quota) in own.chain(default) {
+            let request = SetPrincipalQuotaRequest {
+                principal: principal.to_owned(),
+                bytes_per_second: set(quota.bytes_per_second.map(NonZeroU64::get)),
+                messages_per_second: set(quota.messages_per_second.map(NonZeroU64::get)),
+                streams: set(quota.streams),
+                delete: false,
+            };
+            self.call_admin(access_service::SET_PRINCIPAL_QUOTA, &request).await?;
+        }
+        for (prefix, quota) in &policy.prefix_quotas {
+            let age_ms = quota.retention_age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+            let request = SetPrefixQuotaRequest {
+                prefix: prefix.to_string(),
+                topics: set(quota.topics),
+                subscriptions: set(quota.subscriptions),
+                retention_age_ms: set(age_ms),
+                retention_bytes: set(quota.retention_bytes),
+                delete: false,
+            };
+            self.call_admin(access_service::SET_PREFIX_QUOTA, &request).await?;
+        }
+        for (principal, grants) in &policy.grants {
+            for grant in grants {
+                let AccessGrant { principal, permission, prefix } = AccessGrant::new(principal, grant);
+                let request = GrantRequest { principal, permissions: vec![permission], prefix };
+                self.call_admin(access_service::GRANT, &request).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn fetch(&self, topic: &str, message_id: u64) -> Result<Vec<u8>, Status> {
+        let (mut fetch, mut payload) = (self.client.fetch(topic, message_id), Vec::new());
+        while let Some(chunk) = fetch.next().await? {
+            payload.extend_from_slice(&chunk);
+        }
+        Ok(payload)
+    }
+
+    async fn restore_large_message(
+        &self,
+        topic: api::TopicReference,
+        message: api::SavedMessage,
+        payload: Bytes,
+    ) -> Result<u64, Status> {
+        Ok(self.backup.restore_large_message(&topic, &message, payload).await?.next_id)
+    }
+
+    async fn list_saved_subscriptions(
+        &self,
+        request: api::ListSavedSubscriptionsRequest,
+    ) -> Result<api::ListSavedSubscriptionsResponse, Status> {
+        self.backup.list_saved_subscriptions(&request).await
+    }
+
+    async fn list_saved_producers(
+        &self,
+        request: api::ListSavedProducersRequest,
+    ) -> Result<api::ListSavedProducersResponse, Status> {
+        self.backup.list_saved_producers(&request).await
+    }
+
+    async fn get_topic_range(
+        &self,
+        request: api::GetTopicRangeRequest,
+    ) -> Result<api::GetTopicRangeResponse, Status> {
+        self.backup.get_topic_range(&request).await
+    }
+
+    async fn read_saved_messages(
+        &self,
+        request: api::ReadSavedMessagesRequest,
+    ) -> Result<api::ReadSavedMessagesResponse, Status> {
+        self.backup.read_saved_messages(&request).await
+    }
+
+    async fn begin_restore(
+        &self,
+        request: api::BeginRestoreRequest,
+    ) -> Result<api::BeginRestoreResponse, Status> {
+        self.backup.begin_restore(&request).await
+    }
+
+    async fn restore_subscription(
+        &self,
+        request: api::RestoreSubscriptionRequest,
+    ) -> Result<api::RestoreSubscriptionResponse, Status> {
+        self.backup.restore_subscription(&request).await
+    }
+
+    async fn restore_producers(
+        &self,
+        request: api::RestoreProducersRequest,
+    ) -> Result<api::RestoreProducersResponse, Status> {
+        self.backup.restore_producers(&request).await
+    }
+
+    async fn restore_messages(
+        &self,
+        request: api::RestoreMessagesRequest,
+    ) -> Result<api::RestoreMessagesResponse, Status> {
+        self.backup.restore_messages(&request).await
+    }
+
+    async fn finish_restore(
+        &self,
+        request: api::FinishRestoreRequest,
+    ) -> Result<api::FinishRestoreResponse, Status> {
+        self.backup.finish_restore(&request).await
+    }
+}
+
+/// Returns `None` if a name or a permission is invalid, which happens if a newer server has added a kind of either.
+fn decode_policy(grants: &ListGrantsResponse, quotas: &ListQuotasResponse) -> Option<AccessPolicy> {
+    let mut policy = AccessPolicy { version: grants.policy_version, ..AccessPolicy::default() };
+    for listed in &grants.grants {
+        let grant = Grant { permission: permission(listed.permission)?, prefix: listed.prefix.parse().ok()? };
+        policy.grants.entry(listed.principal.parse().ok()?).or_default().insert(grant);
+    }
+    for listed in &quotas.principals {
+        let quota = PrincipalQuota {
+            bytes_per_second: listed.bytes_per_second.and_then(NonZeroU64::new),
+            messages_per_second: listed.messages_per_second.and_then(NonZeroU64::new),
+            streams: listed.streams,
+        };
+        if listed.principal.is_empty() {
+            policy.default_quota = quota;
+        } else {
+            policy.principal_quotas.insert(listed.principal.parse().ok()?, quota);
+        }
+    }
+    for listed in &quotas.prefixes {
+        let quota = PrefixQuota {
+            topics: listed.topics,
+            subscriptions: listed.subscriptions,
+            retention_age: listed.retention_age_ms.map(Duration::from_millis),
+            retention_bytes: listed.retention_bytes,
+        };
+        policy.prefix_quotas.insert(listed.prefix.parse().ok()?, quota);
+    }
+    Some(policy)
+}

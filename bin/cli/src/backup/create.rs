@@ -1,0 +1,146 @@
+//! `trunkline backup create`: takes a backup once or on a schedule, and records it in the cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+use trunkline_backup::{CreateOptions, Location, PruneOptions};
+use trunkline_client::api::TopicOptions;
+use trunkline_client::{Client, Code, Status};
+use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize};
+
+use super::cluster::RemoteCluster;
+use super::{contents, describe_prune, keep, progress, rate};
+use crate::args::{Admin, Connection, duration};
+use crate::context::Context;
+use crate::failure::{Failure, describe};
+use crate::output;
+
+pub(super) const EXAMPLES: &str = "Examples:
+  trunkline backup create --to s3://example-backups/trunkline
+  # now and then daily, retaining a week of backups
+  trunkline backup create --to /mnt/backups --every 24h --keep 7
+
+The credentials of the object store come from the environment, for example AWS_ACCESS_KEY_ID (docs/operations/backup.md).";
+
+/// The default of `--alert-after` without `--every`.
+const ALERT_AFTER_DEFAULT: Duration = Duration::from_secs(48 * 3_600);
+/// How long a schedule waits after a failed run, unless its interval is shorter.
+const RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
+
+/// The arguments of `trunkline backup create`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    /// The location: a directory, or a URL that starts with s3://, gs:// or az://
+    #[arg(long, value_name = "URL")]
+    to: String,
+    /// Copy all messages again, for example because the previous backup is damaged
+    #[arg(long)]
+    full: bool,
+    /// Maximum bytes per second, such as 50MB [default: no limit]
+    #[arg(long, value_name = "SIZE", value_parser = rate)]
+    rate: Option<ByteSize>,
+    /// Keep running, and start a backup at this interval, such as 24h. A failed run is retried within 5 minutes
+    #[arg(long, value_name = "TIME", value_parser = interval)]
+    every: Option<Duration>,
+    /// After each backup, delete all but this many of the newest, without asking
+    #[arg(long, value_name = "N", value_parser = keep)]
+    keep: Option<usize>,
+    /// Raise an alert when the last backup is older than this [default: twice --every, or 48h]
+    #[arg(long, value_name = "TIME", value_parser = interval)]
+    alert_after: Option<Duration>,
+    #[command(flatten)]
+    admin: Admin,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+fn interval(text: &str) -> Result<Duration, String> {
+    Some(duration(text)?).filter(|time| time.as_secs() > 0).ok_or_else(|| "must be at least 1s".to_owned())
+}
+
+pub(super) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
+    let cluster = RemoteCluster::with_admin(context, &args.connection, &args.admin)?;
+    // As the first process of a container, the command would ignore SIGTERM without a handler.
+    let interrupted = (context.interrupted)();
+    tokio::select! {
+        biased;
+        () = interrupted => Err(Failure::Interrupted),
+        result = run_schedule(&args, &cluster, context) => result,
+    }
+}
+
+async fn run_schedule(args: &Args, cluster: &RemoteCluster, context: &mut Context) -> Result<(), Failure> {
+    let Some(every) = args.every else { return run_once(args, cluster, context).await };
+    loop {
+        let started = Instant::now();
+        let next = match run_once(args, cluster, context).await {
+            Ok(()) => started + every,
+            Err(Failure::Failed(problem)) => {
+                let delay = every.min(RETRY_DELAY);
+                context.note(&format!("trunkline: {problem}; retrying in {}", output::age(delay.as_secs())));
+                Instant::now() + delay
+            }
+            Err(failure) => return Err(failure),
+        };
+        sleep_until(next).await;
+    }
+}
+
+async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -> Result<(), Failure> {
+    let age_max = args.alert_after.or(args.every.map(|every| every * 2)).unwrap_or(ALERT_AFTER_DEFAULT);
+    let started_ms = context.process.wall_clock_ms();
+    let status = |number: u64, topics: u64, bytes: u64| TopicOptions {
+        labels: BTreeMap::from([
+            ("number".to_owned(), number.to_string()),
+            ("started-ms".to_owned(), started_ms.to_string()),
+            ("age-max-ms".to_owned(), age_max.as_millis().to_string()),
+            ("topics".to_owned(), topics.to_string()),
+            ("bytes".to_owned(), bytes.to_string()),
+        ]),
+        ..TopicOptions::default()
+    };
+    // This starts the age, so that a schedule that never succeeds raises the alert too. An error must not prevent
+    // the backup, and `record` reports it if it persists.
+    let _ = create_status_topic(cluster.client(), status(0, 0, 0)).await;
+
+    let location = Location::open(&args.to)?;
+    let options = CreateOptions { full: args.full, rate: args.rate, ..CreateOptions::default() };
+    let backup = trunkline_backup::create(cluster, &location, &options, &progress(context)).await?;
+    let number = backup.number;
+    let recorded = record(cluster.client(), status(number, backup.topics, backup.bytes)).await;
+    if args.connection.json {
+        output::json(context, &backup)?;
+    } else {
+        let (all, new) = (contents(backup.topics, backup.messages, backup.bytes), ByteSize(backup.new_bytes));
+        writeln!(context.stdout, "backup {number} is complete: {all}, of which {new} are new")?;
+    }
+    context.stdout.flush()?;
+
+    let failed = |problem| Failure::Failed(format!("backup {number} is complete, but {problem}"));
+    if let Some(keep) = args.keep {
+        let options = PruneOptions { keep, keep_since: None, dry_run: false };
+        let pruned = trunkline_backup::prune(&location, &options).await;
+        let pruned = pruned.map_err(|error| failed(format!("the prune failed: {error}")))?;
+        if pruned.objects > 0 || !pruned.removed.is_empty() {
+            context.note(&format!("deleted {}", describe_prune(&pruned)));
+        }
+    }
+    recorded.map_err(|error| {
+        failed(format!("it cannot be recorded in the topic {BACKUP_STATUS_TOPIC}: {}", describe(&error)))
+    })
+}
+
+/// Creates the topic whose labels describe the last backup, unless it exists.
+async fn create_status_topic(client: &Client, options: TopicOptions) -> Result<(), Status> {
+    match client.create_topic(BACKUP_STATUS_TOPIC, options).await {
+        Err(error) if error.code() != Code::AlreadyExists => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Replaces the labels from which the message-id nodes derive the age of the last backup.
+async fn record(client: &Client, options: TopicOptions) -> Result<(), Status> {
+    create_status_topic(client, options.clone()).await?;
+    client.update_topic(BACKUP_STATUS_TOPIC, options, &["labels"]).await.map(drop)
+}

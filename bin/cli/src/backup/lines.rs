@@ -1,0 +1,82 @@
+//! `trunkline export` and `trunkline import`: copy a topic to and from JSON Lines.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader, BufWriter};
+use std::path::PathBuf;
+
+use serde_json::json;
+
+use super::cluster::RemoteCluster;
+use super::{id_range, print_restored, progress};
+use crate::args::Connection;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::files::{Output, file_error};
+use crate::output;
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  trunkline export orders --to orders.jsonl
+  trunkline import orders-copy --from orders.jsonl
+  trunkline export orders | gzip >orders.jsonl.gz
+
+The first line has the topic's options and ID range, and each further line has one message. Subscriptions are not included. Both commands need the admin permission.";
+
+/// The arguments of `trunkline export`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ExportArgs {
+    /// The topic's name
+    topic: String,
+    /// The file to write [default: standard output]
+    #[arg(long, value_name = "FILE")]
+    to: Option<PathBuf>,
+    /// Stop after the message with this ID [default: the last message when the export starts]
+    #[arg(long, value_name = "ID")]
+    last_id: Option<u64>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// The arguments of `trunkline import`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ImportArgs {
+    /// The name of the new topic
+    topic: String,
+    /// The output of `trunkline export` [default: standard input]
+    #[arg(long, value_name = "FILE")]
+    from: Option<PathBuf>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<(), Failure> {
+    let cluster = RemoteCluster::new(context, &args.connection)?;
+    let (topic, last_id) = (args.topic.as_str(), args.last_id);
+    let Some(path) = &args.to else {
+        // A progress bar would mix with the lines on a terminal.
+        trunkline_backup::export(&cluster, topic, last_id, &mut context.stdout, &|_| {}).await?;
+        return Ok(());
+    };
+    let file = Output::create(path).map_err(|error| file_error(path, &error))?;
+    let saved =
+        trunkline_backup::export(&cluster, topic, last_id, BufWriter::new(file.file()), &progress(context))
+            .await?;
+    file.finish().map_err(|error| file_error(path, &error))?;
+    let (topic_id, first_id, last_id) = (saved.topic_id, saved.first_id, saved.last_id);
+    if args.connection.json {
+        let line = json!({ "topic": topic, "topic_id": topic_id, "first_id": first_id, "last_id": last_id });
+        return Ok(output::json(context, &line)?);
+    }
+    Ok(writeln!(context.stdout, "{} written to {}", id_range(first_id, last_id), path.display())?)
+}
+
+pub(crate) async fn import(args: ImportArgs, context: &mut Context) -> Result<(), Failure> {
+    let cluster = RemoteCluster::new(context, &args.connection)?;
+    let input: Box<dyn BufRead + Send> = match &args.from {
+        Some(path) => Box::new(BufReader::new(File::open(path).map_err(|error| file_error(path, &error))?)),
+        None => context.stdin.take().filter(|_| !context.stdin_is_terminal).ok_or_else(|| {
+            Failure::Usage("the input is missing; give it with --from, or on standard input".to_owned())
+        })?,
+    };
+    let topic = trunkline_backup::import(&cluster, &args.topic, input, &progress(context)).await?;
+    Ok(print_restored(context, args.connection.json, None, &topic)?)
+}

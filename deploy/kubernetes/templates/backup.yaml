@@ -1,0 +1,47 @@
+{{- $datacenter := include "trunkline.datacenter" . }}
+{{- $backup := .Values.backup }}
+{{- if and $backup.url (eq $datacenter ($backup.datacenter | default (first .Values.cluster.datacenters).name)) }}
+{{- /* The pod is a client. It has neither a configuration file nor a certificate, so it has its own volumes. */}}
+{{- $pod := omit (include "trunkline.pod" (list . "backup" "none") | fromYaml) "volumes" "topologySpreadConstraints" }}
+{{- $container := omit (include "trunkline.container" (list . .Values.image.repository $backup) | fromYaml) "volumeMounts" }}
+# Backs up the whole cluster, and then prunes old backups. Only one datacenter runs it.
+apiVersion: batch/v1
+kind: CronJob
+metadata: {{- include "trunkline.metadata" (list . "backup") | nindent 2 }}
+spec:
+  schedule: {{ quote $backup.schedule }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      template:
+        metadata:
+          labels: {{- include "trunkline.podLabels" (list . "backup") | nindent 12 }}
+        spec:
+          {{- toYaml $pod | nindent 10 }}
+          restartPolicy: OnFailure
+          volumes: [{ name: trust, secret: { secretName: trust } }]
+          containers:
+            - name: backup
+              {{- toYaml $container | nindent 14 }}
+              volumeMounts: [{ name: trust, mountPath: /etc/trunkline-certs, readOnly: true }]
+              args: [backup, create, --to, {{ quote $backup.url }}, --keep, "{{ int $backup.keep }}", --alert-after, {{ quote $backup.alertAfter }}]
+              envFrom: [{ secretRef: { name: {{ quote $backup.secretName }} } }]
+              env:
+                - { name: TRUNKLINE_CA, value: /etc/trunkline-certs/ca.pem }
+                - { name: TRUNKLINE_ENDPOINTS, value: "{{ $datacenter }}={{ $datacenter }}-edge:7101" }
+                - { name: TRUNKLINE_ADMIN, value: "{{ $datacenter }}-edge:7120" }
+---
+# The backup connects to the edge proxy and to the object store.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "trunkline.metadata" (list . "backup") | nindent 2 }}
+spec:
+  podSelector: { matchLabels: { app.kubernetes.io/name: backup } }
+  policyTypes: [Egress]
+  egress:
+    - to: [{ podSelector: { matchLabels: { app.kubernetes.io/name: edge } } }]
+      ports: [{ port: clients }, { port: operators }]
+    {{- range $backup.egress }}
+    - {{ toJson . }}
+    {{- end }}
+{{- end }}

@@ -1,0 +1,207 @@
+"""`trunkline backup`, `export` and `import`, with a directory as the location. on_s3.py repeats some of this with S3."""
+
+import json
+import os
+
+from client import MIB, TIMEOUT, fails, ids, messages, outcome, payloads, tokens, wait_until
+from cluster import BINARY, Dev, Processes
+from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
+from trunkline.v1.push_pb2 import RECEIPT_STATE_TOPIC_DELETED
+
+
+def run(cluster, *arguments, **options):
+    """Runs a command with --json, and returns its lines."""
+    return [json.loads(line) for line in cluster.cli(*arguments, "--json", **options).stdout.splitlines()]
+
+
+def fetch(client, message_id):
+    return b"".join(chunk.data for chunk in wait_until(lambda: client.Fetch(message_id=message_id)))
+
+
+def numbered(payload, sequence):
+    return {"payload": payload, "producer_id": b"p" * 16, "producer_sequence": sequence}
+
+
+def push(client, message):
+    [result] = wait_until(lambda: client.Push(messages=messages(message), ack_level=ACK_LEVEL_ORDERED)).results
+    assert not result.HasField("error"), result.error
+    return result
+
+
+def subdirectory(parent, name):
+    (parent / name).mkdir()
+    return parent / name
+
+
+def check_restore_into_new_cluster(directory, location, large_bytes):
+    """Backs up a secured cluster twice, and restores it into one with other nodes and another number of buckets."""
+    large = os.urandom(large_bytes)
+    with Dev(subdirectory(directory, "old")) as old:
+        client = old.launch("none", "--secure").client()
+        client.CreateTopic(options={"labels": {"team": "a"}})
+        client.using(topic="empty").CreateTopic()
+        client.subscribe()
+        client.push(b"", {"payload": b"\xff", "key": "k", "attributes": {"a": "b"}}, os.urandom(MIB))
+        assert client.push_large(large) == 4
+        deliveries = client.pop(3)
+        client.Ack(tokens=tokens(deliveries[:2]))
+        wait_until(lambda: client.position() == 2)
+        old.change_policy(
+            "acl grant app consume --prefix t",
+            "quota set --principal app --streams 7",
+            "quota set --default --streams 500",
+            "quota set --prefix other. --topics 3 --retention-age 1h",
+        )
+        policy = run(old, "acl", "list") + run(old, "quota", "list")
+        [first] = run(old, "backup", "create", "--to", location)
+        receipt = push(client, numbered(b"saved", 1)).receipt
+        [second] = run(old, "backup", "create", "--to", location)
+        assert push(client, numbered(b"not saved", 2)).message_id == 6
+        assert (first["messages"], second["messages"]) == (4, 5)
+        assert second["new_bytes"] < MIB // 10 and second["bytes"] > large_bytes + MIB
+        originals, topic_id = client.read(5), client.GetTopic().topic.topic_id
+        old.assert_no_panic()
+
+    with Processes(subdirectory(directory, "new")) as new:
+        new.launch(secure=True, buckets=4)
+        assert run(new, "backup", "list", "--from", location) == [first, second]
+        assert run(new, "backup", "prune", "--from", location, "--keep", "1", "--yes")[0]["removed"] == [first["number"]]
+        assert [line["damaged"] for line in run(new, "backup", "verify", "--from", location, "--all")] == [[]]
+        restored = run(new, "backup", "restore", "--from", location, "--yes")
+        assert {line["topic"]: line["last_id"] for line in restored} == {"empty": 0, "t": 5}
+        assert run(new, "acl", "list") + run(new, "quota", "list") == policy
+
+        client = new.client("sea")
+        assert client.read(5) == originals
+        assert fetch(client, 4) == large
+        topic = client.GetTopic().topic
+        assert topic.topic_id != topic_id == topic.options.restore.source_topic_id
+        assert dict(topic.options.labels) == {"team": "a"}
+        assert wait_until(client.position) == 2
+        assert ids(client.pop(3)) == [3, 4, 5]
+        with fails("FAILED_PRECONDITION", "DELIVERY_EXPIRED"):
+            client.Ack(tokens=tokens(deliveries[2:]))
+        with fails("INVALID_ARGUMENT"):
+            client.GetReceipt(receipt=receipt)
+        with fails("NOT_FOUND"):
+            client.Read(from_=1, topic_id=topic_id)
+        assert push(client, numbered(b"saved", 1)).duplicate
+        assert push(client, numbered(b"not saved", 2)).message_id == 6
+        assert "another cluster" in new.cli("backup", "create", "--to", location, check=False).stderr
+        new.assert_no_panic()
+
+
+def test_backup_is_restored_into_new_cluster(tmp_path):
+    check_restore_into_new_cluster(tmp_path, tmp_path / "backups", MIB + 1)
+
+
+def test_deleted_topic_is_restored(dev, tmp_path):
+    client, location = dev.client(), tmp_path / "backups"
+    client.subscribe()
+    receipt = push(client, b"first").receipt
+    client.push(b"second")
+    originals = client.read(2)
+    dev.cli("backup", "create", "--to", location)
+    restore = "backup", "restore", "--from", location, "--topic", "t"
+    assert "already exists" in dev.cli(*restore, check=False).stderr
+    dev.cli(*restore, "--as", "copy")
+    assert client.using(topic="copy").read(2) == originals
+
+    client.DeleteTopic()
+    # The newest backup lacks the topic.
+    dev.cli("backup", "create", "--to", location)
+    dev.cli(*restore, "--dry-run")
+    assert outcome(client.GetTopic) == "NOT_FOUND"
+    assert [(line["backup"], line["last_id"]) for line in run(dev, *restore)] == [(1, 2)]
+    assert client.read(2) == originals
+    assert payloads(client.pop(2)) == [b"first", b"second"]
+    assert client.GetReceipt(receipt=receipt).state == RECEIPT_STATE_TOPIC_DELETED
+    assert "up to message 2" in dev.cli("topics", "describe", "t").stdout
+
+
+def test_damaged_backup_restores_nothing(dev, tmp_path):
+    client, location = dev.client(), tmp_path / "backups"
+    client.push(b"message")
+    dev.cli("backup", "create", "--to", location)
+    [damaged] = location.rglob("*.messages")
+    damaged.write_bytes(damaged.read_bytes().replace(b"message", b"massage"))
+    verified = dev.cli("backup", "verify", "--from", location, check=False)
+    assert verified.returncode == 1 and damaged.name in verified.stdout
+    restore = "backup", "restore", "--from", location, "--topic", "t", "--as", "copy"
+    assert "damaged" in dev.cli(*restore, check=False).stderr
+    assert outcome(client.using(topic="copy").GetTopic) == "NOT_FOUND"
+
+    dev.cli("backup", "create", "--to", location, "--full")
+    dev.cli(*restore)
+    assert payloads(client.using(topic="copy").read(1)) == [b"message"]
+
+
+def test_killed_commands_can_be_repeated(dev, tmp_path):
+    client, location = dev.client(), tmp_path / "backups"
+    client.push(b"first")
+    [first] = run(dev, "backup", "create", "--to", location)
+    large = os.urandom(2 * MIB)
+    for _ in range(3):
+        client.push_large(large)
+    client.using(topic="small").push(b"small")
+
+    # At this rate, neither command can finish.
+    slowly = "--rate", "1kB"
+    objects = set(location.rglob("*.topic"))
+    dev.spawn("create", [BINARY, "backup", "create", "--to", location, *slowly], dev.cli_env())
+    wait_until(lambda: set(location.rglob("*.topic")) - objects or any(location.rglob("*.payload")))
+    dev.kill("create")
+    assert run(dev, "backup", "list", "--from", location) == [first]
+    dev.cli("backup", "verify", "--from", location)
+    dev.cli("backup", "create", "--to", location)
+
+    restore, copy = ("backup", "restore", "--from", location, "--topic", "t", "--as", "copy"), client.using(topic="copy")
+    dev.spawn("restore", [BINARY, *restore, "--rate", "1MB"], dev.cli_env())
+    wait_until(lambda: outcome(copy.GetTopic) == "OK")
+    dev.kill("restore")
+    with fails("UNAVAILABLE", "TOPIC_RESTORING"):
+        copy.Read(from_=1)
+    dev.cli(*restore)
+    assert copy.read(4) == client.read(4)
+    assert fetch(copy, 4) == large
+
+
+def test_schedule_prunes_and_reports_its_age(dev, tmp_path):
+    location = tmp_path / "backups"
+    dev.client().push(b"message")
+    dev.spawn("schedule", [BINARY, "backup", "create", "--to", location, "--every", "1s", "--keep", "1"], dev.cli_env())
+    wait_until(lambda: "deleted 1 backup (1)" in dev.log("schedule"))
+    dev.processes["schedule"].terminate()
+    assert dev.processes["schedule"].wait(TIMEOUT) == 130
+    assert 1 not in [line["number"] for line in run(dev, "backup", "list", "--from", location)]
+
+    def gauge(name):
+        samples = dev.metrics(dev.admins["nyc"]).items()
+        return max(value for key, value in samples if key.split("{")[0] == f"trunkline_message_id_backup_{name}")
+
+    def is_overdue():
+        return "backup_overdue" in dev.cli("status", "--json", check=False).stdout
+
+    wait_until(lambda: gauge("number") > 1 and gauge("age_seconds") > gauge("age_max_seconds") == 2)
+    wait_until(is_overdue)
+    dev.cli("backup", "create", "--to", location)
+    wait_until(lambda: not is_overdue())
+
+
+def test_export_and_import_round_trip(cluster_of_client, client, tmp_path):
+    cluster, file, copy = cluster_of_client, tmp_path / "topic.jsonl", client.using(topic=f"{client.topic}-copy")
+    large = os.urandom(MIB + 1)
+    client.push(b"", {"payload": b"\xff\n", "key": "k", "attributes": {"a": "b"}})
+    client.push_large(large)
+    endpoints = "--endpoints", client.address
+    cluster.cli("export", client.topic, "--to", file, *endpoints)
+    header, *lines = file.read_text().splitlines(keepends=True)
+    assert [json.loads(line)["message_id"] for line in lines] == [1, 2, 3]
+
+    assert cluster.cli("import", copy.topic, *endpoints, input=header + lines[0], check=False).returncode == 1
+    with fails("UNAVAILABLE", "TOPIC_RESTORING"):
+        copy.Read(from_=1)
+    cluster.cli("import", copy.topic, "--from", file, *endpoints)
+    assert copy.read(3) == client.read(3)
+    assert fetch(copy, 3) == large
+    assert cluster.cli("export", copy.topic, *endpoints).stdout.splitlines(keepends=True)[1:] == lines
