@@ -94,7 +94,7 @@ test-api: build ## Test the binary from outside with stock grpcio, in plaintext 
 	TRUNKLINE_BIN="$(BINARY)" tests/api/run $(ARGS)
 
 test-slow: build ## Install Prometheus, Chromium and SeaweedFS, and run the tests that need them
-	@deploy/setup prometheus chromium
+	@deploy/setup prometheus chromium curl
 	$(TEST) -p trunkline-integration --test integration slow::
 	TRUNKLINE_BIN="$(BINARY)" tests/api/run operability/in_chromium.py operability/on_s3.py
 

@@ -143,20 +143,18 @@ def test_killed_commands_can_be_repeated(dev, tmp_path):
     large = os.urandom(2 * MIB)
     for _ in range(3):
         client.push_large(large)
-    client.using(topic="small").push(b"small")
 
-    # At this rate, neither command can finish.
-    slowly = "--rate", "1kB"
-    objects = set(location.rglob("*.topic"))
+    # At this rate, each command runs for six seconds.
+    slowly = "--rate", "1MB"
     dev.spawn("create", [BINARY, "backup", "create", "--to", location, *slowly], dev.cli_env())
-    wait_until(lambda: set(location.rglob("*.topic")) - objects or any(location.rglob("*.payload")))
+    wait_until(lambda: any(location.rglob("*.payload")))
     dev.kill("create")
     assert run(dev, "backup", "list", "--from", location) == [first]
     dev.cli("backup", "verify", "--from", location)
     dev.cli("backup", "create", "--to", location)
 
     restore, copy = ("backup", "restore", "--from", location, "--topic", "t", "--as", "copy"), client.using(topic="copy")
-    dev.spawn("restore", [BINARY, *restore, "--rate", "1MB"], dev.cli_env())
+    dev.spawn("restore", [BINARY, *restore, *slowly], dev.cli_env())
     wait_until(lambda: outcome(copy.GetTopic) == "OK")
     dev.kill("restore")
     with fails("UNAVAILABLE", "TOPIC_RESTORING"):
