@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tonic::Status;
+use trunkline_types::ProducerId;
 use trunkline_types::limits::{
     ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, KEY_BYTES_MAX,
     LABELS_BYTES_MAX, LABELS_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, PRODUCER_ID_BYTES,
@@ -72,6 +73,9 @@ fn producer(message: &Message, path: impl std::fmt::Display) -> Result<(), Statu
     let (bytes, sequence) = (message.producer_id.len(), message.producer_sequence);
     let field_path = |field: &str| format!("{path}.{field}");
     match (bytes, sequence) {
+        _ if message.producer_id[..] == ProducerId::RESTORE.0 => {
+            Err(invalid(field_path("producer_id"), "is reserved for restores; choose another ID"))
+        }
         (0, 0) | (PRODUCER_ID_BYTES, 1..=PRODUCER_SEQUENCE_MAX) => Ok(()),
         (0, _) => {
             Err(invalid(field_path("producer_id"), "must not be empty where there is a producer_sequence"))
@@ -303,7 +307,7 @@ mod tests {
             vec![Message { producer_id, producer_sequence, ..Message::default() }]
         };
         let keyed = |bytes| Message { key: "k".repeat(bytes), ..Message::default() };
-        let table: [(Vec<Message>, &str); 12] = [
+        let table: [(Vec<Message>, &str); 13] = [
             (vec![], "messages must not be empty"),
             (vec![with_payload(0); 1_001], "messages has 1001 messages, at most 1000 are allowed"),
             (vec![with_payload(1 << 20); 5], "messages has 5242880 bytes, at most 4194304 are allowed"),
@@ -328,6 +332,14 @@ mod tests {
                 "messages[0].attributes has 16448 bytes, at most 16384 are allowed",
             ),
             (produced(3, 1), "messages[0].producer_id is 3 bytes long, it must be 16 or empty"),
+            (
+                vec![Message {
+                    producer_id: ProducerId::RESTORE.0.to_vec().into(),
+                    producer_sequence: 1,
+                    ..Message::default()
+                }],
+                "messages[0].producer_id is reserved for restores; choose another ID",
+            ),
             (produced(0, 1), "messages[0].producer_id must not be empty where there is a producer_sequence"),
             (produced(16, 0), "messages[0].producer_sequence is 0, 1 to 9223372036854775807 are allowed"),
             (

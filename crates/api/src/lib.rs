@@ -15,6 +15,7 @@ mod descriptors;
 pub mod entries;
 mod labels;
 pub mod method;
+mod restore;
 pub mod retry;
 pub mod status;
 pub mod v1;

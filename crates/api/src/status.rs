@@ -65,6 +65,9 @@ pub mod reason {
     /// `UNAVAILABLE`: A `PushStream` ended because its coordinator failed or rejects pushes, and another
     /// store is taking over. Message order cannot be guaranteed across that change. Open a new stream.
     pub const ORDER_NOT_KEPT: &str = "ORDER_NOT_KEPT";
+    /// `UNAVAILABLE`: The topic is being restored or imported. It can be used once that is complete. If the
+    /// restore was interrupted, repeat it or delete the topic.
+    pub const TOPIC_RESTORING: &str = "TOPIC_RESTORING";
     /// `UNAVAILABLE`: The server is shutting down. Use another one.
     pub const DRAINING: &str = "DRAINING";
     /// `FAILED_PRECONDITION`: The calling node has been replaced in the cluster map. Used only between nodes.
@@ -146,6 +149,14 @@ pub fn quota_exceeded(message: impl Into<String>, retry_after: Duration) -> Stat
     let mut details = ErrorDetails::with_retry_info(Some(retry_after));
     details.set_error_info(reason::QUOTA_EXCEEDED, DOMAIN, [("stored".to_owned(), "no".to_owned())]);
     Status::with_error_details(Code::ResourceExhausted, message, details)
+}
+
+/// Returns `UNAVAILABLE` with reason `TOPIC_RESTORING`, a retry delay of 1 s and `stored = "no"`.
+pub fn topic_restoring(topic: &str) -> Status {
+    let mut details = ErrorDetails::with_retry_info(Some(Duration::from_secs(1)));
+    details.set_error_info(reason::TOPIC_RESTORING, DOMAIN, [("stored".to_owned(), "no".to_owned())]);
+    let message = format!("topic {topic} is being restored; retry when the restore is complete");
+    Status::with_error_details(Code::Unavailable, message, details)
 }
 
 /// Returns `UNAUTHENTICATED` with `stored = "no"`. Apply [`maybe_stored`] if it ends a call that has already begun.

@@ -358,6 +358,10 @@ impl ProducerId {
     /// chooses.
     pub const GENERATED_PREFIX: [u8; 4] = [0xff; 4];
 
+    /// The reserved producer of the records that a restore appends. Their sequence number is their original message
+    /// ID. The ordering group gives such a record that ID if it is the topic's next one, and discards it otherwise.
+    pub const RESTORE: Self = Self(*b"trunkline-import");
+
     /// Returns `true` if a client library generated this ID to make its retries idempotent. The cluster keeps the
     /// deduplication state of such a producer for a shorter time.
     pub fn is_generated(&self) -> bool {

@@ -31,6 +31,10 @@ pub use map::{
 pub use names::{ConsumerName, InvalidName, TopicName};
 pub use receipt::Receipt;
 
+/// The topic in whose labels `trunkline backup create` records the last backup. The labels are `number`, `started-ms`
+/// (since the Unix epoch), `age-max-ms`, `topics` and `bytes`, each a decimal integer.
+pub const BACKUP_STATUS_TOPIC: &str = "trunkline-backups";
+
 /// Serializes a [`ByteSize`] of the configuration, or an optional one, in the largest unit that is exact, such as
 /// `"2304MiB"`. The type's own serialization rounds to one decimal place.
 ///

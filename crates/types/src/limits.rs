@@ -320,6 +320,8 @@ pub const PRODUCERS_PER_TOPIC_MAX: usize = 10_000;
 /// Maximum number of producers whose deduplication state one store keeps, across all topics. At the limit, the
 /// store rejects pushes with a new producer ID. Automatically generated IDs are already rejected at half the limit.
 pub const PRODUCERS_PER_STORE_MAX: usize = 1 << 20;
+/// Maximum number of ranges of sequence numbers in one `RestoreProducers` request, summed over its producers.
+pub const RESTORE_RANGES_MAX: usize = 10_000;
 /// How long a producer's deduplication state is kept, at least, after its last push: 14 days, plus an hour for
 /// pushes that are still in flight then.
 pub const PRODUCER_KEPT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600 + 3_600);

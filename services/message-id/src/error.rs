@@ -6,7 +6,7 @@ use thiserror::Error;
 use trunkline_cluster::stream::StreamError;
 use trunkline_ports::{ConsensusError, ProposeError};
 use trunkline_types::limits::OVERLOAD_RETRY;
-use trunkline_types::{ClusterId, GroupId, NodeId, Role};
+use trunkline_types::{ClusterId, GroupId, MessageId, NodeId, Role};
 use trunkline_wire::Status;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::status::{self, reason};
@@ -97,6 +97,16 @@ pub(crate) enum TopicError {
     TooManyTopics,
     #[error("topic {0:?} is being changed concurrently; try again")]
     Conflict(String),
+    #[error("topic {0} is being restored")]
+    Restoring(String),
+    #[error("topic {0} is not being restored")]
+    NotRestoring(String),
+    #[error("topic {0} exists and does not come from this restore; delete it, or choose another name")]
+    NotThisRestore(String),
+    #[error(
+        "the next ID of topic {name} is {next_id}, but the restore ends at ID {last_id}; repeat the restore"
+    )]
+    MessagesMissing { name: String, next_id: MessageId, last_id: u64 },
 }
 
 impl From<TopicError> for Status {
@@ -107,8 +117,14 @@ impl From<TopicError> for Status {
             TopicError::InvalidOptions(status) => status,
             TopicError::Group(error) => error.into(),
             TopicError::NotFound(_) => status::not_found(message),
-            TopicError::ExistsWithOtherOptions(_) => status::already_exists(message),
+            TopicError::ExistsWithOtherOptions(_) | TopicError::NotThisRestore(_) => {
+                status::already_exists(message)
+            }
             TopicError::TooManyTopics => status::overloaded(message, TOO_MANY_TOPICS_RETRY),
+            TopicError::Restoring(name) => status::topic_restoring(&name),
+            TopicError::NotRestoring(_) | TopicError::MessagesMissing { .. } => {
+                status::failed_precondition(reason::REFUSED, message)
+            }
             TopicError::Conflict(_) => status::unavailable(reason::STALE, message),
         }
     }

@@ -7,16 +7,18 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 use trunkline_ports::services::{MapService, OrderService};
 use trunkline_ports::{CallContext, NodeContext, Receiver, Responder};
-use trunkline_types::NodeId;
 use trunkline_types::limits::DEADLINE_MARGIN;
+use trunkline_types::{NodeId, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
     AddDatacentersRequest, AddDatacentersResponse, ChangePolicyRequest, ChangePolicyResponse,
     ConfirmCommitTimeRequest, ConfirmCommitTimeResponse, Fence, ForwardReportsRequest,
     ForwardReportsResponse, GetFencesRequest, GetFencesResponse, GetPolicyRequest, GetPolicyResponse,
-    OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeclareDatacenterRequest,
-    OrderDeclareDatacenterResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest,
-    OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse, OrderUpdateTopicRequest,
+    OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
+    OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse, OrderDeleteTopicRequest,
+    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
+    OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
+    OrderRestoreProducersRequest, OrderRestoreProducersResponse, OrderUpdateTopicRequest,
     OrderUpdateTopicResponse, ReplaceNodeRequest, ReplaceNodeResponse, SessionRequests, SessionResponses,
 };
 
@@ -112,6 +114,43 @@ impl OrderService for Server {
     ) -> Result<OrderListTopicsResponse, Status> {
         self.ctx.check_envelope(request.envelope.as_ref())?;
         Ok(self.topics.list(response_deadline(&context), request).await?)
+    }
+
+    async fn begin_restore(
+        &self,
+        context: CallContext,
+        request: OrderBeginRestoreRequest,
+    ) -> Result<OrderCreateTopicResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(self.topics.begin_restore(response_deadline(&context), request).await?)
+    }
+
+    async fn restore_producers(
+        &self,
+        context: CallContext,
+        request: OrderRestoreProducersRequest,
+    ) -> Result<OrderRestoreProducersResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.topics.restore_producers(response_deadline(&context), request).await?;
+        Ok(OrderRestoreProducersResponse {})
+    }
+
+    async fn finish_restore(
+        &self,
+        context: CallContext,
+        request: OrderFinishRestoreRequest,
+    ) -> Result<OrderUpdateTopicResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(self.topics.finish_restore(response_deadline(&context), TopicId(request.topic_id)).await?)
+    }
+
+    async fn list_producers(
+        &self,
+        context: CallContext,
+        request: OrderListProducersRequest,
+    ) -> Result<OrderListProducersResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(self.topics.list_producers(response_deadline(&context), request).await?)
     }
 
     async fn confirm_commit_time(

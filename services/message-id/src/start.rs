@@ -83,10 +83,11 @@ pub async fn start(
         topics: Topics::new(ctx.clone(), members.clone(), clocks.clone(), options.topics_per_group_max),
         members: members.clone(),
         map_group: map_group.clone(),
-        clocks,
+        clocks: clocks.clone(),
         stalled_groups: metrics.commit_clock_stalled.clone(),
     });
     status::register_gauges(registry, &members, router);
+    status::register_backup_gauges(registry, &members, clocks);
     let status_members = members.clone();
     let service = Service {
         internal: OrderService::into_router(server.clone())

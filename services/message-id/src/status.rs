@@ -8,8 +8,11 @@ use trunkline_ordering::group::GroupState;
 use trunkline_ports::Group;
 use trunkline_runtime::Shutdown;
 use trunkline_runtime::metrics::{collector, computed_gauge};
+use trunkline_types::BACKUP_STATUS_TOPIC;
 use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
 
+use crate::clocks::Clocks;
+use crate::convert;
 use crate::map::MapGroup;
 use crate::member::Members;
 use crate::routing::ReportRouter;
@@ -49,6 +52,39 @@ pub(crate) fn register_gauges(registry: &mut Registry, members: &Arc<Members>, r
             Duration::from_millis(times.max().unwrap_or(0)).as_secs_f64(),
         )
     }));
+}
+
+/// Adds the gauges that describe the last backup. They are 0 unless a group of this voter has the status topic.
+pub(crate) fn register_backup_gauges(registry: &mut Registry, members: &Arc<Members>, clocks: Arc<Clocks>) {
+    let registry = registry.sub_registry_with_prefix("message_id");
+    for (name, help, label, divisor) in [
+        ("backup_number", "The number of the last backup, or 0 if none is recorded", "number", 1),
+        ("backup_bytes", "The size of the last backup", "bytes", 1),
+        (
+            "backup_age_max_seconds",
+            "The age at which the last backup counts as overdue, or 0 if backups are not monitored",
+            "age-max-ms",
+            1_000,
+        ),
+    ] {
+        let members = members.clone();
+        registry.register(
+            name,
+            help,
+            computed_gauge(move || backup_label(&members, label).unwrap_or(0) / divisor),
+        );
+    }
+    let members = members.clone();
+    let age_ms = move || Some(clocks.agreed_ms().saturating_sub(backup_label(&members, "started-ms")?));
+    let help = "Time since the last successful backup started or, if there is none, since the first attempt";
+    registry.register("backup_age_seconds", help, computed_gauge(move || age_ms().unwrap_or(0) / 1_000));
+}
+
+/// Returns a numeric label of [`BACKUP_STATUS_TOPIC`], limited to the range of a gauge.
+fn backup_label(members: &Members, label: &str) -> Option<u64> {
+    let find = |state: &GroupState| state.topics().find(BACKUP_STATUS_TOPIC).map(convert::topic);
+    let topic = members.iter().find_map(|member| member.read(find))?;
+    topic.options?.labels.get(label)?.parse::<i64>().ok()?.try_into().ok()
 }
 
 fn sum(members: &Members, count: fn(&GroupState) -> usize) -> u64 {

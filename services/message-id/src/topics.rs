@@ -1,5 +1,6 @@
-//! Creates, updates, deletes, finds and lists topics.
+//! Creates, updates, deletes, finds, lists and restores topics.
 
+mod restore;
 mod update;
 
 use std::sync::Arc;
@@ -50,18 +51,36 @@ impl Topics {
     }
 
     /// Creates a topic, or returns the existing one. Its options must match, unless the creation is automatic.
+    ///
+    /// The existing topic's restore may be incomplete. The caller must check this.
     pub(crate) async fn create(
         &self,
         deadline: Instant,
         request: OrderCreateTopicRequest,
     ) -> Result<OrderCreateTopicResponse, TopicError> {
         let member = self.member_for_topic(&request.name)?;
-        let options = request.options.unwrap_or_default();
+        let options = v1::TopicOptions { restore: None, ..request.options.unwrap_or_default() };
         check_options(&options)?;
         let (retention, options) = (retention(&options), options_bytes(&options));
+        let entry = Entry::CreateTopic { name: request.name.clone(), options: options.clone(), retention };
+        let (response, existing) = self.find_or_commit(member, &request.name, &entry, deadline).await?;
+        if !request.automatic && without_restore(existing) != options {
+            return Err(TopicError::ExistsWithOtherOptions(request.name));
+        }
+        Ok(response)
+    }
+
+    /// Returns the topic `name` and its encoded options. If it does not exist, commits `entry` to create it.
+    async fn find_or_commit(
+        &self,
+        member: &Member,
+        name: &str,
+        entry: &Entry,
+        deadline: Instant,
+    ) -> Result<(OrderCreateTopicResponse, Vec<u8>), TopicError> {
         // Returns the result that follows from this voter's state, or `None` if an entry must be committed.
         let without_entry = || {
-            member.read(|state| match state.topics().find(&request.name) {
+            member.read(|state| match state.topics().find(name) {
                 Some(topic) => {
                     let existing =
                         ApplyResult::Topic { id: topic.id, options: topic.options.to_vec(), created: false };
@@ -81,26 +100,16 @@ impl Topics {
         }
         let (index, result) = match known {
             Some(result) => result,
-            None => {
-                let (name, options) = (request.name.clone(), options.clone());
-                member.commit(&Entry::CreateTopic { name, options, retention }, deadline).await?
-            }
+            None => member.commit(entry, deadline).await?,
         };
         // An automatic creation skips `AwaitVisible`, so wait here to let other servers list the topic. The topic exists
         // even if this voter is too far behind.
         let _ = member.wait_applied(index, deadline.min(Instant::now() + APPLY_WAIT)).await;
         match result {
-            ApplyResult::Topic { options: existing_options, created: false, .. }
-                if !request.automatic && existing_options != options =>
-            {
-                Err(TopicError::ExistsWithOtherOptions(request.name))
+            ApplyResult::Topic { id, options, created } => {
+                let topic = Some(topic_message(id, name, &options));
+                Ok((OrderCreateTopicResponse { topic, created, group: member.id().to_u32(), index }, options))
             }
-            ApplyResult::Topic { id, options, created } => Ok(OrderCreateTopicResponse {
-                topic: Some(topic_message(id, &request.name, &options)),
-                created,
-                group: member.id().to_u32(),
-                index,
-            }),
             ApplyResult::TooManyTopics => Err(TopicError::TooManyTopics),
             other => Err(GroupError::UnexpectedResult(format!("{other:?}")).into()),
         }
@@ -125,12 +134,15 @@ impl Topics {
             })
         };
         for _ in 0..UPDATE_ATTEMPTS {
-            if find().is_none() {
+            if find().is_none_or(|(_, _, options)| options.is_restoring()) {
                 member.confirm(deadline).await?;
             }
             let Some((topic, config_index, current)) = find() else {
                 return Err(TopicError::NotFound(request.name));
             };
+            if current.is_restoring() {
+                return Err(TopicError::Restoring(request.name));
+            }
             let merged = update::merge(current, &requested, &request.update_mask)?;
             check_options(&merged)?;
             let (retention, options) = (retention(&merged), options_bytes(&merged));
@@ -193,7 +205,7 @@ impl Topics {
     ) -> Result<OrderFindTopicResponse, TopicError> {
         let id = TopicId(request.topic_id);
         let member = if request.name.is_empty() {
-            self.members.healthy(self.ctx.map().ordering_group(id.bucket()))?
+            self.member_for_id(id)?
         } else {
             self.member_for_topic(&request.name)?
         };
@@ -204,6 +216,7 @@ impl Topics {
             found: existing.is_some(),
             topic: existing.map(topic),
             next_id: existing.map_or(0, |existing| existing.next_id.0),
+            earliest_id: existing.map_or(0, |existing| existing.earliest_id.0),
             ..OrderFindTopicResponse::default()
         };
         let agreed_ms = self.clocks.agreed_ms();
@@ -272,6 +285,21 @@ impl Topics {
         let name = TopicName::new(name).map_err(|invalid| InvalidField::new("topic", invalid.to_string()))?;
         let map = self.ctx.map();
         Ok(self.members.healthy(map.ordering_group(name.bucket(map.buckets)))?)
+    }
+
+    /// Returns the member of the ordering group that owns the topic `id`.
+    fn member_for_id(&self, id: TopicId) -> Result<&Arc<Member>, GroupError> {
+        self.members.healthy(self.ctx.map().ordering_group(id.bucket()))
+    }
+}
+
+/// Removes `restore` from encoded options, so that they compare equal to the options of a request.
+fn without_restore(encoded: Vec<u8>) -> Vec<u8> {
+    match v1::TopicOptions::decode(&encoded[..]) {
+        Ok(options) if options.restore.is_some() => {
+            options_bytes(&v1::TopicOptions { restore: None, ..options })
+        }
+        _ => encoded,
     }
 }
 

@@ -14,7 +14,7 @@ use trunkline_ordering::store::{AppendStage, AppendUpdate, LogNo, LogRollover, P
 use trunkline_ports::{NodeContext, Span};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, ProducerSeq, Sequence, TopicId};
+use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, ProducerId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, producer};
 use trunkline_wire::internal::{
     Accepted, AppendRecord, AppendResponse, AppendResult, Barrier, Duplicate, Everywhere, Ordered, Record,
@@ -181,14 +181,15 @@ impl Coordinator {
         }
         let record = append.record.ok_or(StoreError::Invalid("record", "is missing"))?;
         let run = convert::record_run(&record)?;
-        self.admit(store, run.topic, run.producer_seq)?;
+        // Order events carry no producer for restored records, so the store would never stop tracking their keys.
+        let tracked = run.producer_seq.filter(|key| key.producer != ProducerId::RESTORE);
+        self.admit(store, run.topic, tracked)?;
         let (log, seq) = match append.upload {
             0 => self.append_small(store, &record, run, now),
             upload => self.append_large(store, blobs, &record, run, upload)?,
         };
-        let duplicate = run
-            .producer_seq
-            .is_some_and(|key| store.catalog.producers_mut().record_appended(run.topic, &key));
+        let duplicate =
+            tracked.is_some_and(|key| store.catalog.producers_mut().record_appended(run.topic, &key));
         self.metrics.appended.inc();
         match level {
             None => {

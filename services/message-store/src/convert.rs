@@ -39,6 +39,12 @@ pub(crate) fn options_bytes(options: Option<&TopicOptions>) -> Vec<u8> {
     options.map(TopicOptions::encode_to_vec).unwrap_or_default()
 }
 
+/// Returns the ID with which a topic started. It is 1 unless the topic was restored.
+pub(crate) fn first_id(options: Option<&TopicOptions>) -> Result<MessageId, Malformed> {
+    let first_id = options.map_or(MessageId::FIRST, TopicOptions::first_id);
+    positive(first_id.0, "options.restore.first_id").map(MessageId)
+}
+
 /// Validates a value that starts at 1, such as a sequence, an exclusive end or a count.
 pub(crate) fn positive(value: u64, field: &'static str) -> Result<u64, Malformed> {
     if value > 0 { number(value, field) } else { Err(Malformed(field)) }
@@ -95,7 +101,8 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
         order_event::Kind::TopicCreated(created) => {
             let topic = created.topic.ok_or(Malformed("topic_created.topic"))?;
             let options = options_bytes(topic.options.as_ref());
-            OrderEvent::TopicCreated { topic: TopicId(topic.topic_id), name: topic.name, options }
+            let first_id = first_id(topic.options.as_ref())?;
+            OrderEvent::TopicCreated { topic: TopicId(topic.topic_id), name: topic.name, options, first_id }
         }
         order_event::Kind::TopicDeleted(deleted) => {
             OrderEvent::TopicDeleted { topic: TopicId(deleted.topic_id) }

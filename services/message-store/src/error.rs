@@ -83,6 +83,8 @@ pub(crate) enum StoreError {
     TopicDeleted,
     #[error("message {0} is not readable on this store")]
     MessageNotFound(MessageId),
+    #[error("this store has not indexed message {0} yet; retry, or use another replica")]
+    NotIndexed(MessageId),
     #[error("this store does not have the payload")]
     PayloadNotFound,
     #[error("message {0} has no large payload")]
@@ -163,7 +165,7 @@ impl From<StoreError> for Status {
             E::DiskFull => status::disk_full(message),
             E::Draining => status::unavailable(reason::DRAINING, message),
             E::Diverged(group) => status::diverged(group),
-            E::CopyingIndex => status::unavailable(reason::STALE, message),
+            E::CopyingIndex | E::NotIndexed(_) => status::unavailable(reason::STALE, message),
             E::Behind | E::PayloadStalled | E::Repair(_, RepairError::Deleted | RepairError::Unreachable) => {
                 status::unavailable(reason::UNREACHABLE, message)
             }

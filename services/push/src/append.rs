@@ -41,7 +41,8 @@ impl EncodedRecord {
             producer_seq(&producer_id, producer_sequence).expect("the caller has validated the message");
         let producer_seq =
             producer_seq.map(|key| ProducerSeq { producer: producers.scope(key.producer), ..key });
-        let body = RecordBody { payload, key, attributes, push_time_ms, large, provenance: None };
+        let body =
+            RecordBody { payload, key, attributes, push_time_ms, large, provenance: None, restored: None };
         let body = Bytes::from(body.encode_to_vec());
         Self { checksum: checksum(&body), body, producer_seq }
     }

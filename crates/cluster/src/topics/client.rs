@@ -12,23 +12,27 @@ use trunkline_types::limits::{DEADLINE_DEFAULT, PAGE_SIZE_MAX};
 use trunkline_types::{GroupId, ProducerId, TopicId, TopicName};
 use trunkline_wire::Status;
 use trunkline_wire::internal::order_service::{
-    CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, LIST_TOPICS, UPDATE_TOPIC,
+    BEGIN_RESTORE, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, LIST_PRODUCERS, LIST_TOPICS,
+    RESTORE_PRODUCERS, UPDATE_TOPIC,
 };
 use trunkline_wire::internal::{
-    OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse,
-    OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderUpdateTopicRequest, OrderUpdateTopicResponse, TopicDescription, TopicQuery,
+    OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest,
+    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
+    OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
+    OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse, TopicDescription,
+    TopicQuery,
 };
 use trunkline_wire::status::{self, reason};
-use trunkline_wire::v1::{AckLevel, TopicOptions};
+use trunkline_wire::v1::{AckLevel, SavedProducer, Topic, TopicOptions};
 
 use super::describe;
 use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits, differs};
 use crate::metadata::{ChangeLog, Watcher};
 use crate::peers::{PeerSelector, local};
 
-/// Returns `options` as the voters store them, so that equivalent options compare equal.
+/// Returns `options` as the voters store them and without `restore`, so that equivalent options compare equal.
 fn canonical(mut options: TopicOptions) -> TopicOptions {
+    options.restore = None;
     if options.default_ack_level() == AckLevel::Unspecified {
         options.set_default_ack_level(AckLevel::Local);
     }
@@ -241,6 +245,7 @@ impl TopicClient {
     /// # Errors
     /// - `ALREADY_EXISTS` if the topic exists with other options.
     /// - `RESOURCE_EXHAUSTED` with reason `QUOTA_EXCEEDED` if a prefix quota does not allow the new topic.
+    /// - `UNAVAILABLE` with reason `TOPIC_RESTORING` if the topic exists and its restore is incomplete.
     pub async fn create(
         &self,
         name: &TopicName,
@@ -251,11 +256,16 @@ impl TopicClient {
         let request =
             OrderCreateTopicRequest { envelope, name: name.as_str().to_owned(), options, automatic };
         let limits = TopicLimits::new(&self.ctx().map().policy, name);
-        if limits.limits_retention() || !limits.counts.is_empty() {
-            return Box::pin(self.create_within(&limits, name, request, deadline)).await;
+        let response = if limits.limits_retention() || !limits.counts.is_empty() {
+            Box::pin(self.create_within(&limits, name, request, deadline)).await?
+        } else {
+            let response = self.peers.call_voters(self.group(name), CREATE_TOPIC, &request, deadline).await?;
+            self.last_written.record(response.group, response.index);
+            response
+        };
+        if response.topic.as_ref().is_some_and(Topic::is_restoring) {
+            return Err(status::topic_restoring(name.as_str()));
         }
-        let response = self.peers.call_voters(self.group(name), CREATE_TOPIC, &request, deadline).await?;
-        self.last_written.record(response.group, response.index);
         Ok(response)
     }
 
@@ -399,6 +409,68 @@ impl TopicClient {
         let response = self.peers.call_voters(self.group(name), DELETE_TOPIC, &request, deadline).await?;
         self.last_written.record(response.group, response.index);
         Ok(response)
+    }
+
+    /// Creates a topic that stays hidden until [`Self::finish_restore`], or returns the one that an earlier call with
+    /// the same `options.restore` has created. Prefix quotas do not apply.
+    ///
+    /// # Errors
+    /// `ALREADY_EXISTS` if another topic has the name, or `INVALID_ARGUMENT`.
+    pub async fn begin_restore(
+        &self,
+        name: &TopicName,
+        options: TopicOptions,
+        deadline: Instant,
+    ) -> Result<OrderCreateTopicResponse, Status> {
+        let (envelope, options) = (Some(self.ctx().envelope()), Some(options));
+        let request = OrderBeginRestoreRequest { envelope, name: name.as_str().to_owned(), options };
+        let response = self.peers.call_voters(self.group(name), BEGIN_RESTORE, &request, deadline).await?;
+        self.last_written.record(response.group, response.index);
+        Ok(response)
+    }
+
+    /// Adds sequence numbers to the deduplication state of a topic that is being restored.
+    ///
+    /// # Errors
+    /// `NOT_FOUND`, `INVALID_ARGUMENT`, or `FAILED_PRECONDITION` if the topic is not being restored.
+    pub async fn restore_producers(
+        &self,
+        topic: TopicId,
+        producers: Vec<SavedProducer>,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let envelope = Some(self.ctx().envelope());
+        let request = OrderRestoreProducersRequest { envelope, topic_id: topic.0, producers };
+        self.peers.call_voters(self.group_of_id(topic), RESTORE_PRODUCERS, &request, deadline).await.map(drop)
+    }
+
+    /// Completes a restore, and waits until the servers of this datacenter see that. Returns the topic.
+    ///
+    /// # Errors
+    /// `NOT_FOUND`, or `FAILED_PRECONDITION` if messages are missing or the topic does not come from a restore.
+    pub async fn finish_restore(&self, topic: TopicId, deadline: Instant) -> Result<Topic, Status> {
+        let group = self.group_of_id(topic);
+        let request = OrderFinishRestoreRequest { envelope: Some(self.ctx().envelope()), topic_id: topic.0 };
+        let response = self.peers.call_voters(group, FINISH_RESTORE, &request, deadline).await?;
+        self.last_written.record(response.group, response.index);
+        self.changes.await_visible(group, response.index, deadline).await?;
+        response.topic.ok_or_else(|| Status::internal("malformed message: topic"))
+    }
+
+    /// Returns a page of a topic's deduplication state, with a linearizable read. `after_number` is the `last_number`
+    /// of the previous page, or 0.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if the topic does not exist.
+    pub async fn list_producers(
+        &self,
+        topic: TopicId,
+        after_number: u32,
+        deadline: Instant,
+    ) -> Result<OrderListProducersResponse, Status> {
+        let envelope = Some(self.ctx().envelope());
+        let request = OrderListProducersRequest { envelope, topic_id: topic.0, after_number };
+        self.peers.call_voters(self.group_of_id(topic), LIST_PRODUCERS, &request, deadline).await
     }
 
     /// Waits until every push or pop server of this datacenter sees the change to the topic `name` that was

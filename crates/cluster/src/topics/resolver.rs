@@ -155,6 +155,9 @@ struct State {
 ///
 /// The quorum is needed only for a topic that this datacenter does not know. If that last step fails, methods that
 /// return a [`Status`] fail with the voter's error, or with `UNAVAILABLE` if no voter can serve the request.
+///
+/// A topic whose restore is incomplete is never cached or returned. Its lookup fails with `UNAVAILABLE` and reason
+/// `TOPIC_RESTORING`. A restore completes only once, so a stale node can only hide a topic for longer.
 #[derive(Debug)]
 pub struct TopicResolver {
     client: TopicClient,
@@ -333,7 +336,9 @@ impl TopicResolver {
     /// Caches a topic that the caller has obtained in another way, for example by creating it. `index` is the Raft
     /// index of its ordering group at which `topic` was read.
     pub fn remember(&self, name: &TopicName, topic: &Topic, index: u64) {
-        self.insert(name, CachedTopic::new(topic, index));
+        if !topic.is_restoring() {
+            self.insert(name, CachedTopic::new(topic, index));
+        }
     }
 
     /// Removes a name from the cache, so that it is looked up again.
@@ -476,6 +481,10 @@ impl TopicResolver {
             self.evict(name);
             return Ok(None);
         };
+        if topic.is_restoring() {
+            self.evict(name);
+            return Err(status::topic_restoring(name.as_str()));
+        }
         Ok(Some(self.insert(name, CachedTopic::new(&topic, response.index))))
     }
 
@@ -530,7 +539,9 @@ impl TopicResolver {
 
     async fn find_at_voter(&self, name: &TopicName, until: Instant) -> Option<CachedTopic> {
         let response = self.client.find(name, Reach::Datacenter, until).await.ok()?;
-        let topic = response.topic.filter(|_| response.index >= self.client.floor(name))?;
+        let topic = response
+            .topic
+            .filter(|topic| !topic.is_restoring() && response.index >= self.client.floor(name))?;
         Some(CachedTopic::new(&topic, response.index))
     }
 
@@ -540,7 +551,8 @@ impl TopicResolver {
         let request = StoreFindTopicRequest { name: name.as_str().to_owned(), ..Default::default() };
         let response = self.query_replicas(bucket, request, until).await?;
         let options = TopicOptions::decode(response.options).unwrap_or_default();
-        Some(CachedTopic { topic: TopicInfo::new(TopicId(response.topic_id), &options), index })
+        let topic = TopicInfo::new(TopicId(response.topic_id), &options);
+        (!options.is_restoring()).then_some(CachedTopic { topic, index })
     }
 
     /// Returns the first response of a replica in this datacenter that has the topic.

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use trunkline_types::{MessageId, NodeId, Sequence, TopicId};
+use trunkline_types::{MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::assignment::{self, Assignment};
 use super::commit_time::EntryTime;
@@ -79,6 +79,25 @@ pub enum Entry {
         /// The lowest map version under which assignments are still accepted.
         map_version: u64,
     },
+    /// Creates a topic for a restore, unless one with that name exists. The topic keeps its messages forever until
+    /// [`Entry::ConfigureTopic`] sets its retention.
+    RestoreTopic {
+        /// The topic's name.
+        name: String,
+        /// The encoded topic options.
+        options: Vec<u8>,
+        /// The ID of the topic's first message. Lower IDs count as expired.
+        first_id: MessageId,
+        /// The lowest counter that the topic's ID may have. The counters that this skips count as deleted topics.
+        counter_min: u64,
+    },
+    /// Adds producer sequence numbers to a topic's deduplication state.
+    RestoreProducers {
+        /// The topic of the producers.
+        topic: TopicId,
+        /// Each producer with its ranges of sequence numbers, as pairs of a start and an exclusive end.
+        producers: Vec<(ProducerId, Vec<(u64, u64)>)>,
+    },
 }
 
 /// A Raft entry that removes expired messages from topics. It also lets stores delete the records that got no
@@ -142,7 +161,7 @@ impl Entry {
 /// The result of applying an entry, which is returned to its proposer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyResult {
-    /// The result of `CreateTopic`: the topic that now has the requested name.
+    /// The result of `CreateTopic` and `RestoreTopic`: the topic that now has the requested name.
     Topic {
         /// The topic's ID.
         id: TopicId,
@@ -162,8 +181,8 @@ pub enum ApplyResult {
         /// The number of records that were sequenced, whether they got an ID or were discarded.
         records: u64,
     },
-    /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim` and `Fence`: the number of
-    /// changes that took effect.
+    /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim`, `Fence` and `RestoreProducers`: the
+    /// number of changes that took effect.
     Changed(u64),
     /// The result of `ConfigureTopic`.
     Configured {
@@ -174,7 +193,7 @@ pub enum ApplyResult {
         /// Whether the compare-and-swap succeeded. If not, another update came first.
         accepted: bool,
     },
-    /// `ConfigureTopic` failed because the topic does not exist.
+    /// `ConfigureTopic` or `RestoreProducers` failed because the topic does not exist.
     TopicNotFound,
 }
 

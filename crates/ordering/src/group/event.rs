@@ -105,13 +105,14 @@ pub enum OrderEvent {
 }
 
 /// The result of ordering consecutive records of one origin log and one topic. Either they got consecutive message
-/// IDs, or all were discarded (as duplicates, or because the topic is deleted).
+/// IDs, or all were discarded (as duplicates, because the topic is deleted, or as restored records out of turn).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedRun {
     /// The topic of the records.
     pub topic: TopicId,
     /// The first record's message ID, or [`Self::DISCARDED`]. Discarded records with a producer
-    /// are duplicates. Those without one belong to a deleted topic.
+    /// are duplicates. Those without one belong to a deleted topic, or are restored records that did not have the
+    /// topic's next ID.
     pub first_id: MessageId,
     /// The number of records.
     pub count: u64,
@@ -120,8 +121,7 @@ pub struct OrderedRun {
 }
 
 impl OrderedRun {
-    /// The value of `first_id` for records that got no message IDs, because they are duplicates or their topic is
-    /// deleted.
+    /// The value of `first_id` for records that got no message IDs.
     pub const DISCARDED: MessageId = MessageId(0);
 
     /// Returns `true` if the records got no message IDs.

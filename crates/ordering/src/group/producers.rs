@@ -127,17 +127,7 @@ impl ProducerTable {
         pieces_max: usize,
         now: LastPush,
     ) -> Vec<(u64, bool)> {
-        let table = self.topics.entry(topic).or_default();
-        if table.last_number == u32::MAX && !table.numbers.contains_key(&first.producer) {
-            return Vec::new();
-        }
-        let number = *table.numbers.entry(first.producer).or_insert_with(|| {
-            table.last_number += 1;
-            table.last_number
-        });
-        let new = || Producer { id: first.producer, sequences: IntervalSet::new(), last: now };
-        let state = table.by_number.entry(number).or_insert_with(new);
-        state.last = now;
+        let Some(state) = self.touch(topic, first.producer, now) else { return Vec::new() };
         let mut pieces = pieces(&state.sequences, first.sequence..first.sequence + count);
         pieces.truncate(pieces_max);
         let mut at = first.sequence;
@@ -148,6 +138,37 @@ impl ProducerTable {
             at += count;
         }
         pieces
+    }
+
+    /// Adds restored producer sequence numbers, given as a start and an exclusive end. Ignores an invalid range.
+    /// Returns `true` if any number is new.
+    pub(super) fn merge(
+        &mut self,
+        topic: TopicId,
+        producer: ProducerId,
+        (from, to): (u64, u64),
+        now: LastPush,
+    ) -> bool {
+        from < to
+            && is_valid_range(ProducerSeq { producer, sequence: from }, to - from)
+            && self.touch(topic, producer, now).is_some_and(|state| state.sequences.insert(from..to) > 0)
+    }
+
+    /// Returns a producer's state with its last push set to `now`. Adds the producer if it is new, or returns `None`
+    /// if the topic has run out of producer numbers.
+    fn touch(&mut self, topic: TopicId, id: ProducerId, now: LastPush) -> Option<&mut Producer> {
+        let table = self.topics.entry(topic).or_default();
+        if table.last_number == u32::MAX && !table.numbers.contains_key(&id) {
+            return None;
+        }
+        let number = *table.numbers.entry(id).or_insert_with(|| {
+            table.last_number += 1;
+            table.last_number
+        });
+        let new = || Producer { id, sequences: IntervalSet::new(), last: now };
+        let state = table.by_number.entry(number).or_insert_with(new);
+        state.last = now;
+        Some(state)
     }
 
     /// Removes a producer and returns its ID, if it has expired and its last push was at `index`.

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use trunkline_types::limits::{ENTRY_EVENT_RUNS_MAX, PEER_NUMBER_MAX};
-use trunkline_types::{Bucket, EXPANSION_FENCE, MessageId, NodeId, ProducerSeq, TopicId, TopicName, hash64};
+use trunkline_types::{
+    Bucket, EXPANSION_FENCE, MessageId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName, hash64,
+};
 
 use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
 use super::commit_time::EntryTime;
@@ -18,7 +20,7 @@ use super::producers::{LastPush, ProducerTable, is_valid_range};
 use super::retention::Retention;
 use super::run::Run;
 use super::snapshot::{InvalidSnapshot, Snapshot};
-use super::topics::{Topic, TopicStatus, TopicTable};
+use super::topics::{Topic, TopicStart, TopicStatus, TopicTable};
 
 /// The state of an ordering group that Raft replicates: its topics, origin logs, deduplication state and recent order
 /// events.
@@ -194,7 +196,7 @@ impl GroupState {
         let mut events = Vec::new();
         let result = match entry {
             Entry::CreateTopic { name, options, retention } => {
-                self.create_topic(index, name, options, *retention, &mut events)
+                self.create_topic(index, name, options, *retention, TopicStart::default(), &mut events)
             }
             Entry::DeleteTopic { topic } => {
                 let deleted = self.topics.delete(*topic);
@@ -226,6 +228,11 @@ impl GroupState {
             }
             Entry::Trim(trim) => self.trim(trim, &mut events),
             Entry::Fence { store, map_version } => self.apply_fence(index, *store, *map_version, &mut events),
+            Entry::RestoreTopic { name, options, first_id, counter_min } => {
+                let start = TopicStart { first_id: *first_id, counter_min: *counter_min };
+                self.create_topic(index, name, options, Retention::default(), start, &mut events)
+            }
+            Entry::RestoreProducers { topic, producers } => self.restore_producers(index, *topic, producers),
         };
         self.history.push(index, self.time.commit_ms, events);
         result
@@ -243,6 +250,7 @@ impl GroupState {
         name: &str,
         options: &[u8],
         retention: Retention,
+        start: TopicStart,
         events: &mut Vec<OrderEvent>,
     ) -> ApplyResult {
         let Ok(valid) = TopicName::new(name) else { return ApplyResult::InvalidTopicName };
@@ -253,7 +261,7 @@ impl GroupState {
         if let Some(topic) = self.topics.find(name) {
             return ApplyResult::Topic { id: topic.id, options: topic.options.to_vec(), created: false };
         }
-        let Ok(Topic { id, .. }) = self.topics.create(index, bucket, name, options, retention) else {
+        let Ok(Topic { id, .. }) = self.topics.create(index, bucket, name, options, retention, start) else {
             return ApplyResult::TooManyTopics;
         };
         let id = *id;
@@ -365,6 +373,9 @@ impl GroupState {
                         .expect("the topic is live");
                     sequenced.push(run.topic, first_id, run.count, None)
                 }
+                (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::RESTORE, sequence })) => {
+                    self.sequence_restored_run(run, sequence, MessageId(next_id), &mut sequenced)
+                }
                 (TopicStatus::Live, Some(producer_seq)) => {
                     self.sequence_producer_run(run, producer_seq, now, &mut sequenced)
                 }
@@ -422,6 +433,51 @@ impl GroupState {
             done += count;
         }
         done
+    }
+
+    /// Sequences restored records, whose original IDs start at `original`. Returns the number of records processed.
+    ///
+    /// **Invariant**: a restored record gets its original ID or none. It is discarded unless that ID is the topic's
+    /// next one.
+    fn sequence_restored_run(
+        &mut self,
+        run: Run,
+        original: u64,
+        next_id: MessageId,
+        sequenced: &mut SequencedRuns,
+    ) -> u64 {
+        let discarded = next_id.0.checked_sub(original).map_or(run.count, |repeated| repeated.min(run.count));
+        if discarded > 0 {
+            sequenced.push(run.topic, OrderedRun::DISCARDED, discarded, None);
+        }
+        if discarded == run.count || sequenced.remaining() == 0 {
+            return discarded;
+        }
+        let count = run.count - discarded;
+        let first_id =
+            self.topics.assign_ids(run.topic, count, self.time.retention_ms).expect("the topic is live");
+        assert_eq!(first_id.0, original + discarded, "a restored record must get its original ID");
+        discarded + sequenced.push(run.topic, first_id, count, None)
+    }
+
+    /// Adds restored producer sequence numbers. Stores need no event, because only the group decides on duplicates.
+    fn restore_producers(
+        &mut self,
+        index: u64,
+        topic: TopicId,
+        producers: &[(ProducerId, Vec<(u64, u64)>)],
+    ) -> ApplyResult {
+        if self.topics.get(topic).is_none() {
+            return ApplyResult::TopicNotFound;
+        }
+        let now = LastPush { index, retention_ms: self.time.retention_ms };
+        let mut changed = 0;
+        for (producer, ranges) in producers {
+            for &range in ranges {
+                changed += u64::from(self.producers.merge(topic, *producer, range, now));
+            }
+        }
+        ApplyResult::Changed(changed)
     }
 
     /// Replaces a topic's options if its `config_index` is still the expected one.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use trunkline_types::limits::TOPICS_PER_GROUP_MAX;
+use trunkline_types::limits::{PEER_NUMBER_MAX, TOPICS_PER_GROUP_MAX};
 use trunkline_types::{Bucket, MessageId, TopicId};
 
 use super::entry::TrimPart;
@@ -106,6 +106,19 @@ pub enum TopicStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TooManyTopics;
 
+/// The first message ID of a new topic, and the lowest counter for its topic ID. Only a restore changes the default.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TopicStart {
+    pub(super) first_id: MessageId,
+    pub(super) counter_min: u64,
+}
+
+impl Default for TopicStart {
+    fn default() -> Self {
+        Self { first_id: MessageId::FIRST, counter_min: 1 }
+    }
+}
+
 impl TopicTable {
     /// Returns the counter of the most recently created topic, or 0 if none was ever created.
     pub(super) fn counter(&self) -> u64 {
@@ -178,11 +191,14 @@ impl TopicTable {
         name: &str,
         options: &[u8],
         retention: Retention,
+        start: TopicStart,
     ) -> Result<&Topic, TooManyTopics> {
-        if self.by_id.len() >= TOPICS_PER_GROUP_MAX || self.counter >= TopicId(u64::MAX).counter() {
+        let counter = self.counter.saturating_add(1).max(start.counter_min);
+        if self.by_id.len() >= TOPICS_PER_GROUP_MAX || counter > TopicId(u64::MAX).counter() {
             return Err(TooManyTopics);
         }
-        self.counter += 1;
+        self.counter = counter;
+        let first_id = start.first_id.clamp(MessageId::FIRST, MessageId(PEER_NUMBER_MAX));
         let id = TopicId::new(self.counter, bucket);
         let name: Arc<str> = name.into();
         self.by_name.insert(name.clone(), id);
@@ -190,10 +206,10 @@ impl TopicTable {
             id,
             name,
             options: options.into(),
-            next_id: MessageId::FIRST,
+            next_id: first_id,
             retention,
             config_index: index,
-            earliest_id: MessageId::FIRST,
+            earliest_id: first_id,
             last_assigned_ms: 0,
             ages: AgeIndex::default(),
         };
@@ -269,7 +285,7 @@ mod tests {
     fn list_filters_by_prefix_and_cursor() {
         let mut topics = TopicTable::default();
         for name in ["b", "a.2", "Z", "a.1", "a"] {
-            topics.create(1, Bucket(1), name, &[], Retention::default()).unwrap();
+            topics.create(1, Bucket(1), name, &[], Retention::default(), TopicStart::default()).unwrap();
         }
         assert_eq!(names(&topics, "", ""), ["Z", "a", "a.1", "a.2", "b"]);
         assert_eq!(names(&topics, "a.", ""), ["a.1", "a.2"]);
@@ -281,13 +297,15 @@ mod tests {
     #[test]
     fn status_follows_the_topic_counter() {
         let mut topics = TopicTable::default();
-        let id = topics.create(1, Bucket(1), "a", &[], Retention::default()).unwrap().id;
+        let id =
+            topics.create(1, Bucket(1), "a", &[], Retention::default(), TopicStart::default()).unwrap().id;
         assert_eq!(topics.status(id), TopicStatus::Live);
         assert_eq!(topics.status(TopicId::new(2, Bucket(1))), TopicStatus::Unknown);
         assert!(topics.delete(id) && !topics.delete(id));
         assert_eq!(topics.status(id), TopicStatus::Deleted);
         assert!(topics.was_deleted(id) && !topics.was_deleted(TopicId::new(2, Bucket(1))));
-        let again = topics.create(1, Bucket(1), "a", &[], Retention::default()).unwrap().id;
+        let again =
+            topics.create(1, Bucket(1), "a", &[], Retention::default(), TopicStart::default()).unwrap().id;
         assert_ne!(again, id, "a recreated topic gets a new ID");
         let (forged, none) = (TopicId::new(again.counter(), Bucket(9)), TopicId::new(0, Bucket(1)));
         for id in [again, forged, none] {

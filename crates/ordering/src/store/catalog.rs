@@ -215,9 +215,9 @@ impl Catalog {
         changes: &mut Vec<StagedChange>,
     ) -> Result<(), InconsistentEvent> {
         match event {
-            OrderEvent::TopicCreated { topic, name, options } => {
+            OrderEvent::TopicCreated { topic, name, options, first_id } => {
                 if self.is_replica_of(topic.bucket()) {
-                    self.topics.stage_created(topic, name, options, rows);
+                    self.topics.stage_created(topic, name, options, first_id, rows);
                 }
             }
             OrderEvent::TopicDeleted { topic } => {
@@ -298,10 +298,13 @@ impl Catalog {
 
     fn stage_producer(&mut self, run: &OrderedRun, rows: &mut Vec<RowWrite>) {
         let Some(first) = run.producer_seq else { return };
-        self.producers.record_sequenced(run.topic, first, run.count);
+        let (topic, producer) = (run.topic, first.producer);
+        let is_new = self.producers.record_sequenced(topic, first, run.count);
         if !run.is_duplicate() {
-            let (topic, producer) = (run.topic, first.producer);
             rows.push(RowWrite::Sequences { topic, first, first_id: run.first_id, count: run.count });
+        }
+        // A store learns the sequence numbers of restored messages only from their duplicates.
+        if is_new || !run.is_duplicate() {
             rows.push(RowWrite::Producer { topic, producer });
         }
     }

@@ -27,6 +27,8 @@ pub struct CopiedTopic {
     pub name: String,
     /// The encoded topic options.
     pub options: Vec<u8>,
+    /// The ID of the topic's first message. It is 1 unless the topic is restored.
+    pub first_id: MessageId,
     /// The event index at which the topic was deleted, or 0 if it exists.
     pub deleted_at: u64,
     /// The topic's next message ID.

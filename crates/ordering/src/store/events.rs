@@ -17,6 +17,8 @@ pub enum OrderEvent {
         name: String,
         /// The encoded topic options.
         options: Vec<u8>,
+        /// The ID of the topic's first message. It is 1 unless the topic is restored.
+        first_id: MessageId,
     },
     /// A topic was deleted.
     TopicDeleted {

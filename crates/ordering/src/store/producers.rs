@@ -108,12 +108,12 @@ impl ProducerTracker {
     }
 
     /// Notes that the group has ordered `count` producer sequence numbers, starting at `first`, as new messages
-    /// or as duplicates.
-    pub(super) fn record_sequenced(&mut self, topic: TopicId, first: ProducerSeq, count: u64) {
+    /// or as duplicates. Returns `true` if any of them was not known to be sequenced.
+    pub(super) fn record_sequenced(&mut self, topic: TopicId, first: ProducerSeq, count: u64) -> bool {
         let state = self.get_or_insert(topic, first.producer);
         let range = first.sequence..first.sequence + count;
         state.appended.remove(range.clone());
-        state.sequenced.insert(range);
+        state.sequenced.insert(range) > 0
     }
 
     /// Returns the producer sequence numbers of `producer` that have message IDs in `topic`, or `None` if the

@@ -134,5 +134,10 @@ fn opened(number: u32, log: LogId) -> OrderEvent {
 }
 
 fn created(counter: u64) -> OrderEvent {
-    OrderEvent::TopicCreated { topic: topic(counter), name: format!("t{counter}"), options: vec![9] }
+    OrderEvent::TopicCreated {
+        topic: topic(counter),
+        first_id: MessageId::FIRST,
+        name: format!("t{counter}"),
+        options: vec![9],
+    }
 }

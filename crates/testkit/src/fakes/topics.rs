@@ -12,7 +12,7 @@ use trunkline_ports::{NodeContext, Router};
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName, checksum};
 use trunkline_wire::internal::{
-    ChunkedPayload, DescribeTopicsResponse, MetadataChange, OrderCreateTopicRequest,
+    ChunkedPayload, CommitTimeRow, DescribeTopicsResponse, MetadataChange, OrderCreateTopicRequest,
     OrderCreateTopicResponse, OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse,
     OrderListTopicsRequest, OrderListTopicsResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse,
     Range, ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest, StoreFindTimeResponse,
@@ -243,6 +243,7 @@ impl FakeTopics {
             .find(|&(name, id)| *name == request.name || id.0 == request.topic_id)
             .map(|(name, &id)| (name.clone(), id));
         let next_id = found.as_ref().map_or(0, |&(_, id)| self.next_id(id));
+        let earliest_id = found.as_ref().map_or(0, |(_, id)| self.state().messages[id].earliest.max(1));
         let topic = found.map(|(name, id)| self.describe(&name, id));
         let mut state = self.state();
         state.lookups += u64::from(!request.name.is_empty());
@@ -254,6 +255,7 @@ impl FakeTopics {
             found: topic.is_some(),
             topic,
             next_id,
+            earliest_id,
             deleted: request.topic_id > 0 && state.ids.values().all(|id| id.0 != request.topic_id),
             index: *self.index.borrow(),
             commit_time_ms: state.commit_time_ms,
@@ -384,11 +386,15 @@ impl FakeTopics {
         let messages = state.messages.get(&TopicId(request.topic_id));
         let times = messages.map_or(&[][..], |messages| &messages.commit_times_ms);
         let commit_time_ms = (request.id > 0).then(|| times.get(index_of(request.id))).flatten();
+        let rows = (1..).zip(times).filter(|(id, _)| (request.id..=request.rows_until).contains(id));
         StoreFindTimeResponse {
             unknown_topic: messages.is_none(),
             topic_deleted: messages.is_some_and(|messages| messages.is_deleted),
             first_id: 1 + times.partition_point(|&at_ms| at_ms < request.at_ms) as u64,
             commit_time_ms: commit_time_ms.copied().unwrap_or(0),
+            rows: rows
+                .map(|(first_id, &commit_time_ms)| CommitTimeRow { first_id, commit_time_ms })
+                .collect(),
         }
     }
 

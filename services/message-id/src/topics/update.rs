@@ -4,7 +4,8 @@ use trunkline_wire::v1::TopicOptions;
 
 use crate::error::InvalidField;
 
-/// Returns `current` with the fields in `mask` taken from `requested`. An empty mask replaces all fields.
+/// Returns `current` with the fields in `mask` taken from `requested`. An empty mask replaces all fields except
+/// `restore`, which only the server sets.
 ///
 /// # Errors
 /// Fails if `mask` has a name that is not a topic option.
@@ -14,7 +15,7 @@ pub(super) fn merge(
     mask: &[String],
 ) -> Result<TopicOptions, InvalidField> {
     if mask.is_empty() {
-        return Ok(requested.clone());
+        return Ok(TopicOptions { restore: current.restore, ..requested.clone() });
     }
     let mut merged = current;
     for name in mask {

@@ -11,6 +11,7 @@ mod groups;
 mod policy;
 mod producers;
 mod replace;
+mod restore;
 mod sessions;
 mod store;
 mod topics;

@@ -284,8 +284,10 @@ impl CopyValidator {
         let (id, next) = (TopicId(topic.topic_id), convert::positive(copied.next_id, "topics.next_id")?);
         let earliest = convert::positive(copied.earliest.max(1), "topics.earliest")?;
         let deleted_at = number(copied.deleted_at, "topics.deleted_at")?;
+        let first_id = convert::first_id(topic.options.as_ref())?;
         let ids = IdCounts {
-            known: self.next_id(id).0 - 1,
+            // The IDs below the first one of a restored topic never had records.
+            known: self.next_id(id).max(first_id).0 - 1,
             received: 0,
             total: next - 1,
             trimmed: earliest - 1,
@@ -300,6 +302,7 @@ impl CopyValidator {
             topic: id,
             name: topic.name,
             options,
+            first_id,
             deleted_at,
             next: MessageId(next),
             trimmed: MessageId(earliest),

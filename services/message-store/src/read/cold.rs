@@ -152,8 +152,9 @@ pub(crate) async fn resolve(
         if let Some(key) = run.producer_seq.filter(|_| run.is_duplicate()) {
             let mut original = find_original(storage, run.topic, key).await?;
             let mut has_id = original.is_some();
-            if !has_id && earliest.is_some_and(|earliest| earliest > MessageId::FIRST) {
-                // If the key had an ID and has no row even after all writes, the row was trimmed with its message.
+            if !has_id && earliest.is_some() {
+                // If the key had an ID and has no row even after all writes, the row was trimmed with its message, or
+                // the message was restored. Both are reported as expired, because the ID is unknown.
                 has_id =
                     handle.request(|reply| ReadInput::IsSequenced { topic: run.topic, key, reply }).await?;
                 original = find_original(storage, run.topic, key).await?;

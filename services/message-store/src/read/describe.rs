@@ -5,9 +5,10 @@ use trunkline_types::limits::TOPIC_QUERIES_MAX;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{DescribeTopicsResponse, TopicDescription, TopicQuery};
 
-use crate::disk::rows;
 use crate::error::{StoreError, WorkerStopped};
-use crate::read::input::DescribeInput;
+use crate::read::input::{DescribeInput, DescribedTopic};
+use crate::read::lookup::last_restored;
+use crate::read::times::CommitTimes;
 use crate::retention::sizes::TopicSizes;
 use crate::rpc_context::RpcContext;
 use crate::state::StoreState;
@@ -20,22 +21,22 @@ pub(crate) async fn serve(
     if queries.len() > TOPIC_QUERIES_MAX {
         return Err(StoreError::Invalid("queries", "must have at most 256 entries"));
     }
-    let (mut topics, on_disk) =
+    let (mut described, on_disk) =
         rpc.handle.request(|reply| DescribeInput { queries: queries.to_vec(), reply }).await?;
     if let Some(on_disk) = on_disk {
         on_disk.await.map_err(|_| WorkerStopped)?;
     }
-    for (query, found) in queries.iter().zip(&mut topics) {
+    for (query, DescribedTopic { description: found, last_restored }) in queries.iter().zip(&mut described) {
         let topic = TopicId(query.topic_id);
         if rpc.diverged.check(topic.bucket()).is_err() {
             *found = unavailable();
         } else if lacks_time(query, found) {
             let _permit = rpc.acquire_disk_permit().await?;
-            let row = rows::commit_time(&*rpc.storage, topic, MessageId(query.message_id)).await?;
-            found.commit_time_ms = row.map_or(0, |(_, ms)| ms);
+            let times = CommitTimes::new(&*rpc.storage, topic, *last_restored);
+            found.commit_time_ms = times.time_of(MessageId(query.message_id)).await?;
         }
     }
-    Ok(DescribeTopicsResponse { topics })
+    Ok(DescribeTopicsResponse { topics: described.into_iter().map(|topic| topic.description).collect() })
 }
 
 /// Describes the topics from the worker's memory. `is_copying` returns whether the index of an ordering group is being
@@ -46,7 +47,7 @@ pub(crate) fn on_input(
     is_copying: impl Fn(u16) -> bool,
     DescribeInput { queries, reply }: DescribeInput,
 ) {
-    let describe = |query: &TopicQuery| {
+    let mut describe = |store: &mut StoreState, query: &TopicQuery| {
         let id = TopicId(query.topic_id);
         if is_copying(store.catalog.groups().group_of(id.bucket())) {
             return unavailable();
@@ -64,13 +65,24 @@ pub(crate) fn on_input(
         };
         TopicDescription { stats: sizes.stats(store, id), ..found }
     };
-    let topics: Vec<TopicDescription> = queries.iter().map(describe).collect();
+    let mut topics = Vec::with_capacity(queries.len());
+    for query in &queries {
+        let mut description = describe(store, query);
+        let topic = store.catalog.topic(TopicId(query.topic_id)).filter(|_| query.message_id > 0);
+        let last_restored = topic.map_or(MessageId(0), last_restored);
+        if MessageId(query.message_id) <= last_restored {
+            // The time in memory is that of the restore.
+            description.commit_time_ms = 0;
+        }
+        topics.push(DescribedTopic { description, last_restored });
+    }
     // If a message's row is not on disk yet, a lookup finds an earlier row, whose time can be days older.
-    let on_disk = queries.iter().zip(&topics).any(|(query, found)| lacks_time(query, found)).then(|| {
-        let (waiter, on_disk) = oneshot::channel();
-        store.batcher.notify_when_durable(waiter);
-        on_disk
-    });
+    let on_disk =
+        queries.iter().zip(&topics).any(|(query, found)| lacks_time(query, &found.description)).then(|| {
+            let (waiter, on_disk) = oneshot::channel();
+            store.batcher.notify_when_durable(waiter);
+            on_disk
+        });
     // The caller may be gone.
     let _ = reply.send((topics, on_disk));
 }

@@ -45,7 +45,15 @@ pub(crate) struct DescribeInput {
     pub(crate) queries: Vec<TopicQuery>,
     /// Receives one description per query. If commit times must be read from disk, it also receives a channel that
     /// resolves when their rows are durable.
-    pub(crate) reply: oneshot::Sender<(Vec<TopicDescription>, Option<oneshot::Receiver<()>>)>,
+    pub(crate) reply: oneshot::Sender<(Vec<DescribedTopic>, Option<oneshot::Receiver<()>>)>,
+}
+
+/// The worker's result for one query of a [`DescribeInput`].
+#[derive(Debug)]
+pub(crate) struct DescribedTopic {
+    pub(crate) description: TopicDescription,
+    /// The last restored ID, or 0 if the topic was not restored or the query needs no commit time.
+    pub(crate) last_restored: MessageId,
 }
 
 /// The result of looking up a read in the worker's memory.
@@ -100,6 +108,8 @@ pub(crate) struct TopicTimes {
     pub(crate) earliest: MessageId,
     /// The next ID, according to the order events applied so far.
     pub(crate) next: MessageId,
+    /// The last restored ID, or 0 if the topic was not restored.
+    pub(crate) last_restored: MessageId,
     /// The commit time of the requested ID, if it is recent enough to be in memory.
     pub(crate) commit_time_ms: Option<u64>,
     /// Resolves when the rows of all IDs below `next` are on disk.

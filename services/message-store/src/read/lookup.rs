@@ -121,13 +121,20 @@ pub(super) fn times(
     }
     let Some(topic) = store.catalog.topic(query.topic) else { return Ok(None) };
     let (deleted, earliest, next) = (topic.deleted, topic.earliest(), topic.staged_next);
-    let commit_time_ms = topic.recent_commit_time(query.id.max(earliest));
-    let on_disk = query.all_rows.then(|| {
+    let (id, last_restored) = (query.id.max(earliest), last_restored(topic));
+    let commit_time_ms = topic.recent_commit_time(id).filter(|_| id > last_restored);
+    let on_disk = (query.all_rows || id <= last_restored).then(|| {
         let (waiter, on_disk) = oneshot::channel();
         store.batcher.notify_when_durable(waiter);
         on_disk
     });
-    Ok(Some(TopicTimes { deleted, earliest, next, commit_time_ms, on_disk }))
+    Ok(Some(TopicTimes { deleted, earliest, next, last_restored, commit_time_ms, on_disk }))
+}
+
+/// Returns the last ID of the topic's restore, or 0 if it was not restored.
+pub(super) fn last_restored(topic: &TopicIndex) -> MessageId {
+    let restore = TopicOptions::decode(&topic.options[..]).ok().and_then(|options| options.restore);
+    MessageId(restore.map_or(0, |restore| restore.last_id))
 }
 
 /// Returns the message and byte limits of a read. A requested limit of 0 selects the maximum. The first

@@ -2,14 +2,19 @@
 //!
 //! A row maps the first ID of a range to the range's commit time. A row is written whenever the commit time
 //! differs from that of the topic's previous message, so lookups are exact.
+//!
+//! The rows of restored messages have the time of the restore. Their original commit times are in their records.
 
 use std::ops::Range;
 
 use trunkline_ports::{Storage, StorageError};
+use trunkline_types::limits::READ_MESSAGES_MAX;
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::{StoreFindTimeRequest, StoreFindTimeResponse};
+use trunkline_wire::Message as _;
+use trunkline_wire::internal::{CommitTimeRow, RecordBody, StoreFindTimeRequest, StoreFindTimeResponse};
 
-use crate::disk::rows;
+use crate::disk::keys;
+use crate::disk::rows::{self, RowScanner};
 use crate::error::{StoreError, WorkerStopped};
 use crate::handle::WorkerHandle;
 use crate::read::input::{ReadInput, TimesQuery};
@@ -21,79 +26,136 @@ pub(crate) async fn find(
     request: &StoreFindTimeRequest,
 ) -> Result<StoreFindTimeResponse, StoreError> {
     let (topic, id, at_ms) = (TopicId(request.topic_id), MessageId(request.id), request.at_ms);
-    let query = TimesQuery { topic, id, all_rows: at_ms > 0 };
+    let rows_until = (request.rows_until > 0).then_some(MessageId(request.rows_until));
+    if rows_until.is_some_and(|last| last < id || last - id >= READ_MESSAGES_MAX as u64) {
+        return Err(StoreError::Invalid("rows_until", "must be 0 to 999 above id"));
+    }
+    let query = TimesQuery { topic, id, all_rows: at_ms > 0 || rows_until.is_some() };
     let mut response = StoreFindTimeResponse::default();
-    let Some(times) = handle.request(|reply| ReadInput::Times { query, reply }).await?? else {
+    let Some(state) = handle.request(|reply| ReadInput::Times { query, reply }).await?? else {
         response.unknown_topic = true;
         return Ok(response);
     };
-    response.topic_deleted = times.deleted;
-    if times.deleted {
+    response.topic_deleted = state.deleted;
+    if state.deleted {
         return Ok(response);
     }
-    response.first_id = times.next.0;
-    if let Some(on_disk) = times.on_disk {
+    if let Some(on_disk) = state.on_disk {
         on_disk.await.map_err(|_| WorkerStopped)?;
-        let first = first_at(storage, topic, at_ms, times.earliest..times.next).await;
-        response.first_id = first?.0;
     }
-    if id >= MessageId::FIRST && id < times.next {
-        // For a trimmed ID, return the time of the oldest retained message.
-        let id = id.max(times.earliest);
-        let commit_time = match times.commit_time_ms {
-            Some(ms) => Some(ms),
-            None => rows::commit_time(storage, topic, id).await?.map(|row| row.1),
+    let times = CommitTimes::new(storage, topic, state.last_restored);
+    response.first_id = match at_ms {
+        0 => state.next.0,
+        _ => times.first_at(at_ms, state.earliest..state.next).await?.0,
+    };
+    if id >= MessageId::FIRST && id < state.next {
+        response.commit_time_ms = match state.commit_time_ms {
+            Some(ms) => ms,
+            // For a trimmed ID, return the time of the oldest retained message.
+            None => times.time_of(id.max(state.earliest)).await?,
         };
-        response.commit_time_ms = commit_time.unwrap_or(0);
+    }
+    if let Some(last) = rows_until {
+        if last >= state.next {
+            return Err(StoreError::NotIndexed(last));
+        }
+        response.rows = times.rows(id..last + 1).await?;
     }
     Ok(response)
 }
 
-/// Returns the first of `ids` with a commit time of `at_ms` or later, or the end of `ids`.
-///
-/// Commit time ascends, except after clocks that were ahead have been corrected. Rows that are dated too late
-/// can only make the result lower, so no message is skipped. The search ignores them if a later row proves
-/// them too old.
-async fn first_at(
-    storage: &dyn Storage,
+/// Reads the commit times of one topic from disk.
+pub(super) struct CommitTimes<'a> {
+    storage: &'a dyn Storage,
     topic: TopicId,
-    at_ms: u64,
-    ids: Range<MessageId>,
-) -> Result<MessageId, StorageError> {
-    let time_of =
-        async |id| rows::commit_time(storage, topic, id).await.map(|row| row.map_or(0, |(_, ms)| ms));
-    let last_ms = time_of(ids.end.saturating_sub(1)).await?;
-    let mut from = ids.start;
-    loop {
-        let first = bisect(storage, topic, from..ids.end, |ms| ms >= at_ms).await?;
-        if first >= ids.end || time_of(first).await? <= last_ms {
-            return Ok(first);
-        }
-        from = bisect(storage, topic, first..ids.end, |ms| ms <= last_ms).await?;
-        if from <= first || time_of(from).await? >= at_ms {
-            return Ok(first);
-        }
-    }
+    last_restored: MessageId,
 }
 
-/// Binary search for an ID whose commit time `matches` while that of the ID before does not. The end of `ids`
-/// matches.
-async fn bisect(
-    storage: &dyn Storage,
-    topic: TopicId,
-    ids: Range<MessageId>,
-    matches: impl Fn(u64) -> bool,
-) -> Result<MessageId, StorageError> {
-    let (mut low, mut high) = (ids.start, ids.end.max(ids.start));
-    while low < high {
-        let middle = low + (high - low) / 2;
-        match rows::commit_time(storage, topic, middle).await? {
-            Some((first, ms)) if matches(ms) => high = first.max(low),
-            // An ID without a row is older than every ID that has one.
-            Some(_) | None => low = middle + 1,
+impl<'a> CommitTimes<'a> {
+    /// `last_restored` is the last ID of the topic's restore, or 0 if it was not restored.
+    pub(super) fn new(storage: &'a dyn Storage, topic: TopicId, last_restored: MessageId) -> Self {
+        Self { storage, topic, last_restored }
+    }
+
+    /// Returns the commit time of `id` in milliseconds since the Unix epoch, or 0 if it has none.
+    pub(super) async fn time_of(&self, id: MessageId) -> Result<u64, StorageError> {
+        Ok(self.lookup(id).await?.map_or(0, |(_, ms)| ms))
+    }
+
+    /// Returns the commit time of `id`, and an ID from which on all messages up to `id` have that time.
+    ///
+    /// A restored message whose record is unreadable gets the time of the restore. That time is too late, so a seek may
+    /// deliver extra messages but skips none.
+    async fn lookup(&self, id: MessageId) -> Result<Option<(MessageId, u64)>, StorageError> {
+        if id <= self.last_restored
+            && let Some(ms) = self.original_time(id).await?
+        {
+            return Ok(Some((id, ms)));
+        }
+        let row = rows::commit_time(self.storage, self.topic, id).await?;
+        // A row can also cover restored messages, which have other times.
+        Ok(row.map(|(first, ms)| (first.max(self.last_restored.saturating_add(1)).min(id), ms)))
+    }
+
+    async fn original_time(&self, id: MessageId) -> Result<Option<u64>, StorageError> {
+        let runs = rows::index_runs(self.storage, self.topic, id, id + 1, 1).await?;
+        let Some(run) = runs.first().filter(|run| id < run.end()) else { return Ok(None) };
+        let record = rows::read_intact(self.storage, run.log, run.seq_of(id)).await?;
+        Ok(record.and_then(|record| Some(RecordBody::decode(record.body).ok()?.restored?.commit_time_ms)))
+    }
+
+    /// Returns the rows that cover `ids`.
+    async fn rows(&self, ids: Range<MessageId>) -> Result<Vec<CommitTimeRow>, StorageError> {
+        let from =
+            rows::commit_time(self.storage, self.topic, ids.start).await?.map_or(ids.start, |row| row.0);
+        let (from, to) = (keys::id_key(self.topic, from), keys::id_key(self.topic, ids.end));
+        let (mut scanner, mut found) = (RowScanner::within(keys::TIMES, from, to), Vec::new());
+        while let Some((key, value)) = scanner.next(self.storage).await? {
+            let row = keys::decode_id_key(&key).zip(keys::decode_time(&value));
+            let ((_, first), commit_time_ms) = row.ok_or_else(|| rows::corrupt("times"))?;
+            found.push(CommitTimeRow { first_id: first.0, commit_time_ms });
+        }
+        Ok(found)
+    }
+
+    /// Returns the first of `ids` with a commit time of `at_ms` or later, or the end of `ids`.
+    ///
+    /// Commit time ascends, except after clocks that were ahead have been corrected. Rows that are dated too late
+    /// can only make the result lower, so no message is skipped. The search ignores them if a later row proves
+    /// them too old.
+    async fn first_at(&self, at_ms: u64, ids: Range<MessageId>) -> Result<MessageId, StorageError> {
+        let last_ms = self.time_of(ids.end.saturating_sub(1)).await?;
+        let mut from = ids.start;
+        loop {
+            let first = self.bisect(from..ids.end, |ms| ms >= at_ms).await?;
+            if first >= ids.end || self.time_of(first).await? <= last_ms {
+                return Ok(first);
+            }
+            from = self.bisect(first..ids.end, |ms| ms <= last_ms).await?;
+            if from <= first || self.time_of(from).await? >= at_ms {
+                return Ok(first);
+            }
         }
     }
-    Ok(low)
+
+    /// Binary search for an ID whose commit time `matches` while that of the ID before does not. The end of `ids`
+    /// matches.
+    async fn bisect(
+        &self,
+        ids: Range<MessageId>,
+        matches: impl Fn(u64) -> bool,
+    ) -> Result<MessageId, StorageError> {
+        let (mut low, mut high) = (ids.start, ids.end.max(ids.start));
+        while low < high {
+            let middle = low + (high - low) / 2;
+            match self.lookup(middle).await? {
+                Some((first, ms)) if matches(ms) => high = first.max(low),
+                // An ID without a row is older than every ID that has one.
+                Some(_) | None => low = middle + 1,
+            }
+        }
+        Ok(low)
+    }
 }
 
 #[cfg(test)]
@@ -103,7 +165,15 @@ mod tests {
     use trunkline_types::Bucket;
 
     use super::*;
-    use crate::disk::keys;
+
+    async fn first_at(
+        storage: &dyn Storage,
+        topic: TopicId,
+        at_ms: u64,
+        ids: Range<MessageId>,
+    ) -> Result<MessageId, StorageError> {
+        CommitTimes::new(storage, topic, MessageId(0)).first_at(at_ms, ids).await
+    }
 
     #[tokio::test(start_paused = true)]
     async fn search_ignores_rows_from_wrong_clocks() {

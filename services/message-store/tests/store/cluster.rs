@@ -318,10 +318,31 @@ impl Cluster {
     pub(crate) async fn find_time(&self, store: &str, topic: TopicId, at_ms: u64, id: u64) -> (u64, u64) {
         let (ctx, address) = self.client_context(store);
         let envelope = Some(ctx.envelope());
-        let request = StoreFindTimeRequest { envelope, topic_id: topic.0, at_ms, id };
+        let request = StoreFindTimeRequest { envelope, topic_id: topic.0, at_ms, id, rows_until: 0 };
         let response = call(&ctx.network, &address, FIND_TIME, &request).await.unwrap();
         assert!(!response.unknown_topic && !response.topic_deleted);
         (response.first_id, response.commit_time_ms)
+    }
+
+    /// Returns the (first ID, commit time) rows that cover the IDs from `id` up to and including `rows_until`.
+    pub(crate) async fn time_rows(
+        &self,
+        store: &str,
+        topic: TopicId,
+        id: u64,
+        rows_until: u64,
+    ) -> Result<Vec<(u64, u64)>, trunkline_wire::Code> {
+        let (ctx, address) = self.client_context(store);
+        let request = StoreFindTimeRequest {
+            envelope: Some(ctx.envelope()),
+            topic_id: topic.0,
+            at_ms: 0,
+            id,
+            rows_until,
+        };
+        let response =
+            call(&ctx.network, &address, FIND_TIME, &request).await.map_err(|error| error.code())?;
+        Ok(response.rows.iter().map(|row| (row.first_id, row.commit_time_ms)).collect())
     }
 
     /// Describes a topic, with the commit time of `message_id` unless that is 0.

@@ -21,6 +21,7 @@ mod reading;
 mod reads;
 mod repair;
 mod replace;
+mod restore;
 mod retention;
 mod routes;
 mod scrub;

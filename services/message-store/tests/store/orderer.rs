@@ -13,7 +13,7 @@ use trunkline_wire::internal::{
     DurableEverywhere, EntryEvents, LogClosed, Predecessor, ProducersForgotten, StoreProgress,
     TopicConfigured, TopicCreated, TopicDeleted, TopicProgress, Trimmed, order_event, order_service,
 };
-use trunkline_wire::v1::{Topic, TopicOptions};
+use trunkline_wire::v1::{Topic, TopicOptions, TopicRestore};
 
 #[derive(Debug, Default)]
 struct Log {
@@ -88,13 +88,32 @@ impl Orderer {
     }
 
     pub(crate) fn create_topic(&self, name: &str) -> TopicId {
+        self.create_with(name, None)
+    }
+
+    /// Creates a topic for a restore of the IDs from `first_id` up to and including `last_id`.
+    pub(crate) fn restore_topic(&self, name: &str, first_id: u64, last_id: u64) -> TopicId {
+        let restore = Some(TopicRestore { first_id, last_id, ..TopicRestore::default() });
+        self.create_with(name, Some(TopicOptions { restore, ..TopicOptions::default() }))
+    }
+
+    /// Makes records with this key duplicates, without an event.
+    pub(crate) fn restore_key(&self, topic: TopicId, key: ProducerSeq) {
+        self.with(|state| {
+            let group = state.map.ordering_group(topic.bucket()).number;
+            state.groups.entry(group).or_default().producer_seq.insert((topic.0, key));
+        });
+    }
+
+    fn create_with(&self, name: &str, options: Option<TopicOptions>) -> TopicId {
         let name = TopicName::new(name).unwrap();
         self.with(|state| {
             let bucket = name.bucket(state.map.buckets);
             let group = state.groups.entry(state.map.ordering_group(bucket).number).or_default();
             group.counter += 1;
             let id = TopicId::new(group.counter, bucket);
-            let topic = Topic { name: name.to_string(), topic_id: id.0, options: None };
+            group.next_id.extend(options.as_ref().map(|options| (id.0, options.first_id().0)));
+            let topic = Topic { name: name.to_string(), topic_id: id.0, options };
             group.emit(vec![order_event::Kind::TopicCreated(TopicCreated { topic: Some(topic) })]);
             id
         })

@@ -26,7 +26,12 @@ fn key(producer: u8, sequence: u64) -> ProducerSeq {
 
 impl Pusher {
     /// Pushes at ORDERED, and returns the record's location and its final result.
-    async fn push_ordered(&mut self, topic: TopicId, key: ProducerSeq, body: &str) -> (Stored, Kind) {
+    pub(crate) async fn push_ordered(
+        &mut self,
+        topic: TopicId,
+        key: ProducerSeq,
+        body: &str,
+    ) -> (Stored, Kind) {
         self.send_with_key(topic, key, body, AckLevel::Ordered).await;
         let mut results = self.results(2).await.into_iter().map(|(_, kind)| kind);
         let Some(Kind::Stored(stored)) = results.next() else { panic!("not stored") };

@@ -10,7 +10,8 @@ use trunkline_wire::Code;
 use trunkline_wire::internal::MetadataChange;
 use trunkline_wire::status::{is_not_stored, reason, reason_of};
 use trunkline_wire::v1::{
-    AckLevel, CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, ListTopicsRequest, topic_service,
+    AckLevel, CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, ListTopicsRequest, TopicOptions,
+    TopicRestore, topic_service,
 };
 
 use super::{Cluster, single_result};
@@ -175,4 +176,32 @@ async fn paused_voter_does_not_block_a_known_topic() {
     cluster.voters.iter().for_each(|voter| voter.process.pause());
     let pushed = cluster.push("orders", AckLevel::Local, Duration::from_millis(450)).await;
     assert_eq!(single_result(&pushed.expect("pushed")).0.reached(), AckLevel::Local);
+}
+
+#[tokio::test(start_paused = true)]
+async fn incomplete_topic_rejects_pushes() {
+    let restored = |complete| {
+        let restore = TopicRestore { first_id: 1, complete, ..TopicRestore::default() };
+        TopicOptions { restore: Some(restore), ..TopicOptions::default() }
+    };
+    for auto_create_topics in [true, false] {
+        let cluster = Cluster::with(crate::Options { auto_create_topics, ..Default::default() }).await;
+        cluster.topics.create("orders");
+        cluster.topics.set_options(restored(false));
+        let create = CreateTopicRequest { topic: "orders".to_owned(), options: None };
+        let created =
+            cluster.client.call(&cluster.peer(), topic_service::CREATE_TOPIC, &create, call_options()).await;
+        let pushed = cluster.push("orders", AckLevel::Local, Duration::from_secs(5)).await;
+        for error in [created.expect_err("hidden"), pushed.expect_err("hidden")] {
+            assert_eq!(reason_of(&error).as_deref(), Some(reason::TOPIC_RESTORING));
+            assert!(error.code() == Code::Unavailable && is_not_stored(&error), "{error:?}");
+        }
+        let get = GetTopicRequest { topic: "orders".to_owned() };
+        let found =
+            cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, call_options()).await;
+        assert!(found.expect("found").topic.expect("a topic").is_restoring());
+        cluster.topics.set_options(restored(true));
+        let pushed = cluster.push("orders", AckLevel::Local, Duration::from_secs(5)).await;
+        assert_eq!(pushed.expect("the restore is complete").results[0].error, None);
+    }
 }

@@ -96,6 +96,15 @@ fn golden_bytes() {
 }
 
 #[test]
+fn restore_entries_keep_their_encoding() {
+    let (name, first_id) = ("t".to_owned(), MessageId(300));
+    let topic = Entry::RestoreTopic { name, options: vec![9], first_id, counter_min: 5 };
+    assert_eq!(topic.encode(), [4, 9, 1, b't', 1, 9, 0xac, 2, 5]);
+    let producers = Entry::RestoreProducers { topic: TopicId(7), producers: vec![(PRODUCER, vec![(1, 5)])] };
+    assert_eq!(producers.encode(), [&[4, 10, 7, 1][..], &PRODUCER.0, &[1, 1, 5]].concat());
+}
+
+#[test]
 fn decode_rejects_unknown_and_malformed_entries() {
     assert_eq!(Entry::decode(&[5, 0, 0]), Err(InvalidEntry::Format(5)));
     assert!(matches!(Entry::decode(&[]), Err(InvalidEntry::Malformed(_))));

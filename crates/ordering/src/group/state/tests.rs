@@ -2,6 +2,7 @@ use proptest::prelude::*;
 use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
 
 mod producers;
+mod restore;
 mod snapshots;
 
 use super::*;

@@ -90,14 +90,28 @@ impl TopicCatalog {
 
 /// Changes that come from order events.
 impl TopicCatalog {
-    /// Stages the creation of a topic, unless it is already known. Appends the database rows to write to `rows`.
-    pub fn stage_created(&mut self, id: TopicId, name: String, options: Vec<u8>, rows: &mut Vec<RowWrite>) {
+    /// Stages the creation of a topic, unless it is already known. The IDs below `first_id` count as expired. Appends
+    /// the database rows to write to `rows`.
+    pub fn stage_created(
+        &mut self,
+        id: TopicId,
+        name: String,
+        options: Vec<u8>,
+        first_id: MessageId,
+        rows: &mut Vec<RowWrite>,
+    ) {
         if self.topics.contains_key(&id) || self.is_purged(id) {
             return;
         }
         self.topic_names.insert(name.clone(), id);
-        self.topics.insert(id, TopicIndex::new(name, options));
+        let topic = self.topics.entry(id).or_insert(TopicIndex::new(name, options));
         rows.extend([RowWrite::Topic(id), RowWrite::Watermark(id)]);
+        if first_id > MessageId::FIRST {
+            topic.recover(first_id, first_id);
+            topic.trim(first_id);
+            topic.purged_below = first_id;
+            rows.push(RowWrite::Trim(id));
+        }
     }
 
     /// Stages the deletion of a topic by the event at `index`. Returns `false` if the topic is unknown or

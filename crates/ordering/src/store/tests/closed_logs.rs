@@ -108,6 +108,7 @@ fn copy_closes_logs_and_tolerates_replay() {
         topic: topic(1),
         name: "t1".to_owned(),
         options: vec![9],
+        first_id: MessageId::FIRST,
         deleted_at: 0,
         next: MessageId(4),
         trimmed: MessageId(1),

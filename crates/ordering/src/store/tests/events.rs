@@ -104,7 +104,12 @@ fn deleted_topic_name_is_reusable() {
     store.stage_events(vec![OrderEvent::TopicDeleted { topic: topic(1) }]).unwrap();
     assert_eq!(store.catalog.topics().find("t1"), None);
     assert!(store.catalog.topic(topic(1)).is_some_and(|topic| topic.deleted));
-    let again = OrderEvent::TopicCreated { topic: topic(2), name: "t1".to_owned(), options: Vec::new() };
+    let again = OrderEvent::TopicCreated {
+        topic: topic(2),
+        first_id: MessageId::FIRST,
+        name: "t1".to_owned(),
+        options: Vec::new(),
+    };
     store.stage_events(vec![again]).unwrap();
     assert_eq!(store.catalog.topics().find("t1"), Some(topic(2)));
 }

@@ -94,6 +94,7 @@ fn copy_replaces_producers() {
         topic: topic(1),
         name: "t1".to_owned(),
         options: vec![],
+        first_id: MessageId::FIRST,
         deleted_at: 0,
         next: MessageId(9),
         trimmed: MessageId(1),

@@ -7,6 +7,7 @@ fn two_topics() -> (Store, LogNo) {
     let mut store = Store::new();
     let created = |counter: u64| OrderEvent::TopicCreated {
         topic: topic(counter),
+        first_id: MessageId::FIRST,
         name: format!("t{counter}"),
         options: Vec::new(),
     };
@@ -77,6 +78,7 @@ fn partly_trimmed_index_row_stays() {
     store
         .stage_events(vec![OrderEvent::TopicCreated {
             topic: topic(1),
+            first_id: MessageId::FIRST,
             name: "t".to_owned(),
             options: Vec::new(),
         }])
@@ -143,7 +145,12 @@ fn deleted_topic_is_purged_entirely() {
     assert!(page.whole_topic && page.records.len() == 10, "{page:?}");
     assert!(store.catalog.topic(topic(1)).is_none() && store.catalog.topics().is_deleted(topic(1)));
     assert_eq!(store.catalog.trimmed_until(Sequence(1), &orders(), &BTreeMap::new()), Sequence(2));
-    let again = OrderEvent::TopicCreated { topic: topic(1), name: "t1".to_owned(), options: Vec::new() };
+    let again = OrderEvent::TopicCreated {
+        topic: topic(1),
+        first_id: MessageId::FIRST,
+        name: "t1".to_owned(),
+        options: Vec::new(),
+    };
     store.stage_events(vec![again]).unwrap();
     assert!(store.catalog.topic(topic(1)).is_none(), "a repeated event does not recreate the topic");
     store.accept(log_id(1, 1), &[topic(1)]);

@@ -1,6 +1,6 @@
 //! The fake orderer's decisions: assigning IDs, ending incarnations and closing logs.
 
-use trunkline_types::{ClusterMap, LogId, NodeId};
+use trunkline_types::{ClusterMap, LogId, NodeId, ProducerId};
 use trunkline_wire::convert::from_producer_seq;
 use trunkline_wire::internal::{
     EntryEvents, IncarnationsEnded, LogClosed, LogOpened, OrderEvent, OrderedRun, RecordsOrdered, order_event,
@@ -91,6 +91,8 @@ impl Group {
         let mut runs: Vec<OrderedRun> = Vec::new();
         for seq in from..end {
             let (topic_id, key) = log.records.remove(&seq).expect("the runs are dense");
+            // The tests send restored records in order and only once.
+            let key = key.filter(|key| key.producer != ProducerId::RESTORE);
             let next = self.next_id.entry(topic_id).or_insert(1);
             let is_new = !self.deleted.contains(&topic_id)
                 && key.is_none_or(|key| self.producer_seq.insert((topic_id, key)));

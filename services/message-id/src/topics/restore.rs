@@ -1,0 +1,211 @@
+//! Begins and finishes the restore of a topic, and reads and restores its deduplication state.
+
+use tokio::time::Instant;
+use trunkline_ordering::group::{ApplyResult, Entry};
+use trunkline_types::limits::{PAGE_BYTES_MAX, PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX, RESTORE_RANGES_MAX};
+use trunkline_types::{ClusterId, MessageId, ProducerId, TopicId};
+use trunkline_wire::Message as _;
+use trunkline_wire::internal::{
+    OrderBeginRestoreRequest, OrderCreateTopicResponse, OrderListProducersRequest,
+    OrderListProducersResponse, OrderRestoreProducersRequest, OrderUpdateTopicResponse,
+};
+use trunkline_wire::v1::{SavedProducer, SequenceRange, TopicOptions, TopicRestore};
+
+use super::{Topics, UPDATE_ATTEMPTS, check_options};
+use crate::convert::{options_bytes, retention, topic_message};
+use crate::error::{GroupError, InvalidField, TopicError};
+use crate::member::Member;
+
+/// The highest topic counter of a source topic. It leaves most of the 48-bit counters for later topics.
+const SOURCE_COUNTER_MAX: u64 = 1 << 36;
+/// A restore from another cluster skips fewer than this many further topic counters.
+const CLUSTER_OFFSET_END: u64 = 1 << 24;
+
+impl Topics {
+    /// Creates a topic whose restore is incomplete, or returns the one that an earlier call has created.
+    pub(crate) async fn begin_restore(
+        &self,
+        deadline: Instant,
+        request: OrderBeginRestoreRequest,
+    ) -> Result<OrderCreateTopicResponse, TopicError> {
+        let member = self.member_for_topic(&request.name)?;
+        let options = request.options.unwrap_or_default();
+        check_options(&options)?;
+        let restore = options.restore.ok_or_else(|| InvalidField::new("restore", "must be set"))?;
+        let restore = TopicRestore { complete: false, ..restore };
+        check_restore(&restore)?;
+        let entry = Entry::RestoreTopic {
+            name: request.name.clone(),
+            options: options_bytes(&TopicOptions { restore: Some(restore), ..options }),
+            first_id: MessageId(restore.first_id),
+            counter_min: counter_min(&restore, self.ctx.map().cluster),
+        };
+        let (response, _) = self.find_or_commit(member, &request.name, &entry, deadline).await?;
+        let found = response.topic.as_ref().and_then(|topic| topic.restore());
+        if found.is_none_or(|found| TopicRestore { complete: false, ..*found } != restore) {
+            return Err(TopicError::NotThisRestore(request.name));
+        }
+        Ok(response)
+    }
+
+    /// Adds sequence numbers to the deduplication state of a topic whose restore is incomplete.
+    pub(crate) async fn restore_producers(
+        &self,
+        deadline: Instant,
+        request: OrderRestoreProducersRequest,
+    ) -> Result<(), TopicError> {
+        let topic = TopicId(request.topic_id);
+        let member = self.member_for_id(topic)?;
+        if request.producers.iter().map(|saved| saved.sequences.len().max(1)).sum::<usize>()
+            > RESTORE_RANGES_MAX
+        {
+            let problem = format!("must have at most {RESTORE_RANGES_MAX} ranges in total");
+            return Err(InvalidField::new("producers", problem).into());
+        }
+        let producers = request.producers.iter().map(producer_ranges).collect::<Result<_, _>>()?;
+        let current = CurrentTopic::read(member, topic, deadline).await?;
+        if !current.options.is_restoring() {
+            return Err(TopicError::NotRestoring(current.name));
+        }
+        match member.commit(&Entry::RestoreProducers { topic, producers }, deadline).await?.1 {
+            ApplyResult::Changed(_) => Ok(()),
+            ApplyResult::TopicNotFound => Err(TopicError::NotFound(current.name)),
+            other => Err(GroupError::UnexpectedResult(format!("{other:?}")).into()),
+        }
+    }
+
+    /// Marks a restore as complete, which also puts the topic's retention options into effect.
+    pub(crate) async fn finish_restore(
+        &self,
+        deadline: Instant,
+        topic: TopicId,
+    ) -> Result<OrderUpdateTopicResponse, TopicError> {
+        let member = self.member_for_id(topic)?;
+        let response = |name: &str, options: &[u8], index| OrderUpdateTopicResponse {
+            topic: Some(topic_message(topic, name, options)),
+            group: member.id().to_u32(),
+            index,
+            expired_below: 0,
+        };
+        for _ in 0..UPDATE_ATTEMPTS {
+            let CurrentTopic { name, mut options, next_id, config_index } =
+                CurrentTopic::read(member, topic, deadline).await?;
+            let Some(restore) = &mut options.restore else { return Err(TopicError::NotRestoring(name)) };
+            if restore.complete {
+                return Ok(response(&name, &options_bytes(&options), config_index));
+            }
+            if next_id.0 != restore.last_id + 1 {
+                return Err(TopicError::MessagesMissing { name, next_id, last_id: restore.last_id });
+            }
+            restore.complete = true;
+            let (retention, options) = (retention(&options), options_bytes(&options));
+            let entry = Entry::ConfigureTopic { topic, config_index, options, retention };
+            if let (index, ApplyResult::Configured { options, accepted: true, .. }) =
+                member.commit(&entry, deadline).await?
+            {
+                return Ok(response(&name, &options, index));
+            }
+        }
+        Err(TopicError::Conflict(topic.to_string()))
+    }
+
+    /// Returns one page of a topic's deduplication state, with a linearizable read.
+    pub(crate) async fn list_producers(
+        &self,
+        deadline: Instant,
+        request: OrderListProducersRequest,
+    ) -> Result<OrderListProducersResponse, TopicError> {
+        let topic = TopicId(request.topic_id);
+        let member = self.member_for_id(topic)?;
+        member.confirm(deadline).await?;
+        member.read(|state| {
+            state.topics().get(topic).ok_or_else(|| not_found(topic))?;
+            let (mut page, mut bytes) = (OrderListProducersResponse::default(), 0);
+            let producers = state.producers().in_topic(topic);
+            for (number, producer) in producers.filter(|(number, _)| *number > request.after_number) {
+                let sequences = producer.sequences.iter();
+                let saved = SavedProducer {
+                    producer_id: producer.id.0.to_vec().into(),
+                    sequences: sequences
+                        .map(|range| SequenceRange { from: range.start, to: range.end })
+                        .collect(),
+                };
+                bytes += saved.encoded_len();
+                if bytes > PAGE_BYTES_MAX && !page.producers.is_empty() {
+                    page.more = true;
+                    break;
+                }
+                page.producers.push(saved);
+                page.last_number = number;
+            }
+            Ok(page)
+        })
+    }
+}
+
+/// A topic's state according to a linearizable read.
+struct CurrentTopic {
+    name: String,
+    options: TopicOptions,
+    next_id: MessageId,
+    config_index: u64,
+}
+
+impl CurrentTopic {
+    async fn read(member: &Member, id: TopicId, deadline: Instant) -> Result<Self, TopicError> {
+        member.confirm(deadline).await?;
+        member.read(|state| {
+            let topic = state.topics().get(id).ok_or_else(|| not_found(id))?;
+            Ok(Self {
+                name: topic.name.to_string(),
+                options: TopicOptions::decode(&topic.options[..]).unwrap_or_default(),
+                next_id: topic.next_id,
+                config_index: topic.config_index,
+            })
+        })
+    }
+}
+
+fn not_found(id: TopicId) -> TopicError {
+    TopicError::NotFound(format!("with ID {id}"))
+}
+
+fn check_restore(restore: &TopicRestore) -> Result<(), InvalidField> {
+    let TopicRestore { first_id, last_id, source_topic_id, .. } = *restore;
+    if last_id >= PEER_NUMBER_MAX {
+        let problem = format!("is {last_id}, it must be below {PEER_NUMBER_MAX}");
+        return Err(InvalidField::new("restore.last_id", problem));
+    }
+    if !(1..=last_id + 1).contains(&first_id) {
+        let problem = format!("is {first_id}, 1 to {} are allowed", last_id + 1);
+        return Err(InvalidField::new("restore.first_id", problem));
+    }
+    if TopicId(source_topic_id).counter() > SOURCE_COUNTER_MAX {
+        let problem = format!("is {source_topic_id}, which is too large for a topic ID");
+        return Err(InvalidField::new("restore.source_topic_id", problem));
+    }
+    Ok(())
+}
+
+/// Returns the lowest counter for the restored topic's ID, so that it differs from the source topic's ID.
+///
+/// Counters start at 1 in every cluster. The offset makes it unlikely that two clusters which restore the same backup,
+/// or a cluster and its source, give the same ID to different topics.
+fn counter_min(restore: &TopicRestore, cluster: ClusterId) -> u64 {
+    let offset = if restore.source_cluster_id == cluster.0 { 0 } else { cluster.0 % CLUSTER_OFFSET_END };
+    TopicId(restore.source_topic_id).counter() + 1 + offset
+}
+
+fn producer_ranges(saved: &SavedProducer) -> Result<(ProducerId, Vec<(u64, u64)>), InvalidField> {
+    let id = saved.producer_id[..].try_into().map(ProducerId).ok().filter(|id| *id != ProducerId::RESTORE);
+    let id =
+        id.ok_or_else(|| InvalidField::new("producers.producer_id", "must be 16 bytes and not reserved"))?;
+    let range = |&SequenceRange { from, to }: &SequenceRange| {
+        if from == 0 || from >= to || to - 1 > PRODUCER_SEQUENCE_MAX {
+            let problem = format!("has {from}..{to}, which is no range within 1 to {PRODUCER_SEQUENCE_MAX}");
+            return Err(InvalidField::new("producers.sequences", problem));
+        }
+        Ok((from, to))
+    };
+    Ok((id, saved.sequences.iter().map(range).collect::<Result<_, _>>()?))
+}

@@ -1,0 +1,142 @@
+use trunkline_types::{BACKUP_STATUS_TOPIC, ProducerId, TopicId};
+use trunkline_wire::internal::{
+    LogReport, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderFinishRestoreRequest,
+    OrderListProducersRequest, OrderRestoreProducersRequest, OrderUpdateTopicRequest, Run, order_service,
+};
+use trunkline_wire::status::{reason, reason_of};
+use trunkline_wire::v1::{SavedProducer, SequenceRange, Topic, TopicOptions, TopicRestore};
+use trunkline_wire::{Code, Status};
+
+use crate::cluster::{Cluster, until};
+use crate::store::{FakeStore, log_report};
+
+/// Returns a restore of the IDs 5 to `last_id` of the topic with counter 900.
+fn source(last_id: u64) -> TopicRestore {
+    TopicRestore {
+        restore_id: 1,
+        source_topic_id: 900 << 16,
+        first_id: 5,
+        last_id,
+        ..TopicRestore::default()
+    }
+}
+
+async fn begin(cluster: &Cluster, restore: TopicRestore) -> Result<Topic, Status> {
+    let options = Some(TopicOptions { restore: Some(restore), ..TopicOptions::default() });
+    let request = OrderBeginRestoreRequest {
+        envelope: Some(cluster.caller.ctx.envelope()),
+        name: "orders".to_owned(),
+        options,
+    };
+    Ok(cluster.call("sea", order_service::BEGIN_RESTORE, request).await?.topic.unwrap())
+}
+
+async fn finish(cluster: &Cluster, topic_id: u64) -> Result<Topic, Status> {
+    let request = OrderFinishRestoreRequest { envelope: Some(cluster.caller.ctx.envelope()), topic_id };
+    Ok(cluster.call("mci", order_service::FINISH_RESTORE, request).await?.topic.unwrap())
+}
+
+async fn create(cluster: &Cluster, name: &str, options: TopicOptions) -> Result<Topic, Status> {
+    let (envelope, options) = (Some(cluster.caller.ctx.envelope()), Some(options));
+    let request = OrderCreateTopicRequest { envelope, name: name.to_owned(), options, automatic: false };
+    Ok(cluster.call("nyc", order_service::CREATE_TOPIC, request).await?.topic.unwrap())
+}
+
+async fn replace_options(cluster: &Cluster) -> Result<Topic, Status> {
+    let envelope = Some(cluster.caller.ctx.envelope());
+    let request = OrderUpdateTopicRequest { envelope, name: "orders".to_owned(), ..Default::default() };
+    Ok(cluster.call("nyc", order_service::UPDATE_TOPIC, request).await?.topic.unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_counter_exceeds_source() {
+    let cluster = Cluster::new().await;
+    let restore = TopicRestore { source_cluster_id: cluster.map.cluster.0, ..source(9) };
+    let topic = begin(&cluster, restore).await.unwrap();
+    assert_eq!(TopicId(topic.topic_id).counter(), 901);
+    assert_eq!(begin(&cluster, restore).await.unwrap(), topic, "the restore resumes");
+    for (other, code) in [
+        (TopicRestore { restore_id: 2, ..restore }, Code::AlreadyExists),
+        (TopicRestore { first_id: 0, ..restore }, Code::InvalidArgument),
+        (TopicRestore { last_id: 3, ..restore }, Code::InvalidArgument),
+        (TopicRestore { last_id: u64::MAX, ..restore }, Code::InvalidArgument),
+        (TopicRestore { source_topic_id: u64::MAX, ..restore }, Code::InvalidArgument),
+    ] {
+        assert_eq!(begin(&cluster, other).await.unwrap_err().code(), code, "{other:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn finish_needs_all_messages() {
+    let cluster = Cluster::new().await;
+    let topic_id = begin(&cluster, TopicRestore { complete: true, ..source(6) }).await.unwrap().topic_id;
+    assert_eq!(finish(&cluster, topic_id).await.unwrap_err().code(), Code::FailedPrecondition);
+    let mut nyc = FakeStore::open(&cluster, "nyc", "nyc", 0).await;
+    let mut sea = FakeStore::open(&cluster, "sea", "sea", 0).await;
+    let run =
+        Run { topic_id, count: 2, producer_id: ProducerId::RESTORE.0.to_vec().into(), producer_sequence: 5 };
+    let report = LogReport { runs: vec![run], ..log_report(nyc.log(&cluster), 1, &[(topic_id, 2)]) };
+    nyc.report(true, vec![report.clone()]).await;
+    sea.report(true, vec![report]).await;
+    assert_eq!(nyc.ordered(2).await[&topic_id], [5, 6]);
+    let finished = finish(&cluster, topic_id).await.unwrap();
+    assert_eq!(finished.restore(), Some(&TopicRestore { complete: true, ..source(6) }));
+    assert_eq!(finish(&cluster, topic_id).await.unwrap(), finished);
+}
+
+#[tokio::test(start_paused = true)]
+async fn create_topic_accepts_restored_topic() {
+    let cluster = Cluster::new().await;
+    let topic_id = begin(&cluster, source(4)).await.unwrap().topic_id;
+    let error = replace_options(&cluster).await.unwrap_err();
+    assert_eq!(reason_of(&error).as_deref(), Some(reason::TOPIC_RESTORING));
+    let finished = finish(&cluster, topic_id).await.unwrap();
+    assert_eq!(create(&cluster, "orders", TopicOptions::default()).await.unwrap(), finished);
+    assert_eq!(replace_options(&cluster).await.unwrap(), finished, "an update keeps `restore`");
+    let forged = TopicOptions { restore: Some(source(4)), ..TopicOptions::default() };
+    assert_eq!(create(&cluster, "other", forged).await.unwrap().restore(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_producers_are_listed() {
+    let cluster = Cluster::new().await;
+    let (topic_id, envelope) =
+        (begin(&cluster, source(4)).await.unwrap().topic_id, Some(cluster.caller.ctx.envelope()));
+    let saved = |id, from, to| SavedProducer {
+        producer_id: vec![id; 16].into(),
+        sequences: vec![SequenceRange { from, to }],
+    };
+    let restore = async |producers| {
+        let request = OrderRestoreProducersRequest { envelope, topic_id, producers };
+        cluster
+            .call("nyc", order_service::RESTORE_PRODUCERS, request)
+            .await
+            .map(drop)
+            .map_err(|error| error.code())
+    };
+    assert_eq!(restore(vec![saved(1, 1, 4), saved(2, 7, 8), saved(1, 3, 6)]).await, Ok(()));
+    assert_eq!(restore(vec![saved(3, 0, 4)]).await, Err(Code::InvalidArgument));
+    finish(&cluster, topic_id).await.unwrap();
+    assert_eq!(restore(vec![saved(3, 1, 4)]).await, Err(Code::FailedPrecondition));
+    for (after_number, expected) in [(0, vec![saved(1, 1, 6), saved(2, 7, 8)]), (1, vec![saved(2, 7, 8)])] {
+        let request = OrderListProducersRequest { envelope, topic_id, after_number };
+        let page = cluster.call("sea", order_service::LIST_PRODUCERS, request).await.unwrap();
+        assert_eq!((page.producers, page.last_number, page.more), (expected, 2, false));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_gauges_follow_status_topic() {
+    let cluster = Cluster::new().await;
+    let gauges = || {
+        ["number", "age_max_seconds", "age_seconds"]
+            .map(|name| cluster.metric("nyc", &format!("message_id_backup_{name}")))
+    };
+    assert!(gauges().iter().all(|value| *value < 1.0));
+    let started_ms = cluster.caller.ctx.process.wall_clock_ms() - 90_000;
+    let labels = [("number", 7), ("age-max-ms", 60_000), ("started-ms", started_ms)];
+    let labels = labels.map(|(name, value)| (name.to_owned(), value.to_string())).into();
+    create(&cluster, BACKUP_STATUS_TOPIC, TopicOptions { labels, ..TopicOptions::default() }).await.unwrap();
+    until("the gauges to show the backup", || gauges()[..2] == [7.0, 60.0]).await;
+    assert!((90.0..100.0).contains(&gauges()[2]), "{:?}", gauges());
+}
