@@ -41,8 +41,10 @@
 //!   memory or from a [`PayloadSource`].
 //! - [`Subscriber`] polls a subscription; each pop acknowledges the previous one.
 //! - [`Consumer`] streams a subscription, extends ack deadlines and reconnects automatically.
+//! - [`Backup`] has the calls with which `trunkline backup` reads and restores topics.
 //! - [`api`] has the messages of the gRPC API. Calls fail with a [`Status`], which [`status`] helps to inspect.
 
+mod backup;
 mod builder;
 mod client;
 mod consumer;
@@ -66,6 +68,7 @@ mod tests;
 mod tokio_process;
 mod topics;
 
+pub use backup::Backup;
 pub use builder::{ClientBuilder, ConnectError};
 pub use bytes::Bytes;
 pub use client::{Client, UnknownDatacenter};

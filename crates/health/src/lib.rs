@@ -4,6 +4,7 @@
 //! This crate is pure: it has no I/O and no clock. `summary` aggregates the reports of the nodes, and `problems`
 //! has the rules that find problems in them.
 
+mod backup;
 mod problems;
 mod stores;
 mod summary;
@@ -13,6 +14,7 @@ mod tests;
 use trunkline_types::ClusterMap;
 use trunkline_wire::internal::{DiskStatus, ProblemSeverity, StatusResponse};
 
+pub use crate::backup::LastBackup;
 pub use crate::problems::{DISK_TIME_LEFT_MIN, LAG_MS, disk_severity};
 pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};
 

@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use trunkline_placement::replicas_in;
-use trunkline_types::{Bucket, ClusterMap, Datacenter, NodeId, Role};
+use trunkline_types::{BACKUP_STATUS_TOPIC, Bucket, ClusterMap, Datacenter, NodeId, Role};
 use trunkline_wire::internal::ProblemSeverity::{self, Critical, Notice, Warning};
 use trunkline_wire::internal::{
     DiskStatus, GetStatusResponse, NodeState, NodeStatus, Problem, SloVerdict, StatusResponse,
 };
 
 use crate::summary::{DAY_SECONDS, has_quorum, is_running, reports};
-use crate::{disk_left, used_percent};
+use crate::{LastBackup, disk_left, used_percent};
 
 /// The replication lag in milliseconds from which there is a problem. A node that restarts is back sooner.
 pub const LAG_MS: u64 = 5_000;
@@ -52,7 +52,7 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap) -> Vec<Problem> 
         problems.extend(cluster.not_ready().filter(|_| leaderless.is_empty()));
         problems.extend(leaderless);
     }
-    problems.extend([cluster.slos(), cluster.versions()].into_iter().flatten());
+    problems.extend([cluster.backup(), cluster.slos(), cluster.versions()].into_iter().flatten());
     problems.sort_by_key(|problem| Reverse(problem.severity));
     problems
 }
@@ -299,6 +299,25 @@ impl<'a> Cluster<'a> {
     }
 
     /// This is only a notice, because a probe's verdict lags behind a repair by five minutes.
+    fn backup(&self) -> Option<Problem> {
+        let backup = LastBackup::find(&self.response.nodes).filter(LastBackup::is_overdue)?;
+        let age = match backup.age.as_secs() {
+            seconds @ ..120 => format!("{seconds} seconds"),
+            seconds @ ..7_200 => format!("{} minutes", seconds / 60),
+            seconds @ ..172_800 => format!("{} hours", seconds / 3_600),
+            seconds => format!("{} days", seconds / 86_400),
+        };
+        let summary = match backup.number {
+            0 => format!("no backup has succeeded for {age}"),
+            _ => format!("the last backup is {age} old"),
+        };
+        let next_step = format!(
+            "Check the output of `trunkline backup create`. If backups were stopped on purpose, delete the topic \
+             {BACKUP_STATUS_TOPIC}."
+        );
+        Some(problem(Warning, "backup_overdue", summary, next_step))
+    }
+
     fn slos(&self) -> Option<Problem> {
         let names = self.names_where(|status| {
             status.slo.as_ref().is_some_and(|slo| slo.verdict() == SloVerdict::Violated)

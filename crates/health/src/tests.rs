@@ -288,3 +288,20 @@ fn unrepaired_damage_is_a_warning() {
     ]);
     assert_eq!(scrub_state(&damaged), "2 unrepaired, verified 3 days ago");
 }
+
+#[test]
+fn overdue_backup_is_judged_by_the_newest_report() {
+    let report = |number: f64, age: f64| {
+        move |status: &mut GetStatusResponse| {
+            let gauges =
+                [("number", number), ("age_seconds", age), ("age_max_seconds", 2.0 * DAY), ("bytes", 1.0)];
+            status.stats.extend(gauges.map(|(name, value)| (format!("message_id_backup_{name}"), value)));
+        }
+    };
+    let mut cluster = Fixture::seen_from("nyc");
+    cluster
+        .edit("sea", report(0.0, 3.0 * DAY))
+        .assert_problems(&["Warning: no backup has succeeded for 3 days"]);
+    cluster.edit("sea", report(7.0, 3.0 * DAY)).assert_problems(&["Warning: the last backup is 3 days old"]);
+    cluster.edit("nyc", report(8.0, DAY)).assert_problems(&[]);
+}

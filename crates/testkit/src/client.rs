@@ -75,11 +75,12 @@ impl Client {
         method: Unary<Q, A>,
         request: &Q,
     ) -> Result<A, Status> {
-        let peer = if method.path().contains(".PopService/") { &self.pop_peer } else { &self.peer };
+        let is_for_pop = [".PopService/", ".BackupService/"].iter().any(|name| method.path().contains(name));
+        let peer = if is_for_pop { &self.pop_peer } else { &self.peer };
         self.network.call(peer, method, request, CallOptions::until(Instant::now() + timeout)).await
     }
 
-    /// Opens a PopService stream.
+    /// Opens a stream of PopService or BackupService.
     ///
     /// # Errors
     /// Returns the server's or the transport's error.

@@ -11,6 +11,7 @@
 //! - `streams`: bugs in appending, replicating and forwarding.
 //! - `delivery`: bugs in delivery and acknowledgement.
 //! - `access`: bugs in enforcing the access policy.
+//! - `restore`: bugs in restoring a topic.
 
 mod access;
 mod delivery;
@@ -19,6 +20,7 @@ mod duplicates;
 mod entries;
 mod full_disk;
 mod lying_disk;
+mod restore;
 mod sessions;
 mod short_scrub;
 mod streams;
@@ -129,11 +131,17 @@ pub enum Mutant {
     IndexCopiedFromTheStart,
     /// A scrubbing pass ends after its first page, so most data is never verified.
     ScrubEndsEarly,
+    /// A restored message gets the topic's next ID, even if that is not its original ID.
+    RestoreIgnoresOriginalIds,
+    /// A restored message has the commit time of the restore.
+    RestoreLosesCommitTimes,
+    /// A restored topic has no deduplication state for the producers of its messages.
+    RestoreLosesProducers,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 39] = [
+    pub const ALL: [Self; 42] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -173,6 +181,9 @@ impl Mutant {
         Self::RedriveSkippedByRecipient,
         Self::IndexCopiedFromTheStart,
         Self::ScrubEndsEarly,
+        Self::RestoreIgnoresOriginalIds,
+        Self::RestoreLosesCommitTimes,
+        Self::RestoreLosesProducers,
     ];
 
     /// Returns the human-readable name that `docs/internals/mutants.md` uses.
@@ -217,6 +228,9 @@ impl Mutant {
             Self::RedriveSkippedByRecipient => "skip a redriven message in its own subscription",
             Self::IndexCopiedFromTheStart => "copy the whole index after an absence",
             Self::ScrubEndsEarly => "end a scrubbing pass after its first page",
+            Self::RestoreIgnoresOriginalIds => "restore a message under any ID",
+            Self::RestoreLosesCommitTimes => "restore a message without its commit time",
+            Self::RestoreLosesProducers => "restore a topic without its producer state",
         }
     }
 }
@@ -277,6 +291,13 @@ impl MutantHooks {
             }))),
             Mutant::IndexCopiedFromTheStart => Some(Arc::new(streams::IgnoresIndexCursors)),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
+            Mutant::RestoreIgnoresOriginalIds => {
+                Some(Arc::new(restore::EditsRestoredRecords(restore::drop_sequence)))
+            }
+            Mutant::RestoreLosesCommitTimes => {
+                Some(Arc::new(restore::EditsRestoredRecords(restore::drop_original)))
+            }
+            Mutant::RestoreLosesProducers => Some(Arc::new(restore::LosesProducers)),
             // These mutants either need one interceptor per node or change a different port.
             Mutant::ReplicateOnlyFromOrigin
             | Mutant::OneFixedRouteForReports

@@ -42,6 +42,14 @@ impl AccessControl {
         self.authorizer.check(caller, permission, topic).map_err(|denied| PopError::Denied(Box::new(denied)))
     }
 
+    /// Checks that `caller` has the admin permission.
+    pub(crate) fn check_admin(&self, caller: &Caller) -> Result<(), PopError> {
+        if self.authorizer.allows_all_topics(caller, Permission::Admin) {
+            return Ok(());
+        }
+        Err(PopError::NotAdmin(caller.authentication.clone()))
+    }
+
     /// Runs `call` if `caller` has the consume permission on `topic`. Cancels it when the permission is revoked.
     pub(crate) async fn while_consuming<T>(
         &self,

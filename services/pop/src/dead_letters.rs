@@ -13,12 +13,10 @@
 //! (docs/internals/adr/0016-dead-letter-deduplication-key-is-committed.md).
 //!
 //! `redrive` lists dead letters and returns them to their subscription. Both directions use `content` to build the copy
-//! of a message, and `push` to append it.
+//! of a message, and [`crate::append`] to append it.
 
 mod content;
 mod dedup_keys;
-mod large;
-mod push;
 mod redrive;
 
 use std::collections::BTreeMap;
@@ -35,12 +33,11 @@ use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId, TopicName};
 use trunkline_wire::internal::MessageAddress;
 
 pub(crate) use self::content::FailedSubscription;
-pub(crate) use self::push::PushOutcome;
 pub(crate) use self::redrive::RedriveHandler;
 
 use self::dedup_keys::DedupKeyAllocator;
-use self::push::Push;
 use crate::access::AccessControl;
+use crate::append::{Push, PushOutcome};
 use crate::error::PopError;
 use crate::memory::{CachedMessage, MemoryBudget, MemoryReservation};
 

@@ -45,6 +45,10 @@ pub(crate) enum PopError {
     Revoked(Box<PermissionDenied>),
     #[error("{0} does not have a permission on any topic; see `trunkline acl grant`")]
     NoGrants(Authentication),
+    #[error(
+        "{0} does not have the admin permission, which backups and restores need; see `trunkline acl grant`"
+    )]
+    NotAdmin(Authentication),
     #[error(transparent)]
     QuotaExceeded(Box<QuotaExceeded>),
     #[error(
@@ -71,6 +75,13 @@ pub(crate) enum PopError {
          on the command line `trunkline subscribe {0} {1}`"
     )]
     NotSubscribed(TopicName, ConsumerName),
+    #[error(
+        "topic {0} is not being restored: its restore is complete, or it was created without BeginRestore"
+    )]
+    NotRestoring(TopicName),
+    /// A voter or a store is behind. Holds the name of the data.
+    #[error("the {0} are not up to date in this datacenter; retry, or use another datacenter")]
+    Stale(&'static str),
     /// A change lost too many races with concurrent changes. The call had no effect.
     #[error("the subscription is being changed concurrently; retry")]
     Contended,
@@ -223,7 +234,7 @@ impl PopError {
             Self::Invalid { field, problem } => status::invalid(field, problem),
             Self::OutOfRange { .. } => Status::out_of_range(message),
             Self::Denied(denied) => topic_denial(&denied.topic, message),
-            Self::NoGrants(_) => status::permission_denied(message),
+            Self::NoGrants(_) | Self::NotAdmin(_) => status::permission_denied(message),
             Self::Revoked(denied) => status::maybe_stored(&topic_denial(&denied.topic, message)),
             Self::QuotaExceeded(exceeded) => status::quota_exceeded(message, exceeded.retry_after),
             Self::SubscriptionQuota { .. } => status::quota_exceeded(message, SUBSCRIPTION_QUOTA_DELAY),
@@ -233,7 +244,8 @@ impl PopError {
             | Self::NoMessage(_)
             | Self::NoSubscription(..) => status::not_found(message),
             Self::NotSubscribed(..) => status::failed_precondition(reason::NOT_SUBSCRIBED, message),
-            Self::Contended => status::unavailable(reason::STALE, message),
+            Self::NotRestoring(_) => status::failed_precondition(reason::REFUSED, message),
+            Self::Contended | Self::Stale(_) => status::unavailable(reason::STALE, message),
             Self::Replaced => status::failed_precondition(reason::REPLACED, message),
             Self::TokensExpired(expired) => {
                 let indexes: Vec<String> = expired.indexes.iter().map(ToString::to_string).collect();

@@ -17,6 +17,7 @@
 //! - Handlers: `deliveries` (Pop, Ack, Nack, Release, ExtendDeadline), `subscriptions` (Subscribe,
 //!   GetSubscription, ListSubscriptions), `administration` (Seek, UpdateSubscription, DeleteSubscription),
 //!   `consume`, `reading`, `fetching` and `dead_letters::redrive`. `starts` resolves start positions to message IDs.
+//! - `backup` serves `BackupService`.
 //! - Permissions and quotas: `access`.
 //! - Clients and stall reasons in the API: `diagnosis`.
 //! - Routing: `table` and `handle` (local dispatchers), `routes` and `peers` (remote dispatchers),
@@ -25,11 +26,13 @@
 //! - Lag and metrics: `backlog` defines lag, `lag_scan` measures it for all subscriptions, and `delivery_counts`
 //!   counts redeliveries and dead letters.
 //! - Metadata changes: `invalidation` notifies the workers, and `change` determines the effect on them.
-//! - Clients of other services: `read_link` (the read stream to a store) and `dead_letters`.
+//! - Clients of other services: `read_link` (the read stream to a store), `append` and `dead_letters`.
 
 mod access;
 mod administration;
+mod append;
 mod backlog;
+mod backup;
 mod change;
 mod consume;
 mod dead_letters;
@@ -73,7 +76,7 @@ use tokio::time::Instant;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::{CreationLocks, TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
-use trunkline_ports::services::{PopPeerService as _, PopService as _};
+use trunkline_ports::services::{BackupService as _, PopPeerService as _, PopService as _};
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_wire::internal::GetStatusResponse;
 
@@ -82,6 +85,7 @@ pub use options::Options;
 
 use access::AccessControl;
 use administration::SubscriptionAdmin;
+use backup::BackupServer;
 use consume::ConsumeHandler;
 use dead_letters::{DeadLetterPublisher, RedriveHandler};
 use deliveries::DeliveryHandler;
@@ -120,6 +124,7 @@ pub async fn start(
     let peers = PeerSelector::new(ctx.clone());
     let context = worker_context(&peers, &access, &options, &shutdown, &metrics, registry);
     let WorkerContext { topics, positions, stores, .. } = context.clone();
+    let backup = BackupServer::new(&access, &peers, &context);
     let dispatch = DispatchRouter::new(context);
     let starts = StartResolver::new(stores.clone());
     let administration = SubscriptionAdmin {
@@ -174,7 +179,7 @@ pub async fn start(
         redrives,
         metrics,
     };
-    Ok(into_service(public, internal, shutdown))
+    Ok(into_service(public, backup, internal, shutdown))
 }
 
 /// Creates the clients of the other services, and the state that all workers share.
@@ -210,12 +215,17 @@ fn worker_context(
     }
 }
 
-/// Returns the routers of both gRPC services, and the hook that releases all subscriptions when the server drains.
-fn into_service(public: PopServer, internal: PeerServer, shutdown: Shutdown) -> Service {
+/// Returns the routers of the gRPC services, and the hook that releases all subscriptions when the server drains.
+fn into_service(
+    public: PopServer,
+    backup: BackupServer,
+    internal: PeerServer,
+    shutdown: Shutdown,
+) -> Service {
     let (ready, dispatch) = (shutdown.clone(), internal.dispatch.clone());
     Service {
         internal: Arc::new(internal).into_router(),
-        public: Arc::new(public).into_router(),
+        public: Arc::new(public).into_router().merge(Arc::new(backup).into_router()),
         status: Arc::new(GetStatusResponse::default),
         ready: Arc::new(move || !ready.is_draining()),
         drained: Box::pin(async move {

@@ -19,7 +19,7 @@ use trunkline_wire::convert::timestamp;
 use trunkline_wire::internal::order_service::FIND_TOPIC;
 use trunkline_wire::internal::store_service::{FIND_TIME, READ};
 use trunkline_wire::internal::{
-    ChunkedPayload, OrderFindTopicRequest, ReadRequest, ReadResponse, Record, RecordBody,
+    ChunkedPayload, CommitTimeRow, OrderFindTopicRequest, ReadRequest, ReadResponse, Record, RecordBody,
     StoreFindTimeRequest, StoreFindTimeResponse,
 };
 use trunkline_wire::retry;
@@ -60,8 +60,10 @@ pub(crate) struct ReadBatch {
     pub(crate) watermark: MessageId,
     /// The lowest ID that has not expired.
     pub(crate) earliest: MessageId,
-    /// Whether message `first_id` was declared lost. `messages` is then empty.
+    /// Whether message `first_id` was declared lost, here or before a restore. `messages` is then empty.
     pub(crate) lost: bool,
+    /// The store's response. Its records start at `first_id`, and have the fields that consumers do not receive.
+    pub(crate) response: Option<Arc<ReadResponse>>,
 }
 
 impl ReadBatch {
@@ -240,28 +242,48 @@ impl StoreClient {
         at_ms: u64,
         deadline: Instant,
     ) -> Result<MessageId, PopError> {
-        Ok(MessageId(self.find_time(topic, at_ms, 0, deadline).await?.first_id.max(1)))
+        Ok(MessageId(
+            self.find_time(topic, StoreFindTimeRequest { at_ms, ..Default::default() }, deadline)
+                .await?
+                .first_id
+                .max(1),
+        ))
     }
 
     /// Returns the commit time of message `id` in Unix milliseconds, or `None` if no reachable store knows
     /// it.
     pub(crate) async fn commit_time(&self, topic: TopicId, id: MessageId, deadline: Instant) -> Option<u64> {
-        let found = self.find_time(topic, 0, id.0, deadline).await.ok()?;
+        let found = self
+            .find_time(topic, StoreFindTimeRequest { id: id.0, ..Default::default() }, deadline)
+            .await
+            .ok()?;
         (found.commit_time_ms > 0).then_some(found.commit_time_ms)
     }
 
-    /// Looks up the first ID at time `at_ms`, or the commit time of `id`; the unused argument is 0. Tries the
-    /// next store if one does not know the topic or the ID yet.
+    /// Returns the commit times of the IDs from `first` to `last`, inclusive, which may be at most 1,000. Each row
+    /// applies up to the next one. The rows omit IDs that have expired.
+    pub(crate) async fn commit_times(
+        &self,
+        topic: TopicId,
+        first: MessageId,
+        last: MessageId,
+        deadline: Instant,
+    ) -> Result<Vec<CommitTimeRow>, PopError> {
+        let query = StoreFindTimeRequest { id: first.0, rows_until: last.0, ..Default::default() };
+        Ok(self.find_time(topic, query, deadline).await?.rows)
+    }
+
+    /// Sends `query`, which needs no envelope and no topic ID. Tries the next store if one does not know the topic or
+    /// the ID yet.
     async fn find_time(
         &self,
         topic: TopicId,
-        at_ms: u64,
-        id: u64,
+        query: StoreFindTimeRequest,
         deadline: Instant,
     ) -> Result<StoreFindTimeResponse, PopError> {
         let candidates = self.peers.stores(topic.bucket());
         let envelope = Some(self.peers.ctx().envelope());
-        let request = StoreFindTimeRequest { envelope, topic_id: topic.0, at_ms, id };
+        let request = StoreFindTimeRequest { envelope, topic_id: topic.0, ..query };
         let mut fallback = None;
         for (index, candidate) in candidates.iter().enumerate() {
             let only_candidate = std::slice::from_ref(candidate);
@@ -271,7 +293,9 @@ impl StoreClient {
             match self.peers.call(only_candidate, FIND_TIME, &request, until).await {
                 Ok(found) if found.topic_deleted => return Err(PopError::TopicDeleted),
                 Ok(found) if found.unknown_topic => fallback = Some(found),
-                Ok(found) if id > 0 && found.commit_time_ms == 0 => fallback = Some(found),
+                Ok(found) if request.id > 0 && found.commit_time_ms == 0 && found.rows.is_empty() => {
+                    fallback = Some(found)
+                }
                 Ok(found) => return Ok(found),
                 Err(error) if retry::is_retryable_elsewhere(&error) && !is_last => {}
                 Err(error) => return fallback.ok_or(error.into()),
@@ -384,8 +408,9 @@ impl StoreClient {
         }
     }
 
-    /// Verifies and decodes a store's response, up to the limits of `range` or the first corrupt record.
-    fn decode(&self, range: ReadRange, response: &ReadResponse, from: &Candidate) -> ReadOutcome {
+    /// Verifies and decodes a store's response, up to the limits of `range` or the first corrupt record or
+    /// placeholder. A placeholder stands for a message that was already lost when its topic was backed up.
+    fn decode(&self, range: ReadRange, response: &Arc<ReadResponse>, from: &Candidate) -> ReadOutcome {
         if response.topic_deleted {
             return ReadOutcome::Deleted;
         }
@@ -397,12 +422,13 @@ impl StoreClient {
         // A shared response may exceed this caller's limits.
         let messages_max = usize::try_from(range.messages_max).unwrap_or(usize::MAX);
         let (mut messages, mut bytes) = (Vec::with_capacity(response.records.len().min(messages_max)), 0);
+        let mut lost = response.lost;
         for (id, record) in first_id.up_to(MessageId::MAX).zip(&response.records).take(messages_max) {
             bytes += record.body.len() as u64;
             if bytes > range.bytes_max && !messages.is_empty() {
                 break;
             }
-            let Some(message) = decode_record(id, record) else {
+            let Some(body) = decode_body(record) else {
                 self.metrics.corrupt_records.inc();
                 warn!(topic = %range.topic, %id, store = %from.node, "corrupt record, trying another replica");
                 if messages.is_empty() {
@@ -410,9 +436,15 @@ impl StoreClient {
                 }
                 break;
             };
-            messages.push(message);
+            if body.restored.as_ref().is_some_and(|restored| restored.lost) {
+                // After other messages or an expired range, the next read reports it.
+                lost = id == range.from;
+                break;
+            }
+            messages.push(to_received(id, body));
         }
-        let batch = ReadBatch { first_id, messages, watermark, earliest, lost: response.lost };
+        let batch =
+            ReadBatch { first_id, messages, watermark, earliest, lost, response: Some(response.clone()) };
         if batch.is_empty(range.from) { ReadOutcome::Empty(batch) } else { ReadOutcome::Batch(batch) }
     }
 
@@ -428,12 +460,16 @@ impl StoreClient {
     }
 }
 
-/// Decodes a record. Returns `None` if it is corrupt.
-fn decode_record(id: MessageId, record: &Record) -> Option<v1::ReceivedMessage> {
+/// Decodes the body of a record. Returns `None` if it is corrupt.
+pub(crate) fn decode_body(record: &Record) -> Option<RecordBody> {
     if checksum(&record.body) != record.checksum {
         return None;
     }
-    let body = RecordBody::decode(record.body.clone()).ok()?;
+    RecordBody::decode(record.body.clone()).ok()
+}
+
+/// Returns a message as consumers receive it.
+pub(crate) fn to_received(id: MessageId, body: RecordBody) -> v1::ReceivedMessage {
     let message = v1::Message {
         payload: body.payload,
         key: body.key,
@@ -442,13 +478,13 @@ fn decode_record(id: MessageId, record: &Record) -> Option<v1::ReceivedMessage> 
     };
     let push_time = timestamp::from_ms(body.push_time_ms);
     let large = body.large.as_ref().map(ChunkedPayload::to_public);
-    Some(v1::ReceivedMessage {
+    v1::ReceivedMessage {
         message_id: id.0,
         message: Some(message),
         push_time: Some(push_time),
         large,
         provenance: body.provenance,
-    })
+    }
 }
 
 impl From<ReadError> for PopError {

@@ -346,7 +346,7 @@ impl Worker {
         }
         let event = match result {
             Ok(ReadBatch { lost: true, first_id, .. }) => Event::Lost { number, id: first_id },
-            Ok(ReadBatch { lost: false, first_id, messages, watermark, earliest }) => {
+            Ok(ReadBatch { lost: false, first_id, messages, watermark, earliest, .. }) => {
                 let has_more = first_id + (messages.len() as u64) <= watermark;
                 let messages = messages.into_iter().map(CachedMessage::from).collect();
                 Event::Read { number, first_id, messages, has_more, earliest }

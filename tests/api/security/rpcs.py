@@ -70,6 +70,13 @@ METHODS = [
 ]
 BY_NAME = {method.name: method for method in METHODS}
 
+BACKUP_CALLS = [
+    f"BackupService/{name}"
+    for name in (
+        *"ListSavedSubscriptions ListSavedProducers GetTopicRange ReadSavedMessages".split(),
+        *"BeginRestore RestoreSubscription RestoreProducers RestoreMessages RestoreLargeMessage FinishRestore".split(),
+    )
+]
 # The permissions of which a caller needs one on the topic. A list shows only the topics that pass this test.
 PERMISSIONS = {
     **dict.fromkeys(["PushService/Push", "PushService/PushStream", "PushService/GetReceipt"], {"push"}),
@@ -78,6 +85,7 @@ PERMISSIONS = {
     **{f"PopService/{name}": {"consume", "manage"} for name in ("GetSubscription", "ListSubscriptions", "ListDeadLetters")},
     **{f"TopicService/{name}": {"manage"} for name in ("CreateTopic", "UpdateTopic", "DeleteTopic")},
     **{f"TopicService/{name}": {"push", "consume", "manage"} for name in ("GetTopic", "ListTopics")},
+    **dict.fromkeys(BACKUP_CALLS, {"admin"}),
 }
 LISTS = ("TopicService/ListTopics", "PopService/ListSubscriptions")
 # The calls on dead letters also need the consume permission on this topic.
@@ -110,7 +118,18 @@ class Target:
         subscription = topic | {"consumer": "c"}
         deliveries = subscription | {"tokens": self.tokens}
         push = topic | {"messages": messages(b"intruder"), "ack_level": ACK_LEVEL_ORDERED}
+        reference = {"topic": {"name": self.topic, "topic_id": self.topic_id}}
+        saved = {"received": {"message_id": 1}, "commit_time": {"seconds": 1}}
+        large = saved | {"received": {"message_id": 1, "large": {"bytes": 1, "checksum": xxh3_64_intdigest(b"x")}}}
+        restore = {"restore_id": 1, "source_cluster_id": 1, "source_topic_id": self.topic_id, "first_id": 1, "last_id": 1}
         return {
+            **dict.fromkeys(BACKUP_CALLS, reference),
+            "BackupService/ReadSavedMessages": reference | {"from": 1, "last_id": 1},
+            "BackupService/BeginRestore": {"topic": f"{self.topic}.new", "restore": restore},
+            "BackupService/RestoreSubscription": reference | {"subscription": {"consumer": "new"}},
+            "BackupService/RestoreMessages": reference | {"messages": [saved]},
+            "BackupService/RestoreLargeMessage": reference
+            | {"message": large, "chunk_checksums": [xxh3_64_intdigest(b"x")], "chunk": b"x"},
             "PushService/Push": push,
             "PushService/PushStream": push,
             "PushService/GetReceipt": {"receipt": self.receipt},
@@ -174,6 +193,10 @@ class Target:
             "OrderService/CreateTopic": {"name": f"{self.topic}.new"},
             "OrderService/UpdateTopic": {"name": self.topic, "options": {"labels": {"a": "b"}}, "update_mask": ["labels"]},
             "OrderService/DeleteTopic": {"name": self.topic},
+            "OrderService/BeginRestore": {"name": f"{self.topic}.new", "options": {"restore": {"first_id": 1}}},
+            "OrderService/RestoreProducers": {"topic_id": self.topic_id},
+            "OrderService/FinishRestore": {"topic_id": self.topic_id},
+            "OrderService/ListProducers": {"topic_id": self.topic_id},
             "OrderService/FindTopic": {"name": self.topic},
             "OrderService/ListTopics": {"group": ORDERING_GROUP, "limit": 10},
             "OrderService/DeclareDatacenter": {"datacenter": "sea", "lost": True},

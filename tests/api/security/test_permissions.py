@@ -5,7 +5,7 @@ import os
 
 import pytest
 from client import MIB, ApiError, fails, ids, messages, outcome, payloads, seconds, stays, tokens, wait_until
-from rpcs import DEAD_LETTER_TOPIC, LISTS, PERMISSIONS, PUBLIC_METHODS, Target
+from rpcs import BACKUP_CALLS, BY_NAME, DEAD_LETTER_TOPIC, LISTS, PERMISSIONS, PUBLIC_METHODS, Target
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_ORDERED
 from trunkline.v1.pop_pb2 import ACK_MODE_ON_NEXT_POP
 
@@ -36,8 +36,20 @@ def test_call_needs_its_permission(secured, holders, method):
     for permission in holders.keys() - PERMISSIONS[method.name]:
         assert result(holders[permission]) == "PERMISSION_DENIED", permission
     target.assert_unchanged(before, target.topic_state)
-    for permission in PERMISSIONS[method.name]:
+    for permission in PERMISSIONS[method.name] & holders.keys():
         assert result(holders[permission]) == "OK", permission
+
+
+def test_backup_calls_need_admin(secured):
+    def results(principal):
+        with secured.principal(principal).channel(secured.edge) as channel:
+            return [outcome(lambda: BY_NAME[name].call(channel, requests[name])) for name in BACKUP_CALLS]
+
+    secured.change_policy("acl grant backup-admin admin", "acl grant backup-user push,consume,manage --prefix backup.")
+    requests = Target(secured, "backup.", with_large_message=False).public_requests()
+    assert results("backup-user") == ["PERMISSION_DENIED"] * 10
+    # The last five calls name a topic that is not being restored.
+    assert results("backup-admin") == ["OK"] * 5 + ["FAILED_PRECONDITION"] * 5
 
 
 def test_denial_does_not_reveal_whether_a_topic_exists(secured, tenant):

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use prost_types::{Duration as WireDuration, FieldMask, Timestamp};
 use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
-use trunkline_types::{ClusterMap, Datacenter, Node, Role};
+use trunkline_types::{ClusterMap, Datacenter, Node, Role, checksum};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{self, access_service, admin_service, map_service, node_service};
 use trunkline_wire::method::Unary;
-use trunkline_wire::v1::{self, AckLevel, pop_service, push_service, topic_service};
+use trunkline_wire::v1::{self, AckLevel, backup_service, pop_service, push_service, topic_service};
 
 use crate::samples::Call;
 
@@ -40,6 +40,7 @@ fn mask(path: &str) -> FieldMask {
 pub(crate) async fn populate(near: &Client, far: &Client) -> Result<(), Status> {
     publish(near, far).await?;
     consume(near, far).await?;
+    back_up(near).await?;
     administer(near, far).await
 }
 
@@ -130,6 +131,61 @@ async fn consume(near: &Client, far: &Client) -> Result<(), Status> {
             break;
         }
     }
+    Ok(())
+}
+
+/// Reads [`TOPIC`] as a backup does. Completes one restore, and leaves another incomplete, so that its calls stay valid.
+async fn back_up(near: &Client) -> Result<(), Status> {
+    let reference = |topic: Option<v1::Topic>| {
+        topic.map(|topic| message!(TopicReference { name: topic.name, topic_id: topic.topic_id }))
+    };
+    let get = message!(GetTopicRangeRequest { topic: message!(TopicReference { name: TOPIC }) });
+    let range = near.call(backup_service::GET_TOPIC_RANGE, &get).await?;
+    let source = reference(range.topic).unwrap_or_default();
+    let list = message!(ListSavedSubscriptionsRequest { topic: source.clone() });
+    near.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, &list).await?;
+    let list = message!(ListSavedProducersRequest { topic: source.clone() });
+    let producers = near.call(backup_service::LIST_SAVED_PRODUCERS, &list).await?.producers;
+    let read = message!(ReadSavedMessagesRequest { topic: source.clone(), from: 1_u64, last_id: 2_u64 });
+    let messages = near.call(backup_service::READ_SAVED_MESSAGES, &read).await?.messages;
+
+    let begin = async |name: &str, last_id: u64| {
+        let restore = message!(TopicRestore {
+            restore_id: 1_u64,
+            source_cluster_id: range.cluster_id,
+            source_topic_id: source.topic_id,
+            first_id: 1_u64,
+            last_id: last_id
+        });
+        let request = message!(BeginRestoreRequest { topic: name, restore: restore });
+        near.call(backup_service::BEGIN_RESTORE, &request).await.map(|begun| reference(begun.topic))
+    };
+    let finish = message!(FinishRestoreRequest { topic: begin("restored", 0).await? });
+    near.call(backup_service::FINISH_RESTORE, &finish).await?;
+    let topic = begin("restoring", 9).await?;
+    let subscription = message!(SavedSubscription { consumer: "default", position: 1_u64 });
+    let request = message!(RestoreSubscriptionRequest { topic: topic.clone(), subscription: subscription });
+    near.call(backup_service::RESTORE_SUBSCRIPTION, &request).await?;
+    let request = message!(RestoreProducersRequest { topic: topic.clone(), producers: producers });
+    near.call(backup_service::RESTORE_PRODUCERS, &request).await?;
+    let request = message!(RestoreMessagesRequest { topic: topic.clone(), messages: messages });
+    let next_id = near.call(backup_service::RESTORE_MESSAGES, &request).await?.next_id;
+
+    // A short payload keeps the request small enough to be a sample.
+    let (chunk, hash) = ("payload", checksum(b"payload"));
+    let large = message!(LargePayload { bytes: chunk.len() as u64, checksum: hash });
+    let received = message!(ReceivedMessage { message_id: next_id, large: large });
+    let saved =
+        message!(SavedMessage { received: received, commit_time: Timestamp { seconds: 1, nanos: 0 } });
+    let request = message!(RestoreLargeMessageRequest {
+        topic: topic,
+        message: saved,
+        chunk_checksums: [hash],
+        chunk: chunk
+    });
+    let (requests, mut responses) = near.open(backup_service::RESTORE_LARGE_MESSAGE).await?;
+    let _ = requests.send(&request).await;
+    while responses.next().await?.is_some() {}
     Ok(())
 }
 

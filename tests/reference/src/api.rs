@@ -11,7 +11,7 @@ use crate::page::{self, description};
 
 const PACKAGE: &str = "trunkline.v1";
 /// The services in reading order.
-const SERVICES: [&str; 3] = ["PushService", "PopService", "TopicService"];
+const SERVICES: [&str; 4] = ["PushService", "PopService", "TopicService", "BackupService"];
 
 // Field numbers in descriptor.proto, from which the path of a comment is formed.
 const MESSAGES: usize = 4;

@@ -89,6 +89,12 @@ const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     name: "catch-up is incremental",
     description: "An index copy transfers the order only of records that the store has missed, also after a restart.",
 };
+/// Checked by [`crate::backup`], because it gives two topics the same messages.
+pub(crate) const RESTORE_MATCHES_BACKUP: Invariant = Invariant {
+    id: "G9",
+    name: "a restore matches its backup",
+    description: "A restored topic has the messages, IDs, timestamps, positions and producer state of its backup, and is hidden until it has all of them.",
+};
 
 const CHECKS: [(Invariant, Check); 16] = [
     (invariants::DURABILITY, i1_durability::check),

@@ -22,8 +22,8 @@
 //!   sim`).
 //!
 //! [`slow_clients`] is a separate scenario, because it needs the real transport. So are [`replaced_dispatcher`],
-//! because it needs a large backlog, [`redrive`], because it gives one message several IDs, and [`bit_rot`],
-//! because its messages must not be read.
+//! because it needs a large backlog, [`redrive`], because it gives one message several IDs, [`bit_rot`],
+//! because its messages must not be read, and [`backup`], because it gives two topics the same messages.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -32,6 +32,7 @@ compile_error!(
     "the simulator needs `--cfg tokio_unstable`: unset RUSTFLAGS, which overrides .cargo/config.toml, or add the flag to it"
 );
 
+pub mod backup;
 pub mod bit_rot;
 pub mod check;
 pub mod cluster;

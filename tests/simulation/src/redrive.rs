@@ -89,7 +89,7 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
 }
 
 /// Crashes a node or cuts off a datacenter, [`FAULTS`] times, and undoes each fault after a few seconds.
-async fn inject_faults(cluster: &mut Cluster, random: &Random) {
+pub(crate) async fn inject_faults(cluster: &mut Cluster, random: &Random) {
     let names: Vec<String> = cluster.names().map(str::to_owned).collect();
     let pops: Vec<String> = names.iter().filter(|name| name.contains("-pop-")).cloned().collect();
     for _ in 0..FAULTS {

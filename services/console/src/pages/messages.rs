@@ -49,10 +49,12 @@ pub(super) async fn browse(
     };
     let first = first.min(end).max(earliest);
     let next = end.min(first + ROWS_PER_PAGE);
-    let rows = read(&client, &topic, first, next).await;
+    let options = described.topic.and_then(|topic| topic.options).unwrap_or_default();
+    // A read would be retried until its deadline.
+    let rows =
+        if options.is_restoring() { Ok(Rows::default()) } else { read(&client, &topic, first, next).await };
     let is_live =
         rows.as_ref().map_or_else(|error| !is_denied(error), |rows| rows.payload_bytes <= LIVE_BYTES_MAX);
-    let options = described.topic.and_then(|topic| topic.options).unwrap_or_default();
     let page_from = |id: u64| urls::with_query("/topic", &[("topic", &topic), ("from", &id.to_string())]);
     let controls = html! {
         div.row {
@@ -65,6 +67,16 @@ pub(super) async fn browse(
         (heading(&topic, html! { a href="/topics" { "Topics" } " / " (topic) }, controls))
         @if let Some(id) = pushed {
             (notice(Tone::Good, "Done", &format!("Pushed message {id}"), "", Some((&urls::message(&topic, id), "Show"))))
+        }
+        @if let Some(restore) = &options.restore {
+            @let (source, last_id) = (restore.source_topic_id, restore.last_id);
+            @if restore.complete {
+                (notice(Tone::Neutral, "Restored", &format!("Restored from topic ID {source}, up to message ID {last_id}"), "", None))
+            } @else {
+                @let title = format!("The restore has reached message ID {} of {last_id}", described.watermark);
+                @let text = "Clients cannot use the topic yet. If the restore was interrupted, repeat its command.";
+                (notice(Tone::Warning, "Restoring", &title, text, None))
+            }
         }
         dl.card.figures id="stats" data-live[is_live] {
             @for (label, value) in labels.into_iter().zip(topics::values(described.stats)) {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use axum::Extension;
 use maud::{Markup, html};
 use trunkline_health::{
-    LAG_MS, disk_left, disk_severity, is_damaged, scrub_state, segment_space, used_percent,
+    LAG_MS, LastBackup, disk_left, disk_severity, is_damaged, scrub_state, segment_space, used_percent,
 };
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
@@ -49,6 +49,7 @@ pub(super) async fn show(Extension(session): Extension<Session>) -> Page {
             @if let Ok(status) = &status {
                 div.columns { (replication(&status.replication)) (groups(&status.groups)) }
                 (storage(&status.nodes))
+                (last_backup(&status.nodes))
             }
         }
     };
@@ -99,6 +100,24 @@ fn problems(status: &Result<StatusResponse, Status>, lagging: &Result<Lagging, S
         }
         @if let Err(error) = status { (failure("The datacenters cannot be shown", error)) }
         @if let Err(error) = lagging { (failure("The subscriptions cannot be shown", error)) }
+    }
+}
+
+fn last_backup(nodes: &[NodeStatus]) -> Markup {
+    html! {
+        section.card.compact {
+            header { h2 { "Last backup" } }
+            dl.figures {
+                @if let Some(backup) = LastBackup::find(nodes).filter(|backup| backup.number > 0) {
+                    @let tone = if backup.is_overdue() { Tone::Warning } else { Tone::Neutral };
+                    (figure("Number", backup.number, Tone::Neutral))
+                    (figure("Age", format::duration(backup.age), tone))
+                    (figure("Size", format::bytes(backup.bytes), Tone::Neutral))
+                } @else {
+                    (figure("Number", "None recorded", Tone::Neutral))
+                }
+            }
+        }
     }
 }
 

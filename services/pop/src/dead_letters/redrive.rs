@@ -28,8 +28,8 @@ use trunkline_wire::{status, v1};
 
 use super::content::FailedSubscription;
 use super::dedup_keys::redrive_key;
-use super::push::{Push, PushOutcome};
 use crate::access::AccessControl;
+use crate::append::{Push, PushOutcome};
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
 use crate::ownership::dead_letter_topic;

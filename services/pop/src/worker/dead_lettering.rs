@@ -23,7 +23,8 @@ use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::status::reason;
 
 use super::in_flight::RetryDelay;
-use crate::dead_letters::{DeadLetterBatch, DeadLetterMessage, FailedSubscription, PushOutcome};
+use crate::append::PushOutcome;
+use crate::dead_letters::{DeadLetterBatch, DeadLetterMessage, FailedSubscription};
 use crate::memory::{CachedMessage, MemoryReservation};
 use crate::ownership::{dead_letter_owner, dead_letter_topic};
 use crate::positions::SubscriptionKey;

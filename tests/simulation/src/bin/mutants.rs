@@ -15,7 +15,7 @@ use trunkline_simulation::faults::FaultKind;
 use trunkline_simulation::plan::{LastingFailure, Plan};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
-    Simulation, World, bit_rot, check, redrive, replaced_dispatcher, run, slow_clients,
+    Simulation, World, backup, bit_rot, check, redrive, replaced_dispatcher, run, slow_clients,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -54,6 +54,7 @@ enum Scenario {
     ReplacedDispatcher,
     Redrive,
     BitRot,
+    Backup,
 }
 
 impl Scenario {
@@ -63,6 +64,9 @@ impl Scenario {
             Mutant::FailedCommitOpensWindow => Self::ReplacedDispatcher,
             Mutant::RedriveReachesEveryone | Mutant::RedriveSkippedByRecipient => Self::Redrive,
             Mutant::ScrubEndsEarly => Self::BitRot,
+            Mutant::RestoreIgnoresOriginalIds
+            | Mutant::RestoreLosesCommitTimes
+            | Mutant::RestoreLosesProducers => Self::Backup,
             _ => Self::Faults,
         }
     }
@@ -73,6 +77,7 @@ impl Scenario {
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
+            Self::Backup => Box::pin(backup::explore_with(world, hooks)).await,
             Self::Redrive => Box::pin(redrive::explore_with(world, hooks)).await,
         }
     }

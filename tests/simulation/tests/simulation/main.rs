@@ -1,5 +1,6 @@
 //! Tests that run the production services in the simulator.
 
+mod backup;
 mod bit_rot;
 mod dead_letters;
 mod drain;

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use trunkline_api::Message;
 use trunkline_api::method::Unary;
-use trunkline_api::v1::{pop_service, topic_service};
+use trunkline_api::v1::{TopicReference, backup_service, pop_service, topic_service};
 use trunkline_types::limits::NAME_BYTES_MAX;
 use trunkline_wire::internal::{access_service, admin_service, map_service, node_service};
 
@@ -17,7 +17,7 @@ const ADMIN_SERVICES: [&str; 2] =
     ["/trunkline.internal.v1.AdminService/", "/trunkline.internal.v1.AccessService/"];
 /// Monitoring and the console call these methods every few seconds, and they change nothing.
 const POLLED_METHODS: [&str; 2] = [admin_service::STATUS.path(), admin_service::GET_SLOS.path()];
-const OTHER_METHODS: [&str; 10] = [
+const OTHER_METHODS: [&str; 14] = [
     topic_service::CREATE_TOPIC.path(),
     topic_service::UPDATE_TOPIC.path(),
     topic_service::DELETE_TOPIC.path(),
@@ -26,6 +26,10 @@ const OTHER_METHODS: [&str; 10] = [
     pop_service::UPDATE_SUBSCRIPTION.path(),
     pop_service::DELETE_SUBSCRIPTION.path(),
     pop_service::REDRIVE_DEAD_LETTERS.path(),
+    backup_service::GET_TOPIC_RANGE.path(),
+    backup_service::BEGIN_RESTORE.path(),
+    backup_service::RESTORE_SUBSCRIPTION.path(),
+    backup_service::FINISH_RESTORE.path(),
     node_service::BOOTSTRAP.path(),
     map_service::ADD_DATACENTERS.path(),
 ];
@@ -43,6 +47,7 @@ pub(super) fn describe(path: &str, request: &[u8]) -> Option<String> {
     let topic = |topic: &str| field("topic", topic);
     let subscription =
         |name: &str, consumer: &str| format!("{} {}", topic(name), field("consumer", consumer));
+    let name = |reference: Option<TopicReference>| reference.unwrap_or_default().name;
     None.or_else(|| call.decode(topic_service::CREATE_TOPIC).map(|r| topic(&r.topic)))
         .or_else(|| call.decode(topic_service::UPDATE_TOPIC).map(|r| topic(&r.topic)))
         .or_else(|| call.decode(topic_service::DELETE_TOPIC).map(|r| topic(&r.topic)))
@@ -57,6 +62,13 @@ pub(super) fn describe(path: &str, request: &[u8]) -> Option<String> {
         .or_else(|| {
             call.decode(pop_service::REDRIVE_DEAD_LETTERS).map(|r| subscription(&r.topic, &r.consumer))
         })
+        .or_else(|| call.decode(backup_service::GET_TOPIC_RANGE).map(|r| topic(&name(r.topic))))
+        .or_else(|| call.decode(backup_service::BEGIN_RESTORE).map(|r| topic(&r.topic)))
+        .or_else(|| {
+            let request = call.decode(backup_service::RESTORE_SUBSCRIPTION)?;
+            Some(subscription(&name(request.topic), &request.subscription.unwrap_or_default().consumer))
+        })
+        .or_else(|| call.decode(backup_service::FINISH_RESTORE).map(|r| topic(&name(r.topic))))
         .or_else(|| call.decode(node_service::BOOTSTRAP).map(|_| "cluster map".to_owned()))
         .or_else(|| call.decode(map_service::ADD_DATACENTERS).map(|_| "cluster map".to_owned()))
         .or_else(|| {

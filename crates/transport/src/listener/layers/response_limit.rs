@@ -8,7 +8,7 @@ use futures::future::Either;
 use pin_project_lite::pin_project;
 use tower::Service;
 use trunkline_api::Status;
-use trunkline_api::v1::{pop_service, topic_service};
+use trunkline_api::v1::{backup_service, pop_service, topic_service};
 
 use crate::listener::connections::Call;
 use crate::listener::limits::CallClass;
@@ -69,8 +69,15 @@ impl<T, F: Future<Output = Result<T, Status>>> Future for Recheck<F> {
 
 /// Whether the method has large responses and no side effects, so that a response can be replaced by an error.
 fn is_bulk_read(path: &str) -> bool {
-    [pop_service::READ.path(), pop_service::LIST_SUBSCRIPTIONS.path(), topic_service::LIST_TOPICS.path()]
-        .contains(&path)
+    [
+        pop_service::READ.path(),
+        pop_service::LIST_SUBSCRIPTIONS.path(),
+        topic_service::LIST_TOPICS.path(),
+        backup_service::LIST_SAVED_SUBSCRIPTIONS.path(),
+        backup_service::LIST_SAVED_PRODUCERS.path(),
+        backup_service::READ_SAVED_MESSAGES.path(),
+    ]
+    .contains(&path)
 }
 
 #[cfg(test)]

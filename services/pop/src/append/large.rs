@@ -1,5 +1,6 @@
 //! Copies the large payload of a message, chunk by chunk, to the store that will append the record of its copy.
 
+use bytes::Bytes;
 use tokio::time::timeout;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_ports::{CallOptions, Peer, Receiver, Sender, TrafficClass};
@@ -12,12 +13,14 @@ use crate::error::PopError;
 use crate::fetching::PayloadReader;
 
 /// A payload upload to a store. The store keeps the payload for its record until this value is dropped.
-pub(super) struct PayloadUpload {
-    pub(super) payload: ChunkedPayload,
+pub(crate) struct PayloadUpload {
+    payload: ChunkedPayload,
     /// The store's ID for this upload.
-    pub(super) upload: u64,
+    upload: u64,
     sender: Sender<UploadRequest>,
     receiver: Receiver<UploadResponse>,
+    /// The number of chunks that have been sent.
+    sent: u32,
     /// The number of chunks that the store has confirmed.
     written: u32,
 }
@@ -47,7 +50,7 @@ pub(super) async fn copy(
 
 impl PayloadUpload {
     /// Opens the upload stream and waits for the upload ID.
-    async fn open(
+    pub(crate) async fn open(
         peers: &PeerSelector,
         to: &Candidate,
         topic: TopicId,
@@ -62,28 +65,41 @@ impl PayloadUpload {
             // Ignore a send error, because the store's response has the more specific status.
             let _ = sender.send(&first).await;
             let upload = receiver.next().await?.ok_or(PopError::NoReplicaReachable)?.upload;
-            Ok(Self { payload, upload, sender, receiver, written: 0 })
+            Ok(Self { payload, upload, sender, receiver, sent: 0, written: 0 })
         };
         timeout(CONNECT_TIMEOUT, opening).await.unwrap_or(Err(PopError::NoReplicaReachable))
     }
 
+    /// Returns the upload ID and the payload's description, which the record needs.
+    pub(crate) fn reference(&self) -> (u64, ChunkedPayload) {
+        (self.upload, self.payload.clone())
+    }
+
     /// Copies all chunks from `source` and waits until the store has confirmed them.
     async fn copy_from(&mut self, mut source: PayloadReader) -> Result<(), PopError> {
-        let chunk_count = self.payload.count();
-        for (next, checksum) in (0..chunk_count).zip(self.payload.chunks.clone()) {
-            let chunk = source.chunk().await?;
-            while next - self.written >= UPLOAD_CHUNKS_AHEAD {
-                self.receive_progress().await?;
-            }
-            // The store verifies the checksum.
-            let request = UploadRequest { chunk, checksum, ..UploadRequest::default() };
-            let sent = timeout(PAYLOAD_IDLE_MAX, self.sender.send(&request)).await;
-            if !matches!(sent, Ok(Ok(()))) {
-                return Err(PopError::NoReplicaReachable);
-            }
+        for _ in 0..self.payload.count() {
+            self.send(source.chunk().await?).await?;
             source.request_chunks(1).await;
         }
-        while self.written < chunk_count {
+        self.finish().await
+    }
+
+    /// Sends the next chunk. Must be called once for each chunk of the payload.
+    pub(crate) async fn send(&mut self, chunk: Bytes) -> Result<(), PopError> {
+        while self.sent.saturating_sub(self.written) >= UPLOAD_CHUNKS_AHEAD {
+            self.receive_progress().await?;
+        }
+        // The store verifies the checksum.
+        let checksum = self.payload.chunks[self.sent as usize];
+        let request = UploadRequest { chunk, checksum, ..UploadRequest::default() };
+        let sent = timeout(PAYLOAD_IDLE_MAX, self.sender.send(&request)).await;
+        self.sent += 1;
+        if matches!(sent, Ok(Ok(()))) { Ok(()) } else { Err(PopError::NoReplicaReachable) }
+    }
+
+    /// Waits until the store has confirmed all chunks.
+    pub(crate) async fn finish(&mut self) -> Result<(), PopError> {
+        while self.written < self.payload.count() {
             self.receive_progress().await?;
         }
         Ok(())

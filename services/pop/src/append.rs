@@ -1,4 +1,7 @@
-//! Appends copies of messages to a topic, directly at the stores of its bucket.
+//! Appends copies of messages to a topic, directly at the stores of its bucket. Dead letters, redrives and restores
+//! use it.
+
+mod large;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -18,7 +21,8 @@ use trunkline_wire::internal::{
 use trunkline_wire::status::{from_message, reason};
 use trunkline_wire::{Message, Status, v1};
 
-use super::large;
+pub(crate) use self::large::PayloadUpload;
+
 use crate::error::PopError;
 
 /// The target size of one append request in bytes. Further records go into the next request.
@@ -38,7 +42,7 @@ pub(crate) struct PushOutcome {
 
 impl PushOutcome {
     /// Returns the outcome before the first attempt to push `ids`.
-    pub(super) fn new(ids: BTreeSet<MessageId>) -> Self {
+    pub(crate) fn new(ids: BTreeSet<MessageId>) -> Self {
         Self {
             moved: Vec::new(),
             duplicates: BTreeSet::new(),
@@ -49,23 +53,24 @@ impl PushOutcome {
 }
 
 /// One pass over the stores of a topic's bucket.
-pub(super) struct Push<'a> {
-    pub(super) peers: &'a PeerSelector,
+pub(crate) struct Push<'a> {
+    pub(crate) peers: &'a PeerSelector,
     /// The topic that receives the copies.
-    pub(super) topic: TopicId,
-    /// Returns the deduplication key and the body of a message's copy. The push sets `push_time_ms` and `large`.
-    pub(super) copy: &'a (dyn Fn(MessageId) -> (ProducerSeq, RecordBody) + Sync),
+    pub(crate) topic: TopicId,
+    /// Returns the deduplication key and the body of a message's copy. The push sets `large`, and `push_time_ms`
+    /// unless the message is restored.
+    pub(crate) copy: &'a (dyn Fn(MessageId) -> (ProducerSeq, RecordBody) + Sync),
     /// Set if the push consists of one message with a large payload.
-    pub(super) large: Option<MessageAddress>,
+    pub(crate) large: Option<MessageAddress>,
     /// Whether the records have a producer ID and sequence number.
-    pub(super) deduplicate: bool,
-    pub(super) deadline: Instant,
+    pub(crate) deduplicate: bool,
+    pub(crate) deadline: Instant,
 }
 
 impl Push<'_> {
     /// Tries the stores in turn until all messages in `ids` have moved. Returns the remaining messages that a store
     /// has rejected because of a producer limit.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         &self,
         mut ids: BTreeSet<MessageId>,
         outcome: &mut PushOutcome,
@@ -110,10 +115,25 @@ impl Push<'_> {
         if let Some(from) = self.large {
             upload = Some(large::copy(self.peers, from, to, self.topic).await?);
         }
+        let uploaded = upload.as_ref().map(PayloadUpload::reference);
+        self.append_uploaded(to, ids, uploaded, on_result).await
+    }
+
+    /// Appends the messages in `ids` to store `to`, and returns when each has a result. `uploaded` is the
+    /// [`PayloadUpload::reference`] of a large payload at that store.
+    ///
+    /// Calls `on_result` with whether a message was a duplicate, or with the reason that it got no ID. That reason is
+    /// [`PopError::TopicDeleted`] for every record that the ordering group has discarded.
+    pub(crate) async fn append_uploaded(
+        &self,
+        to: &Candidate,
+        ids: &BTreeSet<MessageId>,
+        uploaded: Option<(u64, ChunkedPayload)>,
+        on_result: impl FnMut(MessageId, Result<bool, PopError>),
+    ) -> Result<(), PopError> {
         let opening = self.peers.ctx().network.open(&to.peer, APPEND, CallOptions::default());
         let reached = timeout_at(Instant::now() + DEFAULT_FAILURE_TIMEOUT, opening).await;
         let (sender, responses) = reached.map_err(|_| PopError::NoReplicaReachable)??;
-        let uploaded = upload.as_ref().map(|upload| (upload.upload, upload.payload.clone()));
         tokio::select! {
             biased;
             result = receive_results(responses, ids.clone(), on_result) => result,
@@ -151,7 +171,12 @@ impl Push<'_> {
     fn record(&self, id: MessageId, uploaded: Option<(u64, ChunkedPayload)>) -> AppendRecord {
         let (dedup_key, body) = (self.copy)(id);
         let (upload, large) = uploaded.unzip();
-        let body = RecordBody { push_time_ms: self.peers.ctx().process.wall_clock_ms(), large, ..body };
+        let push_time_ms = if body.restored.is_some() {
+            body.push_time_ms
+        } else {
+            self.peers.ctx().process.wall_clock_ms()
+        };
+        let body = RecordBody { push_time_ms, large, ..body };
         let body: bytes::Bytes = body.encode_to_vec().into();
         let (producer_id, producer_sequence) = from_producer_seq(self.deduplicate.then_some(dedup_key));
         let checksum = checksum(&body);

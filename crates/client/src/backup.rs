@@ -1,0 +1,221 @@
+//! Client methods for the calls of `BackupService`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{sleep, timeout};
+use trunkline_api::method::Unary;
+use trunkline_api::v1::{self, backup_service};
+use trunkline_api::{Message, Status};
+use trunkline_rpc::TrafficClass;
+use trunkline_types::checksum;
+use trunkline_types::limits::{DEADLINE_MAX, PAYLOAD_CHUNK_BYTES};
+
+use crate::client::{CallParams, Client, IDEMPOTENT};
+use crate::retry::retry_decision;
+
+/// The time that an attempt may take beyond that of an ordinary call. These calls transfer megabytes, or need several
+/// round trips between datacenters.
+const EXTRA_TIME: Duration = Duration::from_secs(15);
+
+/// The calls that `trunkline backup` makes to read and restore topics, created by [`Client::backup`].
+///
+/// All calls need the admin permission. They are idempotent, and are retried like the other calls of the client. A call
+/// fails with `NOT_FOUND` if its topic does not exist or has another ID. A call that adds to a restore fails with
+/// `FAILED_PRECONDITION` if the restore is complete.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    client: Client,
+}
+
+impl Client {
+    /// Returns the calls that read topics for a backup and restore them.
+    pub fn backup(&self) -> Backup {
+        Backup { client: self.clone() }
+    }
+}
+
+impl Backup {
+    /// Returns one page of a topic's subscriptions, with their committed positions.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn list_saved_subscriptions(
+        &self,
+        request: &v1::ListSavedSubscriptionsRequest,
+    ) -> Result<v1::ListSavedSubscriptionsResponse, Status> {
+        self.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, request).await
+    }
+
+    /// Returns one page of the sequence numbers that a topic's producers have used.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn list_saved_producers(
+        &self,
+        request: &v1::ListSavedProducersRequest,
+    ) -> Result<v1::ListSavedProducersResponse, Status> {
+        self.call(backup_service::LIST_SAVED_PRODUCERS, request).await
+    }
+
+    /// Returns a topic's options and its first and last ID, from a linearizable read.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn get_topic_range(
+        &self,
+        request: &v1::GetTopicRangeRequest,
+    ) -> Result<v1::GetTopicRangeResponse, Status> {
+        self.call(backup_service::GET_TOPIC_RANGE, request).await
+    }
+
+    /// Returns consecutive messages. The response is empty if they have not reached a store yet, or have all expired.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call: `DATA_LOSS` if the first message is corrupt on every replica.
+    pub async fn read_saved_messages(
+        &self,
+        request: &v1::ReadSavedMessagesRequest,
+    ) -> Result<v1::ReadSavedMessagesResponse, Status> {
+        self.call(backup_service::READ_SAVED_MESSAGES, request).await
+    }
+
+    /// Creates the topic of a restore, or returns it if the same restore has already begun.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call: `ALREADY_EXISTS` if another topic has the name.
+    pub async fn begin_restore(
+        &self,
+        request: &v1::BeginRestoreRequest,
+    ) -> Result<v1::BeginRestoreResponse, Status> {
+        self.call(backup_service::BEGIN_RESTORE, request).await
+    }
+
+    /// Creates a subscription at its saved position.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn restore_subscription(
+        &self,
+        request: &v1::RestoreSubscriptionRequest,
+    ) -> Result<v1::RestoreSubscriptionResponse, Status> {
+        self.call(backup_service::RESTORE_SUBSCRIPTION, request).await
+    }
+
+    /// Adds sequence numbers to those that the topic treats as duplicates.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn restore_producers(
+        &self,
+        request: &v1::RestoreProducersRequest,
+    ) -> Result<v1::RestoreProducersResponse, Status> {
+        self.call(backup_service::RESTORE_PRODUCERS, request).await
+    }
+
+    /// Appends consecutive messages under their original IDs. Continue at the response's `next_id`, which can be any ID.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn restore_messages(
+        &self,
+        request: &v1::RestoreMessagesRequest,
+    ) -> Result<v1::RestoreMessagesResponse, Status> {
+        self.call(backup_service::RESTORE_MESSAGES, request).await
+    }
+
+    /// Completes a restore, which makes the topic available to clients.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call: `FAILED_PRECONDITION` if messages are missing.
+    pub async fn finish_restore(
+        &self,
+        request: &v1::FinishRestoreRequest,
+    ) -> Result<v1::FinishRestoreResponse, Status> {
+        self.call(backup_service::FINISH_RESTORE, request).await
+    }
+
+    /// Like [`Backup::restore_messages`], for one message with a large payload. If `message` does not have the payload's
+    /// size and checksum, they are computed.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call: `INVALID_ARGUMENT` if `payload` does not match its description.
+    pub async fn restore_large_message(
+        &self,
+        topic: &v1::TopicReference,
+        message: &v1::SavedMessage,
+        payload: Bytes,
+    ) -> Result<v1::RestoreLargeMessageResponse, Status> {
+        let mut message = message.clone();
+        let describe = || v1::LargePayload { bytes: payload.len() as u64, checksum: checksum(&payload) };
+        message.received.get_or_insert_default().large.get_or_insert_with(describe);
+        let first = v1::RestoreLargeMessageRequest {
+            topic: Some(topic.clone()),
+            message: Some(message),
+            chunk_checksums: payload.chunks(PAYLOAD_CHUNK_BYTES as usize).map(checksum).collect(),
+            chunk: Bytes::new(),
+        };
+        self.client.inner.deposit();
+        let (mut attempts, mut retry_until) = (self.client.new_attempt_counts(), None);
+        loop {
+            let endpoint = self.client.select_endpoint(&attempts, self.client.deadline(Duration::ZERO)).await;
+            let error = match self.upload(endpoint, &first, &payload).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            attempts[endpoint] += 1;
+            // An upload can take any time, so the deadline starts at the first failure.
+            let deadline = *retry_until.get_or_insert_with(|| self.client.deadline(DEADLINE_MAX));
+            let decision = retry_decision(IDEMPOTENT, &error);
+            if !self.client.wait_for_retry(decision, endpoint, &attempts, deadline).await {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Sends `first` and the chunks of `payload` to one endpoint. The server responds early if it does not need them.
+    async fn upload(
+        &self,
+        endpoint: usize,
+        first: &v1::RestoreLargeMessageRequest,
+        payload: &Bytes,
+    ) -> Result<v1::RestoreLargeMessageResponse, Status> {
+        let stalled = || Status::unavailable("the upload of a large payload made no progress");
+        let peer = self.client.inner.peer(endpoint, TrafficClass::Payloads);
+        let (method, options) = (backup_service::RESTORE_LARGE_MESSAGE, self.client.call_options(None));
+        let opening = self.client.inner.network.open(&peer, method, options);
+        let (sender, mut receiver) = timeout(EXTRA_TIME, opening).await.map_err(|_| stalled())??;
+        let send_until_stalled = async {
+            let mut request = first.clone();
+            for chunk in payload.chunks(PAYLOAD_CHUNK_BYTES as usize) {
+                request.chunk = payload.slice_ref(chunk);
+                let send = async { sender.send(&request).await.and(sender.flushed().await) };
+                match timeout(DEADLINE_MAX, send).await {
+                    Ok(Ok(())) => request = v1::RestoreLargeMessageRequest::default(),
+                    // The response stream has the reason.
+                    Ok(Err(_)) => break,
+                    Err(_) => return,
+                }
+            }
+            sleep(DEADLINE_MAX + EXTRA_TIME).await;
+        };
+        tokio::select! {
+            biased;
+            response = receiver.next() => {
+                response?.ok_or_else(|| Status::unavailable("the stream ended without a response"))
+            }
+            () = send_until_stalled => Err(stalled()),
+        }
+    }
+
+    async fn call<Q: Message, A: Message + Default>(
+        &self,
+        method: Unary<Q, A>,
+        request: &Q,
+    ) -> Result<A, Status> {
+        // The deadline leaves time for an attempt in a second datacenter.
+        let (wait, deadline) = (EXTRA_TIME, self.client.deadline(2 * EXTRA_TIME));
+        let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
+        self.client.call(method, request, params).await
+    }
+}

@@ -1,0 +1,293 @@
+//! The calls that restore a topic.
+//!
+//! A restored record has the producer [`ProducerId::RESTORE`], and its original ID as the sequence number. The ordering
+//! group discards it unless that number is the topic's next ID. Retries and concurrent restores are therefore harmless.
+//!
+//! Only the ID range in the topic's `restore` option keeps such records out of a topic that is in use: once the restore
+//! is complete, the next ID is above that range.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_cluster::peers::{Candidate, PeerSelector};
+use trunkline_cluster::topics::TopicResolver;
+use trunkline_ports::{CallContext, Receiver};
+use trunkline_types::access::PrincipalName;
+use trunkline_types::limits::{
+    BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_IDLE_MAX,
+};
+use trunkline_types::{Checksum, MessageId, ProducerId, ProducerSeq, TopicId};
+use trunkline_wire::internal::{ChunkedPayload, RecordBody};
+use trunkline_wire::{Message as _, status, v1};
+
+use super::record::{self, RestoredMessage};
+use super::{FoundTopic, with_id};
+use crate::append::{PayloadUpload, Push};
+use crate::error::{PopError, invalid};
+use crate::positions::PositionClient;
+use crate::validate;
+
+/// Handler of the calls that restore a topic.
+pub(super) struct Restorer {
+    pub(super) peers: PeerSelector,
+    pub(super) topics: Arc<TopicResolver>,
+    pub(super) positions: Arc<PositionClient>,
+}
+
+/// The result of appending restored records at one store.
+enum Appended {
+    /// Every record got its ID.
+    All,
+    /// The ordering group discarded records, because they did not have the topic's next ID.
+    Discarded,
+    /// The store failed or rejected a record. Some records may have got their IDs.
+    Failed(PopError),
+}
+
+impl Restorer {
+    pub(super) async fn begin(
+        &self,
+        request: v1::BeginRestoreRequest,
+        deadline: Instant,
+    ) -> Result<v1::BeginRestoreResponse, PopError> {
+        let name = validate::topic(&request.topic)?;
+        let restore = request.restore.ok_or_else(|| invalid("restore", "must be set"))?;
+        let options = v1::TopicOptions { restore: Some(restore), ..request.options.unwrap_or_default() };
+        let created = self.topics.client().begin_restore(&name, options, deadline).await?;
+        let topic_id = created.topic.ok_or(PopError::MalformedResponse("topic"))?.topic_id;
+        let reference = v1::TopicReference { name: request.topic, topic_id };
+        let found = FoundTopic::confirmed(self.topics.client(), &reference, deadline).await?;
+        Ok(v1::BeginRestoreResponse { topic: Some(found.topic), next_id: found.next_id.0 })
+    }
+
+    pub(super) async fn subscription(
+        &self,
+        request: v1::RestoreSubscriptionRequest,
+        deadline: Instant,
+    ) -> Result<v1::RestoreSubscriptionResponse, PopError> {
+        let reference = with_id(request.topic.as_ref())?;
+        let saved = request.subscription.unwrap_or_default();
+        let (consumer, options) = (validate::consumer(&saved.consumer)?, validate::options(saved.options)?);
+        let owner = saved.dead_letter_owner;
+        if !owner.is_empty() && owner.parse::<PrincipalName>().is_err() {
+            return Err(invalid("subscription.dead_letter_owner", "must be empty or a principal's name"));
+        }
+        let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
+        let last_id = incomplete_restore(&found)?.last_id;
+        validate::distinct_dead_letter_topic(&found.name, &options)?;
+        if saved.position > last_id {
+            let problem = format!("is {}, must be at most the last restored ID, {last_id}", saved.position);
+            return Err(invalid("subscription.position", problem));
+        }
+        let (key, start_id) = (validate::key(found.id, &consumer), MessageId(saved.position + 1));
+        let stored = self.positions.create(&key, &found.name, options, &owner, start_id, deadline).await?;
+        Ok(v1::RestoreSubscriptionResponse { instance: stored.instance })
+    }
+
+    pub(super) async fn producers(
+        &self,
+        request: v1::RestoreProducersRequest,
+        deadline: Instant,
+    ) -> Result<v1::RestoreProducersResponse, PopError> {
+        let reference = with_id(request.topic.as_ref())?;
+        let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
+        incomplete_restore(&found)?;
+        self.topics.client().restore_producers(found.id, request.producers, deadline).await?;
+        Ok(v1::RestoreProducersResponse {})
+    }
+
+    pub(super) async fn messages(
+        &self,
+        request: v1::RestoreMessagesRequest,
+        deadline: Instant,
+    ) -> Result<v1::RestoreMessagesResponse, PopError> {
+        let reference = with_id(request.topic.as_ref())?;
+        let bodies = batch(request.messages)?;
+        let (Some(&first), Some(&last)) = (bodies.keys().next(), bodies.keys().next_back()) else {
+            return Err(invalid("messages", "must not be empty"));
+        };
+        let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
+        check_ids(&found, "messages", first, last)?;
+        let mut appended = Appended::Failed(PopError::NoReplicaReachable);
+        for store in self.peers.stores(found.id.bucket()).iter() {
+            appended = self.append(store, found.id, &bodies, None, deadline).await;
+            if !matches!(appended, Appended::Failed(_)) || Instant::now() >= deadline {
+                break;
+            }
+        }
+        let next_id = self.next_id(appended, reference, last, deadline).await?;
+        Ok(v1::RestoreMessagesResponse { next_id: next_id.0 })
+    }
+
+    /// Restores one message with a large payload, and returns the topic's next ID.
+    ///
+    /// The chunks are passed on as they arrive, so the client must send them again if the store fails.
+    pub(super) async fn large_message(
+        &self,
+        context: &CallContext,
+        mut requests: Receiver<v1::RestoreLargeMessageRequest>,
+    ) -> Result<MessageId, PopError> {
+        let first = next_request(&mut requests).await?;
+        let reference = with_id(first.topic.as_ref())?;
+        let RestoredMessage { id, body, large } =
+            record::restore("message", first.message.unwrap_or_default())?;
+        let payload = chunked_payload(large, first.chunk_checksums)?;
+        let found =
+            FoundTopic::confirmed(self.topics.client(), reference, validate::deadline(context)).await?;
+        check_ids(&found, "message", id, id)?;
+        if found.next_id != id {
+            return Ok(found.next_id);
+        }
+        let (store, mut upload) = self.open_upload(found.id, &payload).await?;
+        let (mut chunk, mut whole) = (first.chunk, Checksum::default());
+        for index in 0..payload.count() {
+            if index > 0 || chunk.is_empty() {
+                chunk = next_request(&mut requests).await?.chunk;
+            }
+            if !payload.is_valid_chunk(index, &chunk) {
+                return Err(invalid("chunk", format!("number {index} has the wrong size or checksum")));
+            }
+            whole.update(&chunk);
+            upload.send(chunk.clone()).await?;
+        }
+        if whole.get() != payload.checksum {
+            return Err(invalid("message.received.large.checksum", "does not match the chunks"));
+        }
+        upload.finish().await?;
+        // The upload may have taken longer than a call is allowed to.
+        let deadline = validate::deadline(context);
+        let (bodies, uploaded) = (BTreeMap::from([(id, body)]), Some(upload.reference()));
+        let appended = self.append(&store, found.id, &bodies, uploaded, deadline).await;
+        self.next_id(appended, reference, id, deadline).await
+    }
+
+    pub(super) async fn finish(
+        &self,
+        request: v1::FinishRestoreRequest,
+        deadline: Instant,
+    ) -> Result<v1::FinishRestoreResponse, PopError> {
+        let reference = with_id(request.topic.as_ref())?;
+        let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
+        let topic = self.topics.client().finish_restore(found.id, deadline).await?;
+        Ok(v1::FinishRestoreResponse { topic: Some(topic) })
+    }
+
+    /// Opens an upload at the first store that accepts it.
+    async fn open_upload(
+        &self,
+        topic: TopicId,
+        payload: &ChunkedPayload,
+    ) -> Result<(Candidate, PayloadUpload), PopError> {
+        let mut last_error = PopError::NoReplicaReachable;
+        for store in self.peers.stores(topic.bucket()).iter() {
+            match PayloadUpload::open(&self.peers, store, topic, payload.clone()).await {
+                Ok(upload) => return Ok((store.clone(), upload)),
+                Err(error) => last_error = error,
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Appends records at `store`, and waits until the ordering group has processed them.
+    async fn append(
+        &self,
+        store: &Candidate,
+        topic: TopicId,
+        bodies: &BTreeMap<MessageId, RecordBody>,
+        uploaded: Option<(u64, ChunkedPayload)>,
+        deadline: Instant,
+    ) -> Appended {
+        let copy = |id: MessageId| {
+            (ProducerSeq { producer: ProducerId::RESTORE, sequence: id.0 }, bodies[&id].clone())
+        };
+        let push = Push { peers: &self.peers, topic, copy: &copy, large: None, deduplicate: true, deadline };
+        let ids: BTreeSet<MessageId> = bodies.keys().copied().collect();
+        let (mut is_discarded, mut rejection) = (false, None);
+        let on_result = |_, result: Result<bool, PopError>| match result {
+            Ok(false) => {}
+            Ok(true) | Err(PopError::TopicDeleted) => is_discarded = true,
+            Err(error) => drop(rejection.get_or_insert(error)),
+        };
+        let result = timeout_at(deadline, push.append_uploaded(store, &ids, uploaded, on_result)).await;
+        match rejection.or(result.unwrap_or(Err(PopError::StoresUnreachable)).err()) {
+            Some(error) => Appended::Failed(error),
+            None if is_discarded => Appended::Discarded,
+            None => Appended::All,
+        }
+    }
+
+    /// Returns the ID at which the caller continues after it has sent the messages up to ID `last`.
+    async fn next_id(
+        &self,
+        appended: Appended,
+        reference: &v1::TopicReference,
+        last: MessageId,
+        deadline: Instant,
+    ) -> Result<MessageId, PopError> {
+        match appended {
+            Appended::All => Ok(last + 1),
+            Appended::Discarded => {
+                Ok(FoundTopic::confirmed(self.topics.client(), reference, deadline).await?.next_id)
+            }
+            Appended::Failed(error) => Err(status::maybe_stored(&error.to_status()).into()),
+        }
+    }
+}
+
+/// Returns the topic's restore, unless there is none or it is complete.
+fn incomplete_restore(found: &FoundTopic) -> Result<&v1::TopicRestore, PopError> {
+    let restore = found.topic.restore().filter(|restore| !restore.complete);
+    restore.ok_or_else(|| PopError::NotRestoring(found.name.clone()))
+}
+
+/// Checks that the topic's restore is incomplete, and includes the IDs from `first` to `last`.
+fn check_ids(found: &FoundTopic, field: &str, first: MessageId, last: MessageId) -> Result<(), PopError> {
+    let &v1::TopicRestore { first_id, last_id, .. } = incomplete_restore(found)?;
+    if first.0 < first_id || last.0 > last_id {
+        let problem =
+            format!("has the IDs {first} to {last}, but the restore covers {first_id} to {last_id}");
+        return Err(invalid(field, problem));
+    }
+    Ok(())
+}
+
+/// Validates the messages of a `RestoreMessages` call, and returns the bodies of their records.
+fn batch(messages: Vec<v1::SavedMessage>) -> Result<BTreeMap<MessageId, RecordBody>, PopError> {
+    validate::at_most("messages", messages.len(), BATCH_MESSAGES_MAX, "messages")?;
+    let bytes = messages.iter().map(v1::SavedMessage::encoded_len).sum();
+    validate::at_most("messages", bytes, BATCH_BYTES_MAX, "bytes")?;
+    let mut bodies = BTreeMap::<MessageId, RecordBody>::new();
+    for (index, saved) in messages.into_iter().enumerate() {
+        let field = format!("messages[{index}]");
+        let RestoredMessage { id, body, large } = record::restore(&field, saved)?;
+        if large.is_some() {
+            return Err(invalid(field, "has a large payload; use RestoreLargeMessage"));
+        }
+        if bodies.last_key_value().is_some_and(|(&previous, _)| previous + 1 != id) {
+            return Err(invalid(field, format!("has the ID {id}, but the IDs must be consecutive")));
+        }
+        bodies.insert(id, body);
+    }
+    Ok(bodies)
+}
+
+/// Validates the description of a large payload, and its chunks' checksums.
+fn chunked_payload(large: Option<v1::LargePayload>, chunks: Vec<u64>) -> Result<ChunkedPayload, PopError> {
+    let v1::LargePayload { bytes, checksum } = large.unwrap_or_default();
+    if !(1..=PAYLOAD_BYTES_MAX).contains(&bytes) {
+        return Err(invalid("message.received.large.bytes", format!("must be 1 to {PAYLOAD_BYTES_MAX}")));
+    }
+    let payload = ChunkedPayload { bytes, chunk_bytes: PAYLOAD_CHUNK_BYTES, checksum, chunks };
+    let problem = || format!("must have one entry for each chunk of {PAYLOAD_CHUNK_BYTES} bytes");
+    payload.check().map_err(|_| invalid("chunk_checksums", problem()))?;
+    Ok(payload)
+}
+
+async fn next_request(
+    requests: &mut Receiver<v1::RestoreLargeMessageRequest>,
+) -> Result<v1::RestoreLargeMessageRequest, PopError> {
+    let request =
+        timeout(PAYLOAD_IDLE_MAX, requests.next()).await.map_err(|_| status::deadline_exceeded())?;
+    request?.ok_or_else(|| invalid("chunk", "is missing: the stream ended before the last chunk"))
+}

@@ -1,0 +1,184 @@
+//! The calls that read a topic for a backup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use tokio::time::{Instant, timeout_at};
+use trunkline_cluster::topics::TopicResolver;
+use trunkline_ports::NodeContext;
+use trunkline_types::limits::{PAGE_SIZE_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
+use trunkline_types::{GroupId, MessageId, TopicId};
+use trunkline_wire::convert::timestamp;
+use trunkline_wire::v1;
+
+use super::{FoundTopic, record, with_id};
+use crate::error::{PopError, invalid};
+use crate::positions::{ListFilter, PositionClient, position};
+use crate::stores::{ReadBatch, ReadRange, StoreClient};
+use crate::validate;
+
+/// How long a read waits for a message that has an ID but has not reached the store.
+const READ_WAIT: Duration = Duration::from_secs(1);
+
+/// Handler of the calls that read a topic for a backup.
+pub(super) struct Saver {
+    pub(super) ctx: NodeContext,
+    pub(super) topics: Arc<TopicResolver>,
+    pub(super) positions: Arc<PositionClient>,
+    pub(super) stores: Arc<StoreClient>,
+}
+
+impl Saver {
+    /// Returns a page of subscriptions, sorted by consumer. The page token is the last consumer of the previous page.
+    pub(super) async fn subscriptions(
+        &self,
+        request: v1::ListSavedSubscriptionsRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListSavedSubscriptionsResponse, PopError> {
+        let reference = with_id(request.topic.as_ref())?;
+        if !request.page_token.is_empty() {
+            validate::consumer(&request.page_token).map_err(|_| invalid_page_token())?;
+        }
+        let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
+        let filter = ListFilter { topic: found.name.as_str(), ..ListFilter::default() };
+        // A limit per group could be used up by the subscriptions of a deleted topic with the same name.
+        let listings = (0..self.ctx.map().position_groups).map(|group| {
+            let after = (found.name.as_str().to_owned(), request.page_token.clone());
+            self.positions.list(GroupId::position(group), filter, after, usize::MAX, deadline)
+        });
+        let listings = try_join_all(listings).await?;
+        if listings.iter().any(|listing| listing.is_stale) {
+            return Err(PopError::Stale("subscriptions"));
+        }
+        let mut subscriptions: Vec<_> = listings
+            .into_iter()
+            .flat_map(|listing| listing.subscriptions)
+            .filter(|stored| stored.topic_id == found.id.0)
+            .map(|stored| v1::SavedSubscription {
+                position: position(&stored),
+                consumer: stored.consumer,
+                options: stored.options,
+                instance: stored.instance,
+                dead_letter_owner: stored.dead_letter_owner,
+            })
+            .collect();
+        subscriptions.sort_by(|a, b| a.consumer.cmp(&b.consumer));
+        let mut next_page_token = String::new();
+        if subscriptions.len() > PAGE_SIZE_MAX {
+            subscriptions.truncate(PAGE_SIZE_MAX);
+            next_page_token.clone_from(&subscriptions[PAGE_SIZE_MAX - 1].consumer);
+        }
+        Ok(v1::ListSavedSubscriptionsResponse { subscriptions, next_page_token })
+    }
+
+    /// Returns a page of producers. The page token is the ordering group's number of the previous page's last producer.
+    pub(super) async fn producers(
+        &self,
+        request: v1::ListSavedProducersRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListSavedProducersResponse, PopError> {
+        let reference = with_id(request.topic.as_ref())?;
+        let after = match request.page_token.as_str() {
+            "" => 0,
+            token => token.parse().map_err(|_| invalid_page_token())?,
+        };
+        let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
+        let page = self.topics.client().list_producers(found.id, after, deadline).await?;
+        let next_page_token = if page.more { page.last_number.to_string() } else { String::new() };
+        Ok(v1::ListSavedProducersResponse { producers: page.producers, next_page_token })
+    }
+
+    pub(super) async fn range(
+        &self,
+        request: v1::GetTopicRangeRequest,
+        deadline: Instant,
+    ) -> Result<v1::GetTopicRangeResponse, PopError> {
+        let reference = request.topic.unwrap_or_default();
+        let found = FoundTopic::confirmed(self.topics.client(), &reference, deadline).await?;
+        if found.earliest_id < MessageId::FIRST {
+            // A voter of an earlier version does not report it.
+            return Err(PopError::MalformedResponse("earliest_id"));
+        }
+        Ok(v1::GetTopicRangeResponse {
+            topic: Some(found.topic),
+            first_id: found.earliest_id.0,
+            last_id: found.next_id.0.saturating_sub(1),
+            cluster_id: self.ctx.envelope().cluster,
+        })
+    }
+
+    pub(super) async fn messages(
+        &self,
+        request: v1::ReadSavedMessagesRequest,
+        deadline: Instant,
+    ) -> Result<v1::ReadSavedMessagesResponse, PopError> {
+        let reference = with_id(request.topic.as_ref())?;
+        let from = validate::message_id("from", request.from)?.max(MessageId::FIRST);
+        let last = validate::message_id("last_id", request.last_id)?;
+        if last < from {
+            return Err(invalid("last_id", format!("is {last}, must be at least {from}")));
+        }
+        let topic = FoundTopic::nearby(self.topics.client(), reference, deadline).await?.id;
+        let mut range = ReadRange {
+            topic,
+            from,
+            messages_max: (last.0 - from.0 + 1).min(READ_MESSAGES_MAX as u64),
+            bytes_max: RESPONSE_CONTENT_BYTES_MAX,
+            wait: READ_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2),
+        };
+        let batch = loop {
+            let read = timeout_at(deadline, self.stores.read(range)).await;
+            let batch = read.map_err(|_| PopError::StoresUnreadable)??;
+            // A lost message that follows an expired range needs a read of its own.
+            if batch.lost || !batch.messages.is_empty() || batch.earliest <= range.from {
+                break batch;
+            }
+            range.from = batch.earliest;
+            if range.from > last {
+                break batch;
+            }
+        };
+        let mut messages = saved_messages(&batch, last)?;
+        self.add_commit_times(topic, batch.first_id, &mut messages, deadline).await?;
+        Ok(v1::ReadSavedMessagesResponse { messages, earliest: batch.earliest.0 })
+    }
+
+    /// Sets the commit times that `messages` lack. They are consecutive, and start at ID `first`.
+    async fn add_commit_times(
+        &self,
+        topic: TopicId,
+        first: MessageId,
+        messages: &mut [v1::SavedMessage],
+        deadline: Instant,
+    ) -> Result<(), PopError> {
+        if messages.iter().all(|saved| saved.commit_time.is_some()) {
+            return Ok(());
+        }
+        let last = first + (messages.len() as u64 - 1);
+        let rows = self.stores.commit_times(topic, first, last, deadline).await?;
+        for (id, saved) in (first.0..).zip(messages).filter(|(_, saved)| saved.commit_time.is_none()) {
+            // The row is missing if the message has just expired. The retry then starts after it.
+            let row = rows[..rows.partition_point(|row| row.first_id <= id)].last();
+            let row = row.ok_or(PopError::Stale("commit times"))?;
+            // A restore rejects the time 0, which a group has before its clocks first agree.
+            saved.commit_time = Some(timestamp::from_ms(row.commit_time_ms.max(1)));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the messages of `batch` up to ID `last`.
+fn saved_messages(batch: &ReadBatch, last: MessageId) -> Result<Vec<v1::SavedMessage>, PopError> {
+    let records = batch.response.as_ref().map_or(&[][..], |response| &response.records);
+    if batch.lost && records.is_empty() {
+        return Ok(Vec::from_iter((batch.first_id <= last).then(|| record::placeholder(batch.first_id))));
+    }
+    let count = if batch.lost { 1 } else { batch.messages.len() };
+    let records = (batch.first_id.0..=last.0).map(MessageId).zip(records).take(count);
+    records.map(|(id, stored)| record::save(id, stored).ok_or(PopError::Corrupt(id))).collect()
+}
+
+fn invalid_page_token() -> PopError {
+    invalid("page_token", "is not from an earlier response")
+}

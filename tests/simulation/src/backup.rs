@@ -1,0 +1,433 @@
+//! Checks G9: a restored topic equals its backup.
+//!
+//! A topic is backed up while it is in use. Two clients then restore it under another name at the same time, in batches
+//! of random sizes. Meanwhile, nodes crash and datacenters are cut off. The checks are:
+//!
+//! - Every datacenter returns the original messages under their original IDs, with their timestamps and large payloads.
+//! - The subscription has its saved position, which is not ahead of the acknowledgements.
+//! - A retry of a restored message is a duplicate, and a new message gets the ID after the last restored one.
+//! - No client can read the topic before the restore is complete.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep, timeout};
+use trunkline_testkit::{Client, MapBuilder, Random};
+use trunkline_types::checksum;
+use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
+use trunkline_wire::method::Unary;
+use trunkline_wire::retry::{ErrorClass, classify};
+use trunkline_wire::v1::{self, AckLevel, backup_service, pop_service, push_service};
+use trunkline_wire::{Code, Message, Status};
+
+use crate::check::{RESTORE_MATCHES_BACKUP, Violation};
+use crate::cluster::Cluster;
+use crate::plan::index;
+use crate::redrive::inject_faults;
+use crate::services::{Options, PortHooks};
+use crate::simulation::World;
+
+const SOURCE: &str = "orders";
+const COPY: &str = "orders-restored";
+const CONSUMER: &str = "billing";
+const PRODUCER: [u8; 16] = [7; 16];
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(500);
+/// How long the topic is in use under faults before its backup starts.
+const BACKUP_AFTER: Duration = Duration::from_secs(8);
+/// How long a call is retried. This is longer than all faults together.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Runs the scenario and returns its violations.
+///
+/// # Panics
+/// Panics if the cluster fails before the first fault.
+pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+    let map = MapBuilder::three_datacenters().round_trips(70).groups(2, 2).build();
+    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
+    cluster.start_all().await;
+    let load = Load {
+        clients: cluster.clients_everywhere(),
+        random: world.random.fork("backup"),
+        sequence: Cell::new(0),
+        acknowledged: RefCell::default(),
+        findings: RefCell::default(),
+    };
+    load.prepare().await.expect("there are no faults");
+    let ((), restored) =
+        tokio::join!(biased; inject_faults(&mut cluster, &load.random), Box::pin(load.back_up_and_restore()));
+    let checked = async { Box::pin(load.check(&restored?)).await }.await;
+    cluster.assert_alive();
+    let mut findings = load.findings.take();
+    findings
+        .extend(checked.err().map(|error| format!("a call failed: {:?}: {}", error.code(), error.message())));
+    let violation = |description| Violation { invariant: RESTORE_MATCHES_BACKUP, description }.to_string();
+    findings.into_iter().map(violation).collect()
+}
+
+/// The backup of one topic.
+struct Saved {
+    subscriptions: Vec<v1::SavedSubscription>,
+    producers: Vec<v1::SavedProducer>,
+    range: v1::GetTopicRangeResponse,
+    /// The messages from ID 1 on.
+    messages: Vec<v1::SavedMessage>,
+    /// The large payloads, by message ID.
+    payloads: BTreeMap<u64, Bytes>,
+}
+
+/// The clients of the scenario.
+struct Load {
+    clients: Vec<Client>,
+    random: Random,
+    /// The last sequence number that the producer has used.
+    sequence: Cell<u64>,
+    /// The IDs that the consumer has started to acknowledge.
+    acknowledged: RefCell<BTreeSet<u64>>,
+    findings: RefCell<Vec<String>>,
+}
+
+impl Load {
+    fn any_client(&self) -> &Client {
+        &self.clients[index(&self.random, self.clients.len())]
+    }
+
+    fn expect(&self, holds: bool, finding: impl FnOnce() -> String) {
+        if !holds {
+            self.findings.borrow_mut().push(finding());
+        }
+    }
+
+    /// Repeats `attempt` in random datacenters until it succeeds or fails permanently.
+    async fn retry<T>(&self, attempt: impl AsyncFn(&Client) -> Result<T, Status>) -> Result<T, Status> {
+        let until = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            match attempt(self.any_client()).await {
+                Err(error) if is_transient(&error) && Instant::now() < until => sleep(PAUSE).await,
+                result => return result,
+            }
+        }
+    }
+
+    async fn call<Q: Message, A: Message + Default>(
+        &self,
+        method: Unary<Q, A>,
+        request: &Q,
+    ) -> Result<A, Status> {
+        self.retry(async |client| client.call_with_timeout(CALL_TIMEOUT, method, request).await).await
+    }
+
+    /// Creates the topic with a subscription, a large message, and small ones before and after it.
+    async fn prepare(&self) -> Result<(), Status> {
+        let client = &self.clients[0];
+        client.create_topic(SOURCE).await?;
+        client.subscribe(SOURCE, CONSUMER).await?;
+        self.push(client, SOURCE, self.new_messages(5), AckLevel::Ordered).await?;
+        let payload: Bytes = (0..=250_u8).cycle().take(PAYLOAD_INLINE_BYTES_MAX + 1).collect();
+        let message = Some(v1::Message { key: "large".to_owned(), ..v1::Message::default() });
+        let large = Some(v1::LargeMessage { message, payload_bytes: payload.len() as u64 });
+        let (topic, ack_level) = (SOURCE.to_owned(), AckLevel::Ordered.into());
+        let (requests, mut responses) = client.push_stream().await?;
+        // The response stream reports a failed send.
+        let _ = requests.send(&v1::PushStreamRequest { topic, ack_level, large, ..Default::default() }).await;
+        for data in chunks(&payload) {
+            let chunk = Some(v1::PayloadChunk { data, ..Default::default() });
+            let _ = requests.send(&v1::PushStreamRequest { chunk, ..Default::default() }).await;
+        }
+        drop(requests);
+        while responses.next().await?.is_some() {}
+        self.push(client, SOURCE, self.new_messages(20), AckLevel::Ordered).await.map(drop)
+    }
+
+    fn new_messages(&self, count: u64) -> Vec<v1::Message> {
+        let last = self.sequence.replace(self.sequence.get() + count);
+        let message = |sequence: u64| v1::Message {
+            payload: format!("order {sequence}").into(),
+            key: format!("key {}", sequence % 4),
+            attributes: [("number".to_owned(), sequence.to_string())].into(),
+            producer_id: PRODUCER.to_vec().into(),
+            producer_sequence: sequence,
+        };
+        (last + 1..=last + count).map(message).collect()
+    }
+
+    async fn push(
+        &self,
+        client: &Client,
+        topic: &str,
+        messages: Vec<v1::Message>,
+        level: AckLevel,
+    ) -> Result<Vec<v1::PushResult>, Status> {
+        let request = v1::PushRequest { topic: topic.to_owned(), messages, ack_level: level.into() };
+        Ok(client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await?.results)
+    }
+
+    /// Pushes to the source topic and consumes it, forever. A failed push is not repeated.
+    async fn use_source(&self) {
+        let publish = async {
+            loop {
+                let _ = self.push(self.any_client(), SOURCE, self.new_messages(3), AckLevel::Local).await;
+                sleep(PAUSE).await;
+            }
+        };
+        let consume = async {
+            let mut tokens = Vec::new();
+            loop {
+                let popped = self.any_client().pop(SOURCE, CONSUMER, std::mem::take(&mut tokens)).await;
+                sleep(4 * PAUSE).await;
+                for delivery in popped.map_or_else(|_| Vec::new(), |popped| popped.deliveries) {
+                    self.acknowledged.borrow_mut().extend(delivery.message.map(|message| message.message_id));
+                    tokens.push(delivery.token);
+                }
+            }
+        };
+        tokio::select! { biased; () = publish => {}, () = consume => {} }
+    }
+
+    async fn back_up_and_restore(&self) -> Result<Saved, Status> {
+        let back_up = async {
+            sleep(BACKUP_AFTER).await;
+            self.back_up(SOURCE).await
+        };
+        let saved = tokio::select! {
+            biased;
+            saved = back_up => saved?,
+            () = self.use_source() => unreachable!("the clients run forever"),
+        };
+        // Before the topic exists, a read would fail for another reason.
+        self.begin(&saved).await?;
+        tokio::select! {
+            biased;
+            restored = futures::future::try_join(self.restore(&saved), self.restore(&saved)) => restored?,
+            () = self.read_early() => unreachable!("the reader runs forever"),
+        };
+        Ok(saved)
+    }
+
+    /// Reads a topic in the same order as `trunkline backup create`.
+    async fn back_up(&self, name: &str) -> Result<Saved, Status> {
+        let topic = self.range(name).await?.topic.map(|topic| reference(&topic));
+        let list = v1::ListSavedSubscriptionsRequest { topic: topic.clone(), page_token: String::new() };
+        let subscriptions = self.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, &list).await?.subscriptions;
+        let list = v1::ListSavedProducersRequest { topic: topic.clone(), page_token: String::new() };
+        let mut producers = self.call(backup_service::LIST_SAVED_PRODUCERS, &list).await?.producers;
+        let range = self.range(name).await?;
+        let (mut messages, mut payloads) = (Vec::new(), BTreeMap::new());
+        while (messages.len() as u64) < range.last_id {
+            let (from, last_id) = (messages.len() as u64 + 1, range.last_id);
+            let read = v1::ReadSavedMessagesRequest { topic: topic.clone(), from, last_id };
+            let page = self.retry(async |client| {
+                let page = client.call_with_timeout(CALL_TIMEOUT, backup_service::READ_SAVED_MESSAGES, &read);
+                Some(page.await?.messages).filter(|page| !page.is_empty()).ok_or_else(not_readable_yet)
+            });
+            messages.extend(page.await?);
+        }
+        for received in messages.iter().filter_map(|saved| saved.received.as_ref()) {
+            if received.large.is_some() {
+                let id = received.message_id;
+                let fetch = async |client: &Client| match client.fetch(name, id).await {
+                    Err(error) if error.code() == Code::NotFound => Err(not_readable_yet()),
+                    result => result,
+                };
+                payloads.insert(id, self.retry(fetch).await?.into());
+            }
+            // These include the messages that were ordered after the producers were read.
+            if let Some(message) = received.message.as_ref().filter(|message| message.producer_sequence > 0) {
+                let from = message.producer_sequence;
+                let sequences = vec![v1::SequenceRange { from, to: from + 1 }];
+                producers.push(v1::SavedProducer { producer_id: message.producer_id.clone(), sequences });
+            }
+        }
+        Ok(Saved { subscriptions, producers, range, messages, payloads })
+    }
+
+    async fn range(&self, name: &str) -> Result<v1::GetTopicRangeResponse, Status> {
+        let topic = Some(v1::TopicReference { name: name.to_owned(), topic_id: 0 });
+        self.call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic }).await
+    }
+
+    async fn begin(&self, saved: &Saved) -> Result<v1::BeginRestoreResponse, Status> {
+        let source = saved.range.topic.clone().unwrap_or_default();
+        let restore = Some(v1::TopicRestore {
+            restore_id: 1,
+            source_cluster_id: saved.range.cluster_id,
+            source_topic_id: source.topic_id,
+            first_id: saved.range.first_id,
+            last_id: saved.range.last_id,
+            complete: false,
+        });
+        let request = v1::BeginRestoreRequest { topic: COPY.to_owned(), options: source.options, restore };
+        self.call(backup_service::BEGIN_RESTORE, &request).await
+    }
+
+    async fn restore(&self, saved: &Saved) -> Result<(), Status> {
+        let begun = self.begin(saved).await?;
+        let topic = begun.topic.as_ref().map(reference);
+        match self.fill(topic.as_ref(), saved, begun.next_id).await {
+            // The other client has completed the restore.
+            Err(error) if error.code() == Code::FailedPrecondition => {}
+            result => result?,
+        }
+        self.call(backup_service::FINISH_RESTORE, &v1::FinishRestoreRequest { topic }).await.map(drop)
+    }
+
+    /// Restores the subscriptions, the producer state, and the messages from `next_id` on.
+    async fn fill(
+        &self,
+        topic: Option<&v1::TopicReference>,
+        saved: &Saved,
+        mut next_id: u64,
+    ) -> Result<(), Status> {
+        for subscription in saved.subscriptions.iter().cloned().map(Some) {
+            let request = v1::RestoreSubscriptionRequest { topic: topic.cloned(), subscription };
+            self.call(backup_service::RESTORE_SUBSCRIPTION, &request).await?;
+        }
+        let request =
+            v1::RestoreProducersRequest { topic: topic.cloned(), producers: saved.producers.clone() };
+        self.call(backup_service::RESTORE_PRODUCERS, &request).await?;
+        while next_id <= saved.range.last_id {
+            let rest = &saved.messages[usize::try_from(next_id - 1).unwrap_or(usize::MAX)..];
+            next_id = if let Some(payload) = saved.payloads.get(&next_id) {
+                let first = v1::RestoreLargeMessageRequest {
+                    topic: topic.cloned(),
+                    message: Some(rest[0].clone()),
+                    chunk_checksums: chunks(payload).map(|chunk| checksum(&chunk)).collect(),
+                    chunk: Bytes::new(),
+                };
+                self.retry(async |client| restore_large(client, &first, payload).await).await?
+            } else {
+                let small = (next_id..).zip(rest).take_while(|(id, _)| !saved.payloads.contains_key(id));
+                let messages = small.take(1 + index(&self.random, 8)).map(|(_, one)| one.clone()).collect();
+                let request = v1::RestoreMessagesRequest { topic: topic.cloned(), messages };
+                self.call(backup_service::RESTORE_MESSAGES, &request).await?.next_id
+            };
+            // The pause spreads the restore over several faults.
+            sleep(Duration::from_millis(self.random.below(1_500))).await;
+        }
+        Ok(())
+    }
+
+    /// Keeps trying to read the copy, and reports a success before the restore is complete.
+    async fn read_early(&self) {
+        loop {
+            if self.any_client().read(COPY, 1).await.is_ok()
+                && let Ok(range) = self.range(COPY).await
+            {
+                let is_restoring = range.topic.is_some_and(|topic| topic.is_restoring());
+                self.expect(!is_restoring, || "a read succeeded before the restore was complete".to_owned());
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Returns the first `count` messages of a topic, as the readers of one datacenter receive them.
+    async fn read(
+        &self,
+        client: &Client,
+        topic: &str,
+        count: usize,
+    ) -> Result<Vec<v1::ReceivedMessage>, Status> {
+        let mut messages = Vec::new();
+        while messages.len() < count {
+            let from = messages.len() as u64 + 1;
+            let page = self.retry(async |_| {
+                let page = client.read(topic, from).await?.messages;
+                Some(page).filter(|page| !page.is_empty()).ok_or_else(not_readable_yet)
+            });
+            messages.extend(page.await?);
+        }
+        messages.truncate(count);
+        Ok(messages)
+    }
+
+    async fn check(&self, saved: &Saved) -> Result<(), Status> {
+        let (count, last_id) = (saved.messages.len(), saved.range.last_id);
+        let original = self.read(&self.clients[0], SOURCE, count).await?;
+        for client in &self.clients {
+            let restored = self.read(client, COPY, count).await?;
+            let differing = original.iter().zip(&restored).find(|(original, restored)| original != restored);
+            self.expect(differing.is_none(), || format!("{} read {differing:?}", client.name()));
+        }
+
+        let second = self.back_up(COPY).await?;
+        self.expect(second.range.last_id == last_id, || {
+            format!("the last ID is {} instead of {last_id}", second.range.last_id)
+        });
+        let differing = saved.messages.iter().zip(&second.messages).find(|(first, second)| first != second);
+        self.expect(differing.is_none(), || format!("a backup of the restored topic differs: {differing:?}"));
+        let is_same = !saved.payloads.is_empty() && second.payloads == saved.payloads;
+        self.expect(is_same, || "the large payload is missing or differs".to_owned());
+
+        let get = v1::GetSubscriptionRequest { topic: COPY.to_owned(), consumer: CONSUMER.to_owned() };
+        let position =
+            self.call(pop_service::GET_SUBSCRIPTION, &get).await?.subscription.map(|one| one.position);
+        let expected = saved.subscriptions.first().map(|one| one.position);
+        self.expect(position == expected, || format!("the position is {position:?} instead of {expected:?}"));
+        let skipped = (1..=position.unwrap_or(0)).find(|id| !self.acknowledged.borrow().contains(id));
+        self.expect(skipped.is_none(), || format!("the position skips the unacknowledged ID {skipped:?}"));
+
+        // The retries come first, so the new message gets the next ID only if none of them gets an ID.
+        let received = saved.messages.iter().filter_map(|one| one.received.clone()?.message);
+        let retries: Vec<_> = received.filter(|message| message.producer_sequence > 0).collect();
+        self.push_ordered(retries).await?;
+        let id = self.push_ordered(self.new_messages(1)).await?;
+        // The ID is 0 if the push was repeated, and the store does not know the ID of its first attempt.
+        let last = self.range(COPY).await?.last_id;
+        self.expect(last == last_id + 1 && [0, last].contains(&id), || {
+            format!("after retries of all {last_id} messages, a new one got the ID {id} of {last}")
+        });
+        Ok(())
+    }
+
+    /// Pushes to the copy until every message is ordered or is a duplicate. Returns the ID of the last one.
+    async fn push_ordered(&self, messages: Vec<v1::Message>) -> Result<u64, Status> {
+        let attempt = async |client: &Client| {
+            let results = self.push(client, COPY, messages.clone(), AckLevel::Ordered).await?;
+            match results.iter().find_map(|result| result.error.as_ref()) {
+                Some(error) => Err(trunkline_wire::status::from_message(error)),
+                None => Ok(results.last().map_or(0, |result| result.message_id)),
+            }
+        };
+        self.retry(attempt).await
+    }
+}
+
+fn is_transient(error: &Status) -> bool {
+    // The test client reports a stream that ends early as UNKNOWN.
+    error.code() == Code::Unknown
+        || !matches!(classify(error), ErrorClass::Permanent | ErrorClass::Unsupported)
+}
+
+fn not_readable_yet() -> Status {
+    Status::unavailable("the message has not reached this datacenter")
+}
+
+fn reference(topic: &v1::Topic) -> v1::TopicReference {
+    v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id }
+}
+
+fn chunks(payload: &Bytes) -> impl Iterator<Item = Bytes> {
+    payload.chunks(PAYLOAD_CHUNK_BYTES as usize).map(|chunk| payload.slice_ref(chunk))
+}
+
+/// Makes one attempt to restore a large message, and returns the topic's next ID.
+async fn restore_large(
+    client: &Client,
+    first: &v1::RestoreLargeMessageRequest,
+    payload: &Bytes,
+) -> Result<u64, Status> {
+    let attempt = async {
+        let (requests, mut responses) = client.open(backup_service::RESTORE_LARGE_MESSAGE).await?;
+        // The response stream reports a failed send.
+        let _ = requests.send(first).await;
+        for chunk in chunks(payload) {
+            let _ = requests.send(&v1::RestoreLargeMessageRequest { chunk, ..Default::default() }).await;
+        }
+        let response = responses.next().await?;
+        Ok(response.ok_or_else(|| Status::unknown("the stream has ended"))?.next_id)
+    };
+    timeout(2 * CALL_TIMEOUT, attempt).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
+}
