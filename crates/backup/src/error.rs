@@ -1,0 +1,120 @@
+//! The errors of all operations.
+
+use std::fmt;
+
+use serde::Serialize;
+use trunkline_api::Status;
+
+/// The reason why an operation failed. Every operation can safely be repeated.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The location is neither a supported URL nor a path.
+    #[error("cannot open {location}: {problem}; use a directory, or a URL with s3://, gs:// or az://")]
+    InvalidLocation {
+        /// The URL or the path.
+        location: String,
+        /// What is wrong with it.
+        problem: String,
+    },
+    /// A request to the object store failed.
+    #[error("a request to the backup location failed: {0}")]
+    Store(Box<object_store::Error>),
+    /// The object store overwrote an object in spite of a create-only request.
+    #[error(
+        "the object store ignores create-only writes (If-None-Match), which backups need; use another store"
+    )]
+    NoCreateOnly,
+    /// A call to the cluster failed.
+    #[error("{}", .0.message())]
+    Cluster(Status),
+    /// The JSON Lines could not be read or written.
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    /// Objects are missing or corrupt.
+    #[error("the backup is damaged: {}; use another backup, or take a new one with --full", summary(.0))]
+    Damaged(Vec<Damage>),
+    /// The location holds no backup.
+    #[error("the location holds no backup; check the URL")]
+    NoBackup,
+    /// The backup with this number never existed or has been pruned.
+    #[error("backup {0} does not exist or has been pruned; `trunkline backup list` shows the backups")]
+    BackupNotFound(u64),
+    /// No selected backup has the topic.
+    #[error("topic {0} is not in the backup; `trunkline backup list --backup N` shows the topics")]
+    TopicNotSaved(String),
+    /// The name is taken by a topic that does not come from the same restore.
+    #[error("topic {0} already exists; delete it, or use another name")]
+    TopicExists(String),
+    /// The location belongs to another cluster.
+    #[error(
+        "the location holds the backups of another cluster ({saved:016x}, not {current:016x}); use a new location"
+    )]
+    OtherCluster {
+        /// The cluster whose backups are in the location.
+        saved: u64,
+        /// The cluster that was to be backed up.
+        current: u64,
+    },
+    /// A concurrent backup or prune committed this number first.
+    #[error("another backup or prune committed number {0} first; run the command again")]
+    Conflict(u64),
+    /// A newer version of Trunkline wrote the data.
+    #[error("format {0} is not known to this version; use a newer version of trunkline")]
+    UnknownFormat(u32),
+    /// The cluster kept responding, but did not return or accept a message.
+    #[error(
+        "topic {topic} makes no progress at message {message_id}; check `trunkline status` and run the command again"
+    )]
+    Stalled {
+        /// The name of the topic.
+        topic: String,
+        /// The ID of the message.
+        message_id: u64,
+    },
+    /// The input of an import is not a complete export.
+    #[error("line {line}: {problem}")]
+    InvalidLine {
+        /// The line number, starting at 1.
+        line: u64,
+        /// What is wrong with the line.
+        problem: String,
+    },
+}
+
+impl Error {
+    pub(crate) fn damaged(object: &str, problem: impl fmt::Display) -> Self {
+        Self::Damaged(vec![Damage { object: object.to_owned(), problem: problem.to_string() }])
+    }
+}
+
+impl From<Status> for Error {
+    fn from(status: Status) -> Self {
+        Self::Cluster(status)
+    }
+}
+
+impl From<object_store::Error> for Error {
+    fn from(error: object_store::Error) -> Self {
+        Self::Store(Box::new(error))
+    }
+}
+
+/// An object that is missing or corrupt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Damage {
+    /// The name of the object within the location.
+    pub object: String,
+    /// What is wrong with it.
+    pub problem: String,
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.object, self.problem)
+    }
+}
+
+fn summary(damaged: &[Damage]) -> String {
+    let first = damaged.first().map(Damage::to_string).unwrap_or_default();
+    if damaged.len() > 1 { format!("{first} (and {} more)", damaged.len() - 1) } else { first }
+}

@@ -1,0 +1,172 @@
+//! The protobuf messages of the data objects. Backups outlive releases, so a tag must never change its meaning.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use trunkline_api::v1;
+
+/// The version of the manifests, the data objects and the JSON Lines.
+pub(crate) const FORMAT: u32 = 1;
+
+/// The name and the size of a data object.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize)]
+pub(crate) struct ObjectReference {
+    /// `data/<number>/<sha256>.<kind>`.
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(uint64, tag = "2")]
+    pub(crate) bytes: u64,
+}
+
+impl ObjectReference {
+    pub(crate) fn new(number: u64, kind: &str, content: &[u8]) -> Self {
+        Self { name: format!("data/{number:020}/{}.{kind}", sha256(content)), bytes: content.len() as u64 }
+    }
+
+    /// Returns the number of the run that wrote the object, or `None` if this is not the name of a data object.
+    pub(crate) fn number(&self) -> Option<u64> {
+        self.parts().map(|(number, _)| number)
+    }
+
+    /// Returns the SHA-256 hash of the content in hexadecimal, or `None` if this is not the name of a data object.
+    pub(crate) fn hash(&self) -> Option<&str> {
+        self.parts().map(|(_, hash)| hash)
+    }
+
+    fn parts(&self) -> Option<(u64, &str)> {
+        let (number, file) = self.name.strip_prefix("data/")?.split_once('/')?;
+        let (hash, _kind) = file.split_once('.')?;
+        (number.len() == 20 && hash.len() == 64).then_some((number.parse().ok()?, hash))
+    }
+}
+
+/// A `.contents` object: the root of one backup.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Contents {
+    /// The `AccessPolicy` as JSON.
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) policy: Vec<u8>,
+    /// Sorted by name.
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) topics: Vec<TopicEntry>,
+}
+
+/// The summary of one topic in [`Contents`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct TopicEntry {
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(uint64, tag = "2")]
+    pub(crate) topic_id: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) first_id: u64,
+    /// `first_id - 1` if the topic has no messages.
+    #[prost(uint64, tag = "4")]
+    pub(crate) last_id: u64,
+    #[prost(message, required, tag = "5")]
+    pub(crate) index: ObjectReference,
+}
+
+impl TopicEntry {
+    pub(crate) fn message_count(&self) -> u64 {
+        id_count(self.first_id, self.last_id)
+    }
+}
+
+/// A `.topic` object: everything about one topic except its messages.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct TopicIndex {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) cluster_id: u64,
+    #[prost(message, required, tag = "2")]
+    pub(crate) topic: v1::Topic,
+    #[prost(uint64, tag = "3")]
+    pub(crate) first_id: u64,
+    #[prost(uint64, tag = "4")]
+    pub(crate) last_id: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub(crate) subscriptions: Vec<v1::SavedSubscription>,
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) producers: Vec<v1::SavedProducer>,
+    /// Consecutive. The first may start below `first_id`, and a restore skips that part.
+    #[prost(message, repeated, tag = "7")]
+    pub(crate) ranges: Vec<MessageRange>,
+}
+
+impl TopicIndex {
+    /// Returns the message objects and the payload objects.
+    pub(crate) fn objects(&self) -> impl Iterator<Item = &ObjectReference> {
+        self.ranges.iter().flat_map(|range| std::iter::once(&range.object).chain(range.payloads.values()))
+    }
+}
+
+/// The objects that hold the messages from `first_id` to `last_id`, both inclusive.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct MessageRange {
+    #[prost(uint64, tag = "1")]
+    pub(crate) first_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) last_id: u64,
+    #[prost(message, required, tag = "3")]
+    pub(crate) object: ObjectReference,
+    /// The large payloads, by message ID. Those below the topic's first ID are omitted.
+    #[prost(btree_map = "uint64, message", tag = "4")]
+    pub(crate) payloads: BTreeMap<u64, ObjectReference>,
+}
+
+/// A `.messages` object.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Messages {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) messages: Vec<v1::SavedMessage>,
+}
+
+/// Returns the SHA-256 hash of `content` in hexadecimal.
+pub(crate) fn sha256(content: &[u8]) -> String {
+    format!("{:x}", Sha256::digest(content))
+}
+
+/// Returns the number of IDs from `first_id` to `last_id`, both inclusive.
+pub(crate) fn id_count(first_id: u64, last_id: u64) -> u64 {
+    last_id.saturating_add(1).saturating_sub(first_id)
+}
+
+/// Returns the ID of `message`, or 0 if it has none.
+pub(crate) fn id_of(message: &v1::SavedMessage) -> u64 {
+    message.received.as_ref().map_or(0, |received| received.message_id)
+}
+
+/// Returns the size and the checksum of the payload, if it is stored outside `message`.
+pub(crate) fn large_of(message: &v1::SavedMessage) -> Option<v1::LargePayload> {
+    message.received.as_ref()?.large
+}
+
+/// Returns the size and the checksum of `payload`.
+pub(crate) fn describe_payload(payload: &[u8]) -> v1::LargePayload {
+    v1::LargePayload { bytes: payload.len() as u64, checksum: trunkline_types::hash64(payload) }
+}
+
+/// Returns a message that has an ID and no content.
+pub(crate) fn placeholder(message_id: u64, commit_time: Option<prost_types::Timestamp>) -> v1::SavedMessage {
+    let received = v1::ReceivedMessage { message_id, ..Default::default() };
+    v1::SavedMessage { received: Some(received), commit_time, lost: true }
+}
+
+/// Serializes a value as a JSON string. Many JSON parsers round numbers above 2^53.
+pub(crate) mod as_text {
+    use std::fmt::Display;
+    use std::str::FromStr;
+
+    use serde::{Deserialize as _, Deserializer, Serializer, de};
+
+    pub(crate) fn serialize<S: Serializer>(value: &impl Display, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(value)
+    }
+
+    pub(crate) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+    }
+}

@@ -1,0 +1,48 @@
+//! Backups of a running cluster in an object store or a directory, and topics as JSON Lines.
+//!
+//! - [`create`], [`list`], [`list_topics`], [`verify`], [`prune`] and [`restore`] work on the backups in a
+//!   [`Location`].
+//! - [`export`] and [`import`] convert one topic to and from JSON Lines.
+//! - The caller implements [`Cluster`], through which all calls to the cluster go.
+//!
+//! A location holds two kinds of objects. Neither is ever changed.
+//!
+//! ```text
+//! manifests/<N>.json           commit number N: a backup or a prune
+//! data/<N>/<sha256>.contents   the access policy, and a reference to each topic's index
+//! data/<N>/<sha256>.topic      a topic's index, which refers to the two kinds below
+//! data/<N>/<sha256>.messages   consecutive messages of one topic
+//! data/<N>/<sha256>.payload    one large payload
+//! ```
+//!
+//! A run that starts from manifest N − 1 writes only under `data/<N>/`, and commits by creating manifest N. If
+//! another run has taken that number, it has committed nothing. This needs no lock and no clock.
+
+mod cluster;
+mod create;
+mod error;
+mod format;
+mod lines;
+mod location;
+mod manifest;
+mod producers;
+mod prune;
+mod reader;
+mod restore;
+#[cfg(test)]
+mod tests;
+mod transfer;
+mod verify;
+mod writer;
+
+pub use cluster::Cluster;
+pub use create::{CreateOptions, create};
+pub use error::{Damage, Error};
+pub use lines::{export, import};
+pub use location::Location;
+pub use manifest::{Backup, SavedTopic, list, list_topics};
+pub use prune::{PruneOptions, PruneReport, prune};
+pub use restore::{RestoreOptions, RestoreReport, restore};
+pub use transfer::{OnProgress, Progress, Stage};
+pub use verify::{VerifyReport, verify};
+pub use writer::RestoredTopic;

@@ -1,0 +1,220 @@
+//! The JSON objects of an export. Times are in RFC 3339, and integers that can exceed 2^53 are strings.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::str::FromStr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use trunkline_api::v1;
+use trunkline_types::hash64;
+use trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX;
+
+use crate::format::{FORMAT, as_text, describe_payload, placeholder};
+
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+pub(super) enum Line {
+    Topic(Header),
+    Message(MessageLine),
+}
+
+/// The first line.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Header {
+    pub(super) format: u32,
+    /// Equal in exports of the same messages, so that either can resume an import.
+    #[serde(with = "as_text")]
+    restore_id: u64,
+    #[serde(with = "as_text")]
+    cluster_id: u64,
+    #[serde(with = "as_text")]
+    topic_id: u64,
+    name: String,
+    #[serde(default)]
+    options: Options,
+    first_id: u64,
+    last_id: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Options {
+    default_ack_level: Option<String>,
+    message_bytes_max: u64,
+    labels: BTreeMap<String, String>,
+    retention_age: Option<String>,
+    retention_bytes: u64,
+    retain_until_acknowledged: Option<String>,
+    declared_lost_below: u64,
+}
+
+impl Header {
+    pub(super) fn new(cluster_id: u64, topic: &v1::Topic, first_id: u64, last_id: u64) -> Self {
+        let options = topic.options.clone().unwrap_or_default();
+        let identity = [cluster_id, topic.topic_id, first_id, last_id].map(u64::to_be_bytes);
+        Self {
+            format: FORMAT,
+            restore_id: hash64(identity.as_flattened()),
+            cluster_id,
+            topic_id: topic.topic_id,
+            name: topic.name.clone(),
+            options: Options {
+                default_ack_level: Some(options.default_ack_level().as_str_name().to_owned()),
+                message_bytes_max: options.message_bytes_max,
+                labels: options.labels,
+                retention_age: options.retention_age.map(|age| age.to_string()),
+                retention_bytes: options.retention_bytes,
+                retain_until_acknowledged: options.retain_until_acknowledged.map(|age| age.to_string()),
+                declared_lost_below: options.declared_lost_below,
+            },
+            first_id,
+            last_id,
+        }
+    }
+
+    pub(super) fn into_parts(self) -> Result<(v1::TopicOptions, v1::TopicRestore), String> {
+        let options = self.options;
+        let level = options.default_ack_level.map(|name| {
+            v1::AckLevel::from_str_name(&name).ok_or(format!("default_ack_level: {name} is not an ack level"))
+        });
+        let options = v1::TopicOptions {
+            default_ack_level: level.transpose()?.unwrap_or_default().into(),
+            message_bytes_max: options.message_bytes_max,
+            labels: options.labels,
+            retention_age: parse("retention_age", options.retention_age)?,
+            retention_bytes: options.retention_bytes,
+            retain_until_acknowledged: parse("retain_until_acknowledged", options.retain_until_acknowledged)?,
+            declared_lost_below: options.declared_lost_below,
+            restore: None,
+        };
+        let restore = v1::TopicRestore {
+            restore_id: self.restore_id,
+            source_cluster_id: self.cluster_id,
+            source_topic_id: self.topic_id,
+            first_id: self.first_id,
+            last_id: self.last_id,
+            complete: false,
+        };
+        Ok((options, restore))
+    }
+}
+
+/// The line of one message. Unknown fields are rejected, because a misspelled field would lose data.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct MessageLine {
+    message_id: u64,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    lost: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    push_time: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    commit_time: Option<String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    key: String,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    attributes: BTreeMap<String, String>,
+    /// 32 hexadecimal digits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    producer_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    producer_sequence: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    provenance: Option<Provenance>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload_base64: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Provenance {
+    kind: String,
+    #[serde(with = "as_text")]
+    topic_id: u64,
+    consumer: String,
+    #[serde(with = "as_text")]
+    subscription_instance: u64,
+    original_id: u64,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    replaced_attributes: BTreeMap<String, String>,
+}
+
+impl MessageLine {
+    /// `large_payload` is set if the payload is stored outside `saved`.
+    pub(super) fn new(saved: v1::SavedMessage, large_payload: Option<&[u8]>) -> Self {
+        let received = saved.received.unwrap_or_default();
+        let message = received.message.unwrap_or_default();
+        let producer_id = <[u8; 16]>::try_from(&message.producer_id[..]).ok().map(u128::from_be_bytes);
+        Self {
+            message_id: received.message_id,
+            lost: saved.lost,
+            push_time: received.push_time.map(|time| time.to_string()),
+            commit_time: saved.commit_time.map(|time| time.to_string()),
+            key: message.key,
+            attributes: message.attributes,
+            producer_id: producer_id.map(|id| format!("{id:032x}")),
+            producer_sequence: producer_id.map(|_| message.producer_sequence.to_string()),
+            provenance: received.provenance.map(|provenance| Provenance {
+                kind: provenance.kind().as_str_name().to_owned(),
+                topic_id: provenance.topic_id,
+                consumer: provenance.consumer,
+                subscription_instance: provenance.subscription_instance,
+                original_id: provenance.original_id,
+                replaced_attributes: provenance.replaced_attributes,
+            }),
+            payload_base64: (!saved.lost).then(|| STANDARD.encode(large_payload.unwrap_or(&message.payload))),
+        }
+    }
+
+    /// Returns the message, and its payload if that is large.
+    pub(super) fn into_parts(self) -> Result<(v1::SavedMessage, Option<Bytes>), String> {
+        let commit_time = Some(parse("commit_time", self.commit_time)?.unwrap_or_default());
+        if self.lost {
+            return Ok((placeholder(self.message_id, commit_time), None));
+        }
+        let payload = STANDARD.decode(self.payload_base64.ok_or("payload_base64 is missing")?);
+        let payload = Bytes::from(payload.map_err(|problem| format!("payload_base64: {problem}"))?);
+        let (payload, large_payload) = if payload.len() > PAYLOAD_INLINE_BYTES_MAX {
+            (Bytes::new(), Some(payload))
+        } else {
+            (payload, None)
+        };
+        let producer_id = self.producer_id.map(|id| u128::from_str_radix(&id, 16)).transpose();
+        let producer_id = producer_id.map_err(|_| "producer_id must be 32 hexadecimal digits")?;
+        let message = v1::Message {
+            payload,
+            key: self.key,
+            attributes: self.attributes,
+            producer_id: producer_id.map(|id| Bytes::copy_from_slice(&id.to_be_bytes())).unwrap_or_default(),
+            producer_sequence: parse("producer_sequence", self.producer_sequence)?.unwrap_or(0),
+        };
+        let received = v1::ReceivedMessage {
+            message_id: self.message_id,
+            message: Some(message),
+            push_time: parse("push_time", self.push_time)?,
+            large: large_payload.as_deref().map(describe_payload),
+            provenance: self.provenance.map(Provenance::into_message).transpose()?.map(Box::new),
+        };
+        Ok((v1::SavedMessage { received: Some(received), commit_time, lost: false }, large_payload))
+    }
+}
+
+impl Provenance {
+    fn into_message(self) -> Result<v1::Provenance, String> {
+        let kind = v1::ProvenanceKind::from_str_name(&self.kind);
+        Ok(v1::Provenance {
+            kind: kind.ok_or_else(|| format!("provenance.kind: {} is not known", self.kind))?.into(),
+            topic_id: self.topic_id,
+            consumer: self.consumer,
+            subscription_instance: self.subscription_instance,
+            original_id: self.original_id,
+            replaced_attributes: self.replaced_attributes,
+        })
+    }
+}
+
+fn parse<T: FromStr<Err: Display>>(field: &str, text: Option<String>) -> Result<Option<T>, String> {
+    text.map(|text| text.parse().map_err(|problem| format!("{field}: {problem}"))).transpose()
+}

@@ -1,0 +1,94 @@
+//! Removes old backups.
+
+use std::collections::BTreeSet;
+use std::time::SystemTime;
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde::Serialize;
+
+use crate::error::Error;
+use crate::format::TopicIndex;
+use crate::location::Location;
+use crate::manifest::{Manifest, Root};
+use crate::transfer::CONCURRENT_TOPICS;
+
+/// The options of [`prune`].
+#[derive(Clone, Debug)]
+pub struct PruneOptions {
+    /// The number of newest backups to keep. The newest one is always kept.
+    pub keep: usize,
+    /// Also keeps the backups that started at or after this time.
+    pub keep_since: Option<SystemTime>,
+    /// Only reports what would be removed.
+    pub dry_run: bool,
+}
+
+/// The result of [`prune`].
+#[derive(Clone, Debug, Serialize)]
+pub struct PruneReport {
+    /// The numbers of the remaining backups, in ascending order.
+    pub retained: Vec<u64>,
+    /// The numbers of the removed backups, in ascending order.
+    pub removed: Vec<u64>,
+    /// The number of deleted objects.
+    pub objects: u64,
+    /// The size of the deleted objects.
+    pub bytes: u64,
+}
+
+/// Removes old backups, and deletes the data objects that no remaining backup refers to.
+///
+/// A concurrent backup fails with [`Error::Conflict`] if this call removes a backup first.
+///
+/// # Errors
+/// - [`Error::NoBackup`] if the location is empty.
+/// - [`Error::Damaged`] if a manifest or an index of a remaining backup is damaged. Nothing has been deleted.
+/// - [`Error::Conflict`] if a backup or another prune committed first. Nothing has been deleted.
+/// - [`Error::Store`]. The next call deletes the remaining objects.
+pub async fn prune(location: &Location, options: &PruneOptions) -> Result<PruneReport, Error> {
+    let latest = Manifest::latest(location).await?.ok_or(Error::NoBackup)?;
+    let (older, newest) = latest.retained.split_at(latest.retained.len().saturating_sub(options.keep.max(1)));
+    let (mut retained, mut removed) = (Vec::new(), Vec::new());
+    for &number in older {
+        match options.keep_since {
+            Some(since) if Root::read(location, number).await?.summary.started >= since => {
+                retained.push(number)
+            }
+            _ => removed.push(number),
+        }
+    }
+    retained.extend(newest);
+    let referenced = referenced_objects(location, &retained).await?;
+
+    // A backup that can still commit has a higher number, and shares objects only with the retained backups.
+    let number = latest.number + u64::from(!removed.is_empty());
+    if number > latest.number && !options.dry_run {
+        Manifest::new(number, latest.cluster_id, retained.clone(), None).commit(location).await?;
+    }
+    let mut unused = location.list("data").await?;
+    unused.retain(|object| {
+        object.number().is_some_and(|written| written <= number) && !referenced.contains(&object.name)
+    });
+    let (objects, bytes) = (unused.len() as u64, unused.iter().map(|object| object.bytes).sum());
+    if !options.dry_run {
+        location.delete(unused).await?;
+    }
+    Ok(PruneReport { retained, removed, objects, bytes })
+}
+
+/// Returns the names of all data objects of `backups`.
+async fn referenced_objects(location: &Location, backups: &[u64]) -> Result<BTreeSet<String>, Error> {
+    let mut names = BTreeSet::new();
+    for &number in backups {
+        let root = Root::read(location, number).await?;
+        let mut topics = root.read_contents(location).await?.topics;
+        names.insert(root.contents.name);
+        topics.retain(|entry| names.insert(entry.index.name.clone()));
+        let reads = stream::iter(&topics).map(|entry| location.decode::<TopicIndex>(&entry.index));
+        let mut indexes = reads.buffer_unordered(CONCURRENT_TOPICS);
+        while let Some(index) = indexes.try_next().await? {
+            names.extend(index.objects().map(|object| object.name.clone()));
+        }
+    }
+    Ok(names)
+}

@@ -1,0 +1,137 @@
+//! Reads a range of messages from a cluster, for a backup or an export.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::sync::SemaphorePermit;
+use tokio::time::Instant;
+use trunkline_api::{Code, Status, v1};
+
+use crate::cluster::Cluster;
+use crate::error::Error;
+use crate::format::{describe_payload, id_count, id_of, large_of, placeholder};
+use crate::transfer::{Transfer, pause};
+
+/// The next part of a range. The items of a [`Reader`] cover its range without a gap.
+pub(crate) enum Item<'a> {
+    /// A message, and its payload if that is large.
+    Message(Box<v1::SavedMessage>, Option<Payload<'a>>),
+    /// These IDs, and all lower ones, have expired.
+    Expired(Range<u64>),
+}
+
+/// A large payload, which counts toward the memory limit until it is dropped.
+pub(crate) struct Payload<'a> {
+    pub(crate) content: Bytes,
+    _room: SemaphorePermit<'a>,
+}
+
+/// Reads the messages of one topic in ID order.
+pub(crate) struct Reader<'a, C> {
+    cluster: &'a C,
+    transfer: &'a Transfer<'a>,
+    topic: v1::TopicReference,
+    next_id: u64,
+    last_id: u64,
+    /// Consecutive messages from `next_id`.
+    page: VecDeque<v1::SavedMessage>,
+}
+
+impl<'a, C: Cluster> Reader<'a, C> {
+    pub(crate) fn new(
+        cluster: &'a C,
+        transfer: &'a Transfer<'a>,
+        topic: v1::TopicReference,
+        first_id: u64,
+        last_id: u64,
+    ) -> Self {
+        transfer.found(id_count(first_id, last_id));
+        Self { cluster, transfer, topic, next_id: first_id, last_id, page: VecDeque::new() }
+    }
+
+    /// Returns the next item, or `None` after the last ID.
+    pub(crate) async fn next(&mut self) -> Result<Option<Item<'a>>, Error> {
+        let since = Instant::now();
+        while self.next_id <= self.last_id {
+            if let Some(message) = self.page.pop_front() {
+                return self.with_payload(message).await.map(Some);
+            }
+            let (from, last_id) = (self.next_id, self.last_id);
+            let request = v1::ReadSavedMessagesRequest { topic: Some(self.topic.clone()), from, last_id };
+            let response = self.cluster.read_saved_messages(request).await?;
+            if !response
+                .messages
+                .iter()
+                .zip(from.max(response.earliest)..)
+                .all(|(message, id)| id_of(message) == id)
+            {
+                let problem = format!("topic {} returned messages from {from} with a gap", self.topic.name);
+                return Err(Status::internal(problem).into());
+            }
+            self.transfer.done(0, response.encoded_len() as u64).await;
+            self.page = response.messages.into();
+            if response.earliest > from {
+                return Ok(Some(self.skip_to(response.earliest).await));
+            }
+            if self.page.is_empty() {
+                pause(since, &self.topic.name, from).await?;
+            }
+        }
+        Ok(None)
+    }
+
+    async fn with_payload(&mut self, mut message: v1::SavedMessage) -> Result<Item<'a>, Error> {
+        let (id, mut payload) = (self.next_id, None);
+        if let Some(large) = large_of(&message) {
+            let room = self.transfer.reserve(large.bytes).await;
+            let fetched = self.cluster.fetch(&self.topic.name, id).await.and_then(|content| {
+                let problem = || format!("message {id} of topic {} has the wrong checksum", self.topic.name);
+                if describe_payload(&content) == large {
+                    Ok(content)
+                } else {
+                    Err(Status::internal(problem()))
+                }
+            });
+            match fetched {
+                Ok(content) => payload = Some(Payload { content: content.into(), _room: room }),
+                Err(status) => {
+                    // `Fetch` takes only a name, so this call also detects that the topic was deleted or replaced.
+                    let range = topic_range(self.cluster, &self.topic).await?;
+                    if id < range.first_id {
+                        return Ok(self.skip_to(range.first_id).await);
+                    }
+                    let options = range.topic.and_then(|topic| topic.options).unwrap_or_default();
+                    if status.code() != Code::DataLoss || id >= options.declared_lost_below {
+                        return Err(status.into());
+                    }
+                    message = placeholder(id, message.commit_time);
+                }
+            }
+        }
+        self.next_id += 1;
+        self.transfer.done(1, payload.as_ref().map_or(0, |payload| payload.content.len() as u64)).await;
+        Ok(Item::Message(Box::new(message), payload))
+    }
+
+    async fn skip_to(&mut self, earliest: u64) -> Item<'a> {
+        let expired = self.next_id..earliest.min(self.last_id + 1);
+        self.next_id = expired.end;
+        self.page.retain(|message| id_of(message) >= earliest);
+        self.transfer.done(expired.end - expired.start, 0).await;
+        Item::Expired(expired)
+    }
+}
+
+/// Returns the options and the ID range of `topic`, by a linearizable read.
+pub(crate) async fn topic_range(
+    cluster: &impl Cluster,
+    topic: &v1::TopicReference,
+) -> Result<v1::GetTopicRangeResponse, Status> {
+    cluster.get_topic_range(v1::GetTopicRangeRequest { topic: Some(topic.clone()) }).await
+}
+
+pub(crate) fn reference_to(topic: &v1::Topic) -> v1::TopicReference {
+    v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id }
+}

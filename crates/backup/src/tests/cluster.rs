@@ -1,0 +1,323 @@
+//! A cluster in memory. Its pages are short, and it accepts only a part of each batch.
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message as _;
+use trunkline_api::convert::timestamp;
+use trunkline_api::{Status, v1};
+use trunkline_types::access::AccessPolicy;
+
+use crate::Cluster;
+use crate::format::{describe_payload, id_of};
+use crate::producers::Producers;
+
+const PAGE_MESSAGES: usize = 3;
+
+/// Everything that a backup preserves of a topic, apart from its options.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Content {
+    pub(super) next_id: u64,
+    pub(super) messages: BTreeMap<u64, v1::SavedMessage>,
+    pub(super) payloads: BTreeMap<u64, Bytes>,
+    pub(super) subscriptions: Vec<v1::SavedSubscription>,
+    pub(super) producers: Vec<v1::SavedProducer>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Topic {
+    pub(super) id: u64,
+    pub(super) options: v1::TopicOptions,
+    pub(super) content: Content,
+}
+
+impl Topic {
+    /// Appends a message whose sequence number is its ID.
+    pub(super) fn push(&mut self, payload: &[u8], is_large: bool) -> &mut v1::ReceivedMessage {
+        let id = self.content.next_id;
+        let message = v1::Message {
+            payload: Bytes::copy_from_slice(if is_large { &[] } else { payload }),
+            key: format!("key-{id}"),
+            attributes: [("topic".to_owned(), self.id.to_string())].into(),
+            producer_id: vec![7; 16].into(),
+            producer_sequence: id,
+        };
+        let received = v1::ReceivedMessage {
+            message_id: id,
+            message: Some(message),
+            push_time: Some(timestamp::from_ms(1_700_000_000_000 + id)),
+            large: is_large.then(|| describe_payload(payload)),
+            provenance: None,
+        };
+        let commit_time = Some(timestamp::from_ms(1_700_000_000_500 + id));
+        self.append(v1::SavedMessage { received: Some(received), commit_time, lost: false });
+        self.content.payloads.extend(is_large.then(|| (id, Bytes::copy_from_slice(payload))));
+        let sequences = vec![v1::SequenceRange { from: id, to: id + 1 }];
+        self.add_producers(vec![v1::SavedProducer { producer_id: vec![7; 16].into(), sequences }]);
+        self.content.messages.get_mut(&id).unwrap().received.as_mut().unwrap()
+    }
+
+    pub(super) fn subscribe(&mut self, consumer: &str, position: u64) {
+        let subscription = v1::SavedSubscription {
+            consumer: consumer.into(),
+            position,
+            instance: self.id,
+            ..Default::default()
+        };
+        self.content.subscriptions.push(subscription);
+    }
+
+    pub(super) fn trim(&mut self, earliest: u64) {
+        self.content.messages.retain(|id, _| *id >= earliest);
+        self.content.payloads.retain(|id, _| *id >= earliest);
+    }
+
+    fn earliest(&self) -> u64 {
+        self.content.messages.keys().next().copied().unwrap_or(self.content.next_id)
+    }
+
+    fn append(&mut self, message: v1::SavedMessage) {
+        if id_of(&message) == self.content.next_id {
+            self.content.messages.insert(self.content.next_id, message);
+            self.content.next_id += 1;
+        }
+    }
+
+    fn add_producers(&mut self, added: Vec<v1::SavedProducer>) {
+        let mut producers = Producers::default();
+        self.content.producers.drain(..).chain(added).for_each(|producer| producers.add_saved(producer));
+        self.content.producers = producers.into_saved();
+    }
+
+    fn describe(&self, name: &str) -> v1::Topic {
+        v1::Topic { name: name.into(), topic_id: self.id, options: Some(self.options.clone()) }
+    }
+}
+
+/// Runs before each call, with the name of the method. It can change the cluster or fail the call.
+type Hook = Box<dyn FnMut(&FakeCluster, &str) -> Result<(), Status>>;
+
+#[derive(Default)]
+pub(super) struct FakeCluster {
+    id: u64,
+    last_topic_id: Cell<u64>,
+    pub(super) topics: RefCell<BTreeMap<String, Topic>>,
+    pub(super) policy: RefCell<AccessPolicy>,
+    /// The number of messages that `read_saved_messages` has returned.
+    pub(super) messages_read: Cell<usize>,
+    hook: RefCell<Option<Hook>>,
+}
+
+impl FakeCluster {
+    pub(super) fn new(id: u64) -> Self {
+        Self { id, last_topic_id: Cell::new(id * 1_000), ..Self::default() }
+    }
+
+    /// Returns the topic, and creates it if it is missing.
+    pub(super) fn topic(&self, name: &str) -> RefMut<'_, Topic> {
+        RefMut::map(self.topics.borrow_mut(), |topics| {
+            topics.entry(name.into()).or_insert_with(|| {
+                self.last_topic_id.set(self.last_topic_id.get() + 1);
+                let content = Content { next_id: 1, ..Content::default() };
+                Topic { id: self.last_topic_id.get(), options: v1::TopicOptions::default(), content }
+            })
+        })
+    }
+
+    /// Returns the content of every topic, without the subscriptions' instances, which a restore changes.
+    pub(super) fn contents(&self) -> BTreeMap<String, Content> {
+        let mut topics = self.topics.borrow().clone();
+        let subscriptions = topics.values_mut().flat_map(|topic| &mut topic.content.subscriptions);
+        subscriptions.for_each(|subscription| subscription.instance = 0);
+        topics.into_iter().map(|(name, topic)| (name, topic.content)).collect()
+    }
+
+    pub(super) fn before_calls(&self, hook: impl FnMut(&Self, &str) -> Result<(), Status> + 'static) {
+        self.hook.replace(Some(Box::new(hook)));
+    }
+
+    /// Runs `action` before the `nth` call of `method`, counting from 1.
+    pub(super) fn before(&self, method: &'static str, nth: usize, action: impl Fn(&Self) + 'static) {
+        let mut calls = 0;
+        self.before_calls(move |cluster, called| {
+            calls += usize::from(called == method);
+            if called == method && calls == nth {
+                action(cluster);
+            }
+            Ok(())
+        });
+    }
+
+    fn call(&self, method: &str) -> Result<(), Status> {
+        self.hook.borrow_mut().as_mut().map_or(Ok(()), |hook| hook(self, method))
+    }
+
+    fn find(&self, method: &str, topic: Option<&v1::TopicReference>) -> Result<RefMut<'_, Topic>, Status> {
+        self.call(method)?;
+        let v1::TopicReference { name, topic_id } = topic.unwrap();
+        let found = RefMut::filter_map(self.topics.borrow_mut(), |topics| {
+            topics.get_mut(name).filter(|topic| [0, topic.id].contains(topic_id))
+        });
+        found.map_err(|_| Status::not_found("no such topic"))
+    }
+
+    fn find_incomplete(&self, topic: Option<&v1::TopicReference>) -> Result<RefMut<'_, Topic>, Status> {
+        let topic = self.find("restore", topic)?;
+        assert!(!topic.options.restore.unwrap().complete, "a complete topic was changed");
+        Ok(topic)
+    }
+}
+
+/// Returns a page with one item, and the token of the next page.
+fn page<T: Clone>(items: &[T], token: &str) -> (Vec<T>, String) {
+    let at = token.parse().unwrap_or(0);
+    let next = if at + 1 < items.len() { (at + 1).to_string() } else { String::new() };
+    (items.get(at).cloned().into_iter().collect(), next)
+}
+
+impl Cluster for FakeCluster {
+    async fn cluster_id(&self) -> Result<u64, Status> {
+        Ok(self.id)
+    }
+
+    async fn list_topics(&self) -> Result<Vec<v1::Topic>, Status> {
+        Ok(self.topics.borrow().iter().map(|(name, topic)| topic.describe(name)).collect())
+    }
+
+    async fn policy(&self) -> Result<AccessPolicy, Status> {
+        Ok(self.policy.borrow().clone())
+    }
+
+    async fn add_policy(&self, policy: &AccessPolicy) -> Result<(), Status> {
+        self.call("add_policy")?;
+        self.policy.replace(policy.clone());
+        Ok(())
+    }
+
+    async fn fetch(&self, topic: &str, message_id: u64) -> Result<Vec<u8>, Status> {
+        let topic = self.find("fetch", Some(&v1::TopicReference { name: topic.into(), topic_id: 0 }))?;
+        topic
+            .content
+            .payloads
+            .get(&message_id)
+            .map(|payload| payload.to_vec())
+            .ok_or_else(|| Status::data_loss("no copy"))
+    }
+
+    async fn list_saved_subscriptions(
+        &self,
+        request: v1::ListSavedSubscriptionsRequest,
+    ) -> Result<v1::ListSavedSubscriptionsResponse, Status> {
+        let topic = self.find("subscriptions", request.topic.as_ref())?;
+        let (subscriptions, next_page_token) = page(&topic.content.subscriptions, &request.page_token);
+        Ok(v1::ListSavedSubscriptionsResponse { subscriptions, next_page_token })
+    }
+
+    async fn list_saved_producers(
+        &self,
+        request: v1::ListSavedProducersRequest,
+    ) -> Result<v1::ListSavedProducersResponse, Status> {
+        let topic = self.find("producers", request.topic.as_ref())?;
+        let (producers, next_page_token) = page(&topic.content.producers, &request.page_token);
+        Ok(v1::ListSavedProducersResponse { producers, next_page_token })
+    }
+
+    async fn get_topic_range(
+        &self,
+        request: v1::GetTopicRangeRequest,
+    ) -> Result<v1::GetTopicRangeResponse, Status> {
+        let topic = self.find("range", request.topic.as_ref())?;
+        Ok(v1::GetTopicRangeResponse {
+            topic: Some(topic.describe(&request.topic.unwrap().name)),
+            first_id: topic.earliest(),
+            last_id: topic.content.next_id - 1,
+            cluster_id: self.id,
+        })
+    }
+
+    async fn read_saved_messages(
+        &self,
+        request: v1::ReadSavedMessagesRequest,
+    ) -> Result<v1::ReadSavedMessagesResponse, Status> {
+        let topic = self.find("read", request.topic.as_ref())?;
+        let messages = topic.content.messages.range(request.from..=request.last_id).take(PAGE_MESSAGES);
+        let messages: Vec<_> = messages.map(|(_, message)| message.clone()).collect();
+        self.messages_read.set(self.messages_read.get() + messages.len());
+        Ok(v1::ReadSavedMessagesResponse { messages, earliest: topic.earliest() })
+    }
+
+    async fn begin_restore(
+        &self,
+        request: v1::BeginRestoreRequest,
+    ) -> Result<v1::BeginRestoreResponse, Status> {
+        self.call("begin")?;
+        let (is_new, restore) =
+            (!self.topics.borrow().contains_key(&request.topic), request.restore.unwrap());
+        let mut topic = self.topic(&request.topic);
+        if is_new {
+            topic.options = v1::TopicOptions { restore: Some(restore), ..request.options.unwrap() };
+            topic.content.next_id = restore.first_id;
+        } else if topic.options.restore.map(|existing| existing.restore_id) != Some(restore.restore_id) {
+            return Err(Status::already_exists("the topic exists"));
+        }
+        Ok(v1::BeginRestoreResponse {
+            topic: Some(topic.describe(&request.topic)),
+            next_id: topic.content.next_id,
+        })
+    }
+
+    async fn restore_subscription(
+        &self,
+        request: v1::RestoreSubscriptionRequest,
+    ) -> Result<v1::RestoreSubscriptionResponse, Status> {
+        let mut topic = self.find_incomplete(request.topic.as_ref())?;
+        let instance = topic.id;
+        let subscription = v1::SavedSubscription { instance, ..request.subscription.unwrap() };
+        if !topic.content.subscriptions.contains(&subscription) {
+            topic.content.subscriptions.push(subscription);
+        }
+        Ok(v1::RestoreSubscriptionResponse { instance })
+    }
+
+    async fn restore_producers(
+        &self,
+        request: v1::RestoreProducersRequest,
+    ) -> Result<v1::RestoreProducersResponse, Status> {
+        self.find_incomplete(request.topic.as_ref())?.add_producers(request.producers);
+        Ok(v1::RestoreProducersResponse {})
+    }
+
+    async fn restore_messages(
+        &self,
+        request: v1::RestoreMessagesRequest,
+    ) -> Result<v1::RestoreMessagesResponse, Status> {
+        assert!(request.messages.len() <= 1_000 && request.encoded_len() <= 3 << 20);
+        let mut topic = self.find_incomplete(request.topic.as_ref())?;
+        let accepted = request.messages.len().div_ceil(2);
+        request.messages.into_iter().take(accepted).for_each(|message| topic.append(message));
+        Ok(v1::RestoreMessagesResponse { next_id: topic.content.next_id })
+    }
+
+    async fn restore_large_message(
+        &self,
+        topic: v1::TopicReference,
+        message: v1::SavedMessage,
+        payload: Bytes,
+    ) -> Result<u64, Status> {
+        let mut topic = self.find_incomplete(Some(&topic))?;
+        topic.content.payloads.insert(id_of(&message), payload);
+        topic.append(message);
+        Ok(topic.content.next_id)
+    }
+
+    async fn finish_restore(
+        &self,
+        request: v1::FinishRestoreRequest,
+    ) -> Result<v1::FinishRestoreResponse, Status> {
+        let mut topic = self.find("finish", request.topic.as_ref())?;
+        assert_eq!(topic.content.next_id, topic.options.restore.unwrap().last_id + 1);
+        topic.options.restore.as_mut().unwrap().complete = true;
+        Ok(v1::FinishRestoreResponse { topic: Some(topic.describe(&request.topic.unwrap().name)) })
+    }
+}

@@ -1,0 +1,115 @@
+//! The limits and the progress reports that the topics of one operation share.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+use trunkline_types::ByteSize;
+
+use crate::error::Error;
+
+/// The number of topics that are processed concurrently. Each buffers one message object.
+pub(crate) const CONCURRENT_TOPICS: usize = 16;
+/// The total size of the large payloads that are in memory at a time.
+const PAYLOAD_BUFFER_BYTES: u32 = 256 << 20;
+/// How long a topic may make no progress although the cluster's calls succeed.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// The pause after a call that made no progress.
+const STALL_PAUSE: Duration = Duration::from_millis(100);
+
+/// A part of an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// Messages are read from the cluster.
+    Copy,
+    /// A backup is checked.
+    Verify,
+    /// Messages are written to the cluster.
+    Restore,
+}
+
+/// A report on the progress of an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// A stage starts.
+    Stage {
+        /// The new stage.
+        stage: Stage,
+        /// The number of messages that the stage is known to process.
+        messages: u64,
+    },
+    /// The stage has more messages to process.
+    Found {
+        /// The number of additional messages.
+        messages: u64,
+    },
+    /// More messages have been processed or skipped.
+    Done {
+        /// The number of messages since the previous report.
+        messages: u64,
+        /// The number of bytes transferred since the previous report.
+        bytes: u64,
+    },
+}
+
+/// Receives the progress reports of an operation.
+pub type OnProgress<'a> = &'a dyn Fn(Progress);
+
+/// The rate limit, the memory limit and the progress callback of one stage.
+pub(crate) struct Transfer<'a> {
+    progress: OnProgress<'a>,
+    /// In bytes per second.
+    rate: Option<u64>,
+    /// The time at which the rate limit allows the bytes that have been transferred so far.
+    allowed_at: Cell<Instant>,
+    payload_buffer: Semaphore,
+}
+
+impl<'a> Transfer<'a> {
+    /// Starts a stage. A `rate` of zero means no limit.
+    pub(crate) fn start(
+        stage: Stage,
+        messages: u64,
+        rate: Option<ByteSize>,
+        progress: OnProgress<'a>,
+    ) -> Self {
+        progress(Progress::Stage { stage, messages });
+        Self {
+            progress,
+            rate: rate.map(|rate| rate.as_u64()).filter(|rate| *rate > 0),
+            allowed_at: Cell::new(Instant::now()),
+            payload_buffer: Semaphore::new(PAYLOAD_BUFFER_BYTES as usize),
+        }
+    }
+
+    pub(crate) fn found(&self, messages: u64) {
+        (self.progress)(Progress::Found { messages });
+    }
+
+    /// Reports progress, and waits until the rate limit allows more.
+    pub(crate) async fn done(&self, messages: u64, bytes: u64) {
+        (self.progress)(Progress::Done { messages, bytes });
+        let Some(rate) = self.rate else { return };
+        // Up to one second of unused time counts, because the transfer itself took time.
+        let now = Instant::now();
+        let start = self.allowed_at.get().max(now.checked_sub(Duration::from_secs(1)).unwrap_or(now));
+        self.allowed_at.set(start + Duration::from_secs_f64(bytes as f64 / rate as f64));
+        tokio::time::sleep_until(self.allowed_at.get()).await;
+    }
+
+    /// Waits until a payload of `bytes` fits in memory. Dropping the result releases the room.
+    pub(crate) async fn reserve(&self, bytes: u64) -> SemaphorePermit<'_> {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(PAYLOAD_BUFFER_BYTES);
+        self.payload_buffer.acquire_many(bytes).await.expect("the semaphore is never closed")
+    }
+}
+
+/// Pauses before another attempt at `message_id`, or fails if the first attempt at `since` was too long ago.
+pub(crate) async fn pause(since: Instant, topic: &str, message_id: u64) -> Result<(), Error> {
+    if since.elapsed() > STALL_TIMEOUT {
+        return Err(Error::Stalled { topic: topic.to_owned(), message_id });
+    }
+    tokio::time::sleep(STALL_PAUSE).await;
+    Ok(())
+}

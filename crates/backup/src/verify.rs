@@ -1,0 +1,137 @@
+//! Checks that a backup can be restored.
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde::Serialize;
+
+use crate::error::{Damage, Error};
+use crate::format::{
+    MessageRange, Messages, TopicEntry, TopicIndex, describe_payload, id_count, id_of, large_of,
+};
+use crate::location::Location;
+use crate::manifest::Root;
+use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
+
+/// The result of [`verify`].
+#[derive(Clone, Debug, Serialize)]
+pub struct VerifyReport {
+    /// The number of the backup.
+    pub backup: u64,
+    /// The number of topics in the backup.
+    pub topics: u64,
+    /// The number of messages in the backup.
+    pub messages: u64,
+    /// The size of the backup's objects.
+    pub bytes: u64,
+    /// The damaged objects, sorted by name. Empty if the backup can be restored.
+    pub damaged: Vec<Damage>,
+}
+
+/// Reads every object of the backup with the number `backup`, or of the newest one. Checks the sizes and hashes, and
+/// that each topic's messages cover its ID range without a gap.
+///
+/// # Errors
+/// [`Error::NoBackup`], [`Error::BackupNotFound`] and [`Error::Store`]. [`Error::Damaged`] only if the manifest is
+/// damaged; other damage is in the report.
+pub async fn verify(
+    location: &Location,
+    backup: Option<u64>,
+    progress: OnProgress<'_>,
+) -> Result<VerifyReport, Error> {
+    let root = Root::find(location, backup).await?;
+    let mut damaged = Vec::new();
+    if let Some(contents) = collect(root.read_contents(location).await, &mut damaged)? {
+        damaged = verify_topics(location, &contents.topics, progress).await?;
+    }
+    let summary = root.summary;
+    Ok(VerifyReport {
+        backup: summary.number,
+        topics: summary.topics,
+        messages: summary.messages,
+        bytes: summary.bytes,
+        damaged,
+    })
+}
+
+/// Returns the damaged objects of `topics`, sorted by name.
+pub(crate) async fn verify_topics(
+    location: &Location,
+    topics: &[TopicEntry],
+    progress: OnProgress<'_>,
+) -> Result<Vec<Damage>, Error> {
+    let transfer =
+        Transfer::start(Stage::Verify, topics.iter().map(TopicEntry::message_count).sum(), None, progress);
+    let checks = stream::iter(topics).map(|entry| verify_topic(location, &transfer, entry));
+    let mut damaged: Vec<Damage> = checks.buffer_unordered(CONCURRENT_TOPICS).try_concat().await?;
+    damaged.sort_by(|a, b| a.object.cmp(&b.object));
+    damaged.dedup();
+    Ok(damaged)
+}
+
+async fn verify_topic(
+    location: &Location,
+    transfer: &Transfer<'_>,
+    entry: &TopicEntry,
+) -> Result<Vec<Damage>, Error> {
+    let mut damaged = Vec::new();
+    let index = location.decode(&entry.index).await.and_then(|index| check_index(entry, index));
+    let Some(index) = collect(index, &mut damaged)? else { return Ok(damaged) };
+    for range in &index.ranges {
+        let messages = location.decode(&range.object).await;
+        let messages = messages.and_then(|messages| check_messages(range, index.first_id, messages));
+        let messages = collect(messages, &mut damaged)?.unwrap_or_default().messages;
+        for (&id, object) in &range.payloads {
+            let _room = transfer.reserve(object.bytes).await;
+            let Some(payload) = collect(location.get(object).await, &mut damaged)? else { continue };
+            let message = messages.binary_search_by_key(&id, id_of).ok().map(|at| &messages[at]);
+            if message.is_some_and(|message| large_of(message) != Some(describe_payload(&payload))) {
+                let problem = format!("the payload does not match the checksum of message {id}");
+                damaged.push(Damage { object: object.name.clone(), problem });
+            }
+            transfer.done(0, object.bytes).await;
+        }
+        transfer.done(id_count(range.first_id.max(index.first_id), range.last_id), range.object.bytes).await;
+    }
+    Ok(damaged)
+}
+
+fn check_index(entry: &TopicEntry, index: TopicIndex) -> Result<TopicIndex, Error> {
+    let start = index.ranges.first().map_or(index.first_id, |range| range.first_id.min(index.first_id));
+    let end = index.ranges.iter().try_fold(start, |next, range| {
+        (range.first_id == next && range.last_id >= next).then(|| range.last_id.saturating_add(1))
+    });
+    let problem = if (entry.topic_id, entry.first_id, entry.last_id)
+        != (index.topic.topic_id, index.first_id, index.last_id)
+    {
+        "the index does not match the list of topics"
+    } else if index.first_id == 0 || end != index.last_id.checked_add(1) {
+        "the message objects do not cover the topic's ID range"
+    } else if index.subscriptions.iter().any(|subscription| subscription.position > index.last_id) {
+        "a subscription's position is above the last ID"
+    } else {
+        return Ok(index);
+    };
+    Err(Error::damaged(&entry.index.name, problem))
+}
+
+fn check_messages(range: &MessageRange, first_id: u64, object: Messages) -> Result<Messages, Error> {
+    let large = object.messages.iter().filter(|message| large_of(message).is_some()).map(id_of);
+    let problem = if !object.messages.iter().map(id_of).eq(range.first_id..=range.last_id) {
+        "the messages do not have the IDs that the index gives"
+    } else if !large.filter(|id| *id >= first_id).eq(range.payloads.keys().copied()) {
+        "the large messages do not match the payloads in the index"
+    } else {
+        return Ok(object);
+    };
+    Err(Error::damaged(&range.object.name, problem))
+}
+
+/// Moves the damage that `result` reports to `damaged`, so that the check can continue. Returns other errors.
+fn collect<T>(result: Result<T, Error>, damaged: &mut Vec<Damage>) -> Result<Option<T>, Error> {
+    match result {
+        Err(Error::Damaged(found)) => {
+            damaged.extend(found);
+            Ok(None)
+        }
+        other => other.map(Some),
+    }
+}

@@ -1,0 +1,233 @@
+//! Writes one topic to a cluster, for a restore or an import.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message as _;
+use serde::Serialize;
+use tokio::time::Instant;
+use trunkline_api::{Code, v1};
+
+use crate::cluster::Cluster;
+use crate::error::Error;
+use crate::format::id_of;
+use crate::reader::reference_to;
+use crate::transfer::{Transfer, pause};
+
+/// The maximum number of messages in a request.
+const BATCH_MESSAGES_MAX: usize = 1_000;
+/// The maximum size of the messages in a request. It leaves room for their framing below the limit of 3 MiB.
+const BATCH_BYTES_MAX: usize = (3 << 20) - (16 << 10);
+/// The maximum number of sequence ranges in a request.
+const BATCH_RANGES_MAX: usize = 1_000;
+
+/// A topic that has been restored or imported.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RestoredTopic {
+    /// The name of the new topic.
+    pub name: String,
+    /// The ID of the new topic. 0 in a dry run.
+    pub topic_id: u64,
+    /// The ID of the topic that was saved.
+    pub source_topic_id: u64,
+    /// The ID of the first message.
+    pub first_id: u64,
+    /// The ID of the last message, or `first_id - 1` if there is none. Higher IDs are issued again.
+    pub last_id: u64,
+    /// The number of subscriptions.
+    pub subscriptions: u64,
+}
+
+impl RestoredTopic {
+    pub(crate) fn new(name: &str, restore: &v1::TopicRestore, subscriptions: usize) -> Self {
+        Self {
+            name: name.to_owned(),
+            topic_id: 0,
+            source_topic_id: restore.source_topic_id,
+            first_id: restore.first_id,
+            last_id: restore.last_id,
+            subscriptions: subscriptions as u64,
+        }
+    }
+}
+
+/// Fills an incomplete topic. Skips the messages that an earlier attempt has restored.
+pub(crate) struct Writer<'a, C> {
+    cluster: &'a C,
+    transfer: &'a Transfer<'a>,
+    topic: v1::TopicReference,
+    source_topic_id: u64,
+    is_complete: bool,
+    /// The topic's next ID, as last reported by the cluster.
+    next_id: u64,
+    /// The new instance of each subscription, by its consumer name and its saved instance.
+    instances: BTreeMap<(String, u64), u64>,
+    /// Consecutive messages that have not been sent yet.
+    batch: Vec<v1::SavedMessage>,
+    batch_bytes: usize,
+}
+
+impl<'a, C: Cluster> Writer<'a, C> {
+    /// Creates the topic, or finds the one that an earlier attempt of the same restore has created.
+    pub(crate) async fn begin(
+        cluster: &'a C,
+        transfer: &'a Transfer<'a>,
+        name: &str,
+        options: v1::TopicOptions,
+        restore: v1::TopicRestore,
+    ) -> Result<Self, Error> {
+        let options = Some(v1::TopicOptions { restore: None, ..options });
+        let request = v1::BeginRestoreRequest { topic: name.to_owned(), options, restore: Some(restore) };
+        let response = cluster.begin_restore(request).await.map_err(|status| match status.code() {
+            Code::AlreadyExists => Error::TopicExists(name.to_owned()),
+            _ => status.into(),
+        })?;
+        let topic = response.topic.unwrap_or_default();
+        let is_complete = !topic.is_restoring();
+        let next_id = if is_complete { restore.last_id + 1 } else { response.next_id };
+        transfer.done(next_id.saturating_sub(restore.first_id), 0).await;
+        Ok(Self {
+            cluster,
+            transfer,
+            topic: reference_to(&topic),
+            source_topic_id: restore.source_topic_id,
+            is_complete,
+            next_id,
+            instances: BTreeMap::new(),
+            batch: Vec::new(),
+            batch_bytes: 0,
+        })
+    }
+
+    /// Returns whether the topic still lacks the message `id`.
+    pub(crate) fn needs(&self, id: u64) -> bool {
+        id >= self.next_id
+    }
+
+    /// Creates the subscriptions. Call this before [`Self::append`], which refers to them.
+    pub(crate) async fn add_subscriptions(
+        &mut self,
+        subscriptions: Vec<v1::SavedSubscription>,
+    ) -> Result<(), Error> {
+        if self.is_complete {
+            return Ok(());
+        }
+        for subscription in subscriptions {
+            let key = (subscription.consumer.clone(), subscription.instance);
+            let request = v1::RestoreSubscriptionRequest {
+                topic: Some(self.topic.clone()),
+                subscription: Some(subscription),
+            };
+            self.instances.insert(key, self.cluster.restore_subscription(request).await?.instance);
+        }
+        Ok(())
+    }
+
+    /// Adds sequence numbers to the deduplication state.
+    pub(crate) async fn add_producers(&self, producers: &[v1::SavedProducer]) -> Result<(), Error> {
+        if self.is_complete {
+            return Ok(());
+        }
+        let ranges = producers
+            .iter()
+            .flat_map(|producer| producer.sequences.iter().map(|range| (&producer.producer_id, *range)));
+        for batch in ranges.collect::<Vec<_>>().chunks(BATCH_RANGES_MAX) {
+            let producers = batch.chunk_by(|a, b| a.0 == b.0).map(|ranges| v1::SavedProducer {
+                producer_id: ranges[0].0.clone(),
+                sequences: ranges.iter().map(|(_, range)| *range).collect(),
+            });
+            let request = v1::RestoreProducersRequest {
+                topic: Some(self.topic.clone()),
+                producers: producers.collect(),
+            };
+            self.cluster.restore_producers(request).await?;
+        }
+        Ok(())
+    }
+
+    /// Appends the message that follows the previous one. `payload` is set if the message is large.
+    pub(crate) async fn append(
+        &mut self,
+        mut message: v1::SavedMessage,
+        payload: Option<Bytes>,
+    ) -> Result<(), Error> {
+        if !self.needs(id_of(&message)) {
+            return Ok(());
+        }
+        self.redirect_redrive(&mut message);
+        let bytes = message.encoded_len();
+        if payload.is_some()
+            || self.batch.len() == BATCH_MESSAGES_MAX
+            || self.batch_bytes + bytes > BATCH_BYTES_MAX
+        {
+            self.flush().await?;
+        }
+        let Some(payload) = payload else {
+            self.batch_bytes += bytes;
+            self.batch.push(message);
+            return Ok(());
+        };
+        let since = Instant::now();
+        while self.needs(id_of(&message)) {
+            let next_id = self
+                .cluster
+                .restore_large_message(self.topic.clone(), message.clone(), payload.clone())
+                .await?;
+            self.advance(next_id, payload.len(), since).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the remaining messages, makes the topic available to clients, and returns its ID.
+    pub(crate) async fn finish(mut self) -> Result<u64, Error> {
+        self.flush().await?;
+        let topic_id = self.topic.topic_id;
+        self.cluster.finish_restore(v1::FinishRestoreRequest { topic: Some(self.topic) }).await?;
+        Ok(topic_id)
+    }
+
+    async fn flush(&mut self) -> Result<(), Error> {
+        let (mut messages, mut since) = (std::mem::take(&mut self.batch), Instant::now());
+        self.batch_bytes = 0;
+        loop {
+            let count = messages.len();
+            messages.retain(|message| self.needs(id_of(message)));
+            if messages.is_empty() {
+                return Ok(());
+            }
+            if messages.len() < count {
+                since = Instant::now();
+            }
+            let request =
+                v1::RestoreMessagesRequest { topic: Some(self.topic.clone()), messages: messages.clone() };
+            let bytes = request.encoded_len();
+            let next_id = self.cluster.restore_messages(request).await?.next_id;
+            self.advance(next_id, bytes, since).await?;
+        }
+    }
+
+    /// Records the result of a request of `bytes`, and pauses if it made no progress.
+    async fn advance(&mut self, next_id: u64, bytes: usize, since: Instant) -> Result<(), Error> {
+        let restored = next_id.saturating_sub(self.next_id);
+        self.next_id += restored;
+        self.transfer.done(restored, bytes as u64).await;
+        if restored == 0 { pause(since, &self.topic.name, self.next_id).await } else { Ok(()) }
+    }
+
+    /// Addresses a redriven copy to the restored subscription, which would otherwise skip it. A copy for any other
+    /// subscription gets the topic ID 0, so that it matches none.
+    fn redirect_redrive(&self, message: &mut v1::SavedMessage) {
+        let provenance = message.received.as_mut().and_then(|received| received.provenance.as_mut());
+        let Some(provenance) =
+            provenance.filter(|provenance| provenance.kind() == v1::ProvenanceKind::Redrive)
+        else {
+            return;
+        };
+        match self.instances.get(&(provenance.consumer.clone(), provenance.subscription_instance)) {
+            Some(&instance) if provenance.topic_id == self.source_topic_id => {
+                (provenance.topic_id, provenance.subscription_instance) = (self.topic.topic_id, instance);
+            }
+            _ => provenance.topic_id = 0,
+        }
+    }
+}
