@@ -36,6 +36,7 @@ INTERNAL = {
         ("ForwardReports ConfirmCommitTime DeclareDatacenter", {ID}),
         ("CreateTopic ListTopics", {PUSH, POP}),
         ("UpdateTopic DeleteTopic", {PUSH}),
+        ("BeginRestore RestoreProducers FinishRestore ListProducers", {POP}),
         ("FindTopic", {PUSH, POP, POSITION}),
     ),
     **rows(
@@ -282,7 +283,7 @@ CHANGES = {
     "PositionService": "CreateSubscription CommitAll SeekSubscription UpdateSubscription DeleteSubscription",
     "PopPeerService": "ForwardPop ForwardAck",
     "StoreService": "Append",
-    "OrderService": "CreateTopic UpdateTopic DeleteTopic DeclareDatacenter",
+    "OrderService": "CreateTopic UpdateTopic DeleteTopic DeclareDatacenter BeginRestore",
     "AdminService": "DeclareDatacenter Cut StopNode",
 }
 UNDO = {
