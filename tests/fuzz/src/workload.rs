@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::Message as _;
 use prost_types::{Duration as WireDuration, FieldMask, Timestamp};
 use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
-use trunkline_types::{ClusterMap, Datacenter, Node, Role};
+use trunkline_types::{ClusterMap, Datacenter, GroupId, Node, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{self, access_service, admin_service, map_service, node_service};
 use trunkline_wire::method::Unary;
@@ -190,8 +191,9 @@ pub(crate) fn grown(map: &ClusterMap) -> ClusterMap {
     grown
 }
 
-/// Returns samples of the calls that change the cluster map or its policy. The workload does not make them.
-pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 13] {
+/// Returns samples of the calls that the workload does not make: those that change the cluster map or its policy,
+/// and an index copy.
+pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 14] {
     fn call<Q: prost::Message, A>(to: &Node, method: Unary<Q, A>, request: &Q) -> Call {
         let requests = vec![request.encode_to_vec().into()];
         Call { path: method.path(), address: to.address.clone(), requests, responses: Vec::new() }
@@ -221,7 +223,18 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 13] {
         internal::SetPrincipalQuotaRequest { principal: shop.into(), streams: limit, ..Default::default() };
     let topics = internal::SetPrefixQuotaRequest { prefix: shop.into(), topics: limit, ..Default::default() };
     let change = Bytes::from_static(br#"{"grant":["shop",[{"permission":"consume","prefix":"a."}]]}"#);
+    let store = map.nodes_of(Role::MessageStore).next().expect("the map is valid");
+    let topic = internal::IndexTopicCursor { topic_id: 1, times_from: 1, sequences_from: 1 };
+    let copy = internal::CopyIndexRequest {
+        envelope: Some(internal::Envelope { cluster, map_version: 1, node: store.id.0, incarnation: None }),
+        group: GroupId::ordering(0).to_u32(),
+        buckets: vec![0, 1],
+        cursors: Some(internal::IndexCursors { topics: vec![topic], ..Default::default() }),
+    };
+    let (path, requests) =
+        (internal::replication_service::COPY_INDEX.path(), vec![copy.encode_to_vec().into()]);
     [
+        Call { path, address: store.address.clone(), requests, responses: Vec::new() },
         call(&admin, access_service::GRANT, &grant),
         call(&admin, access_service::REVOKE, &revoke),
         call(&admin, access_service::LIST_GRANTS, &internal::ListGrantsRequest { principal: shop.into() }),

@@ -70,7 +70,9 @@ impl Policy<'_> {
     pub(super) fn victims(&self, is_quiet: bool) -> Vec<u32> {
         let (active, segment_bytes) = (segments::active(self.segments), self.segment_bytes());
         let sealed = || self.candidates().filter(|(number, ..)| Some(*number) != active);
-        let mut wanted = self.emptiest();
+        // Half of the free space is left to commits, because one that finds the disk full stops the process.
+        let space = self.disk.map_or(u64::MAX, |disk| disk.free / 2);
+        let mut wanted = self.emptiest(space);
         wanted.extend(sealed().filter(|(_, segment, _)| segment.is_damaged).map(|(number, ..)| number));
         // The payloads of a small store are in the page cache, where their order does not matter.
         if is_quiet
@@ -87,8 +89,6 @@ impl Policy<'_> {
             |segment: &Segment| u64::from(segment.written.bytes) < segment_bytes.min(SEGMENT_BYTES_FIRST) / 4;
         let small: Vec<_> =
             sealed().filter(|(_, segment, _)| is_small(segment)).map(|(number, ..)| number).collect();
-        // Half of the free space is left to commits, because one that finds the disk full stops the process.
-        let space = self.disk.map_or(u64::MAX, |disk| disk.free / 2);
         if small.len() >= SMALL_SEGMENTS_MAX && space >= segment_bytes {
             wanted.extend(small);
         }
@@ -115,10 +115,12 @@ impl Policy<'_> {
     }
 
     /// Returns the segments with the highest share of garbage, as many as it takes to remove the excess.
-    fn emptiest(&self) -> Vec<u32> {
+    fn emptiest(&self, live_bytes_max: u64) -> Vec<u32> {
         let mut excess = self.excess();
-        let mut candidates: Vec<_> =
-            self.candidates().filter(|(.., garbage)| excess > 0 && *garbage > 0).collect();
+        let is_useful = |(_, segment, garbage): &(u32, &Segment, u64)| {
+            *garbage > 0 && segment.live_bytes() <= live_bytes_max
+        };
+        let mut candidates: Vec<_> = self.candidates().filter(is_useful).collect();
         candidates.sort_by_key(|(_, segment, garbage)| segment.live_bytes() * 1_000 / garbage);
         let needed = candidates.into_iter().take_while(|(.., garbage)| {
             let is_needed = excess > 0;
