@@ -12,7 +12,8 @@ pub trait Cluster {
     /// Returns the ID of the cluster.
     async fn cluster_id(&self) -> Result<u64, Status>;
 
-    /// Returns all topics, including those whose restore is incomplete.
+    /// Returns all topics, including those whose restore is incomplete. No topic that was created before the call may
+    /// be missing.
     async fn list_topics(&self) -> Result<Vec<v1::Topic>, Status>;
 
     /// Returns the current grants and quotas.

@@ -13,14 +13,14 @@ pub struct LastBackup {
     pub number: u64,
     /// The time since the backup started or, if `number` is 0, since the first attempt.
     pub age: Duration,
-    /// The age from which the next backup is overdue.
-    pub age_max: Duration,
+    /// The age from which the next backup is overdue, or `None` if the alert is off.
+    pub age_max: Option<Duration>,
     /// The size of the backup in bytes.
     pub bytes: u64,
 }
 
 impl LastBackup {
-    /// Returns the newest backup that a running node reports, or `None` if no backup has been attempted.
+    /// Returns the newest backup that a running node reports, or `None` if there is neither a backup nor a schedule.
     pub fn find(nodes: &[NodeStatus]) -> Option<Self> {
         let running = reports(nodes).filter(|(node, _)| is_running(node));
         running.filter_map(|(_, status)| Self::reported_by(status)).min_by_key(|backup| backup.age)
@@ -28,18 +28,19 @@ impl LastBackup {
 
     /// Returns whether the backup is older than its schedule allows.
     pub fn is_overdue(&self) -> bool {
-        self.age > self.age_max
+        self.age_max.is_some_and(|age_max| self.age > age_max)
     }
 
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the gauges are not negative")]
     fn reported_by(status: &GetStatusResponse) -> Option<Self> {
         let gauge =
             |name: &str| status.stats.get(&format!("message_id_backup_{name}")).map(|value| *value as u64);
-        Some(Self {
-            age_max: Duration::from_secs(gauge("age_max_seconds").filter(|seconds| *seconds > 0)?),
+        let backup = Self {
+            age_max: gauge("age_max_seconds").filter(|seconds| *seconds > 0).map(Duration::from_secs),
             age: Duration::from_secs(gauge("age_seconds")?),
             number: gauge("number")?,
             bytes: gauge("bytes")?,
-        })
+        };
+        (backup.number > 0 || backup.age_max.is_some()).then_some(backup)
     }
 }

@@ -304,4 +304,9 @@ fn overdue_backup_is_judged_by_the_newest_report() {
         .assert_problems(&["Warning: no backup has succeeded for 3 days"]);
     cluster.edit("sea", report(7.0, 3.0 * DAY)).assert_problems(&["Warning: the last backup is 3 days old"]);
     cluster.edit("nyc", report(8.0, DAY)).assert_problems(&[]);
+    let unmonitored = |status: &mut GetStatusResponse| {
+        report(9.0, 2.5 * DAY)(status);
+        status.stats.insert("message_id_backup_age_max_seconds".to_owned(), 0.0);
+    };
+    cluster.edit("nyc", unmonitored).assert_problems(&[]);
 }

@@ -32,7 +32,7 @@ pub use names::{ConsumerName, InvalidName, TopicName};
 pub use receipt::Receipt;
 
 /// The topic in whose labels `trunkline backup create` records the last backup. The labels are `number`, `started-ms`
-/// (since the Unix epoch), `age-max-ms`, `topics` and `bytes`, each a decimal integer.
+/// (since the Unix epoch), `topics`, `bytes` and, if the alert is on, `age-max-ms`. Each is a decimal integer.
 pub const BACKUP_STATUS_TOPIC: &str = "trunkline-backups";
 
 /// Serializes a [`ByteSize`] of the configuration, or an optional one, in the largest unit that is exact, such as

@@ -234,13 +234,17 @@ impl Topics {
         }))
     }
 
-    /// Returns one page of a group's topics, once this voter has applied index `request.at_least`.
+    /// Returns one page of a group's topics, once this voter has applied index `request.at_least`. The read is
+    /// linearizable if `request.confirmed` is set.
     pub(crate) async fn list(
         &self,
         deadline: Instant,
         request: OrderListTopicsRequest,
     ) -> Result<OrderListTopicsResponse, TopicError> {
         let member = self.members.healthy_packed(request.group)?;
+        if request.confirmed {
+            member.confirm(deadline).await?;
+        }
         member.wait_applied(request.at_least, deadline).await?;
         let limit = match usize::try_from(request.limit) {
             Ok(0) | Err(_) => PAGE_SIZE_MAX,

@@ -50,11 +50,13 @@ impl TopicHandlers {
         prefix: &str,
         after: &str,
         size: usize,
+        consistent: bool,
         deadline: Instant,
     ) -> Result<Vec<OrderListTopicsResponse>, Status> {
         let limit = u32::try_from(size).unwrap_or(u32::MAX);
         let groups = (0..self.0.node.map().ordering_groups).map(GroupId::ordering);
-        let requests = groups.map(|group| self.0.topics.client().list(group, prefix, after, limit, deadline));
+        let client = self.0.topics.client();
+        let requests = groups.map(|group| client.list(group, prefix, after, limit, consistent, deadline));
         stream::iter(requests).buffer_unordered(CONCURRENT_GROUPS_MAX).try_collect().await
     }
 }
@@ -82,7 +84,7 @@ impl TopicService for TopicHandlers {
         let (until, mut parts) = (respond_by(call.deadline), Vec::new());
         // The prefixes are sorted and do not overlap, so each has only names that sort after those of the previous one.
         for prefix in prefixes_to_list(&visible, &request.prefix, &after) {
-            parts.extend(self.list_groups(prefix, &after, size, until).await?);
+            parts.extend(self.list_groups(prefix, &after, size, request.consistent, until).await?);
             let count: usize = parts.iter().map(|part| part.topics.len()).sum();
             if count > size || parts.iter().any(|part| part.more) {
                 break;

@@ -2,9 +2,11 @@
 
 import json
 import os
+import time
 
-from client import MIB, TIMEOUT, fails, ids, messages, outcome, payloads, tokens, wait_until
+from client import MIB, TIMEOUT, fails, ids, messages, outcome, payloads, seconds, tokens, wait_until
 from cluster import BINARY, Dev, Processes
+from test_redrive import fail, ids_of, subscribe
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 from trunkline.v1.push_pb2 import RECEIPT_STATE_TOPIC_DELETED
 
@@ -119,6 +121,38 @@ def test_deleted_topic_is_restored(dev, tmp_path):
     assert "up to message 2" in dev.cli("topics", "describe", "t").stdout
 
 
+def test_seek_by_time_uses_the_original_times(dev, tmp_path):
+    client, location, times = dev.client(), tmp_path / "backups", []
+
+    def push_later(client):
+        # A seek may start 100 ms early, so the messages must be further apart.
+        time.sleep(0.3)
+        times.append(time.time())
+        client.push(b"message")
+
+    for _ in range(3):
+        push_later(client)
+    dev.cli("backup", "create", "--to", location)
+    dev.cli("backup", "restore", "--from", location, "--topic", "t", "--as", "copy")
+    copy = client.using(topic="copy")
+    push_later(copy)
+    copy.subscribe()
+    assert [wait_until(lambda: copy.Seek(to={"time": seconds(at)})).subscription.position for at in times] == [0, 1, 2, 3]
+
+
+def test_restored_redrive_reaches_only_its_subscription(dev, tmp_path):
+    client, location = subscribe(dev.client()), tmp_path / "backups"
+    client.using(consumer="other").subscribe()
+    client.push(b"job")
+    assert client.RedriveDeadLetters(ids=ids_of(fail(client, 1))).redriven
+    wait_until(lambda: client.position() == 1)
+    assert client.push(b"next") == [3]
+    dev.cli("backup", "create", "--to", location)
+    dev.cli("backup", "restore", "--from", location, "--topic", "t", "--as", "copy")
+    assert ids(client.using(topic="copy").pop(2)) == [2, 3]
+    assert ids(client.using(topic="copy", consumer="other").pop(2)) == [1, 3]
+
+
 def test_damaged_backup_restores_nothing(dev, tmp_path):
     client, location = dev.client(), tmp_path / "backups"
     client.push(b"message")
@@ -167,22 +201,32 @@ def test_killed_commands_can_be_repeated(dev, tmp_path):
 def test_schedule_prunes_and_reports_its_age(dev, tmp_path):
     location = tmp_path / "backups"
     dev.client().push(b"message")
+
+    def gauge(name):
+        samples = dev.metrics(dev.admins["nyc"]).items()
+        return max(value for key, value in samples if key.split("{")[0] == f"trunkline_message_id_backup_{name}")
+
+    # A manual backup does not turn the alert on.
+    dev.cli("backup", "create", "--to", location)
+    wait_until(lambda: gauge("number") == 1)
+    assert gauge("age_max_seconds") == 0
+
     dev.spawn("schedule", [BINARY, "backup", "create", "--to", location, "--every", "1s", "--keep", "1"], dev.cli_env())
     wait_until(lambda: "deleted 1 backup (1)" in dev.log("schedule"))
     dev.processes["schedule"].terminate()
     assert dev.processes["schedule"].wait(TIMEOUT) == 130
     assert 1 not in [line["number"] for line in run(dev, "backup", "list", "--from", location)]
 
-    def gauge(name):
-        samples = dev.metrics(dev.admins["nyc"]).items()
-        return max(value for key, value in samples if key.split("{")[0] == f"trunkline_message_id_backup_{name}")
-
     def is_overdue():
         return "backup_overdue" in dev.cli("status", "--json", check=False).stdout
 
     wait_until(lambda: gauge("number") > 1 and gauge("age_seconds") > gauge("age_max_seconds") == 2)
     wait_until(is_overdue)
-    dev.cli("backup", "create", "--to", location)
+    # A manual backup does not turn it off either.
+    [manual] = run(dev, "backup", "create", "--to", location)
+    wait_until(lambda: gauge("number") == manual["number"])
+    assert gauge("age_max_seconds") == 2
+    dev.cli("backup", "create", "--to", location, "--alert-after", "1h")
     wait_until(lambda: not is_overdue())
 
 

@@ -88,7 +88,8 @@ impl Cluster for RemoteCluster {
     }
 
     async fn list_topics(&self) -> Result<Vec<api::Topic>, Status> {
-        let (mut request, mut topics) = (api::ListTopicsRequest::default(), Vec::new());
+        let mut request = api::ListTopicsRequest { consistent: true, ..api::ListTopicsRequest::default() };
+        let mut topics = Vec::new();
         loop {
             let page = self.client.list_topics(&request).await?;
             topics.extend(page.topics);

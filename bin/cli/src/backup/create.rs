@@ -1,6 +1,5 @@
 //! `trunkline backup create`: takes a backup once or on a schedule, and records it in the cluster.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
@@ -23,8 +22,8 @@ pub(super) const EXAMPLES: &str = "Examples:
 
 The credentials of the object store come from the environment, for example AWS_ACCESS_KEY_ID (docs/operations/backup.md).";
 
-/// The default of `--alert-after` without `--every`.
-const ALERT_AFTER_DEFAULT: Duration = Duration::from_secs(48 * 3_600);
+/// The label of the status topic that turns the alert on.
+const AGE_MAX_LABEL: &str = "age-max-ms";
 /// How long a schedule waits after a failed run, unless its interval is shorter.
 const RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
@@ -46,7 +45,7 @@ pub struct Args {
     /// After each backup, delete all but this many of the newest, without asking
     #[arg(long, value_name = "N", value_parser = keep)]
     keep: Option<usize>,
-    /// Raise an alert when the last backup is older than this [default: twice --every, or 48h]
+    /// Raise an alert when the last backup is older than this [default: twice --every; otherwise the alert stays as it is]
     #[arg(long, value_name = "TIME", value_parser = interval)]
     alert_after: Option<Duration>,
     #[command(flatten)]
@@ -88,16 +87,19 @@ async fn run_schedule(args: &Args, cluster: &RemoteCluster, context: &mut Contex
 }
 
 async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -> Result<(), Failure> {
-    let age_max = args.alert_after.or(args.every.map(|every| every * 2)).unwrap_or(ALERT_AFTER_DEFAULT);
+    let age_max = args.alert_after.or(args.every.map(|every| every * 2));
+    let age_max = age_max.map(|age| (AGE_MAX_LABEL.to_owned(), age.as_millis().to_string()));
     let started_ms = context.process.wall_clock_ms();
     let status = |number: u64, topics: u64, bytes: u64| TopicOptions {
-        labels: BTreeMap::from([
+        labels: [
             ("number".to_owned(), number.to_string()),
             ("started-ms".to_owned(), started_ms.to_string()),
-            ("age-max-ms".to_owned(), age_max.as_millis().to_string()),
             ("topics".to_owned(), topics.to_string()),
             ("bytes".to_owned(), bytes.to_string()),
-        ]),
+        ]
+        .into_iter()
+        .chain(age_max.clone())
+        .collect(),
         ..TopicOptions::default()
     };
     // This starts the age, so that a schedule that never succeeds raises the alert too. An error must not prevent
@@ -139,8 +141,13 @@ async fn create_status_topic(client: &Client, options: TopicOptions) -> Result<(
     }
 }
 
-/// Replaces the labels from which the message-id nodes derive the age of the last backup.
-async fn record(client: &Client, options: TopicOptions) -> Result<(), Status> {
+/// Replaces the labels from which the message-id nodes derive the age of the last backup. Keeps the alert's limit
+/// unless `options` has one, so that a manual backup does not turn off the alert of a schedule.
+async fn record(client: &Client, mut options: TopicOptions) -> Result<(), Status> {
     create_status_topic(client, options.clone()).await?;
+    if !options.labels.contains_key(AGE_MAX_LABEL) {
+        let current = client.topic(BACKUP_STATUS_TOPIC).await?.topic.and_then(|topic| topic.options);
+        options.labels.extend(current.and_then(|mut current| current.labels.remove_entry(AGE_MAX_LABEL)));
+    }
     client.update_topic(BACKUP_STATUS_TOPIC, options, &["labels"]).await.map(drop)
 }

@@ -353,7 +353,7 @@ impl TopicClient {
         let (mut count, mut after) = (0, String::new());
         let page_size = u32::try_from(PAGE_SIZE_MAX).unwrap_or(u32::MAX);
         loop {
-            let mut page = self.list(group, prefix.as_str(), &after, page_size, deadline).await?;
+            let mut page = self.list(group, prefix.as_str(), &after, page_size, false, deadline).await?;
             count += page.topics.iter().filter(|topic| topic.name != name.as_str()).count() as u64;
             match page.topics.pop() {
                 Some(last) if page.more => after = last.name,
@@ -482,7 +482,8 @@ impl TopicClient {
         self.changes.await_visible(self.group(name), index, deadline).await
     }
 
-    /// Returns up to `limit` topics of one group whose names have `prefix` and sort after `after`.
+    /// Returns up to `limit` topics of one group whose names have `prefix` and sort after `after`. The read is
+    /// linearizable if `confirmed` is set.
     ///
     /// # Errors
     /// See [`TopicClient`].
@@ -492,6 +493,7 @@ impl TopicClient {
         prefix: &str,
         after: &str,
         limit: u32,
+        confirmed: bool,
         deadline: Instant,
     ) -> Result<OrderListTopicsResponse, Status> {
         let request = OrderListTopicsRequest {
@@ -501,6 +503,7 @@ impl TopicClient {
             after: after.to_owned(),
             limit,
             at_least: self.last_written.get(group).max(self.changes.listing_index(group)),
+            confirmed,
         };
         self.peers.call_voters(group, LIST_TOPICS, &request, deadline).await
     }

@@ -164,6 +164,7 @@ async fn list_supports_paging_and_prefix() {
             after: after.to_owned(),
             limit,
             at_least,
+            confirmed: false,
         };
         cluster.call("sea", order_service::LIST_TOPICS, request)
     };
@@ -203,6 +204,7 @@ async fn list_page_respects_byte_limit() {
             after: listed.last().cloned().unwrap_or_default(),
             limit: 0,
             at_least,
+            confirmed: false,
         };
         let page = cluster.call("sea", order_service::LIST_TOPICS, request).await.unwrap();
         assert!(page.encoded_len() < PAGE_BYTES_MAX + 1_000 && !page.topics.is_empty());

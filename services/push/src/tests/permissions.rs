@@ -253,7 +253,7 @@ async fn list(session: &Session, prefix: &str, page_size: u32, page_token: &str)
     let (mut names, mut page_token) = (Vec::new(), page_token.to_owned());
     loop {
         let request =
-            ListTopicsRequest { prefix: prefix.to_owned(), page_size, page_token, with_stats: false };
+            ListTopicsRequest { prefix: prefix.to_owned(), page_size, page_token, ..Default::default() };
         let page = session.call(topic_service::LIST_TOPICS, request).await.expect("a page");
         assert!(page.topics.len() <= page_size as usize);
         names.extend(page.topics.into_iter().map(|topic| topic.name));

@@ -206,6 +206,25 @@ fn changes_are_visible_with_isolated_local_voters() {
 }
 
 #[test]
+fn consistent_list_omits_no_topic() {
+    Simulation::check(1, |world: World| async move {
+        let (cluster, [_, reader]) = start(&world).await;
+        let writer = &cluster.clients_everywhere()[0];
+        let request = v1::ListTopicsRequest { consistent: true, ..Default::default() };
+        create(writer, "before").await;
+        assert_eq!(reader.call(topic_service::LIST_TOPICS, &request).await.unwrap().topics.len(), 1);
+
+        for other in ["nyc", "mci"] {
+            world.network.cut(&Side::datacenter("sea"), &Side::datacenter(other));
+        }
+        create(writer, "during").await;
+        assert_eq!(reader.list_topics().await.unwrap(), ["before"]);
+        let error = reader.call(topic_service::LIST_TOPICS, &request).await.unwrap_err();
+        assert_eq!(error.code(), Code::Unavailable);
+    });
+}
+
+#[test]
 fn lowered_retention_is_visible_at_once() {
     Simulation::check(2, |world: World| async move {
         let (_cluster, [first, second]) = start(&world).await;
