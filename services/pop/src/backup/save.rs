@@ -42,10 +42,13 @@ impl Saver {
         }
         let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
         let filter = ListFilter { topic: found.name.as_str(), ..ListFilter::default() };
+        let after = match request.page_token.as_str() {
+            "" => Default::default(),
+            token => (found.name.as_str().to_owned(), token.to_owned()),
+        };
         // A limit per group could be used up by the subscriptions of a deleted topic with the same name.
         let listings = (0..self.ctx.map().position_groups).map(|group| {
-            let after = (found.name.as_str().to_owned(), request.page_token.clone());
-            self.positions.list(GroupId::position(group), filter, after, usize::MAX, deadline)
+            self.positions.list(GroupId::position(group), filter, after.clone(), usize::MAX, deadline)
         });
         let listings = try_join_all(listings).await?;
         if listings.iter().any(|listing| listing.is_stale) {
