@@ -313,7 +313,8 @@ def test_only_the_health_page_is_anonymous(matrix):
     cluster = matrix.cluster
     callers = [PLAINTEXT, Credential(cluster.ca), cluster.principal("admin", ttl=-HOUR)]
     for address in (address for listener, address in matrix.listeners if listener == "admin"):
-        assert [http_get(address, "/health", caller)[0] for caller in callers] == [200, 200, 200]
+        # An earlier test may just have restarted a store.
+        wait_until(lambda: [http_get(address, "/health", caller)[0] for caller in callers] == [200, 200, 200])
         for path in ("/", "/metrics"):
             assert [http_get(address, path, caller)[0] for caller in callers] == [400, 401, 401]
         assert http_get(address, "/metrics", cluster.principal("stranger"))[0] == 200
