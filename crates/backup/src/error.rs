@@ -13,7 +13,7 @@ pub enum Error {
     InvalidLocation {
         /// The URL or the path.
         location: String,
-        /// What is wrong with it.
+        /// A description of the fault.
         problem: String,
     },
     /// A request to the object store failed.
@@ -76,7 +76,7 @@ pub enum Error {
     InvalidLine {
         /// The line number, starting at 1.
         line: u64,
-        /// What is wrong with the line.
+        /// A description of the fault.
         problem: String,
     },
 }
@@ -104,7 +104,7 @@ impl From<object_store::Error> for Error {
 pub struct Damage {
     /// The name of the object within the location.
     pub object: String,
-    /// What is wrong with it.
+    /// A description of the fault.
     pub problem: String,
 }
 

@@ -30,7 +30,7 @@ pub(super) struct Deletion {
     pub(super) to: Vec<u8>,
 }
 
-/// What has been appended to a segment.
+/// The counters of the data that has been appended to a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Written {
     /// The size of the file.
