@@ -57,13 +57,16 @@ async fn partition_delays_only_affected_pairs() {
         slos().contains("nyc-probe: violated").then_some(())
     })
     .await;
-    let metrics = dev.page("/metrics");
     for file in ["alerts/trunkline.yml", "dashboards/slo.json", "dashboards/system.json"] {
         // These exist only with TLS. `slow::dashboards` checks them against a secured cluster.
         let needs_tls =
             |name: &String| name.starts_with("trunkline_tls_") || name.starts_with("trunkline_auth_");
         for name in metrics_used_by(file).into_iter().filter(|name| !needs_tls(name)) {
-            assert!(metrics.lines().any(|line| line.starts_with(&name)), "{file} names {name}");
+            // The series of subscriptions appear only after the first scan for lag.
+            eventually(TIMEOUT, &format!("{name}, which {file} names"), async || {
+                dev.page("/metrics").lines().any(|line| line.starts_with(&name)).then_some(())
+            })
+            .await;
         }
     }
     dev.cli(&["heal", "sea"]);
