@@ -129,6 +129,7 @@ pub fn is_violation(finding: &str) -> bool {
         &SLOW_CLIENTS_ARE_BOUNDED,
         &DUPLICATES_ARE_BOUNDED,
         &CORRUPTION_IS_REPAIRED,
+        &RESTORE_MATCHES_BACKUP,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }
