@@ -352,7 +352,7 @@ impl WriteBatcher {
         self.old_runs.remove(&log);
     }
 
-    /// Returns whether full batches are waiting for the disk. Background work should then add no more writes.
+    /// Returns whether batches are queued behind the writes in flight. Background work, such as purging, pauses then.
     pub(crate) fn is_backlogged(&self) -> bool {
         !self.sealed.is_empty()
     }

@@ -287,18 +287,24 @@ async fn fetch_resumes_from_another_source() {
     assert_eq!(wait_for_payload(&cluster, &others[0], topic, 1).await, large);
 }
 
+/// Stores one large payload on two stores, and damages one of its chunks on the second.
+async fn with_damaged_chunk(damage: Damage) -> (Cluster, TopicId, Vec<u8>) {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut large = payload(1, 9 * CHUNK);
+    large[4 * CHUNK..5 * CHUNK].fill(b'!');
+    let mut pusher = cluster.pusher(ONE).await;
+    let _upload = push(&cluster, ONE, &mut pusher, topic, &large, AckLevel::Ordered).await;
+    pusher.results(2).await;
+    assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large);
+    assert_eq!(cluster.disk(TWO).damage(column_family("chunks"), b"!!!!", damage), 1);
+    (cluster, topic, large)
+}
+
 #[tokio::test(start_paused = true)]
 async fn damaged_chunk_is_repaired_if_possible() {
     for damage in [Damage::Flipped, Damage::Unreadable, Damage::Lost] {
-        let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-        let topic = cluster.orderer.create_topic("t");
-        let mut large = payload(1, 9 * CHUNK);
-        large[4 * CHUNK..5 * CHUNK].fill(b'!');
-        let mut pusher = cluster.pusher(ONE).await;
-        let _upload = push(&cluster, ONE, &mut pusher, topic, &large, AckLevel::Ordered).await;
-        pusher.results(2).await;
-        assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large);
-        assert_eq!(cluster.disk(TWO).damage(column_family("chunks"), b"!!!!", damage), 1);
+        let (mut cluster, topic, large) = with_damaged_chunk(damage).await;
         assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large, "{damage:?}");
         assert_eq!(chunks(&cluster, TWO), 9);
         for store in [ONE, TWO] {
@@ -322,15 +328,7 @@ async fn damaged_chunk_is_repaired_if_possible() {
 
 #[tokio::test(start_paused = true)]
 async fn scrubbing_repairs_a_chunk() {
-    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
-    let topic = cluster.orderer.create_topic("t");
-    let mut large = payload(1, 9 * CHUNK);
-    large[4 * CHUNK..5 * CHUNK].fill(b'!');
-    let mut pusher = cluster.pusher(ONE).await;
-    let _upload = push(&cluster, ONE, &mut pusher, topic, &large, AckLevel::Ordered).await;
-    pusher.results(2).await;
-    assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large);
-    assert_eq!(cluster.disk(TWO).damage(column_family("chunks"), b"!!!!", Damage::Flipped), 1);
+    let (mut cluster, topic, large) = with_damaged_chunk(Damage::Flipped).await;
     assert_eq!(crate::scrub::counts(crate::scrub::scrub(&cluster, TWO).await), (1, 1, 0));
     cluster.crash(ONE);
     assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large);
