@@ -1,6 +1,7 @@
 //! Linearizable reads with Raft's ReadIndex: obtains an index from the leader that covers all earlier
 //! commits, and waits until it is applied here.
 
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use trunkline_ports::ProposeError;
 use trunkline_types::NodeId;
@@ -96,10 +97,15 @@ async fn read_index_local(member: &Member, deadline: Instant) -> Option<u64> {
         let leader = *linearizer.read_log_id().committed_leader_id();
         // openraft's confirmation is not sufficient; see `read_quorum`. The voters come from its state, because its
         // metrics can lag, and they apply to this read only if the leader is still the same.
-        let membership = member.raft().with_raft_state(move |state| {
-            (state.vote_ref().leader_id == leader).then(|| state.membership_state.effective().clone())
+        // `with_raft_state` would log an error if this read were cancelled meanwhile (openraft 0.10.0-alpha.37).
+        let (sender, membership) = oneshot::channel();
+        let requested = member.raft().external_request(move |state| {
+            if state.vote_ref().leader_id == leader {
+                let _cancelled = sender.send(state.membership_state.effective().clone());
+            }
         });
-        let membership = membership.await.ok()??;
+        requested.await.ok()?;
+        let membership = membership.await.ok()?;
         member.read_quorum().wait(leader, round, membership.get_joint_config()).await;
         Some(linearizer.read_log_id().index())
     };
