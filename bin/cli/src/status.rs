@@ -143,9 +143,11 @@ fn print_replication(context: &mut Context, response: &StatusResponse) -> Result
 }
 
 fn print_json(context: &mut Context, response: &StatusResponse) -> Result<(), Failure> {
+    let change = serde_json::from_slice::<ClusterMap>(&response.map).ok().and_then(|map| map.change);
     let cluster = json!({
         "kind": "cluster", "cluster": response.cluster, "healthy": is_healthy(response),
         "datacenter": response.datacenter, "map_version": response.map_version, "cut_off": response.cut_off,
+        "change": change.map(|change| json!({ "id": change.id, "phase": change.phase.as_str() })),
     });
     let problems = response.problems.iter().map(|problem| {
         json!({

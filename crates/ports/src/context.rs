@@ -108,7 +108,7 @@ impl NodeContext {
 
 fn reject_if_replaced(map: &ClusterMap, node: NodeId) -> Result<(), Status> {
     let NodeStatus::Replaced(replacement) = map.node_status(node) else { return Ok(()) };
-    let message = format!("node {node} was replaced by {}", replacement.by);
+    let message = format!("node {node} was {}", replacement.cause());
     Err(status::not_stored(&status::failed_precondition(reason::NODE_REPLACED, message)))
 }
 

@@ -75,8 +75,6 @@ pub(crate) enum StoreError {
 
     #[error("this store is not a replica of the requested bucket")]
     NotReplica,
-    #[error("the cluster map has changed")]
-    MapChanged,
     #[error("this store has no complete upload with this number")]
     UnknownUpload,
     #[error("the topic was deleted")]
@@ -156,7 +154,7 @@ impl From<StoreError> for Status {
             }
             E::Malformed(malformed) => malformed.into(),
             E::ProducerLimit(_) => status::producer_limit(message),
-            E::NotReplica | E::MapChanged | E::UnknownUpload => {
+            E::NotReplica | E::UnknownUpload => {
                 status::failed_precondition(reason::STALE, message)
             }
             E::NotLarge(_) => status::failed_precondition(reason::NOT_LARGE, message),
