@@ -40,7 +40,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     // A server of an earlier version returns only the reports of the nodes.
     if response.datacenter.is_empty() {
         let map: ClusterMap = serde_json::from_slice(&response.map).unwrap_or_default();
-        assess(&mut response, &map);
+        assess(&mut response, &map, &[]);
     }
     let printed =
         if args.connection.json { print_json(context, &response) } else { print(context, &response) };

@@ -132,7 +132,7 @@ fn healthy_cluster_has_no_problem() {
 #[test]
 fn uninitialized_cluster_is_not_healthy() {
     let mut response = StatusResponse::default();
-    assess(&mut response, &ClusterMap::default());
+    assess(&mut response, &ClusterMap::default(), &[]);
     assert_eq!((is_healthy(&response), response.problems[0].reason.as_str()), (false, "not_initialized"));
 }
 
@@ -155,7 +155,7 @@ fn unreachable_datacenter_is_one_problem() {
 
 #[test]
 fn store_that_is_catching_up_shows_its_progress() {
-    let store = trunkline_wire::internal::StoreStatus {
+    let store = StoreStatus {
         catching_up: true,
         index_entries_copied: 70,
         index_entries_missing: 30,
@@ -167,7 +167,7 @@ fn store_that_is_catching_up_shows_its_progress() {
         (1, "Warning: sea-message-store-1 is catching up: 70 index entries copied, at least 30 left"),
         (0, "Warning: sea-message-store-1 is catching up: 5 records copied, 95 left"),
     ] {
-        let store = Some(trunkline_wire::internal::StoreStatus { indexes_copying, ..store });
+        let store = Some(StoreStatus { indexes_copying, ..store });
         Fixture::seen_from("nyc")
             .edit("sea-message-store-1", |status| (status.ready, status.store) = (false, store))
             .assert_problems(&[expected]);

@@ -75,11 +75,6 @@ impl Layout {
         self.role(bucket) == Some(BucketRole::Replica)
     }
 
-    /// Returns whether this store is a holder of each bucket, by bucket number.
-    pub(crate) fn held(&self) -> Vec<bool> {
-        self.roles.iter().map(Option::is_some).collect()
-    }
-
     pub(crate) fn datacenter_name(&self, datacenter: u16) -> &str {
         self.map.all_datacenters().nth(usize::from(datacenter)).map_or("", |datacenter| &datacenter.name.0)
     }

@@ -31,7 +31,7 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 const SEARCH_ALL_AFTER: Duration = Duration::from_millis(500);
 /// How long a store's rejection of a bucket influences the choice of its coordinator.
 const REJECTION_KEPT: Duration = Duration::from_secs(2);
-/// The pause of a push that the same store has rejected again.
+/// The pause of a push between two rounds of attempts at all candidates.
 const SEARCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
 
 type Links = Arc<BTreeMap<NodeId, Arc<Link>>>;
@@ -228,6 +228,7 @@ pub(crate) struct ReplicaSearch<'a> {
     coordinators: &'a Coordinators,
     /// The push's deadline, or [`WAIT_MAX`] after the first rejection if that is earlier.
     until: Instant,
+    /// The stores that have rejected the push since its last pause.
     rejected_by: BTreeSet<NodeId>,
     backoff: Backoff,
 }
@@ -238,7 +239,7 @@ impl<'a> ReplicaSearch<'a> {
     }
 
     /// Records that `store` has rejected the push with `cause`, and returns when the next attempt is due. It is due at
-    /// once, unless this store has rejected the push before.
+    /// once, unless this store has already rejected the push since its last pause.
     ///
     /// # Errors
     /// Fails if the search has taken too long. The error is `cause` if `store` is a replica in this server's map.
@@ -251,8 +252,11 @@ impl<'a> ReplicaSearch<'a> {
         let (ctx, now) = (&self.coordinators.ctx, Instant::now());
         self.coordinators.record_not_replica(store, bucket);
         self.until = self.until.min(now + WAIT_MAX);
-        let pause =
-            if self.rejected_by.insert(store) { Duration::ZERO } else { self.backoff.next(&ctx.process) };
+        let mut pause = Duration::ZERO;
+        if !self.rejected_by.insert(store) {
+            self.rejected_by = BTreeSet::from([store]);
+            pause = self.backoff.next(&ctx.process);
+        }
         // Leave time for the response, without which it would be unknown whether the messages were stored.
         if now + pause * 2 >= self.until {
             let is_replica = is_replica(&ctx.map(), store, bucket);

@@ -313,8 +313,8 @@ mod tests {
         let old = first.nodes[0].clone();
         let new = trunkline_types::Node { id: trunkline_types::NodeId(5), ..old.clone() };
         let started = first.replace(old.id, new).unwrap().unwrap();
-        let done = started.finish_replacement().unwrap();
-        for (index, map) in (1..).zip([first, started, done]) {
+        let phases = std::iter::successors(Some(started), ClusterMap::advance);
+        for (index, map) in (1..).zip([first].into_iter().chain(phases)) {
             machine.apply(index, &serde_json::to_vec(&map).unwrap());
             assert_eq!(committed_map.borrow().as_deref(), Some(&map));
         }

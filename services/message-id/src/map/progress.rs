@@ -19,7 +19,8 @@ impl Participants {
     /// Takes time in proportion to the number of buckets.
     pub(super) fn of(map: &ClusterMap) -> Self {
         let mut roles: BTreeMap<NodeId, BTreeSet<BucketRole>> = BTreeMap::new();
-        for bucket in (0..map.buckets).map(Bucket).filter(|bucket| is_moving(map, *bucket)) {
+        let buckets = (0..=u16::MAX).take(map.buckets as usize).map(Bucket);
+        for bucket in buckets.filter(|bucket| is_moving(map, *bucket)) {
             for (store, role) in holders(map, bucket) {
                 roles.entry(store.id).or_default().insert(role);
             }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use trunkline_ordering::store::{BucketState, Catalog, CatalogEffect, LogNo};
 use trunkline_ports::{Batch, ScanLimit, Storage};
 use trunkline_replication::IncarnationTracker;
-use trunkline_types::{Incarnation, Lane, MessageId, NodeId, Sequence};
+use trunkline_types::{Bucket, ClusterMap, Incarnation, Lane, MessageId, NodeId, Sequence};
 use trunkline_wire::internal::AppliedHash;
 
 use crate::disk::keys::{self, LogRow, Meta, PayloadNo, PeerProgress, TopicRow};
@@ -85,41 +85,7 @@ pub(crate) async fn recover(
             None => return Err(StartError::Corrupt("meta")),
         }
     }
-    let mut rows = RowScanner::new(keys::TOPICS);
-    while let Some((key, value)) = rows.next(storage).await? {
-        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("topics"))?;
-        let row: TopicRow = keys::decode(&value).ok_or(StartError::Corrupt("topics"))?;
-        if is_dropped(&catalog, id.bucket()) {
-            continue;
-        }
-        if row.purged {
-            catalog.topics_mut().recover_purged_topic(id);
-        } else {
-            catalog.topics_mut().recover_topic(id, row.name, row.options, row.deleted_at);
-        }
-    }
-    let mut rows = RowScanner::new(keys::MARKS);
-    while let Some((key, value)) = rows.next(storage).await? {
-        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("marks"))?;
-        let (next, readable) = keys::decode_pair(&value).ok_or(StartError::Corrupt("marks"))?;
-        if !is_dropped(&catalog, id.bucket()) {
-            catalog.topics_mut().recover_watermark(id, MessageId(next), MessageId(readable));
-        }
-    }
-    let mut rows = RowScanner::new(keys::TRIMS);
-    while let Some((key, value)) = rows.next(storage).await? {
-        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("trims"))?;
-        let (trimmed, purged) = keys::decode_pair(&value).ok_or(StartError::Corrupt("trims"))?;
-        catalog.topics_mut().recover_trim(id, MessageId(trimmed), MessageId(purged));
-    }
-    let mut rows = RowScanner::new(keys::PRODUCERS);
-    while let Some((key, value)) = rows.next(storage).await? {
-        let (topic, producer) = keys::decode_producer_key(&key).ok_or(StartError::Corrupt("producers"))?;
-        let sequences = keys::decode_ranges(&value).ok_or(StartError::Corrupt("producers"))?;
-        if !is_dropped(&catalog, topic.bucket()) {
-            catalog.producers_mut().recover(topic, producer, sequences);
-        }
-    }
+    recover_topics(storage, &mut catalog).await?;
     let mut effects = Vec::new();
     catalog.recovered(&mut effects);
     for log in catalog.logs().all_open().map(|log| catalog.log(log).log_id) {
@@ -134,10 +100,7 @@ pub(crate) async fn recover(
 }
 
 /// Returns a catalog that has only the states of the buckets.
-async fn recover_buckets(
-    storage: &dyn Storage,
-    map: &trunkline_types::ClusterMap,
-) -> Result<Catalog, StartError> {
+async fn recover_buckets(storage: &dyn Storage, map: &ClusterMap) -> Result<Catalog, StartError> {
     let mut catalog = Catalog::new((0..map.buckets).map(|_| false).collect(), map.ordering_groups);
     let (from, to) = keys::bucket_keys();
     let mut rows = RowScanner::within(keys::META, from, to);
@@ -150,8 +113,48 @@ async fn recover_buckets(
     Ok(catalog)
 }
 
+/// Loads the topics and their producers.
+async fn recover_topics(storage: &dyn Storage, catalog: &mut Catalog) -> Result<(), StartError> {
+    let mut rows = RowScanner::new(keys::TOPICS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("topics"))?;
+        let row: TopicRow = keys::decode(&value).ok_or(StartError::Corrupt("topics"))?;
+        if is_dropped(catalog, id.bucket()) {
+            continue;
+        }
+        if row.purged {
+            catalog.topics_mut().recover_purged_topic(id);
+        } else {
+            catalog.topics_mut().recover_topic(id, row.name, row.options, row.deleted_at);
+        }
+    }
+    let mut rows = RowScanner::new(keys::MARKS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("marks"))?;
+        let (next, readable) = keys::decode_pair(&value).ok_or(StartError::Corrupt("marks"))?;
+        if !is_dropped(catalog, id.bucket()) {
+            catalog.topics_mut().recover_watermark(id, MessageId(next), MessageId(readable));
+        }
+    }
+    let mut rows = RowScanner::new(keys::TRIMS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("trims"))?;
+        let (trimmed, purged) = keys::decode_pair(&value).ok_or(StartError::Corrupt("trims"))?;
+        catalog.topics_mut().recover_trim(id, MessageId(trimmed), MessageId(purged));
+    }
+    let mut rows = RowScanner::new(keys::PRODUCERS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let (topic, producer) = keys::decode_producer_key(&key).ok_or(StartError::Corrupt("producers"))?;
+        let sequences = keys::decode_ranges(&value).ok_or(StartError::Corrupt("producers"))?;
+        if !is_dropped(catalog, topic.bucket()) {
+            catalog.producers_mut().recover(topic, producer, sequences);
+        }
+    }
+    Ok(())
+}
+
 /// Returns whether the rows of `bucket` are only waiting for their deletion.
-fn is_dropped(catalog: &Catalog, bucket: trunkline_types::Bucket) -> bool {
+fn is_dropped(catalog: &Catalog, bucket: Bucket) -> bool {
     catalog.buckets().state(bucket) == BucketState::Deleting
 }
 

@@ -280,13 +280,7 @@ impl WriteBatcher {
                 Some(value) => batch.put(keys::META, keys::bucket_key(bucket), value),
                 None => batch.delete(keys::META, keys::bucket_key(bucket)),
             },
-            RowWrite::ForgetGroup(group) => {
-                for key in
-                    [keys::event_index_key, keys::copying_key, keys::everywhere_key, keys::checkpoint_key]
-                {
-                    batch.delete(keys::META, key(group));
-                }
-            }
+            RowWrite::ForgetGroup(group) => forget_group(batch, group),
             RowWrite::Log(log_no) => put_log(batch, catalog, log_no),
             RowWrite::DropBeyond { log, end } => {
                 for family in [keys::RECORDS, keys::RUNS, keys::PAYLOADS] {
@@ -446,6 +440,12 @@ impl WriteBatcher {
         let result = self.writes.next().await.expect("a write is in flight");
         let completion = self.in_flight.pop_front().expect("every write has a completion");
         result.map(|()| completion)
+    }
+}
+
+fn forget_group(batch: &mut Batch, group: u16) {
+    for key in [keys::event_index_key, keys::copying_key, keys::everywhere_key, keys::checkpoint_key] {
+        batch.delete(keys::META, key(group));
     }
 }
 

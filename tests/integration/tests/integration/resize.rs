@@ -46,9 +46,9 @@ impl OldMessages {
             let messages = eventually(WAIT, &format!("{topic} at {}", client.name()), async || {
                 let messages = client.read(&topic, 1).await.ok()?.messages;
                 (messages.len() == expected.len()).then_some(messages)
-            });
-            let payloads =
-                messages.await.into_iter().map(|received| received.message.unwrap_or_default().payload);
+            })
+            .await;
+            let payloads = messages.into_iter().map(|received| received.message.unwrap_or_default().payload);
             assert!(
                 payloads.eq(expected.iter().map(String::as_bytes)),
                 "{topic} differs at {}",

@@ -115,7 +115,8 @@ impl Run {
     pub(super) async fn inspect_final_placement(&self) {
         let until = Instant::now() + TIDY_TIMEOUT;
         loop {
-            let (map, copies) = (self.cluster().map(), self.oracle.disks().read().await);
+            let copies = self.oracle.disks().read().await;
+            let map = self.cluster().map();
             let missing = self
                 .oracle
                 .with(|record| self.missing_copies(record, &map, &copies, Duration::MAX, |_| true));

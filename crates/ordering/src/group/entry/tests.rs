@@ -112,7 +112,7 @@ fn restore_entries_keep_their_encoding() {
 fn decode_rejects_unknown_and_malformed_entries() {
     assert_eq!(Entry::decode(&[4, 0, 0]), Err(InvalidEntry::Format(4)));
     assert!(matches!(Entry::decode(&[]), Err(InvalidEntry::Malformed(_))));
-    assert!(matches!(Entry::decode(&[4, 99]), Err(InvalidEntry::Malformed(_))));
+    assert!(matches!(Entry::decode(&[5, 99]), Err(InvalidEntry::Malformed(_))));
     assert!(matches!(Entry::decode(&[5, 2, 3, 4, 5, 9]), Err(InvalidEntry::Malformed(_))));
 }
 

@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
 
