@@ -144,7 +144,14 @@ impl Worker {
             ),
             readers: Readers::new(ctx.clone(), diverged.clone(), metrics.clone(), wake.clone()),
             blobs: Blobs::new(ctx.clone(), metrics.clone(), fetcher, unsequenced),
-            catch_up: CatchUp::new(ctx.clone(), handle.clone(), storage.clone(), diverged, metrics.clone(), copying),
+            catch_up: CatchUp::new(
+                ctx.clone(),
+                handle.clone(),
+                storage.clone(),
+                diverged,
+                metrics.clone(),
+                copying,
+            ),
             catch_up_log: CatchUpLog::default(),
             change: ChangeProgress::new(storage.clone()),
             deleter: BucketDeleter::new(ctx.clone(), handle.clone(), storage.clone()),
@@ -174,7 +181,8 @@ impl Worker {
             // Run timers first, because under load the biased `select!` never reaches its timer branch.
             self.on_timers();
             self.flush();
-            let waits = [self.store.batcher.due(), self.readers.due(), self.catch_up.due(), self.flush_timer.next()];
+            let waits =
+                [self.store.batcher.due(), self.readers.due(), self.catch_up.due(), self.flush_timer.next()];
             let timers = [Some(self.next_second_at), self.next_fast_tick_at].into_iter().chain(waits);
             let timer = timers.flatten().min().unwrap_or(self.next_second_at);
             tokio::select! {
