@@ -28,6 +28,12 @@ use crate::signals::interrupted;
 use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
 use crate::token::Token;
 
+/// How long an idle thread of the blocking pool lives.
+///
+/// Tokio wakes idle threads in turn, so with its default of 10 s, a few reads per second keep alive all the
+/// threads that a burst has started. Each holds megabytes of freed read buffers in its own mimalloc heap.
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(50);
+
 const COMMIT: &str = env!("TRUNKLINE_BUILT_COMMIT");
 const VERSION: &str = concat!(
     env!("CARGO_PKG_VERSION"),
@@ -107,7 +113,7 @@ impl Trunkline {
             let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
             runtime.worker_threads(cores.div_ceil(2));
         }
-        runtime.enable_all().build().expect("cannot create the Tokio runtime")
+        runtime.thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE).enable_all().build().expect("cannot create the Tokio runtime")
     }
 
     /// Runs the command and returns its exit code. A failure is printed to standard error as one line.
