@@ -113,7 +113,11 @@ impl Trunkline {
             let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
             runtime.worker_threads(cores.div_ceil(2));
         }
-        runtime.thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE).enable_all().build().expect("cannot create the Tokio runtime")
+        runtime
+            .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
+            .enable_all()
+            .build()
+            .expect("cannot create the Tokio runtime")
     }
 
     /// Runs the command and returns its exit code. A failure is printed to standard error as one line.
