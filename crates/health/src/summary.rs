@@ -22,9 +22,7 @@ pub(crate) fn is_running(node: &NodeStatus) -> bool {
 
 pub(crate) fn node_state(node: &NodeStatus, map: &ClusterMap) -> NodeState {
     let is_other = |status: &GetStatusResponse| {
-        // A voter and its successor may have the same name during a change.
-        let named = || map.members().filter(|listed| listed.name == node.name);
-        named().next().is_some() && named().all(|listed| listed.id != NodeId(status.node))
+        map.nodes.iter().any(|listed| listed.name == node.name && listed.id != NodeId(status.node))
     };
     match &node.status {
         Some(status) if !is_running(node) && is_other(status) => NodeState::NeedsReplacement,
@@ -56,7 +54,10 @@ pub(crate) fn disk(node: &NodeStatus) -> Option<DiskStatus> {
 
 /// Returns the state of every group in `map`.
 pub(crate) fn groups(nodes: &[NodeStatus], map: &ClusterMap) -> Vec<GroupSummary> {
-    map.groups().filter(|_| map.version > 0).map(|id| group(id, nodes, map)).collect()
+    let ordering = (0..map.ordering_groups).map(GroupId::ordering);
+    let positions = (0..map.position_groups).map(GroupId::position);
+    let all = (map.version > 0).then_some(GroupId::MAP).into_iter().chain(ordering).chain(positions);
+    all.map(|id| group(id, nodes, map)).collect()
 }
 
 fn group(id: GroupId, nodes: &[NodeStatus], map: &ClusterMap) -> GroupSummary {
@@ -80,7 +81,7 @@ fn group(id: GroupId, nodes: &[NodeStatus], map: &ClusterMap) -> GroupSummary {
     // A voter that is cut off keeps reporting the last leader that it knew.
     if newest.leader != 0 && has_quorum(&summary) {
         let leader = NodeId(newest.leader);
-        summary.leader = map.member(leader).map_or_else(|| leader.to_string(), |node| node.name.clone());
+        summary.leader = map.node(leader).map_or_else(|| leader.to_string(), |node| node.name.clone());
     }
     summary
 }

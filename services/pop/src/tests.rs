@@ -19,7 +19,6 @@ mod reads;
 mod redrive;
 mod replays;
 mod replicas;
-mod resizing;
 mod response_sizes;
 mod slow_readers;
 mod subscriptions;

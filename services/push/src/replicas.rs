@@ -7,9 +7,9 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
-use trunkline_placement::{BucketRole, holders};
+use trunkline_placement::replicas;
 use trunkline_ports::{Backoff, NodeContext, Peer, TrafficClass, trace};
-use trunkline_types::{DatacenterName, MessageId, Receipt};
+use trunkline_types::{Datacenter, DatacenterName, MessageId, Receipt};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{ResolveRequest, ResolveResponse, store_service};
 use trunkline_wire::v1::AckLevel;
@@ -84,8 +84,7 @@ impl Replicas {
         Self { ctx: ctx.clone(), polls: Semaphore::new(POLLS_MAX) }
     }
 
-    /// Queries all replicas of the receipt's bucket concurrently and merges their responses. Also queries its
-    /// leavers, which may have the only copies of a record that is not ordered yet.
+    /// Queries all replicas of the receipt's bucket concurrently and merges their responses.
     pub(crate) async fn query(&self, receipt: &Receipt, deadline: Instant) -> RecordStatus {
         let map = self.ctx.map();
         let mut until = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
@@ -96,18 +95,17 @@ impl Replicas {
             topic_id: receipt.topic.0,
             checksum: receipt.checksum,
         };
-        let mut requests: FuturesUnordered<_> = holders(&map, receipt.log.bucket)
+        let mut requests: FuturesUnordered<_> = replicas(&map, receipt.log.bucket)
             .into_iter()
-            .filter(|(_, role)| *role != BucketRole::Learner)
-            .map(|(node, _)| {
+            .map(|node| {
                 let (request, map) = (&request, &map);
                 let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
                 async move {
                     let options = trace::call_options(until);
                     let mut response =
                         self.ctx.network.call(&peer, store_service::RESOLVE, request, options).await?;
-                    // A datacenter that is being removed does not count for durability.
-                    response.on_disk &= map.datacenter(&node.datacenter).is_some();
+                    // A new datacenter that is still copying does not count for durability.
+                    response.on_disk &= map.datacenter(&node.datacenter).is_some_and(Datacenter::is_active);
                     Ok::<_, Status>((node.datacenter.clone(), response))
                 }
             })
@@ -118,7 +116,7 @@ impl Replicas {
             let Ok((datacenter, response)) = response else { continue };
             status.merge(datacenter, &response);
             if status.sequenced.is_some() {
-                if status.durable_in().len() == map.datacenters.len() {
+                if status.durable_in().len() == map.active_datacenters().count() {
                     break;
                 }
                 until = until.min(Instant::now() + LINGER);
@@ -139,7 +137,7 @@ impl Replicas {
         let mut backoff = POLL_BACKOFF;
         while Instant::now() < deadline {
             let status = self.query(&receipt, deadline).await;
-            if let Some(outcomes) = outcomes(&status, level, self.ctx.map().datacenters.len()) {
+            if let Some(outcomes) = outcomes(&status, level, self.ctx.map().active_datacenters().count()) {
                 return outcomes;
             }
             let pause = backoff.next(&self.ctx.process);

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use tokio::sync::Notify;
 use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, accept, expect_node};
 use trunkline_ports::{Backoff, NodeContext, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::{NodeId, checksum};
@@ -24,15 +23,8 @@ use crate::stream_queue::StreamRx;
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Replicates from one store, reconnecting with backoff, until the task is aborted or the worker stops. `redial`
-/// ends one backoff early.
-pub(crate) async fn replicate(
-    ctx: NodeContext,
-    handle: WorkerHandle,
-    node: NodeId,
-    address: Arc<str>,
-    redial: Arc<Notify>,
-) {
+/// Replicates from one store, reconnecting with backoff, until the task is aborted or the worker stops.
+pub(crate) async fn replicate(ctx: NodeContext, handle: WorkerHandle, node: NodeId, address: Arc<str>) {
     let mut dialer = Dialer::new(&ctx, Backoff::new(BACKOFF_FIRST, BACKOFF_MAX));
     let peer = Peer::new(address, TrafficClass::Replication);
     loop {
@@ -46,11 +38,7 @@ pub(crate) async fn replicate(
         if handle.send(ReplicationInput::SourceDisconnected { node }).await.is_err() {
             return;
         }
-        tokio::select! {
-            biased;
-            () = redial.notified() => {}
-            () = dialer.back_off() => {}
-        }
+        dialer.back_off().await;
     }
 }
 
@@ -64,7 +52,7 @@ async fn replicate_once(
 ) -> Result<(), TransferError> {
     let hello = ReplicateRequest { hello: Some(ctx.envelope()), ..ReplicateRequest::default() };
     let (outbound, inbound, first) = dialer.connect(peer, REPLICATE, &hello).await?;
-    ctx.check_sender(first.hello.as_ref())?;
+    ctx.check_envelope(first.hello.as_ref())?;
     let incarnation = expect_node(first.hello.as_ref(), node)?;
     let (tx, rx) = handle.stream_queue();
     let stream = handle.next_stream_id();
@@ -106,7 +94,7 @@ pub(crate) async fn serve(
 ) -> Result<(), StoreError> {
     let RpcContext { ctx, handle, .. } = rpc;
     let (mut outbound, inbound, first) = accept(requests, responses).await?;
-    ctx.check_sender(first.hello.as_ref())?;
+    ctx.check_envelope(first.hello.as_ref())?;
     let hello = first.hello.ok_or(Malformed("hello"))?;
     let (node, incarnation) = (NodeId(hello.node), hello.incarnation());
     outbound.send(&ReplicateResponse { hello: Some(ctx.envelope()), ..ReplicateResponse::default() }).await?;

@@ -58,10 +58,7 @@ impl TestCluster {
     }
 
     pub(super) async fn with(options: Options) -> Self {
-        Self::with_map(MapBuilder::three_datacenters().build(), options).await
-    }
-
-    pub(super) async fn with_map(map: ClusterMap, options: Options) -> Self {
+        let map = MapBuilder::three_datacenters().build();
         let network = SimulatedNetwork::new(&Random::new(7));
         network.apply_map(&map);
         let caller_process = network.process("caller", &"nyc".into());

@@ -14,7 +14,6 @@ mod processes;
 mod producers;
 mod python;
 mod replace;
-mod resize;
 mod restart;
 mod retention;
 mod slow;

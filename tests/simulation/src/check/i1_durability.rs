@@ -2,7 +2,6 @@
 //! stays there. At EVERYWHERE, it is on disk in every datacenter.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use trunkline_wire::v1::AckLevel;
 
@@ -10,6 +9,7 @@ use super::Findings;
 use crate::oracle::{Copies, PushOutcome, RunRecord};
 
 pub(super) fn check(record: &RunRecord) -> Findings {
+    let min_stores = record.deployment.stores_min();
     let none = Copies::default();
     let ids = record.ids();
     let originals: BTreeMap<_, _> = record
@@ -22,17 +22,14 @@ pub(super) fn check(record: &RunRecord) -> Findings {
     let mut findings = Findings::new();
     for (message, push) in record.messages().filter(|(_, push)| push.is_durable()) {
         let PushOutcome::Acked(acked) = &push.outcome else { continue };
-        // The original of a duplicate may have been stored under any earlier placement.
-        let since = if acked.duplicate { Duration::ZERO } else { push.sent };
-        let redundancy = record.deployment.redundancy(since, push.ended.unwrap_or(push.sent));
-        if acked.copies.stores() < redundancy.stores_min() {
+        if acked.copies.stores() < min_stores {
             let (level, copies) = (acked.reached, acked.copies.stores());
             findings.push(format!(
                 "{message} was acknowledged at {level:?} while durable on only {copies} store(s)"
             ));
         }
         let datacenters = acked.copies.datacenters();
-        if acked.reached == AckLevel::Everywhere && datacenters < redundancy.datacenters {
+        if acked.reached == AckLevel::Everywhere && datacenters < record.deployment.names.len() {
             findings.push(format!(
                 "{message} was acknowledged at Everywhere while durable in only {datacenters} datacenter(s)"
             ));
@@ -40,8 +37,7 @@ pub(super) fn check(record: &RunRecord) -> Findings {
         // For a duplicate, the original message is the one that must stay on disk.
         let original = push.producer_seq.and_then(|of| originals.get(&(push.topic, of))).unwrap_or(&message);
         let final_copies = record.final_copies.get(original).unwrap_or(&none);
-        let is_short = final_copies.stores() < record.deployment.last_redundancy().stores_min();
-        if record.is_finished() && record.must_survive(message) && is_short {
+        if record.is_finished() && final_copies.stores() < min_stores {
             findings.push(format!("{message} is on disk on {} store(s) at the end", final_copies.stores()));
         }
     }

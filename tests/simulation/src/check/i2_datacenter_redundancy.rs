@@ -7,20 +7,18 @@
 use std::time::Duration;
 
 use super::Findings;
-use crate::oracle::{Copies, Redundancy, RunRecord, Sighting, TopicMessageId};
+use crate::oracle::{Copies, RunRecord, Sighting, TopicMessageId};
 
 pub(super) fn check(record: &RunRecord) -> Findings {
-    let enough = |copies: &Copies, redundancy: Redundancy| {
-        copies.datacenters() >= redundancy.datacenters_min() && copies.stores() >= redundancy.stores_min()
-    };
+    let (datacenters, stores) = (record.deployment.datacenters_min(), record.deployment.stores_min());
+    let enough = |copies: &Copies| copies.datacenters() >= datacenters && copies.stores() >= stores;
     let none = Copies::default();
     let mut findings = Findings::new();
     for (name, seen) in
         record.sightings.iter().flat_map(|(name, all)| all.iter().map(move |seen| (name, seen)))
     {
         let copies = countable_copies(record, *name, seen);
-        let sent = record.push(seen.message).map_or(Duration::ZERO, |push| push.sent);
-        if !enough(&copies, record.deployment.redundancy(sent, seen.at)) {
+        if !enough(&copies) {
             let datacenter_count = copies.datacenters();
             findings.push(format!(
                 "{name} was seen by {} while durable in only {datacenter_count} datacenter(s)",
@@ -28,7 +26,7 @@ pub(super) fn check(record: &RunRecord) -> Findings {
             ));
         }
         let final_copies = record.final_copies.get(&seen.message).unwrap_or(&none);
-        if record.is_finished() && !enough(final_copies, record.deployment.last_redundancy()) {
+        if record.is_finished() && !enough(final_copies) {
             findings.push(format!(
                 "{name} is on disk in {} datacenter(s) at the end",
                 final_copies.datacenters()

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trunkline_types::Bucket;
+use trunkline_types::{GroupId, Role};
 
 use super::Run;
-use crate::oracle::{LivenessResult, MessageNumber, Mode, RunRecord, StoreIndex};
+use crate::oracle::{LivenessResult, MessageNumber, Mode, RunRecord};
 
 /// Time limit for ordering and delivering everything after the last fault.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,24 +45,30 @@ impl Run {
         let cluster = self.cluster();
         let map = cluster.map();
         let is_running = |name: &str| cluster.is_running(name);
-        let mut quorums = map.groups().map(|group| {
-            let voters = trunkline_placement::voters(&map, group);
+        let groups = (0..map.ordering_groups)
+            .map(GroupId::ordering)
+            .chain((0..map.position_groups).map(GroupId::position))
+            .chain([GroupId::MAP]);
+        let mut quorums = groups.map(|group| {
+            let voters = trunkline_placement::voters(map, group);
             2 * voters.iter().filter(|node| is_running(&node.name)).count() > voters.len()
         });
-        let mut buckets = (0..u16::try_from(map.buckets).unwrap_or(u16::MAX)).map(|bucket| {
-            let all = trunkline_placement::replicas(&map, Bucket(bucket));
-            let stores: Vec<_> = all.iter().filter(|node| is_running(&node.name)).collect();
-            let datacenters: BTreeSet<_> = stores.iter().map(|node| &node.datacenter).collect();
-            datacenters.len() >= map.datacenters.len().min(2) && stores.len() >= all.len().min(2)
-        });
-        quorums.all(|quorum| quorum) && buckets.all(|has_enough| has_enough)
+        let stores: Vec<_> = map.nodes_of(Role::MessageStore).filter(|node| is_running(&node.name)).collect();
+        let datacenters: BTreeSet<_> = stores.iter().map(|node| &node.datacenter).collect();
+        let all = map.nodes_of(Role::MessageStore).count();
+        quorums.all(|quorum| quorum)
+            && datacenters.len() >= map.datacenters.len().min(2)
+            && stores.len() >= all.min(2)
     }
 
     fn outstanding_work(&self, when: &str) -> LivenessResult {
-        let live_stores: BTreeSet<StoreIndex> = {
+        let live_stores: BTreeSet<(usize, usize)> = {
             let cluster = self.cluster();
-            let live = cluster.live().into_iter().map(|name| cluster.node(name));
-            self.oracle.with(|record| live.filter_map(|node| record.deployment.store_index(node)).collect())
+            let stores = self.oracle.with(|record| record.deployment.stores.clone());
+            let stores = (0..)
+                .zip(stores)
+                .flat_map(|(at, names)| (0..).zip(names).map(move |(n, name)| ((at, n), name)));
+            stores.filter(|(_, name)| cluster.is_running(name)).map(|(store, _)| store).collect()
         };
         let disks = self.oracle.disks();
         self.oracle.with(|record| {
@@ -72,8 +78,8 @@ impl Run {
             };
             let not_ordered = record
                 .messages()
-                .filter(|(message, _)| {
-                    record.must_survive(*message) && !ordered.contains(message) && is_on_live_store(*message)
+                .filter(|(message, push)| {
+                    push.is_durable() && !ordered.contains(message) && is_on_live_store(*message)
                 })
                 .map(|(message, _)| message)
                 .collect();

@@ -28,8 +28,7 @@ pub(super) enum ProposalKind {
     CloseLogs,
     Trim,
     ForgetProducers,
-    /// The fence for this map version.
-    Fence(u64),
+    Fence(NodeId),
 }
 
 /// The proposals whose outcome is not known yet.
