@@ -75,8 +75,8 @@ up: ## Start three datacenters in containers, with TLS and tokens (WAN=real|150m
 smoke: ## Push in one container datacenter and pop in the others
 	@deploy/compose/all smoke
 
-drill: setup ## Under load: lose a datacenter, upgrade, roll back, lose a machine, restore a backup, rotate the CA (ONLY=1,3 RATE=100)
-	@deploy/earlier
+drill: setup ## Under load: lose a datacenter or machine, upgrade, rotate the CA, resize, restore a backup (ONLY=1,3 RATE=100)
+	@$(if $(or $(if $(ONLY),,all),$(findstring 3,$(ONLY))),deploy/earlier)
 	@ONLY=$(ONLY) RATE=$(RATE) SLOW=$(SLOW) deploy/compose/all drill
 
 three-machines: ## Run one datacenter per Docker daemon, as root, and cut the power of one (FULL=1)
@@ -112,8 +112,8 @@ soak: $(if $(BIN),,build-optimized) ## Compress 100 days of storage into an hour
 test-kubernetes: build ## Run the Helm chart on a local Kubernetes node, as root: delete pods and upgrade under load (FROM=earlier binary)
 	tests/kubernetes/run "$(BINARY)" $(FROM)
 
-sim: ## Simulate a whole cluster under faults (SEEDS=200; PROFILE=dist for long runs), or replay one seed and print its history (SEED=n)
-	@$(SIMULATE) --bin sim -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
+sim: ## Simulate a whole cluster under faults (SEEDS=200; RESIZE=1: while resizing; PROFILE=dist for long runs), or replay one seed and print its history (SEED=n)
+	@$(SIMULATE) --bin sim -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(if $(RESIZE),--resize)
 
 mutants: ## Check that the simulator catches deliberate bugs, and write docs/internals/mutants.md
 	@$(SIMULATE) --bin mutants -- --table docs/internals/mutants.md

@@ -339,6 +339,14 @@ groups:
         annotations:
           summary: "No backup has succeeded for {{ $value | humanizeDuration }}"
           runbook: docs/operations/alerts.md#trunklinebackupoverdue
+      # Only the leader of group 0 reports a value above 0.
+      - alert: TrunklineChangeStalled
+        expr: >-
+          max(trunkline_message_id_change_stalled_seconds) > 1800
+        labels: { severity: ticket }
+        annotations:
+          summary: "A change of the cluster has made no progress for {{ $value | humanizeDuration }}"
+          runbook: docs/operations/alerts.md#trunklinechangestalled
       # An automatic issuer must renew earlier than this. With the Helm chart, cert-manager renews with 45 days left.
       - alert: TrunklineCertificateExpiresInAMonth
         expr: >-

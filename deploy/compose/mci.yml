@@ -1,5 +1,6 @@
 # The nodes of Kansas City. See docs/operations/compose.md.
 # Each node has its own port, so that ./machine can publish all of them on one address.
+# Stores with the profile `spare` start only when they are named. See docs/operations/resizing.md.
 
 services:
   mci-push-1:
@@ -78,6 +79,22 @@ services:
       TRUNKLINE_LISTEN__MESSAGE_STORE: "0.0.0.0:7206"
       TRUNKLINE_ADVERTISE__MESSAGE_STORE: "mci-message-store-2:7206"
     volumes: ["message-store-2:/var/lib/trunkline"]
+  mci-message-store-3:
+    extends: { file: nodes.yml, service: message-store }
+    profiles: [spare]
+    environment:
+      TRUNKLINE_NODE__NAME: mci-message-store-3
+      TRUNKLINE_LISTEN__MESSAGE_STORE: "0.0.0.0:7306"
+      TRUNKLINE_ADVERTISE__MESSAGE_STORE: "mci-message-store-3:7306"
+    volumes: ["message-store-3:/var/lib/trunkline"]
+  mci-message-store-4:
+    extends: { file: nodes.yml, service: message-store }
+    profiles: [spare]
+    environment:
+      TRUNKLINE_NODE__NAME: mci-message-store-4
+      TRUNKLINE_LISTEN__MESSAGE_STORE: "0.0.0.0:7406"
+      TRUNKLINE_ADVERTISE__MESSAGE_STORE: "mci-message-store-4:7406"
+    volumes: ["message-store-4:/var/lib/trunkline"]
 
   mci-probe-1:
     extends: { file: nodes.yml, service: probe }
@@ -100,6 +117,8 @@ volumes:
   subscription-position-3:
   message-store-1:
   message-store-2:
+  message-store-3:
+  message-store-4:
 
 networks:
   datacenter: { external: true, name: trunkline-mci }

@@ -63,12 +63,12 @@ services:
     mem_limit: 512m
     ports: ["${PROBE:?use --env-file}:7120"]
 
-  # Waits until the nodes of all datacenters respond, initializes the cluster, and exits. It is idempotent, so every
-  # datacenter runs it and they can start in any order. No node is healthy before it finishes, so containers must not
-  # depend on each other's health. Each node waits for the peers that it needs.
+  # Waits until the nodes of all datacenters respond, initializes the cluster, and exits. It leaves an existing cluster
+  # as it is, so every datacenter runs it and they can start in any order. No node is healthy before it finishes, so
+  # containers must not depend on each other's health. Each node waits for the peers that it needs.
   cluster-init:
     <<: *node
-    command: cluster init --map /etc/trunkline/map-${COMPOSE_PROFILES:-small}.toml
+    command: cluster init --if-missing --map /etc/trunkline/map-${COMPOSE_PROFILES:-small}.toml
     volumes: [*config, "${CERTS:-./certs}/operator:/etc/trunkline-certs:ro"]
     environment:
       TRUNKLINE_CA: /etc/trunkline-certs/ca.pem

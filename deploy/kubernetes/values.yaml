@@ -11,7 +11,7 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The settings of the cluster map. They are fixed after the first start, except that datacenters can be added.
+# The settings of the first cluster map. Changing them does not resize a running cluster: docs/operations/kubernetes.md.
 cluster:
   # The name in the certificates (`trunkline certs init --cluster`).
   name: trunkline
@@ -26,13 +26,14 @@ cluster:
   # The numbers of Raft groups. With 0, a new cluster gets the default, and an existing cluster keeps its own.
   orderingGroups: 0
   positionGroups: 0
-  # The `trunkline cluster` command that a Job runs after each install and upgrade: init, or add for new datacenters.
-  command: init
+  # The stores and voters that have been removed from the cluster map, such as nyc-message-store-4. An upgrade that lowers
+  # the replicas of a role is rejected unless this list has the pods that it would delete.
+  retired: []
 
 # The pods of each datacenter. `make plan ARGS="--emit kubernetes"` calculates these values for a load.
 # `cpu` is a request without a limit. `memory` is both the request and the limit.
 # Each role also accepts `nodeSelector` and `tolerations`, and each role except edge accepts `config`.
-# The replicas of the roles with a volume are fixed after the first start.
+# A new pod of a role with a volume waits for `trunkline stores add` or `trunkline cluster apply`.
 roles:
   push: { replicas: 2, cpu: 1, memory: 1Gi }
   pop: { replicas: 2, cpu: 1, memory: 2Gi }

@@ -251,11 +251,9 @@ class Processes(Cluster):
             front = self.listen[f"{datacenter}-front"]
             self.endpoints[datacenter], self.admins[datacenter] = front["clients"], front["admin"]
         seeds = json.dumps([self.address(f"{datacenter}-id") for datacenter in datacenters])
-        for name, listeners in self.listen.items():
-            config = f'[cluster]\nname = "test"\nseeds = {seeds}\n'
-            config += f'[node]\ndatacenter = "{name.split("-")[0]}"\nname = "{name}"\ndata-dir = "{self.directory / name}"\n'
-            config += "[listen]\n" + "".join(f'{listener} = "{address}"\n' for listener, address in listeners.items())
-            (self.directory / f"{name}.toml").write_text(config + settings)
+        self.seeds, self.settings = seeds, settings
+        for name in self.listen:
+            self.write_config(name)
         (self.directory / "map.toml").write_text(cluster_map)
         if secure:
             self.configure_tls()
@@ -263,6 +261,23 @@ class Processes(Cluster):
         self.cli("cluster", "init", "--map", self.directory / "map.toml", credential=self.operator())
         self.wait_healthy(*self.listen)
         return self
+
+    def write_config(self, name):
+        config = f'[cluster]\nname = "test"\nseeds = {self.seeds}\n'
+        config += f'[node]\ndatacenter = "{name.split("-")[0]}"\nname = "{name}"\ndata-dir = "{self.directory / name}"\n'
+        config += "[listen]\n" + "".join(f'{listener} = "{address}"\n' for listener, address in self.listen[name].items())
+        (self.directory / f"{name}.toml").write_text(config + self.settings)
+
+    def start_new_store(self, name):
+        """Starts a store that is not in the cluster map, such as nyc-store3, and returns its internal address."""
+        self.ROLES = self.ROLES | {name.split("-")[1]: "message-store"}
+        self.listen[name] = {listener: self.listen_address(name) for listener in ("message-store", "admin")}
+        self.write_config(name)
+        if self.certs:
+            self.configure_tls()
+        self.start(name)
+        wait_until(lambda: self.node_call(name, "Identify"))
+        return self.address(name)
 
     def configure_tls(self, mode="require"):
         """Gives each process a certificate for only its own roles. It takes effect when the process starts."""

@@ -8,7 +8,6 @@ import signal
 import sys
 import threading
 import time
-import traceback
 from pathlib import Path
 
 import checker
@@ -18,28 +17,16 @@ from cluster import DATACENTERS, ROOT
 from faults import DAMAGING, ROUNDS_PER_CYCLE, Faults, plan
 from machines import SETTINGS, STATEFUL, CommandError, Machines
 from supervisor import Supervisor
-from workload import Workload
+from workload import Workload, abort_on_thread_error, connect, spawn
 
 RECOVERY_SECONDS = 180
-
-
-def spawn(function):
-    thread = threading.Thread(target=function, daemon=True)
-    thread.start()
-    return thread
-
-
-def abort_on_thread_error(error):
-    """A dead client or supervisor would weaken the test without anyone noticing."""
-    traceback.print_exception(error.exc_value)
-    os._exit(2)
 
 
 class Run:
     def __init__(self, machines, seed):
         self.machines, self.recorder, self.seed = machines, machines.recorder, seed
         self.supervisor, self.finished = Supervisor(machines), threading.Event()
-        self.faults, self.workload = Faults(machines, self.supervisor), Workload(machines, seed, spawn)
+        self.faults, self.workload = Faults(machines, self.supervisor), Workload(machines.recorder, connect(machines), seed)
 
     def execute(self, minutes):
         supervising = spawn(self.supervise)

@@ -105,6 +105,8 @@ class Supervisor:
                 env = self.machines.cli_env() | {"TRUNKLINE_ADMIN": self.machines.admins[next(self.admins)]}
                 with open(self.machines.directory / "operator.log", "a") as log:
                     arguments = [BINARY, "nodes", "replace", "--yes", node, node, "--timeout", "10s"]
+                    # Faults continue while a store copies, and `unfinished_copy` follows its progress.
+                    arguments += ["--no-wait"] * ("store" in node)
                     self.replacing[node] = subprocess.Popen(arguments, env=env, stdout=log, stderr=log)
 
     def record_errors(self):

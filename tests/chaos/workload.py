@@ -4,13 +4,15 @@ import collections
 import contextlib
 import hashlib
 import itertools
+import os
 import queue
 import random
 import threading
 import time
+import traceback
 
+from checker import DATACENTERS
 from client import MIB, ApiError, ids, seconds, tokens
-from cluster import DATACENTERS
 from credentials import DAY
 from history import ACKED, CORRUPT, EVERYWHERE, LOCAL, NONE, NOT_STORED, ORDERED, STORED, UNKNOWN
 from trunkline.v1.pop_pb2 import Delivery
@@ -19,6 +21,7 @@ from xxhash import xxh3_64_intdigest
 
 # These names are in different buckets.
 TOPICS = ("orders", "events")
+TEMPORARY = "temporary-"
 PRINCIPAL = "workload"
 # Longer than any jump of a clock.
 TOKEN_SECONDS = 1_000 * DAY
@@ -56,20 +59,41 @@ def content(messages, expired):
     return {"ids": ids(messages), "values": list(map(decode, messages)), "expired": ranges}
 
 
+def connect(machines):
+    """Returns a client for each datacenter, with only the permissions that the workload needs."""
+    machines.change_policy(*(f"acl grant {PRINCIPAL} push,consume,manage --prefix {prefix}" for prefix in (*TOPICS, TEMPORARY)))
+    credential = machines.principal(PRINCIPAL, ttl=TOKEN_SECONDS)
+    return {name: machines.client(name, credential=credential, options=CHANNEL_OPTIONS) for name in DATACENTERS}
+
+
+def spawn(function):
+    thread = threading.Thread(target=function, daemon=True)
+    thread.start()
+    return thread
+
+
+def abort_on_thread_error(error):
+    """A dead client or supervisor would weaken the test without anyone noticing."""
+    traceback.print_exception(error.exc_value)
+    os._exit(2)
+
+
 class Workload:
-    def __init__(self, machines, seed, spawn):
-        """Creates the topics and subscriptions. `spawn` runs a function in a new thread."""
-        self.recorder, self.seed, self.spawn = machines.recorder, seed, spawn
-        machines.change_policy(*(f"acl grant {PRINCIPAL} push,consume,manage --prefix {prefix}" for prefix in (*TOPICS, "temporary-")))
-        credential = machines.principal(PRINCIPAL, ttl=TOKEN_SECONDS)
-        self.clients = {name: machines.client(name, credential=credential, options=CHANNEL_OPTIONS) for name in DATACENTERS}
+    def __init__(self, recorder, clients, seed, topics=TOPICS, temporary=TEMPORARY, slowdown=1):
+        """Creates the topics and subscriptions.
+
+        `temporary` is the prefix of the topics that are created and deleted repeatedly. `slowdown` divides the rate of all
+        clients, which is otherwise about 850 messages per second.
+        """
+        self.recorder, self.clients, self.seed = recorder, clients, seed
+        self.topics, self.temporary, self.slowdown = topics, temporary, slowdown
         self.batches, self.streams = itertools.count(), itertools.count(1)
         self.stopping = {"producers": threading.Event(), "consumers": threading.Event()}
         self.threads = {"producers": [], "consumers": []}
         # By client: when its latest successful step began.
         self.last_success = {}
         self.topic_ids, self.highest_id = {}, collections.Counter()
-        for topic in TOPICS:
+        for topic in self.topics:
             client = self.clients["nyc"].using(topic=topic)
             client.subscribe(ack_deadline=seconds(5))
             while not (topic_id := self.create("nyc", topic, permanent=True)):
@@ -83,7 +107,7 @@ class Workload:
             self.run("producers", 1, self.stream_producer, datacenter)
             self.run("consumers", 1, self.reader, datacenter)
         self.run("producers", 0.5, self.topic_recreator, "any datacenter")
-        for topic in TOPICS:
+        for topic in self.topics:
             self.run("consumers", 0.25, self.pop_consumer, topic)
             self.run("consumers", 0.25, self.stream_consumer, topic)
 
@@ -98,11 +122,11 @@ class Workload:
                 for succeeded in steps:
                     if succeeded:
                         self.last_success[name] = start
-                    if self.stopping[group].wait(start + interval - self.recorder.now()):
+                    if self.stopping[group].wait(start + interval * self.slowdown - self.recorder.now()):
                         return
                     start = self.recorder.now()
 
-        self.threads[group].append(self.spawn(loop))
+        self.threads[group].append(spawn(loop))
 
     def stop(self, group):
         self.stopping[group].set()
@@ -174,11 +198,11 @@ class Workload:
         """Pushes without a producer ID and never retries. Sometimes asks any datacenter about an earlier push."""
         earlier = None
         while True:
-            event, results = self.push(datacenter, rng.choice(TOPICS), LOCAL if rng.random() < 0.95 else NONE)
+            event, results = self.push(datacenter, rng.choice(self.topics), LOCAL if rng.random() < 0.95 else NONE)
             yield results
             if results and event["level"] == LOCAL and rng.random() < 0.1:
                 if earlier:
-                    self.spawn(lambda arguments=(rng.choice(DATACENTERS), *earlier): self.get_receipt(*arguments))
+                    spawn(lambda arguments=(rng.choice(DATACENTERS), *earlier): self.get_receipt(*arguments))
                 earlier = event, results[0].receipt
 
     def get_receipt(self, datacenter, push, receipt):
@@ -189,7 +213,7 @@ class Workload:
     def idempotent_producer(self, rng, home):
         """Repeats each batch in random datacenters until it is acknowledged, and sometimes once more."""
         for sequence in itertools.count(1, BATCH):
-            for topic in TOPICS:
+            for topic in self.topics:
                 datacenter = home
                 while True:
                     level = rng.choice([LOCAL, LOCAL, ORDERED, ORDERED, ORDERED, EVERYWHERE])
@@ -202,7 +226,7 @@ class Workload:
     def stream_producer(self, rng, datacenter):
         """Sends three batches at a time on a PushStream, rarely with a large message. Replaces the stream after an error."""
         while True:
-            topic, level, number = rng.choice(TOPICS), rng.choice([LOCAL, LOCAL, ORDERED, EVERYWHERE]), next(self.streams)
+            topic, level, number = rng.choice(self.topics), rng.choice([LOCAL, LOCAL, ORDERED, EVERYWHERE]), next(self.streams)
             with self.clients[datacenter].push_stream() as stream:
                 for step in range(20):
                     batches = [self.new_batch(topic, level, BATCH, stream=number) for _ in range(3)]
@@ -238,7 +262,7 @@ class Workload:
         """Creates, fills, reads and deletes a topic, again and again under the same name."""
         generation = 0
         while True:
-            topic, datacenter = f"temporary-{generation}", rng.choice(DATACENTERS)
+            topic, datacenter = f"{self.temporary}{generation}", rng.choice(DATACENTERS)
             if not (topic_id := self.create(datacenter, topic)):
                 yield False
                 continue
@@ -258,12 +282,12 @@ class Workload:
 
     def reader(self, rng, datacenter):
         """Follows the topics in one datacenter, and looks at the positions of their subscriptions."""
-        next_id = dict.fromkeys(TOPICS, 1)
+        next_id = dict.fromkeys(self.topics, 1)
         while True:
-            for topic in TOPICS:
+            for topic in self.topics:
                 if (event := self.read(datacenter, topic, next_id[topic]))["ids"]:
                     next_id[topic] = event["ids"][-1] + 1
-            self.position(datacenter, rng.choice(TOPICS))
+            self.position(datacenter, rng.choice(self.topics))
             yield not event["error"]
 
     def process(self, rng, topic, deliveries):
@@ -311,7 +335,7 @@ class Workload:
         Pushes a marker at EVERYWHERE through each datacenter, and expects the subscriptions to pass it. `markers` keeps
         the IDs between calls.
         """
-        for datacenter, topic in itertools.product(DATACENTERS, TOPICS):
+        for datacenter, topic in itertools.product(DATACENTERS, self.topics):
             if (datacenter, topic) not in markers:
                 event, results = self.push(datacenter, topic, EVERYWHERE, count=1)
                 if not results:
@@ -326,7 +350,7 @@ class Workload:
 
     def read_everything(self, datacenter, patience_seconds):
         """The final read. Gives up on a topic after `patience_seconds` without progress."""
-        for topic in TOPICS:
+        for topic in self.topics:
             next_id, progress = 1, time.monotonic()
             while time.monotonic() - progress < patience_seconds:
                 event = self.read(datacenter, topic, next_id, final=True)

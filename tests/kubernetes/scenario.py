@@ -138,7 +138,7 @@ def install():
     run("trunkline", "certs", "init", "--dir=certs", *(f"--host={name}-edge" for name in DATACENTERS))
     os.environ.update(TRUNKLINE_CA="certs/ca.pem", TRUNKLINE_ENDPOINTS=endpoints("nyc"), TRUNKLINE_ADMIN="nyc-edge:7120")
     os.environ["TRUNKLINE_TOKEN"] = Path("certs/admin.token").read_text().strip()
-    node.add_volumes(len(DATACENTERS) * len(STATEFUL))
+    node.add_volumes(len(DATACENTERS) * len(STATEFUL) + 1)
     for datacenter in DATACENTERS:
         run("kubectl", "apply", "--server-side", "-f", "-", text=run(CHART / "secrets", "certs", datacenter))
         helm(datacenter, "old")
@@ -180,12 +180,24 @@ def change_values():
         helm("nyc", "new", f"--set=loadBalancers.nodes={enabled},loadBalancers.edge={enabled}")
         balancers = [service for service in get("services", "nyc") if service["spec"]["type"] == "LoadBalancer"]
         check(len(balancers) == count, f"an installed release can switch to {count} load balancers")
-    try:
+
+
+def resize():
+    store = "nyc-message-store-3"
+    with load("resizing"):
         helm("nyc", "new", "--set=roles.message-store.replicas=3")
-        error = ""
-    except Failure as failure:
-        error = str(failure)
-    check("cannot change to 3" in error, "an upgrade cannot change the number of stores")
+        wait_for(f"{store} to be added", lambda: run("trunkline", "stores", "add", "--yes", f"{store}:7106") is not None)
+        wait_until_healthy("nyc")
+        try:
+            helm("nyc", "new")
+            error = ""
+        except Failure as failure:
+            error = str(failure)
+        check(f"would delete {store}" in error, "an upgrade cannot delete a store that is not listed as retired")
+        run("trunkline", "stores", "drain", "--yes", store)
+        helm("nyc", "new", f"--set=cluster.retired={{{store}}}")
+        wait_until_healthy("nyc")
+        check(store not in run("trunkline", "status"), f"{store} was added and drained")
 
 
 def open_console():
@@ -210,7 +222,7 @@ def main(state, name):
     try:
         report("Starting Kubernetes")
         node.start(state, name, [f"{datacenter}.svc.cluster.local" for datacenter in DATACENTERS])
-        for step in (install, smoke, delete_pods, upgrade, change_values, open_console):
+        for step in (install, smoke, delete_pods, upgrade, change_values, resize, open_console):
             report(step.__name__.replace("_", " ").capitalize())
             step()
     except KeyboardInterrupt:

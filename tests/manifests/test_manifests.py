@@ -90,6 +90,7 @@ class Manifests(unittest.TestCase):
             ("roles: { probe: { replicas: 2 } }", "/roles/probe/replicas"),
             ("roles: { message-id: { replicas: 2 } }", "at least cluster.votersPerDatacenter"),
             ("roles: { message-store: { replicas: 1 } }", "at least cluster.replicasPerDatacenter"),
+            ("cluster: { retired: [nyc-message-store-2] }", "cluster.retired lists nyc-message-store-2"),
             ("backup: { url: /backups }", "/backup/url"),
             ("backup: { datacenter: lax }", 'backup.datacenter is "lax"'),
             ("cluster: { buckets: 1000 }", "/cluster/buckets"),
@@ -114,6 +115,19 @@ class Manifests(unittest.TestCase):
         changed = render("nyc", "roles: { pop: { config: { node: { drain-timeout: 5s } } } }")
         pairs = zip(render("nyc").of_kind(*rules.WORKLOADS), changed.of_kind(*rules.WORKLOADS))
         self.assertEqual([rules.named(old) for old, new in pairs if old != new], ["nyc-pop"])
+
+    def test_more_stores_replace_no_pod(self):
+        grown = render("nyc", "roles: { message-store: { replicas: 3 } }\ncluster: { retired: [nyc-message-store-4] }")
+        self.assertEqual(rules.check(grown), [])
+        self.assertEqual(workload(grown, "message-store")[0]["spec"]["replicas"], 3)
+        before, after = ([found["spec"]["template"] for found in one.of_kind(*rules.WORKLOADS)] for one in (render("nyc"), grown))
+        self.assertEqual(before, after)
+
+    def test_binary_accepts_the_arguments_of_the_job(self):
+        job, = render("nyc").of_kind("Job")
+        arguments = job["spec"]["template"]["spec"]["containers"][0]["args"]
+        self.assertIn("--if-missing", arguments)
+        self.assertEqual(trunkline(*arguments, "--help").stderr, "")
 
     def test_load_balancers_are_additional_services(self):
         """Kubernetes cannot turn a headless Service into a load balancer. Each name has one DNS record either way."""

@@ -150,7 +150,7 @@ class Benchmark:
 
     def replace_copy(self):
         self.cluster.start(COPY)
-        wait_until(lambda: self.cluster.cli("nodes", "replace", COPY, COPY, "--yes", check=False).returncode == 0)
+        wait_until(lambda: self.cluster.cli("nodes", "replace", COPY, COPY, "--yes", "--no-wait", check=False).returncode == 0)
 
     def wait_for_copy(self, size):
         wait_until(lambda: self.cluster.disk_usage(COPY) >= size or time.sleep(0.2), 2 * PATIENCE)

@@ -25,6 +25,9 @@ pub(crate) const STOP_EXAMPLES: &str = "Examples:
   trunkline stop nyc-store-1
   trunkline start nyc-store-1";
 
+/// The flag and the variable that select the admin addresses, for error messages.
+pub(crate) const ADMIN_SETTING: &str = "--admin or TRUNKLINE_ADMIN";
+
 /// Timeout of a call to one admin address, after which the next address is tried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -108,7 +111,7 @@ pub async fn call_first<Q: Message, A: Message + Default>(
     request: &Q,
 ) -> Result<A, Failure> {
     let result = call_any(network, addresses, method, request).await;
-    result.map_err(|error| Failure::from_status(&error, "--admin or TRUNKLINE_ADMIN"))
+    result.map_err(|error| Failure::from_status(&error, ADMIN_SETTING))
 }
 
 /// Like [`call_first`], for a caller that needs the status.
@@ -118,11 +121,22 @@ pub(crate) async fn call_any<Q: Message, A: Message + Default>(
     method: Unary<Q, A>,
     request: &Q,
 ) -> Result<A, Status> {
+    call_any_within(network, addresses, method, request, CALL_TIMEOUT).await
+}
+
+/// Like [`call_any`], with the given timeout for each address.
+pub(crate) async fn call_any_within<Q: Message, A: Message + Default>(
+    network: &Network,
+    addresses: &[String],
+    method: Unary<Q, A>,
+    request: &Q,
+    timeout: Duration,
+) -> Result<A, Status> {
     let mut last_error =
         Status::invalid_argument("no admin address is given; use --admin or TRUNKLINE_ADMIN");
     for address in addresses {
         let peer = Peer::new(address.trim(), TrafficClass::Calls);
-        let options = CallOptions::until(Instant::now() + CALL_TIMEOUT);
+        let options = CallOptions::until(Instant::now() + timeout);
         match network.call(&peer, method, request, options).await {
             Err(error) if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) => {
                 // A node that has responded explains more than an address at which nothing listens.

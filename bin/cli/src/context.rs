@@ -22,6 +22,10 @@ pub enum Exit {
     Failed,
     /// Exit code 2: an argument is invalid.
     Usage,
+    /// Exit code 3: the timeout has passed, and the change of the cluster continues.
+    StillRunning,
+    /// Exit code 4: the change of the cluster was cancelled.
+    Cancelled,
     /// Exit code 130: the command cleaned up and stopped after Ctrl-C or SIGTERM.
     Interrupted,
 }
@@ -33,6 +37,8 @@ impl Exit {
             Self::Done => 0,
             Self::Failed => 1,
             Self::Usage => 2,
+            Self::StillRunning => 3,
+            Self::Cancelled => 4,
             Self::Interrupted => 130,
         }
     }
@@ -133,6 +139,8 @@ impl Context {
             Err(Failure::Interrupted) => return Exit::Interrupted,
             Err(Failure::Usage(message)) => (Exit::Usage, message),
             Err(Failure::Failed(message)) => (Exit::Failed, message),
+            Err(Failure::StillRunning(message)) => (Exit::StillRunning, message),
+            Err(Failure::Cancelled(message)) => (Exit::Cancelled, message),
         };
         self.note(&format!("trunkline: {message}"));
         exit

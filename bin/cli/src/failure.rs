@@ -17,6 +17,12 @@ pub enum Failure {
     /// The operation failed.
     #[error("{0}")]
     Failed(String),
+    /// The command has stopped waiting for a change of the cluster, which continues.
+    #[error("{0}")]
+    StillRunning(String),
+    /// The change of the cluster that the command waited for was cancelled.
+    #[error("{0}")]
+    Cancelled(String),
     /// The operation failed in whole or in part, and the details have already been printed.
     #[error("some operations failed")]
     AlreadyReported,

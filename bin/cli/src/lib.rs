@@ -1,8 +1,9 @@
-//! The client commands of the `trunkline` binary. Server commands such as `dev`, `serve` and `cluster` are in
-//! the node crate.
+//! The client commands of the `trunkline` binary. Server commands such as `dev`, `serve` and `cluster init` are
+//! in the node crate.
 //!
 //! - [`Command`]: the clap definition of the commands.
 //! - [`run`]: executes a command in a [`Context`] and returns the exit code.
+//! - [`ClusterCommand`] and [`run_cluster`]: the same for the other subcommands of `trunkline cluster`.
 //! - [`bench`](mod@bench): the load generator, which the benchmark suite in `tools/bench` also uses.
 //!
 //! Each command has its own module. Output is human-readable by default, and one JSON object per line with
@@ -13,6 +14,7 @@ mod admin;
 mod args;
 mod backup;
 pub mod bench;
+mod cluster;
 mod confirm;
 mod consume;
 mod context;
@@ -33,10 +35,12 @@ mod pop;
 mod probe_topics;
 mod push;
 mod quota;
+mod resize;
 mod scrub;
 mod seek;
 mod slo;
 mod status;
+mod stores;
 mod subscribe;
 mod subscriptions;
 mod tail;
@@ -48,6 +52,7 @@ use clap::Subcommand;
 
 pub use admin::call_first as call_admin;
 pub use args::{AckArgs, AckLevelArg, Admin, Connection, CredentialArgs, duration};
+pub use cluster::{ClusterCommand, run_cluster};
 pub use context::{Context, Exit};
 pub use failure::Failure;
 
@@ -114,6 +119,9 @@ pub enum Command {
     /// Verify the data of the stores now, and repair what is corrupt from other replicas
     #[command(after_help = scrub::EXAMPLES)]
     Scrub(scrub::Args),
+    /// Add, drain and rebalance stores while the cluster is serving
+    #[command(subcommand)]
+    Stores(stores::Command),
     /// Replace a node whose disk is lost
     #[command(subcommand, after_help = nodes::REPLACE_EXAMPLES)]
     Nodes(nodes::Command),
@@ -163,6 +171,7 @@ pub async fn run(command: Command, mut context: Context) -> Exit {
         Command::Status(args) => status::run(args, &mut context).await,
         Command::Slo(args) => slo::run(args, &mut context).await,
         Command::Scrub(args) => scrub::run(args, &mut context).await,
+        Command::Stores(command) => stores::run(command, &mut context).await,
         Command::Nodes(command) => nodes::run(command, &mut context).await,
         Command::Cut(args) => admin::cut(args, &mut context).await,
         Command::Heal(args) => admin::heal(args, &mut context).await,

@@ -40,7 +40,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     // A server of an earlier version returns only the reports of the nodes.
     if response.datacenter.is_empty() {
         let map: ClusterMap = serde_json::from_slice(&response.map).unwrap_or_default();
-        assess(&mut response, &map);
+        assess(&mut response, &map, &[]);
     }
     let printed =
         if args.connection.json { print_json(context, &response) } else { print(context, &response) };
@@ -143,9 +143,11 @@ fn print_replication(context: &mut Context, response: &StatusResponse) -> Result
 }
 
 fn print_json(context: &mut Context, response: &StatusResponse) -> Result<(), Failure> {
+    let change = serde_json::from_slice::<ClusterMap>(&response.map).ok().and_then(|map| map.change);
     let cluster = json!({
         "kind": "cluster", "cluster": response.cluster, "healthy": is_healthy(response),
         "datacenter": response.datacenter, "map_version": response.map_version, "cut_off": response.cut_off,
+        "change": change.map(|change| json!({ "id": change.id, "phase": change.phase.as_str() })),
     });
     let problems = response.problems.iter().map(|problem| {
         json!({

@@ -7,6 +7,7 @@ mod parsing;
 mod popping;
 mod positions;
 mod pushing;
+mod resizing;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,16 +1,15 @@
 //! The admin listener. One port serves AdminService, AccessService, `/metrics`, `/health` and the web console.
 
 mod access;
+mod change;
 mod console;
 mod fan_out;
 mod operator;
 mod pages;
-mod replace;
 mod state;
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::Handler;
 use trunkline_ports::services::{AccessService, AdminService};
@@ -18,20 +17,22 @@ use trunkline_ports::{CallContext, Router};
 use trunkline_runtime::OsProcess;
 use trunkline_runtime::map_sync::MapPoller;
 use trunkline_transport::{Audience, BoundSocket, Listener, ListenerKind, Routes, Wan};
-use trunkline_types::{ClusterMap, DatacenterName, Role};
+use trunkline_types::{DatacenterName, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CutRequest, CutResponse,
-    DeclareDatacenterRequest, DeclareDatacenterResponse, GetSlosRequest, GetSlosResponse, HealRequest,
-    HealResponse, ReplaceRequest, ReplaceResponse, ScrubRequest, ScrubResponse, StartNodeRequest,
-    StartNodeResponse, StatusRequest, StatusResponse, StopNodeRequest, StopNodeResponse, access_service,
-    admin_service,
+    AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CancelChangeRequest, CancelChangeResponse,
+    ChangeClusterRequest, ChangeClusterResponse, CutRequest, CutResponse, DeclareDatacenterRequest,
+    DeclareDatacenterResponse, GetChangeRequest, GetChangeResponse, GetSlosRequest, GetSlosResponse,
+    HealRequest, HealResponse, ScrubRequest, ScrubResponse, SetChangeRateRequest, SetChangeRateResponse,
+    StartNodeRequest, StartNodeResponse, StatusRequest, StatusResponse, StopNodeRequest, StopNodeResponse,
+    access_service, admin_service,
 };
 use trunkline_wire::status::{self, reason};
 
 use self::state::rejected;
 use crate::environment::Environment;
 use crate::map_cache::MapCache;
+use crate::node::NodeMap;
 use crate::node_query::NodeInfo;
 use crate::startup_error::StartupError;
 
@@ -50,8 +51,9 @@ pub(crate) struct AdminSpec {
     pub(crate) datacenter: DatacenterName,
     /// The role whose certificate the listener presents, and with which it calls other nodes.
     pub(crate) role: Role,
-    /// The cluster map of a node that runs as long as the listener. Without one, the listener polls for its own.
-    pub(crate) map: Option<watch::Receiver<Arc<ClusterMap>>>,
+    /// The cluster map of a node of this process. Without one, or after the node has stopped, the listener polls for
+    /// its own.
+    pub(crate) map: Option<NodeMap>,
     /// See [`AdminState::nodes`].
     pub(crate) nodes: Arc<[NodeInfo]>,
     pub(crate) healthy: Arc<dyn Fn() -> bool + Send + Sync>,
@@ -68,22 +70,28 @@ impl AdminListener {
         let os_process = OsProcess::new(|_| ());
         let process = os_process.process();
         let network = env.node_network(&process, &datacenter, role);
-        let map = if let Some(map) = map {
-            map
-        } else {
-            let cache = Arc::new(MapCache::open("admin", None, &env.cluster_name, env.round_trips.clone())?);
-            let poller = MapPoller {
-                map: cache.watch(),
-                network: network.clone(),
-                process: process.clone(),
-                datacenter: datacenter.clone(),
-                own_address: None,
-                seeds: env.seeds.clone(),
-                caller: None,
-            };
-            process.spawn("follow map", poller.run(cache.sink()));
-            cache.watch()
+        let cache = Arc::new(MapCache::open("admin", None, &env.cluster_name, env.round_trips.clone())?);
+        let poller = MapPoller {
+            map: cache.watch(),
+            network: network.clone(),
+            process: process.clone(),
+            datacenter: datacenter.clone(),
+            own_address: None,
+            seeds: env.seeds.clone(),
+            caller: None,
         };
+        let mirror = map.map(|NodeMap { map, retired }| (cache.mirror(map), retired));
+        let (map, sink) = (cache.watch(), cache.sink());
+        process.spawn("follow map", async move {
+            if let Some((mirror, retired)) = mirror {
+                tokio::select! {
+                    biased;
+                    () = mirror => {}
+                    () = retired.cancelled() => {}
+                }
+            }
+            poller.run(sink).await;
+        });
         let (metrics, wan) = (env.metrics.clone(), env.wan.clone());
         let state = AdminState {
             network,
@@ -123,8 +131,11 @@ pub(crate) fn router(state: AdminState) -> Router {
 /// Replaces the handler of a method that needs the certificate of the message-id role. The error is `UNAVAILABLE`, so that
 /// the CLI tries its next address.
 fn reject_cluster_change(path: &'static str, handler: Handler) -> Handler {
-    const CHANGES: [&str; 8] = [
-        admin_service::REPLACE.path(),
+    const CHANGES: [&str; 11] = [
+        admin_service::CHANGE_CLUSTER.path(),
+        admin_service::GET_CHANGE.path(),
+        admin_service::CANCEL_CHANGE.path(),
+        admin_service::SET_CHANGE_RATE.path(),
         admin_service::SCRUB.path(),
         admin_service::DECLARE_DATACENTER.path(),
         admin_service::CONFIRM_COMMIT_TIME.path(),
@@ -190,12 +201,36 @@ impl AdminService for AdminState {
         operator::declare_datacenter(self, request).await
     }
 
-    async fn replace(
+    async fn change_cluster(
         &self,
         context: CallContext,
-        request: ReplaceRequest,
-    ) -> Result<ReplaceResponse, Status> {
-        replace::replace(self, &request, context.deadline).await
+        request: ChangeClusterRequest,
+    ) -> Result<ChangeClusterResponse, Status> {
+        change::change_cluster(self, request, context.deadline).await
+    }
+
+    async fn get_change(
+        &self,
+        context: CallContext,
+        _: GetChangeRequest,
+    ) -> Result<GetChangeResponse, Status> {
+        change::get(self, context.deadline).await
+    }
+
+    async fn cancel_change(
+        &self,
+        context: CallContext,
+        request: CancelChangeRequest,
+    ) -> Result<CancelChangeResponse, Status> {
+        change::cancel(self, request, context.deadline).await
+    }
+
+    async fn set_change_rate(
+        &self,
+        context: CallContext,
+        request: SetChangeRateRequest,
+    ) -> Result<SetChangeRateResponse, Status> {
+        change::set_rate(self, request, context.deadline).await
     }
 
     async fn scrub(&self, _: CallContext, request: ScrubRequest) -> Result<ScrubResponse, Status> {

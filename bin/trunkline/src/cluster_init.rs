@@ -1,11 +1,7 @@
 //! Implements `trunkline cluster init`: collects the node IDs, builds the first cluster map, sends it to the
 //! message-id nodes, and waits until group 0 has committed it.
 //!
-//! `trunkline cluster add` submits new datacenters to group 0, and waits until they have copied all data and
-//! count toward durability.
-//!
-//! Both commands are safe to repeat and to interrupt, because an existing map is kept and the cluster
-//! completes an expansion on its own.
+//! The command is safe to repeat and to interrupt, because an existing map is kept.
 
 mod differences;
 
@@ -16,16 +12,12 @@ use tokio::time::{Instant, sleep_until};
 use trunkline_ports::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_runtime::map_sync::{decode, encode};
 use trunkline_types::{ClusterId, ClusterMap, Node, NodeId, Role};
-use trunkline_wire::internal::map_service::ADD_DATACENTERS;
 use trunkline_wire::internal::{
-    AddDatacentersRequest, BootstrapRequest, GetMapRequest, GetStatusRequest, IdentifyRequest,
-    IdentifyResponse, node_service,
+    BootstrapRequest, GetMapRequest, GetStatusRequest, IdentifyRequest, IdentifyResponse, node_service,
 };
-use trunkline_wire::status::{self, reason};
 use trunkline_wire::{Code, Status};
 
 use crate::map_file::{MapFile, NodeEntry};
-use crate::map_voters;
 use crate::startup_error::StartupError;
 
 /// Timeout of one call to one node. Calls are retried until the overall deadline.
@@ -33,8 +25,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const OPERATOR_REQUIRED: &str = "the node requires TLS and a valid operator certificate; pass \
     --ca certs/ca.pem --cert certs/operator/tls.crt --cert-key certs/operator/tls.key";
 
-/// Initializes a new cluster, or adds datacenters to an existing one, by calling the nodes that a [`MapFile`]
-/// lists.
+/// Initializes a new cluster by calling the nodes that a [`MapFile`] lists.
 #[derive(Clone, Debug)]
 pub struct Bootstrapper {
     /// The network over which nodes are called.
@@ -53,51 +44,30 @@ impl Bootstrapper {
     /// Fails if `file` differs from the cluster, or for any reason that `ensure_cluster` fails.
     pub async fn init(&self, file: &MapFile) -> Result<ClusterMap, StartupError> {
         let map = self.ensure_cluster(file).await?;
-        if let Some(new) = file.datacenters.iter().find(|listed| map.datacenter(&listed.name).is_none()) {
-            let name = &new.name;
-            return Err(StartupError::new(format!(
-                "the existing cluster does not include {name}; use `trunkline cluster add`"
-            )));
-        }
         differences::check(file, &map)?;
         Ok(map)
     }
 
-    /// Adds the datacenters that `file` lists and the cluster does not have yet. Waits until they have copied the
-    /// existing data and are active, and returns the version of the cluster map at that point.
+    /// Like [`Bootstrapper::ensure_cluster`], but returns as soon as any message-id node in `file` has a committed map.
+    /// The other nodes need not respond, so `file` may list nodes that the cluster no longer has.
     ///
     /// # Errors
-    /// Fails if no cluster exists, `file` conflicts with it, a node is unreachable, or the deadline passes.
-    pub async fn add(&self, file: &MapFile) -> Result<u64, StartupError> {
-        let no_cluster =
-            || StartupError::new("these nodes do not form a cluster yet; run `trunkline cluster init` first");
-        let map = self.existing_map(file).await?.ok_or_else(no_cluster)?;
-        differences::check(file, &map)?;
-        // The file has either the cluster's numbers of groups, or none.
-        let wanted = ClusterMap {
-            ordering_groups: map.ordering_groups,
-            position_groups: map.position_groups,
-            ..self.first_map(file, map.cluster).await?
-        };
-        differences::check_identities(&wanted, &map)?;
-        let request = AddDatacentersRequest { cluster: map.cluster.0, map: encode(&wanted).into() };
+    /// Fails if the committed map is that of another cluster, or for any reason that `ensure_cluster` fails.
+    pub async fn init_if_missing(&self, file: &MapFile) -> Result<ClusterMap, StartupError> {
+        let voters: Vec<&NodeEntry> = file.nodes.iter().filter(|node| node.role == Role::MessageId).collect();
         let mut backoff = self.backoff();
         loop {
-            let options = || self.call_options();
-            let call =
-                map_voters::call_any(&self.network, &map, ADD_DATACENTERS, &request, options, is_final);
-            let why = match call.await {
-                Ok(response) if response.done => return Ok(response.map_version),
-                Ok(_) => "they are still copying data in the background".to_owned(),
-                Err(error) if is_final(&error) => return Err(StartupError::new(error.message())),
-                Err(error) => error.message().to_owned(),
-            };
-            let timed_out = |()| {
-                StartupError::new(format!(
-                    "not all datacenters are active yet: {why}. Repeat this command to keep waiting"
-                ))
-            };
-            self.pause(&mut backoff).await.map_err(timed_out)?;
+            let statuses = join_all(voters.iter().map(|node| self.has_committed(&node.address))).await;
+            if let Some(index) = statuses.iter().position(|status| matches!(status, Ok(true)))
+                && let Some(map) = self.fetch_map(voters[index]).await?
+            {
+                return check_name(map, file);
+            }
+            // After the deadline, `ensure_cluster` reports the node that is unreachable.
+            let is_unreachable = |status: &Result<bool, Status>| status.as_ref().is_err_and(is_transient);
+            if !statuses.iter().any(is_unreachable) || self.pause(&mut backoff).await.is_err() {
+                return self.ensure_cluster(file).await;
+            }
         }
     }
 
@@ -110,7 +80,7 @@ impl Bootstrapper {
     pub async fn ensure_cluster(&self, file: &MapFile) -> Result<ClusterMap, StartupError> {
         let map = match self.existing_map(file).await? {
             Some(map) => map,
-            None => self.first_map(file, ClusterId(0)).await?,
+            None => self.first_map(file).await?,
         };
         let voters: Vec<&Node> = map.nodes_of(Role::MessageId).collect();
         for outcome in join_all(voters.iter().map(|node| self.bootstrap(node, &map))).await {
@@ -126,13 +96,7 @@ impl Bootstrapper {
         let maps = join_all(voters.map(|node| self.fetch_map(node))).await;
         let maps: Result<Vec<_>, _> = maps.into_iter().collect();
         let newest = maps?.into_iter().flatten().max_by_key(|map| map.versions());
-        match newest {
-            Some(map) if map.name != file.name => Err(StartupError::new(format!(
-                "these nodes belong to cluster {:?}, not to {:?}",
-                map.name, file.name
-            ))),
-            newest => Ok(newest),
-        }
+        newest.map(|map| check_name(map, file)).transpose()
     }
 
     async fn fetch_map(&self, node: &NodeEntry) -> Result<Option<ClusterMap>, StartupError> {
@@ -145,30 +109,23 @@ impl Bootstrapper {
         self.retry(&node.name, &node.address, call).await
     }
 
-    /// Collects the node IDs and builds version 1 of the map. Fails if a node belongs to a cluster other than
-    /// `cluster`.
-    async fn first_map(&self, file: &MapFile, cluster: ClusterId) -> Result<ClusterMap, StartupError> {
-        let identified =
-            join_all(file.nodes.iter().map(|node| self.identify(node, &file.name, cluster))).await;
+    /// Collects the node IDs and builds version 1 of the map. Fails if a node belongs to a cluster.
+    async fn first_map(&self, file: &MapFile) -> Result<ClusterMap, StartupError> {
+        let identified = join_all(file.nodes.iter().map(|node| self.identify(node, &file.name))).await;
         let ids: Result<Vec<NodeId>, StartupError> = identified.into_iter().collect();
         let map = file.map(&ids?);
         map.validate()?;
         Ok(map)
     }
 
-    async fn identify(
-        &self,
-        node: &NodeEntry,
-        name: &str,
-        cluster: ClusterId,
-    ) -> Result<NodeId, StartupError> {
+    async fn identify(&self, node: &NodeEntry, name: &str) -> Result<NodeId, StartupError> {
         let call = async |options| {
             let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
             self.network.call(&peer, node_service::IDENTIFY, &IdentifyRequest {}, options).await
         };
         let identity = self.retry(&node.name, &node.address, call).await?;
         check_identity(node, name, &identity)?;
-        if identity.cluster != 0 && identity.cluster != cluster.0 {
+        if identity.cluster != 0 {
             let (other, address) = (ClusterId(identity.cluster), &node.address);
             let label = format!("{} ({address}): it belongs to cluster {other}", node.name);
             return Err(StartupError::new(format!(
@@ -191,20 +148,8 @@ impl Bootstrapper {
     async fn wait_for_commit(&self, voters: &[&Node]) -> Result<(), StartupError> {
         let mut backoff = self.backoff();
         loop {
-            let calls = voters.iter().map(|node| async {
-                let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
-                let response = self
-                    .network
-                    .call(
-                        &peer,
-                        node_service::GET_STATUS,
-                        &GetStatusRequest { skip_stats: true },
-                        self.call_options(),
-                    )
-                    .await;
-                response.is_ok_and(|status| status.map_committed > 0)
-            });
-            if join_all(calls).await.contains(&true) {
+            let statuses = join_all(voters.iter().map(|node| self.has_committed(&node.address))).await;
+            if statuses.iter().any(|status| matches!(status, Ok(true))) {
                 return Ok(());
             }
             self.pause(&mut backoff).await.map_err(|()| {
@@ -214,6 +159,15 @@ impl Bootstrapper {
                 )
             })?;
         }
+    }
+
+    /// Returns whether the message-id node at `address` reports that group 0 has committed a map.
+    async fn has_committed(&self, address: &str) -> Result<bool, Status> {
+        let (peer, request) =
+            (Peer::new(address, TrafficClass::Calls), GetStatusRequest { skip_stats: true });
+        let status =
+            self.network.call(&peer, node_service::GET_STATUS, &request, self.call_options()).await?;
+        Ok(status.map_committed > 0)
     }
 
     /// Retries a call until it succeeds, fails permanently, or the deadline passes.
@@ -233,7 +187,7 @@ impl Bootstrapper {
             let problem =
                 if error.code() == Code::Unauthenticated { OPERATOR_REQUIRED } else { error.message() };
             let failure = StartupError::new(format!("{name} ({address}): {problem}"));
-            if !matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) {
+            if !is_transient(&error) {
                 return Err(failure);
             }
             self.pause(&mut backoff).await.map_err(|()| failure)?;
@@ -275,9 +229,15 @@ fn check_identity(node: &NodeEntry, cluster: &str, identity: &IdentifyResponse) 
     }
 }
 
-fn is_final(error: &Status) -> bool {
-    let is_stale = status::reason_of(error).as_deref() == Some(reason::STALE);
-    error.code() == Code::InvalidArgument || (error.code() == Code::FailedPrecondition && !is_stale)
+fn check_name(map: ClusterMap, file: &MapFile) -> Result<ClusterMap, StartupError> {
+    if map.name == file.name {
+        return Ok(map);
+    }
+    Err(StartupError::new(format!("these nodes belong to cluster {:?}, not to {:?}", map.name, file.name)))
+}
+
+fn is_transient(error: &Status) -> bool {
+    matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded)
 }
 
 #[cfg(test)]

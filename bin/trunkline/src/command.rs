@@ -1,17 +1,18 @@
 //! Defines the `trunkline` command line and dispatches its subcommands.
 
 use std::io::IsTerminal as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use tokio::time::Instant;
-use trunkline_cli::Context;
+use trunkline_cli::{Context, Failure};
 use trunkline_ports::{Network, Process};
 use trunkline_runtime::OsProcess;
 use trunkline_tls::NodeRole;
 use trunkline_transport::GrpcTransport;
+use trunkline_wire::internal::DesiredCluster;
 
 use crate::certs::Certs;
 use crate::cluster_init::Bootstrapper;
@@ -26,6 +27,12 @@ use crate::serve::{Inspect, Serve};
 use crate::signals::interrupted;
 use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
 use crate::token::Token;
+
+/// How long an idle thread of the blocking pool lives.
+///
+/// Tokio wakes idle threads in turn, so with its default of 10 s, a few reads per second keep alive all the
+/// threads that a burst has started. Each holds megabytes of freed read buffers in its own mimalloc heap.
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(50);
 
 const COMMIT: &str = env!("TRUNKLINE_BUILT_COMMIT");
 const VERSION: &str = concat!(
@@ -62,7 +69,7 @@ enum Command {
     ManPages(ManPages),
 }
 
-/// Initialize a cluster, or add datacenters to it.
+/// Initialize a cluster, change its datacenters, nodes and redundancy, or watch a change.
 #[derive(Debug, Args)]
 struct Cluster {
     #[command(subcommand)]
@@ -72,7 +79,8 @@ struct Cluster {
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
     Init(Init),
-    Add(Add),
+    #[command(flatten)]
+    Resize(trunkline_cli::ClusterCommand),
 }
 
 /// Form a cluster from the nodes in a map file. Safe to repeat and to interrupt.
@@ -81,23 +89,11 @@ struct Init {
     /// The map file, which lists the initial nodes by address. See deploy/examples/map.toml.
     #[arg(long, value_name = "FILE")]
     map: PathBuf,
+    /// Succeed without comparing if the cluster exists, even if it has been resized since the file was written.
+    #[arg(long)]
+    if_missing: bool,
     /// How long to wait for unreachable nodes.
     #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
-    timeout: Duration,
-    #[command(flatten)]
-    credentials: NodeCredentials,
-}
-
-/// Add datacenters to a running cluster. The command adds every datacenter in the map file that the cluster
-/// does not have yet, and waits until these have copied all data. Safe to repeat and to interrupt.
-#[derive(Debug, Args)]
-struct Add {
-    /// The map file, which lists all datacenters and nodes, including the existing ones. See
-    /// deploy/systemd/map.toml.
-    #[arg(long, value_name = "FILE")]
-    map: PathBuf,
-    /// How long to wait for completion. The expansion continues after a timeout.
-    #[arg(long, default_value = "10m", value_parser = humantime::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     credentials: NodeCredentials,
@@ -117,7 +113,11 @@ impl Trunkline {
             let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
             runtime.worker_threads(cores.div_ceil(2));
         }
-        runtime.enable_all().build().expect("cannot create the Tokio runtime")
+        runtime
+            .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
+            .enable_all()
+            .build()
+            .expect("cannot create the Tokio runtime")
     }
 
     /// Runs the command and returns its exit code. A failure is printed to standard error as one line.
@@ -127,7 +127,9 @@ impl Trunkline {
             Command::Serve(serve) => serve.run().await,
             Command::Config(inspect) => inspect.run(),
             Command::Cluster(Cluster { command: ClusterCommand::Init(init) }) => init.run().await,
-            Command::Cluster(Cluster { command: ClusterCommand::Add(add) }) => add.run().await,
+            Command::Cluster(Cluster { command: ClusterCommand::Resize(command) }) => {
+                return trunkline_cli::run_cluster(command, read_map, context()).await.into();
+            }
             Command::Certs(certs) => certs.run(),
             Command::Token(token) => token.run(),
             Command::Health(health) => health.check(&command_process()).await,
@@ -169,20 +171,19 @@ fn command_process() -> Process {
     OsProcess::new(|_| std::process::abort()).process()
 }
 
-impl Add {
-    async fn run(self) -> anyhow::Result<()> {
-        let file = MapFile::read(&self.map)?;
-        let version = bootstrapper(self.timeout, &self.credentials)?.add(&file).await?;
-        let names: Vec<&str> = file.datacenters.iter().map(|datacenter| datacenter.name.0.as_str()).collect();
-        eprintln!("{} are active and hold all data as of map version {version}", names.join(", "));
-        Ok(())
-    }
+/// Reads the map file of `cluster add` or `cluster apply`.
+fn read_map(path: &Path) -> Result<DesiredCluster, Failure> {
+    MapFile::read(path).map(DesiredCluster::from).map_err(|error| Failure::Usage(error.to_string()))
 }
 
 impl Init {
     async fn run(self) -> anyhow::Result<()> {
         let file = MapFile::read(&self.map)?;
-        let map = bootstrapper(self.timeout, &self.credentials)?.init(&file).await?;
+        let bootstrapper = bootstrapper(self.timeout, &self.credentials)?;
+        let map = match self.if_missing {
+            true => bootstrapper.init_if_missing(&file).await?,
+            false => bootstrapper.init(&file).await?,
+        };
         eprintln!("cluster {} ({}) runs with map version {}", map.name, map.cluster, map.version);
         Ok(())
     }

@@ -210,6 +210,7 @@ impl Cluster {
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),
+            retirements: Arc::default(),
             wan: Some(Arc::new(layout.wan())),
             in_process: InProcessTransport::default(),
             round_trips: Some(layout.round_trips()),
@@ -238,7 +239,7 @@ impl Cluster {
         let network = node_network(&process, &operator, CLUSTER, &[NodeRole::Operator])?;
         let bootstrapper = Bootstrapper { network, process, deadline };
         let file = self.layout.map_file();
-        let init = bootstrapper.ensure_cluster(&file);
+        let init = bootstrapper.init_if_missing(&file);
         // Check the start-up result first, because it explains a failure better than the bootstrapper's
         // timeout.
         let (initialized, started) = tokio::join!(init, self.embedded.started());
@@ -262,7 +263,7 @@ impl Cluster {
             .write_all(welcome::welcome(&self.layout, self.certs.is_some(), &waiting).as_bytes())
             .and_then(|()| stdout.flush());
         drop(stdout);
-        std::future::pending().await
+        match self.embedded.release_retired().await {}
     }
 
     async fn stop(self, deadline: Instant) {

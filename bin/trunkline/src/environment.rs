@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
+use tokio::sync::Notify;
 use trunkline_ports::{Network, Process};
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
@@ -42,6 +43,8 @@ pub(crate) struct Environment {
     pub(crate) memory: SharedMemory,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) events: Arc<Events>,
+    /// Notified when a node has stopped because it was retired. Its owner then releases its files.
+    pub(crate) retirements: Arc<Notify>,
     pub(crate) wan: Option<Arc<Wan>>,
     pub(crate) in_process: InProcessTransport,
     pub(crate) round_trips: Option<RoundTrips>,

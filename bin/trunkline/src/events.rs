@@ -110,6 +110,11 @@ impl Events {
     }
 }
 
+/// Logs that the node `name` does not run because it was replaced or removed.
+pub(crate) fn log_retirement(name: &str, why: &str) {
+    tracing::info!(node = name, why, "the node is retired and has stopped");
+}
+
 async fn next_sample() {
     sleep_until(align_timer(Instant::now() + SAMPLE_INTERVAL)).await;
 }

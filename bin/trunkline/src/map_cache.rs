@@ -15,7 +15,7 @@ const DOCUMENT: &str = "cluster-map";
 /// Round trips that replace those of the map: in `dev` they are this run's `--wan`, not the first run's.
 pub(crate) type RoundTrips = BTreeMap<DatacenterName, BTreeMap<DatacenterName, u32>>;
 
-/// A node's copy of the cluster map. Only [`MapCache::offer`] changes it. Its versions never decrease and the
+/// A node's copy of the cluster map. Its versions never decrease and the
 /// cluster never changes.
 #[derive(Debug)]
 pub(crate) struct MapCache {
@@ -83,6 +83,21 @@ impl MapCache {
         Ok(())
     }
 
+    /// Publishes the current map of `source`, which is the cache of a node in this process. The returned future
+    /// publishes its later maps. It must end before [`Self::offer`] is called.
+    pub(crate) fn mirror(
+        self: &Arc<Self>,
+        mut source: watch::Receiver<Arc<ClusterMap>>,
+    ) -> impl Future<Output = ()> + use<> {
+        let cache = self.clone();
+        cache.current.send_replace(source.borrow_and_update().clone());
+        async move {
+            while source.changed().await.is_ok() {
+                cache.current.send_replace(source.borrow_and_update().clone());
+            }
+        }
+    }
+
     /// Returns a function that passes maps to [`Self::offer`].
     pub(crate) fn sink(
         self: &Arc<Self>,
@@ -118,7 +133,8 @@ impl MapCache {
 
     fn with_round_trips(&self, mut map: ClusterMap) -> ClusterMap {
         if let Some(round_trips) = &self.round_trips {
-            for datacenter in &mut map.datacenters {
+            let others = map.change.iter_mut().flat_map(|change| &mut change.other.datacenters);
+            for datacenter in map.datacenters.iter_mut().chain(others) {
                 datacenter.round_trip_ms = round_trips.get(&datacenter.name).cloned().unwrap_or_default();
             }
         }

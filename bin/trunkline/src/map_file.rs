@@ -1,11 +1,12 @@
-//! The map file, which lists a cluster's initial nodes. `trunkline cluster init` reads it, and `trunkline
-//! dev` generates one in memory.
+//! The map file, which lists a cluster's nodes. `trunkline cluster init`, `add` and `apply` read it, and `trunkline dev`
+//! generates one in memory.
 
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::limits::{ORDERING_GROUPS_DEFAULT, POSITION_GROUPS_DEFAULT};
 use trunkline_types::{ClusterId, ClusterMap, Datacenter, DatacenterName, Node, NodeId, Role, hash64};
+use trunkline_wire::internal::{DesiredCluster, DesiredDatacenter, NodeReference};
 
 use crate::startup_error::StartupError;
 
@@ -106,13 +107,37 @@ impl MapFile {
             buckets: self.buckets,
             ordering_groups: self.ordering_groups.unwrap_or(ORDERING_GROUPS_DEFAULT),
             position_groups: self.position_groups.unwrap_or(POSITION_GROUPS_DEFAULT),
-            replacing: None,
-            replaced: Vec::new(),
-            policy: Default::default(),
+            ..ClusterMap::default()
         };
         let id_bytes: Vec<u8> = map.nodes.iter().flat_map(|node| node.id.0.to_be_bytes()).collect();
         map.cluster = ClusterId(hash64(&[self.name.as_bytes(), &id_bytes].concat()).max(1));
         map
+    }
+}
+
+impl From<MapFile> for DesiredCluster {
+    fn from(file: MapFile) -> Self {
+        let datacenters = file.datacenters.into_iter().map(|datacenter| DesiredDatacenter {
+            name: datacenter.name.0,
+            round_trip_ms: datacenter.round_trip_ms.into_iter().map(|(other, ms)| (other.0, ms)).collect(),
+        });
+        let nodes = file.nodes.into_iter().map(|node| NodeReference {
+            address: node.address,
+            name: node.name,
+            role: node.role.as_str().to_owned(),
+            datacenter: node.datacenter.0,
+            id: 0,
+        });
+        Self {
+            name: file.name,
+            datacenters: datacenters.collect(),
+            nodes: nodes.collect(),
+            replicas_per_datacenter: file.replicas_per_datacenter.into(),
+            voters_per_datacenter: file.voters_per_datacenter.into(),
+            buckets: file.buckets,
+            ordering_groups: file.ordering_groups.map_or(0, u32::from),
+            position_groups: file.position_groups.map_or(0, u32::from),
+        }
     }
 }
 

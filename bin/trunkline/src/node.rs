@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 use trunkline_ports::{Identity, NodeContext};
 use trunkline_runtime::map_sync::MapPoller;
 use trunkline_runtime::{KillOnDrop, OsProcess, Shutdown};
@@ -21,19 +22,26 @@ use trunkline_types::{ClusterMap, Role};
 
 use self::hooks::{Getter, ServiceHooks};
 use self::starting::{
-    ServiceStarter, StartupStage, ensure_not_replaced, node_context, os_process, status_getter,
+    ServiceStarter, StartupStage, ensure_not_retired, node_context, os_process, status_getter,
 };
 use crate::client_listener::{ClientListener, ClientRoutes};
 use crate::environment::{Environment, NodeSpec};
-use crate::events::Events;
+use crate::events::{Events, log_retirement};
 use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
 use crate::node_service;
-use crate::startup_error::StartupError;
+use crate::startup_error::{Kind, StartupError};
 use crate::stateless_nodes;
 
 /// How long peer streams have to close after the service has stopped.
 const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A node's cluster map, for a listener that outlives the node.
+pub(crate) struct NodeMap {
+    pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
+    /// Cancelled when the node is retired, after which it receives no maps.
+    pub(crate) retired: CancellationToken,
+}
 
 /// A running node. End it with [`Node::stop`] or [`Node::kill`].
 pub(crate) struct Node {
@@ -50,6 +58,8 @@ pub(crate) struct Node {
     directory: Option<Directory>,
     hooks: Arc<ServiceHooks>,
     stage: watch::Receiver<StartupStage>,
+    /// Cancelled when the node has stopped its tasks because it was replaced or removed.
+    retired: CancellationToken,
     metrics: Arc<Metrics>,
     events: Arc<Events>,
 }
@@ -71,8 +81,13 @@ impl Node {
     }
 
     /// Returns a receiver that tracks the node's cluster map.
-    pub(crate) fn watch_map(&self) -> watch::Receiver<Arc<ClusterMap>> {
-        self.ctx.map.clone()
+    pub(crate) fn watch_map(&self) -> NodeMap {
+        NodeMap { map: self.ctx.map.clone(), retired: self.retired.clone() }
+    }
+
+    /// Returns whether the node has stopped because it was replaced or removed. [`Node::kill`] then releases its files.
+    pub(crate) fn is_retired(&self) -> bool {
+        self.retired.is_cancelled()
     }
 
     /// Waits until the service has started, or until the node is waiting to be added to the cluster map.
@@ -85,6 +100,7 @@ impl Node {
         match reached.map(|stage| stage.clone()) {
             Ok(StartupStage::Failed(why)) => Err(why),
             Ok(_) => Ok(()),
+            Err(_) if self.is_retired() => Ok(()),
             Err(_) => Err(StartupError::new(format!("{} was stopped", self.identity().name))),
         }
     }
@@ -108,10 +124,14 @@ impl Node {
         self.hooks.is_ready(&self.shutdown)
     }
 
-    /// Returns a readiness check that can outlive the node.
-    pub(crate) fn readiness(&self) -> Getter<bool> {
-        let (hooks, shutdown) = (self.hooks.clone(), self.shutdown.clone());
-        Arc::new(move || hooks.is_ready(&shutdown))
+    /// Returns a readiness check that can outlive the node. It returns `None` once the node is retired.
+    pub(crate) fn readiness(&self) -> Getter<Option<bool>> {
+        // The reference is weak, so that a retired node's service does not stay in memory.
+        let (hooks, shutdown, retired) =
+            (Arc::downgrade(&self.hooks), self.shutdown.clone(), self.retired.clone());
+        Arc::new(move || {
+            (!retired.is_cancelled()).then(|| hooks.upgrade().is_some_and(|hooks| hooks.is_ready(&shutdown)))
+        })
     }
 
     /// Stops accepting work, and waits until `deadline` for work in flight. Part of the process's shutdown. Idempotent.
@@ -163,6 +183,30 @@ impl Node {
     }
 }
 
+/// Returns the nodes that have started. Logs the ones that are retired, which do not keep the others from running.
+///
+/// # Errors
+/// Fails if a node has not started for another reason, or if all are retired.
+pub(crate) fn skip_retired(started: Vec<Result<Node, StartupError>>) -> Result<Vec<Node>, StartupError> {
+    let (mut nodes, mut retired) = (Vec::new(), Vec::new());
+    for result in started {
+        match result {
+            Ok(node) => nodes.push(node),
+            Err(error) if error.kind() == Kind::Retired => retired.push(error),
+            Err(error) => return Err(error),
+        }
+    }
+    if let Some(first) = retired.first().filter(|_| nodes.is_empty()) {
+        return Err(first.clone());
+    }
+    for error in retired {
+        let text = error.to_string();
+        let (name, why) = text.split_once(": ").unwrap_or_default();
+        log_retirement(name, why);
+    }
+    Ok(nodes)
+}
+
 /// Opens the listener and the data directory, and spawns the tasks that follow the map and start the service.
 async fn launch(
     spec: NodeSpec,
@@ -170,7 +214,8 @@ async fn launch(
     client_routes: Option<Arc<ClientRoutes>>,
 ) -> Result<Node, StartupError> {
     let bound = BoundSocket::bind(&spec.listen).await?;
-    let process = os_process(&spec, env);
+    let retired = CancellationToken::new();
+    let process = os_process(&spec, env, retired.clone());
     let opened = open::open(&spec, env, process.process()).await?;
     let (directory, storage) = opened.unzip();
     let cache = open_map_cache(&spec, env, directory.as_ref()).await?;
@@ -185,6 +230,7 @@ async fn launch(
         &ctx,
         &cache,
         &env.cluster_name,
+        storage.as_ref(),
         status_getter(&ctx, &hooks, &shutdown, &env.metrics),
         healthy.clone(),
     );
@@ -225,10 +271,7 @@ async fn launch(
         client_routes,
     };
     process.process().spawn("start", async move {
-        let stage = match start.run(&stage_tx).await {
-            Ok(()) => StartupStage::Started,
-            Err(why) => StartupStage::Failed(why),
-        };
+        let stage = start.run(&stage_tx).await.map_or_else(StartupStage::Failed, |()| StartupStage::Started);
         stage_tx.send_replace(stage);
     });
     let kill_on_drop = process.kill_on_drop();
@@ -243,12 +286,13 @@ async fn launch(
         directory,
         hooks,
         stage,
+        retired,
         metrics: env.metrics.clone(),
         events: env.events.clone(),
     })
 }
 
-/// Loads the node's cluster map. Fails if the map lists the node as replaced.
+/// Loads the node's cluster map. Fails if the map lists the node as retired.
 async fn open_map_cache(
     spec: &NodeSpec,
     env: &Environment,
@@ -259,7 +303,7 @@ async fn open_map_cache(
         cache.offer((**newest).clone()).await?;
     }
     if let Some(directory) = directory {
-        ensure_not_replaced(&spec.name, directory.node(), &cache.get())?;
+        ensure_not_retired(&spec.name, directory.node(), &cache.get())?;
     }
     Ok(Arc::new(cache))
 }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use trunkline_ports::services::NodeService;
-use trunkline_ports::{CallContext, NodeContext, Router};
+use trunkline_ports::{CallContext, NodeContext, Router, Storage as _};
 use trunkline_runtime::map_sync::serve_poll;
+use trunkline_storage::RocksStorage;
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
     AwaitPolicyRequest, AwaitPolicyResponse, BootstrapRequest, BootstrapResponse, GetMapRequest,
@@ -23,18 +24,21 @@ pub(crate) fn router(
     ctx: &NodeContext,
     cache: &Arc<MapCache>,
     cluster_name: &str,
+    storage: Option<&Arc<RocksStorage>>,
     status: StatusGetter,
     is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
 ) -> Router {
     let cluster_name = cluster_name.to_owned();
     let (ctx, cache, stateless) = (ctx.clone(), cache.clone(), StatelessNodes::default());
-    Arc::new(NodeServer { ctx, cache, cluster_name, status, is_ready, stateless }).into_router()
+    let storage = storage.cloned();
+    Arc::new(NodeServer { ctx, cache, cluster_name, storage, status, is_ready, stateless }).into_router()
 }
 
 struct NodeServer {
     ctx: NodeContext,
     cache: Arc<MapCache>,
     cluster_name: String,
+    storage: Option<Arc<RocksStorage>>,
     status: StatusGetter,
     is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
     stateless: StatelessNodes,
@@ -45,6 +49,7 @@ impl NodeService for NodeServer {
 
     async fn identify(&self, _: CallContext, _: IdentifyRequest) -> Result<IdentifyResponse, Status> {
         let identity = &self.ctx.identity;
+        let disk = self.storage.as_ref().and_then(|storage| storage.disk_fill()).unwrap_or_default();
         Ok(IdentifyResponse {
             node: identity.node.0,
             role: identity.role.as_str().to_owned(),
@@ -52,6 +57,8 @@ impl NodeService for NodeServer {
             cluster: self.ctx.map().cluster.0,
             cluster_name: self.cluster_name.clone(),
             name: identity.name.clone(),
+            capacity_bytes: disk.capacity_bytes,
+            used_bytes: disk.used_bytes,
         })
     }
 

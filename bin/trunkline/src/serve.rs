@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use futures::future::{join_all, select_all};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
@@ -23,7 +24,7 @@ use crate::admin::{AdminListener, AdminSpec};
 use crate::client_listener::ClientListener;
 use crate::environment::Environment;
 use crate::metrics::Metrics;
-use crate::node::{Node, stop_all};
+use crate::node::{Node, skip_retired, stop_all};
 use crate::node_query::NodeInfo;
 use crate::options::Clients;
 use crate::security::ProcessSecurity;
@@ -78,9 +79,9 @@ impl Serve {
             () = signals.stop() => return Ok(()),
             process = Server::start(&config, &self.roles) => process,
         };
-        let process = match process {
+        let mut process = match process {
             // Docker and Kubernetes restart a process whatever its exit code, so exiting again would be a crash loop.
-            Err(refusal) if refusal.kind() == Kind::MarkedCorrupt => {
+            Err(refusal) if matches!(refusal.kind(), Kind::MarkedCorrupt | Kind::Retired) => {
                 tracing::error!(%refusal, "not serving; waiting to be stopped");
                 signals.stop().await;
                 return Ok(());
@@ -93,6 +94,10 @@ impl Serve {
                 biased;
                 () = signals.stop() => break Ok(()),
                 refusal = process.failed() => break Err(refusal),
+                () = process.retirements.notified() => {
+                    process.release_retired().await;
+                    continue;
+                }
                 _ = hangups.recv() => {}
             }
             logging.reopen_audit_file();
@@ -120,6 +125,7 @@ struct Server {
     nodes: Vec<Node>,
     client_listener: Option<ClientListener>,
     admin: AdminListener,
+    retirements: Arc<Notify>,
     security: Option<Arc<ProcessSecurity>>,
 }
 
@@ -139,6 +145,7 @@ impl Server {
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),
+            retirements: Arc::default(),
             wan: None,
             in_process: InProcessTransport::default(),
             round_trips: None,
@@ -155,11 +162,10 @@ impl Server {
                 client_listener.as_ref().filter(|_| role.serves_clients()).map(ClientListener::client_routes);
             Node::start(config.node_spec(*role, roles.len() == 1), &env, routes)
         });
-        let nodes: Result<Vec<Node>, StartupError> = join_all(starts).await.into_iter().collect();
-        let nodes = nodes?;
+        let nodes = skip_retired(join_all(starts).await)?;
         let admin = open_admin(config, &env, &nodes).await?;
         log_start(config, roles);
-        Ok(Self { nodes, client_listener, admin, security: env.security })
+        Ok(Self { nodes, client_listener, admin, retirements: env.retirements, security: env.security })
     }
 
     fn reload_certificates(&self) {
@@ -176,10 +182,20 @@ impl Server {
 
     /// Resolves with the error if any service fails to start. Otherwise never resolves.
     async fn failed(&self) -> StartupError {
+        if self.nodes.is_empty() {
+            return std::future::pending().await;
+        }
         select_all(self.nodes.iter().map(|node| Box::pin(node.failed()))).await.0
     }
 
-    async fn stop(self, deadline: Instant) {
+    /// Closes the listeners and databases of the nodes that have stopped because they were retired.
+    async fn release_retired(&mut self) {
+        let retired: Vec<Node> = self.nodes.extract_if(.., |node| node.is_retired()).collect();
+        join_all(retired.into_iter().map(Node::kill)).await;
+    }
+
+    async fn stop(mut self, deadline: Instant) {
+        self.release_retired().await;
         stop_all(self.client_listener.into_iter().collect(), self.nodes, deadline).await;
         self.admin.close(Instant::now()).await;
         tracing::info!("stopped");
@@ -260,7 +276,8 @@ async fn open_admin(
         role: node.identity().role,
         map: Some(node.watch_map()),
         nodes: local_nodes,
-        healthy: Arc::new(move || readiness.iter().all(|ready| ready())),
+        // Retired nodes do not count, but a process without any other node is not healthy.
+        healthy: Arc::new(move || readiness.iter().filter_map(|ready| ready()).min().unwrap_or(false)),
         controls: None,
         console: config.console_options(&roles),
     };

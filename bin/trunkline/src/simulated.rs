@@ -37,7 +37,13 @@ pub async fn router(ctx: &NodeContext, cluster_name: &str) -> Result<Router, Sta
         healthy: Arc::new(|| true),
         controls: None,
     };
-    let node_routes =
-        node_service::router(ctx, &cache, cluster_name, Arc::new(|_| Default::default()), Arc::new(|| true));
+    let node_routes = node_service::router(
+        ctx,
+        &cache,
+        cluster_name,
+        None,
+        Arc::new(|_| Default::default()),
+        Arc::new(|| true),
+    );
     Ok(node_routes.merge(admin::router(state)))
 }

@@ -32,6 +32,8 @@ pub(crate) enum Kind {
     Damaged,
     /// An earlier start has already exited because of the same damage.
     MarkedCorrupt,
+    /// The node was replaced or removed. The other nodes of its process can start.
+    Retired,
 }
 
 impl StartupError {
@@ -45,6 +47,11 @@ impl StartupError {
     /// Creates an error that reports a corrupt file.
     pub(crate) fn damaged(why: impl fmt::Display) -> Self {
         Self { kind: Kind::Damaged, ..Self::new(why) }
+    }
+
+    /// Creates an error that reports that the cluster map lists the node as retired.
+    pub(crate) fn retired(why: impl fmt::Display) -> Self {
+        Self { kind: Kind::Retired, ..Self::new(why) }
     }
 
     /// Records damage in the data directory, and returns [`Kind::MarkedCorrupt`] if it was recorded already.

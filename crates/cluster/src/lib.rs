@@ -5,8 +5,10 @@
 //! - [`metadata`]: the change feed that keeps cached topics and subscriptions up to date.
 //! - [`topics`]: topic lookups and the topic cache.
 //! - [`access`]: permissions and quotas of clients.
+//! - [`datacenter`]: rejects clients in a datacenter that is not part of the cluster.
 
 pub mod access;
+pub mod datacenter;
 pub mod metadata;
 pub mod peers;
 pub mod stream;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
-use trunkline_placement::{replicas, voters_by_distance};
+use trunkline_placement::{BucketRole, holders, is_replica, role, voters_by_distance};
 use trunkline_ports::{NodeContext, Peer, TrafficClass, trace};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
-use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId};
+use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId, Role};
 use trunkline_wire::method::Unary;
 use trunkline_wire::retry::{is_retryable_elsewhere, is_unreachable};
 use trunkline_wire::status::{self, reason};
@@ -41,6 +41,9 @@ pub struct Candidate {
     pub peer: Peer,
     /// Whether the node is in this server's datacenter.
     pub is_local: bool,
+    /// Whether this is a store that is not a replica of the bucket in this server's cluster map. It rejects requests
+    /// unless its own map differs, so its errors mean nothing.
+    pub is_fallback: bool,
     round_trip: Duration,
 }
 
@@ -56,6 +59,7 @@ struct Rankings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Target {
     Stores(Bucket),
+    OtherLocalStores(Bucket),
     Voters(GroupId),
 }
 
@@ -72,8 +76,17 @@ impl PeerSelector {
 
     /// Returns the replicas of `bucket` in the order in which to try them: the local ones, starting with the
     /// preferred coordinator, then the others by round-trip time. Recently unreachable stores come last.
+    ///
+    /// While the bucket moves, its local learners or leavers follow the local replicas as
+    /// [fallbacks](Candidate::is_fallback), because stores and servers learn of the switch at different times.
     pub fn stores(&self, bucket: Bucket) -> Arc<[Candidate]> {
         self.ranked(Target::Stores(bucket))
+    }
+
+    /// Returns the stores of this datacenter that [`Self::stores`] omits. One of them may have `bucket` if this server
+    /// has missed a whole change of the cluster.
+    pub fn other_local_stores(&self, bucket: Bucket) -> Arc<[Candidate]> {
+        self.ranked(Target::OtherLocalStores(bucket))
     }
 
     /// Returns the voters of `group` in the order in which to try them: by round-trip time, with recently
@@ -106,11 +119,20 @@ impl PeerSelector {
         let local_datacenter = &self.ctx.identity.datacenter;
         let (nodes, class) = match target {
             Target::Stores(bucket) => {
-                let mut nodes = replicas(map, bucket);
+                let usable = holders(map, bucket).into_iter().filter(|(node, role)| {
+                    *role == BucketRole::Replica || node.datacenter == *local_datacenter
+                });
+                let mut nodes: Vec<&Node> = usable.map(|(node, _)| node).collect();
                 nodes.sort_by_key(|node| {
                     (node.datacenter != *local_datacenter, map.round_trip(local_datacenter, &node.datacenter))
                 });
                 (nodes, TrafficClass::Records)
+            }
+            Target::OtherLocalStores(bucket) => {
+                let stores = map.members_of(Role::MessageStore).filter(|node| {
+                    node.datacenter == *local_datacenter && role(map, node.id, bucket).is_none()
+                });
+                (stores.collect(), TrafficClass::Records)
             }
             Target::Voters(group) => (voters_by_distance(map, group, local_datacenter), TrafficClass::Calls),
         };
@@ -118,6 +140,12 @@ impl PeerSelector {
             node: node.id,
             peer: Peer::new(node.address.as_str(), class),
             is_local: node.datacenter == *local_datacenter,
+            is_fallback: match target {
+                Target::Stores(bucket) | Target::OtherLocalStores(bucket) => {
+                    !is_replica(map, node.id, bucket)
+                }
+                Target::Voters(_) => false,
+            },
             round_trip: map.round_trip(local_datacenter, &node.datacenter),
         };
         nodes.into_iter().map(candidate).collect()

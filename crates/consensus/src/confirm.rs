@@ -89,7 +89,7 @@ async fn try_read_index(member: &Member, progress: RouteProgress, deadline: Inst
 }
 
 /// Obtains a read index as leader. It confirms leadership with a quorum instead of relying on the lease.
-async fn read_index_local(member: &Member, deadline: Instant) -> Option<u64> {
+pub(crate) async fn read_index_local(member: &Member, deadline: Instant) -> Option<u64> {
     let until = deadline.min(Instant::now() + 2 * member.timing().election_max);
     let confirmed = async {
         let round = member.read_quorum().start_round();

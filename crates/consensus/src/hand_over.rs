@@ -30,10 +30,12 @@ pub(crate) async fn hand_over(member: Arc<Member>) {
     }
 }
 
-/// Returns the other voters, ordered by their rank in the group.
+/// Returns the other voters, ordered by their rank in the group. Voters that are being removed come last.
 fn other_voters_ranked(member: &Member) -> Vec<NodeId> {
     let map = member.ctx().map();
-    let voters = member.voters();
-    let ranked = trunkline_placement::voters(&map, member.id()).into_iter().map(|node| node.id);
-    ranked.filter(|node| *node != member.node_id() && voters.contains(node)).collect()
+    let mut voters = member.voters();
+    let required = trunkline_placement::required_voters(&map, member.id());
+    voters.retain(|voter| *voter != member.node_id());
+    voters.sort_by_key(|voter| required.iter().position(|node| node.id == *voter).unwrap_or(usize::MAX));
+    voters
 }

@@ -4,6 +4,8 @@
 //! voter that has lost its state would start a second history. It therefore queries the other voters first,
 //! and proceeds only when every possible quorum contains a voter that has reported the group as
 //! uninitialized.
+//!
+//! Nodes that were added later are uninitialized although the group exists. They therefore never take part in this.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -55,7 +57,8 @@ pub(crate) async fn keep_initializing(member: Arc<Member>) {
     while !member.is_initialized() {
         let map = member.ctx().map();
         let voters = trunkline_placement::voters(&map, member.id());
-        if voters.first().is_some_and(|first| first.id == member.node_id()) {
+        let are_founders = map.change.is_none() && voters.iter().all(|voter| map.is_founder(voter.id));
+        if are_founders && voters.first().is_some_and(|first| first.id == member.node_id()) {
             match query_existence(&member, &voters).await {
                 GroupExistence::Exists => return,
                 GroupExistence::Absent => initialize(&member, &voters).await,
@@ -77,12 +80,15 @@ async fn query_existence(member: &Member, voters: &[&Node]) -> GroupExistence {
 
 /// Returns whether `voter` has initialized the group, or `None` if the call fails.
 async fn query_initialized(member: &Member, voter: &Node) -> Option<bool> {
-    let request =
-        RaftGetMembershipRequest { envelope: Some(member.ctx().envelope()), group: member.id().to_u32() };
+    let request = RaftGetMembershipRequest {
+        envelope: Some(member.ctx().envelope()),
+        group: member.id().to_u32(),
+        check_settled: false,
+    };
     let to = Peer::new(voter.address.as_str(), TrafficClass::Consensus);
     let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
     let response = member.ctx().network.call(&to, GET_MEMBERSHIP, &request, options).await;
-    response.ok().map(|response| response.initialized)
+    response.ok().filter(|response| response.node == voter.id.0).map(|response| response.initialized)
 }
 
 async fn initialize(member: &Member, voters: &[&Node]) {

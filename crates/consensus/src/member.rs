@@ -13,9 +13,10 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trunkline_placement::required_voters;
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{ConsensusError, Leadership, NodeContext, StateMachine, Storage};
-use trunkline_types::{ByteSizeExt as _, ClusterMap, GroupId, NodeId};
+use trunkline_types::{ByteSizeExt as _, GroupId, NodeId};
 use trunkline_wire::internal::{AppliedHash, RaftLogId};
 
 use crate::balance::LeaderPlacement;
@@ -81,6 +82,8 @@ pub(crate) struct Member {
     applied: watch::Receiver<u64>,
     /// Limits the bytes of in-flight proposals, in units of [`PERMIT_BYTES`].
     admission: Semaphore,
+    /// Held while the leader decides on a membership change and appends it.
+    membership_lock: tokio::sync::Mutex<()>,
     validate: EntryValidator,
     diverged: AtomicBool,
     groups_diverged: Gauge,
@@ -101,7 +104,8 @@ impl Member {
         resources: NodeResources,
     ) -> Result<Arc<Self>, ConsensusError> {
         let NodeResources { ctx, storage, writer, peers, options, stopped, groups_diverged } = resources;
-        let (node_id, timing) = (ctx.identity.node, Timing::new(ctx.map().round_trip_worst(), &options));
+        let map = ctx.map();
+        let (node_id, timing) = (ctx.identity.node, Timing::new(map.round_trip_worst(), &options));
         let log = RaftLog::open(id, storage.clone(), writer, options.log_cache_bytes.as_usize()).await?;
         let snapshots = SnapshotStore::open(id, storage).await?;
         let (counters, hashes) = (Arc::new(Counters::default()), AppliedHashes::default());
@@ -131,8 +135,8 @@ impl Member {
         let (metrics, read_quorum) = (network.metrics.clone(), network.read_quorum.clone());
         let config = timing.config(&options).validate().map_err(failed)?;
         // Connect to the other voters now, so that an election does not have to wait for connections.
-        let others = desired_voters(&ctx.map(), id).into_iter().filter(|voter| *voter != node_id);
-        others.for_each(|voter| drop(peers.link(voter)));
+        let others = required_voters(&map, id).into_iter().filter(|voter| voter.id != node_id);
+        others.for_each(|voter| drop(peers.link(voter.id)));
         let raft =
             Raft::new(node_id, Arc::new(config), network, log.clone(), machine).await.map_err(failed)?;
         let _first = metrics.set(raft.metrics());
@@ -169,6 +173,7 @@ impl Member {
             freshness: Mutex::default(),
             applied,
             admission: Semaphore::new(options.proposals_bytes_max.as_usize() / PERMIT_BYTES),
+            membership_lock: tokio::sync::Mutex::default(),
             validate,
             diverged: AtomicBool::new(false),
             groups_diverged,
@@ -210,6 +215,10 @@ impl Member {
 
     pub(crate) fn read_quorum(&self) -> &ReadQuorum {
         &self.read_quorum
+    }
+
+    pub(crate) fn membership_lock(&self) -> &tokio::sync::Mutex<()> {
+        &self.membership_lock
     }
 
     pub(crate) fn stopped(&self) -> &CancellationToken {
@@ -367,7 +376,7 @@ impl Member {
         }
         let map = self.ctx.map();
         let voters = self.voters();
-        let ranked = trunkline_placement::voters(&map, self.id);
+        let ranked = required_voters(&map, self.id);
         match ranked.into_iter().map(|node| node.id).find(|node| voters.contains(node)) {
             Some(first) if first != self.node_id => {
                 LeaderPlacement::Misplaced { to: first, is_ready: self.is_ready(first) }
@@ -391,20 +400,15 @@ impl Member {
             && self.peers.is_up(voter)
     }
 
-    /// Returns the committed voters, or an empty list while a membership change is in progress.
-    pub(crate) fn committed_voters(&self) -> Vec<NodeId> {
+    /// Returns the latest voters in this node's log: one set, or two during joint consensus.
+    pub(crate) fn voter_sets(&self) -> Vec<BTreeSet<NodeId>> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let committed = &metrics.committed_membership_config;
-        let is_last = committed.log_id() == metrics.membership_config.log_id();
-        match &committed.membership().get_joint_config()[..] {
-            [voters] if is_last => voters.iter().copied().collect(),
-            _ => Vec::new(),
-        }
+        metrics.membership_config.get_joint_config().clone()
     }
 
     /// Returns whether `node` lags by at most [`LAG_ENTRIES_MAX`] entries. Only the leader knows.
-    pub(crate) fn has_caught_up(&self, node: NodeId) -> bool {
+    fn has_caught_up(&self, node: NodeId) -> bool {
         let data = self.raft.data_metrics();
         let data = data.borrow_watched();
         let last = data.last_log.map_or(0, |last| last.index());
@@ -442,11 +446,6 @@ impl Member {
             let _stopped = raft.trigger().transfer_leader(to).await;
         });
     }
-}
-
-/// Returns the voters that `group` should have according to `map`.
-pub(crate) fn desired_voters(map: &ClusterMap, group: GroupId) -> BTreeSet<NodeId> {
-    trunkline_placement::voters(&map.voting_map(), group).into_iter().map(|node| node.id).collect()
 }
 
 /// Takes a snapshot whenever the byte threshold is reached. openraft itself handles the threshold on the

@@ -16,7 +16,7 @@ use trunkline_ports::process::next_multiple;
 use trunkline_ports::{
     Batch, Consensus, ConsensusError, Group, NodeContext, Router, StateMachine, Storage, StorageError,
 };
-use trunkline_types::{ClusterMap, GroupId};
+use trunkline_types::GroupId;
 
 use crate::balance::LeaderBalancer;
 use crate::group::GroupHandle;
@@ -40,7 +40,7 @@ use crate::writer::Writer;
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval at which each group's voters are compared with the cluster map. The checks start with the first
-/// node replacement or added datacenter.
+/// change of the placement.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs all Raft groups of one node, and implements [`Consensus`]. Clones share the state.
@@ -109,7 +109,8 @@ async fn check_format(storage: &dyn Storage) -> Result<(), ConsensusError> {
         Some(Ok(format)) => {
             let format = u32::from_be_bytes(format);
             Err(ConsensusError::Failed(format!(
-                "the Raft log has format {format}; this version knows {}",
+                "the Raft log has format {format}; this version knows {}. Restore a backup into a new cluster, or run the \
+                 version that wrote this data directory",
                 keys::FORMAT_VERSION
             )))
         }
@@ -212,14 +213,10 @@ impl RaftNode {
     async fn reconcile_memberships(self) {
         let mut map = self.shared.0.ctx.map.clone();
         loop {
-            let has_changed = |map: &Arc<ClusterMap>| {
-                let arrived = map.datacenters.iter().any(|datacenter| datacenter.join_stage.is_some());
-                map.replacing.is_some() || !map.replaced.is_empty() || arrived
-            };
             tokio::select! {
                 biased;
                 () = self.shared.0.stopped.cancelled() => return,
-                changed = map.wait_for(has_changed) => if changed.is_err() { return },
+                changed = map.wait_for(|map| map.fence > 0) => if changed.is_err() { return },
             }
             join_all(self.members.all().into_iter().map(reconcile_membership)).await;
             self.shared.0.peers.retain_members(&map.borrow().clone());

@@ -186,10 +186,11 @@ impl RollbackGuard {
             let (mut maps, mut confirmed_by) = (self.ctx.map.clone(), self.confirmed_by.subscribe());
             let identity = &self.ctx.identity;
             loop {
-                let map = maps.borrow_and_update().voting_map();
+                let map = maps.borrow_and_update().clone();
                 let confirmed = confirmed_by.borrow_and_update().clone();
-                let others = map.nodes_of(identity.role).filter(|node| node.id != identity.node);
-                let missing: Vec<_> = others.filter(|node| !confirmed.contains(&node.id)).collect();
+                let is_missing = |id: NodeId| id != identity.node && !confirmed.contains(&id);
+                let missing: Vec<_> =
+                    map.voting().nodes_of(identity.role).filter(|node| is_missing(node.id)).collect();
                 if missing.is_empty() {
                     break;
                 }

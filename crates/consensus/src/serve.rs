@@ -6,16 +6,19 @@ mod request;
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
 use trunkline_ports::services::RaftService;
 use trunkline_ports::{CallContext, NodeContext, Receiver, Responder, Router};
+use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    Envelope, RaftFrames, RaftGetMembershipRequest, RaftGetMembershipResponse, SnapshotChunk,
+    Envelope, RaftFrames, RaftGetMembershipRequest, RaftGetMembershipResponse, RaftVoters, SnapshotChunk,
     SnapshotInstalled,
 };
 
 use crate::members::MemberRegistry;
+use crate::membership::has_settled;
 use crate::rollback::RollbackGuard;
 
 /// Returns the router with all methods of `RaftService`.
@@ -52,26 +55,39 @@ impl RaftService for RaftServer {
 
     async fn get_membership(
         &self,
-        _: CallContext,
+        context: CallContext,
         request: RaftGetMembershipRequest,
     ) -> Result<RaftGetMembershipResponse, Status> {
-        group_status(&self.ctx, &self.members, &request)
+        group_status(&self.ctx, &self.members, &request, context.deadline).await
     }
 }
 
-/// Reports whether a group is initialized, and its committed voters.
+/// Reports whether a group is initialized, its voters, and on request whether it has settled.
 ///
 /// Fails for a group that has not been started here, because the contents of its log are unknown.
-fn group_status(
+async fn group_status(
     ctx: &NodeContext,
     members: &MemberRegistry,
     request: &RaftGetMembershipRequest,
+    deadline: Instant,
 ) -> Result<RaftGetMembershipResponse, Status> {
     check_sender(ctx, request.envelope.as_ref())?;
     let member = GroupId::from_u32(request.group).and_then(|group| members.get(group));
     let member = member.ok_or_else(|| Status::unavailable("the group is not running on this node"))?;
-    let voters = member.committed_voters().into_iter().map(|voter| voter.0).collect();
-    Ok(RaftGetMembershipResponse { initialized: member.is_initialized(), voters })
+    let (map, deadline) = (ctx.map(), deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline));
+    let settled = request.check_settled && has_settled(&member, &map, deadline).await;
+    let voter_sets = member.voter_sets().into_iter();
+    Ok(RaftGetMembershipResponse {
+        initialized: member.is_initialized(),
+        node: ctx.identity.node.0,
+        map_version: map.version,
+        settled,
+        is_leader: member.is_leader(),
+        latest_voters: voter_sets
+            .map(|set| RaftVoters { nodes: set.iter().map(|id| id.0).collect() })
+            .collect(),
+        needs_restart: !member.timing().supports(map.round_trip_worst()),
+    })
 }
 
 /// Checks that the sender belongs to this cluster and has not been replaced.

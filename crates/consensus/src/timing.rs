@@ -35,7 +35,7 @@ pub(crate) struct Timing {
 impl Timing {
     /// Computes the timing for `round_trip`, the longest round trip between any two voters.
     pub(crate) fn new(round_trip: Duration, options: &Options) -> Self {
-        let heartbeat = HEARTBEAT_MIN.max(round_trip * 13 / 10);
+        let heartbeat = heartbeat_for(round_trip);
         // The lease tolerates a heartbeat that is a quarter of the interval late.
         let election_max = options.election_timeout.max(heartbeat * 5 / 4 + round_trip + SLACK);
         Self {
@@ -44,6 +44,11 @@ impl Timing {
             election_max,
             append_timeout: APPEND_TIMEOUT_MIN.max(4 * election_max),
         }
+    }
+
+    /// Returns whether the heartbeat interval is long enough for `round_trip`.
+    pub(crate) fn supports(&self, round_trip: Duration) -> bool {
+        self.heartbeat >= heartbeat_for(round_trip)
     }
 
     /// Returns how long a follower's leader must be silent before the follower needs openraft's election timer.
@@ -81,6 +86,10 @@ impl Timing {
     }
 }
 
+fn heartbeat_for(round_trip: Duration) -> Duration {
+    HEARTBEAT_MIN.max(round_trip * 13 / 10)
+}
+
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -105,6 +114,12 @@ mod tests {
             // A voter that has no leader waits only for the election timeout.
             assert!(timing.heartbeat < timing.election_min, "{timing:?}");
         }
+    }
+
+    #[test]
+    fn distant_datacenter_needs_longer_heartbeat() {
+        let timing = Timing::new(Duration::from_millis(72), &Options::default());
+        assert!(timing.supports(Duration::from_millis(150)) && !timing.supports(Duration::from_millis(160)));
     }
 
     #[test]

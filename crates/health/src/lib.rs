@@ -6,30 +6,32 @@
 
 mod backup;
 mod problems;
+mod resize;
 mod stores;
 mod summary;
 #[cfg(test)]
 mod tests;
 
 use trunkline_types::ClusterMap;
-use trunkline_wire::internal::{DiskStatus, ProblemSeverity, StatusResponse};
+use trunkline_wire::internal::{DiskStatus, PollStoreResponse, ProblemSeverity, StatusResponse};
 
 pub use crate::backup::LastBackup;
 pub use crate::problems::{DISK_TIME_LEFT_MIN, LAG_MS, disk_severity};
+pub use crate::resize::{copied_percent, stores_to_poll};
 pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};
 
 /// Sets the derived fields of `response`: `problems`, `groups`, `replication`, and each node's `state` and `disk`.
 ///
-/// The inputs are `map`, which has version 0 if the cluster is not initialized, and the fields `nodes`, `datacenter`
-/// and `cut_off`.
-pub fn assess(response: &mut StatusResponse, map: &ClusterMap) {
+/// The inputs are `map`, which has version 0 if the cluster is not initialized, and the fields `nodes`, `datacenter`,
+/// `cut_off` and `change`. `polls` has the bucket sizes of the [`stores_to_poll`] that have responded.
+pub fn assess(response: &mut StatusResponse, map: &ClusterMap, polls: &[PollStoreResponse]) {
     for node in &mut response.nodes {
         node.state = summary::node_state(node, map).into();
         node.disk = summary::disk(node);
     }
     response.groups = summary::groups(&response.nodes, map);
     response.replication = summary::replication(&response.nodes);
-    response.problems = problems::find(response, map);
+    response.problems = problems::find(response, map, polls);
 }
 
 /// Returns whether the cluster has no problem that is more severe than a notice.

@@ -5,15 +5,17 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use trunkline_placement::replicas_in;
-use trunkline_types::{BACKUP_STATUS_TOPIC, Bucket, ClusterMap, Datacenter, NodeId, Role};
+use trunkline_placement::{ImbalanceCause, replicas_in};
+use trunkline_types::{BACKUP_STATUS_TOPIC, Bucket, ClusterMap, Datacenter, NodeId, Phase, Role};
 use trunkline_wire::internal::ProblemSeverity::{self, Critical, Notice, Warning};
 use trunkline_wire::internal::{
-    DiskStatus, GetStatusResponse, NodeState, NodeStatus, Problem, SloVerdict, StatusResponse,
+    DiskStatus, GetStatusResponse, NodeState, NodeStatus, PollStoreResponse, Problem, SloVerdict,
+    StatusResponse,
 };
 
+use crate::resize::{holds_moving_bucket, notable_imbalances};
 use crate::summary::{DAY_SECONDS, has_quorum, is_running, reports};
-use crate::{LastBackup, disk_left, used_percent};
+use crate::{LastBackup, copied_percent, disk_left, used_percent};
 
 /// The replication lag in milliseconds from which there is a problem. A node that restarts is back sooner.
 pub const LAG_MS: u64 = 5_000;
@@ -26,7 +28,7 @@ const DISK_DAYS_CRITICAL: f64 = 1.0;
 const NAMES_MAX: usize = 3;
 
 /// Returns the problems, most severe first. The other derived fields of `response` must be set.
-pub(crate) fn find(response: &StatusResponse, map: &ClusterMap) -> Vec<Problem> {
+pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollStoreResponse]) -> Vec<Problem> {
     if map.version == 0 {
         let summary = "the cluster is not initialized, or this process cannot reach its seeds";
         let next_step = "Start the nodes of all datacenters, and run `trunkline cluster init --map FILE`. If that is \
@@ -39,6 +41,7 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap) -> Vec<Problem> 
     problems.extend(cluster.disks());
     problems.extend(cluster.nodes());
     problems.extend(cluster.running().filter_map(damage));
+    problems.extend(cluster.running().filter_map(stranded));
     for datacenter in map.datacenters.iter().filter(|datacenter| cluster.is_reachable(&datacenter.name.0)) {
         problems.extend(cluster.buckets_without_store(datacenter));
         problems
@@ -52,6 +55,8 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap) -> Vec<Problem> 
         problems.extend(cluster.not_ready().filter(|_| leaderless.is_empty()));
         problems.extend(leaderless);
     }
+    problems.extend(cluster.change());
+    problems.extend(imbalances(map, polls));
     problems.extend([cluster.backup(), cluster.slos(), cluster.versions()].into_iter().flatten());
     problems.sort_by_key(|problem| Reverse(problem.severity));
     problems
@@ -88,9 +93,15 @@ impl<'a> Cluster<'a> {
         self.running().map(|status| NodeId(status.node)).collect()
     }
 
-    /// Returns the names of the active datacenters other than the one in which the status was requested.
+    /// Returns whether the running change is adding or removing this node. Clients do not depend on such a node.
+    fn is_in_transit(&self, status: &GetStatusResponse) -> bool {
+        let id = NodeId(status.node);
+        self.map.node(id).is_none() && self.map.member(id).is_some()
+    }
+
+    /// Returns the names of the datacenters that count for durability, other than the one in which the status was requested.
     fn remote(&self) -> Vec<&'a str> {
-        let names = self.map.active_datacenters().map(|datacenter| datacenter.name.0.as_str());
+        let names = self.map.datacenters.iter().map(|datacenter| datacenter.name.0.as_str());
         names.filter(|name| *name != self.response.datacenter).collect()
     }
 
@@ -102,12 +113,7 @@ impl<'a> Cluster<'a> {
 
     fn datacenters(&self) -> Vec<Problem> {
         if !self.is_isolated() {
-            return self
-                .map
-                .datacenters
-                .iter()
-                .filter_map(|datacenter| self.datacenter(datacenter))
-                .collect();
+            return self.map.all_datacenters().filter_map(|datacenter| self.datacenter(datacenter)).collect();
         }
         let (local, remote) = (&self.response.datacenter, list(&self.remote()));
         let summary = format!("datacenter {local} is cut off from {remote}, or they are down");
@@ -134,7 +140,7 @@ impl<'a> Cluster<'a> {
                 Warning,
                 "datacenter_lost",
                 format!("datacenter {name} is declared lost"),
-                "Rebuild it as described in docs/operations/lost-datacenter.md.",
+                "Rebuild or remove it as described in docs/operations/lost-datacenter.md.",
             ),
             (false, false) => {
                 let next_step = self.heal_command().unwrap_or_else(|| {
@@ -145,7 +151,8 @@ impl<'a> Cluster<'a> {
                 });
                 let from = self.disconnected_from(name);
                 let from = if from.is_empty() { String::new() } else { format!(" from {}", list(&from)) };
-                let severity = if datacenter.is_active() { Critical } else { Warning };
+                let severity =
+                    if self.map.datacenter(&datacenter.name).is_some() { Critical } else { Warning };
                 let summary = format!("datacenter {name} is unreachable{from}");
                 problem(severity, "datacenter_unreachable", summary, next_step)
             }
@@ -182,11 +189,13 @@ impl<'a> Cluster<'a> {
     }
 
     fn not_ready(&self) -> Option<Problem> {
-        // A store that is catching up has its own problem.
-        let is_catching_up = |node: &NodeStatus| node.status.as_ref().and_then(catch_up_progress).is_some();
-        let nodes = self.response.nodes.iter();
-        let nodes = nodes.filter(|node| node.state() == NodeState::NotReady && !is_catching_up(node));
-        let names: Vec<&str> = nodes.map(|node| node.name.as_str()).collect();
+        // A store that is catching up has its own problem, and so has a running change.
+        let is_explained =
+            |status: &GetStatusResponse| catch_up_progress(status).is_some() || self.is_in_transit(status);
+        let nodes = reports(&self.response.nodes);
+        let nodes =
+            nodes.filter(|(node, status)| node.state() == NodeState::NotReady && !is_explained(status));
+        let names: Vec<&str> = nodes.map(|(node, _)| node.name.as_str()).collect();
         let next_step = "Wait if a node has just started. Otherwise, its log shows what it is waiting for.";
         let summary = format!("{} {} not ready", list(&names), inflect(&names, "is", "are"));
         (!names.is_empty()).then(|| problem(Warning, "node_not_ready", summary, next_step))
@@ -198,7 +207,7 @@ impl<'a> Cluster<'a> {
         let is_listed = self.running().any(|status| {
             status.datacenter == name && status.role == Role::MessageId.as_str() && !status.version.is_empty()
         });
-        (is_listed && datacenter.is_active() && !self.has_running(role, name)).then(|| {
+        (is_listed && !self.has_running(role, name)).then(|| {
             let summary = format!("datacenter {name} has no running {role} node");
             let next_step = format!(
                 "Start one. Until then, the clients of {name} must use another datacenter. If one is running, check \
@@ -248,7 +257,7 @@ impl<'a> Cluster<'a> {
     fn replication(&self) -> Vec<Problem> {
         let running = self.running_ids();
         let mut lags: BTreeMap<(bool, &str, &str), u64> = BTreeMap::new();
-        for status in self.running() {
+        for status in self.running().filter(|status| !self.is_in_transit(status)) {
             let late = status.replication.iter().filter(|stream| stream.behind_ms >= LAG_MS);
             for stream in late.filter(|stream| running.contains(&NodeId(stream.from))) {
                 let key = (stream.connected, stream.from_datacenter.as_str(), status.datacenter.as_str());
@@ -291,14 +300,56 @@ impl<'a> Cluster<'a> {
     }
 
     fn copying(&self) -> impl Iterator<Item = Problem> {
-        self.running().filter_map(|status| {
+        // During a change, a store that is still ready copies only the index of buckets that it gains.
+        let is_gaining = |status: &GetStatusResponse| {
+            self.is_in_transit(status) || (self.map.change.is_some() && status.ready)
+        };
+        self.running().filter(move |status| !is_gaining(status)).filter_map(|status| {
             let summary = format!("{} is catching up: {}", status.name, catch_up_progress(status)?);
             let next_step = "Wait until it is ready before you stop another store.";
             Some(located(&status.datacenter, problem(Warning, "store_copying", summary, next_step)))
         })
     }
 
-    /// This is only a notice, because a probe's verdict lags behind a repair by five minutes.
+    /// Reports the running change: as a warning if it waits for a node that is down, and otherwise as a notice.
+    fn change(&self) -> Option<Problem> {
+        let change = self.map.change.as_ref()?;
+        let (id, phase) = (change.id, change.phase);
+        let progress = self.response.change.as_ref().filter(|progress| progress.change_id == id);
+        let is_awaited = |status: &GetStatusResponse| match progress {
+            Some(progress) => progress.waiting_for.iter().any(|wait| wait.name == status.name),
+            None => phase != Phase::Cancel && holds_moving_bucket(self.map, NodeId(status.node)),
+        };
+        // The old voter of a replacement is often down, and may have the name of the new one.
+        let is_needed = |status: &GetStatusResponse| {
+            status.role == Role::MessageStore.as_str()
+                || self.map.target().node(NodeId(status.node)).is_some()
+        };
+        let down = reports(&self.response.nodes).filter(|(node, _)| !is_running(node));
+        let down = down.filter(|(_, status)| is_needed(status) && is_awaited(status));
+        let names: Vec<&str> = down.map(|(node, _)| node.name.as_str()).collect();
+        if names.is_empty() {
+            let percent = progress.filter(|_| phase == Phase::Copy).and_then(copied_percent);
+            let copied = percent.map(|percent| format!(" and has copied {percent}%")).unwrap_or_default();
+            let summary = format!("change {id} is in phase {phase}{copied}");
+            let next_step =
+                "It continues automatically. `trunkline cluster change status` shows its progress.";
+            return Some(problem(Notice, "change_running", summary, next_step));
+        }
+        let summary = format!(
+            "change {id} waits in phase {phase} for {}, which {} down",
+            list(&names),
+            inflect(&names, "is", "are")
+        );
+        let can_cancel = matches!(phase, Phase::Copy | Phase::Vote);
+        let cancel = if can_cancel { " To give up, run `trunkline cluster change cancel`." } else { "" };
+        let next_step = format!(
+            "Start {}. If a disk is lost, run `trunkline nodes replace`.{cancel}",
+            inflect(&names, "it", "them")
+        );
+        Some(problem(Warning, "change_waiting", summary, next_step))
+    }
+
     fn backup(&self) -> Option<Problem> {
         let backup = LastBackup::find(&self.response.nodes).filter(LastBackup::is_overdue)?;
         let age = match backup.age.as_secs() {
@@ -318,6 +369,7 @@ impl<'a> Cluster<'a> {
         Some(problem(Warning, "backup_overdue", summary, next_step))
     }
 
+    /// This is only a notice, because a probe's verdict lags behind a repair by five minutes.
     fn slos(&self) -> Option<Problem> {
         let names = self.names_where(|status| {
             status.slo.as_ref().is_some_and(|slo| slo.verdict() == SloVerdict::Violated)
@@ -386,6 +438,33 @@ fn damage(status: &GetStatusResponse) -> Option<Problem> {
         problem(Warning, "data_corrupt", summary, next_step)
     };
     Some(located(&status.datacenter, found))
+}
+
+/// Reports the buckets that a store keeps although the map no longer assigns them to it.
+fn stranded(status: &GetStatusResponse) -> Option<Problem> {
+    let count = status.store.map(|store| store.buckets_stranded).filter(|count| *count > 0)?;
+    let noun = if count == 1 { "bucket" } else { "buckets" };
+    let summary = format!("{} keeps {count} {noun} that it has lost without being drained", status.name);
+    let next_step = "Its data directory may have been restored from an older copy. Check its log, and replace the store \
+                     (docs/operations/replacing-a-node.md).";
+    Some(located(&status.datacenter, problem(Warning, "buckets_stranded", summary, next_step)))
+}
+
+/// Reports the stores that are much fuller than the others of their datacenter. These are only notices, because a disk
+/// that is about to fill has its own problem.
+fn imbalances(map: &ClusterMap, polls: &[PollStoreResponse]) -> impl Iterator<Item = Problem> {
+    notable_imbalances(map, polls).into_iter().filter_map(|(imbalance, summary)| {
+        let next_step = match imbalance.cause {
+            ImbalanceCause::NeedsRebalance => "Run `trunkline stores rebalance`.",
+            ImbalanceCause::LargeBucket { .. } => {
+                "Shorten the retention of its largest topic, spread that traffic over several topics, or give the \
+                 store a larger disk."
+            }
+            ImbalanceCause::TooFewStores => "Add a store with `trunkline stores add`, or enlarge the smaller disks.",
+        };
+        let datacenter = &map.node(imbalance.store)?.datacenter;
+        Some(located(&datacenter.0, problem(Notice, "stores_unbalanced", summary, next_step)))
+    })
 }
 
 /// Returns the severity of the problem that is reported for `disk`, or `None` if it has enough space.

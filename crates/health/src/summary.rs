@@ -22,7 +22,9 @@ pub(crate) fn is_running(node: &NodeStatus) -> bool {
 
 pub(crate) fn node_state(node: &NodeStatus, map: &ClusterMap) -> NodeState {
     let is_other = |status: &GetStatusResponse| {
-        map.nodes.iter().any(|listed| listed.name == node.name && listed.id != NodeId(status.node))
+        // A voter and its successor may have the same name during a change.
+        let named = || map.members().filter(|listed| listed.name == node.name);
+        named().next().is_some() && named().all(|listed| listed.id != NodeId(status.node))
     };
     match &node.status {
         Some(status) if !is_running(node) && is_other(status) => NodeState::NeedsReplacement,
@@ -54,10 +56,7 @@ pub(crate) fn disk(node: &NodeStatus) -> Option<DiskStatus> {
 
 /// Returns the state of every group in `map`.
 pub(crate) fn groups(nodes: &[NodeStatus], map: &ClusterMap) -> Vec<GroupSummary> {
-    let ordering = (0..map.ordering_groups).map(GroupId::ordering);
-    let positions = (0..map.position_groups).map(GroupId::position);
-    let all = (map.version > 0).then_some(GroupId::MAP).into_iter().chain(ordering).chain(positions);
-    all.map(|id| group(id, nodes, map)).collect()
+    map.groups().filter(|_| map.version > 0).map(|id| group(id, nodes, map)).collect()
 }
 
 fn group(id: GroupId, nodes: &[NodeStatus], map: &ClusterMap) -> GroupSummary {
@@ -81,7 +80,7 @@ fn group(id: GroupId, nodes: &[NodeStatus], map: &ClusterMap) -> GroupSummary {
     // A voter that is cut off keeps reporting the last leader that it knew.
     if newest.leader != 0 && has_quorum(&summary) {
         let leader = NodeId(newest.leader);
-        summary.leader = map.node(leader).map_or_else(|| leader.to_string(), |node| node.name.clone());
+        summary.leader = map.member(leader).map_or_else(|| leader.to_string(), |node| node.name.clone());
     }
     summary
 }

@@ -1,8 +1,11 @@
 //! Each test injects a fault into the reports of a healthy cluster, and checks all the problems that result.
 
 use trunkline_testkit::{MapBuilder, fixture};
-use trunkline_types::{GroupId, Node, Role};
-use trunkline_wire::internal::{GetStatusResponse, GroupStatus, NodeStatus, ReplicationStatus};
+use trunkline_types::{Bucket, GroupId, Node, NodeId, Role};
+use trunkline_wire::internal::{
+    BucketSize, ChangeWait, GetChangeResponse, GetStatusResponse, GroupStatus, NodeStatus, ReplicationStatus,
+    StoreStatus,
+};
 
 use super::*;
 
@@ -12,6 +15,7 @@ const DAY: f64 = 86_400.0;
 struct Fixture {
     map: ClusterMap,
     response: StatusResponse,
+    polls: Vec<PollStoreResponse>,
 }
 
 fn healthy_report(node: &Node, map: &ClusterMap) -> GetStatusResponse {
@@ -45,8 +49,11 @@ fn healthy_report(node: &Node, map: &ClusterMap) -> GetStatusResponse {
 
 impl Fixture {
     fn seen_from(datacenter: &str) -> Self {
-        let map = MapBuilder::three_datacenters().groups(1, 1).build();
-        let mut nodes = map.nodes.clone();
+        Self::new(MapBuilder::three_datacenters().groups(1, 1).build(), datacenter)
+    }
+
+    fn new(map: ClusterMap, datacenter: &str) -> Self {
+        let mut nodes: Vec<_> = map.members().cloned().collect();
         for Node { datacenter, .. } in map.nodes_of(Role::MessageId) {
             let stateless = [(Role::Push, 1), (Role::Push, 2), (Role::Pop, 1)];
             nodes.extend(stateless.map(|(role, number)| fixture::node(role, datacenter, number)));
@@ -60,7 +67,7 @@ impl Fixture {
         let nodes = nodes.iter().map(status).collect();
         let response =
             StatusResponse { nodes, datacenter: datacenter.to_owned(), ..StatusResponse::default() };
-        Self { map, response }
+        Self { map, response, polls: Vec::new() }
     }
 
     /// Changes the reports of the nodes whose names start with `prefix`.
@@ -98,7 +105,7 @@ impl Fixture {
 
     fn assessed(&self) -> StatusResponse {
         let mut response = self.response.clone();
-        assess(&mut response, &self.map);
+        assess(&mut response, &self.map, &self.polls);
         response
     }
 
@@ -125,7 +132,7 @@ fn healthy_cluster_has_no_problem() {
 #[test]
 fn uninitialized_cluster_is_not_healthy() {
     let mut response = StatusResponse::default();
-    assess(&mut response, &ClusterMap::default());
+    assess(&mut response, &ClusterMap::default(), &[]);
     assert_eq!((is_healthy(&response), response.problems[0].reason.as_str()), (false, "not_initialized"));
 }
 
@@ -148,7 +155,7 @@ fn unreachable_datacenter_is_one_problem() {
 
 #[test]
 fn store_that_is_catching_up_shows_its_progress() {
-    let store = trunkline_wire::internal::StoreStatus {
+    let store = StoreStatus {
         catching_up: true,
         index_entries_copied: 70,
         index_entries_missing: 30,
@@ -160,7 +167,7 @@ fn store_that_is_catching_up_shows_its_progress() {
         (1, "Warning: sea-message-store-1 is catching up: 70 index entries copied, at least 30 left"),
         (0, "Warning: sea-message-store-1 is catching up: 5 records copied, 95 left"),
     ] {
-        let store = Some(trunkline_wire::internal::StoreStatus { indexes_copying, ..store });
+        let store = Some(StoreStatus { indexes_copying, ..store });
         Fixture::seen_from("nyc")
             .edit("sea-message-store-1", |status| (status.ready, status.store) = (false, store))
             .assert_problems(&[expected]);
@@ -309,4 +316,95 @@ fn overdue_backup_is_judged_by_the_newest_report() {
         status.stats.insert("message_id_backup_age_max_seconds".to_owned(), 0.0);
     };
     cluster.edit("nyc", unmonitored).assert_problems(&[]);
+}
+
+/// Returns a cluster that is copying buckets to a third store in nyc.
+fn adding_store() -> Fixture {
+    let map = Fixture::seen_from("nyc").map;
+    let mut target = map.placement().to_placement();
+    target.nodes.push(fixture::node(Role::MessageStore, &"nyc".into(), 3));
+    Fixture::new(map.start(target, 200, 1).unwrap(), "nyc")
+}
+
+fn progress(waiting_for: &str) -> Option<GetChangeResponse> {
+    Some(GetChangeResponse {
+        change_id: 2,
+        phase: "copy".to_owned(),
+        total_bytes: 200,
+        copied_bytes: 50,
+        waiting_for: vec![ChangeWait { name: waiting_for.to_owned(), reason: String::new() }],
+        ..GetChangeResponse::default()
+    })
+}
+
+#[test]
+fn healthy_change_is_only_a_notice() {
+    let (mut fixture, new) = (adding_store(), "nyc-message-store-3");
+    let store = Some(StoreStatus { indexes_copying: 1, ..StoreStatus::default() });
+    fixture.edit("nyc-message-store", |status| status.store = store).edit(new, |status| status.ready = false);
+    fixture.lag("nyc", new, true).assert_problems(&["Notice: change 2 is in phase copy"]);
+    fixture.response.change = progress(new);
+    fixture.assert_problems(&["Notice: change 2 is in phase copy and has copied 25%"]);
+}
+
+#[test]
+fn change_names_the_node_that_it_waits_for() {
+    let (mut fixture, new) = (adding_store(), "nyc-message-store-3");
+    fixture.down(new).down("sea-subscription-position-1");
+    for change in [None, progress(new)] {
+        fixture.response.change = change;
+        fixture.assert_problems(&[
+            "Warning: sea-subscription-position-1 does not respond at host:1",
+            "Warning: nyc-message-store-3 does not respond at host:1",
+            "Warning: change 2 waits in phase copy for nyc-message-store-3, which is down",
+        ]);
+    }
+}
+
+#[test]
+fn successor_that_is_down_needs_no_replacement() {
+    let map = Fixture::seen_from("nyc").map;
+    let old = fixture::node(Role::MessageId, &"sea".into(), 1);
+    let map = map.replace(old.id, Node { id: NodeId(7), ..old.clone() }).unwrap().unwrap();
+    let response = Fixture::new(map, "nyc").down(&old.name).assessed();
+    assert!(response.problems.iter().all(|problem| problem.reason != "node_needs_replacement"));
+}
+
+#[test]
+fn stranded_buckets_are_reported() {
+    let store = Some(StoreStatus { buckets_stranded: 2, ..StoreStatus::default() });
+    Fixture::seen_from("nyc").edit("sea-message-store-1", |status| status.store = store).assert_problems(&[
+        "Warning: sea-message-store-1 keeps 2 buckets that it has lost without being drained",
+    ]);
+}
+
+#[test]
+fn imbalance_is_reported_with_its_cause() {
+    let map = (0..4).fold(adding_store().map, |map, _| map.advance().unwrap());
+    assert_eq!(stores_to_poll(&map).count(), 3, "only nyc has more stores than replicas");
+    let problems = |buckets: &[u16], bytes: u64| {
+        let size = |&bucket: &u16| BucketSize {
+            bucket: bucket.into(),
+            bytes,
+            largest_topic: "orders".to_owned(),
+            largest_topic_bytes: bytes,
+        };
+        let poll = |store: &Node| PollStoreResponse {
+            node: store.id.0,
+            capacity_bytes: 10_000,
+            buckets: buckets.iter().map(size).collect(),
+            ..PollStoreResponse::default()
+        };
+        let polls = stores_to_poll(&map).map(poll).collect();
+        Fixture { polls, ..Fixture::new(map.clone(), "nyc") }.assessed().problems
+    };
+    assert_eq!(problems(&[5], 90), [], "the excess is less than 1 % of a disk");
+    let large = problems(&[5], 900);
+    let cause = "is 50 % above the mean fill of its datacenter, because its largest bucket, number 5, has 900 B and \
+                 cannot be split (topic orders has 900 B)";
+    assert!(large.len() == 2 && large.iter().all(|problem| problem.summary.ends_with(cause)), "{large:?}");
+    let store = fixture::node(Role::MessageStore, &"nyc".into(), 1).id;
+    let held = (0..16).filter(|&bucket| trunkline_placement::is_replica(&map, store, Bucket(bucket)));
+    let skewed = problems(&held.take(6).collect::<Vec<_>>(), 900);
+    assert_eq!(skewed[0].next_step, "Run `trunkline stores rebalance`.");
 }

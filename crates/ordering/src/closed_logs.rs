@@ -16,6 +16,11 @@ impl ClosedLogs {
         self.ranges.entry((log.bucket, log.node, log.lane)).or_default().insert(key..key + 1);
     }
 
+    /// Removes the logs of the buckets for which `is_dropped` returns `true`.
+    pub(crate) fn remove_buckets(&mut self, is_dropped: impl Fn(Bucket) -> bool) {
+        self.ranges.retain(|(bucket, ..), _| !is_dropped(*bucket));
+    }
+
     /// Returns `true` if the set contains `log`.
     pub fn contains(&self, log: &LogId) -> bool {
         self.ranges

@@ -41,7 +41,7 @@ mod topics;
 pub use assignment::{Assignment, LogPart, LogReference, PartRun, ProducerReference, RunKind};
 pub use commit_time::{CommitClock, EntryTime, VoterClocks, agreed_clock};
 pub use digest::digest;
-pub use entry::{ApplyResult, Entry, InvalidApplyResult, InvalidEntry, Trim, TrimPart};
+pub use entry::{ApplyResult, DrainedStore, Entry, Fence, InvalidApplyResult, InvalidEntry, Trim, TrimPart};
 pub use event::{EntryEvents, OrderEvent, OrderedRun};
 pub use history::{EventHistory, HistoryRead};
 pub use layout::GroupLayout;

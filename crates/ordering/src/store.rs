@@ -10,6 +10,7 @@
 //! - [`PendingAppends`] decides when a push is acknowledged.
 //! - [`LogRollover`] starts a new origin log after an outage.
 //! - [`PendingPayloads`] holds records whose large payload has not arrived yet.
+//! - [`Backlog`] decides whether the store has every record that was ordered before a fence.
 //! - [`SizeTracker`] measures the size of a topic.
 //! - [`UnknownTopics`] detects records whose topic is never created.
 //!
@@ -19,6 +20,7 @@
 //! **Invariant** (I2): a record is reported only after the driver has confirmed that it is durable.
 
 mod appends;
+mod backlog;
 mod catalog;
 mod copy;
 mod effects;
@@ -40,7 +42,8 @@ mod unknown;
 mod tests;
 
 pub use appends::{AppendStage, AppendUpdate, PendingAppends};
-pub use catalog::{Catalog, GroupCatalog, LogCatalog, TopicCatalog};
+pub use backlog::Backlog;
+pub use catalog::{BucketCatalog, BucketState, Catalog, GroupCatalog, LogCatalog, TopicCatalog};
 pub use copy::{CopiedIndex, CopiedLog, CopiedTopic};
 pub use effects::{CatalogEffect, Discarded, RowWrite, StagedChange};
 pub use events::{EntryEvents, InconsistentEvent, OrderEvent};

@@ -61,32 +61,15 @@ impl NodeContext {
         Envelope::new(map.cluster, map.version, self.identity.node, self.identity.incarnation)
     }
 
-    /// Validates the envelope of a request from another node: the header that names the sender, its cluster and its
-    /// cluster map version.
+    /// Checks that a request's header (`envelope`) names a sender of this cluster that has not been retired, and
+    /// returns the header.
     ///
-    /// A sender with a newer map is accepted, because this node will soon receive that map.
+    /// The sender may have any version of the cluster map, because nodes receive a new one at different times.
     ///
     /// # Errors
     /// - `INVALID_ARGUMENT` if the envelope is missing.
-    /// - `FAILED_PRECONDITION` with reason `STALE` if the sender belongs to another cluster or has an older
-    ///   map.
-    /// - `FAILED_PRECONDITION` with reason `NODE_REPLACED` if the sender has been replaced.
-    pub fn check_envelope(&self, envelope: Option<&Envelope>) -> Result<(), Status> {
-        let (sender_version, version) = (self.check_sender(envelope)?.map_version, self.map.borrow().version);
-        if sender_version < version {
-            return Err(stale(format!("the cluster map has version {version}")));
-        }
-        Ok(())
-    }
-
-    /// Checks that a request's header (`envelope`) names a sender of this cluster that has not been replaced, and
-    /// returns the header.
-    ///
-    /// Unlike [`Self::check_envelope`], it accepts a sender with an older cluster map. Use it for requests that do
-    /// not depend on the map.
-    ///
-    /// # Errors
-    /// The same as [`Self::check_envelope`], except for an older map.
+    /// - `FAILED_PRECONDITION` with reason `STALE` if the sender belongs to another cluster.
+    /// - `FAILED_PRECONDITION` with reason `NODE_REPLACED` if the sender has been replaced or removed.
     pub fn check_sender<'a>(&self, envelope: Option<&'a Envelope>) -> Result<&'a Envelope, Status> {
         let map = self.map.borrow();
         let envelope = envelope.ok_or_else(|| Status::invalid_argument("malformed message: envelope"))?;
@@ -108,7 +91,7 @@ impl NodeContext {
 
 fn reject_if_replaced(map: &ClusterMap, node: NodeId) -> Result<(), Status> {
     let NodeStatus::Replaced(replacement) = map.node_status(node) else { return Ok(()) };
-    let message = format!("node {node} was replaced by {}", replacement.by);
+    let message = format!("node {node} was {}", replacement.cause());
     Err(status::not_stored(&status::failed_precondition(reason::NODE_REPLACED, message)))
 }
 

@@ -22,7 +22,7 @@ pub mod traces;
 pub use batching::Batching;
 pub use consensus::{Committed, Consensus, ConsensusError, Group, Leadership, ProposeError, StateMachine};
 pub use context::{Identity, NodeContext};
-pub use storage::{Batch, ColumnFamily, KeyRange, ScanLimit, Storage, StorageError, Verified};
+pub use storage::{Batch, ColumnFamily, DiskFill, KeyRange, ScanLimit, Storage, StorageError, Verified};
 pub use traces::{Span, Traces};
 pub use trunkline_rpc::{
     Authentication, Backoff, Budget, CallContext, CallOptions, Caller, Handler, Network, Peer, Process,

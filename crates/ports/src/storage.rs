@@ -181,6 +181,15 @@ pub struct Verified {
     pub next: Option<Bytes>,
 }
 
+/// How full the file system of a [`Storage`] is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskFill {
+    /// The bytes in use, including the data of other programs.
+    pub used_bytes: u64,
+    /// The used bytes plus those that this process can still write.
+    pub capacity_bytes: u64,
+}
+
 /// The persistent key-value store of one node.
 ///
 /// - Batches are atomic, and are applied in the order of the calls to `write`.
@@ -271,4 +280,13 @@ pub trait Storage: Send + Sync + 'static {
     /// Returns whether the free disk space is above the reserve. If not, new pushes are rejected, while
     /// replication and Raft continue to use the reserve.
     fn has_free_space(&self) -> bool;
+
+    /// Returns the result of the latest check of the file system, or `None` if the storage has none.
+    fn disk_fill(&self) -> Option<DiskFill> {
+        None
+    }
+
+    /// Starts to give the space of the payloads that have been deleted so far back to the file system, even if it is too
+    /// little for the storage to reclaim by itself. The work runs in the background, and ends early at a restart.
+    fn reclaim_space(&self) {}
 }

@@ -8,7 +8,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use trunkline_types::{Incarnation, LogId, NodeId, Sequence};
+use trunkline_types::{Bucket, BucketRole, Incarnation, LogId, NodeId, Sequence};
 
 use crate::message::{FollowerOutput, FollowerStatus, LogRequest, is_linger_over};
 use crate::selector::{SourceCandidate, SourceRequest, SourceSelector};
@@ -83,7 +83,7 @@ struct SourceLink<L> {
     is_status_due: bool,
     /// Logs whose durable end must be acknowledged.
     acks: BTreeSet<L>,
-    /// Acknowledgements for logs that are closed and complete here, but that the source still sends.
+    /// Acknowledgements for logs that this store does not need, but that the source still sends.
     closed_acks: BTreeMap<LogId, Sequence>,
     /// The source is waiting for an acknowledgement, so it is sent without waiting for a tick.
     is_urgent: bool,
@@ -121,6 +121,8 @@ pub struct Follower<L> {
     down: BTreeSet<NodeId>,
     /// This store has caught up with its siblings since it started, so it can act as relay.
     can_relay: bool,
+    /// The buckets whose records this store cannot accept now.
+    paused: BTreeSet<Bucket>,
     /// The status last queued for the sources.
     status: Option<FollowerStatus>,
     /// The source of each log's most recent new records.
@@ -143,6 +145,7 @@ impl<L: Copy + Ord> Follower<L> {
             sources: BTreeMap::new(),
             down: BTreeSet::new(),
             can_relay: false,
+            paused: BTreeSet::new(),
             status: None,
             last_source: BTreeMap::new(),
             pulls: BTreeMap::new(),
@@ -154,13 +157,13 @@ impl<L: Copy + Ord> Follower<L> {
 
     /// Starts to replicate from `peer` on a new stream, and drops the state of any earlier stream from it.
     ///
-    /// Queues a cursor for each [open log](StoreView::open_logs) that both stores replicate. A cursor reports
+    /// Queues a cursor for each [open log](StoreView::open_logs) that both stores hold. A cursor reports
     /// how much of the log this store has, so that the peer knows where to start sending.
     pub fn connect(&mut self, store: &impl StoreView<L>, peer: &PeerStore) {
         if !peer.is_local {
             self.down.remove(&peer.node);
         }
-        let is_shared = |&log: &L| store.topology().is_replica(peer.node, store.log(log).id.bucket);
+        let is_shared = |&log: &L| store.topology().is_holder(peer.node, store.log(log).id.bucket);
         let cursors: VecDeque<L> = store.open_logs().filter(is_shared).collect();
         // Records from an earlier stream may not be durable yet. The cursor does not cover them, so they need
         // an acknowledgement on this stream.
@@ -198,6 +201,16 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
+    /// Sets the buckets whose records this store cannot accept now. The caller must then call [`Self::update_status`].
+    ///
+    /// Returns the buckets that are no longer paused. The caller must reopen the streams from their holders, because
+    /// it has dropped records that those consider sent.
+    pub fn set_paused(&mut self, paused: BTreeSet<Bucket>) -> Vec<Bucket> {
+        let resumed = self.paused.difference(&paused).copied().collect();
+        self.paused = paused;
+        resumed
+    }
+
     /// Recomputes this store's [`FollowerStatus`], and queues it for all connected peers if it has changed. Call it
     /// whenever a peer connects or disconnects, and whenever `relays` changes.
     ///
@@ -208,8 +221,8 @@ impl<L: Copy + Ord> Follower<L> {
         for node in relays.filter(|node| self.sources.contains_key(node)) {
             self.down.remove(&node);
         }
-        let status =
-            FollowerStatus { can_relay: self.can_relay, unreachable: self.down.iter().copied().collect() };
+        let unreachable = self.down.iter().copied().collect();
+        let status = FollowerStatus { can_relay: self.can_relay, unreachable, paused: self.paused.clone() };
         if self.status.as_ref() != Some(&status) {
             self.status = Some(status);
             self.sources.values_mut().for_each(|source| source.is_status_due = true);
@@ -227,7 +240,7 @@ impl<L: Copy + Ord> Follower<L> {
         }
         let is_caught_up = |sibling: &PeerStore| match self.sources.get(&sibling.node) {
             Some(source) => {
-                source.has_announced && !store.open_logs().any(|log| is_ahead(store, sibling.node, log))
+                source.has_announced && !replica_logs(store).any(|log| is_ahead(store, sibling.node, log))
             }
             None => self.down.contains(&sibling.node),
         };
@@ -236,11 +249,11 @@ impl<L: Copy + Ord> Follower<L> {
     }
 
     /// Returns how far this store is behind in replicating each peer's origin logs, in the order of
-    /// [`Topology::peers`].
+    /// [`Topology::peers`]. Only the buckets of which this store is a replica count.
     pub fn lag(&mut self, store: &impl StoreView<L>, now: Duration) -> Vec<PeerLag> {
         let mut behind: BTreeMap<NodeId, (u64, BTreeMap<LogId, Sequence>)> = BTreeMap::new();
         let mut before_checkpoint = BTreeSet::new();
-        for log in store.open_logs() {
+        for log in replica_logs(store) {
             let LogInfo { id, accepted_end, durable_end, .. } = store.log(log);
             let origin_end = store.acknowledged_by(log, id.node).max(accepted_end);
             if durable_end < origin_end {
@@ -349,6 +362,7 @@ impl<L: Copy + Ord> Follower<L> {
             source.is_urgent |= is_first;
         }
         if let Some(pull) = self.pulls.get_mut(&log)
+            && !is_learning(store, log)
             && let Some(candidate) = candidate(store, node, log)
             && let Some(stop) = pull.delivered(now, store.log(log).accepted_end, &candidate)
         {
@@ -373,8 +387,8 @@ impl<L: Copy + Ord> Follower<L> {
         }
     }
 
-    /// Handles a peer that still sends an origin log that this store already has in full. Acknowledges the log up
-    /// to sequence `end` (exclusive), so that the peer stops sending it.
+    /// Handles a peer that sends an origin log that this store already has in full, or whose bucket it does not fetch.
+    /// Acknowledges the log up to sequence `end` (exclusive), so that the records do not block the peer's other logs.
     pub fn on_closed_log(&mut self, node: NodeId, log: LogId, end: Sequence) {
         if let Some(source) = self.sources.get_mut(&node) {
             source.closed_acks.insert(log, end);
@@ -423,7 +437,8 @@ impl<L: Copy + Ord> Follower<L> {
         for (&node, source) in &mut self.sources {
             if source.delivered.contains(&log) {
                 source.acks.insert(log);
-                source.is_urgent |= is_awaited && node == id.node;
+                // A learner's acknowledgements open the source's window for the next old records.
+                source.is_urgent |= (is_awaited && node == id.node) || is_learning(store, log);
             }
         }
     }
@@ -510,16 +525,24 @@ impl<L: Copy + Ord> Follower<L> {
 
     /// Advances the pull of a log, or ends it if no source is ahead.
     fn step_pull(&mut self, store: &impl StoreView<L>, log: L, now: Duration) {
-        let candidates: Vec<_> =
+        let mut candidates: Vec<_> =
             self.sources.keys().filter_map(|&node| candidate(store, node, log)).collect();
         let LogInfo { id, accepted_end, closed, .. } = store.log(log);
+        if is_learning(store, log) {
+            retain_learner_sources(store.topology(), id.bucket, &mut candidates);
+        }
         let is_behind = candidates.iter().any(|candidate| candidate.durable_end > accepted_end);
         let is_relay = self.is_relay(store.topology(), id);
         let Some(pull) = self.pulls.get_mut(&log) else { return };
         if closed.is_some_and(|end| accepted_end >= end) || (!is_behind && pull.requested().is_none()) {
             self.pulls.remove(&log);
         } else if is_behind {
-            for request in pull.step(now, accepted_end, is_relay, &candidates) {
+            let requests = if is_learning(store, log) {
+                pull.step_learner(now, accepted_end, &candidates)
+            } else {
+                pull.step(now, accepted_end, is_relay, &candidates)
+            };
+            for request in requests {
                 self.send_request(store, log, request);
             }
         }
@@ -584,14 +607,47 @@ impl<L: Copy + Ord> Follower<L> {
     }
 }
 
-/// Returns whether `node` has records of `log` that this store has not received.
-fn is_ahead<L: Copy>(store: &impl StoreView<L>, node: NodeId, log: L) -> bool {
-    store.acknowledged_by(log, node) > store.log(log).accepted_end
+/// Returns the open logs of the buckets of which this store is a replica.
+fn replica_logs<L: Copy>(store: &impl StoreView<L>) -> impl Iterator<Item = L> {
+    let topology = store.topology();
+    store.open_logs().filter(move |&log| topology.is_replica(topology.me(), store.log(log).id.bucket))
 }
 
-/// Describes `node` as a possible source of `log`. Returns `None` if it is not a peer.
+/// Returns whether this store is a learner of the bucket of `log`.
+fn is_learning<L>(store: &impl StoreView<L>, log: L) -> bool {
+    let topology = store.topology();
+    topology.is_learner(topology.me(), store.log(log).id.bucket)
+}
+
+/// Returns whether this store may replicate `log` from `node`.
+fn is_source<L>(store: &impl StoreView<L>, node: NodeId, log: L) -> bool {
+    let topology = store.topology();
+    topology.is_source_for(node, topology.me(), store.log(log).id.bucket)
+}
+
+/// Returns whether `node` is a source of `log`, and has records of it that this store has not received.
+fn is_ahead<L: Copy>(store: &impl StoreView<L>, node: NodeId, log: L) -> bool {
+    store.acknowledged_by(log, node) > store.log(log).accepted_end && is_source(store, node, log)
+}
+
+/// Keeps the first of these kinds of sources that a learner is connected to, so that a record crosses the WAN at most
+/// once per datacenter: local replicas, local learners of a higher rank, remote replicas.
+fn retain_learner_sources(topology: &Topology, bucket: Bucket, candidates: &mut Vec<SourceCandidate>) {
+    let rank = |node| topology.holders(bucket).iter().position(|holder| holder.node == node);
+    let kind = |candidate: &SourceCandidate| match (topology.role(candidate.node, bucket), candidate.is_local)
+    {
+        (Some(BucketRole::Replica), true) => Some(0),
+        (Some(BucketRole::Learner), true) if rank(candidate.node) < rank(topology.me()) => Some(1),
+        (Some(BucketRole::Replica), false) => Some(2),
+        _ => None,
+    };
+    let best = candidates.iter().filter_map(kind).min();
+    candidates.retain(|candidate| best.is_some() && kind(candidate) == best);
+}
+
+/// Describes `node` as a possible source of `log`. Returns `None` if this store may not replicate the log from it.
 fn candidate<L: Copy>(store: &impl StoreView<L>, node: NodeId, log: L) -> Option<SourceCandidate> {
-    let peer = store.topology().peer(node)?;
+    let peer = store.topology().peer(node).filter(|_| is_source(store, node, log))?;
     Some(SourceCandidate {
         node,
         durable_end: store.acknowledged_by(log, node),

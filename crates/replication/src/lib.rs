@@ -15,6 +15,10 @@
 //! datacenter, and every store sends all logs to its siblings. If that path fails, sources *announce* the ends
 //! of their logs, and a follower that is behind requests the log from one of them.
 //!
+//! While a bucket moves between stores, it also has *learners* and *leavers*. Neither is a relay. A learner is sent
+//! only the logs that it requests, each from one source, and its old records are rate-limited. A leaver is sent
+//! nothing, and sends its records to the replicas. Each side of a stream applies the roles of its own cluster map.
+//!
 //! - [`Source`] decides which records to send to each follower, and when.
 //! - [`Follower`] decides when to acknowledge, and which logs to request from which source.
 //! - [`IncarnationTracker`] detects peers whose data directory was copied or rolled back.
@@ -37,5 +41,5 @@ pub use follower::{Follower, LogOwner, PeerLag, SkipClaim, SourceChange};
 pub use incarnations::IncarnationTracker;
 pub use message::{FollowerOutput, FollowerStatus, LogRequest, SourceOutput};
 pub use source::{Rollback, Source};
-pub use topology::{PeerStore, Topology};
+pub use topology::{Holder, PeerStore, Topology};
 pub use view::{LogInfo, RecordCache, StoreView};

@@ -1,9 +1,10 @@
 //! The contents of the protocol's messages, independent of their encoding.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use trunkline_types::limits::BACKGROUND_LINGER;
-use trunkline_types::{LogId, NodeId, Sequence};
+use trunkline_types::{Bucket, LogId, NodeId, Sequence};
 
 /// Returns whether a stream that last sent at `sent_at` has been idle for long enough to send the least urgent
 /// traffic on its own: a sibling's copy of records from another datacenter, and acknowledgements of such records.
@@ -19,6 +20,8 @@ pub struct FollowerStatus {
     pub can_relay: bool,
     /// The stores that the follower cannot replicate from.
     pub unreachable: Vec<NodeId>,
+    /// The buckets whose records the follower cannot accept now, for example because its disk is too full.
+    pub paused: BTreeSet<Bucket>,
 }
 
 /// A store's request that a peer start or stop sending it the records of an origin log.
@@ -44,9 +47,10 @@ pub enum FollowerOutput<L> {
     CursorsDone,
     /// Send this request.
     Request(LogRequest),
-    /// Acknowledge records of a log that is closed and complete here, so that the source stops sending it.
+    /// Acknowledge records that this store does not need, so that they leave the source's window. The acknowledgement
+    /// does not count as a copy.
     AckClosed {
-        /// The closed log.
+        /// A log that is closed and complete here, or whose bucket this store does not fetch.
         log: LogId,
         /// The end of the records that the source has sent.
         end: Sequence,

@@ -3,6 +3,9 @@
 //! A sibling in the follower's datacenter is preferred. The follower uses a remote source only if it is the
 //! relay, or if the relay makes no progress. It then prefers the log's origin to any other replica that has
 //! more records.
+//!
+//! A learner is sent nothing without a request. It keeps a source that has more records even if that source is slow,
+//! because the rate limit of a change makes sources slow on purpose.
 
 use std::time::Duration;
 
@@ -10,6 +13,8 @@ use trunkline_types::{NodeId, Sequence};
 
 /// The minimum time without progress before another source is tried.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(200);
+/// The time without progress after which a learner gives up on a source that has the next record.
+const LEARNER_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connected store that could serve as a log's source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,13 +48,15 @@ pub(crate) struct SourceSelector {
     requested: Option<NodeId>,
     next: Sequence,
     progress_at: Duration,
+    /// For a learner: the record that it is waiting for, and the time since which it has known that it exists.
+    awaited: Option<(Sequence, Duration)>,
 }
 
 impl SourceSelector {
     /// Creates the selector at time `now`, when the follower learns that a peer has records at or above its
     /// `next` sequence.
     pub(crate) fn new(now: Duration, next: Sequence) -> Self {
-        Self { requested: None, next, progress_at: now }
+        Self { requested: None, next, progress_at: now, awaited: None }
     }
 
     /// Returns the store from which the log is currently requested, if any.
@@ -121,7 +128,38 @@ impl SourceSelector {
         if self.requested.is_none() && relay && origin.is_some_and(|origin| waited < timeout(origin)) {
             return Vec::new(); // The origin sends without a request.
         }
-        let Some(choice) = self.choose(next, candidates) else { return Vec::new() };
+        self.choose(next, candidates).map_or_else(Vec::new, |choice| self.switch_to(now, choice))
+    }
+
+    /// Returns the requests that a learner sends now. `next` is the first sequence that it lacks. Call it only while
+    /// one of the `candidates` has that record.
+    pub(crate) fn step_learner(
+        &mut self,
+        now: Duration,
+        next: Sequence,
+        candidates: &[SourceCandidate],
+    ) -> Vec<SourceRequest> {
+        let since = self.awaited.filter(|&(seq, _)| seq == next).map_or(now, |(_, since)| since);
+        self.awaited = Some((next, since));
+        if let Some(requested) = candidates.iter().find(|c| Some(c.node) == self.requested) {
+            // A source does not announce a log that it is sending, so it may have more than is known.
+            let timeout = if requested.durable_end > next {
+                LEARNER_STALL_TIMEOUT
+            } else {
+                STALL_TIMEOUT_MIN.max(requested.round_trip * 2)
+            };
+            if now.saturating_sub(since) < timeout {
+                return Vec::new();
+            }
+        }
+        let ahead = candidates.iter().filter(|c| c.durable_end > next);
+        let choice = ahead.min_by_key(|c| (Some(c.node) == self.requested, c.round_trip, !c.origin, c.node));
+        self.awaited = Some((next, now));
+        choice.map_or_else(Vec::new, |choice| self.switch_to(now, choice.node))
+    }
+
+    /// Returns the requests that make `choice` the only requested source.
+    fn switch_to(&mut self, now: Duration, choice: NodeId) -> Vec<SourceRequest> {
         let mut requests: Vec<SourceRequest> =
             self.requested.filter(|&before| before != choice).map(SourceRequest::Stop).into_iter().collect();
         requests.push(SourceRequest::Start(choice));
@@ -227,6 +265,22 @@ mod tests {
         assert_eq!(selector.step(ms(598), Sequence(6), false, &candidates), []);
         assert_eq!(selector.step(ms(599), Sequence(6), false, &candidates), [SourceRequest::Start(ORIGIN)]);
         assert_eq!(selector.delivered(ms(700), Sequence(8), &sibling(8)), Some(SourceRequest::Stop(ORIGIN)));
+    }
+
+    #[test]
+    fn learner_keeps_slow_source_that_is_ahead() {
+        let mut selector = SourceSelector::new(ms(0), Sequence(5));
+        let switch = |from, to| vec![SourceRequest::Stop(from), SourceRequest::Start(to)];
+        for (name, at, next, candidates, expected) in [
+            ("the nearest", 0, 5, [origin(9), other(9)], vec![SourceRequest::Start(ORIGIN)]),
+            ("rate-limited", 29_000, 5, [origin(9), other(9)], vec![]),
+            ("a new record is probably on its way", 50_000, 9, [origin(9), other(10)], vec![]),
+            ("it has not arrived", 50_200, 9, [origin(9), other(10)], switch(ORIGIN, OTHER)),
+            ("stalled", 80_200, 9, [origin(10), other(10)], switch(OTHER, ORIGIN)),
+            ("no longer a candidate", 80_201, 9, [sibling(10), other(10)], switch(ORIGIN, SIBLING)),
+        ] {
+            assert_eq!(selector.step_learner(ms(at), Sequence(next), &candidates), expected, "{name}");
+        }
     }
 
     #[test]

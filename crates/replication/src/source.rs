@@ -2,11 +2,14 @@
 //!
 //! New records are sent first. Catch-up gets a bounded share, and the total of unacknowledged bytes is
 //! bounded too. Logs that a follower lacks but is not being sent are announced to it.
+//!
+//! The *old records* of a learner are those that existed when it first requested their log. They are sent last, and
+//! only within the budget that the caller sets. Later records are exempt, so that the learner catches up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use trunkline_types::{Incarnation, Lane, LogId, NodeId, Sequence};
+use trunkline_types::{BucketRole, Incarnation, Lane, LogId, NodeId, Sequence};
 
 use crate::announcements::Announcements;
 use crate::message::{FollowerStatus, LogRequest, SourceOutput, is_linger_over};
@@ -53,6 +56,10 @@ pub struct Source<L, R> {
     current_logs: BTreeSet<L>,
     rollbacks: BTreeMap<NodeId, Rollback>,
     catch_up_bytes_max: usize,
+    /// The bytes of old records that may be sent to learners now.
+    old_bytes_budget: usize,
+    /// See [`Self::take_old_bytes_sent`].
+    old_bytes_sent: usize,
 }
 
 /// Connections.
@@ -68,6 +75,8 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
             current_logs: BTreeSet::new(),
             rollbacks: BTreeMap::new(),
             catch_up_bytes_max,
+            old_bytes_budget: 0,
+            old_bytes_sent: 0,
         }
     }
 
@@ -110,6 +119,8 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
     /// Checks that the follower `node` has not lost records of `log` that it acknowledged before its last restart.
     /// `end` is the sequence after the last record that it now has on disk.
     ///
+    /// Only replicas check each other, because other holders may delete their copy of a bucket.
+    ///
     /// # Errors
     /// Returns a [`Rollback`] if records were lost. The caller must reject and disconnect the follower.
     pub fn check_durable_end(
@@ -120,6 +131,10 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         end: Sequence,
     ) -> Result<(), Rollback> {
         let Some(follower) = self.followers.get(&node) else { return Ok(()) };
+        let (topology, bucket) = (store.topology(), store.log(log).id.bucket);
+        if !topology.is_replica(node, bucket) || !topology.is_replica(topology.me(), bucket) {
+            return Ok(());
+        }
         let acknowledged_end = store.acknowledged_before(log, node, follower.incarnation.counter);
         if end >= acknowledged_end {
             return Ok(());
@@ -136,7 +151,8 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
     /// follower lacks, so sending will start there.
     pub fn on_cursor(&mut self, node: NodeId, log: L, next: Sequence) {
         if let Some(follower) = self.followers.get_mut(&node) {
-            follower.cursors.insert(log, Cursor { next: next.max(Sequence::FIRST), ..Cursor::default() });
+            // A request for the log may have overtaken a long list of cursors.
+            follower.cursors.entry(log).or_default().next = next.max(Sequence::FIRST);
         }
     }
 
@@ -190,6 +206,10 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         let cursor = follower.cursors.entry(log).or_default();
         cursor.is_requested = !request.stop;
         if !request.stop {
+            let LogInfo { id, durable_end, .. } = store.log(log);
+            if store.topology().is_learner(node, id.bucket) {
+                cursor.old_end.get_or_insert(durable_end);
+            }
             (cursor.next, cursor.awaits_skip) = (request.from.max(Sequence::FIRST), false);
             follower.window.release(log, Sequence::MAX, now);
             follower.offer(store, &self.current_logs, log);
@@ -237,15 +257,20 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
     /// Other datacenters normally get those records from the log's writer. That may not happen if the writer has
     /// stopped writing the log, or if its connection to them is down. In those cases, this source announces the records
     /// to its followers in those datacenters, so that they can request the records here.
+    ///
+    /// A leaver always announces them, and learners always get announcements, because they request every log.
     pub fn on_durable(&mut self, store: &impl StoreView<L>, log: L) {
         let (topology, LogInfo { id, ended, .. }) = (store.topology(), store.log(log));
+        let is_leaving = topology.role(topology.me(), id.bucket) == Some(BucketRole::Leaver);
         let lacks_source = |follower: &&FollowerLink<L, R>| {
             let lacks_relay = id.node == topology.me()
                 && follower.relay(topology, id).is_none_or(|relay| !self.followers.contains_key(&relay));
-            ended || lacks_relay || follower.status.unreachable.contains(&id.node)
+            let is_cut_off = lacks_relay || follower.status.unreachable.contains(&id.node);
+            topology.is_learner(follower.peer.node, id.bucket)
+                || (!follower.peer.is_local && (ended || is_leaving || is_cut_off))
         };
-        let remote = self.followers.values().filter(|follower| !follower.peer.is_local);
-        let nodes: Vec<NodeId> = remote.filter(lacks_source).map(|follower| follower.peer.node).collect();
+        let nodes: Vec<NodeId> =
+            self.followers.values().filter(lacks_source).map(|follower| follower.peer.node).collect();
         for node in nodes {
             self.followers.entry(node).and_modify(|follower| follower.announce(store, log));
         }
@@ -290,13 +315,16 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Returns `true` if the caller must keep calling [`Self::check_progress`]. That is the case while either of these
+    /// Returns `true` if the caller must keep calling [`Self::check_progress`]. That is the case while one of these
     /// holds:
     /// - An announcement, which notifies a follower of how much of a log this store has, is waiting to be sent.
     /// - A follower in another datacenter has not acknowledged all records that it was sent.
+    /// - Old records for a learner are waiting for [`Self::set_old_bytes_budget`].
     pub fn needs_progress_check(&self) -> bool {
         self.followers.values().any(|follower| {
-            !follower.announcements.is_empty() || (!follower.peer.is_local && !follower.window.is_empty())
+            !follower.announcements.is_empty()
+                || !follower.old.is_empty()
+                || (!follower.peer.is_local && !follower.window.is_empty())
         })
     }
 
@@ -338,6 +366,24 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
 
 /// Messages to followers.
 impl<L: Copy + Ord, R: Clone> Source<L, R> {
+    /// Sets the bytes of old records that [`Self::poll`] may send to learners from now on. It can exceed them by one
+    /// record, and by records that it has requested from disk under an earlier budget.
+    pub fn set_old_bytes_budget(&mut self, bytes: usize) {
+        self.old_bytes_budget = bytes;
+    }
+
+    /// Returns the bytes of old records that [`Self::poll`] has sent to learners since the previous call.
+    pub fn take_old_bytes_sent(&mut self) -> usize {
+        std::mem::take(&mut self.old_bytes_sent)
+    }
+
+    /// Returns whether the record `seq` of `log` is an old record for the learner `node`. All records are old if the
+    /// learner has not requested the log here.
+    pub fn is_old(&self, node: NodeId, log: L, seq: Sequence) -> bool {
+        let cursor = self.followers.get(&node).and_then(|follower| follower.cursors.get(&log));
+        cursor.and_then(|cursor| cursor.old_end).is_none_or(|end| seq < end)
+    }
+
     /// Returns the followers whose new records are not urgent, and are being batched until the caller's batch timer
     /// fires.
     pub fn lingering(&self) -> impl Iterator<Item = NodeId> {
@@ -356,6 +402,7 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         follower.announcements.is_due()
             || (may_send && !follower.fresh.is_empty())
             || !follower.catch_up.is_empty()
+            || (!follower.old.is_empty() && self.old_bytes_budget > 0)
             || follower.loaded.is_some()
     }
 
@@ -380,13 +427,18 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         for is_catch_up in [false, true] {
             while message_bytes < MESSAGE_BYTES {
                 let turn = if is_catch_up {
-                    follower.next_catch_up(store, cache, self.catch_up_bytes_max, out)
+                    follower.next_catch_up(store, cache, self.catch_up_bytes_max, self.old_bytes_budget, out)
                 } else {
                     follower.next_fresh(store, cache)
                 };
                 let Some((log, from, records)) = turn else { break };
-                let bytes = records.iter().map(|record| C::body_bytes(record) + RECORD_OVERHEAD_BYTES).sum();
+                let bytes: usize =
+                    records.iter().map(|record| C::body_bytes(record) + RECORD_OVERHEAD_BYTES).sum();
                 let end = from + records.len() as u64;
+                if follower.cursors.get(&log).is_some_and(Cursor::is_at_old_record) {
+                    self.old_bytes_sent += bytes;
+                    self.old_bytes_budget = self.old_bytes_budget.saturating_sub(bytes);
+                }
                 follower
                     .cursors
                     .entry(log)
@@ -420,7 +472,9 @@ struct Cursor {
     /// The next sequence to send. The follower has, or has been sent, all earlier ones.
     next: Sequence,
     is_requested: bool,
-    /// The log is in the follower's fresh or catch-up queue, or is being read from disk.
+    /// For a learner, the end of the old records.
+    old_end: Option<Sequence>,
+    /// The log is in one of the follower's queues, or is being read from disk.
     is_queued: bool,
     /// The follower was sent a skip up to `next`. Sending pauses until it has verified the skip and requests
     /// the rest, because records sent earlier would only use up the window of other logs.
@@ -429,7 +483,19 @@ struct Cursor {
 
 impl Default for Cursor {
     fn default() -> Self {
-        Self { next: Sequence::FIRST, is_requested: false, is_queued: false, awaits_skip: false }
+        Self {
+            next: Sequence::FIRST,
+            is_requested: false,
+            old_end: None,
+            is_queued: false,
+            awaits_skip: false,
+        }
+    }
+}
+
+impl Cursor {
+    fn is_at_old_record(&self) -> bool {
+        self.old_end.is_some_and(|end| self.next < end)
     }
 }
 
@@ -455,6 +521,9 @@ struct FollowerLink<L, R> {
     sent_at: Duration,
     /// Logs on which the follower is catching up.
     catch_up: VecDeque<L>,
+    /// Logs whose next record is an old record for a learner. They are queued separately, so that the rate limit does
+    /// not delay the buckets of which the follower is a replica.
+    old: VecDeque<L>,
     /// Records are being read from disk for this follower.
     is_loading: bool,
     /// Records that were read from disk and have not been sent yet.
@@ -475,6 +544,7 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
             is_urgent: false,
             sent_at: Duration::ZERO,
             catch_up: VecDeque::new(),
+            old: VecDeque::new(),
             is_loading: false,
             loaded: None,
             announcements: Announcements::new(),
@@ -492,15 +562,21 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
         !self.peer.is_local && self.window.is_stalled(now, STALL_MIN.max(self.peer.round_trip * 2))
     }
 
+    /// Returns whether the follower may replicate a log from this store now.
+    fn is_served(&self, topology: &Topology, id: LogId) -> bool {
+        topology.is_source_for(topology.me(), self.peer.node, id.bucket)
+            && !self.status.paused.contains(&id.bucket)
+    }
+
     /// Returns whether a log is sent to this follower. A sibling gets every log except those it is writing, a
-    /// remote relay gets this store's own logs, and any replica gets the logs that it requests.
+    /// remote relay gets this store's own logs, and any replica or learner gets the logs that it requests.
     fn should_send(&self, topology: &Topology, id: LogId, cursor: Cursor) -> bool {
         let node = self.peer.node;
-        if !topology.is_replica(node, id.bucket) {
+        if !self.is_served(topology, id) {
             return false;
         }
-        if cursor.is_requested {
-            return true;
+        if cursor.is_requested || topology.is_learner(node, id.bucket) {
+            return cursor.is_requested;
         }
         if self.peer.is_local {
             return !(id.node == node && id.incarnation == self.incarnation);
@@ -524,7 +600,9 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
         }
         self.cursors.insert(log, Cursor { is_queued: true, ..cursor });
         let is_superseded = id.node == topology.me() && !current_logs.contains(&log);
-        if is_superseded || accepted_end - cursor.next > FRESH_RECORDS_MAX {
+        if cursor.is_at_old_record() {
+            self.old.push_back(log);
+        } else if is_superseded || accepted_end - cursor.next > FRESH_RECORDS_MAX {
             self.catch_up.push_back(log);
         } else {
             self.fresh.push_back(log);
@@ -538,10 +616,11 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
     fn announce(&mut self, store: &impl StoreView<L>, log: L) {
         let (topology, LogInfo { id, durable_end, .. }) = (store.topology(), store.log(log));
         let cursor = self.cursors.get(&log).copied().unwrap_or_default();
+        let is_sibling = self.peer.is_local && topology.is_replica(self.peer.node, id.bucket);
         if self.is_ready
-            && topology.is_replica(self.peer.node, id.bucket)
+            && self.is_served(topology, id)
             && durable_end > cursor.next
-            && (self.peer.is_local || !self.should_send(topology, id, cursor))
+            && (is_sibling || !self.should_send(topology, id, cursor))
         {
             self.announcements.add(log);
         }
@@ -556,7 +635,7 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
         while self.window.bytes() < IN_FLIGHT_BYTES_MAX {
             let log = self.fresh.pop_front()?;
             let Some(next) = self.next_to_send(log) else { continue };
-            let records = cached_records(store, cache, log, next);
+            let records = cached_records(store, cache, log, next, TURN_BYTES);
             if !records.is_empty() {
                 return Some((log, next, records));
             }
@@ -567,12 +646,13 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
     }
 
     /// Returns the next catch-up records, unless their share of the window is full. If they are not in memory,
-    /// appends a disk read to `out` instead.
+    /// appends a disk read to `out` instead. Old records come last, and only within `old_bytes_budget`.
     fn next_catch_up<C: RecordCache<L, Record = R>>(
         &mut self,
         store: &impl StoreView<L>,
         cache: &C,
         bytes_max: usize,
+        old_bytes_budget: usize,
         out: &mut Vec<SourceOutput<L, R>>,
     ) -> Option<Turn<L, R>> {
         if self.window.catch_up_bytes() >= bytes_max || self.is_loading {
@@ -587,16 +667,20 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
             }
         }
         loop {
-            let log = self.catch_up.pop_front()?;
+            let (log, bytes) = match self.catch_up.pop_front() {
+                Some(log) => (log, TURN_BYTES),
+                None if old_bytes_budget == 0 => return None,
+                None => (self.old.pop_front()?, TURN_BYTES.min(old_bytes_budget)),
+            };
             let Some(next) = self.next_to_send(log) else { continue };
-            let records = cached_records(store, cache, log, next);
+            let records = cached_records(store, cache, log, next, bytes);
             if !records.is_empty() {
                 return Some((log, next, records));
             }
             let until = store.log(log).durable_end;
             if next < until {
                 self.is_loading = true;
-                out.push(SourceOutput::Load { log, from: next, until, bytes: TURN_BYTES });
+                out.push(SourceOutput::Load { log, from: next, until, bytes });
                 return None;
             }
             self.unqueue(log);
@@ -617,17 +701,18 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
     }
 }
 
-/// Returns about [`TURN_BYTES`] of cached records, starting at `from`.
+/// Returns about `bytes_max` of cached records, starting at `from`.
 fn cached_records<L: Copy, C: RecordCache<L>>(
     store: &impl StoreView<L>,
     cache: &C,
     log: L,
     from: Sequence,
+    bytes_max: usize,
 ) -> Vec<C::Record> {
     let (mut records, mut bytes) = (Vec::new(), 0);
     for seq in from.up_to(store.log(log).accepted_end) {
-        let Some(record) = cache.get(log, seq).filter(|_| bytes < TURN_BYTES) else { break };
-        bytes += C::body_bytes(&record);
+        let Some(record) = cache.get(log, seq).filter(|_| bytes < bytes_max) else { break };
+        bytes += C::body_bytes(&record) + RECORD_OVERHEAD_BYTES;
         records.push(record);
     }
     records

@@ -1,10 +1,10 @@
-//! The stores that share buckets with this one, and each bucket's replicas and relays.
+//! The stores that share buckets with this one, and each bucket's holders and relays.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_types::{Bucket, NodeId};
+use trunkline_types::{Bucket, BucketRole, NodeId};
 
 /// Another store that shares buckets with this one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,26 +21,31 @@ pub struct PeerStore {
     pub round_trip: Duration,
 }
 
-/// The placement of replicas in one version of the cluster map, from the point of view of one store.
+/// A store that has a bucket, as a replica, a learner or a leaver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Holder {
+    /// The store's node ID.
+    pub node: NodeId,
+    /// The index of the store's datacenter.
+    pub datacenter: u16,
+    /// The store's role in the bucket.
+    pub role: BucketRole,
+}
+
+/// The placement of buckets in one version of the cluster map, from the point of view of one store.
 #[derive(Clone, Debug)]
 pub struct Topology {
     me: NodeId,
     local_datacenter: u16,
     peers: Vec<PeerStore>,
-    replicas: Vec<Vec<(u16, NodeId)>>,
+    holders: Vec<Vec<Holder>>,
 }
 
 impl Topology {
-    /// Creates the topology as the store `me` sees it. `replicas` is indexed by bucket number, and lists each
-    /// bucket's replicas as (datacenter index, store) pairs. Within a datacenter, the preferred replica comes
-    /// first.
-    pub fn new(
-        me: NodeId,
-        local_datacenter: u16,
-        peers: Vec<PeerStore>,
-        replicas: Vec<Vec<(u16, NodeId)>>,
-    ) -> Self {
-        Self { me, local_datacenter, peers, replicas }
+    /// Creates the topology as the store `me` sees it. `holders` is indexed by bucket number. Within a datacenter and
+    /// a role, the preferred store comes first.
+    pub fn new(me: NodeId, local_datacenter: u16, peers: Vec<PeerStore>, holders: Vec<Vec<Holder>>) -> Self {
+        Self { me, local_datacenter, peers, holders }
     }
 
     /// Returns this store's node ID.
@@ -75,36 +80,100 @@ impl Topology {
         node == self.me || self.peer(node).is_some_and(|peer| peer.is_local)
     }
 
-    /// Returns the replicas of `bucket` as (datacenter index, store) pairs. Within a datacenter, the preferred
-    /// replica comes first.
-    pub fn replicas(&self, bucket: Bucket) -> &[(u16, NodeId)] {
-        self.replicas.get(usize::from(bucket.0)).map_or(&[], Vec::as_slice)
+    /// Returns all buckets of the cluster.
+    pub fn buckets(&self) -> impl Iterator<Item = Bucket> {
+        (0..=u16::MAX).take(self.holders.len()).map(Bucket)
+    }
+
+    /// Returns the replicas, learners and leavers of `bucket`.
+    pub fn holders(&self, bucket: Bucket) -> &[Holder] {
+        self.holders.get(usize::from(bucket.0)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the replicas of `bucket`. Within a datacenter, the preferred replica comes first.
+    pub fn replicas(&self, bucket: Bucket) -> impl Iterator<Item = &Holder> {
+        self.holders(bucket).iter().filter(|holder| holder.role == BucketRole::Replica)
+    }
+
+    /// Returns the role of `node` in `bucket`, or `None` if it is not a holder.
+    pub fn role(&self, node: NodeId, bucket: Bucket) -> Option<BucketRole> {
+        self.holders(bucket).iter().find(|holder| holder.node == node).map(|holder| holder.role)
+    }
+
+    /// Returns whether `node` is a replica, a learner or a leaver of `bucket`.
+    pub fn is_holder(&self, node: NodeId, bucket: Bucket) -> bool {
+        self.role(node, bucket).is_some()
     }
 
     /// Returns whether `node` is a replica of `bucket`.
     pub fn is_replica(&self, node: NodeId, bucket: Bucket) -> bool {
-        self.replicas(bucket).iter().any(|store| store.1 == node)
+        self.role(node, bucket) == Some(BucketRole::Replica)
     }
 
-    /// Returns the addresses of the other replicas of `bucket`, nearest first.
-    pub fn replica_addresses(&self, bucket: Bucket) -> Vec<Arc<str>> {
-        let replicas = self.peers_by_distance().into_iter().filter(|peer| self.is_replica(peer.node, bucket));
-        replicas.map(|peer| peer.address.clone()).collect()
+    /// Returns whether `node` is a learner of `bucket`.
+    pub fn is_learner(&self, node: NodeId, bucket: Bucket) -> bool {
+        self.role(node, bucket) == Some(BucketRole::Learner)
+    }
+
+    /// Returns the index of the datacenter for which the copy of `bucket` on `node` counts. Returns `None` unless
+    /// `node` is a replica.
+    pub fn counted_datacenter(&self, node: NodeId, bucket: Bucket) -> Option<u16> {
+        self.replicas(bucket).find(|replica| replica.node == node).map(|replica| replica.datacenter)
+    }
+
+    /// Returns whether `follower` may replicate the records of `bucket` from `source`.
+    pub(crate) fn is_source_for(&self, source: NodeId, follower: NodeId, bucket: Bucket) -> bool {
+        use BucketRole::{Learner, Leaver, Replica};
+        matches!(
+            (self.role(source, bucket), self.role(follower, bucket)),
+            (Some(Replica | Leaver), Some(Replica)) | (Some(Replica | Learner), Some(Learner))
+        )
+    }
+
+    /// Returns the peers from which this store can copy the data of `bucket`. The replicas come first, and peers of
+    /// the same role are ordered by distance. Only another learner copies from a learner.
+    pub fn sources(&self, bucket: Bucket) -> Vec<&PeerStore> {
+        let mut peers = self.peers_by_distance();
+        peers.retain(|peer| match self.role(peer.node, bucket) {
+            Some(BucketRole::Replica | BucketRole::Leaver) => true,
+            Some(BucketRole::Learner) => self.is_learner(self.me, bucket),
+            None => false,
+        });
+        peers.sort_by_key(|peer| !self.is_replica(peer.node, bucket));
+        peers
+    }
+
+    /// Returns the addresses of [`Self::sources`].
+    pub fn source_addresses(&self, bucket: Bucket) -> Vec<Arc<str>> {
+        self.sources(bucket).into_iter().map(|peer| peer.address.clone()).collect()
+    }
+
+    /// Returns whether the streams between this store and `node` can continue after the topology has changed from
+    /// `before`. They must be reopened if the two stores' shared buckets, their roles in them, or the replicas of
+    /// those buckets have changed.
+    pub fn keeps_streams(&self, before: &Self, node: NodeId) -> bool {
+        let roles = |topology: &Self, bucket| topology.role(self.me, bucket).zip(topology.role(node, bucket));
+        let is_unchanged = |bucket| {
+            let shared = roles(self, bucket);
+            shared == roles(before, bucket)
+                && (shared.is_none() || self.replicas(bucket).eq(before.replicas(bucket)))
+        };
+        self.peer(node) == before.peer(node) && self.buckets().all(is_unchanged)
     }
 
     /// Returns a bucket's relay in a datacenter: its highest-ranked replica that is not in `unreachable`.
     pub(crate) fn relay(&self, bucket: Bucket, datacenter: u16, unreachable: &[NodeId]) -> Option<NodeId> {
         self.replicas(bucket)
-            .iter()
-            .find(|(dc, node)| *dc == datacenter && !unreachable.contains(node))
-            .map(|store| store.1)
+            .find(|replica| replica.datacenter == datacenter && !unreachable.contains(&replica.node))
+            .map(|replica| replica.node)
     }
 
-    /// Returns whether the datacenter of `store` has another replica of the bucket that is not in
+    /// Returns whether `store` is a replica of the bucket, and its datacenter has another one that is not in
     /// `unreachable`.
     pub(crate) fn has_sibling(&self, store: NodeId, bucket: Bucket, unreachable: &BTreeSet<NodeId>) -> bool {
-        let all = self.replicas(bucket);
-        let datacenter = all.iter().find(|(_, node)| *node == store).map(|store| store.0);
-        all.iter().any(|(dc, node)| Some(*dc) == datacenter && *node != store && !unreachable.contains(node))
+        let datacenter = self.counted_datacenter(store, bucket);
+        self.replicas(bucket).any(|other| {
+            Some(other.datacenter) == datacenter && other.node != store && !unreachable.contains(&other.node)
+        })
     }
 }

@@ -84,6 +84,11 @@ pub trait ProcessPort: Send + Sync + 'static {
     fn refuse(&self, reason: &str) {
         self.fail(reason);
     }
+    /// Stops this node because it was removed from the cluster. Other nodes of the same operating system process keep
+    /// running.
+    fn retire(&self, reason: &str) {
+        self.refuse(reason);
+    }
 }
 
 /// A handle to the process that a node runs in. Cheap to clone.
@@ -141,6 +146,11 @@ impl Process {
     /// Stops the process because of a problem that an operator must fix. See [`ProcessPort::refuse`].
     pub fn refuse(&self, reason: &str) {
         self.0.port.refuse(reason);
+    }
+
+    /// Stops this node because it was removed from the cluster. See [`ProcessPort::retire`].
+    pub fn retire(&self, reason: &str) {
+        self.0.port.retire(reason);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Distributes the cluster map. Every node long-polls one source, normally its nearest voter of group 0.
 //!
-//! Peers reject the requests of a node that has an older map, so a node must not stay with a source that responds but
+//! A node with an old map delays every change of the cluster, so it must not stay with a source that responds but
 //! receives no commits. A source that is not ready therefore ends the poll early, and the node tries the next one.
 
 use std::fmt;
@@ -13,14 +13,15 @@ use trunkline_placement::voters_by_distance;
 use trunkline_ports::process::align_timer;
 use trunkline_ports::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_types::limits::DEADLINE_MARGIN;
-use trunkline_types::{ClusterMap, DatacenterName, GroupId};
+use trunkline_types::{ClusterMap, DatacenterName, GroupId, Phase};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{GetMapRequest, GetMapResponse, StatelessNode, node_service};
 
-/// How long a poll waits for a newer map. A node without a map uses a shorter wait, so that it soon tries
-/// another source.
+/// How long a poll waits for a newer map.
 const WAIT: Duration = Duration::from_secs(20);
-const WAIT_WITHOUT_MAP: Duration = Duration::from_secs(2);
+/// The wait of a node that has no map, or whose source may be outside group 0 because the voters are changing. The node
+/// then soon tries another source.
+const SHORT_WAIT: Duration = Duration::from_secs(2);
 const MARGIN: Duration = Duration::from_secs(2);
 /// How often a source checks its readiness during a poll. It also limits the rate of polls while no source is ready.
 const READINESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -96,7 +97,8 @@ impl MapPoller {
     }
 
     async fn poll(&self, map: &ClusterMap, source: &str) -> Result<Option<ClusterMap>, Status> {
-        let wait = if map.version == 0 { WAIT_WITHOUT_MAP } else { WAIT };
+        let are_voters_changing = matches!(map.phase(), Some(Phase::Vote | Phase::Cancel));
+        let wait = if map.version == 0 || are_voters_changing { SHORT_WAIT } else { WAIT };
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
         let request = GetMapRequest {
             known_version: map.version,

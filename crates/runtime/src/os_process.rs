@@ -28,6 +28,7 @@ pub struct OsProcess {
     tasks: TaskTracker,
     on_failure: Arc<dyn Fn(&str) + Send + Sync>,
     on_refusal: Arc<dyn Fn(&str) + Send + Sync>,
+    on_retirement: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
 /// Signals that a node's tasks must end. Each poll checks `flag`, and `token` wakes the tasks that are idle.
@@ -57,7 +58,7 @@ impl OsProcess {
     /// process.
     pub fn new(on_failure: impl Fn(&str) + Send + Sync + 'static) -> Self {
         let on_failure = Arc::new(on_failure);
-        let on_refusal = on_failure.clone();
+        let (on_refusal, on_retirement) = (on_failure.clone(), on_failure.clone());
         Self {
             node_name: None,
             failure_timeout: DEFAULT_FAILURE_TIMEOUT,
@@ -65,6 +66,7 @@ impl OsProcess {
             tasks: TaskTracker::new(),
             on_failure,
             on_refusal,
+            on_retirement,
         }
     }
 
@@ -75,6 +77,13 @@ impl OsProcess {
     #[must_use]
     pub fn with_refusal_handler(self, on_refusal: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self { on_refusal: Arc::new(on_refusal), ..self }
+    }
+
+    /// Sets the handler for the node's removal from the cluster (see [`ProcessPort::retire`]). All tasks are cancelled
+    /// before it is called. The default is the `on_failure` handler of [`OsProcess::new`].
+    #[must_use]
+    pub fn with_retirement_handler(self, on_retirement: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        Self { on_retirement: Arc::new(on_retirement), ..self }
     }
 
     /// Sets how long a peer may be silent before its streams are closed. The default is 2 s.
@@ -173,6 +182,11 @@ impl ProcessPort for OsProcess {
     fn refuse(&self, reason: &str) {
         self.killed.trigger();
         (self.on_refusal)(reason);
+    }
+
+    fn retire(&self, reason: &str) {
+        self.killed.trigger();
+        (self.on_retirement)(reason);
     }
 }
 

@@ -1,23 +1,24 @@
-//! Stops a node that has been replaced. Other nodes reject its requests, so it has no reason to keep running.
+//! Stops a node that has been replaced or removed. Other nodes reject its requests, so it has no reason to keep running.
 
 use trunkline_ports::NodeContext;
-use trunkline_types::NodeStatus;
+use trunkline_types::{ClusterMap, NodeId, NodeStatus};
 
-/// Waits until the cluster map lists this node as replaced, and then stops the process. Every node in the map
-/// runs this task.
+/// Waits until the cluster map lists this node as retired, and then stops the node. Every node in the map runs this
+/// task.
 pub async fn stop_when_replaced(ctx: NodeContext) {
-    let mut map = ctx.map.clone();
-    let me = ctx.identity.node;
-    let is_replaced = |status: NodeStatus<'_>| matches!(status, NodeStatus::Replaced(_));
-    let Ok(map) = map.wait_for(|map| is_replaced(map.node_status(me))).await.map(|map| map.clone()) else {
-        return;
-    };
-    if let NodeStatus::Replaced(replacement) = map.node_status(me) {
-        let by = replacement.by;
-        ctx.process.refuse(&format!(
-            "node {me} was replaced by {by}, according to cluster map version {}. Its data directory is no longer \
-             needed: empty or remove it",
-            map.version
-        ));
+    let (mut map, me) = (ctx.map.clone(), ctx.identity.node);
+    let retired = map.wait_for(|map| retirement(map, me).is_some()).await;
+    if let Some(reason) = retired.ok().and_then(|map| retirement(&map, me)) {
+        ctx.process.retire(&reason);
     }
+}
+
+/// Returns the message for the operator if `map` lists `node` as retired.
+pub fn retirement(map: &ClusterMap, node: NodeId) -> Option<String> {
+    let NodeStatus::Replaced(retired) = map.node_status(node) else { return None };
+    let cause = retired.cause();
+    Some(format!(
+        "node {node} was {cause} in cluster map version {}. Remove its data directory, or empty it to start a new node",
+        retired.since
+    ))
 }

@@ -19,6 +19,7 @@ mod writer;
 
 use std::fmt;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
@@ -26,7 +27,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use trunkline_ports::storage::{AccessPattern, Change, Row};
-use trunkline_ports::{Batch, ColumnFamily, KeyRange, Process, ScanLimit, Storage, StorageError, Verified};
+use trunkline_ports::{
+    Batch, ColumnFamily, DiskFill, KeyRange, Process, ScanLimit, Storage, StorageError, Verified,
+};
 
 pub use self::disk_space::{DiskStatus, SegmentUsage};
 use self::integrity::Integrity;
@@ -281,5 +284,13 @@ impl Storage for RocksStorage {
 
     fn has_free_space(&self) -> bool {
         self.shared.disk_space.is_enough()
+    }
+
+    fn disk_fill(&self) -> Option<DiskFill> {
+        self.shared.disk_space.fill()
+    }
+
+    fn reclaim_space(&self) {
+        self.shared.is_sweep_requested.store(true, Ordering::SeqCst);
     }
 }

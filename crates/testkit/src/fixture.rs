@@ -45,7 +45,7 @@ impl MapBuilder {
             name: names[i].into(),
             round_trip_ms: names[i + 1..].iter().map(|&other| (other.into(), 1)).collect(),
             lost: false,
-            join_stage: None,
+            buckets: None,
         });
         let map = ClusterMap {
             cluster: ClusterId(0x7e57),
@@ -58,9 +58,7 @@ impl MapBuilder {
             buckets: 16,
             ordering_groups: 2,
             position_groups: 2,
-            replacing: None,
-            replaced: Vec::new(),
-            policy: Default::default(),
+            ..ClusterMap::default()
         };
         let nodes_per_role =
             BTreeMap::from([(Role::MessageId, 1), (Role::SubscriptionPosition, 1), (Role::MessageStore, 2)]);

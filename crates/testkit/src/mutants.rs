@@ -11,6 +11,7 @@
 //! - `streams`: bugs in appending, replicating and forwarding.
 //! - `delivery`: bugs in delivery and acknowledgement.
 //! - `access`: bugs in enforcing the access policy.
+//! - `resize`: bugs in changing the placement.
 //! - `restore`: bugs in restoring a topic.
 
 mod access;
@@ -20,6 +21,7 @@ mod duplicates;
 mod entries;
 mod full_disk;
 mod lying_disk;
+mod resize;
 mod restore;
 mod sessions;
 mod short_scrub;
@@ -137,11 +139,43 @@ pub enum Mutant {
     RestoreLosesCommitTimes,
     /// A restored topic has no deduplication state for the producers of its messages.
     RestoreLosesProducers,
+    /// Voter nodes that a change adds keep the old number of voters, so they get only some of the groups.
+    NewVotersGetSomeGroups,
+    /// A store that gains a bucket of a group that it already follows receives no index for it.
+    GainedBucketHasNoIndex,
+    /// The origin logs of a leaver are never closed, because the store keeps running.
+    LeaverLogsStayOpen,
+    /// A leaver is fenced like a replaced store, which also ends its logs in the buckets that it keeps.
+    LeaverFencedAsReplaced,
+    /// A leaver serves no records from the switch on.
+    LeaverIsNoSource,
+    /// A leaver reports that it is drained although it has unordered records.
+    LeaverDrainedAtOnce,
+    /// A learner's copy counts toward a LOCAL acknowledgement.
+    LearnerCountsForLocal,
+    /// A push stream continues with the new coordinator after the switch.
+    StreamSurvivesSwitch,
+    /// A leaver accepts the pushes of a push server that has an old map.
+    LeaverAcceptsPushes,
+    /// A store does not delete the index rows of a bucket that it has dropped.
+    DroppedIndexKept,
+    /// A store deletes a dropped bucket, but leaves its space to the usual cleaning.
+    SpaceNotReclaimed,
+    /// Voters place buckets by rendezvous hashing, even if the map has a table.
+    BucketTableIgnored,
+    /// Voters remember a lost datacenter by its position, which another one takes after its removal.
+    LostDatacenterKnownByPosition,
+    /// After a cluster has shrunk to two datacenters, two stores of one suffice for an ID.
+    TwoDatacentersNeedOne,
+    /// Commit time and retention time stop when fewer than three datacenters remain.
+    TimeNeedsThreeDatacenters,
+    /// An EVERYWHERE push does not wait for a datacenter that was added.
+    EverywhereOmitsAddedDatacenter,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 42] = [
+    pub const ALL: [Self; 58] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -184,6 +218,22 @@ impl Mutant {
         Self::RestoreIgnoresOriginalIds,
         Self::RestoreLosesCommitTimes,
         Self::RestoreLosesProducers,
+        Self::NewVotersGetSomeGroups,
+        Self::GainedBucketHasNoIndex,
+        Self::LeaverLogsStayOpen,
+        Self::LeaverFencedAsReplaced,
+        Self::LeaverIsNoSource,
+        Self::LeaverDrainedAtOnce,
+        Self::LearnerCountsForLocal,
+        Self::StreamSurvivesSwitch,
+        Self::LeaverAcceptsPushes,
+        Self::DroppedIndexKept,
+        Self::SpaceNotReclaimed,
+        Self::BucketTableIgnored,
+        Self::LostDatacenterKnownByPosition,
+        Self::TwoDatacentersNeedOne,
+        Self::TimeNeedsThreeDatacenters,
+        Self::EverywhereOmitsAddedDatacenter,
     ];
 
     /// Returns the human-readable name that `docs/internals/mutants.md` uses.
@@ -231,6 +281,22 @@ impl Mutant {
             Self::RestoreIgnoresOriginalIds => "restore a message under any ID",
             Self::RestoreLosesCommitTimes => "restore a message without its commit time",
             Self::RestoreLosesProducers => "restore a topic without its producer state",
+            Self::NewVotersGetSomeGroups => "spread the groups over added voter nodes",
+            Self::GainedBucketHasNoIndex => "gain a bucket at the group's cursor, without its index",
+            Self::LeaverLogsStayOpen => "never close a leaver's logs",
+            Self::LeaverFencedAsReplaced => "fence a leaver like a replaced store",
+            Self::LeaverIsNoSource => "forget a leaver at the switch",
+            Self::LeaverDrainedAtOnce => "close a leaver's logs before its records are ordered",
+            Self::LearnerCountsForLocal => "count a learner's copy for LOCAL",
+            Self::StreamSurvivesSwitch => "continue a push stream across the switch",
+            Self::LeaverAcceptsPushes => "accept pushes on a leaver",
+            Self::DroppedIndexKept => "keep the rows of a dropped bucket",
+            Self::SpaceNotReclaimed => "delete a bucket without reclaiming its space",
+            Self::BucketTableIgnored => "ignore the bucket table",
+            Self::LostDatacenterKnownByPosition => "identify a lost datacenter by its position",
+            Self::TwoDatacentersNeedOne => "order in one datacenter after shrinking to two",
+            Self::TimeNeedsThreeDatacenters => "stop commit time with fewer than three clocks",
+            Self::EverywhereOmitsAddedDatacenter => "leave an added datacenter out of EVERYWHERE",
         }
     }
 }
@@ -298,26 +364,9 @@ impl MutantHooks {
                 Some(Arc::new(restore::EditsRestoredRecords(restore::drop_original)))
             }
             Mutant::RestoreLosesProducers => Some(Arc::new(restore::LosesProducers)),
-            // These mutants either need one interceptor per node or change a different port.
-            Mutant::ReplicateOnlyFromOrigin
-            | Mutant::OneFixedRouteForReports
-            | Mutant::DiskFullReportedAsNotStored
-            | Mutant::ScrubEndsEarly
-            | Mutant::OldLogContinued
-            | Mutant::OrderAtOneDatacenter
-            | Mutant::EntryAppliedAsWritten
-            | Mutant::EventsDroppedTooEarly
-            | Mutant::DedupeByHighWaterMark
-            | Mutant::DedupeByCoordinator
-            | Mutant::ProducerForgottenTooEarly
-            | Mutant::TrimForgetsProducers
-            | Mutant::ChangeVisibleAtOnce
-            | Mutant::UnreadResponsesUncounted
-            | Mutant::AgeByTheAgreedClock
-            | Mutant::CommitTimeNeverGoesBack
-            | Mutant::RevocationsIgnored
-            | Mutant::StreamsAuthorizedOnce
-            | Mutant::AgeByTheLeadersClock => None,
+            Mutant::LeaverDrainedAtOnce => Some(Arc::new(resize::ReportsDrained)),
+            // The other mutants either need one interceptor per node or change a different port.
+            _ => None,
         };
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
         Self { mutant, contexts, tamper, silence, full, destroyed }
@@ -338,7 +387,7 @@ impl PortHooks for MutantHooks {
             Mutant::RevocationsIgnored if ctx.identity.role.serves_clients() => {
                 access::ignoring_revocations(ctx)
             }
-            _ => ctx,
+            mutant => resize::ctx(mutant, ctx),
         };
         let mut contexts = lock(&self.contexts);
         contexts.insert(ctx.identity.node, ctx.clone());
@@ -354,6 +403,10 @@ impl PortHooks for MutantHooks {
                 self.full.storage(identity.node, storage)
             }
             Mutant::ScrubEndsEarly => Arc::new(short_scrub::DropsCursor(storage)),
+            Mutant::DroppedIndexKept | Mutant::SpaceNotReclaimed if identity.role == Role::MessageStore => {
+                let ctx = lock(&self.contexts)[&identity.node].clone();
+                Arc::new(resize::KeepsDroppedBuckets { inner: storage, ctx, mutant: self.mutant })
+            }
             _ => storage,
         }
     }
@@ -369,6 +422,9 @@ impl PortHooks for MutantHooks {
             Mutant::DedupeByCoordinator => OrderingBug::Duplicates(Dedupe::ByCoordinator),
             Mutant::ProducerForgottenTooEarly => OrderingBug::Duplicates(Dedupe::Forgets),
             Mutant::TrimForgetsProducers => OrderingBug::Duplicates(Dedupe::ForgetsAtTrim),
+            Mutant::LeaverLogsStayOpen => OrderingBug::FenceClosesNoLogs,
+            Mutant::LeaverFencedAsReplaced => OrderingBug::FenceRetiresLeavers,
+            Mutant::TimeNeedsThreeDatacenters => OrderingBug::NeedsThreeClocks,
             _ => return consensus,
         };
         let contexts = lock(&self.contexts);
@@ -392,6 +448,19 @@ impl PortHooks for MutantHooks {
             (Mutant::DiskFullReportedAsNotStored, _) => {
                 per_node = Arc::new(self.full.tamper_for(identity.node));
                 &per_node
+            }
+            (Mutant::GainedBucketHasNoIndex, _) => {
+                per_node =
+                    Arc::new(resize::OmitsGainedIndex::new(lock(&self.contexts)[&identity.node].clone()));
+                &per_node
+            }
+            (Mutant::LeaverIsNoSource, _) => {
+                per_node =
+                    Arc::new(resize::LeaverServesNothing(lock(&self.contexts)[&identity.node].clone()));
+                &per_node
+            }
+            (Mutant::StreamSurvivesSwitch, _) => {
+                return resize::continuing_push_streams(&lock(&self.contexts)[&identity.node], router);
             }
             (Mutant::ChangeVisibleAtOnce, _) => {
                 return router.unary(AWAIT_VISIBLE, |_, _| async { Ok(AwaitVisibleResponse {}) });

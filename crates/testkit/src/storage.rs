@@ -15,7 +15,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 use trunkline_ports::storage::{AccessPattern, Change, Row, Verified};
-use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage, StorageError};
+use trunkline_ports::{Batch, ColumnFamily, DiskFill, ScanLimit, Storage, StorageError};
 
 use crate::process::SimulatedProcess;
 use crate::random::Random;
@@ -77,6 +77,9 @@ struct Disk {
     sync_ends: Option<Instant>,
     generation: u64,
     has_room: bool,
+    /// Number of calls of `reclaim_space`.
+    reclaims: u64,
+    fill: Option<DiskFill>,
     syncs: u64,
     watcher: Option<Watcher>,
 }
@@ -110,6 +113,8 @@ impl MemoryStorage {
             sync_ends: None,
             generation: 0,
             has_room: true,
+            reclaims: 0,
+            fill: None,
             syncs: 0,
             watcher: None,
         };
@@ -145,6 +150,16 @@ impl MemoryStorage {
     /// Sets whether the disk reports free space. Writes succeed either way.
     pub fn set_has_room(&self, has_room: bool) {
         self.disk().has_room = has_room;
+    }
+
+    /// Sets the result of [`Storage::disk_fill`], which is initially unknown. A disk without room reports itself as full.
+    pub fn set_fill(&self, fill: DiskFill) {
+        self.disk().fill = Some(fill);
+    }
+
+    /// Returns how often the storage was asked to reclaim the space of deleted payloads.
+    pub fn reclaims(&self) -> u64 {
+        self.disk().reclaims
     }
 
     /// Makes the storage crash when `process` stops.
@@ -396,5 +411,15 @@ impl Storage for MemoryStorage {
 
     fn has_free_space(&self) -> bool {
         self.disk().has_room
+    }
+
+    fn disk_fill(&self) -> Option<DiskFill> {
+        let disk = self.disk();
+        let fill = disk.fill?;
+        Some(if disk.has_room { fill } else { DiskFill { used_bytes: fill.capacity_bytes, ..fill } })
+    }
+
+    fn reclaim_space(&self) {
+        self.disk().reclaims += 1;
     }
 }

@@ -8,7 +8,7 @@ use trunkline_types::Role;
 use trunkline_wire::internal::{
     map_service as map, metadata_service as metadata, node_service as node, order_service as order,
     pop_peer_service as pop_peer, position_service as position, raft_service as raft,
-    replication_service as replication, store_service as store,
+    replication_service as replication, store_change_service as store_change, store_service as store,
 };
 
 const PUSH: NodeRole = NodeRole::Service(Role::Push);
@@ -78,9 +78,13 @@ const RULES: &[Rule] = &[
     (raft::EXCHANGE.path(), VOTERS, VOTERS),
     (raft::INSTALL_SNAPSHOT.path(), VOTERS, VOTERS),
     (raft::GET_MEMBERSHIP.path(), VOTERS, VOTERS),
-    (map::REPLACE_NODE.path(), &[ID], &[ID]),
-    (map::ADD_DATACENTERS.path(), &[OPERATOR], &[ID]),
-    (map::GET_FENCES.path(), &[ID], &[ID]),
+    (map::CHANGE_CLUSTER.path(), &[ID], &[ID]),
+    (map::GET_CHANGE.path(), &[ID], &[ID]),
+    (map::CANCEL_CHANGE.path(), &[ID], &[ID]),
+    (map::SET_CHANGE_RATE.path(), &[ID], &[ID]),
+    (map::CONFIRM_MAP.path(), VOTERS, &[ID]),
+    (map::GET_FENCE.path(), &[ID], &[ID]),
+    (store_change::POLL_STORE.path(), &[ID], &[STORE]),
     (map::CHANGE_POLICY.path(), &[ID], &[ID]),
     (map::GET_POLICY.path(), &[ID], &[ID]),
     (node::IDENTIFY.path(), &[ID, OPERATOR], NODES),
@@ -102,7 +106,7 @@ pub fn may_call(path: &str, caller: &[NodeRole], server: Role) -> bool {
     let Some((_, callers, _)) = rule(path) else { return false };
     // Two roles run Raft groups, and neither is a member of the other's groups.
     let is_raft = path.starts_with(RAFT_SERVICE);
-    // Message-id nodes check the voters of every group while they replace a node or add a datacenter.
+    // Message-id nodes check the voters of every group during a change of the placement.
     let is_peer =
         |role| role == NodeRole::Service(server) || (role == ID && path == raft::GET_MEMBERSHIP.path());
     caller.iter().any(|role| callers.contains(role) && (!is_raft || is_peer(*role)))

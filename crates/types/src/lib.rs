@@ -11,6 +11,7 @@
 //! - [`limits`]: all size limits, count limits and timeouts.
 
 pub mod access;
+mod bucket_role;
 pub mod ids;
 pub mod interval_set;
 pub mod invariants;
@@ -19,6 +20,7 @@ pub mod map;
 pub mod names;
 pub mod receipt;
 
+pub use bucket_role::BucketRole;
 pub use bytesize::ByteSize;
 pub use ids::{
     Bucket, ClientId, ClusterId, FencingToken, Generation, GroupId, GroupKind, Incarnation, Lane, LogId,
@@ -26,7 +28,8 @@ pub use ids::{
 };
 pub use interval_set::IntervalSet;
 pub use map::{
-    ClusterMap, Datacenter, DatacenterName, EXPANSION_FENCE, JoinStage, Node, NodeStatus, Replacement, Role,
+    BucketTable, Change, ChangeError, ClusterMap, Datacenter, DatacenterName, Node, NodeStatus, Phase,
+    Placement, PlacementRef, Replaced, Role,
 };
 pub use names::{ConsumerName, InvalidName, TopicName};
 pub use receipt::Receipt;

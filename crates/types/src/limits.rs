@@ -179,8 +179,16 @@ pub const POSITION_GROUPS_DEFAULT: u16 = 2;
 pub const TOPICS_PER_GROUP_MAX: usize = 1 << 20;
 /// Maximum number of buckets in a cluster.
 pub const BUCKETS_MAX: u32 = 1 << 16;
-/// Maximum number of replaced nodes. The cluster map lists them permanently.
+/// Maximum number of replaced or removed nodes. The cluster map lists them permanently.
 pub const REPLACED_NODES_MAX: usize = 4_096;
+/// Maximum size of the cluster map during a change, as JSON and without its access policy.
+pub const CHANGE_MAP_BYTES_MAX: usize = 1 << 20;
+/// Default limit, in bytes per second, on the old records that one store sends to the stores that gain its buckets.
+pub const CHANGE_RATE_LIMIT_DEFAULT: u64 = 50_000_000;
+/// Maximum number of new records that a store may lack in the buckets that it gains when a change leaves a phase.
+pub const CHANGE_LAG_RECORDS_MAX: u64 = 10_000;
+/// Maximum fill of a disk, in percent, up to which a change copies buckets to it.
+pub const DISK_FILL_PERCENT_MAX: u64 = 90;
 /// Maximum number of grants in the access policy. Each permission of one principal on one prefix counts as one.
 pub const GRANTS_MAX: usize = 10_000;
 /// Maximum number of quotas in the access policy, of principals and of topic prefixes together.

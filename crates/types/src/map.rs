@@ -1,11 +1,11 @@
 //! The cluster map: a versioned document, committed in group 0, that lists the datacenters and the stateful
 //! nodes.
 //!
-//! - [`replacement`]: the map changes that replace a node.
-//! - [`growth`]: the map changes that add datacenters.
+//! - [`placement`]: the datacenters, the nodes and the stores of each bucket.
+//! - [`change`]: the versions through which the map moves from one placement to another.
 
-pub mod growth;
-pub mod replacement;
+pub mod change;
+pub mod placement;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,8 +18,8 @@ use crate::access::{AccessPolicy, InvalidPolicy};
 use crate::ids::{Bucket, ClusterId, GroupId, NodeId};
 use crate::limits::{BUCKETS_MAX, PEER_NUMBER_MAX};
 
-pub use growth::{EXPANSION_FENCE, JoinStage};
-pub use replacement::{NodeStatus, Replaced, Replacement};
+pub use change::{Change, ChangeError, NodeStatus, Phase, Replaced};
+pub use placement::{BucketTable, Placement, PlacementRef};
 
 /// A datacenter's name, for example `nyc`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -114,9 +114,9 @@ pub struct Datacenter {
     /// Whether an operator has declared the datacenter lost. Trims do not wait for a lost datacenter.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
-    /// The datacenter's progress in joining the cluster, or `None` if it was part of the initial map.
+    /// The stores of each bucket. If `None`, as in a new cluster, rendezvous hashing assigns the buckets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub join_stage: Option<JoinStage>,
+    pub buckets: Option<BucketTable>,
 }
 
 /// A stateful node's entry in the cluster map.
@@ -140,7 +140,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the node's *slot*: the ID that is hashed to decide which buckets and Raft groups the node gets.
+    /// Returns the node's *slot*: the ID to which buckets and Raft groups are assigned.
     ///
     /// This is normally the node's own ID. A node that replaces another inherits its slot, and so gets exactly the
     /// old node's buckets and groups.
@@ -150,6 +150,10 @@ impl Node {
 }
 
 /// The cluster's datacenters, stateful nodes and placement parameters.
+///
+/// The fields describe the placement that counts for durability and routing. During a change, [`Change::other`] holds a
+/// second placement. [`Self::node`], [`Self::nodes_of`] and [`Self::datacenter`] ignore it, whereas [`Self::member`],
+/// [`Self::members_of`] and [`Self::any_datacenter`] search both.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct ClusterMap {
@@ -159,9 +163,9 @@ pub struct ClusterMap {
     pub name: String,
     /// Increases with each change, except those of [`Self::policy`]. 0 means that the cluster has not been initialized.
     pub version: u64,
-    /// All datacenters, including those that are still joining.
+    /// The datacenters that count for durability.
     pub datacenters: Vec<Datacenter>,
-    /// All stateful nodes, except the new node of an unfinished replacement.
+    /// The stateful nodes, except those that only [`Change::other`] lists.
     pub nodes: Vec<Node>,
     /// The number of stores per datacenter that replicate each bucket.
     pub replicas_per_datacenter: u16,
@@ -173,10 +177,20 @@ pub struct ClusterMap {
     pub ordering_groups: u16,
     /// The number of Raft groups that store subscription positions.
     pub position_groups: u16,
-    /// The node replacement in progress. There is at most one at a time.
+    /// The change of placement in progress. There is at most one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replacing: Option<Replacement>,
-    /// All nodes that have been replaced. They can never rejoin.
+    pub change: Option<Change>,
+    /// The version of the latest start, transition or immediate edit, or 0 if there was none. Every ordering group
+    /// commits a fence for it, after which entries that were proposed under an older map have no effect.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub fence: u64,
+    /// The ID of the latest change that was cancelled, or 0. It shows how a change ended once the change is gone.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub last_cancelled: u64,
+    /// The members that were not in the cluster's first map. They never initialize a Raft group.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub added: Vec<NodeId>,
+    /// The *retired* nodes: all that have been replaced or removed. They can never rejoin.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Replaced>,
     /// The grants and quotas. A change increases the policy's own version and not [`Self::version`], so it does not
@@ -210,12 +224,15 @@ pub enum InvalidMap {
     /// The datacenter has no node with this stateful role.
     #[error("nodes: {0:?} has no {1}")]
     RoleMissing(String, Role),
-    /// The node is listed as both a member and replaced.
-    #[error("nodes: {0:?} was replaced")]
+    /// The node is listed as both a member and retired.
+    #[error("nodes: {0:?} was replaced or removed")]
     Replaced(String),
-    /// The replacement in progress by this node is inconsistent with the rest of the map.
-    #[error("replacing: {0:?} is not a valid replacement for the old node")]
-    Replacement(String),
+    /// The bucket table of this datacenter does not match its stores, the number of buckets or the number of replicas.
+    #[error("datacenters: the buckets of {0:?} do not match its stores")]
+    BucketTable(String),
+    /// The change in progress is inconsistent with the rest of the map, for this reason.
+    #[error("change: {0}")]
+    Change(&'static str),
     /// A numeric setting is out of range. The fields are its key, its value and the rule that it violates.
     #[error("{0}: {1} is not {2}")]
     OutOfRange(&'static str, u64, &'static str),
@@ -246,7 +263,8 @@ impl ClusterMap {
             name: self.name.clone(),
             datacenters: self.datacenters.clone(),
             nodes: self.nodes.clone(),
-            replacing: self.replacing.clone(),
+            change: self.change.clone(),
+            added: self.added.clone(),
             replaced: self.replaced.clone(),
             policy: AccessPolicy::default(),
             ..*self
@@ -258,67 +276,28 @@ impl ClusterMap {
     /// # Errors
     /// Returns an [`InvalidMap`] for the first problem found.
     pub fn validate(&self) -> Result<(), InvalidMap> {
-        if self.datacenters.is_empty() {
-            return Err(InvalidMap::NoDatacenter);
-        }
-        for (index, a) in self.datacenters.iter().enumerate() {
-            for b in &self.datacenters[index + 1..] {
-                if a.name == b.name {
-                    return Err(InvalidMap::DuplicateDatacenter(a.name.0.clone()));
-                }
-                if self.configured_round_trip(&a.name, &b.name).is_none() {
-                    return Err(InvalidMap::NoRoundTrip(a.name.0.clone(), b.name.0.clone()));
-                }
-            }
-        }
         check_number("version", self.version, self.version <= PEER_NUMBER_MAX, "at most 2^48")?;
         let buckets_valid = self.buckets.is_power_of_two() && self.buckets <= BUCKETS_MAX;
         check_number("buckets", self.buckets.into(), buckets_valid, "a power of two of at most 65536")?;
-        check_number(
-            "replicas-per-datacenter",
-            self.replicas_per_datacenter.into(),
-            self.replicas_per_datacenter > 0,
-            "at least 1",
-        )?;
-        check_number(
-            "voters-per-datacenter",
-            self.voters_per_datacenter.into(),
-            self.voters_per_datacenter > 0,
-            "at least 1",
-        )?;
         check_number("ordering-groups", self.ordering_groups.into(), self.ordering_groups > 0, "at least 1")?;
         check_number("position-groups", self.position_groups.into(), self.position_groups > 0, "at least 1")?;
+        check_number("fence", self.fence, self.fence <= self.version, "at most the version")?;
         self.policy.validate()?;
-        self.validate_nodes()
+        self.placement().validate(self.buckets)?;
+        self.validate_change()
     }
 
-    fn validate_nodes(&self) -> Result<(), InvalidMap> {
-        for (index, node) in self.nodes.iter().enumerate() {
-            if !node.role.is_stateful() {
-                return Err(InvalidMap::Stateless(node.name.clone(), node.role));
-            }
-            if self.datacenter(&node.datacenter).is_none() {
-                return Err(InvalidMap::UnknownDatacenter(node.name.clone(), node.datacenter.0.clone()));
-            }
-            let clash =
-                |other: &Node| other.name == node.name || other.id == node.id || other.slot() == node.slot();
-            if self.nodes[index + 1..].iter().any(clash) {
-                return Err(InvalidMap::DuplicateNode(node.name.clone()));
-            }
+    /// Returns the placement that counts for durability and routing.
+    pub fn placement(&self) -> PlacementRef<'_> {
+        PlacementRef {
+            datacenters: &self.datacenters,
+            nodes: &self.nodes,
+            replicas_per_datacenter: self.replicas_per_datacenter,
+            voters_per_datacenter: self.voters_per_datacenter,
         }
-        self.validate_replacements()?;
-        for datacenter in &self.datacenters {
-            for role in Role::ALL.into_iter().filter(|role| role.is_stateful()) {
-                if self.nodes_of(role).all(|node| node.datacenter != datacenter.name) {
-                    return Err(InvalidMap::RoleMissing(datacenter.name.0.clone(), role));
-                }
-            }
-        }
-        Ok(())
     }
 
-    /// Returns the node with this ID. Returns `None` for an unknown node, and for a new node that has not yet
-    /// finished replacing another.
+    /// Returns the node with this ID. Returns `None` for an unknown node, and for one that is joining or leaving.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.iter().find(|node| node.id == id)
     }
@@ -333,23 +312,32 @@ impl ClusterMap {
         self.datacenters.iter().find(|datacenter| datacenter.name == *name)
     }
 
-    /// Returns the round-trip time between two datacenters. It is zero if they are the same or if either is
-    /// unknown.
+    /// Returns the round-trip time between two datacenters of either placement. It is zero if they are the same or if
+    /// either is unknown.
     pub fn round_trip(&self, a: &DatacenterName, b: &DatacenterName) -> Duration {
-        let configured = if a == b { None } else { self.configured_round_trip(a, b) };
-        Duration::from_millis(configured.unwrap_or(0).into())
+        if a == b {
+            return Duration::ZERO;
+        }
+        let configured = self.placement().round_trip(a, b).or_else(|| self.other()?.round_trip(a, b));
+        configured.unwrap_or_else(|| {
+            // A change that adds one datacenter and removes another has no round-trip time between the two.
+            let are_known = self.any_datacenter(a).is_some() && self.any_datacenter(b).is_some();
+            if are_known { self.round_trip_worst() } else { Duration::ZERO }
+        })
     }
 
-    fn configured_round_trip(&self, a: &DatacenterName, b: &DatacenterName) -> Option<u32> {
-        let configured = |from: &DatacenterName, to| self.datacenter(from)?.round_trip_ms.get(to).copied();
-        configured(a, b).or_else(|| configured(b, a))
-    }
-
-    /// Returns the longest round-trip time between any two datacenters. All Raft timeouts are derived from
-    /// it.
+    /// Returns the longest round-trip time between any two datacenters of either placement. All Raft timeouts are
+    /// derived from it.
     pub fn round_trip_worst(&self) -> Duration {
-        let pairs = self.datacenters.iter().flat_map(|a| self.datacenters.iter().map(move |b| (a, b)));
-        pairs.map(|(a, b)| self.round_trip(&a.name, &b.name)).max().unwrap_or_default()
+        let other = self.other().map(PlacementRef::round_trip_worst).unwrap_or_default();
+        self.placement().round_trip_worst().max(other)
+    }
+
+    /// Returns all Raft groups: group 0, the ordering groups and the position groups.
+    pub fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
+        let ordering = (0..self.ordering_groups).map(GroupId::ordering);
+        let position = (0..self.position_groups).map(GroupId::position);
+        std::iter::once(GroupId::MAP).chain(ordering).chain(position)
     }
 
     /// Returns the group that orders the messages of `bucket`.
@@ -368,7 +356,7 @@ impl ClusterMap {
     /// Returns the number of datacenters in which a record must be durable before it gets an ID. This is two, or
     /// one if the cluster has only one datacenter. Datacenters that are still joining do not count.
     pub fn datacenters_needed(&self) -> usize {
-        self.active_datacenters().count().min(2)
+        self.datacenters.len().min(2)
     }
 
     /// Returns the number of stores on which a record must be durable before it gets an ID: two, or one if its
@@ -376,6 +364,10 @@ impl ClusterMap {
     pub fn stores_needed(&self, replicas: usize) -> usize {
         replicas.min(2)
     }
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 fn check_number(
@@ -397,7 +389,7 @@ mod tests {
             name: name.into(),
             round_trip_ms: trips.iter().map(|&(to, ms)| (to.into(), ms)).collect(),
             lost: false,
-            join_stage: None,
+            buckets: None,
         };
         let mut nodes = Vec::new();
         for (i, name) in ["nyc", "mci", "sea"].into_iter().enumerate() {
@@ -429,9 +421,7 @@ mod tests {
             buckets: 256,
             ordering_groups: 4,
             position_groups: 4,
-            replacing: None,
-            replaced: Vec::new(),
-            policy: Default::default(),
+            ..ClusterMap::default()
         }
     }
 

@@ -24,11 +24,20 @@
 {{- if lt $replicas (int (get $cluster $key)) }}
 {{- fail (printf "roles.%s.replicas is %d, but must be at least cluster.%s, which is %v" $role $replicas $key (get $cluster $key)) }}
 {{- end }}
-{{- /* Scaling down would stop nodes that the cluster map still lists. New nodes would never join. */}}
-{{- with lookup "v1" "ConfigMap" $.Release.Namespace (printf "%s-cluster-init" $datacenter) }}
-{{- $installed := regexFindAll (printf "name = \"%s-%s-[0-9]+\"" $datacenter $role) (get .data "map.toml") -1 | len }}
-{{- if ne $replicas $installed }}
-{{- fail (printf "roles.%s.replicas is %d in the cluster map and cannot change to %d; see docs/operations/capacity.md" $role $installed $replicas) }}
+{{- /* An entry that is left from an earlier removal would disable the next check for a node that has joined again. */}}
+{{- range until $replicas }}
+{{- $name := printf "%s-%s-%d" $datacenter $role (add1 .) }}
+{{- if has $name $cluster.retired }}
+{{- fail (printf "cluster.retired lists %s, but roles.%s.replicas is %d; lower the replicas, or remove the name from the list" $name $role $replicas) }}
+{{- end }}
+{{- end }}
+{{- /* Helm cannot read the cluster map, so the operator confirms that a pod has left it. */}}
+{{- with lookup "apps/v1" "StatefulSet" $.Release.Namespace (printf "%s-%s" $datacenter $role) }}
+{{- range untilStep $replicas (int .spec.replicas) 1 }}
+{{- $name := printf "%s-%s-%d" $datacenter $role (add1 .) }}
+{{- if not (has $name $cluster.retired) }}
+{{- fail (printf "this upgrade would delete %s; remove it from the cluster map first, and then list it in cluster.retired (docs/operations/kubernetes.md)" $name) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -33,8 +33,8 @@ data:
     {{- end }}
     ]
 ---
-# Waits until the nodes of all datacenters respond, and initializes the cluster. It is idempotent, so every datacenter
-# runs it. It is the only pod that has the operator certificate.
+# Waits until the nodes of all datacenters respond, and initializes the cluster. It leaves an existing cluster as it is,
+# so every datacenter runs it. It is the only pod that has the operator certificate.
 # It is not a Helm hook, because the first datacenter's install would then wait for the other datacenters.
 apiVersion: batch/v1
 kind: Job
@@ -52,7 +52,7 @@ spec:
       containers:
         - name: cluster-init
           {{- include "trunkline.container" (list . .Values.image.repository (dict "cpu" "100m" "memory" "256Mi")) | nindent 10 }}
-          args: [cluster, {{ $cluster.command }}, --map, /etc/trunkline/map.toml, --timeout, 10m]
+          args: [cluster, init, --if-missing, --map, /etc/trunkline/map.toml, --timeout, 10m]
           env:
             - { name: TRUNKLINE_CA, value: /etc/trunkline-certs/ca.pem }
             - { name: TRUNKLINE_CERT, value: /etc/trunkline-certs/tls.crt }

@@ -10,8 +10,8 @@ use futures::future::BoxFuture;
 use trunkline_ports::Network;
 use trunkline_testkit::SimulatedProcess;
 use trunkline_wire::internal::{
-    DiskStatus, GetSlosResponse, GetStatusResponse, NodeState, NodeStatus, ProbeStatus, SloIndicator,
-    SloReport, SloVerdict, StatusResponse,
+    ChangeWait, DiskStatus, GetChangeResponse, GetSlosResponse, GetStatusResponse, NodeState, NodeStatus,
+    ProbeStatus, SloIndicator, SloReport, SloVerdict, StatusResponse,
 };
 use trunkline_wire::{Message, Status};
 
@@ -190,6 +190,23 @@ async fn datacenter_shows_the_disk_that_fills_first() {
     let status = StatusResponse { nodes: vec![node(200.0), node(3.0)], ..StatusResponse::default() };
     let page = send(&Fake::responding(&status), get("/"), "").await.into_body();
     assert!(page.contains(r#"<dd class="warning">3 days</dd>"#) && page.contains("Degraded"), "{page}");
+}
+
+#[tokio::test]
+async fn overview_shows_the_running_change() {
+    let change = GetChangeResponse {
+        change_id: 7,
+        phase: "copy".to_owned(),
+        total_bytes: 400,
+        copied_bytes: 100,
+        waiting_for: vec![ChangeWait { name: "nyc-store-3".to_owned(), reason: "is unreachable".to_owned() }],
+        ..GetChangeResponse::default()
+    };
+    let status = StatusResponse { change: Some(change), ..StatusResponse::default() };
+    let page = send(&Fake::responding(&status), get("/"), "").await.into_body();
+    for part in ["Change 7", "Copy", "25%<svg", "nyc-store-3</td><td>is unreachable"] {
+        assert!(page.contains(part), "{part} in {page}");
+    }
 }
 
 #[tokio::test]

@@ -140,6 +140,9 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
         OrderEvent::DurableEverywhere { index } => {
             order_event::Kind::DurableEverywhere(internal::DurableEverywhere { index: *index })
         }
+        OrderEvent::Fenced { map_version } => {
+            order_event::Kind::Fenced(internal::Fenced { map_version: *map_version })
+        }
         OrderEvent::ProducersForgotten { topic, producers } => {
             let producer_ids = producers.iter().map(|id| Bytes::copy_from_slice(&id.0)).collect();
             order_event::Kind::ProducersForgotten(internal::ProducersForgotten {

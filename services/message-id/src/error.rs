@@ -6,7 +6,7 @@ use thiserror::Error;
 use trunkline_cluster::stream::StreamError;
 use trunkline_ports::{ConsensusError, ProposeError};
 use trunkline_types::limits::OVERLOAD_RETRY;
-use trunkline_types::{ClusterId, GroupId, MessageId, NodeId, Role};
+use trunkline_types::{ChangeError, ClusterId, GroupId, MessageId, NodeId, Role};
 use trunkline_wire::Status;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::status::{self, reason};
@@ -144,10 +144,19 @@ pub(crate) enum MapError {
     /// The current map does not allow the change, for this reason.
     #[error("{0}")]
     NotAllowed(String),
+    /// A node or group is in a state that prevents the change, but that may pass.
+    #[error("{0}")]
+    NotReady(String),
     #[error("the cluster map is being changed concurrently; try again")]
     Conflict,
     #[error(transparent)]
     Raft(#[from] ProposeError),
+}
+
+impl From<ChangeError> for MapError {
+    fn from(error: ChangeError) -> Self {
+        Self::NotAllowed(error.to_string())
+    }
 }
 
 impl From<MapError> for Status {
@@ -157,7 +166,10 @@ impl From<MapError> for Status {
             MapError::NotAVoter | MapError::NoMap | MapError::WrongCluster(_) | MapError::Conflict => {
                 stale(error.to_string())
             }
-            MapError::NotAllowed(message) => status::failed_precondition("REFUSED", message),
+            MapError::NotAllowed(message) => status::failed_precondition(reason::REFUSED, message),
+            MapError::NotReady(message) => {
+                status::not_stored(&status::unavailable(reason::UNREACHABLE, message))
+            }
             MapError::Raft(error) => raft_status(&error),
         }
     }
@@ -168,7 +180,7 @@ impl From<MapError> for Status {
 pub(crate) enum PeerError {
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// The hello has failed the check of the cluster and the map version that all services share.
+    /// The hello has failed the check of its sender that all services share.
     #[error(transparent)]
     Envelope(Status),
     #[error("node {node} is not a {role} node in cluster map {map_version}")]
@@ -179,10 +191,8 @@ pub(crate) enum PeerError {
     Invalid(#[from] InvalidField),
     #[error(transparent)]
     Group(#[from] GroupError),
-    #[error("the store knows a newer cluster map")]
-    StoreHasNewerMap,
-    #[error("the cluster map has changed")]
-    MapChanged,
+    #[error("the store has been removed from the cluster")]
+    StoreRetired,
     #[error("the voter is shutting down")]
     ShuttingDown,
 }
@@ -198,8 +208,7 @@ impl PeerError {
             Self::Malformed(malformed) => malformed.into(),
             Self::Invalid(invalid) => invalid.into(),
             Self::Group(error) => error.into(),
-            Self::StoreHasNewerMap => status::unavailable(reason::STALE, message),
-            Self::MapChanged => status::failed_precondition(reason::STALE, message),
+            Self::StoreRetired => status::failed_precondition(reason::NODE_REPLACED, message),
             Self::ShuttingDown => status::unavailable(reason::DRAINING, message),
         })
     }

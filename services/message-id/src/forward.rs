@@ -51,7 +51,7 @@ impl ForwardServer {
         responses: Responder<ForwardReportsResponse>,
     ) -> Result<(), PeerError> {
         let (mut outbound, inbound, first) = stream::accept(requests, responses).await?;
-        self.ctx.check_envelope(first.hello.as_ref()).map_err(PeerError::Envelope)?;
+        self.ctx.check_sender(first.hello.as_ref()).map_err(PeerError::Envelope)?;
         let peer = NodeId(first.hello.unwrap_or_default().node);
         check_role(&self.ctx.map(), peer, Role::MessageId)?;
         self.clocks.record(peer, first.clock_ms);

@@ -5,27 +5,30 @@ use std::sync::Arc;
 
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
+use trunkline_ordering::group::GroupState;
 use trunkline_ports::services::{MapService, OrderService};
 use trunkline_ports::{CallContext, NodeContext, Receiver, Responder};
+use trunkline_types::TopicId;
 use trunkline_types::limits::DEADLINE_MARGIN;
-use trunkline_types::{NodeId, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    AddDatacentersRequest, AddDatacentersResponse, ChangePolicyRequest, ChangePolicyResponse,
-    ConfirmCommitTimeRequest, ConfirmCommitTimeResponse, Fence, ForwardReportsRequest,
-    ForwardReportsResponse, GetFencesRequest, GetFencesResponse, GetPolicyRequest, GetPolicyResponse,
-    OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
-    OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse, OrderDeleteTopicRequest,
-    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
-    OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderRestoreProducersRequest, OrderRestoreProducersResponse, OrderUpdateTopicRequest,
-    OrderUpdateTopicResponse, ReplaceNodeRequest, ReplaceNodeResponse, SessionRequests, SessionResponses,
+    CancelChangeResponse, ChangeClusterResponse, ChangePolicyRequest, ChangePolicyResponse,
+    ConfirmCommitTimeRequest, ConfirmCommitTimeResponse, ConfirmMapRequest, ConfirmMapResponse,
+    ForwardReportsRequest, ForwardReportsResponse, GetChangeResponse, GetFenceRequest, GetFenceResponse,
+    GetPolicyRequest, GetPolicyResponse, MapCancelChangeRequest, MapChangeClusterRequest,
+    MapGetChangeRequest, MapSetChangeRateRequest, OrderBeginRestoreRequest, OrderCreateTopicRequest,
+    OrderCreateTopicResponse, OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse,
+    OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse,
+    OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest,
+    OrderListTopicsResponse, OrderRestoreProducersRequest, OrderRestoreProducersResponse,
+    OrderUpdateTopicRequest, OrderUpdateTopicResponse, SessionRequests, SessionResponses,
+    SetChangeRateResponse,
 };
 
 use crate::clocks::Clocks;
 use crate::error::{MapError, PeerError};
 use crate::forward::ForwardServer;
-use crate::map::{MapGroup, growth, lost, policy, replacement};
+use crate::map::{MapGroup, Poller, changes, check_cluster, lost, policy};
 use crate::member::Members;
 use crate::session::SessionServer;
 use crate::topics::Topics;
@@ -39,6 +42,7 @@ pub(crate) struct Server {
     pub(crate) members: Arc<Members>,
     /// `None` if this node is not a voter of group 0.
     pub(crate) map_group: Option<MapGroup>,
+    pub(crate) poller: Poller,
     pub(crate) clocks: Arc<Clocks>,
     /// The number of groups led here whose clocks have jumped.
     pub(crate) stalled_groups: Gauge,
@@ -76,7 +80,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderCreateTopicRequest,
     ) -> Result<OrderCreateTopicResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.create(response_deadline(&context), request).await?)
     }
 
@@ -85,7 +89,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderUpdateTopicRequest,
     ) -> Result<OrderUpdateTopicResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.update(response_deadline(&context), request).await?)
     }
 
@@ -94,7 +98,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderDeleteTopicRequest,
     ) -> Result<OrderDeleteTopicResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.delete(response_deadline(&context), request).await?)
     }
 
@@ -103,7 +107,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderFindTopicRequest,
     ) -> Result<OrderFindTopicResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.find(response_deadline(&context), request).await?)
     }
 
@@ -112,7 +116,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderListTopicsRequest,
     ) -> Result<OrderListTopicsResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.list(response_deadline(&context), request).await?)
     }
 
@@ -121,7 +125,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderBeginRestoreRequest,
     ) -> Result<OrderCreateTopicResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.begin_restore(response_deadline(&context), request).await?)
     }
 
@@ -130,7 +134,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderRestoreProducersRequest,
     ) -> Result<OrderRestoreProducersResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         self.topics.restore_producers(response_deadline(&context), request).await?;
         Ok(OrderRestoreProducersResponse {})
     }
@@ -140,7 +144,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderFinishRestoreRequest,
     ) -> Result<OrderUpdateTopicResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.finish_restore(response_deadline(&context), TopicId(request.topic_id)).await?)
     }
 
@@ -149,7 +153,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderListProducersRequest,
     ) -> Result<OrderListProducersResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.list_producers(response_deadline(&context), request).await?)
     }
 
@@ -158,7 +162,7 @@ impl OrderService for Server {
         _: CallContext,
         request: ConfirmCommitTimeRequest,
     ) -> Result<ConfirmCommitTimeResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         let groups = u32::try_from(self.stalled_groups.get()).unwrap_or(0);
         self.clocks.confirm();
         Ok(ConfirmCommitTimeResponse { groups })
@@ -169,7 +173,7 @@ impl OrderService for Server {
         context: CallContext,
         request: OrderDeclareDatacenterRequest,
     ) -> Result<OrderDeclareDatacenterResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(lost::declare(self.map_group()?, response_deadline(&context), request).await?)
     }
 }
@@ -177,20 +181,47 @@ impl OrderService for Server {
 impl MapService for Server {
     type Error = Status;
 
-    async fn replace_node(
+    async fn change_cluster(
         &self,
         context: CallContext,
-        request: ReplaceNodeRequest,
-    ) -> Result<ReplaceNodeResponse, Status> {
-        Ok(replacement::replace(self.map_group()?, &request, response_deadline(&context)).await?)
+        request: MapChangeClusterRequest,
+    ) -> Result<ChangeClusterResponse, Status> {
+        Ok(changes::change(self.map_group()?, &self.poller, request, response_deadline(&context)).await?)
     }
 
-    async fn add_datacenters(
+    async fn get_change(
         &self,
         context: CallContext,
-        request: AddDatacentersRequest,
-    ) -> Result<AddDatacentersResponse, Status> {
-        Ok(growth::add(&self.ctx, self.map_group()?, &request, response_deadline(&context)).await?)
+        request: MapGetChangeRequest,
+    ) -> Result<GetChangeResponse, Status> {
+        Ok(changes::status(self.map_group()?, &self.poller, request.cluster, response_deadline(&context))
+            .await?)
+    }
+
+    async fn cancel_change(
+        &self,
+        context: CallContext,
+        request: MapCancelChangeRequest,
+    ) -> Result<CancelChangeResponse, Status> {
+        Ok(changes::cancel(self.map_group()?, request, response_deadline(&context)).await?)
+    }
+
+    async fn set_change_rate(
+        &self,
+        context: CallContext,
+        request: MapSetChangeRateRequest,
+    ) -> Result<SetChangeRateResponse, Status> {
+        Ok(changes::set_rate(self.map_group()?, request, response_deadline(&context)).await?)
+    }
+
+    async fn confirm_map(
+        &self,
+        context: CallContext,
+        request: ConfirmMapRequest,
+    ) -> Result<ConfirmMapResponse, Status> {
+        let map =
+            changes::confirmed_map(self.map_group()?, request.cluster, response_deadline(&context)).await?;
+        Ok(ConfirmMapResponse { map_version: map.version })
     }
 
     async fn change_policy(
@@ -209,15 +240,9 @@ impl MapService for Server {
         Ok(policy::get(self.map_group()?, request, response_deadline(&context)).await?)
     }
 
-    async fn get_fences(
-        &self,
-        _: CallContext,
-        request: GetFencesRequest,
-    ) -> Result<GetFencesResponse, Status> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
-        let fences = self.members.healthy_packed(request.group)?.read(|state| state.fences().clone());
-        let fence = |(store, map_version): (NodeId, u64)| Fence { store: store.0, map_version };
-        Ok(GetFencesResponse { fences: fences.into_iter().map(fence).collect() })
+    async fn get_fence(&self, _: CallContext, request: GetFenceRequest) -> Result<GetFenceResponse, Status> {
+        check_cluster(&self.ctx.map(), request.cluster)?;
+        Ok(GetFenceResponse { fence: self.members.healthy_packed(request.group)?.read(GroupState::fence) })
     }
 }
 

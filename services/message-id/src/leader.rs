@@ -211,9 +211,20 @@ impl LeaderDriver {
         if let Some((_, leader)) = &mut self.leading {
             leader.set_replicas(replicas(&map, self.layout));
             self.clock.forget(); // A fence may reject the assignment that carried the time.
-            self.periodic_tasks_at = Instant::now(); // A fence may be due.
         }
         self.last_map = map;
+        self.propose_fence();
+    }
+
+    /// Proposes the fence that the cluster map requires, if it is due. The limit on proposals in flight does not
+    /// apply, so that a busy group does not delay a change of the cluster.
+    fn propose_fence(&mut self) {
+        let Some((_, leader)) = &mut self.leading else { return };
+        if self.leadership.borrow().is_leader
+            && let Some(fence) = self.member.read(|state| leader.propose_fence(state))
+        {
+            self.submit(fence);
+        }
     }
 
     /// Updates the clock and the leader state after entries were applied.
@@ -284,6 +295,7 @@ impl LeaderDriver {
     /// Runs the leader's periodic tasks, such as trimming, and proposes the resulting entries.
     fn run_periodic_tasks(&mut self) {
         self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;
+        self.propose_fence();
         let now = self.clock.now();
         let may_propose = self.may_propose();
         let version = self.map_version;
@@ -294,9 +306,9 @@ impl LeaderDriver {
         }
         let proposals =
             self.member.read(|state| leader.periodic_tasks(state, version, || self.clock.propose()));
-        let trim = self
-            .member
-            .read(|state| leader.propose_trim(state, now).or_else(|| leader.checkpoint_time(state, now)));
+        let trim = self.member.read(|state| {
+            leader.propose_trim(state, version, now).or_else(|| leader.checkpoint_time(state, version, now))
+        });
         self.query_positions(now.retention_ms);
         proposals.into_iter().chain(trim).for_each(|proposal| self.submit(proposal));
     }

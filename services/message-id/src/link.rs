@@ -9,6 +9,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, standby_timeout};
+use trunkline_placement::all_voters;
 use trunkline_ports::process::{align_timer, failure_timeout};
 use trunkline_ports::{Backoff, NodeContext, Peer, TrafficClass};
 use trunkline_runtime::Shutdown;
@@ -25,13 +26,12 @@ use trunkline_wire::internal::{
 };
 
 use crate::routing::{OutgoingReport, ReportRouter, RestartRequest, ReturnPath};
-use crate::topology::current_and_future_voters;
 
 /// A stream on standby sends this node's wall clock early if it has jumped by more than this many milliseconds.
 const CLOCK_JUMP_MS: u128 = 100;
 
-/// Maintains a link to every voter that shares one of `groups` with this node, in the current cluster map or
-/// once the pending map change completes. Runs until shutdown.
+/// Maintains a link to every voter that shares one of `groups` with this node, in either placement of the
+/// cluster map. Runs until shutdown.
 pub(crate) async fn maintain_all(
     ctx: NodeContext,
     router: Arc<ReportRouter>,
@@ -41,7 +41,7 @@ pub(crate) async fn maintain_all(
     let mut map = ctx.map.clone();
     loop {
         let current = map.borrow_and_update().clone();
-        let voters = groups.iter().flat_map(|&group| current_and_future_voters(&current, group));
+        let voters = groups.iter().flat_map(|&group| all_voters(&current, group)).map(|node| node.id);
         let peers = voters.filter(|node| *node != ctx.identity.node).collect();
         router.set_peers(&peers, |peer, queue| {
             let link = Link { ctx: ctx.clone(), router: router.clone(), peer };

@@ -1,5 +1,7 @@
 //! The session between a store and a voter. The store's reports travel towards the leaders of its groups, and
 //! order events flow back.
+//!
+//! The store names the buckets whose events it needs, so a session does not depend on the version of either cluster map.
 
 mod events;
 mod responses;
@@ -12,11 +14,12 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use trunkline_cluster::stream::{self, Inbound, StreamError};
+use trunkline_ordering::group::GroupState;
 use trunkline_ports::process::align_timer;
 use trunkline_ports::{NodeContext, Receiver, Responder};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
-use trunkline_types::{GroupId, Incarnation, NodeId, Role};
+use trunkline_types::{Bucket, GroupId, Incarnation, NodeId, Role};
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
@@ -62,16 +65,11 @@ impl SessionServer {
         let Some(session_request::Kind::Hello(hello)) = first.next().and_then(|request| request.kind) else {
             return Err(Malformed("the first message must be a hello").into());
         };
-        self.ctx.check_envelope(hello.envelope.as_ref()).map_err(PeerError::Envelope)?;
-        let map = self.ctx.map();
-        if hello.envelope.as_ref().is_some_and(|envelope| envelope.map_version != map.version) {
-            // This voter would filter events by an older map than the one that the store uses.
-            return Err(PeerError::StoreHasNewerMap);
-        }
+        self.ctx.check_sender(hello.envelope.as_ref()).map_err(PeerError::Envelope)?;
         let envelope = hello.envelope.unwrap_or_default();
         let store = NodeId(envelope.node);
-        check_role(&map, store, Role::MessageStore)?;
-        let requested = requested_groups(&self.members, &hello)?;
+        check_role(&self.ctx.map(), store, Role::MessageStore)?;
+        let requested = requested_groups(&self.members, hello)?;
         let welcome = SessionWelcome { envelope: Some(self.ctx.envelope()) };
         let (sender, sending) = ResponseBatcher::new(outbound, self.ctx.batching.clone());
         sender.send(session_response::Kind::Welcome(welcome)).await?;
@@ -88,14 +86,14 @@ impl SessionServer {
         };
         let streams: FuturesUnordered<_> = requested
             .into_iter()
-            .map(|(member, cursor)| events::stream(member, map.clone(), store, cursor, sender.clone()))
+            .map(|(member, cursor)| events::stream(member, store, cursor, sender.clone()))
             .collect();
         let mut map_changes = self.ctx.map.clone();
-        let changed = map_changes.wait_for(|current| current.version != map.version);
+        let retired = map_changes.wait_for(|map| map.member(store).is_none());
         tokio::select! {
             biased;
             () = self.shutdown.draining() => Err(PeerError::ShuttingDown),
-            Ok(_) = changed => Err(PeerError::MapChanged),
+            Ok(_) = retired => Err(PeerError::StoreRetired),
             ended = reports.run(first, inbound, restarts) => ended,
             ended = first_stream_error(streams) => Ok(ended?),
             // Polled last, so that one batch includes all output of the other branches.
@@ -107,16 +105,24 @@ impl SessionServer {
 /// Returns the members of the groups that `hello` lists, each with the store's cursor.
 fn requested_groups(
     members: &Members,
-    hello: &SessionHello,
+    hello: SessionHello,
 ) -> Result<Vec<(Arc<Member>, GroupCursor)>, GroupError> {
     let mut requested: Vec<(Arc<Member>, GroupCursor)> = Vec::new();
-    for cursor in &hello.groups {
+    for cursor in hello.groups {
         // A diverged group must not end the session for the store's other groups.
         let member = members.get(unpack(cursor.group)?)?;
         if requested.iter().any(|(other, _)| other.id() == member.id()) {
             return Err(InvalidField::new("groups", "names a group twice").into());
         }
-        requested.push((member.clone(), *cursor));
+        let layout = member.read(GroupState::layout);
+        if !cursor
+            .buckets
+            .iter()
+            .all(|bucket| u16::try_from(*bucket).is_ok_and(|bucket| layout.owns(Bucket(bucket))))
+        {
+            return Err(InvalidField::new("groups.buckets", "names a bucket of another group").into());
+        }
+        requested.push((member.clone(), cursor));
     }
     Ok(requested)
 }

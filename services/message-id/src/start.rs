@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_cluster::metadata::Feed;
+use trunkline_placement::all_voters;
 use trunkline_ports::services::{MapService, OrderService};
 use trunkline_ports::{Consensus, Group, NodeContext, Router, StateMachine};
 use trunkline_runtime::{Service, Shutdown, replaced};
@@ -16,15 +17,16 @@ use crate::forward::ForwardServer;
 use crate::grpc::Server;
 use crate::leader::LeaderDriver;
 use crate::machine::OrderingMachine;
-use crate::map::{MapGroup, MapMachine};
+use crate::map::reconciler::{ChangeMetrics, Reconciler};
+use crate::map::{MapGroup, MapMachine, Poller};
 use crate::member::{Member, Members};
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::routing::ReportRouter;
 use crate::session::SessionServer;
 use crate::topics::Topics;
-use crate::topology::{current_and_future_voters, layout};
-use crate::{link, map, status};
+use crate::topology::layout;
+use crate::{link, status};
 
 /// A running message-id service: its RPC handlers, and a watch on the cluster map that it has committed.
 #[derive(Debug)]
@@ -65,9 +67,12 @@ pub async fn start(
     let offset = clocks.clone().report_offset(metrics.clock_offset_seconds.clone(), shutdown.clone());
     ctx.process.spawn("clock-offset", offset);
     let router = spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
+    let poller = Poller::new(ctx.clone(), members.clone());
+    let change_metrics = ChangeMetrics::register(registry, &committed_map);
     if let Some(group) = &map_group {
         ctx.process.spawn("seed", group.clone().seed(ctx.clone(), shutdown.clone()));
-        ctx.process.spawn("replacement", map::drive(ctx.clone(), group.clone(), shutdown.clone()));
+        let reconciler = Reconciler::new(group.clone(), poller.clone(), change_metrics);
+        ctx.process.spawn("reconciler", reconciler.run(shutdown.clone()));
     }
 
     let server = Arc::new(Server {
@@ -83,6 +88,7 @@ pub async fn start(
         topics: Topics::new(ctx.clone(), members.clone(), clocks.clone(), options.topics_per_group_max),
         members: members.clone(),
         map_group: map_group.clone(),
+        poller,
         clocks: clocks.clone(),
         stalled_groups: metrics.commit_clock_stalled.clone(),
     });
@@ -95,14 +101,14 @@ pub async fn start(
             .merge(feed.router(&ctx)),
         public: Router::new(),
         status: Arc::new(move || status::status(&status_members, map_group.as_ref())),
-        ready: Arc::new(move || status::is_ready(&members, &shutdown)),
+        ready: Arc::new(move || status::is_ready(&ctx, &members, &shutdown)),
         drained: Box::pin(async move { consensus.transfer_all().await }),
     };
     Ok(RunningService { service, map: committed_map })
 }
 
 fn is_voter(ctx: &NodeContext, map: &ClusterMap, group: GroupId) -> bool {
-    current_and_future_voters(map, group).contains(&ctx.identity.node)
+    all_voters(map, group).iter().any(|voter| voter.id == ctx.identity.node)
 }
 
 async fn start_group(

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use trunkline_ordering::group::GroupState;
-use trunkline_ports::Group;
+use trunkline_placement::required_voters;
+use trunkline_ports::{Group, NodeContext};
 use trunkline_runtime::Shutdown;
 use trunkline_runtime::metrics::{collector, computed_gauge};
 use trunkline_types::BACKUP_STATUS_TOPIC;
@@ -109,6 +110,13 @@ fn group_status(group: &dyn Group) -> GroupStatus {
 }
 
 /// Returns whether the node is not draining, and keeps up with a leader in each of its ordering groups.
-pub(crate) fn is_ready(members: &Members, shutdown: &Shutdown) -> bool {
-    !shutdown.is_draining() && members.iter().all(|member| member.keeps_up())
+///
+/// A group has no leader for a node that has yet to join it or has left it, so such a group does not count.
+pub(crate) fn is_ready(ctx: &NodeContext, members: &Members, shutdown: &Shutdown) -> bool {
+    let map = ctx.map();
+    let is_required = |group| required_voters(&map, group).iter().any(|voter| voter.id == ctx.identity.node);
+    !shutdown.is_draining()
+        && members
+            .iter()
+            .all(|member| member.keeps_up() || (map.change.is_some() && !is_required(member.id())))
 }

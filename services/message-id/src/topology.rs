@@ -1,11 +1,11 @@
 //! Derives the layout, the replicas and the voters of a group from the cluster map.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use trunkline_ordering::group::{GroupLayout, Replica, Replicas};
-use trunkline_placement::{voters, voters_by_distance};
+use trunkline_ordering::group::{DrainedStore, Fence, GroupLayout, Replica, Replicas};
+use trunkline_placement::{BucketRole, holders, is_moving, voters_by_distance};
 use trunkline_ports::NodeContext;
-use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId, Role};
+use trunkline_types::{Bucket, ClusterMap, GroupId, NodeId, Phase, Role};
 
 use crate::error::PeerError;
 
@@ -14,33 +14,45 @@ pub(crate) fn layout(map: &ClusterMap, group: u16) -> GroupLayout {
     GroupLayout { group, groups: map.ordering_groups, buckets: map.buckets }
 }
 
-/// Returns the replicas of each bucket of a group whose reports count towards durability. Added datacenters
-/// that are still copying are excluded.
+/// Returns the stores of each bucket of a group, and the fence that `map` requires.
 pub(crate) fn replicas(map: &ClusterMap, layout: GroupLayout) -> Replicas {
-    let datacenter =
-        |name: &DatacenterName| map.active_datacenters().position(|datacenter| datacenter.name == *name);
-    let replicas_of = |bucket: Bucket| -> Vec<Replica> {
-        let nodes = trunkline_placement::replicas(map, bucket).into_iter();
-        let replica = |node: &Node| {
-            datacenter(&node.datacenter).map(|datacenter| Replica { store: node.id, datacenter })
-        };
-        nodes.filter_map(replica).collect()
-    };
-    let buckets = layout.own_buckets().map(|bucket| (bucket, replicas_of(bucket))).collect();
-    let lost = map
-        .active_datacenters()
-        .enumerate()
-        .filter(|(_, datacenter)| datacenter.lost)
-        .map(|(index, _)| index);
-    Replicas::new(map.active_datacenters().count(), buckets)
-        .with_lost_datacenters(lost.collect())
-        .with_copying_stores(map.is_growing())
-        .without_stores(map.retired_nodes(Role::MessageStore))
+    let mut replicas: BTreeMap<Bucket, Vec<Replica>> = BTreeMap::new();
+    let mut others: BTreeMap<Bucket, Vec<NodeId>> = BTreeMap::new();
+    for bucket in layout.own_buckets() {
+        let counted = replicas.entry(bucket).or_default();
+        for (node, role) in holders(map, bucket) {
+            if role == BucketRole::Replica {
+                let datacenter = map.datacenters.iter().position(|listed| listed.name == node.datacenter);
+                counted.extend(datacenter.map(|datacenter| Replica { store: node.id, datacenter }));
+            } else {
+                others.entry(bucket).or_default().push(node.id);
+            }
+        }
+    }
+    // Once the fence of `Vote` is committed, any store may learn of the switch before this leader does.
+    let may_have_switched = map.phase().is_some_and(|phase| phase != Phase::Copy);
+    let switching = layout.own_buckets().filter(|bucket| may_have_switched && is_moving(map, *bucket));
+    let lost = map.datacenters.iter().enumerate().filter(|(_, datacenter)| datacenter.lost);
+    Replicas::new(map.datacenters.len(), replicas)
+        .with_lost_datacenters(lost.map(|(index, _)| index).collect())
+        .with_switching_buckets(switching.collect())
+        .with_fence(fence(map, &others))
+        .with_other_holders(others)
 }
 
-/// Returns the nodes that are voters of `group` now, or will be once the pending map change completes.
-pub(crate) fn current_and_future_voters(map: &ClusterMap, group: GroupId) -> BTreeSet<NodeId> {
-    [map, &map.target()].into_iter().flat_map(|map| voters(map, group)).map(|node| node.id).collect()
+/// Returns the fence that `map` requires of a group whose buckets have these learners or leavers.
+fn fence(map: &ClusterMap, other_holders: &BTreeMap<Bucket, Vec<NodeId>>) -> Fence {
+    let mut drained: BTreeMap<NodeId, Vec<Bucket>> = BTreeMap::new();
+    if map.phase() == Some(Phase::Verify) {
+        for (&bucket, leavers) in other_holders {
+            leavers.iter().for_each(|leaver| drained.entry(*leaver).or_default().push(bucket));
+        }
+    }
+    Fence {
+        map_version: map.fence,
+        retired: map.retired_nodes(Role::MessageStore).map(|(store, _)| store).collect(),
+        drained: drained.into_iter().map(|(store, buckets)| DrainedStore { store, buckets }).collect(),
+    }
 }
 
 /// Returns the other voters of `group`, nearest first.

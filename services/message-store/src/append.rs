@@ -29,6 +29,7 @@ use crate::blobs::Blobs;
 use crate::convert;
 use crate::diverged::DivergedGroups;
 use crate::error::StoreError;
+use crate::layout::Layout;
 use crate::metrics::Metrics;
 use crate::state::{Effect, StoreState};
 use crate::stream_queue::StreamTx;
@@ -49,6 +50,9 @@ struct PushId {
 struct AppendStream {
     tx: StreamTx<AppendResponse>,
     results: Vec<AppendResult>,
+    /// For each bucket, the highest `push_stream` of which a record was rejected because this store was not a replica.
+    /// Later records of that client stream would overtake the rejected one (I8).
+    rejected: BTreeMap<Bucket, u64>,
 }
 
 /// The coordinator's origin logs and the pushes that are waiting for results.
@@ -62,6 +66,9 @@ pub(crate) struct Coordinator {
     current: Vec<Option<LogNo>>,
     /// This incarnation's lane 1 log of each bucket.
     current_large: BTreeMap<Bucket, LogNo>,
+    /// The last log, and its end, of each bucket and lane in which this incarnation has stopped being a replica. If it
+    /// becomes one again, it continues the ordinals, because a log ID must never be used twice (I3).
+    ended: BTreeMap<(Bucket, Lane), (LogId, Sequence)>,
     /// Decides, for each bucket, when to start an overtaking log.
     rollovers: Vec<LogRollover>,
     appends: BTreeMap<LogNo, PendingAppends<PushId>>,
@@ -87,6 +94,7 @@ impl Coordinator {
             metrics,
             current: vec![None; buckets],
             current_large: BTreeMap::new(),
+            ended: BTreeMap::new(),
             rollovers: vec![LogRollover::default(); buckets],
             appends: BTreeMap::new(),
             streams: BTreeMap::new(),
@@ -99,7 +107,8 @@ impl Coordinator {
     pub(crate) fn on_input(&mut self, store: &mut StoreState, blobs: &mut Blobs, input: AppendInput) {
         match input {
             AppendInput::Opened { stream, tx } => {
-                self.streams.insert(stream, AppendStream { tx, results: Vec::new() });
+                self.streams
+                    .insert(stream, AppendStream { tx, results: Vec::new(), rejected: BTreeMap::new() });
             }
             AppendInput::Append { stream, records, permit } => {
                 self.append(store, blobs, stream, records, permit)
@@ -111,10 +120,28 @@ impl Coordinator {
         }
     }
 
-    /// Adopts the bucket count of a new cluster map.
-    pub(crate) fn resize(&mut self, buckets: usize) {
-        self.current.resize(buckets, None);
-        self.rollovers.resize(buckets, LogRollover::default());
+    /// Ends the current logs of the buckets of which this store is no longer a replica. Their waiting pushes still get
+    /// their results, for the replicas and datacenters of the new layout.
+    pub(crate) fn on_layout_changed(&mut self, store: &StoreState, before: &Layout) {
+        let layout = &store.layout;
+        for bucket in layout.topology.buckets() {
+            let index = usize::from(bucket.0);
+            if !layout.is_replica(bucket) || layout.datacenters == 1 {
+                self.rollovers[index] = LogRollover::default();
+            }
+            if !layout.is_replica(bucket) {
+                for log in
+                    [self.current[index].take(), self.current_large.remove(&bucket)].into_iter().flatten()
+                {
+                    let log = store.catalog.log(log);
+                    self.ended.insert((bucket, log.log_id.lane), (log.log_id, log.accepted_end()));
+                }
+            }
+        }
+        let is_counted = |name| before.map.datacenter(name).is_some();
+        if !layout.map.datacenters.iter().all(|datacenter| is_counted(&datacenter.name)) {
+            self.appends.values_mut().for_each(PendingAppends::reset_everywhere);
+        }
     }
 
     /// Returns the number of pushes that are waiting for a result.
@@ -183,6 +210,7 @@ impl Coordinator {
         let run = convert::record_run(&record)?;
         // Order events carry no producer for restored records, so the store would never stop tracking their keys.
         let tracked = run.producer_seq.filter(|key| key.producer != ProducerId::RESTORE);
+        self.check_push_stream(store, push.stream, run.topic.bucket(), append.push_stream)?;
         self.admit(store, run.topic, tracked)?;
         let (log, seq) = match append.upload {
             0 => self.append_small(store, &record, run, now),
@@ -252,11 +280,12 @@ impl Coordinator {
         timeout_ms: u32,
     ) -> Result<(), StoreError> {
         let bucket = Bucket(u16::try_from(barrier.bucket).map_err(|_| Malformed("barrier.bucket"))?);
-        let log = match u8::try_from(barrier.lane).map(Lane) {
-            Ok(Lane::SMALL) => self.current.get(usize::from(bucket.0)).copied().flatten(),
-            Ok(Lane::LARGE) => self.current_large.get(&bucket).copied(),
+        let (lane, log) = match u8::try_from(barrier.lane).map(Lane) {
+            Ok(Lane::SMALL) => (Lane::SMALL, self.current.get(usize::from(bucket.0)).copied().flatten()),
+            Ok(Lane::LARGE) => (Lane::LARGE, self.current_large.get(&bucket).copied()),
             _ => return Err(Malformed("barrier.lane").into()),
         };
+        let log = log.or_else(|| store.catalog.logs().find(&self.ended.get(&(bucket, lane))?.0));
         let producer_id =
             (!barrier.producer_id.is_empty()).then(|| producer(&barrier.producer_id)).transpose()?;
         let waits =
@@ -297,6 +326,29 @@ impl Coordinator {
         self.waiting += 1;
     }
 
+    /// Checks that this store has been a replica of `bucket` for all earlier records of a client stream.
+    fn check_push_stream(
+        &mut self,
+        store: &StoreState,
+        stream: u64,
+        bucket: Bucket,
+        push_stream: u64,
+    ) -> Result<(), StoreError> {
+        if push_stream == 0 {
+            return Ok(());
+        }
+        // The rejections of a closed stream are forgotten, and its results are not sent.
+        let rejected = &mut self.streams.get_mut(&stream).ok_or(StoreError::SlowCaller)?.rejected;
+        if !store.layout.is_replica(bucket) {
+            let highest = rejected.entry(bucket).or_default();
+            *highest = push_stream.max(*highest);
+        }
+        if rejected.get(&bucket).is_some_and(|highest| push_stream <= *highest) {
+            return Err(StoreError::NotReplica);
+        }
+        Ok(())
+    }
+
     /// Checks that a record of this topic may be appended. An unknown topic is allowed, because its order
     /// event may still be on its way.
     fn admit(
@@ -308,10 +360,11 @@ impl Coordinator {
         if self.shutdown.is_draining() {
             return Err(StoreError::Draining);
         }
-        if topic.counter() == 0 || !store.catalog.is_replica_of(topic.bucket()) {
+        let bucket = topic.bucket();
+        if topic.counter() == 0 || !store.layout.is_replica(bucket) || !store.catalog.holds(bucket) {
             return Err(StoreError::NotReplica);
         }
-        self.diverged.check(topic.bucket())?;
+        self.diverged.check(bucket)?;
         if store.catalog.topics().is_deleted(topic) {
             return Err(StoreError::TopicDeleted);
         }
@@ -334,7 +387,7 @@ impl Coordinator {
                     (store.catalog.log(log).log_id.ordinal.0, store.catalog.log(log).accepted_end());
                 Some(Predecessor { ordinal, end, overtaking })
             }
-            None => None,
+            None => self.take_ended(bucket, Lane::SMALL),
         };
         let ordinal = Ordinal(predecessor.map_or(1, |before| before.ordinal + 1));
         let (node, incarnation) = (store.me(), self.ctx.identity.incarnation);
@@ -342,24 +395,33 @@ impl Coordinator {
         let log = store.open_log(name, predecessor);
         self.current[index] = Some(log);
         store.emit(Effect::OriginLogOpened { log, replaced: current });
-        if predecessor.is_some() {
+        if current.is_some() {
             tracing::info!(log = %name, "an outage has ended: fresh messages overtake the backlog");
         }
         log
     }
 
-    /// Returns this incarnation's lane 1 log of a bucket, opening it if necessary. Lane 1 has no overtaking
-    /// logs.
+    /// Returns this incarnation's lane 1 log of a bucket, opening it if necessary. An outage does not start a new
+    /// one.
     fn current_large_log(&mut self, store: &mut StoreState, bucket: Bucket) -> LogNo {
         if let Some(&log) = self.current_large.get(&bucket) {
             return log;
         }
         let (node, incarnation) = (store.me(), self.ctx.identity.incarnation);
-        let name = LogId { bucket, node, incarnation, lane: Lane::LARGE, ordinal: Ordinal(1) };
-        let log = store.open_log(name, None);
+        let predecessor = self.take_ended(bucket, Lane::LARGE);
+        let ordinal = Ordinal(predecessor.map_or(1, |before| before.ordinal + 1));
+        let log =
+            store.open_log(LogId { bucket, node, incarnation, lane: Lane::LARGE, ordinal }, predecessor);
         self.current_large.insert(bucket, log);
         store.emit(Effect::OriginLogOpened { log, replaced: None });
         log
+    }
+
+    /// Returns the predecessor of the first log in a bucket that this store has regained. The new log need not wait
+    /// for it, because it was ordered to its end before the store was drained.
+    fn take_ended(&mut self, bucket: Bucket, lane: Lane) -> Option<Predecessor> {
+        let (log, end) = self.ended.remove(&(bucket, lane))?;
+        Some(Predecessor { ordinal: log.ordinal.0, end, overtaking: true })
     }
 
     /// Sends `Stored` and `Everywhere` results for the records of `log` below these ends.
@@ -423,7 +485,7 @@ impl Coordinator {
                 }
                 AppendUpdate::Everywhere { push } => {
                     let datacenters =
-                        store.layout.map.active_datacenters().map(|dc| dc.name.0.clone()).collect();
+                        store.layout.map.datacenters.iter().map(|dc| dc.name.0.clone()).collect();
                     self.queue_result(push, append_result::Kind::Everywhere(Everywhere { datacenters }));
                 }
             }

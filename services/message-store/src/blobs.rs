@@ -24,7 +24,7 @@ use trunkline_ordering::store::{LogNo, PendingPayloads, QuotaKey, Run};
 use trunkline_ports::process::Task;
 use trunkline_ports::{Batch, Budget, NodeContext, Reservation};
 use trunkline_types::limits::{PAYLOADS_REPLICATING_MAX, RECORDS_AWAITING_MAX, UPLOADS_MAX};
-use trunkline_types::{Lane, LogId, NodeId, Sequence, TopicId};
+use trunkline_types::{BucketRole, Lane, LogId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{ChunkedPayload, Record};
 
@@ -183,6 +183,7 @@ impl Blobs {
         payload_ref: PayloadRef,
     ) {
         store.batcher.link_payload(log, seq, &payload_ref);
+        store.received.add(run.topic.bucket(), payload_ref.descriptor.bytes);
         store.add_record(log, seq, record, run, store.now());
         // A `LOCAL` push may wait for this record. Its payload has cost several fsyncs, so batching saves little.
         store.batcher.expedite();
@@ -245,7 +246,7 @@ impl Blobs {
             let source =
                 self.awaiting.get(log, seq).and_then(|pending| store.topology().peer(pending.source));
             let mut sources: Vec<Arc<str>> = source.iter().map(|peer| peer.address.clone()).collect();
-            let others = store.topology().replica_addresses(name.bucket);
+            let others = store.topology().source_addresses(name.bucket);
             sources.extend(
                 others.into_iter().filter(|other| source.is_none_or(|first| first.address != *other)),
             );
@@ -347,6 +348,22 @@ impl Blobs {
         self.fetch_payloads(store);
     }
 
+    /// Drops the records that are waiting for payloads in the buckets that this store leaves. Its set of records is
+    /// final then, and it has acknowledged none of these.
+    pub(crate) fn on_layout_changed(&mut self, store: &mut StoreState) {
+        let mut first_awaited = BTreeMap::new();
+        for (&(log, seq), _) in self.in_flight.iter().filter(|(_, in_flight)| !in_flight.stored) {
+            let role = store.catalog.logs().get(log).and_then(|log| store.layout.role(log.log_id.bucket));
+            if role == Some(BucketRole::Leaver) {
+                first_awaited.entry(log).or_insert(seq);
+            }
+        }
+        for (log, end) in first_awaited {
+            store.catalog.log_mut(log).drop_unwritten(end);
+            self.on_truncated(store, log, end);
+        }
+    }
+
     /// Removes the state of a closed and complete log.
     pub(crate) fn forget(&mut self, log: LogNo) {
         self.deferred.remove(&log);
@@ -382,7 +399,8 @@ impl Blobs {
 }
 
 /// Returns the quota that a waiting record counts against: its origin's, or `None` if this store is
-/// copying a closed log.
+/// copying a closed log or is a learner. Those payloads can be slow, and must not delay the ones that pushes wait for.
 fn quota(store: &StoreState, source: NodeId, log: LogNo) -> QuotaKey {
-    (source != store.me()).then(|| store.catalog.log(log).log_id.node)
+    let log = store.catalog.log(log).log_id;
+    (source != store.me() && store.layout.is_replica(log.bucket)).then_some(log.node)
 }

@@ -6,6 +6,11 @@
 //! again. Until every bucket has been copied, a marker row on disk flags the index as incomplete, so that a restart
 //! resumes the copy. [`index_serve`] sends a copy, [`index_fetch`] receives and validates it, and this file applies it.
 //!
+//! **A new bucket** of a group that the store already follows is copied in the same way, but in rounds, while the group's
+//! other buckets keep applying events. The store ignores the new bucket's events. It has gained the bucket once a round
+//! includes the last event that it has ignored. So that this happens in a busy bucket too, each round after the first
+//! pauses the group, for a limited time.
+//!
 //! **Closed logs** are copied by [`logs`], because replication streams carry only open logs.
 
 mod cursors;
@@ -17,17 +22,18 @@ pub(crate) mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
+use tokio::time::Instant;
 use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{
-    AcceptResult, CopiedIndex, CopiedLog, Discarded, IndexRun, LogNo, RowWrite, Run,
+    AcceptResult, BucketState, CopiedIndex, CopiedLog, Discarded, IndexRun, LogNo, RowWrite, Run,
 };
 use trunkline_ports::process::TaskGuard;
 use trunkline_ports::{NodeContext, Storage};
-use trunkline_replication::PeerStore;
 use trunkline_types::limits::LOGS_COPIED_LISTED;
-use trunkline_types::{Bucket, Lane, Sequence};
+use trunkline_types::{Bucket, Lane, NodeId, Sequence};
 
 use self::cursors::LocalIndex;
 use self::index_fetch::{CopyPlan, CopySource};
@@ -42,6 +48,9 @@ use crate::handle::WorkerHandle;
 use crate::metrics::Metrics;
 use crate::state::{Effect, StoreState};
 
+/// The longest pause of a group for the second round of a gain. It doubles each time that a round takes longer.
+const PAUSE_FIRST: Duration = Duration::from_millis(250);
+
 /// The copies that are in progress, to and from this store.
 pub(crate) struct CatchUp {
     ctx: NodeContext,
@@ -53,35 +62,52 @@ pub(crate) struct CatchUp {
     index_copies: BTreeMap<u16, IndexCopy>,
     /// The tasks that receive them.
     index_tasks: BTreeMap<u16, TaskGuard>,
-    /// The number of incoming index copy parts applied so far.
-    parts_applied: u64,
-    /// The number of records whose order has been copied to this store since it started.
+    /// Increases whenever a copy replaces index rows, or buckets are dropped.
+    index_version: u64,
+    /// The number of records whose order has been copied to this store since it started, for buckets that it serves.
     entries_copied: u64,
-    /// Each outgoing index copy holds a clone.
-    merge_guard: Arc<()>,
+    /// Each outgoing index copy holds a receiver, which is notified when buckets are dropped.
+    outgoing: watch::Sender<()>,
     /// The task that copies closed logs.
     logs_task: Option<TaskGuard>,
 }
 
 impl CatchUp {
+    /// Creates the component. `interrupted` has the groups whose copy a restart has interrupted, each with the event index
+    /// that its rows reflect. [`Self::set_layout`] resumes them.
     pub(crate) fn new(
         ctx: NodeContext,
         handle: WorkerHandle,
         storage: Arc<dyn Storage>,
         diverged: DivergedGroups,
         metrics: Metrics,
+        interrupted: BTreeMap<u16, u64>,
     ) -> Self {
+        let resumed = |(group, saved_index)| {
+            tracing::info!(group, "resuming an interrupted index copy");
+            let copy = IndexCopy::new(group);
+            (
+                group,
+                IndexCopy {
+                    event_index: saved_index,
+                    saved_index,
+                    is_behind: true,
+                    is_resumed: true,
+                    ..copy
+                },
+            )
+        };
         Self {
             ctx,
             handle,
             storage,
             diverged,
             metrics,
-            index_copies: BTreeMap::new(),
+            index_copies: interrupted.into_iter().map(resumed).collect(),
             index_tasks: BTreeMap::new(),
-            parts_applied: 0,
+            index_version: 0,
             entries_copied: 0,
-            merge_guard: Arc::new(()),
+            outgoing: watch::Sender::new(()),
             logs_task: None,
         }
     }
@@ -106,7 +132,13 @@ impl CatchUp {
             CatchUpInput::CopyPart { group, stream, part, permit } => {
                 self.on_copy_part(store, is_awaited, group, stream, part, permit)
             }
-            CatchUpInput::CopyEnded { group, event_index } => self.on_copy_ended(store, group, event_index),
+            CatchUpInput::CopyEnded { group, stream, event_index, sources } => {
+                if let Some(copy) = self.index_copies.get_mut(&group).filter(|copy| copy.stream.id == stream)
+                {
+                    copy.preferred = sources;
+                    self.on_round_ended(store, group, event_index);
+                }
+            }
             CatchUpInput::CopiedRecords { copied, permit } => {
                 self.on_copied_records(store, blobs, copied, permit)
             }
@@ -116,93 +148,122 @@ impl CatchUp {
         }
     }
 
-    /// Returns whether the index of `group` is being copied to this store.
+    /// Returns whether the whole index of `group` is being copied to this store.
     pub(crate) fn is_copying(&self, group: u16) -> bool {
-        self.index_copies.contains_key(&group)
+        self.index_copies.get(&group).is_some_and(|copy| copy.is_behind)
+    }
+
+    /// Returns whether the events of `group` must be ignored. [`Effect::EventsResumed`] follows when that ends.
+    pub(crate) fn holds_back_events(&self, group: u16) -> bool {
+        self.index_copies.get(&group).is_some_and(|copy| copy.is_behind || copy.paused_until.is_some())
     }
 
     /// Returns the number of records whose order has been copied since the start, and the number that the current
-    /// streams have yet to deliver.
+    /// streams have yet to deliver. Both count only the copies that delay reads.
     pub(crate) fn index_progress(&self) -> (u64, u64) {
-        let left = self.index_copies.values().map(|copy| copy.stream.records_left);
-        (self.entries_copied, left.fold(0, u64::saturating_add))
+        let copies = self.index_copies.values().filter(|copy| copy.delays_reads);
+        (self.entries_copied, copies.map(|copy| copy.stream.records_left).fold(0, u64::saturating_add))
     }
 
-    /// Returns a number that changes whenever a copy replaces index rows. Returns `None` while the index is being
-    /// copied to or from this store, because its rows must not be merged then.
+    /// Returns a number that changes whenever index rows are replaced or dropped. Returns `None` while the index is
+    /// being copied to or from this store, because its rows must not be merged then.
     pub(crate) fn index_version(&self) -> Option<u64> {
-        (self.index_copies.is_empty() && Arc::strong_count(&self.merge_guard) == 1)
-            .then_some(self.parts_applied)
+        (self.index_copies.is_empty() && self.outgoing.receiver_count() == 0).then_some(self.index_version)
     }
 
-    /// Stops copying closed logs. The copy starts again within a second, from the replicas of the current layout.
+    /// Stops copying closed logs. The copy starts again within a second, from the sources of the current layout.
     pub(crate) fn cancel_log_copies(&mut self) {
         self.logs_task = None;
     }
 
-    /// Restarts all index copies after a layout change, because their buckets and sources may have changed.
-    pub(crate) fn restart_index_copies(&mut self, store: &StoreState) {
-        let groups: Vec<u16> = self.index_copies.keys().copied().collect();
-        groups.into_iter().for_each(|group| self.fetch_index(store, group));
+    /// Fails the outgoing index copies, because some of their rows may be deleted.
+    pub(crate) fn on_buckets_dropped(&mut self) {
+        self.index_version += 1;
+        self.outgoing.send_replace(());
     }
 
-    /// Starts copying a group's index from the nearest stores, so that the events starting at `events_from`
-    /// can be applied to it.
-    pub(crate) fn begin_index_copy(&mut self, store: &StoreState, group: u16, events_from: u64) {
+    /// Starts, restarts and ends the copies, to match the store's layout and the states of its buckets.
+    pub(crate) fn set_layout(&mut self, store: &mut StoreState) {
+        self.cancel_log_copies();
+        for bucket in store.catalog.buckets().in_state(BucketState::Gaining) {
+            let group = store.catalog.groups().group_of(bucket);
+            self.index_copies.entry(group).or_insert_with(|| {
+                tracing::info!(group, "copying the index of new buckets");
+                IndexCopy::new(group)
+            });
+        }
+        for group in Vec::from_iter(self.index_copies.keys().copied()) {
+            self.plan_round(store, group);
+        }
+    }
+
+    /// Starts copying a group's whole index, so that the events starting at `events_from` can be applied to it. Does
+    /// nothing if such a copy is running.
+    pub(crate) fn begin_index_copy(&mut self, store: &mut StoreState, group: u16, events_from: u64) {
+        if self.is_copying(group) {
+            return;
+        }
         tracing::info!(
             group,
             events_from,
             "the voter no longer has the order events that this store needs; copying the index"
         );
-        let event_index = events_from.saturating_sub(1);
-        self.index_copies.insert(group, IndexCopy { event_index, group, ..IndexCopy::default() });
-        self.fetch_index(store, group);
+        let copy = self.index_copies.entry(group).or_insert_with(|| IndexCopy::new(group));
+        (copy.is_behind, copy.paused_until) = (true, None);
+        copy.event_index = copy.event_index.max(events_from.saturating_sub(1));
+        self.index_tasks.remove(&group);
+        self.plan_round(store, group);
     }
 
-    /// Resumes a copy that was interrupted by a restart. The rows on disk reflect events up to
-    /// `saved_index`, so the rest must not come from an older index.
-    pub(crate) fn resume_index_copy(&mut self, store: &StoreState, group: u16, saved_index: u64) {
-        tracing::info!(group, "resuming an interrupted index copy");
-        self.index_copies.insert(
-            group,
-            IndexCopy {
-                event_index: saved_index,
-                saved_index,
-                group,
-                is_resumed: true,
-                ..IndexCopy::default()
-            },
-        );
-        self.fetch_index(store, group);
-    }
-
-    fn fetch_index(&mut self, store: &StoreState, group: u16) {
-        let Some(copy) = self.index_copies.get(&group) else { return };
-        let assigned = (0u16..)
-            .zip(&store.layout.assigned)
-            .filter(|(_, assigned)| **assigned)
-            .map(|(bucket, _)| Bucket(bucket));
+    /// Starts a round of a group's copy, unless one with the same buckets and sources is running. Ends the copy if it has
+    /// no buckets left.
+    fn plan_round(&mut self, store: &mut StoreState, group: u16) {
+        let Some(copy) = self.index_copies.get_mut(&group) else { return };
+        let catalog = &store.catalog;
         let buckets: BTreeSet<Bucket> =
-            assigned.filter(|bucket| store.catalog.groups().group_of(*bucket) == group).collect();
+            catalog.held_in(group).filter(|bucket| copy.is_behind || !catalog.is_indexed(*bucket)).collect();
         if buckets.is_empty() {
-            self.index_copies.remove(&group); // The new map assigns none of the group's buckets here.
+            if self.holds_back_events(group) {
+                store.emit(Effect::EventsResumed(group));
+            }
+            self.index_copies.remove(&group);
             self.index_tasks.remove(&group);
             return;
         }
-        let peers = store.topology().peers_by_distance();
-        let source = |peer: &&PeerStore| CopySource {
-            address: peer.address.clone(),
-            buckets: buckets
-                .iter()
-                .copied()
-                .filter(|bucket| store.topology().is_replica(peer.node, *bucket))
-                .collect(),
-        };
-        let sources = peers.iter().map(source).collect();
+        copy.delays_reads = copy.is_behind && buckets.iter().any(|bucket| store.layout.is_replica(*bucket));
+        let mut sources = copy_sources(store, &buckets);
+        if self.index_tasks.contains_key(&group) && buckets == copy.buckets && sources == copy.sources {
+            return;
+        }
+        for &bucket in buckets.difference(&copy.buckets) {
+            let copied_index = catalog.buckets().copied_index(bucket);
+            copy.event_index = copy.event_index.max(copied_index);
+            copy.is_resumed |= copied_index > 0 && !catalog.is_indexed(bucket);
+        }
+        copy.event_index = copy.event_index.max(catalog.groups().skipped_index(group));
+        (copy.buckets, copy.sources) = (buckets.clone(), sources.clone());
+        copy.replace_stream(self.handle.next_stream_id());
+        sources.sort_by_key(|source| !copy.preferred.contains(&source.address));
         let plan = CopyPlan { group, event_index: copy.event_index, buckets, sources };
         let task = index_fetch::fetch(self.ctx.clone(), self.handle.clone(), self.storage.clone(), plan);
         let guard = self.ctx.process.spawn("store-copy-index", task).abort_on_drop();
         self.index_tasks.insert(group, guard);
+    }
+
+    /// Returns when the next pause must be abandoned.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.index_copies.values().filter_map(|copy| copy.paused_until).min()
+    }
+
+    /// Resumes the groups whose pause has reached its limit. Their rounds continue.
+    pub(crate) fn end_late_pauses(&mut self, store: &mut StoreState, now: Instant) {
+        for (&group, copy) in &mut self.index_copies {
+            if copy.paused_until.take_if(|until| *until <= now).is_some() {
+                tracing::debug!(group, pause = ?copy.pause, "abandoning the pause for an index copy");
+                copy.pause *= 2;
+                store.emit(Effect::EventsResumed(group));
+            }
+        }
     }
 
     /// Makes `stream` the current stream of a group's copy, and returns the index that it must continue.
@@ -214,9 +275,7 @@ impl CatchUp {
         buckets: &BTreeSet<Bucket>,
     ) -> Option<LocalIndex> {
         let copy = self.index_copies.get_mut(&group).filter(|copy| copy.stream.id < stream)?;
-        copy.is_resumed |= copy.stream.is_partial;
-        copy.stream =
-            CopyStream { id: stream, records_left: copy.stream.records_left, ..CopyStream::default() };
+        copy.replace_stream(stream);
         let own = (store.me(), self.ctx.identity.incarnation);
         let log_cursor = |log| {
             let (state, written) = (store.catalog.log(log), copy.rows_end(store, log));
@@ -226,6 +285,7 @@ impl CatchUp {
         };
         let mut local = LocalIndex::new(&store.catalog, buckets, log_cursor);
         local.is_resumed = copy.is_resumed;
+        copy.stream.buckets.clone_from(&local.buckets);
         if self.diverged.contains(group) {
             local.cursors = None;
         }
@@ -247,14 +307,19 @@ impl CatchUp {
         };
         copy.event_index = copy.event_index.max(part.event_index);
         let mut rows = Vec::new();
-        if copy.saved_index < part.event_index {
+        for bucket in std::mem::take(&mut copy.stream.buckets) {
+            store.catalog.buckets_mut().stage_copied_index(bucket, part.event_index, &mut rows);
+        }
+        if copy.is_behind && copy.saved_index < part.event_index {
             copy.saved_index = part.event_index;
             rows.push(RowWrite::Copying { group, upto: Some(part.event_index) });
         }
         let (done, mut settled) = (part.done, Vec::new());
-        self.parts_applied += 1;
+        self.index_version += 1;
         let runs = || part.ordered.iter().flat_map(|ordered| &ordered.runs);
-        self.entries_copied += runs().map(|run| run.count).sum::<u64>();
+        if copy.delays_reads {
+            self.entries_copied += runs().map(|run| run.count).sum::<u64>();
+        }
         self.metrics
             .index_rows_copied
             .inc_by((runs().count() + part.sequences.len() + part.times.len()) as u64);
@@ -274,17 +339,24 @@ impl CatchUp {
         store.batcher.hold_permit(permit);
     }
 
-    /// Finishes the copy after all buckets have reached at least `event_index`. A new session then streams
-    /// the events that follow.
-    fn on_copy_ended(&mut self, store: &mut StoreState, group: u16, event_index: u64) {
-        if self.index_copies.remove(&group).is_some() {
-            let (mut rows, mut settled) = (Vec::new(), Vec::new());
+    /// Handles a round in which all buckets have reached at least `event_index`. Either finishes the copy, so that a new
+    /// session streams the events that follow, or starts another round.
+    fn on_round_ended(&mut self, store: &mut StoreState, group: u16, event_index: u64) {
+        self.index_tasks.remove(&group);
+        let Some(copy) = self.index_copies.get_mut(&group) else { return };
+        let (mut rows, mut settled) = (Vec::new(), Vec::new());
+        if copy.is_behind {
             store.catalog.end_copy(group, event_index, &mut rows, &mut settled);
-            store.apply_staged(rows, settled);
-            self.index_tasks.remove(&group);
-            self.metrics.index_copies.inc();
-            store.emit(Effect::IndexCopied(group));
+        } else if event_index >= store.catalog.groups().skipped_index(group) {
+            store.catalog.end_gain(group, &mut rows, &mut settled);
+        } else {
+            copy.paused_until = Some(Instant::now() + copy.pause);
+            return self.plan_round(store, group);
         }
+        self.index_copies.remove(&group);
+        store.apply_staged(rows, settled);
+        self.metrics.index_copies.inc();
+        store.emit(Effect::EventsResumed(group));
     }
 
     /// Takes a snapshot now, and sends it to `reply` once the rows that it covers are durable.
@@ -296,9 +368,13 @@ impl CatchUp {
         reply: oneshot::Sender<Result<IndexSnapshot, StoreError>>,
     ) {
         let is_served = |bucket: &Bucket| {
-            store.catalog.is_replica_of(*bucket) && store.catalog.groups().group_of(*bucket) == group
+            store.catalog.is_indexed(*bucket) && store.catalog.groups().group_of(*bucket) == group
         };
-        if self.index_copies.contains_key(&group) {
+        // A snapshot states one event index, so no bucket may be ahead of it.
+        let is_ahead = |bucket: &Bucket| {
+            store.catalog.buckets().copied_index(*bucket) >= store.catalog.groups().events_from(group)
+        };
+        if self.is_copying(group) || buckets.iter().any(is_ahead) {
             return drop(reply.send(Err(StoreError::CopyingIndex)));
         }
         if let Err(error) = buckets.iter().try_for_each(|bucket| self.diverged.check(*bucket)) {
@@ -307,7 +383,7 @@ impl CatchUp {
         if !buckets.iter().all(is_served) {
             return drop(reply.send(Err(StoreError::NotReplica)));
         }
-        let snapshot = index_serve::snapshot(store, group, buckets, self.merge_guard.clone());
+        let snapshot = index_serve::snapshot(store, group, buckets, self.outgoing.subscribe());
         store.batcher.run_when_durable(move || drop(reply.send(Ok(snapshot))));
     }
 
@@ -320,6 +396,7 @@ impl CatchUp {
             .catalog
             .logs()
             .missing_records()
+            .filter(|log| store.fetches(store.catalog.log(*log).log_id.bucket))
             .take(LOGS_COPIED_LISTED)
             .map(|log| IncompleteLog::new(store, log))
             .collect();
@@ -342,7 +419,9 @@ impl CatchUp {
         permit: OwnedSemaphorePermit,
     ) {
         let CopiedRecords { log, from, records } = copied;
-        let Some(log_no) = store.catalog.logs().find(&log) else { return };
+        let Some(log_no) = store.catalog.logs().find(&log).filter(|_| store.fetches(log.bucket)) else {
+            return;
+        };
         // Ignore a malformed batch as if it had not arrived.
         let Ok(runs) = records.iter().map(convert::record_run).collect::<Result<Vec<Run>, _>>() else {
             return;
@@ -358,6 +437,7 @@ impl CatchUp {
                 if log.lane == Lane::LARGE {
                     blobs.await_payload(store, me, log_no, seq, record, run);
                 } else {
+                    store.received.add(log.bucket, record.body.len() as u64);
                     store.batcher.add_record(log_no, seq, keys::record_value(&record), run);
                 }
             }
@@ -366,9 +446,40 @@ impl CatchUp {
     }
 }
 
+/// Returns the stores from which the index of `buckets` can be copied, nearest first.
+fn copy_sources(store: &StoreState, buckets: &BTreeSet<Bucket>) -> Vec<CopySource> {
+    let mut held: BTreeMap<NodeId, BTreeSet<Bucket>> = BTreeMap::new();
+    for &bucket in buckets {
+        for peer in store.topology().sources(bucket) {
+            held.entry(peer.node).or_default().insert(bucket);
+        }
+    }
+    let peers = store.topology().peers_by_distance().into_iter();
+    peers
+        .filter_map(|peer| {
+            Some(CopySource { address: peer.address.clone(), buckets: held.remove(&peer.node)? })
+        })
+        .collect()
+}
+
 /// The state of an incoming index copy for one ordering group.
 #[derive(Debug, Default)]
 struct IndexCopy {
+    /// Whether the voter no longer has the events that the store needs, so that all buckets of the group are copied.
+    /// Otherwise only those that the store is gaining are.
+    is_behind: bool,
+    /// Whether the store is behind, and a replica of one of the buckets.
+    delays_reads: bool,
+    /// The buckets of the current round.
+    buckets: BTreeSet<Bucket>,
+    /// The stores that hold them, in the order of the topology.
+    sources: Vec<CopySource>,
+    /// The sources of the previous round. They are tried first, so that a pause does not wait for a store that is down.
+    preferred: BTreeSet<Arc<str>>,
+    /// When the group's current pause is abandoned.
+    paused_until: Option<Instant>,
+    /// The limit of the next pause.
+    pause: Duration,
     /// The minimum event index that a source must have applied. Older copies are rejected.
     event_index: u64,
     /// The event index in the marker row on disk.
@@ -385,6 +496,8 @@ struct IndexCopy {
 #[derive(Debug, Default)]
 struct CopyStream {
     id: u64,
+    /// The requested buckets, until the first message has been applied.
+    buckets: BTreeSet<Bucket>,
     /// Whether some of its messages have been applied, but not the last one.
     is_partial: bool,
     /// Maps the stream's log numbers to this store's.
@@ -399,6 +512,16 @@ struct CopyStream {
 }
 
 impl IndexCopy {
+    fn new(group: u16) -> Self {
+        Self { group, pause: PAUSE_FIRST, ..Self::default() }
+    }
+
+    /// Abandons the current stream. Inputs of streams with a lower ID than `id` are ignored from now on.
+    fn replace_stream(&mut self, id: u64) {
+        self.is_resumed |= self.stream.is_partial;
+        self.stream = CopyStream { id, records_left: self.stream.records_left, ..CopyStream::default() };
+    }
+
     /// Returns the exclusive end of a log's ordered runs on disk, including writes in flight.
     fn rows_end(&self, store: &StoreState, log: LogNo) -> Sequence {
         self.written.get(&log).copied().unwrap_or_else(|| store.catalog.log(log).staged_end())

@@ -127,6 +127,9 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
         order_event::Kind::DurableEverywhere(event) => {
             OrderEvent::DurableEverywhere { index: number(event.index, "everywhere.index")? }
         }
+        order_event::Kind::Fenced(fenced) => {
+            OrderEvent::Fenced { map_version: number(fenced.map_version, "fenced.map_version")? }
+        }
         order_event::Kind::IncarnationsEnded(ended) => {
             OrderEvent::IncarnationsEnded { node: NodeId(ended.node), counter: ended.counter }
         }

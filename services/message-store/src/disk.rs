@@ -11,4 +11,5 @@ pub(crate) mod payloads;
 pub(crate) mod recent;
 pub(crate) mod recover;
 pub(crate) mod rows;
+pub(crate) mod saved_roles;
 pub(crate) mod write_batcher;

@@ -75,8 +75,6 @@ pub(crate) enum StoreError {
 
     #[error("this store is not a replica of the requested bucket")]
     NotReplica,
-    #[error("the cluster map has changed")]
-    MapChanged,
     #[error("this store has no complete upload with this number")]
     UnknownUpload,
     #[error("the topic was deleted")]
@@ -156,9 +154,7 @@ impl From<StoreError> for Status {
             }
             E::Malformed(malformed) => malformed.into(),
             E::ProducerLimit(_) => status::producer_limit(message),
-            E::NotReplica | E::MapChanged | E::UnknownUpload => {
-                status::failed_precondition(reason::STALE, message)
-            }
+            E::NotReplica | E::UnknownUpload => status::failed_precondition(reason::STALE, message),
             E::NotLarge(_) => status::failed_precondition(reason::NOT_LARGE, message),
             E::TopicDeleted | E::MessageNotFound(_) | E::PayloadNotFound => status::not_found(message),
             E::Overloaded(_) | E::Repair(_, RepairError::Busy) => status::overloaded(message, OVERLOAD_RETRY),

@@ -10,6 +10,7 @@ use crate::append::input::AppendInput;
 use crate::blobs::input::BlobInput;
 
 use crate::catchup::input::CatchUpInput;
+use crate::change::input::ChangeInput;
 use crate::error::WorkerStopped;
 use crate::read::input::{DescribeInput, ReadInput};
 use crate::repair::input::RepairInput;
@@ -33,6 +34,7 @@ pub(crate) enum Input {
     Append(AppendInput),
     Blob(BlobInput),
     CatchUp(CatchUpInput),
+    Change(ChangeInput),
     Describe(DescribeInput),
     Read(ReadInput),
     Repair(RepairInput),
@@ -54,6 +56,7 @@ impl_from!(
     Append(AppendInput),
     Blob(BlobInput),
     CatchUp(CatchUpInput),
+    Change(ChangeInput),
     Describe(DescribeInput),
     Read(ReadInput),
     Repair(RepairInput),

@@ -39,7 +39,7 @@ pub(crate) fn stop_superseded(ctx: &NodeContext, ended: u32, evidence: &str) {
         return stop_rolled_back(ctx, evidence);
     }
     let me = ctx.identity.node;
-    ctx.process.refuse(&format!("node {me} was replaced by another: empty its data directory, or remove it"));
+    ctx.process.retire(&format!("node {me} was replaced by another: empty its data directory, or remove it"));
 }
 
 /// Stops the process, because it must not continue under this node's identity.

@@ -1,10 +1,11 @@
 //! This store's view of the cluster map: its buckets, the stores that share them, and the voters that order them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use trunkline_placement as placement;
-use trunkline_replication::{PeerStore, Topology};
-use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId};
+use trunkline_replication::{Holder, PeerStore, Topology};
+use trunkline_types::{Bucket, BucketRole, ClusterMap, GroupId, Node, NodeId, Role};
 
 /// A list of voter addresses, nearest first, and the ordering groups that have exactly this list. One session
 /// serves all of these groups.
@@ -17,76 +18,88 @@ pub(crate) struct SessionPlan {
 /// The placement of buckets, peers and voters that follows from one version of the cluster map.
 #[derive(Debug)]
 pub(crate) struct Layout {
+    /// The map whose roles the store applies. It is newer than the node's map if a peer has reported the switch.
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) topology: Topology,
-    /// The number of datacenters that count toward durability. They come first in the map.
+    /// The number of datacenters that count toward durability. They have the lowest indexes, and are followed by
+    /// those that are being added or removed.
     pub(crate) datacenters: u16,
-    /// Whether this store is a replica of each bucket, by bucket number.
-    pub(crate) assigned: Vec<bool>,
+    /// The sessions for the ordering groups of all buckets that this store holds.
     pub(crate) plans: Vec<SessionPlan>,
+    /// This store's role in each bucket, by bucket number.
+    roles: Vec<Option<BucketRole>>,
 }
 
 impl Layout {
-    /// Returns `None` if the map does not contain the node `me`.
+    /// Returns `None` if neither placement of the map contains the node `me`.
     pub(crate) fn new(map: Arc<ClusterMap>, me: NodeId) -> Option<Self> {
-        let own = map.node(me)?.clone();
-        let local_datacenter = datacenter_of(&map, &own);
-        let replicas: Vec<Vec<(u16, NodeId)>> = (0..map.buckets)
-            .map(|bucket| {
-                let bucket = Bucket(u16::try_from(bucket).unwrap_or(u16::MAX));
-                let stores = placement::replicas(&map, bucket);
-                stores.into_iter().map(|node| (datacenter_of(&map, node), node.id)).collect()
+        let own = map.member(me)?.clone();
+        let holder = |(node, role): (&Node, BucketRole)| Holder {
+            node: node.id,
+            datacenter: datacenter_of(&map, node),
+            role,
+        };
+        let holders: Vec<Vec<Holder>> = (0..map.buckets)
+            .map(|bucket| Bucket(u16::try_from(bucket).unwrap_or(u16::MAX)))
+            .map(|bucket| placement::holders(&map, bucket).into_iter().map(holder).collect())
+            .collect();
+        let own_role =
+            |holders: &Vec<Holder>| holders.iter().find(|holder| holder.node == me).map(|own| own.role);
+        let roles: Vec<Option<BucketRole>> = holders.iter().map(own_role).collect();
+        let shared = holders.iter().filter(|holders| own_role(holders).is_some());
+        let sharing: BTreeSet<NodeId> = shared.flatten().map(|holder| holder.node).collect();
+        let peers = map
+            .members_of(Role::MessageStore)
+            .filter(|node| node.id != me && sharing.contains(&node.id))
+            .map(|node| PeerStore {
+                node: node.id,
+                address: node.address.as_str().into(),
+                datacenter: datacenter_of(&map, node),
+                is_local: node.datacenter == own.datacenter,
+                round_trip: map.round_trip(&own.datacenter, &node.datacenter),
             })
             .collect();
-        let includes =
-            |node: NodeId| move |stores: &Vec<(u16, NodeId)>| stores.iter().any(|store| store.1 == node);
-        let assigned: Vec<bool> = replicas.iter().map(includes(me)).collect();
-        let mut peers = Vec::new();
-        for node in map.nodes_of(trunkline_types::Role::MessageStore).filter(|node| node.id != me) {
-            let mut ours = replicas.iter().filter(|stores| includes(me)(stores));
-            if ours.any(includes(node.id)) {
-                peers.push(PeerStore {
-                    node: node.id,
-                    address: node.address.as_str().into(),
-                    datacenter: datacenter_of(&map, node),
-                    is_local: node.datacenter == own.datacenter,
-                    round_trip: map.round_trip(&own.datacenter, &node.datacenter),
-                });
-            }
-        }
-        let plans = plans(&map, &own, &assigned);
-        let datacenters = u16::try_from(map.active_datacenters().count()).unwrap_or(u16::MAX);
-        let topology = Topology::new(me, local_datacenter, peers, replicas);
-        Some(Self { map, topology, datacenters, assigned, plans })
+        let plans = plans(&map, &own, &roles);
+        let datacenters = u16::try_from(map.datacenters.len()).unwrap_or(u16::MAX);
+        let topology = Topology::new(me, datacenter_of(&map, &own), peers, holders);
+        Some(Self { map, topology, datacenters, plans, roles })
+    }
+
+    /// Returns this store's role in `bucket`, or `None` if it is not a holder.
+    pub(crate) fn role(&self, bucket: Bucket) -> Option<BucketRole> {
+        self.roles.get(usize::from(bucket.0)).copied().flatten()
+    }
+
+    /// Returns whether this store is a replica of `bucket`, and therefore accepts its pushes and reads.
+    pub(crate) fn is_replica(&self, bucket: Bucket) -> bool {
+        self.role(bucket) == Some(BucketRole::Replica)
     }
 
     pub(crate) fn datacenter_name(&self, datacenter: u16) -> &str {
-        self.map.datacenters.get(usize::from(datacenter)).map_or("", |datacenter| &datacenter.name.0)
+        self.map.all_datacenters().nth(usize::from(datacenter)).map_or("", |datacenter| &datacenter.name.0)
     }
 
+    /// Returns the index of a datacenter that counts toward durability.
     pub(crate) fn datacenter_index(&self, name: &str) -> Option<u16> {
         let index = self.map.datacenters.iter().position(|datacenter| datacenter.name.0 == name)?;
         u16::try_from(index).ok()
     }
 
-    /// Returns whether this store is the bucket's only replica, ignoring datacenters that are still being
-    /// added.
+    /// Returns whether this store is the bucket's only replica.
     pub(crate) fn is_only_replica(&self, bucket: Bucket) -> bool {
-        let mut others =
-            self.topology.replicas(bucket).iter().filter(|(_, store)| *store != self.topology.me());
-        others.all(|(datacenter, _)| *datacenter >= self.datacenters)
+        self.topology.replicas(bucket).all(|replica| replica.node == self.topology.me())
     }
 }
 
 fn datacenter_of(map: &ClusterMap, node: &Node) -> u16 {
-    let index = map.datacenters.iter().position(|datacenter| datacenter.name == node.datacenter);
+    let index = map.all_datacenters().position(|datacenter| datacenter.name == node.datacenter);
     index.and_then(|index| u16::try_from(index).ok()).unwrap_or(u16::MAX)
 }
 
-fn plans(map: &ClusterMap, own: &Node, assigned: &[bool]) -> Vec<SessionPlan> {
+fn plans(map: &ClusterMap, own: &Node, roles: &[Option<BucketRole>]) -> Vec<SessionPlan> {
     let mut plans: Vec<SessionPlan> = Vec::new();
     for group in 0..map.ordering_groups {
-        let mut buckets = assigned.iter().enumerate().filter(|(_, assigned)| **assigned);
+        let mut buckets = roles.iter().enumerate().filter(|(_, role)| role.is_some());
         if !buckets.any(|(bucket, _)| bucket % usize::from(map.ordering_groups) == usize::from(group)) {
             continue;
         }

@@ -19,9 +19,13 @@
 //! | component | responsibility |
 //! |---|---|
 //! | `blobs` | Transfers large payloads in chunks, before their records are written. |
-//! | `catchup` | Copies the index and closed logs from other stores, after a long absence. |
+//! | `catchup` | Copies the index and closed logs from other stores, for a new bucket or after a long absence. |
+//! | `change` | Reports to the reconciler whether the store is complete, and how much it has copied. |
 //! | `repair` | Replaces a corrupt record or chunk with a copy from another replica. |
 //! | `scrub` | Verifies all stored data in the background, and has `repair` replace what is corrupt. |
+//!
+//! The store's role in each bucket follows from the cluster map (`layout`), and can change while it runs
+//! (`worker::roles`). `copy_limit` limits what it sends to the learners of a bucket.
 //!
 //! The components share `state`, which holds the catalog and gives access to the `disk`. `service` implements
 //! the RPCs, which reach the worker through its `handle`.
@@ -30,12 +34,15 @@
 //! resolved.
 //!
 //! **Invariant** (I10): records are deleted only because of a committed order event, for example if they lie
-//! beyond a log's committed end. Chunks are deleted with their record, or if they never had one.
+//! beyond a log's committed end. Chunks are deleted with their record, or if they never had one. A whole bucket is
+//! deleted only if a committed map no longer assigns it to the store, and the store was a learner or a drained leaver.
 
 mod append;
 mod blobs;
 mod catchup;
+mod change;
 mod convert;
+mod copy_limit;
 mod disk;
 mod diverged;
 mod error;
@@ -75,6 +82,8 @@ pub use error::StartError;
 pub use options::Options;
 
 use blobs::chunks::ChunkDisk;
+use copy_limit::CopyLimit;
+use disk::saved_roles::SavedRoles;
 use diverged::DivergedGroups;
 use handle::WorkerHandle;
 use layout::Layout;
@@ -106,7 +115,9 @@ pub async fn start(
 ) -> Result<Service, StartError> {
     options.validate().map_err(StartError::Options)?;
     let me = ctx.identity.node;
-    let layout = Layout::new(ctx.map(), me).ok_or(StartError::NotInMap(me))?;
+    ctx.map().member(me).ok_or(StartError::NotInMap(me))?;
+    let (map, drained_in) = SavedRoles::load(&*storage, ctx.map()).await?;
+    let layout = Layout::new(map, me).ok_or(StartError::NotInMap(me))?;
     let recovered = disk::recover::recover(&*storage, &layout, me, ctx.identity.incarnation).await?;
     let (handle, inputs, wake) = WorkerHandle::new();
     let usage = TopicUsage::register(registry, options.metrics_topics_max);
@@ -123,7 +134,9 @@ pub async fn start(
     .await?;
     let chunk_disk = ChunkDisk::new(storage.clone());
     let diverged = DivergedGroups::new(ctx.clone(), metrics.groups_diverged.clone(), &recovered.diverged);
+    let copy_limit = CopyLimit::new(ctx.map.clone());
     let rpc = RpcContext {
+        copy_limit: copy_limit.clone(),
         diverged: diverged.clone(),
         ctx: ctx.clone(),
         handle: handle.clone(),
@@ -143,6 +156,8 @@ pub async fn start(
         inputs,
         wake,
         layout,
+        drained_in,
+        copy_limit,
         recovered,
         diverged,
         repairer,

@@ -38,6 +38,9 @@ pub(crate) struct Metrics {
     pub(crate) payload_bytes: Counter,
     pub(crate) pushes_waiting: Gauge,
     pub(crate) logs_open: Gauge,
+    pub(crate) buckets_gaining: Gauge,
+    pub(crate) buckets_deleting: Gauge,
+    pub(crate) buckets_stranded: Gauge,
     pub(crate) purge_pending: Gauge,
     pub(crate) recent_bytes: Gauge,
     pub(crate) recent_seconds: Gauge,
@@ -93,6 +96,12 @@ impl Metrics {
         for (name, help, counter) in counters {
             registry.register(name, help, counter.clone());
         }
+        let help = "New buckets whose index this store is copying";
+        registry.register("buckets_gaining", help, metrics.buckets_gaining.clone());
+        let help = "Buckets that this store has lost, and whose rows it is deleting";
+        registry.register("buckets_deleting", help, metrics.buckets_deleting.clone());
+        let help = "Buckets that the map no longer assigns to this store, and that it keeps because it was never drained";
+        registry.register("buckets_stranded", help, metrics.buckets_stranded.clone());
         let help = "Appended records whose push is waiting for its ack level";
         registry.register("pushes_waiting", help, metrics.pushes_waiting.clone());
         registry.register(

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trunkline_ordering::store::BucketState;
 use trunkline_wire::internal::StoreStatus;
 
 use crate::catchup::CatchUp;
@@ -33,17 +34,29 @@ pub(crate) fn publish(
     metrics.pushes_waiting.set(i64::try_from(stats.waiting()).unwrap_or(i64::MAX));
     metrics.set_replication_lag(&replication);
 
-    let groups = || store.layout.plans.iter().flat_map(|plan| plan.groups.iter().copied());
+    let count = |state| store.catalog.buckets().in_state(state).count();
+    for (gauge, state) in [
+        (&metrics.buckets_gaining, BucketState::Gaining),
+        (&metrics.buckets_deleting, BucketState::Deleting),
+        (&metrics.buckets_stranded, BucketState::Stranded),
+    ] {
+        gauge.set(i64::try_from(count(state)).unwrap_or(i64::MAX));
+    }
+
+    // A store is not behind because of the buckets that it gains or leaves.
+    let is_replica = |bucket| store.layout.is_replica(bucket);
+    let all_groups = store.layout.plans.iter().flat_map(|plan| plan.groups.iter().copied());
+    let groups: Vec<u16> = all_groups.filter(|group| store.catalog.held_in(*group).any(is_replica)).collect();
+    let groups = || groups.iter().copied();
     let lacks_index = |group: &u16| is_copying(*group) || store.catalog.groups().event_index(*group) == 0;
-    let expansion_version = groups().map(|group| store.catalog.logs().expansion_version(group)).min();
     let (index_entries, index_entries_missing) = catch_up.index_progress();
     let mut status = StoreStatus {
         topics: store.catalog.topics().iter().count() as u64,
         indexes_copying: groups().filter(|group| is_copying(*group)).count() as u64,
         indexes_missing: groups().filter(lacks_index).count() as u64,
-        logs_incomplete: store.catalog.logs().incomplete_count() as u64,
-        records_missing: groups().map(|group| store.catalog.logs().missing_record_count(group)).sum(),
-        expansion_version: expansion_version.map_or(0, u64::from),
+        logs_incomplete: store.catalog.logs().incomplete_count(is_replica) as u64,
+        records_missing: store.catalog.logs().missing_record_count(is_replica),
+        buckets_stranded: count(BucketState::Stranded) as u64,
         index_entries_missing,
         ..StoreStatus::default()
     };

@@ -122,12 +122,14 @@ impl Readers {
                 }
             }
             ReadInput::Read { request, reply } => {
-                drop(reply.send(lookup::read(store, &self.metrics, &request)))
+                let checked = lookup::check_replica(store, TopicId(request.topic_id));
+                drop(reply.send(checked.map(|()| lookup::read(store, &self.metrics, &request))))
             }
             ReadInput::Times { query, reply } => drop(reply.send(lookup::times(store, query, is_copying))),
             ReadInput::Locate { log, reply } => drop(reply.send(lookup::locate(store, &log))),
             ReadInput::LocateMessage { topic, id, reply } => {
-                drop(reply.send(lookup::locate_message(store, topic, id)))
+                let checked = lookup::check_replica(store, topic);
+                drop(reply.send(checked.map(|()| lookup::locate_message(store, topic, id))))
             }
             ReadInput::FindTopic { request, reply } => drop(reply.send(lookup::find_topic(store, &request))),
             ReadInput::IsSequenced { topic, key, reply } => {
@@ -210,8 +212,8 @@ impl Readers {
         }
     }
 
-    /// Rejects a read that another store must serve, because the order here has diverged or its index is
-    /// being copied.
+    /// Rejects a read that another store must serve, because this one is not a replica, its order has diverged or its
+    /// index is being copied.
     fn check_readable(
         &self,
         store: &StoreState,
@@ -219,6 +221,7 @@ impl Readers {
         request: &ReadRequest,
     ) -> Result<(), StoreError> {
         let topic = TopicId(request.topic_id);
+        lookup::check_replica(store, topic)?;
         self.diverged.check(topic.bucket())?;
         if is_copying(store.catalog.groups().group_of(topic.bucket()))
             && store.catalog.topic(topic).is_none_or(|topic| MessageId(request.from) > topic.watermark())
@@ -241,6 +244,12 @@ impl Readers {
         for (_, pending) in &mut released {
             pending.rejection = self.check_readable(store, is_copying, &pending.request).err().map(Box::new);
         }
+        self.mark_ready(released);
+    }
+
+    /// Ends the waiting reads of the buckets of which this store is no longer a replica.
+    pub(crate) fn on_layout_changed(&mut self, store: &StoreState) {
+        let released = self.waiting.take_topics(|topic| !store.layout.is_replica(topic.bucket()));
         self.mark_ready(released);
     }
 
@@ -326,8 +335,10 @@ impl Readers {
         disk_permits: Option<&DiskReadPermits>,
     ) -> Result<PreparedRead, PendingRead> {
         let PendingRead { tag, request, rejection, span } = pending;
-        let lookup =
-            rejection.map_or_else(|| Ok(lookup::read(store, &self.metrics, &request)), |error| Err(*error));
+        // The store's role may have changed while the read was queued.
+        let lookup = rejection
+            .map_or_else(|| lookup::check_replica(store, TopicId(request.topic_id)), |error| Err(*error))
+            .map(|()| lookup::read(store, &self.metrics, &request));
         let (counted_bytes, disk_permit) = match &lookup {
             Ok(ReadLookup::Ready(found)) => {
                 (found.records.iter().map(|record| record.body.len() as u64).sum(), None)

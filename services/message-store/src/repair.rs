@@ -421,7 +421,7 @@ pub(crate) fn on_input(store: &mut StoreState, input: RepairInput) {
     match input {
         RepairInput::Replicas { log, seq, order, reply } => {
             let is_kept = is_kept(store, &log, seq, order.as_deref());
-            let _ = reply.send(is_kept.then(|| store.topology().replica_addresses(log.bucket)));
+            let _ = reply.send(is_kept.then(|| store.topology().source_addresses(log.bucket)));
         }
         RepairInput::Rewrite { log, at: (log_no, seq), order, record, reply } => {
             if is_kept(store, &log, seq, order.as_deref()) {
@@ -431,12 +431,14 @@ pub(crate) fn on_input(store: &mut StoreState, input: RepairInput) {
     }
 }
 
-/// Returns `false` if a formerly durable record has expired, or was dropped because it lay beyond its log's end. Such
-/// a record must not be written, because nothing would delete it again.
+/// Returns `false` if a formerly durable record has expired, or was dropped with its bucket or because it lay beyond
+/// its log's end. Such a record must not be written, because nothing would delete it again.
 fn is_kept(store: &StoreState, log: &LogId, seq: Sequence, order: Option<&RunOnDisk>) -> bool {
     let is_trimmed = order.is_some_and(|order| {
         let markers = order.discarded.map(|marker| (order.first, marker)).into_iter().collect();
         store.catalog.trimmed_until(seq, &[(order.first, order.run)], &markers) > seq
     });
-    !is_trimmed && store.catalog.logs().find(log).is_none_or(|log| seq < store.catalog.log(log).durable_end())
+    !is_trimmed
+        && store.catalog.holds(log.bucket)
+        && store.catalog.logs().find(log).is_none_or(|log| seq < store.catalog.log(log).durable_end())
 }

@@ -9,11 +9,11 @@ pub(crate) mod input;
 mod messages;
 pub(crate) mod stream;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use thiserror::Error;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{Notify, OwnedSemaphorePermit};
 use trunkline_ordering::group::Predecessor;
 use trunkline_ordering::store::{AcceptResult, LogNo, LogState, Run};
 use trunkline_ports::NodeContext;
@@ -22,7 +22,7 @@ use trunkline_replication::{
     Follower, FollowerOutput, IncarnationTracker, LogOwner, RecordCache, Rollback, SkipClaim, Source,
     SourceChange, SourceOutput, Topology,
 };
-use trunkline_types::{Incarnation, Lane, LogId, NodeId, Sequence};
+use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Sequence};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{
     DurableAck, LogRecords, LogSkip, Record, ReplicateRequest, ReplicateResponse, ReplicationStatus,
@@ -32,6 +32,7 @@ use trunkline_wire::internal::{
 use self::backlogs::Backlogs;
 use self::input::{ReplicationInput, SkipResult};
 use crate::blobs::Blobs;
+use crate::copy_limit::CopyLimit;
 use crate::disk::keys::PeerProgress;
 use crate::disk::loader::{FollowerRead, LoadPurpose};
 use crate::disk::recent::RecentRecords;
@@ -58,6 +59,16 @@ struct FollowerConnection {
     /// Trimmed ranges to send with the next message.
     skips: Vec<LogSkip>,
     backlogs: Backlogs,
+}
+
+/// The task that keeps a stream from one peer open.
+struct DialTask {
+    address: Arc<str>,
+    /// Ends the task's current or next backoff.
+    redial: Arc<Notify>,
+    /// The newest map version that the peer has reported.
+    peer_map_version: u64,
+    _task: TaskGuard,
 }
 
 /// The reason for closing a follower's stream.
@@ -99,12 +110,12 @@ pub(crate) struct Replication {
     followers: BTreeMap<NodeId, FollowerConnection>,
     /// The size of one disk read of a follower's backlog. It is a fraction of the bytes that may be in flight.
     backlog_read_bytes: usize,
+    copy_limit: CopyLimit,
     follower: Follower<LogNo>,
     sources: BTreeMap<NodeId, Connection<ReplicateRequest>>,
     /// See [`Self::take_missing_on_connect`].
     missing_on_connect: u64,
-    /// The task that connects to each peer, and the address that it uses.
-    tasks: BTreeMap<NodeId, (Arc<str>, TaskGuard)>,
+    tasks: BTreeMap<NodeId, DialTask>,
     /// Buffers for the output of the state machines. They are empty between flushes.
     source_output: Vec<SourceOutput<LogNo, Record>>,
     follower_output: Vec<FollowerOutput<LogNo>>,
@@ -120,6 +131,7 @@ impl Replication {
         metrics: Metrics,
         incarnations: IncarnationTracker,
         catch_up_bytes: usize,
+        copy_limit: CopyLimit,
     ) -> Self {
         Self {
             source: Source::new(catch_up_bytes),
@@ -136,6 +148,7 @@ impl Replication {
             repairer,
             metrics,
             incarnations,
+            copy_limit,
         }
     }
 
@@ -159,40 +172,71 @@ impl Replication {
                 let accepted = store.catalog.logs().get(log).map_or(until, LogState::accepted_end);
                 let _ = reply.send(SkipResult { accepted, awaits_payloads: blobs.awaits_payloads(log) });
             }
+            ReplicationInput::IsOld { node, log, seq, reply } => {
+                let log = store.catalog.logs().find(&log);
+                let _ = reply.send(log.is_none_or(|log| self.source.is_old(node, log, seq)));
+            }
         }
     }
 
     /// Starts and stops the connecting tasks to match `topology`. Unaffected tasks keep running.
     pub(crate) fn dial(&mut self, topology: &Topology) {
-        self.tasks
-            .retain(|&node, (address, _)| topology.peer(node).is_some_and(|peer| peer.address == *address));
+        self.tasks.retain(|&node, task| topology.peer(node).is_some_and(|peer| peer.address == task.address));
         for peer in topology.peers() {
             self.tasks.entry(peer.node).or_insert_with(|| {
-                let task =
-                    stream::replicate(self.ctx.clone(), self.handle.clone(), peer.node, peer.address.clone());
-                (peer.address.clone(), self.ctx.process.spawn("store-follow", task).abort_on_drop())
+                let (address, redial) = (peer.address.clone(), Arc::new(Notify::new()));
+                let (ctx, handle) = (self.ctx.clone(), self.handle.clone());
+                let task = stream::replicate(ctx, handle, peer.node, address.clone(), redial.clone());
+                let _task = self.ctx.process.spawn("store-follow", task).abort_on_drop();
+                DialTask { address, redial, peer_map_version: 0, _task }
             });
         }
     }
 
-    /// Forgets the progress of removed peers, and connects to new ones.
+    /// Recounts the copies of the buckets whose holders have changed, and reopens the streams that this concerns.
     pub(crate) fn on_topology_changed(&mut self, store: &mut StoreState, before: &Topology) {
-        for removed in before.peers() {
-            if store.topology().peer(removed.node).is_some() {
-                continue;
-            }
-            self.remove_follower(store, removed.node);
-            self.on_source_disconnected(store, removed.node);
-            let peers = store.layout.topology.peers().iter();
-            let remaining = peers.filter(|peer| peer.datacenter == removed.datacenter).map(|peer| peer.node);
-            for log in store.catalog.logs().all_open().collect::<Vec<_>>() {
-                store.catalog.log_mut(log).forget_store(removed.node, removed.datacenter, remaining.clone());
-            }
+        recount_copies(store, before);
+        let topology = &store.layout.topology;
+        let peers: BTreeSet<NodeId> =
+            before.peers().iter().chain(topology.peers()).map(|peer| peer.node).collect();
+        for node in peers.into_iter().filter(|&node| !topology.keeps_streams(before, node)) {
+            self.remove_follower(store, node);
+            self.reconnect_source(store, node);
         }
-        for added in store.topology().peers().iter().filter(|peer| before.peer(peer.node).is_none()) {
-            self.on_source_disconnected(store, added.node);
+        for peer in before.peers() {
+            let is_lost =
+                |bucket| before.is_holder(peer.node, bucket) && !topology.is_holder(peer.node, bucket);
+            if topology.buckets().any(is_lost) {
+                store.batcher.forget_peer_progress(peer.node);
+            }
         }
         self.dial(store.topology());
+        self.update_paused(store);
+    }
+
+    /// Reports to the sources which buckets this store should fetch but cannot accept, and requests the buckets again
+    /// that it can accept now. Called once a second.
+    pub(crate) fn update_paused(&mut self, store: &StoreState) {
+        let is_paused = |bucket: &Bucket| {
+            matches!(store.layout.role(*bucket), Some(BucketRole::Replica | BucketRole::Learner))
+                && !store.fetches(*bucket)
+        };
+        let resumed = self.follower.set_paused(store.topology().buckets().filter(is_paused).collect());
+        let holders = resumed.into_iter().flat_map(|bucket| store.topology().holders(bucket));
+        for node in holders.map(|holder| holder.node).collect::<BTreeSet<_>>() {
+            if self.sources.contains_key(&node) {
+                self.reconnect_source(store, node);
+            }
+        }
+        self.update_status();
+    }
+
+    /// Closes the stream from `node`, and has its task open a new one without backoff.
+    fn reconnect_source(&mut self, store: &StoreState, node: NodeId) {
+        self.on_source_disconnected(store, node);
+        if let Some(task) = self.tasks.get(&node) {
+            task.redial.notify_one();
+        }
     }
 
     /// Acknowledges and announces a log's new durable end.
@@ -279,7 +323,8 @@ impl Replication {
         if incarnation.counter < ended { Err(Incarnation { counter: ended, random: 0 }) } else { Ok(()) }
     }
 
-    /// Records a peer's durable end of a log. `counter` is the peer's incarnation counter.
+    /// Records a holder's durable end of a log. `counter` is its incarnation counter. Only the progress of a replica
+    /// counts for a datacenter, and is saved as evidence against a rollback.
     fn on_peer_progress(
         &mut self,
         store: &mut StoreState,
@@ -288,11 +333,17 @@ impl Replication {
         log: LogNo,
         end: Sequence,
     ) {
-        let Some(datacenter) = store.topology().peer(node).map(|peer| peer.datacenter) else { return };
-        if end > store.catalog.log(log).acknowledged_by(node) {
+        let bucket = store.catalog.log(log).log_id.bucket;
+        if !store.topology().is_holder(node, bucket) {
+            return;
+        }
+        let datacenter = store.topology().counted_datacenter(node, bucket);
+        if datacenter.is_some() && end > store.catalog.log(log).acknowledged_by(node) {
             store.batcher.peer_progress(node, PeerProgress { counter, log, end });
         }
-        if store.catalog.log_mut(log).record_store_ack(node, counter, datacenter, end) {
+        if store.catalog.log_mut(log).record_store_ack(node, counter, datacenter, end)
+            && let Some(datacenter) = datacenter
+        {
             self.on_datacenter_progress(store, log, datacenter);
         }
         self.source.advance_cursor(node, counter, log, end);
@@ -448,6 +499,7 @@ impl Replication {
         counter: u32,
         frame: ReplicateRequest,
     ) -> Result<(), FollowerError> {
+        self.on_peer_map(store, node, frame.map_version, frame.switched_in);
         for cursor in frame.cursors {
             let name = convert::log_id(cursor.log)?;
             let (next, on_disk) =
@@ -467,13 +519,27 @@ impl Replication {
             }
         }
         if let Some(status) = frame.status {
-            self.source.on_status(store, node, messages::follower_status(status));
+            self.source.on_status(store, node, messages::follower_status(status)?);
             self.update_status();
         }
         if frame.cursors_done {
             self.source.on_cursors_done(store, node);
         }
         Ok(())
+    }
+
+    /// Handles the map version that a follower has reported, and the version of the switch that it knows of.
+    fn on_peer_map(&mut self, store: &mut StoreState, node: NodeId, version: u64, switched_in: u64) {
+        if let Some(task) = self.tasks.get_mut(&node).filter(|task| task.peer_map_version < version) {
+            // With its new map, the peer may have closed the stream to this store, or may no longer reject it.
+            if task.peer_map_version > 0 || !self.sources.contains_key(&node) {
+                task.redial.notify_one();
+            }
+            task.peer_map_version = version;
+        }
+        if switched_in > store.layout.map.version {
+            store.emit(Effect::SwitchReported(switched_in));
+        }
     }
 
     fn on_follower_ack(
@@ -495,8 +561,8 @@ impl Replication {
             }
         }
         if ack.closed {
-            // The follower dropped the records beyond the closed log's end. That is not data loss, and `end`
-            // may exceed what it has.
+            // The follower dropped the records beyond the closed log's end, or does not fetch the bucket. That is not
+            // data loss, and `end` may exceed what it has.
             self.source.advance_cursor(node, counter, log, end);
             return Ok(());
         }
@@ -519,6 +585,7 @@ impl Replication {
 
     fn flush_followers(&mut self, store: &mut StoreState, blobs: &Blobs, is_tick: bool) {
         let now = store.now();
+        self.source.set_old_bytes_budget(self.copy_limit.budget());
         for (&node, FollowerConnection { connection, skips, backlogs }) in &mut self.followers {
             while (self.source.is_due(node, now, is_tick) || !skips.is_empty())
                 && connection.tx.has_capacity()
@@ -541,7 +608,15 @@ impl Replication {
                         SourceOutput::Load { log, from, until, bytes } => {
                             let read = FollowerRead { node, stream: connection.stream, log, from };
                             if backlogs.contains(log, from, until) {
-                                store.loader.backlog(read, until, bytes.max(self.backlog_read_bytes));
+                                let bucket = store.catalog.log(log).log_id.bucket;
+                                let is_limited = store.topology().is_learner(node, bucket);
+                                let limit =
+                                    if is_limited { self.copy_limit.burst_bytes() } else { usize::MAX };
+                                store.loader.backlog(
+                                    read,
+                                    until,
+                                    bytes.max(self.backlog_read_bytes.min(limit)),
+                                );
                             } else {
                                 store.loader.records(read, until, bytes);
                             }
@@ -563,6 +638,7 @@ impl Replication {
                 connection.tx.send(frame);
             }
         }
+        self.copy_limit.charge(self.source.take_old_bytes_sent());
     }
 }
 
@@ -699,7 +775,7 @@ impl Replication {
                 identity::stop_rolled_back(&self.ctx, &evidence);
             }
         }
-        if store.catalog.logs().is_closed_and_complete(&name) || !store.catalog.is_replica_of(name.bucket) {
+        if store.catalog.logs().is_closed_and_complete(&name) || !store.fetches(name.bucket) {
             return None;
         }
         self.incarnations.observe(name.node, name.incarnation);
@@ -717,7 +793,7 @@ impl Replication {
         let (name, from) = (convert::log_id(sent.log)?, convert::sequence(sent.from, "from")?);
         let end = from + sent.records.len() as u64;
         let Some(log) = self.open_log(store, name, convert::predecessor(sent.predecessor)) else {
-            self.acknowledge_if_closed(store, node, name, end);
+            self.acknowledge_if_unneeded(store, node, name, end);
             return Ok(());
         };
         let runs = sent.records.iter().map(convert::record_run).collect::<Result<Vec<Run>, _>>()?;
@@ -765,7 +841,7 @@ impl Replication {
         let from = convert::sequence(skip.from, "skips.from")?;
         let to = Sequence(number(skip.to, "skips.to")?);
         let Some(log) = self.open_log(store, name, convert::predecessor(skip.predecessor)) else {
-            self.acknowledge_if_closed(store, node, name, to);
+            self.acknowledge_if_unneeded(store, node, name, to);
             return Ok(());
         };
         if let Some(claim) = self.follower.on_skip(store, node, log, from, to) {
@@ -774,9 +850,25 @@ impl Replication {
         Ok(())
     }
 
-    fn acknowledge_if_closed(&mut self, store: &StoreState, node: NodeId, log: LogId, end: Sequence) {
-        if store.catalog.logs().is_closed_and_complete(&log) {
+    /// Releases dropped records from their source's window. A source with another map may send buckets that this
+    /// store does not fetch, and those must not block the others.
+    fn acknowledge_if_unneeded(&mut self, store: &StoreState, node: NodeId, log: LogId, end: Sequence) {
+        if store.catalog.logs().is_closed_and_complete(&log) || !store.fetches(log.bucket) {
             self.follower.on_closed_log(node, log, end);
+        }
+    }
+}
+
+/// Forgets the progress of stores that no longer hold a bucket, and derives the ack levels from the new replicas.
+fn recount_copies(store: &mut StoreState, before: &Topology) {
+    for log in store.catalog.logs().all_open().collect::<Vec<_>>() {
+        let (topology, state) = (&store.layout.topology, store.catalog.log_mut(log));
+        let bucket = state.log_id.bucket;
+        state.retain_stores(|node| topology.is_holder(node, bucket));
+        if topology.replicas(bucket).ne(before.replicas(bucket)) {
+            let others = topology.replicas(bucket).filter(|replica| replica.node != topology.me());
+            state.recount_datacenters(others.map(|replica| (replica.node, replica.datacenter)));
+            store.emit_replica_progress(log);
         }
     }
 }

@@ -3,7 +3,9 @@
 //! - [`sizes`] measures the topics, for statistics and so that their groups can trim them to a retention size.
 //! - [`purge`] deletes trimmed and discarded records from disk, with their index rows.
 //! - `merge` then merges the rows of `orders` that describe those records.
+//! - [`deleter`] deletes all rows of the buckets that the store has lost.
 
+pub(crate) mod deleter;
 mod merge;
 pub(crate) mod purge;
 pub(crate) mod sizes;

@@ -12,6 +12,7 @@ use trunkline_wire::Message;
 use trunkline_wire::internal::{ReadRequest, ReadResponse};
 
 use crate::blobs::chunks::ChunkDisk;
+use crate::copy_limit::CopyLimit;
 use crate::diverged::DivergedGroups;
 use crate::error::{StoreError, WorkerStopped};
 use crate::handle::WorkerHandle;
@@ -30,6 +31,7 @@ pub(crate) struct RpcContext {
     pub(crate) chunk_disk: ChunkDisk,
     /// Limits the number of concurrent disk reads.
     pub(crate) cold_reads: Arc<Semaphore>,
+    pub(crate) copy_limit: CopyLimit,
     pub(crate) repairer: Repairer,
     pub(crate) scrubber: Scrubber,
     pub(crate) metrics: Metrics,

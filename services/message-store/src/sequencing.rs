@@ -6,6 +6,8 @@ mod stream;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use trunkline_ordering::store::{
     Catalog, LogNo, Reporter, RowWrite, StagedChange, TopicProgressReporter, UnknownTopics,
@@ -13,7 +15,7 @@ use trunkline_ordering::store::{
 use trunkline_ports::NodeContext;
 use trunkline_ports::process::TaskGuard;
 use trunkline_types::limits::SESSION_BATCH_BYTES_MAX;
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{Bucket, MessageId, TopicId};
 use trunkline_wire::Message as _;
 use trunkline_wire::alias::AliasEncoder;
 use trunkline_wire::convert::{Malformed, number};
@@ -26,7 +28,7 @@ use self::input::SequencingInput;
 use self::resync_backoff::ResyncBackoff;
 use crate::diverged::DivergedGroups;
 use crate::handle::WorkerHandle;
-use crate::layout::{Layout, SessionPlan};
+use crate::layout::SessionPlan;
 use crate::metrics::Metrics;
 use crate::state::{Effect, StoreState};
 use crate::stream_queue::StreamTx;
@@ -40,6 +42,8 @@ const PERIODIC_QUEUE_MAX: usize = 1_024;
 struct Session {
     stream: u64,
     tx: StreamTx<SessionRequests>,
+    /// See [`SequencingInput::SessionOpened`].
+    reopen: Arc<AtomicBool>,
     aliases: AliasEncoder,
     hello_due: bool,
     periodic: VecDeque<PeriodicRequest>,
@@ -68,8 +72,8 @@ struct GroupReports {
     dirty: bool,
     /// The index up to which the voter has applied entries and sent all events.
     applied: u64,
-    /// The index is being copied from another store. Events are ignored until the copy ends.
-    copying: bool,
+    /// The buckets whose events the session requests.
+    buckets: Vec<Bucket>,
     backoff: ResyncBackoff,
 }
 
@@ -120,23 +124,29 @@ impl Sequencer {
         }
     }
 
-    pub(crate) fn on_input(&mut self, store: &mut StoreState, input: SequencingInput) {
+    /// Handles an input. `is_held_back` returns whether an index copy needs a group's events to be ignored.
+    pub(crate) fn on_input(
+        &mut self,
+        store: &mut StoreState,
+        is_held_back: impl Fn(u16) -> bool,
+        input: SequencingInput,
+    ) {
         match input {
-            SequencingInput::SessionOpened { plan, stream, tx } => {
-                self.on_session_opened(store, plan, stream, tx)
+            SequencingInput::SessionOpened { plan, stream, tx, reopen } => {
+                self.on_session_opened(store, plan, stream, tx, reopen)
             }
             SequencingInput::SessionFrame { plan, stream, response } => {
-                self.on_session_frame(store, plan, stream, response)
+                self.on_session_frame(store, plan, stream, is_held_back, response)
             }
         }
     }
 
-    /// Adopts a new layout. Closes all sessions, but keeps each group's reporting state. Restarts the
-    /// session tasks if the plans have changed.
-    pub(crate) fn set_layout(&mut self, layout: &Layout) {
-        self.sessions.clear();
+    /// Adopts the store's layout and buckets. Reopens the sessions whose buckets have changed, and restarts all session
+    /// tasks if the plans have changed.
+    pub(crate) fn set_layout(&mut self, store: &mut StoreState) {
+        let plans = store.layout.plans.clone();
         let mut before = std::mem::take(&mut self.groups);
-        for (plan, session_plan) in layout.plans.iter().enumerate() {
+        for (plan, session_plan) in plans.iter().enumerate() {
             for &group in &session_plan.groups {
                 let mut state = before.remove(&group).unwrap_or_else(|| GroupReports {
                     plan,
@@ -144,19 +154,30 @@ impl Sequencer {
                     topics: TopicProgressReporter::new(group),
                     dirty: false,
                     applied: 0,
-                    copying: false,
+                    buckets: Vec::new(),
                     backoff: ResyncBackoff::default(),
                 });
-                state.plan = plan;
+                let buckets: Vec<Bucket> = store.catalog.held_in(group).collect();
+                let has_changed = buckets != state.buckets;
+                (state.plan, state.buckets) = (plan, buckets);
                 self.groups.insert(group, state);
+                if has_changed {
+                    self.reopen(group);
+                }
             }
         }
-        if self.tasks.iter().map(|(plan, _)| plan).ne(layout.plans.iter()) {
+        for group in before.into_keys() {
+            self.checkpoints.remove(&group);
+            if self.diverged.set(group, false) {
+                store.batcher.save_diverged(group, false);
+            }
+        }
+        if self.tasks.iter().map(|(plan, _)| plan).ne(&plans) {
+            self.sessions.clear();
             self.tasks.clear();
-            for (index, plan) in layout.plans.iter().enumerate() {
+            for (index, plan) in plans.into_iter().enumerate() {
                 let task = stream::run(self.ctx.clone(), self.handle.clone(), index, plan.clone());
-                self.tasks
-                    .push((plan.clone(), self.ctx.process.spawn("store-session", task).abort_on_drop()));
+                self.tasks.push((plan, self.ctx.process.spawn("store-session", task).abort_on_drop()));
             }
         }
     }
@@ -191,17 +212,14 @@ impl Sequencer {
             || self.groups.values().any(|group| group.dirty && has_session(&group.plan))
     }
 
-    /// Marks the group's index as being copied. Returns `false` if it already is, or if the group is unknown.
-    pub(crate) fn begin_copying(&mut self, group: u16) -> bool {
-        self.groups.get_mut(&group).is_some_and(|state| !std::mem::replace(&mut state.copying, true))
-    }
-
-    /// Ends the copy and restarts the session, so that it streams the events that follow the copy.
-    pub(crate) fn end_copying(&mut self, group: u16) {
-        if let Some(state) = self.groups.get_mut(&group) {
-            state.copying = false;
+    /// Replaces the group's session with a new one to the same voter, which streams the events from the group's cursor.
+    pub(crate) fn reopen(&mut self, group: u16) {
+        let Some(state) = self.groups.get_mut(&group) else { return };
+        // The old session did not send the events of new buckets, so its index must not advance the cursor.
+        state.applied = 0;
+        if let Some(session) = self.sessions.remove(&state.plan) {
+            session.reopen.store(true, Ordering::Relaxed);
         }
-        self.end(group);
     }
 
     fn on_session_opened(
@@ -210,6 +228,7 @@ impl Sequencer {
         plan: usize,
         stream: u64,
         tx: StreamTx<SessionRequests>,
+        reopen: Arc<AtomicBool>,
     ) {
         // The new voter may have applied less than the previous one.
         for group in self.groups.values_mut().filter(|group| group.plan == plan) {
@@ -218,6 +237,7 @@ impl Sequencer {
         let session = Session {
             stream,
             tx,
+            reopen,
             aliases: AliasEncoder::default(),
             hello_due: true,
             periodic: VecDeque::new(),
@@ -236,6 +256,7 @@ impl Sequencer {
         store: &mut StoreState,
         plan: usize,
         stream: u64,
+        is_held_back: impl Fn(u16) -> bool,
         kind: session_response::Kind,
     ) {
         if self.sessions.get(&plan).is_none_or(|session| session.stream != stream) {
@@ -247,7 +268,7 @@ impl Sequencer {
             | session_response::Kind::Stalled(_) => Ok(()),
             session_response::Kind::Compared(compared) => convert::ordering_group(compared.group)
                 .map(|group| self.on_checkpoint_compared(store, group, compared.matches)),
-            session_response::Kind::Events(events) => self.apply_events(store, events),
+            session_response::Kind::Events(events) => self.apply_events(store, is_held_back, events),
             session_response::Kind::Restart(restart) => convert::ordering_group(restart.group).map(|group| {
                 if let Some(state) = self.groups.get_mut(&group) {
                     state.restart(&store.catalog);
@@ -256,7 +277,7 @@ impl Sequencer {
             session_response::Kind::EventsUnavailable(behind) => convert::ordering_group(behind.group)
                 .and_then(|group| {
                     let events_from = number(behind.events_from, "events_unavailable.events_from")?;
-                    if !self.diverged.contains(group) && self.begin_copying(group) {
+                    if !self.diverged.contains(group) && self.groups.contains_key(&group) {
                         store.emit(Effect::IndexBehind { group, events_from });
                     }
                     Ok(())
@@ -277,9 +298,14 @@ impl Sequencer {
     }
 
     /// Stages a voter's order events in the catalog. Pauses the group if they do not continue the index.
-    fn apply_events(&mut self, store: &mut StoreState, events: OrderEvents) -> Result<(), Malformed> {
+    fn apply_events(
+        &mut self,
+        store: &mut StoreState,
+        is_held_back: impl Fn(u16) -> bool,
+        events: OrderEvents,
+    ) -> Result<(), Malformed> {
         let group = convert::ordering_group(events.group)?;
-        let is_paused = |state: &GroupReports| state.copying || state.backoff.is_paused();
+        let is_paused = |state: &GroupReports| is_held_back(group) || state.backoff.is_paused();
         if self.groups.get(&group).is_none_or(is_paused) || self.diverged.contains(group) {
             return Ok(());
         }
@@ -508,6 +534,7 @@ impl Sequencer {
             group: convert::pack_group(group),
             events_from: store.catalog.groups().events_from(group),
             checkpoint: self.checkpoints.get(&group).copied(),
+            buckets: store.catalog.held_in(group).map(|bucket| bucket.0.into()).collect(),
         };
         let groups = groups.iter().map(cursor).collect();
         session_request::Kind::Hello(SessionHello { envelope: Some(self.ctx.envelope()), groups })

@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
-use trunkline_ports::services::{ReplicationService, StoreService};
+use trunkline_ports::services::{ReplicationService, StoreChangeService, StoreService};
 use trunkline_ports::{CallContext, Receiver, Responder, Router};
 use trunkline_types::{Role, Sequence, TopicId};
 use trunkline_wire::convert::number;
 use trunkline_wire::internal::{
     AppendRequest, AppendResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
-    DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse,
-    ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse, ReadsRequest, ReadsResponse,
-    ReplicateRequest, ReplicateResponse, ResolveRequest, ResolveResponse, StartScrubRequest,
+    DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse, PollStoreRequest,
+    PollStoreResponse, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse, ReadsRequest,
+    ReadsResponse, ReplicateRequest, ReplicateResponse, ResolveRequest, ResolveResponse, StartScrubRequest,
     StartScrubResponse, StoreFindTimeRequest, StoreFindTimeResponse, StoreFindTopicRequest,
     StoreFindTopicResponse, UploadRequest, UploadResponse,
 };
 
+use crate::change::input::ChangeInput;
 use crate::disk::rows;
 use crate::error::StoreError;
 use crate::read::input::ReadInput;
@@ -22,10 +23,12 @@ use crate::read::{self, cold, describe, times};
 use crate::rpc_context::RpcContext;
 use crate::{append, blobs, catchup, convert, replication};
 
-/// Returns a router for the store and replication services.
+/// Returns a router for all services of the store.
 pub(crate) fn router(rpc: RpcContext) -> Router {
     let server = Arc::new(Server { rpc });
-    StoreService::into_router(server.clone()).merge(ReplicationService::into_router(server))
+    StoreService::into_router(server.clone())
+        .merge(StoreChangeService::into_router(server.clone()))
+        .merge(ReplicationService::into_router(server))
 }
 
 struct Server {
@@ -73,12 +76,12 @@ impl StoreService for Server {
     }
 
     async fn read(&self, context: CallContext, request: ReadRequest) -> Result<ReadResponse, StoreError> {
-        self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
+        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
         if request.from == 0 {
             return Err(StoreError::Invalid("from", "must be at least 1"));
         }
         self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
-        let lookup = self.rpc.handle.request(|reply| ReadInput::Read { request, reply }).await?;
+        let lookup = self.rpc.handle.request(|reply| ReadInput::Read { request, reply }).await??;
         let mut response = self.rpc.complete_read(&request, lookup).await?;
         if context.caller.is_node_without(Role::Pop) {
             // Push nodes call this method for a topic's range of IDs, and must not see its messages.
@@ -88,7 +91,7 @@ impl StoreService for Server {
     }
 
     async fn resolve(&self, _: CallContext, request: ResolveRequest) -> Result<ResolveResponse, StoreError> {
-        self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
+        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
         let log = convert::log_id(request.log)?;
         self.rpc.diverged.check(log.bucket)?;
         match self.rpc.locate(log).await? {
@@ -105,7 +108,7 @@ impl StoreService for Server {
         _: CallContext,
         request: StoreFindTopicRequest,
     ) -> Result<StoreFindTopicResponse, StoreError> {
-        self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
+        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
         let request = Box::new(request);
         let found = self.rpc.handle.request(|reply| ReadInput::FindTopic { request, reply }).await?;
         found.iter().try_for_each(|found| self.rpc.diverged.check(TopicId(found.topic_id).bucket()))?;
@@ -117,7 +120,7 @@ impl StoreService for Server {
         _: CallContext,
         request: StoreFindTimeRequest,
     ) -> Result<StoreFindTimeResponse, StoreError> {
-        self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
+        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
         self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
         let _permit = self.rpc.acquire_disk_permit().await?;
         times::find(&*self.rpc.storage, &self.rpc.handle, &request).await
@@ -128,7 +131,7 @@ impl StoreService for Server {
         _: CallContext,
         request: DescribeTopicsRequest,
     ) -> Result<DescribeTopicsResponse, StoreError> {
-        self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
+        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
         describe::serve(&self.rpc, &request.queries).await
     }
 
@@ -137,9 +140,26 @@ impl StoreService for Server {
         _: CallContext,
         request: StartScrubRequest,
     ) -> Result<StartScrubResponse, StoreError> {
-        self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
+        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
         let pass = self.rpc.scrubber.start_pass(request.bytes_per_second).await;
         Ok(StartScrubResponse { pass: pass.map_err(StoreError::WriteFailed)? })
+    }
+}
+
+/// The RPC that the reconciler calls.
+impl StoreChangeService for Server {
+    type Error = StoreError;
+
+    async fn poll_store(
+        &self,
+        _: CallContext,
+        request: PollStoreRequest,
+    ) -> Result<PollStoreResponse, StoreError> {
+        if request.cluster != self.rpc.ctx.map().cluster.0 {
+            return Err(StoreError::Invalid("cluster", "is not the cluster of this store"));
+        }
+        let with_buckets = request.with_buckets;
+        Ok(self.rpc.handle.request(|reply| ChangeInput::Poll { with_buckets, reply }).await?)
     }
 }
 
@@ -181,7 +201,7 @@ impl ReplicationService for Server {
         _: CallContext,
         request: FetchRecordRequest,
     ) -> Result<FetchRecordResponse, StoreError> {
-        self.rpc.ctx.check_envelope(request.envelope.as_ref())?;
+        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
         let (log, seq) = (convert::log_id(request.log)?, Sequence(number(request.sequence, "sequence")?));
         let location = self.rpc.locate(log).await?.filter(|location| seq < location.durable);
         let record = match location {

@@ -9,9 +9,10 @@ use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{Catalog, CatalogEffect, IndexRun, LogNo, RowWrite, Run, StagedChange};
 use trunkline_ports::Storage;
 use trunkline_replication::{LogInfo, StoreView, Topology};
-use trunkline_types::{LogId, NodeId, Sequence, TopicId};
+use trunkline_types::{Bucket, BucketRole, LogId, NodeId, Sequence, TopicId};
 use trunkline_wire::internal::Record;
 
+use crate::change::received::ReceivedBytes;
 use crate::disk::loader::Loader;
 use crate::disk::recent::RecentRecords;
 use crate::disk::write_batcher::WriteBatcher;
@@ -30,6 +31,8 @@ pub(crate) enum Effect {
     RemoteProgress { log: LogNo, is_caught_up: bool },
     /// A follower in another datacenter has connected.
     RemoteFollowerConnected(NodeId),
+    /// A peer has reported that the running change switched to its target placement in this map version.
+    SwitchReported(u64),
     /// Records of `log` that were turned away can be accepted now, and must be requested from `node` again.
     RecordsWanted { node: NodeId, log: LogNo },
     /// These catalog changes have become visible.
@@ -42,8 +45,8 @@ pub(crate) enum Effect {
     IndexBehind { group: u16, events_from: u64 },
     /// An index copy contains the order of records that pushes are waiting for.
     OrderCopied { log: LogNo, from: Sequence, runs: Vec<OrderedRun> },
-    /// The copy of a group's index is complete.
-    IndexCopied(u16),
+    /// An index copy has stopped holding back the group's events, so they must be requested again.
+    EventsResumed(u16),
     /// A topic's retention size, or the range of its messages that exceeds it, has changed.
     TopicSizeChanged(TopicId),
     /// All rows of a deleted topic have been purged.
@@ -60,6 +63,9 @@ pub(crate) struct StoreState {
     pub(crate) recent: RecentRecords,
     pub(crate) batcher: WriteBatcher,
     pub(crate) loader: Loader,
+    /// The disk is too full to copy the buckets of which this store is a learner.
+    pub(crate) is_copy_paused: bool,
+    pub(crate) received: ReceivedBytes,
     /// Logs that have received records since the last flush.
     grown: BTreeSet<LogNo>,
     /// Catalog effects to run at the next flush.
@@ -83,6 +89,8 @@ impl StoreState {
             recent: RecentRecords::new(cache_bytes),
             batcher: WriteBatcher::new(storage.clone()),
             loader: Loader::new(storage.clone()),
+            received: ReceivedBytes::default(),
+            is_copy_paused: false,
             grown: BTreeSet::new(),
             catalog_effects,
             effects: VecDeque::new(),
@@ -105,8 +113,17 @@ impl StoreState {
 
     /// Adopts a new layout, and returns the previous one.
     pub(crate) fn set_layout(&mut self, layout: Layout) -> Layout {
-        self.catalog.set_replicated(layout.assigned.clone());
         std::mem::replace(&mut self.layout, layout)
+    }
+
+    /// Returns whether this store currently accepts records of `bucket` from other stores.
+    pub(crate) fn fetches(&self, bucket: Bucket) -> bool {
+        let by_role = match self.layout.role(bucket) {
+            Some(BucketRole::Replica) => true,
+            Some(BucketRole::Learner) => !self.is_copy_paused,
+            Some(BucketRole::Leaver) | None => false,
+        };
+        by_role && self.catalog.holds(bucket)
     }
 
     /// Queues an effect for the worker to route.
@@ -135,6 +152,7 @@ impl StoreState {
     pub(crate) fn add_record(&mut self, log: LogNo, seq: Sequence, record: &Record, run: Run, now: Duration) {
         let value = self.recent.push(log, seq, record, now);
         self.batcher.add_record(log, seq, value, run);
+        self.received.add(run.topic.bucket(), record.body.len() as u64);
         self.mark_grown(log);
     }
 
@@ -156,7 +174,9 @@ impl StoreState {
     /// Emits the ack levels that `log` has reached, after more of it has become durable on any store.
     pub(crate) fn emit_replica_progress(&mut self, log: LogNo) {
         let state = self.catalog.log(log);
-        let stored_end = state.stored_end(self.layout.is_only_replica(state.log_id.bucket));
+        let bucket = state.log_id.bucket;
+        let is_replica = |node| self.topology().is_replica(node, bucket);
+        let stored_end = state.stored_end(self.layout.is_only_replica(bucket), is_replica);
         let everywhere_end =
             state.everywhere_end(self.topology().local_datacenter(), self.layout.datacenters);
         self.emit(Effect::ReplicaProgress { log, stored_end, everywhere_end });
@@ -204,6 +224,13 @@ impl StoreState {
     /// messages become readable, because those may have been evicted earlier.
     pub(crate) fn forget_cold_runs(&mut self, topic: TopicId) {
         self.catalog.topics_mut().evict_cold_runs(topic, |log, seq| self.recent.contains(log, seq));
+    }
+
+    /// Removes the cached records of a log whose bucket is being dropped.
+    pub(crate) fn forget_records(&mut self, log: LogNo) {
+        self.recent.drop_from(log, Sequence::FIRST);
+        self.grown.remove(&log);
+        self.batcher.forget(log);
     }
 
     /// Removes a closed and complete log. No component may refer to it any more.

@@ -7,6 +7,9 @@
 //! This file makes no decisions. It routes inputs, disk completions and [`Effect`]s, and fixes the order of the
 //! flush and of the periodic steps.
 
+mod buckets;
+mod roles;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +28,8 @@ use crate::blobs::chunks::ChunkDisk;
 use crate::blobs::fetch::PayloadFetcher;
 use crate::catchup::CatchUp;
 use crate::catchup::progress::CatchUpLog;
+use crate::change::ChangeProgress;
+use crate::copy_limit::CopyLimit;
 use crate::disk::loader::{LoadPurpose, LoadResult};
 use crate::disk::recover::Recovered;
 use crate::disk::write_batcher::BatchCompletion;
@@ -38,6 +43,7 @@ use crate::publish;
 use crate::read::{Readers, describe};
 use crate::repair::{self, Repairer};
 use crate::replication::Replication;
+use crate::retention::deleter::BucketDeleter;
 use crate::retention::purge::Purger;
 use crate::retention::sizes::TopicSizes;
 use crate::sequencing::Sequencer;
@@ -59,7 +65,10 @@ pub(crate) struct WorkerInit {
     pub(crate) handle: WorkerHandle,
     pub(crate) inputs: mpsc::Receiver<Input>,
     pub(crate) wake: Arc<Notify>,
+    /// The layout of the saved roles, with which the state was recovered.
     pub(crate) layout: Layout,
+    pub(crate) drained_in: u64,
+    pub(crate) copy_limit: CopyLimit,
     pub(crate) recovered: Recovered,
     pub(crate) diverged: DivergedGroups,
     pub(crate) repairer: Repairer,
@@ -79,8 +88,12 @@ pub(crate) struct Worker {
     blobs: Blobs,
     catch_up: CatchUp,
     catch_up_log: CatchUpLog,
+    change: ChangeProgress,
+    deleter: BucketDeleter,
     purger: Purger,
     sizes: TopicSizes,
+    /// The ID of the latest change in which this store was drained, or 0.
+    drained_in: u64,
 
     ctx: NodeContext,
     shutdown: Shutdown,
@@ -102,7 +115,7 @@ impl Worker {
         let Recovered { catalog, incarnations, effects, copying, unsequenced, checkpoints, .. } =
             init.recovered;
         let fetcher = PayloadFetcher::new(ctx.clone(), handle.clone(), init.chunk_disk);
-        let buckets = layout.assigned.len();
+        let buckets = layout.topology.buckets().count();
         let mut store =
             StoreState::new(layout, catalog, effects, &storage, options.record_cache_bytes.as_usize());
         let mut worker = Self {
@@ -120,6 +133,7 @@ impl Worker {
                 metrics.clone(),
                 incarnations,
                 options.catch_up_bytes.as_usize(),
+                init.copy_limit,
             ),
             sequencer: Sequencer::new(
                 ctx.clone(),
@@ -130,11 +144,21 @@ impl Worker {
             ),
             readers: Readers::new(ctx.clone(), diverged.clone(), metrics.clone(), wake.clone()),
             blobs: Blobs::new(ctx.clone(), metrics.clone(), fetcher, unsequenced),
-            catch_up: CatchUp::new(ctx.clone(), handle.clone(), storage.clone(), diverged, metrics.clone()),
+            catch_up: CatchUp::new(
+                ctx.clone(),
+                handle.clone(),
+                storage.clone(),
+                diverged,
+                metrics.clone(),
+                copying,
+            ),
             catch_up_log: CatchUpLog::default(),
+            change: ChangeProgress::new(storage.clone()),
+            deleter: BucketDeleter::new(ctx.clone(), handle.clone(), storage.clone()),
             purger: Purger::new(metrics.clone()),
             sizes: TopicSizes::new(&mut store, init.usage),
             store,
+            drained_in: init.drained_in,
             flush_timer: FlushTimer::new(ctx.batching.clone()),
             ctx,
             shutdown,
@@ -145,13 +169,7 @@ impl Worker {
             next_second_at: Instant::now() + PROGRESS_INTERVAL,
             next_fast_tick_at: None,
         };
-        worker.replication.dial(worker.store.topology());
-        worker.sequencer.set_layout(&worker.store.layout);
-        for (group, saved_index) in copying {
-            if worker.sequencer.begin_copying(group) {
-                worker.catch_up.resume_index_copy(&worker.store, group, saved_index);
-            }
-        }
+        worker.resume_roles();
         worker
     }
 
@@ -163,7 +181,8 @@ impl Worker {
             // Run timers first, because under load the biased `select!` never reaches its timer branch.
             self.on_timers();
             self.flush();
-            let waits = [self.store.batcher.due(), self.readers.due(), self.flush_timer.next()];
+            let waits =
+                [self.store.batcher.due(), self.readers.due(), self.catch_up.due(), self.flush_timer.next()];
             let timers = [Some(self.next_second_at), self.next_fast_tick_at].into_iter().chain(waits);
             let timer = timers.flatten().min().unwrap_or(self.next_second_at);
             tokio::select! {
@@ -219,6 +238,7 @@ impl Worker {
                     input,
                 );
             }
+            Input::Change(input) => self.on_change_input(input),
             Input::Describe(input) => {
                 describe::on_input(store, &mut self.sizes, |group| self.catch_up.is_copying(group), input);
             }
@@ -227,7 +247,9 @@ impl Worker {
             }
             Input::Repair(input) => repair::on_input(store, input),
             Input::Replication(input) => self.replication.on_input(store, blobs, input),
-            Input::Sequencing(input) => self.sequencer.on_input(store, input),
+            Input::Sequencing(input) => {
+                self.sequencer.on_input(store, |group| self.catch_up.holds_back_events(group), input)
+            }
         }
         self.route_effects();
     }
@@ -304,6 +326,7 @@ impl Worker {
                     self.coordinator.on_remote_progress(store, log, is_caught_up)
                 }
                 Effect::RemoteFollowerConnected(node) => self.coordinator.on_remote_follower(store, node),
+                Effect::SwitchReported(version) => self.on_switch_reported(version),
                 Effect::RecordsWanted { node, log } => self.replication.request(store, node, log),
                 Effect::Published(changes) => changes.iter().for_each(|change| self.on_published(change)),
                 Effect::Truncated { log, end } => self.blobs.on_truncated(store, log, end),
@@ -315,7 +338,7 @@ impl Worker {
                 Effect::OrderCopied { log, from, runs } => {
                     self.coordinator.on_records_ordered(store, log, from, &runs)
                 }
-                Effect::IndexCopied(group) => self.sequencer.end_copying(group),
+                Effect::EventsResumed(group) => self.sequencer.reopen(group),
                 Effect::TopicSizeChanged(topic) => self.sequencer.topic_changed(store, topic),
                 Effect::TopicPurged(topic) => self.sizes.forget(topic),
             }
@@ -369,7 +392,8 @@ impl Worker {
         self.route_catalog_effects();
         let (store, now) = (&mut self.store, Instant::now());
         let is_tick = self.flush_timer.take_due(now);
-        self.purger.flush(store, self.catch_up.index_version());
+        // A merge would write rows that the deletion of a bucket has already passed.
+        self.purger.flush(store, self.catch_up.index_version().filter(|_| !self.deleter.is_running()));
         store.batcher.flush(&store.catalog, now, self.flush_timer.write_at(now));
         self.replication.flush(store, &self.blobs, is_tick);
         for log in store.catalog.logs_mut().take_complete() {
@@ -395,6 +419,8 @@ impl Worker {
     fn on_timers(&mut self) {
         let now = Instant::now();
         self.readers.release_late_reads(now);
+        self.catch_up.end_late_pauses(&mut self.store, now);
+        self.route_effects();
         if self.next_fast_tick_at.take_if(|at| *at <= now).is_some() {
             self.replication.check_progress(&self.store);
         }
@@ -410,12 +436,14 @@ impl Worker {
         self.sequencer.each_second(&mut self.store);
         self.route_effects();
         self.store.batcher.save_peer_progress();
+        self.check_disk_fill();
         self.catch_up.each_second(&self.store);
         self.sequencer.check_unknown_topics(&self.store);
         self.blobs.each_second(&mut self.store);
         self.route_effects();
         self.readers.each_second(&self.store);
         self.replication.retry_skips(&mut self.store);
+        self.replication.update_paused(&self.store);
         self.sizes.each_second(&mut self.store);
         self.route_effects();
         self.purger.each_second(&self.store);
@@ -425,21 +453,5 @@ impl Worker {
     fn publish(&mut self) {
         let Self { store, replication, catch_up, catch_up_log, .. } = self;
         publish::publish(store, replication, catch_up, catch_up_log, &self.stats, &self.metrics);
-    }
-
-    /// Adopts a new version of the cluster map.
-    fn on_map(&mut self) {
-        let (map, store) = (self.ctx.map(), &mut self.store);
-        if map.version == store.layout.map.version {
-            return;
-        }
-        // A map without this node means that it was replaced and is about to stop.
-        let Some(layout) = Layout::new(map, store.me()) else { return };
-        self.coordinator.resize(layout.assigned.len());
-        let before = store.set_layout(layout);
-        self.catch_up.cancel_log_copies();
-        self.replication.on_topology_changed(store, &before.topology);
-        self.sequencer.set_layout(&store.layout);
-        self.catch_up.restart_index_copies(store);
     }
 }

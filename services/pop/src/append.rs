@@ -91,11 +91,15 @@ impl Push<'_> {
                     if error.is_rpc_with(reason::PRODUCER_LIMIT) {
                         at_producer_limit.insert(id);
                     }
-                    outcome.error = error;
+                    if !store.is_fallback {
+                        outcome.error = error;
+                    }
                 }
             };
             let appended = timeout_at(self.deadline, self.append(store, &ids, record_result)).await;
-            if let Ok(Err(error)) = appended {
+            if let Ok(Err(error)) = appended
+                && !store.is_fallback
+            {
                 outcome.error = error;
             }
             ids.retain(|id| outcome.failed.contains(id));

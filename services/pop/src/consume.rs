@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout};
-use trunkline_ports::{Backoff, Batching, CallContext, Caller, Process, Receiver, Responder, ResponseMeter};
+use trunkline_cluster::datacenter::wait_for_service;
+use trunkline_ports::{Backoff, CallContext, Caller, NodeContext, Receiver, Responder, ResponseMeter};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX};
 use trunkline_wire::{Code, v1};
@@ -59,15 +60,23 @@ type PopFuture = BoxFuture<'static, Result<SourceBatch, PopError>>;
 /// Handler of the Consume call.
 pub(crate) struct ConsumeHandler {
     pub(crate) access: Arc<AccessControl>,
-    pub(crate) process: Process,
-    pub(crate) batching: Batching,
     pub(crate) shutdown: Shutdown,
+    pub(crate) ctx: NodeContext,
     pub(crate) deliveries: Arc<DeliveryHandler>,
     pub(crate) reader: Arc<ReadHandler>,
     pub(crate) metrics: Metrics,
 }
 
 impl ConsumeHandler {
+    /// Waits until the server shuts down, or its datacenter is removed from the cluster.
+    async fn draining(&self) {
+        tokio::select! {
+            biased;
+            () = self.shutdown.draining() => {}
+            () = wait_for_service(&self.ctx, false) => {}
+        }
+    }
+
     /// Serves one stream until one side ends it, or the caller's permission is revoked.
     pub(crate) async fn consume(
         &self,
@@ -132,7 +141,7 @@ impl<'a> ConsumeStream<'a> {
             pending_acks: PendingAcks::new(
                 handler.deliveries.clone(),
                 source.subscription().cloned(),
-                handler.batching.clone(),
+                handler.ctx.batching.clone(),
             ),
             source,
             handler,
@@ -152,7 +161,7 @@ impl<'a> ConsumeStream<'a> {
         requests: &mut Receiver<v1::ConsumeRequest>,
         mut outbox: Outbox,
     ) -> Result<(), PopError> {
-        let mut draining = std::pin::pin!(self.handler.shutdown.draining());
+        let mut draining = std::pin::pin!(self.handler.draining());
         let mut pause_report = std::pin::pin!(tokio::time::sleep(PAUSE_REPORT_AFTER));
         loop {
             let mut is_paused = false;
@@ -296,7 +305,7 @@ impl<'a> ConsumeStream<'a> {
                 if !is_transient || since.elapsed() >= RETRY_TIMEOUT {
                     return Err(error);
                 }
-                let pause = self.backoff.next(&self.handler.process);
+                let pause = self.backoff.next(&self.handler.ctx.process);
                 self.pending_pop = self.pop(pause);
                 Ok(None)
             }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
+use trunkline_cluster::datacenter::{is_in_service, wait_for_service};
 use trunkline_ports::Backoff;
 use trunkline_ports::trace;
 use trunkline_types::TopicName;
@@ -196,6 +197,16 @@ impl DispatchRouter {
         let _ = timeout_at(Instant::now() + RELEASE_MAX, count.wait_for(|count| *count == 0)).await;
     }
 
+    /// Releases all subscriptions whenever this server's datacenter is removed from the cluster, so that servers in
+    /// the remaining ones take them over at once. Never returns.
+    pub(crate) async fn release_when_removed(self: Arc<Self>) {
+        loop {
+            wait_for_service(&self.context.ctx, true).await;
+            wait_for_service(&self.context.ctx, false).await;
+            self.release_all().await;
+        }
+    }
+
     /// Forwards `call` to the remote dispatcher, or tries to acquire the subscription if there is no live
     /// one.
     async fn forward_or_acquire<E: DispatcherCall>(
@@ -206,7 +217,7 @@ impl DispatchRouter {
         call: &E,
         backoff: &mut Backoff,
     ) -> Result<RouteOutcome<E::Response>, PopError> {
-        if self.context.shutdown.is_draining() {
+        if self.context.shutdown.is_draining() || !is_in_service(&self.context.ctx) {
             return Err(PopError::Draining);
         }
         let until = call.deadline();

@@ -122,7 +122,7 @@ pub(crate) enum PopError {
     )]
     AckUncommitted,
 
-    #[error("this pop server is shutting down: try another")]
+    #[error("this pop server is shutting down, or its datacenter has been removed: try another")]
     Draining,
     /// A bounded queue is full. Holds the message.
     #[error("{0}")]

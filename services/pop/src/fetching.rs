@@ -129,6 +129,7 @@ impl FetchHandler {
                     tracing::debug!(%topic, address = %peer.address, %status, "failed to read a payload from a store");
                     match status.code() {
                         Code::FailedPrecondition if is_not_large(&status) => return Err(status.into()),
+                        _ if store.is_fallback => {}
                         Code::NotFound => absent = Some(status),
                         Code::DataLoss => corrupt = Some(status),
                         _ => failed = Some(status),

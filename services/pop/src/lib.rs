@@ -73,6 +73,7 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
+use trunkline_cluster::datacenter::{is_in_service, reject_when_out_of_service};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::{CreationLocks, TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
@@ -157,9 +158,8 @@ pub async fn start(
     let reader = Arc::new(ReadHandler { topics: topics.clone(), stores, starts });
     let consumer = ConsumeHandler {
         access: access.clone(),
-        batching: ctx.batching.clone(),
-        process: ctx.process.clone(),
         shutdown: shutdown.clone(),
+        ctx: ctx.clone(),
         deliveries: deliveries.clone(),
         reader: reader.clone(),
         metrics: metrics.clone(),
@@ -223,11 +223,14 @@ fn into_service(
     shutdown: Shutdown,
 ) -> Service {
     let (ready, dispatch) = (shutdown.clone(), internal.dispatch.clone());
+    let ctx = internal.ctx.clone();
+    ctx.process.spawn("release-when-removed", dispatch.clone().release_when_removed());
+    let public = Arc::new(public).into_router().merge(Arc::new(backup).into_router());
     Service {
         internal: Arc::new(internal).into_router(),
-        public: Arc::new(public).into_router().merge(Arc::new(backup).into_router()),
+        public: reject_when_out_of_service(&ctx, public),
         status: Arc::new(GetStatusResponse::default),
-        ready: Arc::new(move || !ready.is_draining()),
+        ready: Arc::new(move || !ready.is_draining() && is_in_service(&ctx)),
         drained: Box::pin(async move {
             shutdown.draining().await;
             dispatch.release_all().await;

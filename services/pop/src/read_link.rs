@@ -96,7 +96,7 @@ impl ReadLinks {
         let map = self.ctx.map.borrow();
         if links.map_version != map.version {
             links.map_version = map.version;
-            links.by_store.retain(|node, _| map.node(*node).is_some());
+            links.by_store.retain(|node, _| map.member(*node).is_some());
         }
         drop(map);
         match links.by_store.get(&node).filter(|link| link.peer == *peer) {

@@ -298,7 +298,7 @@ impl PopPeerService for PeerServer {
         context: CallContext,
         request: ForwardPopRequest,
     ) -> Result<ForwardPopResponse, PopError> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         let deadline = forwarded_deadline(&context, request.timeout_ms);
         let target = request.target.ok_or(Malformed("target"))?;
         let (key, pop) = (key(&target)?, request.pop.ok_or(Malformed("pop"))?);
@@ -320,7 +320,7 @@ impl PopPeerService for PeerServer {
         context: CallContext,
         request: ForwardAckRequest,
     ) -> Result<ForwardAckResponse, PopError> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         let deadline = forwarded_deadline(&context, request.timeout_ms);
         let target = request.target.ok_or(Malformed("target"))?;
         let (key, op) = (key(&target)?, dispatcher_call::decode_ack_op(request.kind, &request.last_acks)?);
@@ -340,7 +340,7 @@ impl PopPeerService for PeerServer {
         request: DescribeDispatchRequest,
     ) -> Result<DescribeDispatchResponse, PopError> {
         use describe_dispatch_response::Outcome;
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         let target = request.target.ok_or(Malformed("target"))?;
         let query = DescribeQuery { watermark: request.watermark.into(), with_clients: request.with_clients };
         let outcome = match self.dispatch.local_dispatcher(&target, &key(&target)?, context.deadline).await {
@@ -358,7 +358,7 @@ impl PopPeerService for PeerServer {
         context: CallContext,
         mut request: SubscriptionChangedRequest,
     ) -> Result<SubscriptionChangedResponse, PopError> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         let target = request.target.take().ok_or(Malformed("target"))?;
         if let Ok(handle) = self.dispatch.local_dispatcher(&target, &key(&target)?, context.deadline).await {
             handle.notify_change(SubscriptionChange::from_message(request)).await;
@@ -367,7 +367,7 @@ impl PopPeerService for PeerServer {
     }
 
     async fn ping(&self, _context: CallContext, request: PingRequest) -> Result<PingResponse, PopError> {
-        self.ctx.check_envelope(request.envelope.as_ref())?;
+        self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(PingResponse { node: self.ctx.identity.node.0 })
     }
 }

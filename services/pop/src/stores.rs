@@ -1,7 +1,8 @@
 //! The client of the message stores.
 //!
 //! A read goes to the local replicas first, in rank order. It goes to another datacenter if no local replica
-//! can serve it, or if an ordered message stays unreadable locally. `lag` tracks such lagging stores.
+//! can serve it, or if an ordered message stays unreadable locally. `lag` tracks such lagging stores. Other local
+//! stores are tried too, in case they have become replicas in a cluster map that this server lacks.
 
 mod lag;
 
@@ -143,25 +144,43 @@ impl StoreClient {
                 Ok(ReadOutcome::Lagging(batch)) => drop(empty_batch.get_or_insert(batch)),
                 Ok(ReadOutcome::UnknownTopic) => {
                     // If no local store knows the topic yet, it was just created and counts as empty.
-                    if !candidates[index + 1..].iter().any(|other| other.is_local) {
+                    if !candidates[index + 1..].iter().any(|other| other.is_local && !other.is_fallback) {
                         empty_batch.get_or_insert(ReadBatch { first_id: range.from, ..ReadBatch::default() });
                     }
                 }
                 Ok(ReadOutcome::Deleted) => return Err(ReadError::Deleted),
+                Ok(ReadOutcome::Corrupt) | Err(_) if candidate.is_fallback => {}
                 Ok(ReadOutcome::Corrupt) => corrupt_count += 1,
                 Err(error) => last_error = Some(error),
             }
         }
+        let replica_count = candidates.iter().filter(|candidate| !candidate.is_fallback).count();
         match empty_batch {
             Some(batch) if corrupt_count == 0 => {
                 self.pause_after_empty(until).await;
                 Ok(batch)
             }
-            _ if corrupt_count == candidates.len() && corrupt_count > 0 => {
-                Err(ReadError::Corrupt(range.from))
+            None if corrupt_count == 0 => {
+                self.read_from_other_stores(range, until).await.ok_or(ReadError::Unreachable(last_error))
             }
+            _ if corrupt_count == replica_count => Err(ReadError::Corrupt(range.from)),
             _ => Err(ReadError::Unreachable(last_error)),
         }
+    }
+
+    /// Reads from the local stores that do not have the topic's bucket in this server's cluster map.
+    async fn read_from_other_stores(&self, range: ReadRange, until: Instant) -> Option<ReadBatch> {
+        for store in self.peers.other_local_stores(range.topic.bucket()).iter() {
+            match self.read_from(store, range, until).await {
+                Ok(ReadOutcome::Batch(batch)) => return Some(batch),
+                Ok(ReadOutcome::Empty(batch) | ReadOutcome::Lagging(batch)) => {
+                    self.pause_after_empty(until).await;
+                    return Some(batch);
+                }
+                Ok(ReadOutcome::UnknownTopic | ReadOutcome::Deleted | ReadOutcome::Corrupt) | Err(_) => {}
+            }
+        }
+        None
     }
 
     /// Returns a batch without messages that has the topic's watermark and earliest ID.

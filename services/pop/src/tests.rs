@@ -19,6 +19,7 @@ mod reads;
 mod redrive;
 mod replays;
 mod replicas;
+mod resizing;
 mod response_sizes;
 mod slow_readers;
 mod subscriptions;

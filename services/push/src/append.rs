@@ -97,6 +97,8 @@ pub(crate) struct AppendBatch {
     pub(crate) permit: Arc<Permit>,
     /// The stream that must carry the batch. If it has been replaced, the batch is rejected.
     pub(crate) stream: AppendStreamId,
+    /// The value of `AppendRecord.push_stream`: 0, unless the batch is part of a PushStream.
+    pub(crate) push_stream: u64,
     /// The batch's span, if the trace is sampled.
     pub(crate) span: Option<Span>,
 }

@@ -2,17 +2,23 @@
 //!
 //! The choice is sticky. It changes only when the store is lost or rejects an append, not when a
 //! higher-ranked store returns, because switching for load balance could reorder consecutive pushes.
+//!
+//! Stores and push servers learn of a new cluster map at different times, so a store may reject an append because it
+//! is not a replica in its own map. The search for a coordinator then widens in two steps:
+//! 1. It includes the bucket's local learners or leavers at once.
+//! 2. After [`SEARCH_ALL_AFTER`], it includes every local store, because this server may have missed a whole change.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::select_all;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
-use trunkline_placement::replicas_in;
-use trunkline_ports::NodeContext;
+use tokio::time::{Instant, sleep, timeout_at};
+use trunkline_placement::{holders_in, is_replica, replicas_in};
+use trunkline_ports::{Backoff, NodeContext};
 use trunkline_types::{Bucket, ClusterMap, NodeId, Role};
 
 use crate::append::AppendStreamId;
@@ -21,6 +27,12 @@ use crate::link::{Link, LinkState};
 
 /// Maximum time that a push waits for a replica of its bucket to become reachable.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+/// Time without a usable replica after which all stores of the datacenter are tried.
+const SEARCH_ALL_AFTER: Duration = Duration::from_millis(500);
+/// How long a store's rejection of a bucket influences the choice of its coordinator.
+const REJECTION_KEPT: Duration = Duration::from_secs(2);
+/// The pause of a push between two rounds of attempts at all candidates.
+const SEARCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
 
 type Links = Arc<BTreeMap<NodeId, Arc<Link>>>;
 
@@ -29,8 +41,26 @@ type Links = Arc<BTreeMap<NodeId, Arc<Link>>>;
 pub(crate) struct Coordinators {
     ctx: NodeContext,
     links: watch::Receiver<Links>,
-    /// Each bucket's coordinator, and the version of the map under which it was last ranked.
-    chosen: Arc<Mutex<BTreeMap<Bucket, (NodeId, u64)>>>,
+    choices: Arc<Mutex<BTreeMap<Bucket, Choice>>>,
+    last_stream_number: Arc<AtomicU64>,
+}
+
+/// The state from which one bucket's coordinator is selected.
+#[derive(Debug, Default)]
+struct Choice {
+    /// The coordinator, and the version of the map under which it was last ranked.
+    current: Option<(NodeId, u64)>,
+    /// When each store last reported that it is not a replica. Entries expire after [`REJECTION_KEPT`].
+    rejections: BTreeMap<NodeId, Instant>,
+    /// The time since which `rejections` has not been empty.
+    rejected_since: Option<Instant>,
+}
+
+impl Choice {
+    fn expire_rejections(&mut self, now: Instant) {
+        self.rejections.retain(|_, at| now < *at + REJECTION_KEPT);
+        self.rejected_since = self.rejected_since.filter(|_| !self.rejections.is_empty());
+    }
 }
 
 /// A bucket's coordinator, with the incarnation and stream that were current when it was chosen.
@@ -55,7 +85,12 @@ impl Coordinators {
             }
             links_tx.closed().await;
         });
-        Self { ctx: ctx.clone(), links: links_rx, chosen: Arc::default() }
+        Self {
+            ctx: ctx.clone(),
+            links: links_rx,
+            choices: Arc::default(),
+            last_stream_number: Arc::default(),
+        }
     }
 
     /// Returns whether any store is reachable and accepts records.
@@ -72,27 +107,28 @@ impl Coordinators {
         if let Some(coordinator) = self.current(bucket) {
             return Ok(coordinator);
         }
-        let until = deadline.min(Instant::now() + WAIT_MAX);
-        let mut timed_out = false;
+        let started = Instant::now();
+        let until = deadline.min(started + WAIT_MAX);
         loop {
             // Subscribe before reading the state, so that no change is missed.
             let mut links = self.links.clone();
-            links.mark_unchanged();
-            let map = self.ctx.map();
-            let ranked = self.ranked(&map, bucket, None);
-            let mut watches: Vec<_> = ranked.iter().map(|link| link.watch()).collect();
+            let mut watches: Vec<_> = links.borrow_and_update().values().map(|link| link.watch()).collect();
             watches.iter_mut().for_each(watch::Receiver::mark_unchanged);
-            if let Some(coordinator) = self.choose(&map, bucket, &ranked, timed_out) {
+            let (map, now) = (self.ctx.map(), Instant::now());
+            let search_all = now >= started + SEARCH_ALL_AFTER;
+            let candidates = self.candidates(&map, bucket, search_all);
+            if let Some(coordinator) = self.choose(&map, bucket, &candidates, now >= until) {
                 return Ok(coordinator);
             }
-            if timed_out {
+            if now >= until {
                 return Err(PushError::NoCoordinator(bucket));
             }
             let mut changes = vec![async move { drop(links.changed().await) }.boxed()];
             changes.extend(
                 watches.into_iter().map(|mut watch| async move { drop(watch.changed().await) }.boxed()),
             );
-            timed_out = timeout_at(until, select_all(changes)).await.is_err();
+            let wake_at = if search_all { until } else { until.min(started + SEARCH_ALL_AFTER) };
+            let _ = timeout_at(wake_at, select_all(changes)).await;
         }
     }
 
@@ -100,55 +136,143 @@ impl Coordinators {
     /// `None` if no other replica is reachable.
     pub(crate) fn fail_over(&self, rejected: NodeId, bucket: Bucket) -> Option<Coordinator> {
         let map = self.ctx.map();
-        self.choose(&map, bucket, &self.ranked(&map, bucket, Some(rejected)), true)
+        let mut candidates = self.candidates(&map, bucket, false);
+        candidates.retain(|store| *store != rejected);
+        self.choose(&map, bucket, &candidates, true)
+    }
+
+    /// Records that `store` has rejected an append because it is not a replica of `bucket` in its own cluster map.
+    /// The next push prefers other stores.
+    pub(crate) fn record_not_replica(&self, store: NodeId, bucket: Bucket) {
+        let (mut choices, now) = (self.choices(), Instant::now());
+        let choice = choices.entry(bucket).or_default();
+        choice.expire_rejections(now);
+        choice.rejections.insert(store, now);
+        choice.rejected_since.get_or_insert(now);
+        choice.current.take_if(|(current, _)| *current == store);
+    }
+
+    /// Returns the number under which a PushStream sends its records of one bucket. Numbers start at 1 and increase.
+    ///
+    /// A store that rejects a record because it is not a replica yet also rejects the later records with this or a
+    /// lower number. They would otherwise overtake the rejected one (I8).
+    pub(crate) fn next_stream_number(&self) -> u64 {
+        self.last_stream_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Returns the previous choice if the map is unchanged and the store is reachable. This avoids ranking on
     /// every push.
     fn current(&self, bucket: Bucket) -> Option<Coordinator> {
-        let (node, version) = *self.chosen.lock().unwrap_or_else(PoisonError::into_inner).get(&bucket)?;
+        let (node, version) = self.choices().get(&bucket)?.current?;
         let link = self.links.borrow().get(&node).cloned().filter(|_| version == self.ctx.map().version)?;
         Some(Coordinator { stream: link.stream()?, link })
     }
 
-    /// Returns the links to the bucket's replicas in this datacenter in rank order, without `avoid`.
-    fn ranked(&self, map: &ClusterMap, bucket: Bucket, avoid: Option<NodeId>) -> Vec<Arc<Link>> {
-        let links = self.links.borrow();
-        let replicas = replicas_in(map, bucket, &self.ctx.identity.datacenter);
-        let usable = replicas.into_iter().filter(|node| Some(node.id) != avoid);
-        usable.filter_map(|node| links.get(&node.id).cloned()).collect()
+    /// Returns the local stores to try for `bucket`: the replicas in rank order, followed by other stores if the search
+    /// has widened. Stores that have recently rejected the bucket come last, the earliest rejection first.
+    fn candidates(&self, map: &ClusterMap, bucket: Bucket, search_all: bool) -> Vec<NodeId> {
+        let (mut choices, now) = (self.choices(), Instant::now());
+        let choice = choices.entry(bucket).or_default();
+        choice.expire_rejections(now);
+        let datacenter = &self.ctx.identity.datacenter;
+        if !search_all && choice.rejected_since.is_none() {
+            return replicas_in(map, bucket, datacenter).iter().map(|node| node.id).collect();
+        }
+        let mut stores: Vec<NodeId> =
+            holders_in(map, bucket, datacenter).iter().map(|(node, _)| node.id).collect();
+        if search_all || choice.rejected_since.is_some_and(|since| now >= since + SEARCH_ALL_AFTER) {
+            let others: Vec<NodeId> =
+                self.links.borrow().keys().copied().filter(|store| !stores.contains(store)).collect();
+            stores.extend(others);
+        }
+        stores.sort_by_key(|store| choice.rejections.get(store).copied());
+        stores
     }
 
-    /// Keeps the previous coordinator if it is reachable, and otherwise selects and records the first
-    /// reachable link of `ranked`.
+    /// Keeps the previous coordinator if it is a reachable candidate, and otherwise selects and records the first
+    /// reachable one of `candidates`.
     fn choose(
         &self,
         map: &ClusterMap,
         bucket: Bucket,
-        ranked: &[Arc<Link>],
+        candidates: &[NodeId],
         timed_out: bool,
     ) -> Option<Coordinator> {
-        let mut chosen = self.chosen.lock().unwrap_or_else(PoisonError::into_inner);
-        let previous = chosen.get(&bucket).map(|(node, _)| *node);
+        let links = self.links.borrow().clone();
+        let ranked = || candidates.iter().filter_map(|store| links.get(store));
+        let mut choices = self.choices();
+        let choice = choices.entry(bucket).or_default();
+        let previous = choice.current.map(|(node, _)| node);
         let coordinator =
             |link: &Arc<Link>| link.stream().map(|stream| Coordinator { link: link.clone(), stream });
-        let kept = ranked.iter().find(|link| Some(link.node()) == previous).and_then(coordinator);
+        let kept = ranked().find(|link| Some(link.node()) == previous).and_then(coordinator);
         let found = kept.or_else(|| {
             // Until the timeout, wait for a higher-ranked store whose first connection attempt is still
             // running. Skip stores that are down.
-            let mut candidates =
-                ranked.iter().take_while(|link| timed_out || link.state() != LinkState::Connecting);
-            candidates.find_map(coordinator)
+            ranked()
+                .take_while(|link| timed_out || link.state() != LinkState::Connecting)
+                .find_map(coordinator)
         })?;
-        chosen.insert(bucket, (found.link.node(), map.version));
+        choice.current = Some((found.link.node(), map.version));
         Some(found)
+    }
+
+    fn choices(&self) -> MutexGuard<'_, BTreeMap<Bucket, Choice>> {
+        self.choices.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Returns a link for each store of this datacenter in `map`. Reuses the existing link if the store's address
+/// Paces the attempts of one push while stores reject it because they are not replicas.
+#[derive(Debug)]
+pub(crate) struct ReplicaSearch<'a> {
+    coordinators: &'a Coordinators,
+    /// The push's deadline, or [`WAIT_MAX`] after the first rejection if that is earlier.
+    until: Instant,
+    /// The stores that have rejected the push since its last pause.
+    rejected_by: BTreeSet<NodeId>,
+    backoff: Backoff,
+}
+
+impl<'a> ReplicaSearch<'a> {
+    pub(crate) fn new(coordinators: &'a Coordinators, deadline: Instant) -> Self {
+        Self { coordinators, until: deadline, rejected_by: BTreeSet::new(), backoff: SEARCH_BACKOFF }
+    }
+
+    /// Records that `store` has rejected the push with `cause`, and returns when the next attempt is due. It is due at
+    /// once, unless this store has already rejected the push since its last pause.
+    ///
+    /// # Errors
+    /// Fails if the search has taken too long. The error is `cause` if `store` is a replica in this server's map.
+    pub(crate) async fn rejected(
+        &mut self,
+        store: NodeId,
+        bucket: Bucket,
+        cause: PushError,
+    ) -> Result<(), PushError> {
+        let (ctx, now) = (&self.coordinators.ctx, Instant::now());
+        self.coordinators.record_not_replica(store, bucket);
+        self.until = self.until.min(now + WAIT_MAX);
+        let mut pause = Duration::ZERO;
+        if !self.rejected_by.insert(store) {
+            self.rejected_by = BTreeSet::from([store]);
+            pause = self.backoff.next(&ctx.process);
+        }
+        // Leave time for the response, without which it would be unknown whether the messages were stored.
+        if now + pause * 2 >= self.until {
+            let is_replica = is_replica(&ctx.map(), store, bucket);
+            return Err(if is_replica { cause } else { PushError::NoCoordinator(bucket) });
+        }
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        Ok(())
+    }
+}
+
+/// Returns a link for each store of this datacenter in either placement of `map`. Reuses the existing link if the store's address
 /// is unchanged.
 fn update_links(ctx: &NodeContext, map: &ClusterMap, previous: &Links) -> BTreeMap<NodeId, Arc<Link>> {
-    let stores = map.nodes_of(Role::MessageStore).filter(|node| node.datacenter == ctx.identity.datacenter);
+    let stores = map.members_of(Role::MessageStore).filter(|node| node.datacenter == ctx.identity.datacenter);
     stores
         .map(|store| {
             let kept = previous.get(&store.id).filter(|link| link.address() == store.address).cloned();

@@ -58,7 +58,7 @@ pub(crate) enum PushError {
     // The stream ends. Its messages from index `accepted` on were certainly not stored.
     #[error("the coordinator has changed, so later messages could overtake earlier ones; open a new stream")]
     OrderNotKept { accepted: u64 },
-    #[error("this push server is shutting down; open a new stream")]
+    #[error("this push server is shutting down, or its datacenter has been removed; open a new stream")]
     StreamDrained { accepted: u64 },
     /// The access policy does not allow the stream to continue. `cause` is [a policy error](Self::is_policy_error).
     #[error("{cause}")]
@@ -73,8 +73,10 @@ pub(crate) enum PushError {
 pub(crate) enum Recovery {
     /// The topic was deleted. Look up its name again.
     LookUpTopic,
-    /// This store is full or has a different cluster map. Its sibling may accept the records.
+    /// This store is full or cannot serve the bucket now. Its sibling may accept the records.
     FailOver,
+    /// This store is not a replica of the bucket in its own cluster map. Another store is, or this one soon will be.
+    FindReplica,
     /// The store is unreachable or draining. The link's state already reflects that, so a retry selects another store.
     Retry,
     /// The failure must not be retried.
@@ -122,6 +124,7 @@ impl PushError {
             Self::NotSent | Self::CoordinatorLost => Recovery::Retry,
             Self::Rejected(status) => match (status.code(), status::reason_of(status).as_deref()) {
                 (Code::NotFound, _) => Recovery::LookUpTopic,
+                (Code::FailedPrecondition, Some(reason::STALE)) => Recovery::FindReplica,
                 (_, Some(reason::DISK_FULL | reason::STALE)) => Recovery::FailOver,
                 (Code::Unavailable, _) => Recovery::Retry,
                 _ => Recovery::None,
@@ -239,7 +242,8 @@ mod tests {
         let table = [
             (not_found("deleted"), Recovery::LookUpTopic),
             (disk_full("full"), Recovery::FailOver),
-            (failed_precondition(reason::STALE, "an older map"), Recovery::FailOver),
+            (failed_precondition(reason::STALE, "not a replica"), Recovery::FindReplica),
+            (unavailable(reason::STALE, "diverged"), Recovery::FailOver),
             (unavailable(reason::UNREACHABLE, "gone"), Recovery::Retry),
             (unavailable(reason::DRAINING, "ending"), Recovery::Retry),
             (overloaded("queue", Duration::from_millis(1)), Recovery::None),

@@ -163,6 +163,7 @@ pub(crate) async fn await_barrier(
         reply,
         permit: permit.clone(),
         stream: coordinator.stream,
+        push_stream: 0,
         span: None,
     };
     let waiting = async {

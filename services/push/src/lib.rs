@@ -42,6 +42,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use thiserror::Error;
 use trunkline_cluster::access::{Authorizer, QuotaTracker};
+use trunkline_cluster::datacenter::{is_in_service, reject_when_out_of_service};
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::{TopicClient, TopicResolver};
@@ -101,11 +102,14 @@ pub async fn start(
     });
     let (ready, drained) = (context.clone(), context.admission.clone());
     let topic_handlers = TopicHandlers(context.clone());
+    let public = Arc::new(PushHandlers(context)).into_router().merge(Arc::new(topic_handlers).into_router());
     Ok(Service {
         internal: Router::new(),
-        public: Arc::new(PushHandlers(context)).into_router().merge(Arc::new(topic_handlers).into_router()),
+        public: reject_when_out_of_service(&ready.node, public),
         status: Arc::new(GetStatusResponse::default),
-        ready: Arc::new(move || !ready.admission.is_draining() && ready.coordinators.any_reachable()),
+        ready: Arc::new(move || {
+            !ready.admission.is_draining() && is_in_service(&ready.node) && ready.coordinators.any_reachable()
+        }),
         drained: Box::pin(async move { drained.wait_for_calls().await }),
     })
 }

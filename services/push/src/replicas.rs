@@ -7,9 +7,9 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
-use trunkline_placement::replicas;
+use trunkline_placement::{BucketRole, holders};
 use trunkline_ports::{Backoff, NodeContext, Peer, TrafficClass, trace};
-use trunkline_types::{Datacenter, DatacenterName, MessageId, Receipt};
+use trunkline_types::{DatacenterName, MessageId, Receipt};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{ResolveRequest, ResolveResponse, store_service};
 use trunkline_wire::v1::AckLevel;
@@ -84,7 +84,8 @@ impl Replicas {
         Self { ctx: ctx.clone(), polls: Semaphore::new(POLLS_MAX) }
     }
 
-    /// Queries all replicas of the receipt's bucket concurrently and merges their responses.
+    /// Queries all replicas of the receipt's bucket concurrently and merges their responses. Also queries its
+    /// leavers, which may have the only copies of a record that is not ordered yet.
     pub(crate) async fn query(&self, receipt: &Receipt, deadline: Instant) -> RecordStatus {
         let map = self.ctx.map();
         let mut until = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
@@ -95,17 +96,18 @@ impl Replicas {
             topic_id: receipt.topic.0,
             checksum: receipt.checksum,
         };
-        let mut requests: FuturesUnordered<_> = replicas(&map, receipt.log.bucket)
+        let mut requests: FuturesUnordered<_> = holders(&map, receipt.log.bucket)
             .into_iter()
-            .map(|node| {
+            .filter(|(_, role)| *role != BucketRole::Learner)
+            .map(|(node, _)| {
                 let (request, map) = (&request, &map);
                 let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
                 async move {
                     let options = trace::call_options(until);
                     let mut response =
                         self.ctx.network.call(&peer, store_service::RESOLVE, request, options).await?;
-                    // A new datacenter that is still copying does not count for durability.
-                    response.on_disk &= map.datacenter(&node.datacenter).is_some_and(Datacenter::is_active);
+                    // A datacenter that is being removed does not count for durability.
+                    response.on_disk &= map.datacenter(&node.datacenter).is_some();
                     Ok::<_, Status>((node.datacenter.clone(), response))
                 }
             })
@@ -116,7 +118,7 @@ impl Replicas {
             let Ok((datacenter, response)) = response else { continue };
             status.merge(datacenter, &response);
             if status.sequenced.is_some() {
-                if status.durable_in().len() == map.active_datacenters().count() {
+                if status.durable_in().len() == map.datacenters.len() {
                     break;
                 }
                 until = until.min(Instant::now() + LINGER);
@@ -137,7 +139,7 @@ impl Replicas {
         let mut backoff = POLL_BACKOFF;
         while Instant::now() < deadline {
             let status = self.query(&receipt, deadline).await;
-            if let Some(outcomes) = outcomes(&status, level, self.ctx.map().active_datacenters().count()) {
+            if let Some(outcomes) = outcomes(&status, level, self.ctx.map().datacenters.len()) {
                 return outcomes;
             }
             let pause = backoff.next(&self.ctx.process);

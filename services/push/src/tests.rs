@@ -7,6 +7,7 @@ mod prefix_quotas;
 mod principal_quotas;
 mod producers;
 mod pushing;
+mod resizing;
 mod streaming;
 mod topic_calls;
 mod traces;
@@ -49,7 +50,10 @@ impl Cluster {
     }
 
     async fn with(options: Options) -> Self {
-        let map = MapBuilder::three_datacenters().build();
+        Self::with_map(MapBuilder::three_datacenters().build(), options).await
+    }
+
+    async fn with_map(map: ClusterMap, options: Options) -> Self {
         let network = SimulatedNetwork::new(&Random::new(7));
         network.apply_map(&map);
         let topics = FakeTopics::new(&map);

@@ -14,13 +14,13 @@ use trunkline_wire::v1::{AckLevel, Message, PushRequest};
 use crate::admission::Permit;
 use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent, EncodedRecord, OUTCOMES_MAX};
 use crate::context::PushContext;
-use crate::coordinator::Coordinator;
+use crate::coordinator::{Coordinator, ReplicaSearch};
 use crate::error::{PushError, Recovery};
 use crate::producers::ProducerScope;
 use crate::progress::{MessageProgress, MessageResult, Step};
 use crate::validate;
 
-/// Maximum number of attempts to append a request's messages.
+/// Maximum number of attempts to append a request's messages, not counting those at stores that are not replicas.
 const ATTEMPTS_MAX: usize = 3;
 
 /// Returns one result per message. The call as a whole fails only if it is certain that no message was stored.
@@ -86,6 +86,7 @@ async fn push_messages(
     // Returns the error that has ended the attempts.
     let attempting = async {
         let (mut fallback, mut attempts_left) = (None, ATTEMPTS_MAX);
+        let mut search = ReplicaSearch::new(&ctx.coordinators, deadline);
         loop {
             if let Some((index, message)) = &largest {
                 validate::payload_of_topic(*index, message, topic.message_bytes_max)
@@ -98,12 +99,15 @@ async fn push_messages(
             let remaining = &records[attempts.done.len()..];
             let results = push.attempt(&coordinator, topic.id, remaining).await?;
             let Some(cause) = attempts.record(results, remaining) else { return Ok(()) };
-            attempts_left -= 1;
+            attempts_left -= usize::from(cause.recovery() != Recovery::FindReplica);
             match cause.recovery() {
                 _ if attempts_left == 0 => return Err(cause),
                 Recovery::None => return Err(cause),
                 Recovery::Retry => {}
                 Recovery::LookUpTopic => ctx.topics.mark_deleted(name, topic.id),
+                Recovery::FindReplica => {
+                    search.rejected(coordinator.stream.node, topic.id.bucket(), cause).await?
+                }
                 Recovery::FailOver => {
                     fallback = Some(
                         ctx.coordinators
@@ -158,6 +162,7 @@ impl UnaryPush<'_> {
             reply,
             permit: self.permit.clone(),
             stream: coordinator.stream,
+            push_stream: 0,
             span: span.clone(),
         };
         if timeout_at(deadline, coordinator.link.append(batch)).await.is_err() {

@@ -9,7 +9,7 @@ use trunkline_types::{Checksum, TopicId, checksum};
 use trunkline_wire::Status;
 use trunkline_wire::convert::chunked_payload::{count, length};
 use trunkline_wire::internal::{ChunkedPayload, UploadRequest, UploadResponse, store_service};
-use trunkline_wire::status::{self, invalid, reason};
+use trunkline_wire::status::invalid;
 use trunkline_wire::v1::PayloadChunk;
 
 use crate::error::PushError;
@@ -32,9 +32,6 @@ pub(crate) struct Upload {
 
 impl Upload {
     /// Opens an upload and waits until the store accepts it.
-    ///
-    /// If the store has a newer cluster map, this waits for the map and retries on the same store. The store
-    /// is still a valid coordinator, and failing over would end the bucket's streams.
     pub(crate) async fn begin(
         ctx: &NodeContext,
         address: &str,
@@ -42,25 +39,6 @@ impl Upload {
         bytes: u64,
         chunk_bytes: u32,
     ) -> Result<Self, PushError> {
-        let mut map = ctx.map.clone();
-        let version = map.borrow().version;
-        let mut opened = Self::try_begin(ctx, address, topic, bytes, chunk_bytes).await;
-        let is_stale = |cause: &Status| status::reason_of(cause).as_deref() == Some(reason::STALE);
-        if opened.as_ref().is_err_and(is_stale)
-            && timeout(CONNECT_TIMEOUT, map.wait_for(|map| map.version != version)).await.is_ok()
-        {
-            opened = Self::try_begin(ctx, address, topic, bytes, chunk_bytes).await;
-        }
-        opened.map_err(PushError::Rejected)
-    }
-
-    async fn try_begin(
-        ctx: &NodeContext,
-        address: &str,
-        topic: TopicId,
-        bytes: u64,
-        chunk_bytes: u32,
-    ) -> Result<Self, Status> {
         let peer = Peer::new(address, TrafficClass::Payloads);
         let handshake = async {
             let opening = ctx.network.open(&peer, store_service::UPLOAD, CallOptions::default());
@@ -82,7 +60,8 @@ impl Upload {
                 written: 0,
             })
         };
-        timeout(CONNECT_TIMEOUT, handshake).await.unwrap_or_else(|_| Err(timed_out()))
+        let opened = timeout(CONNECT_TIMEOUT, handshake).await.unwrap_or_else(|_| Err(timed_out()));
+        opened.map_err(PushError::Rejected)
     }
 
     /// Returns the ID by which the record refers to this upload. It is valid only for the store's current

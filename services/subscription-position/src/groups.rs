@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use trunkline_cluster::metadata::Feed;
 use trunkline_delivery::position::{ApplyResult, Entry};
-use trunkline_placement::voters;
+use trunkline_placement::{all_voters, required_voters};
 use trunkline_ports::{Consensus, Group, NodeContext};
 use trunkline_types::{ConsumerName, GroupId, TopicId};
 use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
@@ -48,17 +48,16 @@ pub(crate) struct PositionGroups {
 }
 
 impl PositionGroups {
-    /// Starts a member of each group that this node is a voter of, in the current or the target cluster map.
+    /// Starts a member of each group that this node is a voter of, in either placement of the cluster map.
     pub(crate) async fn start(
         ctx: &NodeContext,
         consensus: &dyn Consensus,
         metrics: Metrics,
     ) -> Result<Self, StartError> {
-        let (map, target) = (ctx.map(), ctx.map().target());
-        let is_voter = |map, id| voters(map, id).iter().any(|voter| voter.id == ctx.identity.node);
+        let map = ctx.map();
         let (mut members, feed) = (BTreeMap::new(), Feed::default());
         for id in (0..map.position_groups).map(GroupId::position) {
-            if !is_voter(&map, id) && !is_voter(&target, id) {
+            if all_voters(&map, id).iter().all(|voter| voter.id != ctx.identity.node) {
                 continue;
             }
             let state = SharedState::default();
@@ -121,9 +120,15 @@ impl PositionGroups {
         Ok((committed.index, ApplyResult::decode(&committed.result)?))
     }
 
-    /// Returns whether this node knows a leader of every group.
-    pub(crate) fn all_have_leaders(&self) -> bool {
-        self.iter().all(|member| member.group.leadership().borrow().leader.is_some())
+    /// Returns whether this node knows a leader of every group, except those that it has yet to join or has left.
+    pub(crate) fn all_have_leaders(&self, ctx: &NodeContext) -> bool {
+        let map = ctx.map();
+        let is_required =
+            |group| required_voters(&map, group).iter().any(|voter| voter.id == ctx.identity.node);
+        let has_leader = |group: &dyn Group| group.leadership().borrow().leader.is_some();
+        self.members.iter().all(|(id, member)| {
+            has_leader(member.group.as_ref()) || (map.change.is_some() && !is_required(*id))
+        })
     }
 
     pub(crate) fn status(&self) -> GetStatusResponse {

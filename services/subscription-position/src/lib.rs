@@ -46,10 +46,13 @@ pub async fn start(
     let (status, ready) = (groups.clone(), groups.clone());
     ctx.process.spawn("sweep", sweep::run(ctx.clone(), groups.clone()));
     Ok(Service {
-        internal: groups.feed.router(&ctx).merge(Arc::new(PositionServer::new(ctx, groups)).into_router()),
+        internal: groups
+            .feed
+            .router(&ctx)
+            .merge(Arc::new(PositionServer::new(ctx.clone(), groups)).into_router()),
         public: Router::new(),
         status: Arc::new(move || status.status()),
-        ready: Arc::new(move || ready.all_have_leaders()),
+        ready: Arc::new(move || ready.all_have_leaders(&ctx)),
         drained: Box::pin(async move { consensus.transfer_all().await }),
     })
 }

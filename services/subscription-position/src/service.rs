@@ -281,7 +281,7 @@ impl PositionServer {
 
     /// Checks the caller's envelope, and returns the time by which the handler must respond.
     fn admit(&self, context: &CallContext, envelope: Option<&Envelope>) -> Result<Instant, PositionError> {
-        self.ctx.check_envelope(envelope).map_err(PositionError::Envelope)?;
+        self.ctx.check_sender(envelope).map(drop).map_err(PositionError::Envelope)?;
         Ok(context.deadline - RESPONSE_MARGIN)
     }
 

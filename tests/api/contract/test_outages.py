@@ -107,9 +107,12 @@ def test_cluster_commands_reject_a_changed_map(processes):
     original = path.read_text()
     without_store = original[: original.rindex("[[nodes]]")]
     moved_store = original.replace(processes.address("nyc-store1"), processes.address("nyc-store1").replace("127.0.0.1", "localhost"))
-    for text, exit_code in [(original, 0), (without_store, 2), (moved_store, 2)]:
+    commands = (["init"], ["add", "--yes", "--admin", processes.listen["nyc-id"]["admin"]], ["init", "--if-missing"])
+    for text, exit_codes in [(original, [0, 0, 0]), (moved_store, [2, 1, 0])]:
         path.write_text(text)
-        assert [processes.cli("cluster", name, "--map", path, check=False).returncode for name in ("init", "add")] == [exit_code] * 2
+        assert [processes.cli("cluster", *command, "--map", path, check=False).returncode for command in commands] == exit_codes
+    path.write_text(without_store)
+    assert all(processes.cli("cluster", *command, "--map", path, check=False).returncode in (1, 2) for command in commands[:2])
 
 
 def test_replaced_dispatcher_redelivers_until_it_learns(dev):

@@ -173,22 +173,23 @@ class Target:
         dispatcher = key | {"node": stored.dispatcher.node, "fencing_token": stored.fencing_token}
         body = RecordBody(payload=b"intruder", push_time_ms=int(time.time() * 1000)).SerializeToString()
         record = {"topic_id": self.topic_id, "body": body, "checksum": xxh3_64_intdigest(body)}
-        store = next(node for node in cluster_map["nodes"] if node["role"] == "message-store")
-        replacement = {name: store[name] for name in ("role", "datacenter", "name", "address")}
+        change = {"remove_datacenter": {"datacenter": "sea"}, "allow_lower_redundancy": True}
         vote = {"vote": {"leader": {"term": FORGED_TERM, "node": 1}}, "leadership_transfer": True}
         public = self.public_requests()
         requests = public | {
             "AdminService/Cut": {"datacenter": "sea"},
             "AdminService/StopNode": {"node": "sea-store-2"},
             "AdminService/DeclareDatacenter": {"datacenter": "sea", "lost": True},
-            "AdminService/Replace": {"old": store["name"], "new": store["name"]},
+            "AdminService/ChangeCluster": change,
+            **dict.fromkeys(["AdminService/CancelChange", "MapService/CancelChange"], {"change_id": 1}),
+            **dict.fromkeys(["AdminService/SetChangeRate", "MapService/SetChangeRate"], {"change_id": 1, "rate_limit": 1}),
             "AccessService/Grant": {"principal": self.topic, "permissions": ["PERMISSION_ADMIN"]},
             "AccessService/Revoke": {"principal": "marker", "all": True},
             "AccessService/SetPrincipalQuota": {"principal": self.topic, "streams": {"value": 1}},
             "AccessService/SetPrefixQuota": {"prefix": self.topic, "topics": {"value": 1}},
             "MapService/ChangePolicy": {"change": json.dumps({"grant": [self.topic, [{"permission": "admin", "prefix": ""}]]}).encode()},
-            "MapService/ReplaceNode": {"old": int(store["id"], 16), "new": 1, **replacement},
-            "MapService/AddDatacenters": {"map": json.dumps(cluster_map).encode()},
+            "MapService/ChangeCluster": {"request": change},
+            "MapService/GetFence": {"group": ORDERING_GROUP},
             "NodeService/Bootstrap": {"map": json.dumps(cluster_map).encode()},
             "OrderService/CreateTopic": {"name": f"{self.topic}.new"},
             "OrderService/UpdateTopic": {"name": self.topic, "options": {"labels": {"a": "b"}}, "update_mask": ["labels"]},

@@ -28,7 +28,9 @@ INTERNAL = {
     **rows("NodeService", {*ROLES}, ("Bootstrap", {OPERATOR})),
     **rows("RaftService", VOTERS, ("Exchange InstallSnapshot", {PEER}), ("GetMembership", {PEER, ID})),
     **rows("MetadataService", VOTERS, ("WatchChanges AwaitVisible", {PUSH, POP})),
-    **rows("MapService", {ID}, ("ReplaceNode GetFences ChangePolicy GetPolicy", {ID}), ("AddDatacenters", {OPERATOR})),
+    **rows("MapService", {ID}, ("ChangeCluster GetChange CancelChange SetChangeRate GetFence ChangePolicy GetPolicy", {ID})),
+    **rows("MapService", {ID}, ("ConfirmMap", VOTERS)),
+    **rows("StoreChangeService", {STORE}, ("PollStore", {ID})),
     **rows(
         "OrderService",
         {ID},
@@ -59,7 +61,8 @@ INTERNAL = {
     ),
 }
 ADMIN = {
-    *(f"AdminService/{name}" for name in "Status GetSlos Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Replace Scrub".split()),
+    *(f"AdminService/{name}" for name in "Status GetSlos Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Scrub".split()),
+    *(f"AdminService/{name}" for name in "ChangeCluster GetChange CancelChange SetChangeRate".split()),
     *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas".split()),
 }
 HEALTH = {"Health/Check", "Health/Watch"}

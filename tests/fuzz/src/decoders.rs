@@ -8,10 +8,11 @@ use trunkline_delivery::position::{self, Positions};
 use trunkline_delivery::token::Token;
 use trunkline_node::map_file::MapFile;
 use trunkline_ordering::group::{self, GroupLayout, GroupState};
+use trunkline_placement as placement;
 use trunkline_storage::{Directory, RocksStorage, SharedMemory};
 use trunkline_testkit::SimulatedProcess;
 use trunkline_types::{
-    Bucket, ClusterId, ClusterMap, GroupId, Incarnation, Lane, LogId, Node, NodeId, Ordinal,
+    Bucket, ClusterId, ClusterMap, GroupId, Incarnation, Lane, LogId, Node, NodeId, Ordinal, Placement,
 };
 use trunkline_types::{Receipt, Role, Sequence, TopicId};
 use trunkline_wire::internal::ChunkedPayload;
@@ -108,33 +109,56 @@ pub(crate) fn position_log(input: &mut Input<'_>) {
 pub(crate) fn cluster_map(input: &mut Input<'_>) {
     static MAPS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
         let first = session::map();
-        let maps = [successors(&first), vec![first]].concat();
+        let growing = started(&first, &workload::grown(&first)).expect("the target is valid");
+        let phases = std::iter::successors(Some(growing), ClusterMap::advance).collect();
+        let maps = [successors(&first), phases, vec![first]].concat();
         maps.iter().map(|map| serde_json::to_vec(map).expect("a map is plain data")).collect()
     });
     let original = &MAPS[input.below(MAPS.len())];
     let Ok(map) = serde_json::from_slice::<ClusterMap>(&input.mutated(original)) else { return };
     if map.validate().is_ok() {
         successors(&map).iter().chain([&map]).for_each(place);
-        let _ = session::map().grow(&map);
+        let _ = started(&session::map(), &map.placement().to_placement());
     }
 }
 
+/// Plans and starts the change to `wanted`, with equal disks and a little data.
+fn started(map: &ClusterMap, wanted: &Placement) -> Option<ClusterMap> {
+    let disk = placement::Disk { capacity_bytes: 1 << 30, used_bytes: 0 };
+    let disks = wanted.nodes.iter().map(|node| (node.id, disk)).collect();
+    let usage = placement::Usage { bucket_bytes: vec![1_000], disks };
+    let plan = placement::plan(map, wanted, &[], &usage).ok()??;
+    Some(map.start(plan.target, plan.bytes, 1).expect("a plan's target is accepted"))
+}
+
 fn successors(map: &ClusterMap) -> Vec<ClusterMap> {
-    let old = &map.nodes[0];
-    let replacing = map.replace(old.id, Node { id: NodeId(5), ..old.clone() }).ok().flatten();
-    let replaced = replacing.as_ref().unwrap_or(map).finish_replacement();
-    let growing = map.grow(&workload::grown(map)).ok().flatten();
-    let grown = growing.as_ref().unwrap_or(map).advance_growth();
-    [replacing, replaced, growing, grown].into_iter().flatten().collect()
+    let (first, last) = (&map.nodes[0], &map.nodes[map.nodes.len() - 1]);
+    let lost = map.set_lost(&last.datacenter, true).ok().flatten();
+    let edits = [
+        map.replace(first.id, Node { id: NodeId(5), ..first.clone() }),
+        map.replace(last.id, Node { id: NodeId(5), ..last.clone() }),
+        lost.as_ref().unwrap_or(map).remove_lost(&last.datacenter),
+        map.cancel(),
+        map.set_rate(7),
+    ];
+    edits
+        .into_iter()
+        .flatten()
+        .chain([map.advance(), started(map, &workload::grown(map))])
+        .flatten()
+        .collect()
 }
 
 fn place(map: &ClusterMap) {
     let bucket = Bucket(1);
-    trunkline_placement::replicas(&map.target(), bucket);
-    for group in [GroupId::MAP, map.ordering_group(bucket), map.position_group(TopicId(1), "consumer")] {
-        trunkline_placement::voters_by_distance(&map.voting_map(), group, &map.datacenters[0].name);
+    for (store, role) in placement::holders(map, bucket) {
+        assert_eq!(placement::role(map, store.id, bucket), Some(role));
     }
-    let _ = (map.round_trip_worst(), map.datacenters_needed(), map.grown_since());
+    for group in [GroupId::MAP, map.ordering_group(bucket), map.position_group(TopicId(1), "consumer")] {
+        placement::voters_by_distance(map, group, &map.datacenters[0].name);
+        placement::required_voters(map, group);
+    }
+    let _ = (map.round_trip_worst(), map.datacenters_needed(), placement::is_moving(map, bucket));
 }
 
 /// Returns a temporary directory, in memory if possible, because opening a data directory takes several fsyncs.

@@ -33,8 +33,8 @@ pub(crate) const DEADLINE: Duration = Duration::from_millis(500);
 /// Simulated time in which periodic work sees the effects of the cases.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// Parts of the reasons for which a node is meant to stop: a peer has shown that it was replaced or has lost state.
-const DELIBERATE_STOPS: [&str; 2] = ["was replaced by", "rolled back"];
+/// Parts of the reasons for which a node is meant to stop: a peer has shown that it is retired or has lost state.
+const DELIBERATE_STOPS: [&str; 3] = ["was replaced by", "was removed", "rolled back"];
 
 /// What was recorded from a healthy cluster.
 pub(crate) struct Recording {
@@ -96,7 +96,7 @@ async fn record() -> Recording {
     let used: BTreeSet<_> = calls.iter().map(|call| call.path).collect();
     // Later samples replace earlier ones, and those from the healthy cluster fit a new cluster best.
     calls.splice(..0, later.into_iter().filter(|call| !used.contains(call.path)));
-    calls.splice(..0, workload::operator_calls(&map()));
+    calls.splice(..0, workload::operator_calls(&map()).into_iter().chain(workload::change_calls(&map())));
     calls.iter_mut().filter(|call| call.path == store_service::UPLOAD.path()).for_each(shorten_upload);
     calls.iter().for_each(|call| samples.learn(call));
     samples.servers = tap.state().servers.clone();

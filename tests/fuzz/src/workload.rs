@@ -7,9 +7,12 @@ use prost::Message as _;
 use prost_types::{Duration as WireDuration, FieldMask, Timestamp};
 use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
-use trunkline_types::{ClusterMap, Datacenter, GroupId, Node, Role, checksum};
+use trunkline_types::{ClusterMap, Datacenter, GroupId, Node, Placement, Role, checksum};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{self, access_service, admin_service, map_service, node_service};
+use trunkline_wire::internal::change_cluster_request::Operation;
+use trunkline_wire::internal::{
+    self, access_service, admin_service, map_service, node_service, store_change_service,
+};
 use trunkline_wire::method::Unary;
 use trunkline_wire::v1::{self, AckLevel, backup_service, pop_service, push_service, topic_service};
 
@@ -237,9 +240,9 @@ pub(crate) fn operator_nodes() -> [Node; 2] {
     [8, 9].map(|number| fixture::node(Role::MessageId, &"nyc".into(), number))
 }
 
-/// Returns `map` with a fourth datacenter.
-pub(crate) fn grown(map: &ClusterMap) -> ClusterMap {
-    let mut grown = map.clone();
+/// Returns the placement of `map` with a fourth datacenter.
+pub(crate) fn grown(map: &ClusterMap) -> Placement {
+    let mut grown = map.placement().to_placement();
     let round_trip_ms = map.datacenters.iter().map(|other| (other.name.clone(), 1)).collect();
     grown.datacenters.push(Datacenter { name: "lax".into(), round_trip_ms, ..map.datacenters[0].clone() });
     let roles = Role::ALL.into_iter().filter(|role| role.is_stateful());
@@ -247,29 +250,93 @@ pub(crate) fn grown(map: &ClusterMap) -> ClusterMap {
     grown
 }
 
-/// Returns samples of the calls that the workload does not make: those that change the cluster map or its policy,
-/// and an index copy.
-pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 14] {
-    fn call<Q: prost::Message, A>(to: &Node, method: Unary<Q, A>, request: &Q) -> Call {
-        let requests = vec![request.encode_to_vec().into()];
-        Call { path: method.path(), address: to.address.clone(), requests, responses: Vec::new() }
+fn call<Q: prost::Message, A>(to: &Node, method: Unary<Q, A>, request: &Q) -> Call {
+    let requests = vec![request.encode_to_vec().into()];
+    Call { path: method.path(), address: to.address.clone(), requests, responses: Vec::new() }
+}
+
+/// Returns one request for each way of changing the placement.
+fn change_operations(map: &ClusterMap) -> [Operation; 7] {
+    let reference = |node: &Node| internal::NodeReference {
+        address: node.address.clone(),
+        name: node.name.clone(),
+        role: node.role.to_string(),
+        datacenter: node.datacenter.0.clone(),
+        id: node.id.0,
+    };
+    let datacenter = |datacenter: &Datacenter| internal::DesiredDatacenter {
+        name: datacenter.name.0.clone(),
+        round_trip_ms: datacenter.round_trip_ms.iter().map(|(to, millis)| (to.0.clone(), *millis)).collect(),
+    };
+    let desired = |placement: Placement| internal::DesiredCluster {
+        name: map.name.clone(),
+        datacenters: placement.datacenters.iter().map(datacenter).collect(),
+        nodes: placement.nodes.iter().map(reference).collect(),
+        replicas_per_datacenter: placement.replicas_per_datacenter.into(),
+        voters_per_datacenter: placement.voters_per_datacenter.into(),
+        ..Default::default()
+    };
+    let store = |number| fixture::node(Role::MessageStore, &"nyc".into(), number);
+    let ([_, new], old) = (operator_nodes(), fixture::node(Role::MessageId, &"nyc".into(), 1).name);
+    [
+        Operation::AddStores(internal::AddStores { stores: vec![reference(&store(3))] }),
+        Operation::DrainStores(internal::DrainStores { stores: vec![store(2).name] }),
+        Operation::AddDatacenters(desired(grown(map))),
+        Operation::RemoveDatacenter(internal::RemoveDatacenter {
+            datacenter: "sea".into(),
+            accept_data_loss: false,
+        }),
+        Operation::ReplaceNode(internal::ReplaceNode { old, new: Some(reference(&new)) }),
+        Operation::Apply(desired(map.placement().to_placement())),
+        Operation::RebalanceStores(internal::RebalanceStores { datacenter: "nyc".into() }),
+    ]
+}
+
+/// Returns samples of the calls that start, watch and end a change of the placement.
+pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
+    let ([admin, _], cluster) = (operator_nodes(), map.cluster.0);
+    let [voter, store] =
+        [Role::MessageId, Role::MessageStore].map(|role| fixture::node(role, &"nyc".into(), 1));
+    let (change_id, rate_limit, group) = (2, 1_000, GroupId::ordering(0).to_u32());
+    let mut calls = vec![
+        call(&admin, admin_service::CANCEL_CHANGE, &internal::CancelChangeRequest { change_id }),
+        call(
+            &admin,
+            admin_service::SET_CHANGE_RATE,
+            &internal::SetChangeRateRequest { change_id, rate_limit },
+        ),
+        call(&voter, map_service::GET_CHANGE, &internal::MapGetChangeRequest { cluster }),
+        call(&voter, map_service::CANCEL_CHANGE, &internal::MapCancelChangeRequest { cluster, change_id }),
+        call(
+            &voter,
+            map_service::SET_CHANGE_RATE,
+            &internal::MapSetChangeRateRequest { cluster, change_id, rate_limit },
+        ),
+        call(&voter, map_service::CONFIRM_MAP, &internal::ConfirmMapRequest { cluster }),
+        call(&voter, map_service::GET_FENCE, &internal::GetFenceRequest { cluster, group }),
+        call(
+            &store,
+            store_change_service::POLL_STORE,
+            &internal::PollStoreRequest { cluster, with_buckets: true },
+        ),
+    ];
+    for operation in change_operations(map) {
+        let request = internal::ChangeClusterRequest { operation: Some(operation), ..Default::default() };
+        calls.push(call(&admin, admin_service::CHANGE_CLUSTER, &request));
+        let request = internal::MapChangeClusterRequest { cluster, request: Some(request) };
+        calls.push(call(&voter, map_service::CHANGE_CLUSTER, &request));
     }
+    calls
+}
+
+/// Returns samples of the other calls that the workload does not make: those that create the cluster map or change its
+/// policy, and an index copy.
+pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 11] {
     let json = |map: &ClusterMap| Bytes::from(serde_json::to_vec(map).expect("a map is plain data"));
     let ([admin, new], cluster) = (operator_nodes(), map.cluster.0);
     let voter = map.nodes_of(Role::MessageId).next().expect("the map is valid");
     let mut founded = map.clone();
     founded.nodes.push(new.clone());
-    let replace = internal::ReplaceRequest { old: voter.name.clone(), new: new.address.clone() };
-    let replace_node = internal::ReplaceNodeRequest {
-        cluster,
-        old: voter.id.0,
-        new: new.id.0,
-        role: new.role.to_string(),
-        datacenter: new.datacenter.0.clone(),
-        name: new.name.clone(),
-        address: new.address.clone(),
-    };
-    let add = internal::AddDatacentersRequest { cluster, map: json(&grown(map)) };
     let (shop, push) = ("shop", [i32::from(internal::Permission::Push)]);
     let grant =
         internal::GrantRequest { principal: shop.into(), permissions: push.into(), prefix: TOPIC.into() };
@@ -301,8 +368,5 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 14] {
         call(voter, map_service::GET_POLICY, &internal::GetPolicyRequest { cluster }),
         call(&new, node_service::BOOTSTRAP, &internal::BootstrapRequest { map: json(&founded) }),
         call(&admin, admin_service::SCRUB, &internal::ScrubRequest::default()),
-        call(&admin, admin_service::REPLACE, &replace),
-        call(voter, map_service::REPLACE_NODE, &replace_node),
-        call(voter, map_service::ADD_DATACENTERS, &add),
     ]
 }

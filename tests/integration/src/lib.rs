@@ -5,6 +5,7 @@
 //! - [`ports`] allocates free ports.
 //! - [`dev`] runs `trunkline dev`.
 //! - [`processes`] runs a cluster with one process per node.
+//! - [`resizable`] runs a cluster whose processes a test chooses, and changes while it runs.
 //! - [`connect`] creates clients and background load.
 //! - [`collector`] receives traces.
 //! - [`lines`] provides real text for payloads.
@@ -24,11 +25,13 @@ pub mod lines;
 pub mod ports;
 pub mod processes;
 pub mod prometheus;
+pub mod resizable;
 
 pub use dev::Dev;
 pub use fault_proxy::{Fault, FaultProxy};
 pub use processes::Processes;
 pub use prometheus::Prometheus;
+pub use resizable::Resizable;
 pub use trunkline_testkit::{Client, Load, eventually};
 
 /// The datacenters of every test cluster, in port order.

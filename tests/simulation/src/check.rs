@@ -1,9 +1,10 @@
 //! One checker per invariant, named after the constants in `crates/types/src/invariants.rs`, plus checkers
-//! for the guarantees G1 to G3, G5 and G7 below. Each checker reads the oracle's record, and each has a test that shows
+//! for the guarantees G1 to G3, G5, G7 and G10 below. Each checker reads the oracle's record, and each has a test that shows
 //! that it can fail.
 
 #[cfg(test)]
 mod fixtures;
+mod g10_changes_complete;
 mod g1_read_your_writes;
 mod g2_stale_voter_stops;
 mod g3_time_recovers;
@@ -95,8 +96,13 @@ pub(crate) const RESTORE_MATCHES_BACKUP: Invariant = Invariant {
     name: "a restore matches its backup",
     description: "A restored topic has the messages, IDs, timestamps, positions and producer state of its backup, and is hidden until it has all of them.",
 };
+const CHANGES_COMPLETE: Invariant = Invariant {
+    id: "G10",
+    name: "changes complete",
+    description: "A change of the placement ends after the faults do. Every replica is then complete, and dropped buckets are deleted.",
+};
 
-const CHECKS: [(Invariant, Check); 16] = [
+const CHECKS: [(Invariant, Check); 17] = [
     (invariants::DURABILITY, i1_durability::check),
     (invariants::DATACENTER_REDUNDANCY, i2_datacenter_redundancy::check),
     (invariants::TOTAL_ORDER, i3_total_order::check),
@@ -113,6 +119,7 @@ const CHECKS: [(Invariant, Check); 16] = [
     (TIME_RECOVERS, g3_time_recovers::check),
     (ACCESS_FOLLOWS_POLICY, g5_access_follows_policy::check),
     (INCREMENTAL_CATCH_UP, g7_incremental_catch_up::check),
+    (CHANGES_COMPLETE, g10_changes_complete::check),
 ];
 
 /// Runs all checkers on `record` and returns the violations.

@@ -1,6 +1,6 @@
 //! A whole simulated cluster: every service in every datacenter, on in-memory disks that survive crashes.
 
-mod growth;
+mod admin;
 mod maps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,14 +9,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use trunkline_ports::DiskFill;
 use trunkline_runtime::Service;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{
     Client, MemoryStorage, Random, SimulatedNode, SimulatedProcess, eventually, fixture,
 };
 use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role, hash64};
-use trunkline_wire::internal::StoreStatus;
+use trunkline_wire::internal::GetStatusResponse;
 
+pub use self::admin::{Admin, desired_cluster, node_reference};
 use self::maps::StoredMap;
 use crate::roles;
 use crate::services::{self, NoHooks, Options, PortHooks};
@@ -24,16 +26,23 @@ use crate::simulation::World;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const FSYNC_LATENCY: Duration = Duration::from_millis(1);
+/// A disk has one to three times this size.
+const CAPACITY_UNIT_BYTES: u64 = 1 << 30;
 
 /// All nodes of a cluster map, plus one push server and one pop server per datacenter.
 pub struct Cluster {
     world: World,
-    map: ClusterMap,
+    /// The newest map that any node has received.
+    map: watch::Sender<Arc<ClusterMap>>,
+    /// Addresses that nodes poll for the map, in addition to those of the voters at their start.
+    seeds: Vec<String>,
     hooks: Arc<dyn PortHooks>,
     options: Options,
     nodes: BTreeMap<String, Node>,
     disks: BTreeMap<String, Disk>,
     running: BTreeMap<String, RunningNode>,
+    /// The nodes whose machines were removed. Their names can be used again.
+    removed: BTreeSet<String>,
     /// The process in which client tasks run. It never crashes.
     clients: SimulatedProcess,
 }
@@ -60,7 +69,7 @@ impl Disk {
     /// Creates a disk that contains only a cluster map.
     fn new(world: &World, name: &str, map: &ClusterMap) -> Self {
         Self {
-            storage: MemoryStorage::new().with_sync_latency(FSYNC_LATENCY),
+            storage: empty_storage(name),
             random: world.random.fork(name),
             starts: 0,
             map: StoredMap::new(map.clone()),
@@ -68,6 +77,13 @@ impl Disk {
             is_copy: watch::Sender::new(false),
         }
     }
+}
+
+fn empty_storage(name: &str) -> MemoryStorage {
+    let storage = MemoryStorage::new().with_sync_latency(FSYNC_LATENCY);
+    let capacity_bytes = CAPACITY_UNIT_BYTES * (1 + hash64(name.as_bytes()) % 3);
+    storage.set_fill(DiskFill { used_bytes: 0, capacity_bytes });
+    storage
 }
 
 /// Returns the nodes of `map`, plus one push server and one pop server per datacenter.
@@ -116,12 +132,14 @@ impl Cluster {
         let disk = |name: &str| Disk::new(world, name, map);
         Self {
             world: world.clone(),
-            map: map.clone(),
+            map: watch::Sender::new(Arc::new(map.clone())),
+            seeds: Vec::new(),
             hooks,
             options,
             disks: nodes.iter().map(|node| (node.name.clone(), disk(&node.name))).collect(),
             nodes: nodes.into_iter().map(|node| (node.name.clone(), node)).collect(),
             running: BTreeMap::new(),
+            removed: BTreeSet::new(),
             clients: world.network.process("clients", &map.datacenters[0].name),
         }
     }
@@ -131,21 +149,31 @@ impl Cluster {
     /// # Panics
     /// Panics if a node does not start.
     pub async fn start_all(&mut self) {
-        let names: Vec<String> = self.nodes.keys().cloned().collect();
+        let names: Vec<String> = self.names().map(str::to_owned).collect();
         for name in names.iter().filter(|name| !self.running.contains_key(*name)).collect::<Vec<_>>() {
             self.start_node(name);
         }
         self.wait_until_ready().await;
     }
 
-    /// Returns the newest cluster map that the test knows to be committed.
-    pub fn map(&self) -> &ClusterMap {
-        &self.map
+    /// Returns the newest cluster map that any node has received.
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.map.borrow().clone()
     }
 
-    /// Replaces the map that [`Cluster::map`] returns. Running nodes are not affected.
-    pub fn set_map(&mut self, map: ClusterMap) {
-        self.map = map;
+    /// Returns a receiver of the maps that [`Cluster::map`] returns.
+    pub fn maps(&self) -> watch::Receiver<Arc<ClusterMap>> {
+        self.map.subscribe()
+    }
+
+    /// Sets addresses that the nodes poll for the map if no voter that they know responds. Applies from their next start.
+    pub fn set_seeds(&mut self, seeds: Vec<String>) {
+        self.seeds = seeds;
+    }
+
+    /// Returns an operator's client, which runs in the first datacenter.
+    pub fn admin(&self) -> Admin {
+        Admin::new(self.world.clone(), self.world.network.network(&self.clients), self.maps())
     }
 
     /// Replaces a stopped node's disk with an empty one. This gives the node a new ID. Returns the new node.
@@ -155,12 +183,12 @@ impl Cluster {
     pub fn lose_disk(&mut self, name: &str) -> Node {
         assert!(!self.running.contains_key(name), "{name} must not be running");
         let disk = self.disks.get_mut(name).expect("every node has a disk");
-        (disk.storage, disk.starts) = (MemoryStorage::new().with_sync_latency(FSYNC_LATENCY), 0);
+        (disk.storage, disk.starts) = (empty_storage(name), 0);
         (disk.map, disk.lost) = (StoredMap::new(ClusterMap::default()), disk.lost + 1);
         disk.is_copy.send_replace(false);
         let node = self.nodes.get_mut(name).expect("every disk belongs to a node");
         node.id = NodeId(hash64(format!("{name}, disk {}", disk.lost).as_bytes()));
-        self.world.log(format_args!("{name} has lost its disk"));
+        self.world.log(format_args!("{name} has an empty disk, and the ID {}", node.id));
         node.clone()
     }
 
@@ -186,15 +214,15 @@ impl Cluster {
         self.disks[name].is_copy.subscribe()
     }
 
-    /// Returns the status of a store, or `None` if it has not started.
-    pub fn store_status(&self, name: &str) -> Option<StoreStatus> {
+    /// Returns the status of a node, or `None` if it has not started.
+    pub fn status(&self, name: &str) -> Option<GetStatusResponse> {
         let service = self.running.get(name)?.service.lock().unwrap_or_else(PoisonError::into_inner);
-        (service.as_ref()?.status)().store
+        Some((service.as_ref()?.status)())
     }
 
-    /// Returns the names of all nodes, running or not.
+    /// Returns the names of all nodes, running or not, except those that were removed.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.nodes.keys().map(String::as_str)
+        self.nodes.keys().filter(|name| !self.removed.contains(*name)).map(String::as_str)
     }
 
     /// Returns the node with this name. Panics if there is none.
@@ -205,6 +233,11 @@ impl Cluster {
     /// Returns whether the node has been started and has not been crashed since.
     pub fn is_running(&self, name: &str) -> bool {
         self.running.contains_key(name)
+    }
+
+    /// Returns whether the cluster has a machine with this name, running or not.
+    pub fn has(&self, name: &str) -> bool {
+        self.nodes.contains_key(name) && !self.removed.contains(name)
     }
 
     /// Returns the incarnation counter of a node, or `None` if it is not running.
@@ -236,15 +269,21 @@ impl Cluster {
         let storage = disk.storage.reopen();
         let started = SimulatedNode::start(&self.world.network, &disk.map.get(), node, disk.starts);
         let address = node.address.clone();
-        let learner = disk.map.updater(started.map_sender());
+        let learner = disk.map.updater(started.map_sender(), self.map.clone());
         storage.crash_with(&started.process, disk.random.clone());
         let (service, is_copy) = (Arc::new(Mutex::new(None)), disk.is_copy.clone());
         // Start the service in a task of the node's process, as production does.
         let (mut ctx, hooks, options) = (started.ctx.clone(), self.hooks.clone(), self.options.clone());
         ctx.network = self.world.network.network_as(&started.process, roles::authentication(node.role));
         let (node, running) = (started.listener(), service.clone());
-        let voters = self.map.nodes_of(Role::MessageId).map(|node| node.address.clone()).collect();
-        started.ctx.process.spawn("follow map", learner.clone().poll(ctx.clone(), address, voters));
+        let newest = self.map.borrow().clone();
+        let voters = newest.members_of(Role::MessageId).map(|node| node.address.clone());
+        let seeds = voters.chain(self.seeds.iter().cloned()).collect();
+        started.ctx.process.spawn("follow map", learner.clone().poll(ctx.clone(), address, seeds));
+        let identify = maps::identify(&ctx, storage.clone());
+        if !ctx.map().should_run(ctx.identity.node, ctx.identity.role) {
+            node.listen(identify.clone());
+        }
         started.ctx.process.spawn("start", async move {
             let (name, id, role) = (ctx.identity.name.clone(), ctx.identity.node, ctx.identity.role);
             if ctx.map.clone().wait_for(|map| map.should_run(id, role)).await.is_err() {
@@ -255,7 +294,9 @@ impl Cluster {
             let started = services::start(hooks.as_ref(), options, ctx, Arc::new(storage), is_copy).await;
             let services::Started { service, router, map_committed } =
                 started.unwrap_or_else(|error| panic!("{name}: {error}"));
-            node.listen(router.merge(maps::router(map, &service)).merge(maps::status(&service)));
+            node.listen(
+                router.merge(identify).merge(maps::router(map, &service)).merge(maps::status(&service)),
+            );
             if let Some(committed) = map_committed {
                 process.spawn("committed map", learner.apply_committed(committed));
             }
@@ -267,9 +308,49 @@ impl Cluster {
     /// Adds and starts another push or pop server.
     pub fn add_server(&mut self, node: Node) {
         let name = node.name.clone();
-        self.disks.insert(name.clone(), Disk::new(&self.world, &name, &self.map));
+        self.disks.insert(name.clone(), Disk::new(&self.world, &name, &self.map()));
         self.nodes.insert(name.clone(), node);
         self.start_node(&name);
+    }
+
+    /// Starts a node with an empty disk, which waits until a committed map lists it. If its name was in use before, the
+    /// node gets a new ID. Returns the node.
+    ///
+    /// # Panics
+    /// Panics if the cluster already has a node with this name.
+    pub fn add_node(&mut self, node: Node) -> Node {
+        let name = node.name.clone();
+        assert!(!self.has(&name), "{name} exists already");
+        if !self.removed.remove(&name) {
+            self.disks.insert(name.clone(), Disk::new(&self.world, &name, &ClusterMap::default()));
+            self.nodes.insert(name.clone(), node);
+        }
+        self.start_node(&name);
+        self.nodes[&name].clone()
+    }
+
+    /// Starts the nodes of `wanted` that the cluster does not have yet, including the push and pop servers.
+    pub fn start_new_nodes(&mut self, wanted: &ClusterMap) {
+        self.world.network.apply_map(wanted);
+        for node in all_nodes(wanted) {
+            if !self.has(&node.name) {
+                self.add_node(node);
+            }
+        }
+    }
+
+    /// Stops a node if it is running, and deletes its directory.
+    pub fn remove_node(&mut self, name: &str) {
+        if self.is_running(name) {
+            self.crash(name);
+        }
+        self.lose_disk(name);
+        self.removed.insert(name.to_owned());
+    }
+
+    /// Delays the maps from `version` on at one node, until this is called with `None`.
+    pub fn delay_maps(&self, name: &str, version: Option<u64>) {
+        self.disks[name].map.delay_from(version);
     }
 
     /// Waits until every running node reports that it is ready.
@@ -327,7 +408,7 @@ impl Cluster {
     /// cuts between datacenters do not affect its connections.
     pub fn clients_everywhere(&self) -> Vec<Client> {
         let client = |datacenter: &DatacenterName| self.client(datacenter, datacenter);
-        self.map.datacenters.iter().map(|datacenter| client(&datacenter.name)).collect()
+        self.map().datacenters.iter().map(|datacenter| client(&datacenter.name)).collect()
     }
 
     /// Returns a client that runs in datacenter `from` and calls the servers of datacenter `to`.

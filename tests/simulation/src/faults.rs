@@ -1,16 +1,19 @@
-//! The kinds of faults, and the injector that applies them to a cluster.
+//! The kinds of faults, the injector that applies them to a cluster, and the operator that resizes it meanwhile.
 
 mod disk_lost;
 mod inject;
 mod links;
 mod nodes;
+mod operator;
 mod outages;
 mod remote_replica_lost;
+mod stale_map;
 mod voter_restored;
 
 use std::fmt;
 
 pub use inject::Injector;
+pub use operator::{Case, Operation, Operator};
 
 use crate::plan::Topology;
 
@@ -59,11 +62,16 @@ pub enum FaultKind {
     OnlyRemoteReplicaLost,
     /// A voter starts on a copy of its directory, which is usually stale.
     VoterRestored,
+    /// Some nodes receive the next versions of the cluster map late.
+    StaleMap,
+    /// All disks of a datacenter are destroyed. Only the operator injects this fault, because it must remove the
+    /// datacenter afterwards.
+    DatacenterLost,
 }
 
 impl FaultKind {
-    /// All kinds of faults.
-    pub const ALL: [Self; 21] = [
+    /// All kinds of faults that an injector selects.
+    pub const ALL: [Self; 22] = [
         Self::Crash,
         Self::Pause,
         Self::CutNodes,
@@ -85,6 +93,7 @@ impl FaultKind {
         Self::DirectoryRestored,
         Self::OnlyRemoteReplicaLost,
         Self::VoterRestored,
+        Self::StaleMap,
     ];
 
     /// Returns the human-readable name that reports use.
@@ -111,7 +120,17 @@ impl FaultKind {
             Self::DirectoryRestored => "directory restored",
             Self::OnlyRemoteReplicaLost => "only remote replica lost",
             Self::VoterRestored => "voter restored",
+            Self::StaleMap => "stale map",
+            Self::DatacenterLost => "datacenter lost",
         }
+    }
+
+    /// Returns whether this fault can destroy records that a store has fsynced.
+    pub fn destroys_records(self) -> bool {
+        matches!(
+            self,
+            Self::DiskLost | Self::DirectoryRestored | Self::OnlyRemoteReplicaLost | Self::DatacenterLost
+        )
     }
 
     /// Returns whether this fault can be injected into `topology`.

@@ -13,7 +13,7 @@
 //! The randomized fault scenario:
 //! - [`run`]: runs a phase with faults, a phase without new faults, a full recovery, and the checks.
 //! - [`plan`]: the topology, workload and faults that a seed selects.
-//! - [`faults`]: fault injection.
+//! - [`faults`]: fault injection, and the operator that resizes the cluster.
 //! - [`load`]: the simulated clients.
 //! - [`oracle`]: records what the clients observed.
 //! - [`check`]: one checker per invariant.

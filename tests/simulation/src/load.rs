@@ -20,8 +20,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use trunkline_ports::process::TaskGuard;
 use trunkline_testkit::{Client, Random, eventually};
+use trunkline_types::ClusterMap;
 use trunkline_wire::v1::{ReadRequest, ReceiptState, pop_service};
 
 use self::access::AccessLoad;
@@ -61,6 +63,8 @@ struct LoadContext {
     oracle: Oracle,
     /// Indexed by the datacenter where the client runs, then by the datacenter that it calls.
     clients: Vec<Vec<Client>>,
+    /// The newest cluster map.
+    maps: watch::Receiver<Arc<ClusterMap>>,
     pushing: AtomicBool,
     world: World,
 }
@@ -68,6 +72,16 @@ struct LoadContext {
 impl LoadContext {
     fn random(&self, name: &str) -> Random {
         self.world.random.fork(name)
+    }
+
+    fn map(&self) -> Arc<ClusterMap> {
+        self.maps.borrow().clone()
+    }
+
+    /// Returns the indexes of the datacenters that the cluster has now. The clients of the others keep failing.
+    fn current_datacenters(&self) -> Vec<usize> {
+        let (map, names) = (self.map(), self.plan.datacenters());
+        (0..names.len()).filter(|&at| map.datacenter(&names[at].into()).is_some()).collect()
     }
 
     fn is_pushing(&self) -> bool {
@@ -81,14 +95,15 @@ impl Load {
     /// # Panics
     /// Panics if a topic cannot be created.
     pub async fn start(world: &World, cluster: &Cluster, plan: &Arc<Plan>, oracle: &Oracle) -> Self {
-        let datacenters = &cluster.map().datacenters;
-        let clients_of = |from: &trunkline_types::Datacenter| -> Vec<Client> {
-            datacenters.iter().map(|to| cluster.client(&from.name, &to.name)).collect()
+        let datacenters = plan.datacenters();
+        let clients_of = |&from: &&str| -> Vec<Client> {
+            datacenters.iter().map(|&to| cluster.client(&from.into(), &to.into())).collect()
         };
         let shared = Arc::new(LoadContext {
             plan: plan.clone(),
             oracle: oracle.clone(),
             clients: datacenters.iter().map(clients_of).collect(),
+            maps: cluster.maps(),
             pushing: AtomicBool::new(true),
             world: world.clone(),
         });
@@ -138,7 +153,7 @@ impl Load {
             tasks.push(process.spawn("producer", task).abort_on_drop());
         }
         tasks.push(process.spawn("letters", dead_letters::run(shared.clone())).abort_on_drop());
-        for datacenter in 0..plan.topology.datacenters.len() {
+        for datacenter in 0..datacenters.len() {
             let (publishing, reading) =
                 (ephemeral::publish(shared.clone(), datacenter), ephemeral::read(shared.clone(), datacenter));
             tasks.push(process.spawn("brief-publisher", publishing).abort_on_drop());
@@ -174,7 +189,7 @@ impl Load {
         let shared = &self.shared;
         for _ in 0..PASSES_MAX {
             let highest: Vec<u64> = (0..shared.plan.topics).map(|topic| self.highest(topic)).collect();
-            for datacenter in 0..shared.clients.len() {
+            for datacenter in shared.current_datacenters() {
                 for (topic, highest) in highest.iter().enumerate() {
                     let rows = self.read(datacenter, topic, *highest, timeout).await;
                     shared.oracle.with(|record| record.final_reads.insert((datacenter, topic), rows));
@@ -245,6 +260,7 @@ impl Load {
             record.messages().filter_map(receipt).collect()
         });
         let random = shared.random("receipts");
+        let datacenters = shared.current_datacenters();
         let mut sampled = BTreeSet::new();
         for _ in 0..RECEIPTS {
             let Some((message, receipt)) =
@@ -252,7 +268,7 @@ impl Load {
             else {
                 continue;
             };
-            let datacenter = crate::plan::index(&random, shared.clients.len());
+            let datacenter = datacenters[crate::plan::index(&random, datacenters.len())];
             if let Ok(response) = shared.clients[datacenter][datacenter].receipt(receipt).await
                 && response.state() != ReceiptState::Unspecified
             {

@@ -8,24 +8,28 @@ mod access;
 mod deletions;
 mod disks;
 mod ephemeral;
+mod placements;
 mod record;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use trunkline_types::ProducerSeq;
+use tokio::sync::watch;
+use trunkline_placement::{BucketRole, holders};
+use trunkline_types::{Bucket, ClusterMap, ProducerSeq};
 use trunkline_wire::Status;
 use trunkline_wire::status::{is_not_stored, reason_of};
 use trunkline_wire::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
 
 pub use access::{AccessCall, AccessHistory, Decision, Tenant};
 pub use deletions::{Deletion, Deletions, TopicUse};
-pub use disks::{Copies, Disks};
+pub use disks::{Copies, Disks, StoreIndex, leftovers};
 pub use ephemeral::{EphemeralPush, EphemeralRetry, EphemeralTopics};
+pub use placements::{Changes, Deployment, MissingCopies, Period, Redundancy};
 pub use record::{
-    Acked, Deployment, Era, Fault, KeyHold, LivenessResult, MessageNumber, Mode, PUBLISHER_ABORTED,
-    PushAttempt, PushOutcome, ReportedPosition, ResolvedReceipt, RestoreOutcome, RewoundSubscription,
-    RunRecord, Sighting, Subscription, TimeRead, TopicMessageId, VoterRestore,
+    Acked, Era, Fault, KeyHold, LivenessResult, MessageNumber, Mode, PUBLISHER_ABORTED, PushAttempt,
+    PushOutcome, ReportedPosition, ResolvedReceipt, RestoreOutcome, RewoundSubscription, RunRecord, Sighting,
+    Subscription, TimeRead, TopicMessageId, VoterRestore,
 };
 
 use crate::simulation::World;
@@ -41,6 +45,10 @@ pub struct Oracle {
     world: World,
     disks: Disks,
     record: Arc<Mutex<RunRecord>>,
+    /// The newest cluster map.
+    maps: watch::Receiver<Arc<ClusterMap>>,
+    /// The bucket of each regular topic.
+    buckets: Vec<Bucket>,
 }
 
 /// The parameters of a push of one message.
@@ -63,9 +71,34 @@ pub struct PushParams {
 }
 
 impl Oracle {
-    /// Creates an oracle with an empty record.
-    pub fn new(world: &World, deployment: Deployment, disks: Disks) -> Self {
-        Self { world: world.clone(), disks, record: Arc::new(Mutex::new(RunRecord::new(deployment))) }
+    /// Creates an oracle with an empty record. `buckets` has the bucket of each regular topic.
+    pub fn new(
+        world: &World,
+        deployment: Deployment,
+        maps: watch::Receiver<Arc<ClusterMap>>,
+        buckets: Vec<Bucket>,
+    ) -> Self {
+        let record = Arc::new(Mutex::new(RunRecord::new(deployment)));
+        Self { world: world.clone(), disks: Disks::default(), record, maps, buckets }
+    }
+
+    /// Returns the bucket of a regular topic.
+    pub fn bucket(&self, topic: usize) -> Bucket {
+        self.buckets[topic]
+    }
+
+    /// Returns the stores on which `message` has become durable, except the learners of its bucket, whose copies a
+    /// cancellation would delete.
+    pub fn counted_copies(&self, record: &RunRecord, message: MessageNumber) -> Copies {
+        let (mut copies, map) = (self.disks.copies(message), self.maps.borrow().clone());
+        if let Some(push) = record.push(message).filter(|_| map.change.is_some()) {
+            for (store, role) in holders(&map, self.bucket(push.topic)) {
+                if role == BucketRole::Learner {
+                    copies.0.retain(|copy| Some(*copy) != record.deployment.store_index(store));
+                }
+            }
+        }
+        copies
     }
 
     /// Returns the simulated time since the start of the run.
@@ -115,7 +148,7 @@ impl Oracle {
                 copies: if result.duplicate {
                     self.copies_of_original(message)
                 } else {
-                    self.disks.copies(message)
+                    self.counted_copies(&self.record(), message)
                 },
                 duplicate: result.duplicate,
             }),
@@ -135,8 +168,7 @@ impl Oracle {
             .and_then(|push| push.producer_seq.map(|producer_seq| (push.topic, producer_seq)));
         let same =
             dedup_key.and_then(|dedup_key| record.by_dedup_key().remove(&dedup_key)).unwrap_or_default();
-        drop(record);
-        let copies = same.into_iter().map(|same| self.disks.copies(same));
+        let copies = same.into_iter().map(|same| self.counted_copies(&record, same));
         copies.max_by_key(|copies| (copies.datacenters(), copies.stores())).unwrap_or_default()
     }
 
@@ -160,10 +192,11 @@ impl Oracle {
     /// Records that a client saw `message` under `id`. `by` describes the source for violation messages.
     pub fn record_id(&self, topic: usize, id: u64, message: MessageNumber, by: &str) {
         let mut record = self.record();
-        let seen = record.sightings.entry(TopicMessageId { topic, id }).or_default();
-        if seen.iter().all(|sighting| sighting.message != message) {
-            let (copies, destroyed) = (self.disks.copies(message), self.disks.destroyed(message));
-            seen.push(Sighting { message, at: self.now(), by: by.to_owned(), copies, destroyed });
+        let name = TopicMessageId { topic, id };
+        if record.sightings.get(&name).into_iter().flatten().all(|sighting| sighting.message != message) {
+            let (copies, destroyed) = (self.counted_copies(&record, message), self.disks.destroyed(message));
+            let sighting = Sighting { message, at: self.now(), by: by.to_owned(), copies, destroyed };
+            record.sightings.entry(name).or_default().push(sighting);
         }
     }
 

@@ -7,7 +7,7 @@ use trunkline_testkit::{MapBuilder, Random};
 use trunkline_types::{ByteSize, ClusterMap, Role};
 use trunkline_wire::v1::AckLevel;
 
-use crate::faults::FaultKind;
+use crate::faults::{Case, FaultKind, Operation};
 use crate::oracle::Mode;
 use crate::services::Options;
 
@@ -19,6 +19,13 @@ const FAULTS_MORE_MS: u64 = 20_000;
 const MANY_VOTERS_ONE_IN: u64 = 16;
 const KINDS_MIN: u64 = 3;
 const KINDS_MORE: u64 = 4;
+/// The share of ordinary seeds that resize the cluster.
+const RESIZE_ONE_IN: u64 = 6;
+/// The share of resizing seeds whose datacenters have up to `MANY_STORES` stores instead of `FEW_STORES`.
+const MANY_STORES_ONE_IN: u64 = 6;
+const MANY_STORES: u16 = 16;
+const FEW_STORES: u16 = 5;
+const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 
 /// Payloads larger than this are sent in chunks of `CHUNK_BYTES`.
 pub(crate) const INLINE_BYTES_MAX: u64 = 100;
@@ -27,7 +34,7 @@ pub(crate) const CHUNK_BYTES: u64 = 300;
 /// The random choices that define one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The shape of the cluster.
+    /// The shape with which the cluster starts.
     pub topology: Topology,
     /// Number of regular topics.
     pub topics: usize,
@@ -49,6 +56,32 @@ pub struct Plan {
     pub small_limits: bool,
     /// The retention of the short-retention topic.
     pub short_retention: Duration,
+    /// How the operator changes the cluster, or `None` if it keeps its shape.
+    pub resizing: Option<Resizing>,
+}
+
+/// The kinds of runs that a seed can select.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Profile {
+    /// The seed decides whether the cluster is resized.
+    Mixed,
+    /// The cluster keeps its shape.
+    Fixed,
+    /// The cluster is resized under random faults.
+    Resize,
+    /// A script selects the changes and the faults.
+    Case(Case),
+}
+
+/// The changes that the operator makes during the fault phase. The first datacenter is never removed.
+#[derive(Clone, Debug)]
+pub struct Resizing {
+    /// The kinds of changes from which the operator picks.
+    pub operations: Vec<Operation>,
+    /// The maximum number of stores of a datacenter in a stable placement.
+    pub stores_max: u16,
+    /// The script that replaces the random changes and faults, if any.
+    pub case: Option<Case>,
 }
 
 /// The shape of a simulated cluster.
@@ -58,6 +91,8 @@ pub struct Topology {
     pub datacenters: Vec<&'static str>,
     /// Number of stores per datacenter.
     pub stores: u16,
+    /// Number of replicas of each bucket per datacenter, if there are enough stores.
+    pub replicas: u16,
     /// Number of voters of each group per datacenter.
     pub voters: u16,
     /// The numbers of ordering groups and position groups.
@@ -164,21 +199,77 @@ const DISK_LOSS_KINDS: [FaultKind; 4] = [
 
 impl Plan {
     /// Returns the plan that a simulation follows under `seed`, without running it.
-    pub fn of_seed(seed: u64) -> Self {
-        Self::new(&crate::simulation::scenario_random(seed))
+    pub fn of_seed(seed: u64, profile: Profile) -> Self {
+        Self::new(&crate::simulation::scenario_random(seed), profile)
     }
 
     /// Generates a plan from `random`.
-    pub fn new(random: &Random) -> Self {
-        let topology = Topology::new(&random.fork("topology"));
+    pub fn new(random: &Random, profile: Profile) -> Self {
+        let (topology, resize) = (Topology::new(&random.fork("topology")), random.fork("resize"));
+        match profile {
+            Profile::Mixed if resize.fork("share").one_in(RESIZE_ONE_IN) => {
+                Self::resizing(random, &resize, topology)
+            }
+            Profile::Mixed | Profile::Fixed => Self::fixed(random, topology, 2),
+            Profile::Resize => Self::resizing(random, &resize, topology),
+            Profile::Case(case) => {
+                let mut plan = Self::resizing(random, &resize, topology);
+                let (datacenters, stores, replicas) = case.initial_shape();
+                let datacenters = DATACENTERS[..datacenters].to_vec();
+                plan.topology = Topology { datacenters, stores, replicas, voters: 1, ..plan.topology };
+                plan.resizing =
+                    Some(Resizing { operations: Vec::new(), stores_max: FEW_STORES, case: Some(case) });
+                Self {
+                    kinds: Vec::new(),
+                    fault_duration: Duration::ZERO,
+                    lasting_failure: LastingFailure::Nothing,
+                    ..plan
+                }
+            }
+        }
+    }
+
+    /// Generates a plan whose clients and faults cover all datacenters, although the cluster may start with fewer.
+    fn resizing(random: &Random, resize: &Random, topology: Topology) -> Self {
+        let full = Topology { datacenters: DATACENTERS.to_vec(), stores: 2, ..topology.clone() };
+        let mut plan = Self::fixed(random, full, 3);
+        // A switch is short, so each datacenter needs a frequent publisher, and those must cover the topics.
+        for first in plan.publishers.iter_mut().filter(|publisher| publisher.name.ends_with("-0")) {
+            first.interval = Duration::from_millis(300 + resize.below(400));
+            (first.batch_size, first.topic) = (first.batch_size.min(3), first.datacenter);
+        }
+        if !resize.one_in(3) {
+            plan.kinds.push(FaultKind::StaleMap);
+        }
+        let stores_max = if resize.one_in(MANY_STORES_ONE_IN) { MANY_STORES } else { FEW_STORES };
+        let stores = 1 + u16::try_from(resize.below(u64::from(stores_max - 1))).unwrap_or(0);
+        let replicas = if resize.one_in(5) { 1 } else { stores.min(2) };
+        let datacenters = if resize.one_in(4) {
+            DATACENTERS[..between(resize, 1, 2)].to_vec()
+        } else {
+            topology.datacenters.clone()
+        };
+        // The first operations are always included, and one of them is possible in every placement.
+        let (basic, others) = Operation::ALL.split_at(3);
+        let operations = basic.iter().chain(others.iter().filter(|_| !resize.one_in(3))).copied().collect();
+        Self {
+            topology: Topology { datacenters, stores, replicas, ..topology },
+            resizing: Some(Resizing { operations, stores_max, case: None }),
+            ..plan
+        }
+    }
+
+    fn fixed(random: &Random, topology: Topology, topics_min: usize) -> Self {
         let load = random.fork("load");
-        let topics = between(&load, 2, 3);
+        let topics = between(&load, topics_min, 3);
         let publishers = publishers(&load, &topology, topics);
         let subscribers = subscribers(&load, &topology, topics);
         let producers = producers(&random.fork("producers"), &topology, topics);
         let replayers = replayers(&random.fork("replayers"), &topology, topics);
         let random = random.fork("faults");
-        let candidates = FaultKind::ALL.into_iter().filter(|kind| !DISK_LOSS_KINDS.contains(kind));
+        let candidates = FaultKind::ALL
+            .into_iter()
+            .filter(|kind| !DISK_LOSS_KINDS.contains(kind) && *kind != FaultKind::StaleMap);
         let mut kinds: Vec<FaultKind> = candidates.filter(|kind| kind.is_possible_in(&topology)).collect();
         let wanted = usize::try_from(KINDS_MIN + random.below(KINDS_MORE)).unwrap_or(3);
         while kinds.len() > wanted {
@@ -208,7 +299,18 @@ impl Plan {
             lasting_failure,
             small_limits,
             short_retention,
+            resizing: None,
         }
+    }
+
+    /// Returns the names of all datacenters that the run may use. Clients and the oracle refer to them by index.
+    pub fn datacenters(&self) -> &[&'static str] {
+        if self.resizing.is_some() { &DATACENTERS } else { &self.topology.datacenters }
+    }
+
+    /// Returns a map that has the round-trip times between all [`Self::datacenters`].
+    pub fn full_map(&self) -> ClusterMap {
+        Topology { datacenters: self.datacenters().to_vec(), ..self.topology.clone() }.map()
     }
 
     /// Returns the cluster map for the plan's topology.
@@ -241,7 +343,7 @@ fn one_or_two(random: &Random) -> u16 {
 
 impl Topology {
     fn new(random: &Random) -> Self {
-        let all = ["nyc", "mci", "sea"];
+        let all = DATACENTERS;
         let datacenters = match random.below(20) {
             0 => &all[..1],
             1 | 2 => &all[..2],
@@ -250,6 +352,7 @@ impl Topology {
         Self {
             datacenters: datacenters.to_vec(),
             stores: if random.one_in(6) { 1 } else { 2 },
+            replicas: 2,
             voters: if random.one_in(MANY_VOTERS_ONE_IN) { 3 } else { 1 },
             groups: (one_or_two(random), one_or_two(random)),
             slow_wan: random.one_in(3),
@@ -273,13 +376,14 @@ impl Topology {
             _ => MapBuilder::with_datacenters(&self.datacenters),
         };
         let builder = if self.slow_wan { builder.round_trips(150) } else { builder };
-        builder
+        let map = builder
             .nodes(Role::MessageStore, self.stores)
             .nodes(Role::MessageId, self.voters)
             .nodes(Role::SubscriptionPosition, self.voters)
             .voters(self.voters)
             .groups(self.groups.0, self.groups.1)
-            .build()
+            .build();
+        ClusterMap { replicas_per_datacenter: self.replicas, ..map }
     }
 }
 
@@ -387,11 +491,11 @@ pub(crate) fn index(random: &Random, end: usize) -> usize {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Topology { datacenters, stores, voters, groups, slow_wan, jitter } = &self.topology;
+        let Topology { datacenters, stores, replicas, voters, groups, slow_wan, jitter } = &self.topology;
         let kinds: Vec<&str> = self.kinds.iter().map(|kind| kind.name()).collect();
         write!(
             f,
-            "{} × ({stores} stores, {voters} voters), {} + {} groups, {}, jitter {} ms; {} topics, {} publishers, {} producers; faults: {}; then {}",
+            "{} × ({stores} stores, {replicas} replicas, {voters} voters), {} + {} groups, {}, jitter {} ms; {} topics, {} publishers, {} producers; faults: {}; then {}",
             datacenters.join(" "),
             groups.0,
             groups.1,
@@ -407,6 +511,11 @@ impl fmt::Display for Plan {
                 LastingFailure::Datacenter => "a datacenter stays down",
                 LastingFailure::Bridge => "two datacenters stay connected only through the third",
             },
-        )
+        )?;
+        match &self.resizing {
+            Some(Resizing { case: Some(case), .. }) => write!(f, "; case {case:?}"),
+            Some(Resizing { stores_max, .. }) => write!(f, "; resized, up to {stores_max} stores"),
+            None => Ok(()),
+        }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use crate::faults::FaultKind;
+use crate::faults::{FaultKind, Operation};
 use crate::rare::RareState;
 use crate::run::{ACKED_MIN, RunResults};
 
@@ -23,6 +23,7 @@ pub struct Report {
     unknown: usize,
     failed: usize,
     faults: BTreeMap<FaultKind, u64>,
+    changes: BTreeMap<Operation, u64>,
     /// Number of seeds that reached each rare state.
     rare: BTreeMap<RareState, u64>,
     settled_in: Duration,
@@ -42,6 +43,10 @@ pub fn line(seed: u64, outcomes: &RunResults, hash: u64) -> String {
     );
     let faults = outcomes.faults.iter().map(|(kind, times)| format!("{times} {kind}"));
     let _ = write!(line, "; {}", faults.collect::<Vec<_>>().join(", "));
+    if !outcomes.changes.is_empty() {
+        let changes = outcomes.changes.iter().map(|(kind, times)| format!("{times} × {}", kind.name()));
+        let _ = write!(line, "; {}", changes.collect::<Vec<_>>().join(", "));
+    }
     if !outcomes.rare.is_empty() {
         let rare = outcomes.rare.iter().map(|(state, times)| format!("{times} × {state}"));
         let _ = write!(line, "; {}", rare.collect::<Vec<_>>().join(", "));
@@ -60,6 +65,9 @@ impl Report {
         self.settled_in = self.settled_in.max(outcomes.settled_in);
         for (kind, times) in &outcomes.faults {
             *self.faults.entry(*kind).or_default() += times;
+        }
+        for (kind, times) in &outcomes.changes {
+            *self.changes.entry(*kind).or_default() += times;
         }
         for state in outcomes.rare.keys() {
             *self.rare.entry(*state).or_default() += 1;
@@ -88,6 +96,9 @@ impl Report {
         for kind in FaultKind::ALL {
             let _ = writeln!(text, "  {:<46} {:>6} times", kind.name(), times(&self.faults, kind));
         }
+        for kind in Operation::ALL {
+            let _ = writeln!(text, "  {:<46} {:>6} times", kind.name(), times(&self.changes, kind));
+        }
         for state in RareState::ALL {
             let _ = writeln!(text, "  {:<46} {:>6} seeds", state.name(), times(&self.rare, state));
         }
@@ -107,6 +118,9 @@ impl Report {
         }
         for kind in FaultKind::ALL.into_iter().filter(|kind| times(&self.faults, *kind) < FAULT_TIMES_MIN) {
             rare.push(format!("{kind}: only {} times", times(&self.faults, kind)));
+        }
+        for kind in Operation::ALL.into_iter().filter(|kind| times(&self.changes, *kind) == 0) {
+            rare.push(format!("{}: never", kind.name()));
         }
         for state in RareState::ALL.into_iter().filter(|state| times(&self.rare, *state) < RARE_TIMES_MIN) {
             rare.push(format!("{state}: only in {} seeds", times(&self.rare, state)));
@@ -135,7 +149,7 @@ mod tests {
             &RunResults { faults: FaultKind::ALL.map(|kind| (kind, 20)).into(), ..enough.clone() },
             1,
         );
-        assert_eq!(report.coverage_gaps().len(), RareState::ALL.len());
+        assert_eq!(report.coverage_gaps().len(), RareState::ALL.len() + Operation::ALL.len());
         report.add(201, &RunResults { acked: 3, ..enough }, 2);
         assert_eq!(report.coverage_gaps()[0], "seed 201 was too short or acknowledged too little");
     }

@@ -2,6 +2,7 @@
 //! recovery, and the checks.
 
 mod liveness;
+mod placement;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,18 +10,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::Level;
-use trunkline_testkit::Random;
 use trunkline_testkit::network::Side;
-use trunkline_types::{ClusterMap, Node, Role};
+use trunkline_testkit::{Random, fixture};
+use trunkline_types::{ClusterMap, Node, Role, TopicName};
 
 use crate::check;
 use crate::cluster::Cluster;
-use crate::faults::{FaultKind, Injector};
+use crate::faults::{FaultKind, Injector, Operation, Operator};
 use crate::load::{FIRST_EPHEMERAL_MESSAGE, Load, initial_policy};
-use crate::oracle::{
-    Copies, Deployment, Disks, Fault, MessageNumber, Oracle, PushAttempt, PushOutcome, RunRecord,
-};
-use crate::plan::{LastingFailure, Plan, Topology, index};
+use crate::oracle::{Copies, Deployment, Fault, MessageNumber, Oracle, PushAttempt, PushOutcome, RunRecord};
+use crate::plan::{LastingFailure, Plan, Profile, index};
 use crate::rare::{RareState, RareStates};
 use crate::services::{NoHooks, PortHooks};
 use crate::simulation::World;
@@ -31,8 +30,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time to wait for pushes in flight after pushing stops, so that their results are recorded.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for the last faults to be undone.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum time for the last faults to be undone, and for the last change or replacement to end.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+/// The first datacenter has at most this many message-id nodes. Their addresses are the seeds of a resized cluster.
+const SEEDS: u16 = 4;
 /// How long the load continues after the last fault.
 const AFTER_FAULTS: Duration = Duration::from_secs(4);
 /// The load is extended, by at most `MORE_LOAD_MAX`, until this many messages are acknowledged.
@@ -61,6 +62,8 @@ pub struct RunResults {
     pub failed: usize,
     /// Number of injected faults by kind.
     pub faults: BTreeMap<FaultKind, u64>,
+    /// Number of completed changes of the placement by kind.
+    pub changes: BTreeMap<Operation, u64>,
     /// How often each rare state was reached.
     pub rare: BTreeMap<RareState, u64>,
     /// The longest wait for all messages to be ordered and delivered.
@@ -71,16 +74,17 @@ pub struct RunResults {
 
 /// Runs the production services with the plan that the seed selects.
 pub async fn explore(world: World) -> RunResults {
-    explore_with(world, Arc::new(NoHooks)).await
+    explore_with(world, Profile::Mixed, Arc::new(NoHooks)).await
 }
 
-/// Like [`explore`], but with `hooks` applied to every node. Violations are returned in the result.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> RunResults {
-    let plan = Arc::new(Plan::new(&world.random));
+/// Like [`explore`], but with a `profile`, and with `hooks` applied to every node. Violations are returned in the result.
+pub async fn explore_with(world: World, profile: Profile, hooks: Arc<dyn PortHooks>) -> RunResults {
+    let plan = Arc::new(Plan::new(&world.random, profile));
     world.log(&*plan);
     let run = Run::start(&world, &plan, hooks).await;
     let fault_duration = tokio::select! {
         biased;
+        () = run.follow_maps() => Duration::ZERO,
         fault_duration = run.phases() => fault_duration,
         () = run.first_violation() => Duration::ZERO,
     };
@@ -94,6 +98,8 @@ pub(crate) struct Run {
     pub(crate) oracle: Oracle,
     pub(crate) rare: RareStates,
     load: Load,
+    injector: Injector,
+    operator: Operator,
     errors: Arc<Mutex<Vec<String>>>,
 }
 
@@ -102,9 +108,13 @@ impl Run {
         let map = ClusterMap { policy: initial_policy(), ..plan.map() };
         let mut cluster = Cluster::new(world, &map, hooks, plan.options());
         world.network.set_jitter(plan.topology.jitter);
+        if plan.resizing.is_some() {
+            world.network.apply_map(&plan.full_map());
+            let seed = |number| fixture::node(Role::MessageId, &map.datacenters[0].name, number).address;
+            cluster.set_seeds((1..=SEEDS).map(seed).collect());
+        }
         cluster.start_all().await;
-        let (deployment, disks) = observe_stores(&plan.topology, &cluster);
-        let oracle = Oracle::new(world, deployment, disks);
+        let oracle = observe(world, plan, &cluster);
         oracle.with(|record| {
             record.ephemeral.retention = plan.short_retention;
         });
@@ -133,7 +143,19 @@ impl Run {
                 }
             }
         });
-        Self { world: world.clone(), plan: plan.clone(), cluster, oracle, rare, load, errors }
+        let injector = Injector::new(world, &cluster, &oracle, &rare, plan);
+        let operator = Operator::new(&injector);
+        Self {
+            world: world.clone(),
+            plan: plan.clone(),
+            cluster,
+            oracle,
+            rare,
+            load,
+            injector,
+            operator,
+            errors,
+        }
     }
 
     pub(crate) fn cluster(&self) -> MutexGuard<'_, Cluster> {
@@ -160,7 +182,9 @@ impl Run {
     /// Runs all phases, and returns the time at which the faults ended.
     async fn phases(&self) -> Duration {
         self.faults().await;
-        self.ensure_enough_acks().await;
+        if self.plan.resizing.as_ref().is_none_or(|resizing| resizing.case.is_none()) {
+            self.ensure_enough_acks().await;
+        }
         let faults_ended = self.oracle.now();
         let crashed = self.inject_lasting_failure().await;
         self.stop_load().await;
@@ -173,6 +197,7 @@ impl Run {
         self.settle("after recovery").await;
         tokio::join!(biased; self.load.read_by_time(QUIESCE_TIME), self.load.finish_access());
         self.load.read_everything(Duration::from_secs(60)).await;
+        self.inspect_final_placement().await;
         let copies = self.wait_for_purge().await;
         self.oracle.with(|record| record.final_copies = copies);
         self.cluster().assert_alive();
@@ -202,18 +227,26 @@ impl Run {
         }
     }
 
-    /// Runs the fault phase. All faults are undone at its end.
+    /// Runs the fault phase. At its end, all faults are undone and all changes have ended.
     async fn faults(&self) {
-        let first = Injector::new(&self.world, &self.cluster, &self.oracle, &self.rare, &self.plan);
-        let second = first.fork("second injector");
+        let (first, other) = (&self.injector, self.injector.fork("second injector"));
         let until = Instant::now() + self.plan.fault_duration;
-        let all =
-            async { tokio::join!(first.run(until), second.run(until), tokio::time::sleep_until(until)) };
-        // A replacement node may wait forever for lost data. Continue the run, so that the checks can report
+        // A node that is down delays a change, so two random injectors would leave time for few changes.
+        let second = async {
+            match self.plan.resizing {
+                Some(_) => other.run_at_transitions(until).await,
+                None => other.run(until).await,
+            }
+        };
+        let all = async {
+            tokio::join!(first.run(until), second, self.operator.run(until), tokio::time::sleep_until(until));
+            self.operator.remove_unused_nodes().await;
+        };
+        // A change or a replacement may wait forever for lost data. Continue the run, so that the checks can report
         // the loss.
         if tokio::time::timeout_at(until + RECOVERY_TIMEOUT, all).await.is_err() {
-            let error = format!("the faults have not ended after {} s", RECOVERY_TIMEOUT.as_secs());
-            self.errors.lock().unwrap_or_else(PoisonError::into_inner).push(error);
+            let state = self.operator.describe_wait().await;
+            self.oracle.with(|record| record.changes.overdue.push(state));
         }
         self.world.network.heal_all();
         self.world.log("no new faults");
@@ -238,21 +271,25 @@ impl Run {
             let cluster = self.cluster();
             cluster.names().filter(|name| predicate(cluster.node(name))).map(str::to_owned).collect()
         };
+        let map = self.cluster().map();
+        let datacenters: Vec<&str> =
+            map.datacenters.iter().map(|datacenter| datacenter.name.0.as_str()).collect();
         let (kind, dead) = match self.plan.lasting_failure {
             LastingFailure::Nothing => return None,
+            LastingFailure::Bridge if datacenters.len() < 3 => return None,
             LastingFailure::Bridge => {
-                self.bridge(&random);
+                self.bridge(&random, datacenters);
                 return Some(Vec::new());
             }
             LastingFailure::Store => {
                 let store = random.pick(&names_of(&|node| node.role == Role::MessageStore)).cloned()?;
-                if self.plan.topology.datacenters.len() > 1 && random.one_in(2) {
+                if datacenters.len() > 1 && random.one_in(2) {
                     self.isolate_before_crash(&random, &store).await;
                 }
                 (FaultKind::Crash, vec![store])
             }
             LastingFailure::Datacenter => {
-                let datacenter = random.pick(&self.plan.topology.datacenters).copied().unwrap_or_default();
+                let datacenter = random.pick(&datacenters).copied().unwrap_or_default();
                 (FaultKind::Outage, names_of(&|node| node.datacenter.0 == datacenter))
             }
         };
@@ -277,8 +314,7 @@ impl Run {
     }
 
     /// Cuts the link between two datacenters that can both still reach the third.
-    fn bridge(&self, random: &Random) {
-        let mut datacenters = self.plan.topology.datacenters.clone();
+    fn bridge(&self, random: &Random, mut datacenters: Vec<&str>) {
         datacenters.remove(index(random, datacenters.len()));
         let [one, other] = [0, 1].map(|at| Side::datacenter(datacenters[at]));
         self.world.network.cut(&one, &other);
@@ -335,6 +371,7 @@ impl Run {
                 unknown: count(|outcome| matches!(outcome, PushOutcome::Unknown(_) | PushOutcome::InFlight)),
                 failed: count(|outcome| matches!(outcome, PushOutcome::Rejected(_))),
                 faults: faults(record),
+                changes: self.operator.completed(),
                 rare: self.rare.counts(),
                 settled_in: record.settled.iter().map(|settled| settled.took).max().unwrap_or_default(),
                 failures,
@@ -351,19 +388,19 @@ fn faults(record: &RunRecord) -> BTreeMap<FaultKind, u64> {
     times
 }
 
-/// Lists the stores of each datacenter and starts observing their disks.
-fn observe_stores(topology: &Topology, cluster: &Cluster) -> (Deployment, Disks) {
-    let (mut names, mut stores, mut disks) = (Vec::new(), Vec::new(), Vec::new());
-    for (at, datacenter) in topology.datacenters.iter().enumerate() {
-        let local_stores = cluster.names().filter(|name| {
-            let node = cluster.node(name);
-            node.role == Role::MessageStore && node.datacenter.0 == **datacenter
-        });
-        let local_stores: Vec<String> = local_stores.map(str::to_owned).collect();
-        let indexed = local_stores.iter().enumerate();
-        disks.extend(indexed.map(|(number, name)| ((at, number), cluster.disk(name).clone())));
-        names.push((*datacenter).to_owned());
-        stores.push(local_stores);
+/// Creates the oracle of a cluster that has just started, and makes it observe the disks.
+fn observe(world: &World, plan: &Plan, cluster: &Cluster) -> Oracle {
+    let map = cluster.map();
+    let names = plan.datacenters().iter().map(|&name| name.to_owned()).collect();
+    let mut deployment = Deployment { names, periods: Vec::new() };
+    deployment.record_map(Duration::ZERO, &map);
+    let bucket = |topic| TopicName::new(plan.topic(topic)).expect("a valid name").bucket(map.buckets);
+    let oracle =
+        Oracle::new(world, deployment.clone(), cluster.maps(), (0..plan.topics).map(bucket).collect());
+    for node in &map.nodes {
+        if let Some(store) = deployment.store_index(node) {
+            oracle.disks().watch(store, cluster.disk(&node.name).clone());
+        }
     }
-    (Deployment { stores, names }, Disks::watch(disks))
+    oracle
 }

@@ -179,7 +179,8 @@ impl Drop for PrintsReplay {
         let (seed, program) = (self.simulation.seed, env::args().next().unwrap_or_default());
         eprintln!("{}", self.history.tail());
         if program.ends_with("/sim") {
-            eprintln!("replay: make sim SEED={seed}");
+            let resize = if env::args().any(|name| name == "--resize") { " RESIZE=1" } else { "" };
+            eprintln!("replay: make sim{resize} SEED={seed}");
         } else {
             eprintln!("replay: TRUNKLINE_SEED={seed} cargo test -p trunkline-simulation NAME_OF_THE_TEST");
         }

@@ -2,7 +2,9 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use trunkline_wire::internal::{GetStatusResponse, NodeStatus, StatusResponse};
+use trunkline_wire::internal::{
+    ChangeClusterResponse, ChangeOutcome, GetStatusResponse, NodeStatus, StatusResponse,
+};
 use trunkline_wire::v1::{
     DeadLetterPolicy, DeleteTopicResponse, ReadResponse, Subscription, SubscriptionOptions,
     SubscriptionStatus, TopicStats, UpdateTopicResponse,
@@ -55,6 +57,10 @@ fn start_server() -> (Fixture, Arc<AtomicUsize>) {
         };
         let nodes = vec![store("nyc-1", ""), store("sea-1", "timed out"), store("sea-2", "")];
         Ok(StatusResponse { nodes, ..Default::default() })
+    });
+    let admin = admin.unary(admin_service::CHANGE_CLUSTER, |_, request| async move {
+        assert!(request.dry_run);
+        Ok(ChangeClusterResponse { outcome: ChangeOutcome::Planned.into(), ..Default::default() })
     });
     let fixture = Fixture::new();
     fixture.server.add_routes(&fixture.network, router);

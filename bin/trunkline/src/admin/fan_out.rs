@@ -11,12 +11,12 @@ use trunkline_transport::WanBytes;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::internal::{
-    GetSlosResponse, NodeStatus, ProbeStatus, QueryStatelessNodesRequest, StatusResponse, WanLinkStatus,
-    node_service,
+    GetChangeResponse, GetSlosResponse, NodeStatus, PollStoreRequest, PollStoreResponse, ProbeStatus,
+    QueryStatelessNodesRequest, StatusResponse, WanLinkStatus, node_service, store_change_service,
 };
 
-use super::pages;
 use super::state::AdminState;
+use super::{change, pages};
 use crate::node_query::{NodeInfo, query_node};
 
 /// Timeout of the request to one node. It may include a TLS handshake across the WAN.
@@ -25,7 +25,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the cluster's problems and the status of every node.
 pub(super) async fn status(state: &AdminState, deadline: Instant) -> StatusResponse {
     let map = state.map.borrow().clone();
-    let mut nodes = query_nodes(state, &map, |_| true, deadline).await;
+    let (mut nodes, (change, polls)) =
+        tokio::join!(query_nodes(state, &map, |_| true, deadline), query_resizing(state, &map, deadline));
     // `trunkline dev` runs all nodes in this process, so its usage is reported once, with the first node.
     if state.wan.is_some()
         && let Some(status) = nodes.first_mut().and_then(|first| first.status.as_mut())
@@ -40,10 +41,40 @@ pub(super) async fn status(state: &AdminState, deadline: Instant) -> StatusRespo
         wan: state.wan.iter().flat_map(|wan| wan.bytes()).map(wan_link).collect(),
         map: encode(&map.without_policy()).into(),
         datacenter: state.datacenter.0.clone(),
+        change,
         ..StatusResponse::default()
     };
-    trunkline_health::assess(&mut response, &map);
+    trunkline_health::assess(&mut response, &map, &polls);
     response
+}
+
+/// Returns the progress of the running change, and the bucket sizes that show whether the stores are balanced. Only a
+/// process that runs a message-id node may make these calls.
+async fn query_resizing(
+    state: &AdminState,
+    map: &ClusterMap,
+    deadline: Instant,
+) -> (Option<GetChangeResponse>, Vec<PollStoreResponse>) {
+    let is_dev = state.wan.is_some();
+    if !is_dev && state.nodes.iter().all(|node| node.role != Role::MessageId) {
+        return (None, Vec::new());
+    }
+    let deadline =
+        deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline).min(Instant::now() + NODE_TIMEOUT);
+    if map.change.is_some() {
+        return (change::get(state, deadline).await.ok().filter(|change| change.change_id != 0), Vec::new());
+    }
+    let request = &PollStoreRequest { cluster: map.cluster.0, with_buckets: true };
+    let poll = |peer: Peer| async move {
+        state
+            .network
+            .call(&peer, store_change_service::POLL_STORE, request, CallOptions::until(deadline))
+            .await
+    };
+    let peers: Vec<_> = trunkline_health::stores_to_poll(map)
+        .map(|store| Peer::new(store.address.as_str(), TrafficClass::Calls))
+        .collect();
+    (None, join_all(peers.into_iter().map(poll)).await.into_iter().flatten().collect())
 }
 
 /// Returns the report of every probe.
@@ -67,9 +98,10 @@ async fn query_nodes(
     wanted: fn(Role) -> bool,
     deadline: Instant,
 ) -> Vec<NodeStatus> {
-    let mut known: Vec<NodeInfo> = map.nodes.iter().map(NodeInfo::from).collect();
+    let mut known: Vec<NodeInfo> = map.members().map(NodeInfo::from).collect();
     for node in state.nodes.iter() {
-        if known.iter().all(|listed| listed.address != node.address) {
+        let is_retired = map.replaced.iter().any(|retired| retired.node == node.id);
+        if !is_retired && known.iter().all(|listed| listed.address != node.address) {
             known.push(node.clone());
         }
     }
@@ -93,6 +125,12 @@ async fn query_nodes(
             nodes.push(node);
         }
     }
+    // Push and pop servers serve no clients before their datacenter has joined, or after it has been removed.
+    nodes.retain(|node| {
+        let Some(status) = &node.status else { return true };
+        let is_stateless = status.role.parse::<Role>().is_ok_and(|role| !role.is_stateful());
+        !is_stateless || map.version == 0 || map.datacenter(&status.datacenter.as_str().into()).is_some()
+    });
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     nodes
 }

@@ -33,7 +33,7 @@ fn envelope(state: &AdminState) -> Envelope {
 pub(super) async fn confirm_commit_time(state: &AdminState) -> AdminConfirmCommitTimeResponse {
     let (map, request) =
         (state.map.borrow().clone(), ConfirmCommitTimeRequest { envelope: Some(envelope(state)) });
-    let calls = map.nodes_of(Role::MessageId).map(|node| {
+    let calls = map.members_of(Role::MessageId).map(|node| {
         let (request, peer) = (&request, Peer::new(node.address.as_str(), TrafficClass::Calls));
         async move {
             let options = CallOptions::until(Instant::now() + NODE_TIMEOUT);

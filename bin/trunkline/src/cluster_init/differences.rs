@@ -1,16 +1,32 @@
-//! Rejects a map file that differs from the existing cluster in a way that `cluster init` and `cluster add` would ignore.
+//! Rejects a map file that differs from the existing cluster in a way that `cluster init` would ignore.
 
-use trunkline_types::{ClusterMap, Datacenter, DatacenterName, JoinStage, Node, Role};
+use trunkline_types::{ClusterMap, Datacenter, DatacenterName, Node, Role};
 
 use crate::map_file::MapFile;
 use crate::startup_error::StartupError;
 
-/// Compares the settings, and the datacenters that the cluster has already. A file may predate a `cluster add` or a
-/// `nodes replace`, so it may lack added datacenters and name replaced nodes.
+const USE_APPLY: &str =
+    "use `trunkline cluster apply` to change the cluster, or --if-missing to leave it as it is";
+
+/// Compares the settings, the datacenters and the nodes. A file may predate a `nodes replace`, so it may name replaced
+/// nodes.
 pub(super) fn check(file: &MapFile, map: &ClusterMap) -> Result<(), StartupError> {
+    let counts = [
+        ("replicas-per-datacenter", file.replicas_per_datacenter, map.replicas_per_datacenter),
+        ("voters-per-datacenter", file.voters_per_datacenter, map.voters_per_datacenter),
+    ];
+    if let Some((name, listed, actual)) = counts.into_iter().find(|(_, listed, actual)| listed != actual) {
+        return Err(StartupError::new(format!(
+            "{name} is {actual} in this cluster, not {listed}; {USE_APPLY}"
+        )));
+    }
+    if let Some(new) = file.datacenters.iter().find(|listed| map.datacenter(&listed.name).is_none()) {
+        let name = &new.name;
+        return Err(StartupError::new(format!(
+            "the existing cluster does not include {name}; use `trunkline cluster add`"
+        )));
+    }
     let settings = [
-        ("replicas-per-datacenter", file.replicas_per_datacenter.into(), map.replicas_per_datacenter.into()),
-        ("voters-per-datacenter", file.voters_per_datacenter.into(), map.voters_per_datacenter.into()),
         ("buckets", file.buckets, map.buckets),
         (
             "ordering-groups",
@@ -32,29 +48,9 @@ pub(super) fn check(file: &MapFile, map: &ClusterMap) -> Result<(), StartupError
         let name = &datacenter.name;
         match file.datacenters.iter().find(|listed| listed.name == *name) {
             Some(listed) => check_round_trips(listed, map).and_then(|()| check_nodes(file, map, name))?,
-            None if datacenter.join_stage.is_some() => {}
             None => {
-                return Err(StartupError::new(format!(
-                    "the file lacks {name}; datacenters cannot be removed"
-                )));
+                return Err(StartupError::new(format!("the file lacks {name}; {USE_APPLY}")));
             }
-        }
-    }
-    Ok(())
-}
-
-/// Checks that the nodes that responded at the file's addresses are the members that the cluster has at those addresses.
-pub(super) fn check_identities(wanted: &ClusterMap, map: &ClusterMap) -> Result<(), StartupError> {
-    for node in wanted.nodes.iter().filter(|node| map.datacenter(&node.datacenter).is_some()) {
-        match map.member(node.id) {
-            Some(member) if member.address != node.address => return Err(changed(member)),
-            None if !is_copying(map, &node.datacenter) => {
-                let Node { name, address, .. } = node;
-                return Err(StartupError::new(format!(
-                    "{name} ({address}) is not a member of the cluster; use `trunkline nodes replace`"
-                )));
-            }
-            _ => {}
         }
     }
     Ok(())
@@ -85,13 +81,11 @@ fn check_nodes(file: &MapFile, map: &ClusterMap, datacenter: &DatacenterName) ->
                 unknown.map_or_else(String::new, |entry| format!(" ({} is not a member)", entry.name));
             return Err(StartupError::new(format!(
                 "the file lists {count} {role} nodes in {datacenter}, but the existing cluster has {actual}{unknown}; \
-                 nodes cannot be added to or removed from a datacenter"
+                 {USE_APPLY}"
             )));
         }
-        let is_original = |node: &&Node| {
-            let is_leaving = map.replacing.as_ref().is_some_and(|replacement| replacement.old == node.id);
-            node.inherited_slot.is_none() && !is_leaving && !is_copying(map, datacenter)
-        };
+        let is_original =
+            |node: &&Node| node.inherited_slot.is_none() && map.target().node(node.id).is_some();
         let is_listed =
             |node: &Node| listed().any(|entry| entry.name == node.name && entry.address == node.address);
         if let Some(member) = members().filter(is_original).find(|member| !is_listed(member)) {
@@ -99,11 +93,6 @@ fn check_nodes(file: &MapFile, map: &ClusterMap, datacenter: &DatacenterName) ->
         }
     }
     Ok(())
-}
-
-/// While a new datacenter copies, `cluster add` accepts new nodes in place of its lost ones.
-fn is_copying(map: &ClusterMap, datacenter: &DatacenterName) -> bool {
-    map.datacenter(datacenter).is_some_and(|existing| existing.join_stage == Some(JoinStage::Copying))
 }
 
 fn changed(member: &Node) -> StartupError {

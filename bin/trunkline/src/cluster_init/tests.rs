@@ -70,7 +70,7 @@ impl Fixture {
         let committed = cache.clone();
         let status =
             move |_| GetStatusResponse { map_committed: committed.get().version, ..Default::default() };
-        let router = node_service::router(&ctx, &cache, cluster, Arc::new(status), Arc::new(|| true));
+        let router = node_service::router(&ctx, &cache, cluster, None, Arc::new(status), Arc::new(|| true));
         self.network.listen(&process, &node.address, router);
         if index < self.nodes.len() {
             self.nodes[index] = (process, cache);
@@ -89,10 +89,6 @@ impl Fixture {
 
     async fn init(&self) -> Result<ClusterMap, String> {
         self.bootstrapper().init(&self.file).await.map_err(|error| error.to_string())
-    }
-
-    async fn add(&self) -> String {
-        self.bootstrapper().add(&self.file).await.expect_err("refused").to_string()
     }
 
     fn voters(&self) -> impl Iterator<Item = usize> + '_ {
@@ -114,7 +110,7 @@ async fn init_is_idempotent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn init_and_add_reject_changes() {
+async fn init_rejects_changes() {
     type Change = fn(&mut MapFile, usize);
     let changes: [(Change, &str); 9] = [
         (
@@ -139,9 +135,8 @@ async fn init_and_add_reject_changes() {
         fixture.init().await.expect("a cluster");
         let store = fixture.file.nodes.iter().position(|node| node.role == Role::MessageStore);
         change(&mut fixture.file, store.expect("a store"));
-        for error in [fixture.init().await.expect_err(expected), fixture.add().await] {
-            assert!(error.contains(expected), "{error}");
-        }
+        let error = fixture.init().await.expect_err(expected);
+        assert!(error.contains(expected), "{error}");
     }
 }
 
@@ -155,17 +150,13 @@ async fn omitted_group_counts_match_existing_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_replacement_may_change_a_node() {
+async fn file_may_name_a_replaced_node() {
     let fixture = Fixture::new();
     let map = fixture.init().await.expect("a cluster");
     let old = map.nodes_of(Role::MessageStore).next().expect("a store");
     let new = Node { id: NodeId(77), name: "new".to_owned(), address: "new:1".to_owned(), ..old.clone() };
-    let replacing = map.replace(old.id, new).expect("valid").expect("a new map");
-    let replaced = replacing.finish_replacement().expect("a new map");
+    let replaced = map.replace(old.id, new).expect("valid").expect("a new map");
     assert_eq!(differences::check(&fixture.file, &replaced), Ok(()), "the file predates the replacement");
-    assert_eq!(differences::check_identities(&replaced, &replacing), Ok(()));
-    let error = differences::check_identities(&replaced, &map).expect_err("nothing was replaced");
-    assert!(error.to_string().starts_with("new (new:1) is not a member"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -215,16 +206,17 @@ async fn init_rejects_foreign_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn add_rejects_missing_or_foreign_cluster() {
-    let fixture = Fixture::new();
-    assert!(fixture.add().await.contains("do not form a cluster yet"));
-    let voters: Vec<usize> = fixture.voters().collect();
-    for (voter, first_id) in [(voters[0], 1), (voters[2], 101)] {
-        let ids: Vec<NodeId> = (first_id..).map(NodeId).take(12).collect();
-        fixture.nodes[voter].1.offer(fixture.file.map(&ids)).await.expect("taken");
-    }
-    let error = fixture.add().await;
-    assert!(error.contains("it belongs to cluster"), "{error}");
+async fn if_missing_accepts_an_outdated_file() {
+    let mut fixture = Fixture::new();
+    let map = fixture.bootstrapper().init_if_missing(&fixture.file).await.expect("a new cluster");
+    assert_eq!(fixture.clusters(), [map.cluster; 3]);
+    let first = fixture.voters().next().expect("message-id nodes");
+    fixture.nodes[first].0.crash();
+    fixture.file.replicas_per_datacenter = 1;
+    assert_eq!(fixture.bootstrapper().init_if_missing(&fixture.file).await, Ok(map));
+    fixture.file.name = "other".to_owned();
+    let error = fixture.bootstrapper().init_if_missing(&fixture.file).await.expect_err("another cluster");
+    assert!(error.to_string().contains("belong to cluster \"test\""), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,7 @@
 //! Runs the nodes of all datacenters in one process, and stops and starts them individually.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, join_all};
@@ -13,7 +14,7 @@ use super::layout::Layout;
 use crate::admin::NodeControls;
 use crate::client_listener::{ClientListener, ClientRoutes};
 use crate::environment::{Environment, NodeSpec};
-use crate::node::{Node, stop_all};
+use crate::node::{Node, skip_retired, stop_all};
 use crate::startup_error::StartupError;
 
 /// All nodes of the development cluster.
@@ -44,8 +45,7 @@ impl EmbeddedNodes {
             let routes = client_routes_for(&client_routes, plan);
             Node::start(plan.clone(), &env, routes)
         });
-        let started: Result<Vec<Node>, StartupError> = join_all(starts).await.into_iter().collect();
-        let started = started?;
+        let started = skip_retired(join_all(starts).await)?;
         for node in &started {
             layout.check(&node.map())?;
         }
@@ -63,7 +63,11 @@ impl EmbeddedNodes {
 
     /// Returns whether every running node is either ready or waiting to join the cluster.
     pub(super) async fn is_ready(&self) -> bool {
-        self.nodes.lock().await.values().all(|node| node.is_ready() || node.is_waiting())
+        self.nodes
+            .lock()
+            .await
+            .values()
+            .all(|node| node.is_ready() || node.is_waiting() || !is_in_service(node))
     }
 
     /// Returns the names of nodes that have a new data directory and are waiting to replace their
@@ -79,8 +83,22 @@ impl EmbeddedNodes {
         let embedded = Arc::downgrade(self);
         Arc::new(move || {
             let Some(embedded) = embedded.upgrade() else { return false };
-            embedded.nodes.try_lock().is_ok_and(|nodes| nodes.values().all(Node::is_ready))
+            embedded
+                .nodes
+                .try_lock()
+                .is_ok_and(|nodes| nodes.values().all(|node| node.is_ready() || !is_in_service(node)))
         })
+    }
+
+    /// Closes the listener and the database of each node that stops because it is retired. Never returns.
+    pub(super) async fn release_retired(&self) -> Infallible {
+        loop {
+            self.env.retirements.notified().await;
+            let mut nodes = self.nodes.lock().await;
+            let retired: Vec<String> =
+                nodes.iter().filter(|(_, node)| node.is_retired()).map(|(name, _)| name.clone()).collect();
+            join_all(retired.iter().filter_map(|name| nodes.remove(name)).map(Node::kill)).await;
+        }
     }
 
     pub(super) async fn unready(&self) -> Vec<String> {
@@ -122,6 +140,13 @@ impl EmbeddedNodes {
         nodes.insert(name.to_owned(), node);
         Ok(())
     }
+}
+
+/// Returns false for a retired node, and for the push and pop servers of a datacenter that was removed.
+fn is_in_service(node: &Node) -> bool {
+    let (map, identity) = (node.map(), node.identity());
+    let is_removed = map.version > 0 && map.datacenter(&identity.datacenter).is_none();
+    !node.is_retired() && (identity.role.is_stateful() || !is_removed)
 }
 
 fn client_routes_for(

@@ -176,7 +176,7 @@ impl Layout {
             round_trip_ms: round_trips.remove(&name).unwrap_or_default(),
             name,
             lost: false,
-            join_stage: None,
+            buckets: None,
         });
         let stateful = self.plans().into_iter().filter(|plan| plan.role.is_stateful());
         MapFile {

@@ -82,6 +82,8 @@ impl PeerMonitor {
         for change in outages.update(began, own, &peers, checks) {
             log(own, change);
         }
+        // This drops the gauges of removed datacenters.
+        self.unreachable.clear();
         for datacenter in &map.datacenters {
             let count = peers
                 .iter()

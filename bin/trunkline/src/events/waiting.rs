@@ -18,6 +18,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 enum Wait {
     Map,
     Admission,
+    /// The node or its datacenter is joining or leaving the cluster.
+    Change,
     Quorum,
     RaftEntries,
     Store,
@@ -30,8 +32,12 @@ impl Wait {
     fn of(identity: &Identity, map: &ClusterMap, status: &GetStatusResponse) -> Option<Self> {
         if map.version == 0 {
             Some(Self::Map)
-        } else if !map.should_run(identity.node, identity.role) {
+        } else if !map.should_run(identity.node, identity.role)
+            || map.any_datacenter(&identity.datacenter).is_none()
+        {
             Some(Self::Admission)
+        } else if is_changing(identity, map) {
+            (!status.ready).then_some(Self::Change)
         } else if leaderless(status).next().is_some() {
             Some(Self::Quorum)
         } else if status.ready {
@@ -59,11 +65,12 @@ impl Wait {
                 %waited,
                 "waiting for the cluster map; run `trunkline cluster init` if the cluster is new, and otherwise check cluster.seeds"
             ),
-            Self::Admission => tracing::warn!(
+            Self::Admission => tracing::info!(
                 id = %identity.node,
                 %waited,
-                "waiting to be added to the cluster map; run `trunkline nodes replace` or `trunkline cluster add`"
+                "waiting to be added to the cluster map; run `trunkline stores add`, `trunkline nodes replace` or `trunkline cluster apply`"
             ),
+            Self::Change => tracing::info!(%waited, "waiting for the change of the cluster to end"),
             Self::Quorum => tracing::warn!(
                 groups = %list(leaderless(status)),
                 %waited,
@@ -74,6 +81,15 @@ impl Wait {
             Self::CatchUp => tracing::info!(%waited, "waiting to catch up with other stores"),
             Self::Loading => tracing::info!(%waited, "waiting for the service to load its state"),
         }
+    }
+}
+
+/// Returns whether the node may have no leader or no store because of the running change.
+fn is_changing(identity: &Identity, map: &ClusterMap) -> bool {
+    if identity.role.is_stateful() {
+        map.node(identity.node).is_none() || map.voting().node(identity.node).is_none()
+    } else {
+        map.datacenter(&identity.datacenter).is_none()
     }
 }
 

@@ -92,8 +92,8 @@ fn replica_shortfall(
     if local_replicas.len() > 1 && !has_replica(datacenter) {
         return Some(format!("{datacenter} would have no store for bucket {bucket}"));
     }
-    let remaining = map.active_datacenters().filter(|datacenter| has_replica(&datacenter.name)).count();
-    let all = map.active_datacenters().count();
+    let remaining = map.datacenters.iter().filter(|datacenter| has_replica(&datacenter.name)).count();
+    let all = map.datacenters.len();
     (remaining < map.datacenters_needed()).then(|| {
         format!(
             "bucket {bucket} would have stores in {remaining} of {all} datacenters, too few to order messages,"

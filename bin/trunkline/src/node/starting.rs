@@ -5,19 +5,22 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use trunkline_ports::{Identity, NodeContext, Router, Traces};
 use trunkline_runtime::metrics::NODE_LABELS;
+use trunkline_runtime::replaced::retirement;
 use trunkline_runtime::{OsProcess, Shutdown};
 use trunkline_storage::RocksStorage;
 use trunkline_telemetry::MissingParent;
 use trunkline_transport::Routes;
-use trunkline_types::{ClusterMap, Incarnation, NodeId, NodeStatus};
+use trunkline_types::{ClusterMap, Incarnation, NodeId};
 use trunkline_wire::internal::{GetStatusRequest, GetStatusResponse};
 
 use super::hooks::ServiceHooks;
 use super::services::{MapCommitted, ServiceDeps, StartedService};
 use crate::client_listener::{ClientRoutes, ReadyCheck};
 use crate::environment::{Environment, NodeSpec};
+use crate::events::log_retirement;
 use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
 use crate::node_service::StatusGetter;
@@ -35,19 +38,26 @@ pub(super) enum StartupStage {
     Failed(StartupError),
 }
 
-pub(super) fn os_process(spec: &NodeSpec, env: &Environment) -> OsProcess {
-    let process = OsProcess::new(abort_handler(spec.name.clone()))
+/// Creates the node's process handle. `retired` is cancelled when the node stops because it was replaced or removed.
+pub(super) fn os_process(spec: &NodeSpec, env: &Environment, retired: CancellationToken) -> OsProcess {
+    let (name, retirements) = (spec.name.clone(), env.retirements.clone());
+    let on_retirement = move |why: &str| {
+        if !retired.is_cancelled() {
+            log_retirement(&name, why);
+            retired.cancel();
+            retirements.notify_one();
+        }
+    };
+    OsProcess::new(abort_handler(spec.name.clone()))
         .with_node_name(&spec.name)
-        .with_refusal_handler(exit_handler(spec.name.clone()));
-    process.with_failure_timeout(env.options.timeouts.failure)
+        .with_refusal_handler(exit_handler(spec.name.clone()))
+        .with_retirement_handler(on_retirement)
+        .with_failure_timeout(env.options.timeouts.failure)
 }
 
-/// Fails if the map lists `node` as replaced. A replaced node can never rejoin.
-pub(super) fn ensure_not_replaced(name: &str, node: NodeId, map: &ClusterMap) -> Result<(), StartupError> {
-    let NodeStatus::Replaced(replacement) = map.node_status(node) else { return Ok(()) };
-    let (by, version) = (replacement.by, map.version);
-    let why = format!("node {node} was replaced by {by} in cluster map version {version}");
-    Err(StartupError::new(format!("{name}: {why}: empty its data directory to reuse it as a new node")))
+/// Fails if the map lists `node` as retired. A retired node can never rejoin.
+pub(super) fn ensure_not_retired(name: &str, node: NodeId, map: &ClusterMap) -> Result<(), StartupError> {
+    retirement(map, node).map_or(Ok(()), |why| Err(StartupError::retired(format!("{name}: {why}"))))
 }
 
 /// Returns the handler for fatal errors, such as a failed fsync. It aborts the process.
@@ -125,23 +135,22 @@ pub(super) struct ServiceStarter {
 }
 
 impl ServiceStarter {
-    /// Waits until the map assigns this node a role. Returns false if the node stops first, and fails if it
-    /// was replaced.
-    async fn wait_for_role(&self, stage_tx: &watch::Sender<StartupStage>) -> Result<bool, StartupError> {
+    /// Waits until the map assigns this node a role. Returns false if the node stops first. Stops the node if it is
+    /// retired before it has run.
+    async fn wait_for_role(&self, stage_tx: &watch::Sender<StartupStage>) -> bool {
         let mut map = self.cache.watch();
-        let identity = &self.ctx.identity;
-        let (me, role) = (identity.node, identity.role);
+        let (me, role) = (self.ctx.identity.node, self.ctx.identity.role);
         let Ok(first) = map.wait_for(|map| map.version > 0).await.map(|map| map.clone()) else {
-            return Ok(false);
+            return false;
         };
         if !first.should_run(me, role) {
             stage_tx.send_replace(StartupStage::Waiting);
         }
-        let is_settled =
-            |map: &Arc<ClusterMap>| map.should_run(me, role) || ensure_not_replaced("", me, map).is_err();
-        let settled = map.wait_for(is_settled).await.map(|map| map.clone());
-        let Ok(settled) = settled else { return Ok(false) };
-        ensure_not_replaced(&identity.name, me, &settled).map(|()| true)
+        let is_settled = |map: &Arc<ClusterMap>| map.should_run(me, role) || retirement(map, me).is_some();
+        let Ok(settled) = map.wait_for(is_settled).await.map(|map| map.clone()) else { return false };
+        let Some(why) = retirement(&settled, me) else { return true };
+        self.ctx.process.retire(&why);
+        false
     }
 
     fn start_event_logs(&self) {
@@ -157,7 +166,7 @@ impl ServiceStarter {
 
     pub(super) async fn run(self, stage_tx: &watch::Sender<StartupStage>) -> Result<(), StartupError> {
         self.start_event_logs();
-        if !self.wait_for_role(stage_tx).await? {
+        if !self.wait_for_role(stage_tx).await {
             return Ok(());
         }
         stage_tx.send_replace(StartupStage::Starting);

@@ -88,6 +88,7 @@ async fn query_rejects_unknown_group_or_cluster() {
     let request = |group: GroupId, envelope: Envelope| RaftGetMembershipRequest {
         envelope: Some(envelope),
         group: group.to_u32(),
+        check_settled: false,
     };
     let envelope = voter.node.ctx.envelope();
     assert!(

@@ -13,6 +13,8 @@ use trunkline_ports::{Consensus as _, Group, StateMachine, Storage};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{MapBuilder, MemoryStorage, Random, SimulatedNetwork, SimulatedNode};
 use trunkline_types::{ClusterMap, GroupId, NodeId, Role};
+use trunkline_wire::internal::map_service::CONFIRM_MAP;
+use trunkline_wire::internal::{ConfirmMapRequest, ConfirmMapResponse};
 
 pub(crate) const GROUP: GroupId = GroupId::ordering(0);
 
@@ -95,6 +97,8 @@ pub(crate) struct Cluster {
     pub(crate) disks: BTreeMap<NodeId, MemoryStorage>,
     /// Voters whose next start is on a directory that is known to be a copy.
     pub(crate) copies: Vec<NodeId>,
+    /// The map version that the voters confirm in place of group 0.
+    pub(crate) committed_version: watch::Sender<u64>,
     starts: u32,
     options: Options,
 }
@@ -107,7 +111,8 @@ impl Cluster {
         network.apply_map(&map);
         let disk = || MemoryStorage::new().with_sync_latency(Duration::from_millis(1));
         let disks = map.nodes_of(Role::MessageId).map(|node| (node.id, disk())).collect();
-        Self { network, map, random, disks, copies: Vec::new(), starts: 0, options }
+        let committed_version = watch::Sender::new(map.version);
+        Self { network, map, random, disks, copies: Vec::new(), committed_version, starts: 0, options }
     }
 
     pub(crate) fn ids(&self) -> Vec<NodeId> {
@@ -131,7 +136,10 @@ impl Cluster {
         if self.copies.contains(&id) {
             node.ctx.process.spawn("quarantine", consensus.quarantine());
         }
-        node.listen(router);
+        let committed = self.committed_version.subscribe();
+        node.listen(router.unary(CONFIRM_MAP, move |_, _: ConfirmMapRequest| {
+            std::future::ready(Ok(ConfirmMapResponse { map_version: *committed.borrow() }))
+        }));
         let applied = AppliedEntries::default();
         let group = consensus.start(GROUP, Box::new(applied.clone())).await.expect("the group starts");
         Voter { id, name: member.name.clone(), node, consensus, group, applied, stop }

@@ -15,6 +15,20 @@ pub(super) mod node_id {
     }
 }
 
+/// Serializes a list of node IDs as integers.
+pub(super) mod node_ids {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+    use trunkline_types::NodeId;
+
+    pub(crate) fn serialize<S: Serializer>(nodes: &[NodeId], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(nodes.iter().map(|node| node.0))
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<NodeId>, D::Error> {
+        Ok(Vec::<u64>::deserialize(deserializer)?.into_iter().map(NodeId).collect())
+    }
+}
+
 /// Serializes a log ID as a tuple of integers.
 pub(super) mod log_id {
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};

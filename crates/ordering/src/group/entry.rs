@@ -5,15 +5,15 @@
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use trunkline_types::{MessageId, NodeId, ProducerId, Sequence, TopicId};
+use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::assignment::{self, Assignment};
 use super::commit_time::EntryTime;
-use super::encoding::node_id;
+use super::encoding::{node_id, node_ids};
 use super::retention::Retention;
 
 /// The format version, which is the first byte of every encoded entry.
-const FORMAT: u8 = 4;
+const FORMAT: u8 = 5;
 
 /// A Raft log entry of an ordering group. Add new variants at the end, because a variant's index is its tag
 /// on disk.
@@ -45,11 +45,15 @@ pub enum Entry {
     },
     /// Closes logs that have ended and whose records are all ordered and durable on every replica.
     CloseLogs {
+        /// The version of the proposer's cluster map. The entry has no effect below the group's [`Fence`].
+        map_version: u64,
         /// The number and exclusive end of each log.
         logs: Vec<(u32, Sequence)>,
     },
     /// Drops the deduplication state of expired producers.
     ForgetProducers {
+        /// The version of the proposer's cluster map. The entry has no effect below the group's [`Fence`].
+        map_version: u64,
         /// The topic of the producers.
         topic: TopicId,
         /// Each producer's number and the Raft index of its last push. A producer that has pushed since then
@@ -70,15 +74,8 @@ pub enum Entry {
     },
     /// Removes expired messages and advances the group's time.
     Trim(Trim),
-    /// Fences a store that an operator has replaced. Assignments proposed under an older version of the cluster
-    /// map are rejected from now on, because they may count copies on that store's lost disk.
-    Fence {
-        /// The replaced store, or `EXPANSION_FENCE` if datacenters were added.
-        #[serde(with = "node_id")]
-        store: NodeId,
-        /// The lowest map version under which assignments are still accepted.
-        map_version: u64,
-    },
+    /// Rejects the entries of leaders that have an older cluster map from now on.
+    Fence(Fence),
     /// Creates a topic for a restore, unless one with that name exists. The topic keeps its messages forever until
     /// [`Entry::ConfigureTopic`] sets its retention.
     RestoreTopic {
@@ -100,10 +97,39 @@ pub enum Entry {
     },
 }
 
+/// A Raft entry that makes a version of the cluster map binding for an ordering group.
+///
+/// After it, assignments, trims and the entries that close logs or forget producers have no effect if they were
+/// proposed under an older map, because they may count stores that are no longer replicas. A fence that is not newer
+/// than the group's has no effect either.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fence {
+    /// The lowest map version under which entries are still accepted.
+    pub map_version: u64,
+    /// The stores that were removed from the cluster. All their incarnations end.
+    #[serde(with = "node_ids")]
+    pub retired: Vec<NodeId>,
+    /// The origin logs to close at their ordered end.
+    pub drained: Vec<DrainedStore>,
+}
+
+/// A store that has left some buckets, and all of whose records in them are ordered. It has every record that it has
+/// acknowledged, so the origin logs that it wrote there can be closed without asking the replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainedStore {
+    /// The store's node ID.
+    #[serde(with = "node_id")]
+    pub store: NodeId,
+    /// The buckets of this group that the store has left.
+    pub buckets: Vec<Bucket>,
+}
+
 /// A Raft entry that removes expired messages from topics. It also lets stores delete the records that got no
 /// message ID, such as duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
+    /// The version of the proposer's cluster map. The entry has no effect below the group's [`Fence`].
+    pub map_version: u64,
     /// The time at which the leader evaluated the ages of the messages.
     pub time: EntryTime,
     /// Events up to and including this Raft index are durable in every datacenter. Stores may delete the

@@ -63,7 +63,7 @@ pub enum OrderEvent {
         /// All incarnations with a lower counter have ended.
         counter: u32,
     },
-    /// A log was closed: it has ended, and all its records are ordered and durable on every replica.
+    /// A log was closed: it has ended, and all its records are ordered.
     LogClosed {
         /// The log's number.
         number: u32,
@@ -101,6 +101,11 @@ pub enum OrderEvent {
     DurableEverywhere {
         /// The last Raft index whose events are durable everywhere.
         index: u64,
+    },
+    /// The group has applied a [`Fence`](super::Fence), so no later event was decided under an older cluster map.
+    Fenced {
+        /// The fence's map version.
+        map_version: u64,
     },
 }
 
@@ -147,7 +152,7 @@ impl OrderEvent {
             | Self::Trimmed { topic, .. } => Some(topic.bucket()),
             Self::LogOpened { log, .. } | Self::LogClosed { log, .. } => Some(log.bucket),
             Self::Ordered { bucket, .. } => Some(*bucket),
-            Self::IncarnationsEnded { .. } | Self::DurableEverywhere { .. } => None,
+            Self::IncarnationsEnded { .. } | Self::DurableEverywhere { .. } | Self::Fenced { .. } => None,
         }
     }
 
@@ -171,6 +176,7 @@ impl OrderEvent {
                 Self::TopicDeleted { .. }
                 | Self::Trimmed { .. }
                 | Self::DurableEverywhere { .. }
+                | Self::Fenced { .. }
                 | Self::LogOpened { .. }
                 | Self::IncarnationsEnded { .. }
                 | Self::LogClosed { .. } => 0,

@@ -17,7 +17,7 @@ pub struct GroupLayout {
 
 impl GroupLayout {
     /// Returns `true` if this group orders `bucket`.
-    pub(super) fn owns(&self, bucket: Bucket) -> bool {
+    pub fn owns(&self, bucket: Bucket) -> bool {
         bucket.0 % self.groups == self.group && u32::from(bucket.0) < self.buckets
     }
 

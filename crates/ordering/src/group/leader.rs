@@ -50,7 +50,7 @@ const LOGS_CLOSED_MAX: usize = 1_024;
 pub enum ReportOutcome {
     /// The leader has recorded the message.
     Accepted,
-    /// The message is stale, comes from a store that is not a replica, or belongs to a session whose restart
+    /// The message is stale, comes from a store that has none of the group's buckets, or belongs to a session whose restart
     /// was already requested.
     Ignored,
     /// The caller must request that the store report its full state under a higher session number.
@@ -90,7 +90,7 @@ impl Leader {
     /// [runs](super::EventHistory::runs), that is, ranges of consecutive records.
     ///
     /// The group drops an event in either of these cases:
-    /// - Every replica has it on disk.
+    /// - Every replica, learner and leaver has it on disk.
     /// - Two datacenters have it on disk, and the newer events add up to at least `event_runs_kept`.
     #[must_use]
     pub fn with_event_runs_kept(self, event_runs_kept: usize) -> Self {
@@ -119,7 +119,7 @@ impl Leader {
 
     /// Records a store's report of its durable records, and queues the reported origin logs for [`Leader::assign`].
     pub fn report(&mut self, state: &GroupState, source: ReportSource, report: Report) -> ReportOutcome {
-        if !self.replicas.contains(source.store) {
+        if !self.replicas.is_holder(source.store) {
             return ReportOutcome::Ignored;
         }
         match self.sessions.admit(source, report.session, report.first) {
@@ -137,8 +137,8 @@ impl Leader {
     /// Records a store's once-per-second progress report, which the leader uses to decide when messages can be
     /// removed and origin logs closed.
     pub fn progress(&mut self, source: ReportSource, progress: StoreProgress) -> ReportOutcome {
-        let is_replica = self.replicas.contains(source.store);
-        if is_replica && self.sessions.record_progress(source, progress) {
+        let is_holder = self.replicas.is_holder(source.store);
+        if is_holder && self.sessions.record_progress(source, progress) {
             ReportOutcome::Accepted
         } else {
             ReportOutcome::Ignored
@@ -168,7 +168,7 @@ impl Leader {
         session: u64,
         digest: u64,
     ) -> ReportOutcome {
-        if !self.replicas.contains(source.store) {
+        if !self.replicas.is_holder(source.store) {
             return ReportOutcome::Ignored;
         }
         match self.sessions.check_digest(source, session, digest) {
@@ -250,7 +250,6 @@ impl Leader {
     /// it once per second.
     ///
     /// The proposals do the following:
-    /// - Stop counting the copies on stores that an operator has replaced.
     /// - Record that stores have restarted.
     /// - Close origin logs that are finished and fully replicated.
     /// - Drop the deduplication state of expired producers.
@@ -266,10 +265,9 @@ impl Leader {
         self.sessions.tick();
         self.history_trim.update(state, &self.replicas, &self.sessions);
         let mut proposals = Vec::new();
-        self.propose_fences(state, &mut proposals);
         self.propose_ended_incarnations(state, &mut proposals);
-        proposals.extend(self.propose_close_logs(state));
-        proposals.extend(self.propose_forget_producers(state));
+        proposals.extend(self.propose_close_logs(state, map_version));
+        proposals.extend(self.propose_forget_producers(state, map_version));
         if let Some(events_trim) = self.history_trim.take_due(state) {
             let assignment = Assignment { map_version, time: time(), events_trim, logs: Vec::new() };
             proposals
@@ -278,15 +276,18 @@ impl Leader {
         proposals
     }
 
-    /// Proposes a fence for each replaced store that has none yet.
-    fn propose_fences(&mut self, state: &GroupState, proposals: &mut Vec<Proposal>) {
-        for (store, map_version) in self.replicas.retired() {
-            let is_fenced = state.fences().get(&store).is_some_and(|&fenced| fenced >= map_version);
-            let kind = ProposalKind::Fence(store);
-            if !is_fenced && !self.in_flight.contains(&kind) {
-                proposals.push(self.in_flight.start(Entry::Fence { store, map_version }, kind));
-            }
+    /// Returns the fence that the cluster map requires, unless the group has applied it or it is in flight. Call it
+    /// after [`Leader::set_replicas`], and once per second.
+    pub fn propose_fence(&mut self, state: &GroupState) -> Option<Proposal> {
+        let kind = ProposalKind::Fence(self.replicas.fence().map_version);
+        if self.replicas.fence().map_version <= state.fence() || self.in_flight.contains(&kind) {
+            return None;
         }
+        let mut fence = self.replicas.fence().clone();
+        fence
+            .retired
+            .retain(|store| state.logs().ended(*store).is_none_or(|(counter, _)| counter < u32::MAX));
+        Some(self.in_flight.start(Entry::Fence(fence), kind))
     }
 
     /// Proposes to end a store's older incarnations once a newer one has a live session.
@@ -302,37 +303,48 @@ impl Leader {
 
     /// Proposes to close the ended logs for which every replica has seen the end and has exactly the ordered
     /// records.
-    fn propose_close_logs(&mut self, state: &GroupState) -> Option<Proposal> {
+    fn propose_close_logs(&mut self, state: &GroupState, map_version: u64) -> Option<Proposal> {
         if self.in_flight.contains(&ProposalKind::CloseLogs) {
             return None;
         }
         let complete = |&(_, log): &(u32, &OpenLog)| {
             let Some(index) = state.logs().closable_from(&log.log_id) else { return false };
-            let replicas = self.replicas.for_bucket(log.log_id.bucket);
             let exact = |store| self.sessions.exact_end(store, &log.log_id, index);
-            !replicas.is_empty() && replicas.iter().all(|replica| exact(replica.store) == Some(log.ordered))
+            self.replicas.all_confirm(log.log_id.bucket, |store| exact(store) == Some(log.ordered))
         };
         let logs = state.logs().iter().filter(complete).take(LOGS_CLOSED_MAX);
         let logs: Vec<(u32, Sequence)> = logs.map(|(number, log)| (number, log.ordered)).collect();
-        (!logs.is_empty()).then(|| self.in_flight.start(Entry::CloseLogs { logs }, ProposalKind::CloseLogs))
+        (!logs.is_empty())
+            .then(|| self.in_flight.start(Entry::CloseLogs { map_version, logs }, ProposalKind::CloseLogs))
     }
 
-    fn propose_forget_producers(&mut self, state: &GroupState) -> Option<Proposal> {
+    fn propose_forget_producers(&mut self, state: &GroupState, map_version: u64) -> Option<Proposal> {
         if self.in_flight.contains(&ProposalKind::ForgetProducers) {
             return None;
         }
-        let entry = self.producer_expiry.next_entry(state, &self.replicas, &self.sessions, &self.assigner)?;
+        let entry = self.producer_expiry.next_entry(
+            state,
+            &self.replicas,
+            &self.sessions,
+            &self.assigner,
+            map_version,
+        )?;
         Some(self.in_flight.start(entry, ProposalKind::ForgetProducers))
     }
 
     /// Returns a proposal that removes the messages that have expired at `time`, if there are any. Call it once
-    /// per second, after [`Leader::periodic_tasks`].
-    pub fn propose_trim(&mut self, state: &GroupState, time: EntryTime) -> Option<Proposal> {
+    /// per second, after [`Leader::periodic_tasks`]. `map_version` is as for [`Leader::assign`].
+    pub fn propose_trim(
+        &mut self,
+        state: &GroupState,
+        map_version: u64,
+        time: EntryTime,
+    ) -> Option<Proposal> {
         self.trims.tick();
         if self.in_flight.contains(&ProposalKind::Trim) {
             return None;
         }
-        let trim = self.trims.next_trim(state, &self.replicas, &mut self.sessions, time)?;
+        let trim = self.trims.next_trim(state, &self.replicas, &mut self.sessions, map_version, time)?;
         Some(self.in_flight.start(Entry::Trim(trim), ProposalKind::Trim))
     }
 
@@ -341,10 +353,17 @@ impl Leader {
     ///
     /// A message's age is measured by the elapsed time that Raft entries record. An idle group writes no other entries.
     /// Without this proposal, a restart of the group would forget the idle period, and messages would expire late.
-    pub fn checkpoint_time(&mut self, state: &GroupState, time: EntryTime) -> Option<Proposal> {
+    pub fn checkpoint_time(
+        &mut self,
+        state: &GroupState,
+        map_version: u64,
+        time: EntryTime,
+    ) -> Option<Proposal> {
         let is_due = !state.topics().is_empty() && time.needs_checkpoint(state.time());
-        (is_due && !self.in_flight.contains(&ProposalKind::Trim))
-            .then(|| self.in_flight.start(Entry::Trim(Trim { time, ..Trim::default() }), ProposalKind::Trim))
+        (is_due && !self.in_flight.contains(&ProposalKind::Trim)).then(|| {
+            self.in_flight
+                .start(Entry::Trim(Trim { map_version, time, ..Trim::default() }), ProposalKind::Trim)
+        })
     }
 
     /// Returns the topics that exceed their age or size limit, but are configured to keep unacknowledged messages.

@@ -259,14 +259,18 @@ impl LogTable {
     /// Closes a log and returns its ID, if it has ended and is ordered exactly up to `end`.
     pub(super) fn close(&mut self, number: u32, end: Sequence) -> Option<LogId> {
         let open = self.open.get(&number)?;
-        let log_id = open.log_id;
-        if open.ordered != end || self.closable_from(&log_id).is_none() {
+        if open.ordered != end || self.closable_from(&open.log_id).is_none() {
             return None;
         }
-        self.open.remove(&number);
-        self.numbers.remove(&log_id);
-        self.closed.insert(&log_id);
-        Some(log_id)
+        self.close_at_ordered_end(number).map(|closed| closed.log_id)
+    }
+
+    /// Closes a log whether or not it is known to have ended, and returns its last state.
+    pub(super) fn close_at_ordered_end(&mut self, number: u32) -> Option<OpenLog> {
+        let log = self.open.remove(&number)?;
+        self.numbers.remove(&log.log_id);
+        self.closed.insert(&log.log_id);
+        Some(log)
     }
 
     pub(super) fn last_number(&self) -> u32 {

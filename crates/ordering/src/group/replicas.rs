@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::{Bucket, NodeId};
 
+use super::entry::Fence;
+
 /// A store that replicates a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replica {
@@ -22,11 +24,14 @@ pub struct Replicas {
     buckets: BTreeMap<Bucket, Vec<Replica>>,
     /// Datacenters that were declared lost. Trims do not wait for them.
     lost: BTreeSet<usize>,
-    /// Replaced stores, with the map version that first announced each replacement. Their progress counts as
-    /// 0.
-    retired: BTreeMap<NodeId, u64>,
-    /// Whether stores that are not replicas yet are copying the group's data.
-    others_are_copying: bool,
+    /// The learners or leavers of each moving bucket. Their copies do not count toward durability.
+    other_holders: BTreeMap<Bucket, Vec<NodeId>>,
+    /// The replicas, learners and leavers of all buckets.
+    holders: BTreeSet<NodeId>,
+    /// The buckets in which a store that is not a replica may have unordered records.
+    switching: BTreeSet<Bucket>,
+    /// The fence that the map requires.
+    fence: Fence,
 }
 
 /// A value that grows as a store makes progress: a sequence, a message ID or a Raft index. Its default is 0.
@@ -37,13 +42,8 @@ impl<T: Copy + Default + Ord> Progress for T {}
 impl Replicas {
     /// Creates the replica set from the number of datacenters and the replicas of each bucket.
     pub fn new(datacenters: usize, buckets: BTreeMap<Bucket, Vec<Replica>>) -> Self {
-        Self {
-            datacenters,
-            buckets,
-            lost: BTreeSet::new(),
-            retired: BTreeMap::new(),
-            others_are_copying: false,
-        }
+        let holders = buckets.values().flatten().map(|replica| replica.store).collect();
+        Self { datacenters, buckets, holders, ..Self::default() }
     }
 
     /// Marks the datacenters with these indexes as declared lost by an operator. Expired messages are then removed
@@ -53,45 +53,54 @@ impl Replicas {
         Self { lost, ..self }
     }
 
-    /// Sets whether new stores are copying the group's data in order to become replicas. While they are, the group
-    /// keeps recent order events even if all current replicas have them, because the new stores need them too.
-    #[must_use]
-    pub fn with_copying_stores(self, others_are_copying: bool) -> Self {
-        Self { others_are_copying, ..self }
-    }
-
-    /// Marks stores that an operator has replaced. Their copies of records no longer count toward durability. `retired`
-    /// pairs each store with the version of the cluster map that announced its replacement.
+    /// Adds the stores that hold a bucket without being its replicas: learners, which are copying it, and leavers,
+    /// which are handing it over.
     ///
-    /// The stores stay in the replica lists until their replacements take over. Otherwise a bucket would appear to have
-    /// fewer replicas, and the group could require fewer copies of a record.
+    /// Their copies never count toward durability. The leader nevertheless records their reports, so that ordering
+    /// does not pause when a learner becomes a replica. It also keeps the order events that they still need.
     #[must_use]
-    pub fn without_stores(self, retired: impl IntoIterator<Item = (NodeId, u64)>) -> Self {
-        Self { retired: retired.into_iter().collect(), ..self }
+    pub fn with_other_holders(mut self, other_holders: BTreeMap<Bucket, Vec<NodeId>>) -> Self {
+        self.holders.extend(other_holders.values().flatten());
+        Self { other_holders, ..self }
     }
 
-    /// Returns the replaced stores, with the map version that first announced each replacement.
-    pub(super) fn retired(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
-        self.retired.iter().map(|(&store, &version)| (store, version))
+    /// Marks the buckets whose replicas are being switched. The leader neither closes logs nor forgets producers in
+    /// them, because a store with another map may have unordered records that no replica of this map reports.
+    #[must_use]
+    pub fn with_switching_buckets(self, switching: BTreeSet<Bucket>) -> Self {
+        Self { switching, ..self }
+    }
+
+    /// Sets the fence that the leader proposes unless the group has applied it.
+    #[must_use]
+    pub fn with_fence(self, fence: Fence) -> Self {
+        Self { fence, ..self }
+    }
+
+    /// Returns the fence that the map requires. Its version is 0 if there is none.
+    pub(super) fn fence(&self) -> &Fence {
+        &self.fence
     }
 
     /// Returns the replicas of `bucket`, or an empty slice if it belongs to another group.
-    pub(super) fn for_bucket(&self, bucket: Bucket) -> &[Replica] {
+    fn for_bucket(&self, bucket: Bucket) -> &[Replica] {
         self.buckets.get(&bucket).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns `true` if `store` is a replica of any of the group's buckets and has not been replaced.
-    pub(super) fn contains(&self, store: NodeId) -> bool {
-        !self.retired.contains_key(&store)
-            && self.buckets.values().flatten().any(|replica| replica.store == store)
+    /// Returns `true` if `store` is a replica, learner or leaver of any of the group's buckets.
+    pub(super) fn is_holder(&self, store: NodeId) -> bool {
+        self.holders.contains(&store)
     }
 
-    fn reached<T: Progress>(&self, replica: &Replica, reached: impl Fn(NodeId) -> Option<T>) -> T {
-        if self.retired.contains_key(&replica.store) {
-            T::default()
-        } else {
-            reached(replica.store).unwrap_or_default()
-        }
+    /// Returns `true` if `confirms` accepts every store that may have an unordered record of `bucket`. Returns `false`
+    /// while the bucket's replicas are being switched, because those stores are not known then.
+    ///
+    /// **Invariant** (I4, I6): no log is closed and no producer is forgotten without this confirmation.
+    pub(super) fn all_confirm(&self, bucket: Bucket, confirms: impl Fn(NodeId) -> bool) -> bool {
+        let replicas = self.for_bucket(bucket);
+        !replicas.is_empty()
+            && !self.switching.contains(&bucket)
+            && replicas.iter().all(|replica| confirms(replica.store))
     }
 
     /// Returns the group's buckets in ascending order.
@@ -114,7 +123,7 @@ impl Replicas {
         let mut stores = (T::default(), T::default());
         let replicas = self.for_bucket(bucket);
         for replica in replicas {
-            let upto = self.reached(replica, &reached);
+            let upto = reached(replica.store).unwrap_or_default();
             stores = highest_two(stores, upto);
             if let Some(best) = per_datacenter.get_mut(replica.datacenter) {
                 *best = upto.max(*best);
@@ -140,28 +149,23 @@ impl Replicas {
         let mut per_datacenter = vec![T::default(); self.datacenters];
         for replica in self.for_bucket(bucket) {
             if let Some(best) = per_datacenter.get_mut(replica.datacenter) {
-                *best = self.reached(replica, &reached).max(*best);
+                *best = reached(replica.store).unwrap_or_default().max(*best);
             }
         }
         let counts = per_datacenter.into_iter().enumerate().filter(|(at, _)| !self.lost.contains(at));
         counts.map(|(_, best)| best).min().unwrap_or_default()
     }
 
-    /// Returns the highest value that all replicas of `bucket` have reached. Returns 0 if one has not
-    /// reported, or if other stores are still copying.
+    /// Returns the highest value that all replicas, learners and leavers of `bucket` have reached. Returns 0 if one
+    /// has not reported.
     pub(super) fn reached_by_all<T: Progress>(
         &self,
         bucket: Bucket,
         reached: impl Fn(NodeId) -> Option<T>,
     ) -> T {
-        if self.others_are_copying {
-            return T::default();
-        }
-        self.for_bucket(bucket)
-            .iter()
-            .map(|replica| self.reached(replica, &reached))
-            .min()
-            .unwrap_or_default()
+        let replicas = self.for_bucket(bucket).iter().map(|replica| replica.store);
+        let others = self.other_holders.get(&bucket).into_iter().flatten().copied();
+        replicas.chain(others).map(|store| reached(store).unwrap_or_default()).min().unwrap_or_default()
     }
 }
 
@@ -194,16 +198,16 @@ mod tests {
     }
 
     #[test]
-    fn retired_store_counts_as_zero() {
+    fn other_holders_add_no_durability() {
         let replica = |store| Replica { store: NodeId(store), datacenter: 0 };
-        let both = Replicas::new(1, BTreeMap::from([(Bucket(1), vec![replica(1), replica(2)])]));
-        let all = |_| Some(9);
-        assert_eq!((both.reached_by_two(Bucket(1), all), both.reached_by_all(Bucket(1), all)), (9, 9));
-        let one = both.without_stores([(NodeId(2), 4)]);
-        let reached = (one.reached_by_two(Bucket(1), all), one.reached_by_all(Bucket(1), all));
-        assert_eq!(reached, (0, 0), "the bucket still has two replicas");
-        assert_eq!((one.contains(NodeId(1)), one.contains(NodeId(2))), (true, false));
-        assert_eq!(one.retired().collect::<Vec<_>>(), [(NodeId(2), 4)]);
+        let replicas = Replicas::new(1, BTreeMap::from([(Bucket(1), vec![replica(1), replica(2)])]))
+            .with_other_holders(BTreeMap::from([(Bucket(1), vec![NodeId(3)])]));
+        let ahead = |store| Some(if store == NodeId(2) { 4 } else { 9 });
+        assert_eq!(replicas.reached_by_two(Bucket(1), ahead), 4);
+        let behind = |store| Some(if store == NodeId(3) { 4 } else { 9 });
+        assert_eq!(replicas.reached_by_two(Bucket(1), behind), 9);
+        assert_eq!(replicas.reached_by_all(Bucket(1), behind), 4, "it still needs the order events");
+        assert_eq!((replicas.is_holder(NodeId(3)), replicas.is_holder(NodeId(4))), (true, false));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use super::topics::{Topic, TopicTable};
 use crate::closed_logs::ClosedLogs;
 
 /// The format version, which is the first byte of every snapshot.
-const FORMAT: u8 = 4;
+const FORMAT: u8 = 5;
 
 /// The reason why a snapshot cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -50,8 +50,8 @@ pub(super) struct Snapshot {
     pub(super) history: StoredHistory,
     pub(super) producers: StoredProducers,
     pub(super) discards: DiscardTracker,
-    /// (store, map version)
-    pub(super) fences: Vec<(u64, u64)>,
+    /// (map version, Raft index)
+    pub(super) fence: (u64, u64),
 }
 
 impl Snapshot {

@@ -1,17 +1,15 @@
 //! The replicated state machine of an ordering group. Applying an entry depends only on the state, the entry
 //! and its index, so all voters compute the same result.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use trunkline_types::limits::{ENTRY_EVENT_RUNS_MAX, PEER_NUMBER_MAX};
-use trunkline_types::{
-    Bucket, EXPANSION_FENCE, MessageId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName, hash64,
-};
+use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName, hash64};
 
 use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
 use super::commit_time::EntryTime;
 use super::discards::DiscardTracker;
-use super::entry::{ApplyResult, Entry, Trim};
+use super::entry::{ApplyResult, Entry, Fence, Trim};
 use super::event::{OrderEvent, OrderedRun};
 use super::history::{EventHistory, HistoryRead};
 use super::layout::GroupLayout;
@@ -40,8 +38,15 @@ pub struct GroupState {
     producers: ProducerTable,
     history: EventHistory,
     discards: DiscardTracker,
-    /// The fenced stores, each with the map version of its fence.
-    fences: BTreeMap<NodeId, u64>,
+    fence: AppliedFence,
+}
+
+/// The latest [`Fence`] that a group has applied. Both fields are 0 if there is none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct AppliedFence {
+    map_version: u64,
+    /// The Raft index of the entry.
+    index: u64,
 }
 
 impl GroupState {
@@ -56,7 +61,7 @@ impl GroupState {
             producers: ProducerTable::default(),
             history: EventHistory::default(),
             discards: DiscardTracker::default(),
-            fences: BTreeMap::new(),
+            fence: AppliedFence::default(),
         }
     }
 
@@ -67,7 +72,7 @@ impl GroupState {
     /// Returns [`InvalidSnapshot`] if the snapshot is malformed, has an unsupported format or belongs to
     /// another group.
     pub fn restore(layout: GroupLayout, snapshot: &[u8]) -> Result<Self, InvalidSnapshot> {
-        let Snapshot { layout, applied, time, topics, logs, history, producers, discards, fences } =
+        let Snapshot { layout, applied, time, topics, logs, history, producers, discards, fence } =
             Snapshot::decode(layout, snapshot)?;
         Ok(Self {
             layout,
@@ -78,13 +83,13 @@ impl GroupState {
             producers: producers.into(),
             history: history.into(),
             discards,
-            fences: fences.into_iter().map(|(store, version)| (NodeId(store), version)).collect(),
+            fence: AppliedFence { map_version: fence.0, index: fence.1 },
         })
     }
 
     /// Encodes the whole state as a Raft snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
-        let Self { layout, applied, time, topics, logs, producers, history, discards, fences } = self;
+        let Self { layout, applied, time, topics, logs, producers, history, discards, fence } = self;
         let snapshot = Snapshot {
             layout: *layout,
             applied: *applied,
@@ -94,7 +99,7 @@ impl GroupState {
             history: history.into(),
             producers: producers.into(),
             discards: *discards,
-            fences: fences.iter().map(|(store, version)| (store.0, *version)).collect(),
+            fence: (fence.map_version, fence.index),
         };
         snapshot.encode()
     }
@@ -140,19 +145,16 @@ impl GroupState {
         &self.history
     }
 
-    /// Returns the stores that an operator has replaced (see [`Entry::Fence`]), each with the version of the cluster
-    /// map that replaced it.
-    ///
-    /// The group rejects assignments that were proposed under an older version of the map, because they may count
-    /// copies on a replaced store's lost disk.
-    pub fn fences(&self) -> &BTreeMap<NodeId, u64> {
-        &self.fences
+    /// Returns the map version of the latest [`Fence`] that the group has applied, or 0 if there is none.
+    pub fn fence(&self) -> u64 {
+        self.fence.map_version
     }
 
-    /// Returns the highest map version of any fence, or 0 if there is none. Assignments proposed under an
-    /// older map are rejected.
-    pub(super) fn fence_version(&self) -> u64 {
-        self.fences.values().copied().max().unwrap_or(0)
+    /// Returns the event of the latest [`Fence`] if its Raft index is below `from`. A store that reads the events from
+    /// that index on would otherwise not receive it.
+    pub fn fence_event_before(&self, from: u64) -> Option<OrderEvent> {
+        let AppliedFence { map_version, index } = self.fence;
+        (map_version > 0 && index < from).then_some(OrderEvent::Fenced { map_version })
     }
 
     /// Returns the state that controls when stores may delete discarded records.
@@ -195,6 +197,18 @@ impl GroupState {
         self.applied = self.applied.max(index);
         let mut events = Vec::new();
         let result = match entry {
+            // **Invariant** (I2, I4, I10): these decisions count the replicas of the proposer's map. The proposer may
+            // have had an old map, or the proposal may have been in flight when the fence was committed.
+            Entry::Assign(Assignment { map_version, .. }) if *map_version < self.fence() => {
+                ApplyResult::Assigned { records: 0 }
+            }
+            Entry::CloseLogs { map_version, .. }
+            | Entry::ForgetProducers { map_version, .. }
+            | Entry::Trim(Trim { map_version, .. })
+                if *map_version < self.fence() =>
+            {
+                ApplyResult::Changed(0)
+            }
             Entry::CreateTopic { name, options, retention } => {
                 self.create_topic(index, name, options, *retention, TopicStart::default(), &mut events)
             }
@@ -213,21 +227,21 @@ impl GroupState {
                 );
                 ApplyResult::Changed(changed.into())
             }
-            Entry::CloseLogs { logs } => {
+            Entry::CloseLogs { logs, .. } => {
                 for &(number, end) in logs {
                     let closed = self.logs.close(number, end);
                     events.extend(closed.map(|log| OrderEvent::LogClosed { number, log, end }));
                 }
                 ApplyResult::Changed(events.len() as u64)
             }
-            Entry::ForgetProducers { topic, producers } => {
+            Entry::ForgetProducers { topic, producers, .. } => {
                 self.forget_producers(*topic, producers, &mut events)
             }
             Entry::ConfigureTopic { topic, config_index, options, retention } => {
                 self.configure_topic(index, *topic, *config_index, options, *retention, &mut events)
             }
             Entry::Trim(trim) => self.trim(trim, &mut events),
-            Entry::Fence { store, map_version } => self.apply_fence(index, *store, *map_version, &mut events),
+            Entry::Fence(fence) => self.apply_fence(index, fence, &mut events),
             Entry::RestoreTopic { name, options, first_id, counter_min } => {
                 let start = TopicStart { first_id: *first_id, counter_min: *counter_min };
                 self.create_topic(index, name, options, Retention::default(), start, &mut events)
@@ -270,36 +284,39 @@ impl GroupState {
         ApplyResult::Topic { id, options, created: true }
     }
 
-    /// Records a fence and ends all incarnations of `store`. For [`EXPANSION_FENCE`], the event carries the
-    /// map version as its counter, which is how stores learn of that fence.
-    fn apply_fence(
-        &mut self,
-        index: u64,
-        store: NodeId,
-        map_version: u64,
-        events: &mut Vec<OrderEvent>,
-    ) -> ApplyResult {
-        let version = self.fences.entry(store).or_insert(0);
-        let changed = map_version > *version;
-        *version = map_version.max(*version);
-        let counter = match store {
-            EXPANSION_FENCE => u32::try_from(map_version).unwrap_or(u32::MAX),
-            _ => u32::MAX,
-        };
-        let ended = self.logs.end_incarnations(index, store, counter);
-        events.extend(ended.then_some(OrderEvent::IncarnationsEnded { node: store, counter }));
-        ApplyResult::Changed(changed.into())
+    /// Closes the logs of drained stores, ends all incarnations of retired stores, and records the fence.
+    ///
+    /// The events of one entry must fit into a message. If more logs remain to be closed, the fence is not recorded
+    /// yet, so the leader proposes it again.
+    fn apply_fence(&mut self, index: u64, fence: &Fence, events: &mut Vec<OrderEvent>) -> ApplyResult {
+        // A late fence must not close the logs of a store that has regained the bucket since.
+        if fence.map_version <= self.fence() {
+            return ApplyResult::Changed(0);
+        }
+        let drained: BTreeSet<(NodeId, Bucket)> = fence
+            .drained
+            .iter()
+            .flat_map(|drained| drained.buckets.iter().map(|bucket| (drained.store, *bucket)))
+            .collect();
+        let to_close =
+            self.logs.iter().filter(|(_, log)| drained.contains(&(log.log_id.node, log.log_id.bucket)));
+        let to_close: Vec<u32> = to_close.map(|(number, _)| number).collect();
+        for &number in to_close.iter().take(ENTRY_EVENT_RUNS_MAX) {
+            let closed = self.logs.close_at_ordered_end(number).expect("the log was found above");
+            events.push(OrderEvent::LogClosed { number, log: closed.log_id, end: closed.ordered });
+        }
+        if to_close.len() <= ENTRY_EVENT_RUNS_MAX {
+            for &node in &fence.retired {
+                let ended = self.logs.end_incarnations(index, node, u32::MAX);
+                events.extend(ended.then_some(OrderEvent::IncarnationsEnded { node, counter: u32::MAX }));
+            }
+            self.fence = AppliedFence { map_version: fence.map_version, index };
+            events.push(OrderEvent::Fenced { map_version: fence.map_version });
+        }
+        ApplyResult::Changed(events.len() as u64)
     }
 
-    /// Applies an assignment.
-    ///
-    /// **Invariant** (I2): a report from a destroyed disk never orders a record. The proposer may have used
-    /// an old map, or the proposal may have been in flight when the fence was committed. Such an assignment
-    /// is ignored entirely, including its event trim.
     fn assign(&mut self, index: u64, assignment: &Assignment, events: &mut Vec<OrderEvent>) -> ApplyResult {
-        if assignment.map_version < self.fence_version() {
-            return ApplyResult::Assigned { records: 0 };
-        }
         self.time = assignment.time.map_or(self.time, |time| self.time.advanced_to(time));
         self.history.trim(assignment.events_trim);
         let records = assignment.logs.iter().map(|part| self.assign_part(index, part, events)).sum();

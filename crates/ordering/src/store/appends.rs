@@ -171,6 +171,11 @@ impl<T: Copy> PendingAppends<T> {
         self.drop_done();
     }
 
+    /// Forgets which records are durable in every datacenter, because the list of datacenters has changed.
+    pub fn reset_everywhere(&mut self) {
+        self.everywhere = Sequence::FIRST;
+    }
+
     /// Drops, without a response, the pushes whose deadline has passed or for which `is_cancelled` returns
     /// `true`.
     pub fn expire(&mut self, now: Duration, is_cancelled: impl Fn(&T) -> bool) {

@@ -1,16 +1,18 @@
 //! The catalog: a store's in-memory state of all its logs, topics and ordering groups.
 //!
-//! Each of [`logs`], [`topics`] and [`groups`] owns its part of the state. [`Catalog`] has the operations
+//! Each of [`buckets`], [`logs`], [`topics`] and [`groups`] owns its part of the state. [`Catalog`] has the operations
 //! that change several parts, above all the application of order events.
 
+mod buckets;
 mod groups;
 mod logs;
 mod topics;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 
+pub use self::buckets::{BucketCatalog, BucketState};
 pub use self::groups::GroupCatalog;
 use self::groups::GroupCount;
 pub use self::logs::LogCatalog;
@@ -53,21 +55,20 @@ pub struct Catalog {
     topics: TopicCatalog,
     groups: GroupCatalog,
     producers: ProducerTracker,
-    /// Whether this store is a replica, indexed by bucket.
-    replicated: Vec<bool>,
+    buckets: BucketCatalog,
 }
 
 impl Catalog {
-    /// Creates an empty catalog. `replicated` is indexed by bucket and marks the buckets of which this store
-    /// is a replica. `group_count` is the number of ordering groups.
-    pub fn new(replicated: Vec<bool>, group_count: u16) -> Self {
+    /// Creates an empty catalog. `indexed` has one flag per bucket of the cluster, and marks the buckets
+    /// that start as [`BucketState::Indexed`]. `group_count` is the number of ordering groups.
+    pub fn new(indexed: Vec<bool>, group_count: u16) -> Self {
         let count = GroupCount(group_count);
         Self {
             logs: LogCatalog::new(count),
             topics: TopicCatalog::default(),
             groups: GroupCatalog::new(count),
             producers: ProducerTracker::default(),
-            replicated,
+            buckets: BucketCatalog::new(indexed),
         }
     }
 
@@ -141,15 +142,31 @@ impl Catalog {
         &mut self.producers
     }
 
-    /// Sets the buckets of which this store is a replica, after the cluster map has changed. `replicated` has one
-    /// flag per bucket, indexed by bucket number.
-    pub fn set_replicated(&mut self, replicated: Vec<bool>) {
-        self.replicated = replicated;
+    /// Returns the state of each bucket.
+    pub fn buckets(&self) -> &BucketCatalog {
+        &self.buckets
     }
 
-    /// Returns `true` if this store is a replica of `bucket`.
-    pub fn is_replica_of(&self, bucket: Bucket) -> bool {
-        self.replicated.get(usize::from(bucket.0)).copied().unwrap_or(false)
+    /// Returns the state of each bucket, for modification.
+    pub fn buckets_mut(&mut self) -> &mut BucketCatalog {
+        &mut self.buckets
+    }
+
+    /// Returns `true` if this store may open logs of `bucket` and accept their records.
+    pub fn holds(&self, bucket: Bucket) -> bool {
+        matches!(self.buckets.state(bucket), BucketState::Gaining | BucketState::Indexed)
+    }
+
+    /// Returns `true` if this store applies the order events of `bucket`.
+    pub fn is_indexed(&self, bucket: Bucket) -> bool {
+        self.buckets.state(bucket) == BucketState::Indexed
+    }
+
+    /// Returns the buckets of the ordering group `group` that this store [holds](Self::holds), in ascending order.
+    pub fn held_in(&self, group: u16) -> impl Iterator<Item = Bucket> + '_ {
+        let buckets = self.buckets.iter().map(|(bucket, _)| bucket);
+        let of_group = buckets.skip(group.into()).step_by(self.groups.count().into());
+        of_group.filter(|bucket| self.holds(*bucket))
     }
 
     /// Builds the progress report that this store sends to the ordering group `group` once per second.
@@ -214,11 +231,28 @@ impl Catalog {
         rows: &mut Vec<RowWrite>,
         changes: &mut Vec<StagedChange>,
     ) -> Result<(), InconsistentEvent> {
+        let bucket = self.bucket_of(group, &event)?;
+        let is_indexed = bucket.is_some_and(|bucket| self.is_indexed(bucket));
+        let is_copied = bucket.is_some_and(|bucket| at.index <= self.buckets.copied_index(bucket));
+        let is_for_group = matches!(
+            event,
+            OrderEvent::IncarnationsEnded { .. }
+                | OrderEvent::DurableEverywhere { .. }
+                | OrderEvent::Fenced { .. }
+        );
+        if !is_indexed && !is_for_group {
+            self.groups.skip(group, at.index);
+            // The numbers of untracked logs are still maintained, because later events refer to them.
+            let is_untracked_close = matches!(event, OrderEvent::LogClosed { .. }) && bucket.is_none();
+            if !is_untracked_close && !matches!(event, OrderEvent::LogOpened { .. }) {
+                return Ok(());
+            }
+        }
         match event {
+            // Repeating these would undo the later events that the copy includes. All others have no effect twice.
+            OrderEvent::TopicConfigured { .. } | OrderEvent::ProducersForgotten { .. } if is_copied => {}
             OrderEvent::TopicCreated { topic, name, options, first_id } => {
-                if self.is_replica_of(topic.bucket()) {
-                    self.topics.stage_created(topic, name, options, first_id, rows);
-                }
+                self.topics.stage_created(topic, name, options, first_id, rows);
             }
             OrderEvent::TopicDeleted { topic } => {
                 if self.topics.stage_deleted(topic, at.index, rows) {
@@ -228,8 +262,7 @@ impl Catalog {
             }
             OrderEvent::TopicConfigured { topic, options } => self.topics.stage_options(topic, options, rows),
             OrderEvent::LogOpened { number, log, predecessor } => {
-                let is_replica = self.is_replica_of(log.bucket);
-                self.logs.stage_opened(group, number, log, predecessor, is_replica, rows);
+                self.logs.stage_opened(group, number, log, predecessor, is_indexed, rows);
             }
             OrderEvent::Ordered { number, from, runs } => {
                 if let Some(log) = self.logs.resolve_number(group, number)? {
@@ -241,8 +274,7 @@ impl Catalog {
             }
             OrderEvent::LogClosed { number, end } => self.logs.stage_closed(group, number, end, rows)?,
             OrderEvent::ProducersForgotten { topic, producers } => {
-                let is_replica = self.is_replica_of(topic.bucket());
-                for producer in producers.into_iter().filter(|_| is_replica) {
+                for producer in producers {
                     self.producers.forget(topic, &producer);
                     rows.push(RowWrite::ForgetProducer { topic, producer });
                 }
@@ -256,8 +288,28 @@ impl Catalog {
             OrderEvent::DurableEverywhere { index } => {
                 self.stage_durable_everywhere(group, at.index, index, rows)
             }
+            OrderEvent::Fenced { map_version } => self.groups.stage_fence(group, map_version),
         }
         Ok(())
+    }
+
+    /// Returns the bucket that an event concerns. Returns `None` if it concerns the whole group, or a log that this
+    /// store does not track.
+    fn bucket_of(&self, group: u16, event: &OrderEvent) -> Result<Option<Bucket>, InconsistentEvent> {
+        Ok(match event {
+            OrderEvent::TopicCreated { topic, .. }
+            | OrderEvent::TopicDeleted { topic }
+            | OrderEvent::TopicConfigured { topic, .. }
+            | OrderEvent::ProducersForgotten { topic, .. }
+            | OrderEvent::Trimmed { topic, .. } => Some(topic.bucket()),
+            OrderEvent::LogOpened { log, .. } => Some(log.bucket),
+            OrderEvent::Ordered { number, .. } | OrderEvent::LogClosed { number, .. } => {
+                self.logs.resolve_number(group, *number)?.map(|log| self.log(log).log_id.bucket)
+            }
+            OrderEvent::IncarnationsEnded { .. }
+            | OrderEvent::DurableEverywhere { .. }
+            | OrderEvent::Fenced { .. } => None,
+        })
     }
 
     fn stage_ordered(
@@ -380,7 +432,7 @@ impl Catalog {
         let mut topics = Vec::new();
         for source in copied.topics {
             let topic = source.topic;
-            if !self.is_replica_of(topic.bucket()) {
+            if !self.holds(topic.bucket()) {
                 continue;
             }
             for producer in self.producers.forget_all(topic) {
@@ -423,6 +475,7 @@ impl Catalog {
     ) {
         rows.push(RowWrite::Copying { group, upto: None });
         self.groups.stage_index(group, index, rows, changes);
+        self.end_gain(group, rows, changes);
     }
 
     fn publish_copy(
@@ -441,6 +494,68 @@ impl Catalog {
         for &(id, next) in topics {
             self.topics.publish_copy(id, next, &mut self.logs, effects);
         }
+    }
+}
+
+/// Gaining and losing buckets. Each method appends the database rows to write to `rows`.
+impl Catalog {
+    /// Starts to hold a bucket that is absent or stranded. Its index must be copied, unless the store has not applied any
+    /// event of its group yet.
+    ///
+    /// # Panics
+    /// Panics if the bucket is in another state.
+    pub fn gain_bucket(&mut self, bucket: Bucket, rows: &mut Vec<RowWrite>) {
+        let (group, before) = (self.groups.group_of(bucket), self.buckets.state(bucket));
+        assert!(matches!(before, BucketState::Absent | BucketState::Stranded), "{bucket:?} is {before:?}");
+        let event_index = self.groups.events_from(group) - 1;
+        let is_current = event_index == 0 && before == BucketState::Absent;
+        let state = if is_current { BucketState::Indexed } else { BucketState::Gaining };
+        self.buckets.set(bucket, state, self.buckets.copied_index(bucket), rows);
+        self.groups.skip(group, event_index);
+    }
+
+    /// Starts to apply the order events of the group's gained buckets. Each must have been copied up to
+    /// [`GroupCatalog::skipped_index`] or further. The caller must then open a new session, which supplies the numbers of
+    /// their logs.
+    pub fn end_gain(&mut self, group: u16, rows: &mut Vec<RowWrite>, changes: &mut Vec<StagedChange>) {
+        let gained: Vec<Bucket> = self.held_in(group).filter(|bucket| !self.is_indexed(*bucket)).collect();
+        for &bucket in &gained {
+            self.buckets.set(bucket, BucketState::Indexed, self.buckets.copied_index(bucket), rows);
+        }
+        if !gained.is_empty() {
+            // Starts the purges and index reads that the copy has scheduled, even if the group is idle.
+            changes.push(StagedChange::EventIndex { group, index: self.groups.events_from(group) - 1 });
+        }
+    }
+
+    /// Stops holding a bucket, but keeps its data.
+    pub fn strand_bucket(&mut self, bucket: Bucket, rows: &mut Vec<RowWrite>) {
+        let event_index = self.groups.events_from(self.groups.group_of(bucket)) - 1;
+        self.buckets.set(
+            bucket,
+            BucketState::Stranded,
+            event_index.max(self.buckets.copied_index(bucket)),
+            rows,
+        );
+    }
+
+    /// Removes the logs, topics and producers of `buckets` from memory, and returns the topics. The caller must have
+    /// dropped its own references to the logs. It must delete the buckets' rows, and then call
+    /// [`BucketCatalog::stage_deleted`].
+    pub fn drop_buckets(&mut self, buckets: &BTreeSet<Bucket>, rows: &mut Vec<RowWrite>) -> Vec<TopicId> {
+        for &bucket in buckets {
+            self.buckets.set(bucket, BucketState::Deleting, 0, rows);
+        }
+        self.logs.drop_buckets(buckets, rows);
+        self.producers.drop_buckets(buckets);
+        self.topics.drop_buckets(buckets)
+    }
+
+    /// Forgets the event index of a group in which the store holds no bucket any more, so that it starts afresh if it
+    /// gains one.
+    pub fn leave_group(&mut self, group: u16, rows: &mut Vec<RowWrite>) {
+        self.groups.remove(group);
+        rows.push(RowWrite::ForgetGroup(group));
     }
 }
 

@@ -1,7 +1,8 @@
 //! The outputs of the catalog: rows to write, changes to publish, and actions for the driver to take.
 
-use trunkline_types::{MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
+use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
+use super::catalog::BucketState;
 use super::log::LogNo;
 use super::topic::IndexRun;
 use crate::group::OrderedRun;
@@ -41,6 +42,17 @@ pub enum CatalogEffect {
 /// same order events must be written in one batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RowWrite {
+    /// Write the state of a bucket.
+    Bucket {
+        /// The bucket.
+        bucket: Bucket,
+        /// Its new state.
+        state: BucketState,
+        /// See [`BucketCatalog::copied_index`](super::BucketCatalog::copied_index).
+        copied_index: u64,
+    },
+    /// Delete the event index and all other progress of the ordering group with this number.
+    ForgetGroup(u16),
     /// Write the log's current ID, predecessor and end from the catalog.
     Log(LogNo),
     /// Delete a closed log's records beyond its end.

@@ -83,12 +83,17 @@ pub enum OrderEvent {
         /// The last Raft index whose events are durable everywhere.
         index: u64,
     },
+    /// The group has committed a fence, so no later event was decided under an older cluster map.
+    Fenced {
+        /// The version of the cluster map.
+        map_version: u64,
+    },
 }
 
 /// The order events that one applied Raft entry produced, as a store receives them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryEvents {
-    /// The entry's Raft index, or 0 for the `LogOpened` events that start a session.
+    /// The entry's Raft index, or 0 for the `LogOpened` and `Fenced` events that start a session.
     pub index: u64,
     /// The commit time of the messages that these events order, in milliseconds since the Unix epoch. 0 if
     /// unknown.

@@ -140,6 +140,11 @@ impl LogState {
         self.ordered_end
     }
 
+    /// Returns the number of records that the ordering group is known to have ordered, and that are not durable here.
+    pub fn missing_records(&self) -> u64 {
+        self.closed.unwrap_or(self.staged_end).saturating_since(self.durable_end)
+    }
+
     /// Returns the topics and producers of the next unordered records.
     pub(super) fn runs(&self) -> &RunWindow {
         &self.runs
@@ -210,11 +215,25 @@ impl LogState {
         self.closed.is_some_and(|end| self.durable_end >= end)
     }
 
-    /// Records the acknowledgement of another store, in `datacenter`, that it has fsynced the records before
-    /// sequence `end`. `counter` identifies the start (incarnation) of that store that sent it.
+    /// Drops the accepted records from sequence `end` on, which must not have been passed to a write.
+    pub fn drop_unwritten(&mut self, end: Sequence) {
+        assert!(end >= self.durable_end, "a durable record is never dropped from an open log");
+        self.accepted_end = self.accepted_end.min(end);
+        self.runs.drop_from(end);
+    }
+
+    /// Records the acknowledgement of another store that it has fsynced the records before sequence `end`. `counter`
+    /// identifies the start (incarnation) of that store that sent it. `datacenter` is the datacenter for which its copy
+    /// counts, or `None` if it is not a replica.
     ///
     /// Returns `true` if more of the log is now known to be durable in that datacenter.
-    pub fn record_store_ack(&mut self, store: NodeId, counter: u32, datacenter: u16, end: Sequence) -> bool {
+    pub fn record_store_ack(
+        &mut self,
+        store: NodeId,
+        counter: u32,
+        datacenter: Option<u16>,
+        end: Sequence,
+    ) -> bool {
         let acks = self.stores.entry(store).or_insert(PeerAcks {
             counter,
             end: Sequence::FIRST,
@@ -225,7 +244,7 @@ impl LogState {
         }
         let current = if counter < acks.counter { &mut acks.before } else { &mut acks.end };
         *current = (*current).max(end);
-        self.record_datacenter_ack(datacenter, end)
+        datacenter.is_some_and(|datacenter| self.record_datacenter_ack(datacenter, end))
     }
 
     /// Returns how much of this log `store` had acknowledged before it restarted, as the sequence after the last
@@ -242,12 +261,18 @@ impl LogState {
         acks.min(self.closed.unwrap_or(Sequence::MAX))
     }
 
-    /// Drops the acknowledgements of a store that an operator has replaced. Recomputes how much of the log is
-    /// durable in its `datacenter` from the `remaining` stores there.
-    pub fn forget_store(&mut self, store: NodeId, datacenter: u16, remaining: impl Iterator<Item = NodeId>) {
-        self.stores.remove(&store);
-        let end = remaining.map(|other| self.acknowledged_by(other)).max().unwrap_or(Sequence::FIRST);
-        self.datacenters.insert(datacenter, end);
+    /// Drops the acknowledgements of the stores that no longer hold the log's bucket.
+    pub fn retain_stores(&mut self, is_holder: impl Fn(NodeId) -> bool) {
+        self.stores.retain(|store, _| is_holder(*store));
+    }
+
+    /// Recomputes how much of the log is durable in each datacenter, after its bucket's replicas have changed.
+    /// `replicas` lists each of them with the index of its datacenter.
+    pub fn recount_datacenters(&mut self, replicas: impl Iterator<Item = (NodeId, u16)>) {
+        self.datacenters.clear();
+        for (store, datacenter) in replicas {
+            self.record_datacenter_ack(datacenter, self.acknowledged_by(store));
+        }
     }
 
     /// Notes that the records before sequence `end` are durable in `datacenter`. Returns `true` if that is more
@@ -271,13 +296,14 @@ impl LogState {
         self.datacenters.iter().map(|(&datacenter, &end)| (datacenter, end))
     }
 
-    /// Returns the sequence below which all records are durable in this store and in one other, as a `LOCAL` push
-    /// requires. If `alone` is `true`, the cluster has no other store, and this one is enough.
-    pub fn stored_end(&self, alone: bool) -> Sequence {
+    /// Returns the sequence below which all records are durable in this store and in another replica, as a `LOCAL`
+    /// push requires. If `alone` is `true`, the bucket has no other replica, and this store is enough.
+    pub fn stored_end(&self, alone: bool, is_replica: impl Fn(NodeId) -> bool) -> Sequence {
         let other = if alone {
             Sequence::MAX
         } else {
-            self.stores.values().map(PeerAcks::highest).max().unwrap_or(Sequence::FIRST)
+            let replicas = self.stores.iter().filter(|(store, _)| is_replica(**store));
+            replicas.map(|(_, acks)| acks.highest()).max().unwrap_or(Sequence::FIRST)
         };
         self.durable_end.min(other)
     }
@@ -335,14 +361,14 @@ mod tests {
         log.accept(Sequence(1), 9);
         log.written(Sequence(8));
         assert_eq!(
-            (log.stored_end(false), log.stored_end(true), log.everywhere_end(0, 1)),
+            (log.stored_end(false, |_| true), log.stored_end(true, |_| true), log.everywhere_end(0, 1)),
             (Sequence(1), Sequence(8), Sequence(8))
         );
-        log.record_store_ack(NodeId(2), 1, 0, Sequence(5));
-        assert_eq!((log.stored_end(false), log.remote_end(0)), (Sequence(5), Sequence(1)));
-        assert!(log.record_store_ack(NodeId(3), 1, 1, Sequence(9)), "datacenter 1 has advanced");
+        log.record_store_ack(NodeId(2), 1, Some(0), Sequence(5));
+        assert_eq!((log.stored_end(false, |_| true), log.remote_end(0)), (Sequence(5), Sequence(1)));
+        assert!(log.record_store_ack(NodeId(3), 1, Some(1), Sequence(9)), "datacenter 1 has advanced");
         assert_eq!(
-            (log.stored_end(false), log.everywhere_end(0, 3), log.remote_end(0)),
+            (log.stored_end(false, |_| true), log.everywhere_end(0, 3), log.remote_end(0)),
             (Sequence(8), Sequence(1), Sequence(9))
         );
         assert!(log.record_datacenter_ack(2, Sequence(4)));
@@ -357,7 +383,7 @@ mod tests {
         for (counter, end, before) in
             [(3, 5, 1), (3, 4, 1), (3, 9, 1), (2, 7, 1), (4, 9, 9), (3, 12, 1), (4, 12, 12)]
         {
-            log.record_store_ack(store, counter, 0, Sequence(end));
+            log.record_store_ack(store, counter, Some(0), Sequence(end));
             assert_eq!(
                 log.acknowledged_before(store, counter),
                 Sequence(before),
@@ -378,23 +404,36 @@ mod tests {
         let mut log = log();
         log.accept(Sequence(1), 9);
         log.written(Sequence(9));
-        log.record_store_ack(NodeId(2), 1, 1, Sequence(8));
-        log.record_store_ack(NodeId(3), 1, 1, Sequence(5));
+        log.record_store_ack(NodeId(2), 1, Some(1), Sequence(8));
+        log.record_store_ack(NodeId(3), 1, Some(1), Sequence(5));
         assert_eq!(
-            (log.stored_end(false), log.remote_end(0), log.everywhere_end(0, 2)),
+            (log.stored_end(false, |_| true), log.remote_end(0), log.everywhere_end(0, 2)),
             (Sequence(8), Sequence(8), Sequence(8))
         );
-        log.forget_store(NodeId(2), 1, [NodeId(3)].into_iter());
+        log.retain_stores(|store| store != NodeId(2));
+        log.recount_datacenters([(NodeId(3), 1)].into_iter());
         assert_eq!(
-            (log.stored_end(false), log.remote_end(0), log.everywhere_end(0, 2)),
+            (log.stored_end(false, |_| true), log.remote_end(0), log.everywhere_end(0, 2)),
             (Sequence(5), Sequence(5), Sequence(5))
         );
         assert_eq!(
             (log.acknowledged_by(NodeId(2)), log.acknowledged_before(NodeId(2), 9)),
             (Sequence(1), Sequence(1))
         );
-        log.forget_store(NodeId(3), 1, std::iter::empty());
-        assert_eq!((log.stored_end(false), log.everywhere_end(0, 2)), (Sequence(1), Sequence(1)));
+        log.retain_stores(|_| false);
+        log.recount_datacenters(std::iter::empty());
+        assert_eq!((log.stored_end(false, |_| true), log.everywhere_end(0, 2)), (Sequence(1), Sequence(1)));
+    }
+
+    #[test]
+    fn learner_counts_only_once_it_is_a_replica() {
+        let (mut log, learner) = (log(), NodeId(2));
+        log.accept(Sequence(1), 9);
+        log.written(Sequence(9));
+        assert!(!log.record_store_ack(learner, 1, None, Sequence(7)));
+        assert_eq!((log.stored_end(false, |_| false), log.everywhere_end(0, 2)), (Sequence(1), Sequence(1)));
+        log.recount_datacenters([(learner, 1)].into_iter());
+        assert_eq!((log.stored_end(false, |_| true), log.everywhere_end(0, 2)), (Sequence(7), Sequence(7)));
     }
 
     #[test]

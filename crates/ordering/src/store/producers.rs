@@ -4,11 +4,11 @@
 //! The ordering group decides which records are duplicates. The store uses this view to enforce the producer
 //! limits and to flag known duplicates early.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use thiserror::Error;
 use trunkline_types::limits::{PRODUCER_RANGES_MAX, PRODUCERS_PER_STORE_MAX, PRODUCERS_PER_TOPIC_MAX};
-use trunkline_types::{IntervalSet, ProducerId, ProducerSeq, TopicId};
+use trunkline_types::{Bucket, IntervalSet, ProducerId, ProducerSeq, TopicId};
 
 /// The producer sequence numbers of one producer in one topic.
 #[derive(Clone, Debug, Default)]
@@ -153,6 +153,12 @@ impl ProducerTracker {
     /// Removes all producers of a deleted topic.
     pub(super) fn delete(&mut self, topic: TopicId) {
         self.count -= self.topics.remove(&topic).map_or(0, |producers| producers.len());
+    }
+
+    /// Removes all producers of the topics in `buckets`.
+    pub(super) fn drop_buckets(&mut self, buckets: &BTreeSet<Bucket>) {
+        self.topics.retain(|topic, _| !buckets.contains(&topic.bucket()));
+        self.count = self.topics.values().map(BTreeMap::len).sum();
     }
 
     /// Restores the set of producer sequence numbers of `producer` that already have message IDs in `topic`.

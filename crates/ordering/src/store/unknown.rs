@@ -38,6 +38,9 @@ impl UnknownTopics {
         let (mut records, mut due) = (0, Vec::new());
         for no in catalog.logs().all_open() {
             let log = catalog.log(no);
+            if !catalog.is_indexed(log.log_id.bucket) {
+                continue;
+            }
             let (runs, _) = log.runs().slice(log.ordered_end(), log.durable_end(), 1);
             let is_unknown = |topic| catalog.topic(topic).is_none() && !catalog.topics().is_deleted(topic);
             let Some(first) = runs.first().filter(|first| is_unknown(first.topic)) else {

@@ -4,9 +4,10 @@ use trunkline_replication::FollowerOutput::{Ack, Cursor, CursorsDone, Request, S
 use trunkline_replication::{
     Follower, FollowerOutput, FollowerStatus, LogOwner, LogRequest, PeerLag, SkipClaim, StoreView,
 };
+use trunkline_types::BucketRole::{Learner, Leaver};
 use trunkline_types::{Incarnation, LogId, NodeId, Sequence};
 
-use crate::store::{BACKUP, INCARNATION, ME, RELAY, SIBLING, Store, THIRD, log_id, ms};
+use crate::store::{BACKUP, INCARNATION, ME, RELAY, SIBLING, Store, THIRD, log_id, ms, topology};
 
 /// Returns a follower that has sent its cursors to `sources` at time 0.
 fn follower(store: &Store, sources: &[NodeId]) -> Follower<NodeId> {
@@ -38,7 +39,7 @@ fn stream_starts_with_status_and_cursors() {
     follower.disconnect(THIRD, ms(0));
     follower.connect(&store, store.peer(RELAY));
     follower.update_status([].into_iter());
-    let status = FollowerStatus { can_relay: false, unreachable: vec![THIRD] };
+    let status = FollowerStatus { can_relay: false, unreachable: vec![THIRD], ..FollowerStatus::default() };
     assert_eq!(poll(&mut follower, RELAY), [Status(status), Cursor(RELAY), CursorsDone]);
     follower.update_status([].into_iter());
     assert_eq!(poll(&mut follower, RELAY), [], "an unchanged status is not repeated");
@@ -179,4 +180,39 @@ fn lag_does_not_grow_while_the_store_keeps_up() {
         store.acks.insert((SIBLING, SIBLING), durable_end + 2);
         assert_eq!(follower.lag(&store, ms(now))[0].time, ms(time), "at {now}");
     }
+}
+
+#[test]
+fn log_is_requested_from_one_source_by_role() {
+    let all = [SIBLING, RELAY, THIRD];
+    for (name, roles, sources, expected) in [
+        ("a learner prefers a local replica", vec![(ME, Learner)], &all[..], Some(SIBLING)),
+        ("or else the nearest one", vec![(ME, Learner)], &all[1..], Some(RELAY)),
+        (
+            "it ignores a learner of a lower rank",
+            vec![(ME, Learner), (SIBLING, Learner)],
+            &all[..],
+            Some(RELAY),
+        ),
+        ("a replica uses a leaver", vec![(THIRD, Leaver)], &all[2..], Some(THIRD)),
+        ("but not a learner", vec![(THIRD, Learner)], &all[2..], None),
+        ("a leaver fetches nothing", vec![(ME, Leaver)], &all[..], None),
+    ] {
+        let mut store = Store::with_log(BACKUP, 1).with_roles(&roles);
+        let mut follower = follower(&store, sources);
+        store.acks.extend(sources.iter().map(|&node| ((BACKUP, node), 9)));
+        follower.on_announced(&store, BACKUP, Sequence(9), ms(0));
+        for &node in sources {
+            let requests = Vec::from_iter((expected == Some(node)).then(|| request(BACKUP, 1, false)));
+            assert_eq!(poll(&mut follower, node), requests, "{name}: {node}");
+        }
+    }
+}
+
+#[test]
+fn streams_are_reopened_only_if_their_roles_or_replicas_change() {
+    let before = topology(&[(THIRD, Learner)]);
+    let leaving = topology(&[(THIRD, Leaver)]);
+    assert_eq!([SIBLING, THIRD].map(|node| leaving.keeps_streams(&before, node)), [true, false]);
+    assert!(!topology(&[]).keeps_streams(&before, SIBLING), "the bucket has a new replica");
 }

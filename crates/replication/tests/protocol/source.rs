@@ -3,7 +3,8 @@
 use std::ops::Range;
 
 use trunkline_replication::{FollowerStatus, LogRequest, Rollback, Source, SourceOutput};
-use trunkline_types::{Lane, NodeId, Sequence};
+use trunkline_types::BucketRole::{Learner, Leaver, Replica};
+use trunkline_types::{Bucket, Lane, NodeId, Sequence};
 
 use crate::store::{BACKUP, INCARNATION, ME, RELAY, SIBLING, Store, THIRD, log_id, ms};
 use Part::{Announce, Load, Records};
@@ -24,7 +25,7 @@ fn source(store: &Store, followers: &[NodeId]) -> TestSource {
     source.on_origin_log_opened(ME, None);
     for &node in followers {
         source.connect(store.peer(node), INCARNATION);
-        source.on_status(store, node, FollowerStatus { can_relay: true, unreachable: Vec::new() });
+        source.on_status(store, node, FollowerStatus { can_relay: true, ..FollowerStatus::default() });
         source.on_cursors_done(store, node);
     }
     source
@@ -82,7 +83,11 @@ fn log_is_sent_or_announced_by_role() {
         let store = Store::with_log(log, 4);
         let mut source = source(&store, &[]);
         source.connect(store.peer(node), INCARNATION);
-        source.on_status(&store, node, FollowerStatus { can_relay, unreachable });
+        source.on_status(
+            &store,
+            node,
+            FollowerStatus { can_relay, unreachable, ..FollowerStatus::default() },
+        );
         assert_eq!(drain(&mut source, &store, node), [], "{name}: before the cursors");
         source.on_cursors_done(&store, node);
         assert_eq!(drain(&mut source, &store, node), expected, "{name}");
@@ -203,5 +208,74 @@ fn follower_that_lost_acknowledged_records_is_rejected() {
         assert_eq!(source.check_durable_end(&store, RELAY, ME, Sequence(end)).err(), expected);
         source.disconnect(&store, RELAY);
         assert_eq!(source.rollback_of(RELAY), expected);
+    }
+}
+
+#[test]
+fn roles_decide_who_is_served() {
+    let (sent, announced) = (|| vec![Records(ME, 1..4)], || vec![Announce(ME)]);
+    for (own, other, unrequested, requested) in [
+        (Replica, Learner, announced(), sent()),
+        (Learner, Learner, announced(), sent()),
+        (Leaver, Replica, vec![Announce(ME), Records(ME, 1..4)], sent()),
+        (Learner, Replica, vec![], vec![]),
+        (Replica, Leaver, vec![], vec![]),
+        (Leaver, Leaver, vec![], vec![]),
+    ] {
+        let store = Store::with_log(ME, 4).with_roles(&[(ME, own), (SIBLING, other)]);
+        let mut source = source(&store, &[SIBLING]);
+        source.set_old_bytes_budget(usize::MAX);
+        assert_eq!(drain(&mut source, &store, SIBLING), unrequested, "{own:?} to {other:?}");
+        request(&mut source, &store, SIBLING, ME, 1, false);
+        assert_eq!(drain(&mut source, &store, SIBLING), requested, "{own:?} to {other:?}");
+    }
+}
+
+#[test]
+fn only_old_records_of_a_learner_are_limited() {
+    let mut store = Store::with_log(ME, 11).with_roles(&[(SIBLING, Learner)]);
+    store.record_bytes = 936;
+    let mut source = source(&store, &[SIBLING]);
+    request(&mut source, &store, SIBLING, ME, 1, false);
+    assert_eq!(drain(&mut source, &store, SIBLING), [Announce(ME)]);
+    assert!(source.needs_progress_check(), "the caller must come back with a budget");
+    for range in [1..6, 6..11] {
+        source.set_old_bytes_budget(5_000);
+        assert_eq!(drain(&mut source, &store, SIBLING), [Records(ME, range)]);
+        assert_eq!(source.take_old_bytes_sent(), 5_000);
+    }
+    store.set_end(ME, 21);
+    source.on_grown(&store, ME);
+    assert_eq!(drain(&mut source, &store, SIBLING), [Records(ME, 11..21)]);
+    assert_eq!(source.take_old_bytes_sent(), 0);
+    assert_eq!([10, 11].map(|seq| source.is_old(SIBLING, ME, Sequence(seq))), [true, false]);
+}
+
+#[test]
+fn paused_bucket_is_not_sent() {
+    let mut store = Store::with_log(ME, 1).with_roles(&[(SIBLING, Learner)]);
+    let mut source = source(&store, &[SIBLING]);
+    request(&mut source, &store, SIBLING, ME, 1, false);
+    source.on_status(
+        &store,
+        SIBLING,
+        FollowerStatus { paused: [Bucket(0)].into(), ..FollowerStatus::default() },
+    );
+    store.set_end(ME, 4);
+    source.on_grown(&store, ME);
+    assert_eq!(drain(&mut source, &store, SIBLING), []);
+    source.on_status(&store, SIBLING, FollowerStatus::default());
+    assert_eq!(drain(&mut source, &store, SIBLING), [Records(ME, 1..4)]);
+}
+
+#[test]
+fn only_replicas_detect_a_rollback() {
+    for (own, other, is_detected) in
+        [(Replica, Replica, true), (Replica, Learner, false), (Leaver, Replica, false)]
+    {
+        let mut store = Store::with_log(ME, 9).with_roles(&[(ME, own), (SIBLING, other)]);
+        store.acks.insert((ME, SIBLING), 9);
+        let checked = source(&store, &[SIBLING]).check_durable_end(&store, SIBLING, ME, Sequence(1));
+        assert_eq!(checked.is_err(), is_detected, "{own:?} checks {other:?}");
     }
 }

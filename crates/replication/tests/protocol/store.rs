@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trunkline_replication::{LogInfo, PeerStore, RecordCache, StoreView, Topology};
-use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
+use trunkline_replication::{Holder, LogInfo, PeerStore, RecordCache, StoreView, Topology};
+use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
 
 /// The store under test, which is the relay of its datacenter.
 pub(crate) const ME: NodeId = NodeId(1);
@@ -32,6 +32,25 @@ pub(crate) fn log_id(origin: NodeId) -> LogId {
     }
 }
 
+/// Returns the topology in which all stores are replicas, except those in `roles`.
+pub(crate) fn topology(roles: &[(NodeId, BucketRole)]) -> Topology {
+    let holder = |n: u16| {
+        let node = NodeId(u64::from(n) + 1);
+        let role =
+            roles.iter().find(|(other, _)| *other == node).map_or(BucketRole::Replica, |(_, role)| *role);
+        Holder { node, datacenter: n / 2, role }
+    };
+    let holders: Vec<Holder> = (0..6).map(holder).collect();
+    let peer = |&Holder { node, datacenter, .. }: &Holder| PeerStore {
+        node,
+        address: "".into(),
+        datacenter,
+        is_local: datacenter == 0,
+        round_trip: ms(70) * u32::from(datacenter),
+    };
+    Topology::new(ME, 0, holders[1..].iter().map(peer).collect(), vec![holders])
+}
+
 /// Logs are keyed by their origin. A record is represented by its size.
 pub(crate) struct Store {
     topology: Topology,
@@ -46,17 +65,8 @@ pub(crate) struct Store {
 impl Store {
     /// Creates a store that has the log of `origin` on disk up to `end`.
     pub(crate) fn with_log(origin: NodeId, end: u64) -> Self {
-        let replicas: Vec<(u16, NodeId)> = (0..6).map(|n| (n / 2, NodeId(u64::from(n) + 1))).collect();
-        let peer = |&(datacenter, node): &(u16, NodeId)| PeerStore {
-            node,
-            address: "".into(),
-            datacenter,
-            is_local: datacenter == 0,
-            round_trip: ms(70) * u32::from(datacenter),
-        };
-        let topology = Topology::new(ME, 0, replicas[1..].iter().map(peer).collect(), vec![replicas]);
         let mut store = Self {
-            topology,
+            topology: topology(&[]),
             logs: BTreeMap::new(),
             acks: BTreeMap::new(),
             record_bytes: 100,
@@ -64,6 +74,11 @@ impl Store {
         };
         store.set_end(origin, end);
         store
+    }
+
+    /// Gives some stores another role than that of a replica.
+    pub(crate) fn with_roles(self, roles: &[(NodeId, BucketRole)]) -> Self {
+        Self { topology: topology(roles), ..self }
     }
 
     pub(crate) fn set_end(&mut self, origin: NodeId, end: u64) {

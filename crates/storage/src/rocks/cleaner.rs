@@ -15,6 +15,7 @@ mod policy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -57,6 +58,7 @@ pub(super) fn start(shared: Arc<Shared>, options: Options) -> io::Result<JoinHan
             options,
             next_segment,
             next_deletions: Bytes::new(),
+            sweep: BTreeSet::new(),
             checkpointed_bytes: 0,
             paced_until: now,
             last_sample: (now, 0),
@@ -76,6 +78,8 @@ struct Cleaner<'a> {
     next_segment: u32,
     /// The lowest key that a queued deletion can have.
     next_deletions: Bytes,
+    /// The segments that are rewritten because `Storage::reclaim_space` was called.
+    sweep: BTreeSet<u32>,
     /// The bytes that had been committed at the last checkpoint.
     checkpointed_bytes: u64,
     /// The time at which the rate limit has paid for the work so far.
@@ -110,7 +114,13 @@ impl Cleaner<'_> {
     /// Does a bounded amount of work, and returns whether there may be more.
     fn step(&mut self) -> Result<bool, ScanError> {
         self.checkpoint_if_due()?;
+        // Read before the queue, so that a sweep sees all deletions that preceded its request.
+        let is_sweep_requested = self.shared.is_sweep_requested.load(Ordering::SeqCst);
         let has_deletions = self.apply_deletions()?;
+        if is_sweep_requested && !has_deletions {
+            self.shared.is_sweep_requested.store(false, Ordering::SeqCst);
+            self.sweep = self.decide(|policy| policy.worth_sweeping());
+        }
         self.publish();
         let empty = self.decide(|policy| policy.empty());
         if has_deletions || !empty.is_empty() {
@@ -128,7 +138,13 @@ impl Cleaner<'_> {
     fn decide<T>(&self, decide: impl FnOnce(&Policy<'_>) -> T) -> T {
         // A copy, so that commits do not wait for the decision.
         let (segments, disk) = (self.shared.segments.lock().clone(), self.shared.disk_space.refresh());
-        decide(&Policy { segments: &segments, options: &self.options, disk, now: Instant::now() })
+        decide(&Policy {
+            segments: &segments,
+            sweep: &self.sweep,
+            options: &self.options,
+            disk,
+            now: Instant::now(),
+        })
     }
 
     /// Updates the size of new log segments, the status and the metrics.
@@ -324,6 +340,7 @@ impl Cleaner<'_> {
         for &segment in segments {
             // Waits for a commit that has only begun to start the next log segment.
             self.shared.seal(segment)?;
+            self.sweep.remove(&segment);
             freed += u64::from(self.shared.segments.lock()[&segment].written.bytes);
             self.shared.write(|database| Ok(self.shared.segments.remove(database, segment)?))?;
         }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use trunkline_ports::DiskFill;
 use trunkline_types::ByteSize;
 
 use crate::forecast::Forecast;
@@ -19,6 +20,7 @@ pub(super) struct DiskSpace {
     path: PathBuf,
     reserve: Option<ByteSize>,
     enough: AtomicBool,
+    fill: Mutex<Option<DiskFill>>,
     status: Mutex<Option<DiskStatus>>,
     segments: Mutex<Option<SegmentUsage>>,
 }
@@ -65,6 +67,7 @@ impl DiskSpace {
             path: path.to_owned(),
             reserve,
             enough: AtomicBool::new(true),
+            fill: Mutex::default(),
             status: Mutex::default(),
             segments: Mutex::default(),
         };
@@ -76,6 +79,10 @@ impl DiskSpace {
         self.enough.load(Ordering::Relaxed)
     }
 
+    pub(super) fn fill(&self) -> Option<DiskFill> {
+        *self.fill.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Queries the file system and updates the result. If the query fails, returns `None` and keeps the
     /// previous result.
     pub(super) fn refresh(&self) -> Option<DiskUsage> {
@@ -85,6 +92,8 @@ impl DiskSpace {
         self.enough.store(free >= reserve, Ordering::Relaxed);
         // As in `df`, the blocks that only root may use count as neither used nor free.
         let used = total.saturating_sub(disk.free_space());
+        let fill = DiskFill { used_bytes: used, capacity_bytes: used.saturating_add(free) };
+        *self.fill.lock().unwrap_or_else(PoisonError::into_inner) = Some(fill);
         Some(DiskUsage { used, free, reserve, above_reserve: free.saturating_sub(reserve) })
     }
 

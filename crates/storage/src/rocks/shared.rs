@@ -1,7 +1,7 @@
 //! The state that a database's handle, threads and readers share.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -77,6 +77,8 @@ pub(super) struct Shared {
     /// Whether reads of payloads bypass the page cache.
     pub(super) direct_reads: bool,
     pub(super) disk_space: DiskSpace,
+    /// Asks the cleaner to rewrite every segment that has a noticeable amount of garbage.
+    pub(super) is_sweep_requested: AtomicBool,
     pub(super) metrics: Metrics,
     /// Limits the concurrent disk reads.
     pub(super) reads: Arc<Semaphore>,
@@ -114,6 +116,7 @@ impl Shared {
             segment_bytes: AtomicU64::new(options.segment_size.as_u64()),
             direct_reads: options.direct_reads,
             disk_space: DiskSpace::new(path, options.disk_reserve),
+            is_sweep_requested: AtomicBool::new(false),
             metrics: Metrics::default(),
             reads: permits(options.parallel_reads),
             replays: permits(options.parallel_replays),

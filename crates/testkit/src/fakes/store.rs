@@ -208,7 +208,7 @@ impl FakeStore {
         responses: Responder<AppendResponse>,
     ) -> Result<(), Status> {
         let mut request = requests.next().await?.expect("a hello");
-        self.node.ctx.check_envelope(request.hello.as_ref())?;
+        self.node.ctx.check_sender(request.hello.as_ref())?;
         let _ = responses
             .send(&AppendResponse { hello: Some(self.node.ctx.envelope()), results: Vec::new() })
             .await;
@@ -294,7 +294,7 @@ impl FakeStore {
         responses: Responder<UploadResponse>,
     ) -> Result<(), Status> {
         let first = requests.next().await?.expect("a hello");
-        self.node.ctx.check_envelope(first.hello.as_ref())?;
+        self.node.ctx.check_sender(first.hello.as_ref())?;
         let upload = {
             let mut state = self.state();
             if let Some(error) = &state.upload_error {
@@ -343,7 +343,7 @@ impl FakeStore {
     ) -> Result<(), Status> {
         let ctx = &self.node.ctx;
         let mut request = requests.next().await?.expect("a hello");
-        ctx.check_envelope(request.hello.as_ref())?;
+        ctx.check_sender(request.hello.as_ref())?;
         let hello = ReadsResponse { hello: Some(ctx.envelope()), results: Vec::new() };
         let _ = responses.send(&hello).await;
         let mut changed = self.topics.watch();

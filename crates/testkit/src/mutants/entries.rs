@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ordering::group::{Entry, EntryTime, GroupLayout, GroupState, LogReference};
 use trunkline_ports::{
-    Committed, Consensus, ConsensusError, Group, Leadership, NodeContext, Process, ProposeError, StateMachine,
+    Committed, Consensus, ConsensusError, Group, Leadership, NodeContext, ProposeError, StateMachine,
 };
 use trunkline_types::{GroupId, NodeId};
 
@@ -37,6 +37,12 @@ pub(super) enum OrderingBug {
     AgreedClock,
     /// Commit time stays ahead after a forward clock jump has been corrected.
     MonotonicCommitTime,
+    /// Time stops when the cluster has fewer than three datacenters.
+    NeedsThreeClocks,
+    /// The last fence of a change leaves the leavers' logs open.
+    FenceClosesNoLogs,
+    /// The last fence of a change ends all incarnations of the leavers.
+    FenceRetiresLeavers,
     /// Duplicates are detected incorrectly.
     Duplicates(Dedupe),
 }
@@ -60,6 +66,8 @@ struct VoterHistory {
     applied: AtomicU64,
     /// The highest commit time that this voter has proposed, in milliseconds.
     order_ms: AtomicU64,
+    /// The time of the last entry that this voter has proposed with three datacenters.
+    time: Mutex<EntryTime>,
     last: Mutex<VecDeque<Bytes>>,
 }
 
@@ -89,13 +97,13 @@ impl Consensus for BrokenConsensus {
             history: history.clone(),
         };
         let starting = self.inner.start(group, Box::new(machine));
-        let process = self.ctx.process.clone();
+        let ctx = self.ctx.clone();
         async move {
             let group = starting.await?;
             if bug == OrderingBug::AppliesAsWritten {
-                process.spawn("old memory", repropose_on_election(group.clone(), history.clone()));
+                ctx.process.spawn("old memory", repropose_on_election(group.clone(), history.clone()));
             }
-            Ok(Arc::new(BrokenGroup { inner: group, bug, history, process }) as Arc<dyn Group>)
+            Ok(Arc::new(BrokenGroup { inner: group, bug, history, ctx }) as Arc<dyn Group>)
         }
         .boxed()
     }
@@ -191,7 +199,7 @@ struct BrokenGroup {
     inner: Arc<dyn Group>,
     bug: OrderingBug,
     history: Arc<VoterHistory>,
-    process: Process,
+    ctx: NodeContext,
 }
 
 impl fmt::Debug for BrokenGroup {
@@ -203,13 +211,17 @@ impl fmt::Debug for BrokenGroup {
 impl BrokenGroup {
     fn break_time(&self, time: &mut EntryTime) {
         match self.bug {
-            OrderingBug::OwnClock => time.retention_ms = self.process.wall_clock_ms(),
+            OrderingBug::OwnClock => time.retention_ms = self.ctx.process.wall_clock_ms(),
             OrderingBug::AgreedClock => time.retention_ms = time.commit_ms,
             OrderingBug::MonotonicCommitTime => {
                 let highest_ms = self.history.order_ms.fetch_max(time.commit_ms, Ordering::Relaxed);
                 (time.commit_ms, time.ahead_ms) = (time.commit_ms.max(highest_ms), 0);
             }
-            OrderingBug::AppliesAsWritten | OrderingBug::DropsEvents | OrderingBug::Duplicates(_) => {}
+            OrderingBug::NeedsThreeClocks if self.ctx.map().datacenters.len() < 3 => {
+                *time = *lock(&self.history.time)
+            }
+            OrderingBug::NeedsThreeClocks => *lock(&self.history.time) = *time,
+            _ => {}
         }
     }
 }
@@ -236,6 +248,14 @@ impl Group for BrokenGroup {
             (_, Ok(Entry::Trim(mut trim))) => {
                 self.break_time(&mut trim.time);
                 Entry::Trim(trim).encode().into()
+            }
+            (OrderingBug::FenceClosesNoLogs, Ok(Entry::Fence(mut fence))) => {
+                fence.drained.clear();
+                Entry::Fence(fence).encode().into()
+            }
+            (OrderingBug::FenceRetiresLeavers, Ok(Entry::Fence(mut fence))) => {
+                fence.retired.extend(fence.drained.iter().map(|leaver| leaver.store));
+                Entry::Fence(fence).encode().into()
             }
             _ => entry,
         };

@@ -145,7 +145,7 @@ impl InterceptedFrames {
     }
 }
 
-fn received(receiver: mpsc::Receiver<Bytes>) -> Frames {
+pub(super) fn received(receiver: mpsc::Receiver<Bytes>) -> Frames {
     stream::unfold(receiver, |mut receiver| async move {
         receiver.recv().await.map(|frame| (Ok(frame), receiver))
     })

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use axum::Extension;
 use maud::{Markup, html};
 use trunkline_health::{
-    LAG_MS, LastBackup, disk_left, disk_severity, is_damaged, scrub_state, segment_space, used_percent,
+    LAG_MS, LastBackup, copied_percent, disk_left, disk_severity, is_damaged, scrub_state, segment_space,
+    used_percent,
 };
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    DiskStatus, GroupSummary, NodeState, NodeStatus, ProblemSeverity, ReplicationSummary, StatusRequest,
-    StatusResponse, admin_service,
+    DiskStatus, GetChangeResponse, GroupSummary, NodeState, NodeStatus, ProblemSeverity, ReplicationSummary,
+    StatusRequest, StatusResponse, admin_service,
 };
 
 use super::subscriptions::{self, Filter, Lagging};
@@ -38,6 +39,7 @@ pub(super) async fn show(Extension(session): Extension<Session>) -> Page {
         div.notices id="problems" data-live[is_live] { (problems(&status, &lagging)) }
         div.stack id="cluster" data-live[is_live] {
             @if let Ok(status) = &status {
+                @if let Some(running) = &status.change { (change(running)) }
                 div.columns { @for name in datacenters(status) { (datacenter(status, name)) } }
             }
             @if let Ok(lagging) = &lagging {
@@ -100,6 +102,25 @@ fn problems(status: &Result<StatusResponse, Status>, lagging: &Result<Lagging, S
         }
         @if let Err(error) = status { (failure("The datacenters cannot be shown", error)) }
         @if let Err(error) = lagging { (failure("The subscriptions cannot be shown", error)) }
+    }
+}
+
+/// Shows the progress of the running change, and the conditions that delay its next phase.
+fn change(change: &GetChangeResponse) -> Markup {
+    let waits = change.waiting_for.iter().map(|wait| html! { td.name { (wait.name) } td { (wait.reason) } });
+    html! {
+        section.card.compact {
+            header { h2 { "Change " (change.change_id) } (badge(Tone::Neutral, &format::capitalized(&change.phase))) }
+            dl.figures {
+                @if let Some(percent) = copied_percent(change) {
+                    (figure("Progress", html! { (percent) "%" (meter(percent, Tone::Good)) }, Tone::Neutral))
+                }
+                (figure("Copied", format::bytes(change.copied_bytes), Tone::Neutral))
+                (figure("Planned", format::bytes(change.total_bytes), Tone::Neutral))
+                (figure("Limit per source", format!("{}/s", format::bytes(change.rate_limit)), Tone::Neutral))
+            }
+            @if !change.waiting_for.is_empty() { (table(&["Waiting for", "Reason"], waits)) }
+        }
     }
 }
 

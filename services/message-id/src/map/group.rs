@@ -27,7 +27,7 @@ pub(super) type CommittedMap = Option<Arc<ClusterMap>>;
 /// Timeout of a proposal that no caller is waiting for.
 pub(super) const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
 /// Number of attempts at a map change, which can lose a race against another change.
-const CHANGE_ATTEMPTS: usize = 5;
+pub(super) const CHANGE_ATTEMPTS: usize = 5;
 
 /// A Raft entry that changes the access policy. It holds the change and not the result, so that the log does not grow
 /// by the size of the whole policy with each grant.
@@ -171,7 +171,7 @@ impl MapGroup {
 }
 
 /// Checks that `map` belongs to the cluster with the ID `expected`.
-pub(super) fn check_cluster(map: &ClusterMap, expected: u64) -> Result<(), MapError> {
+pub(crate) fn check_cluster(map: &ClusterMap, expected: u64) -> Result<(), MapError> {
     if map.cluster.0 == expected { Ok(()) } else { Err(MapError::WrongCluster(map.cluster)) }
 }
 
@@ -313,8 +313,8 @@ mod tests {
         let old = first.nodes[0].clone();
         let new = trunkline_types::Node { id: trunkline_types::NodeId(5), ..old.clone() };
         let started = first.replace(old.id, new).unwrap().unwrap();
-        let done = started.finish_replacement().unwrap();
-        for (index, map) in (1..).zip([first, started, done]) {
+        let phases = std::iter::successors(Some(started), ClusterMap::advance);
+        for (index, map) in (1..).zip([first].into_iter().chain(phases)) {
             machine.apply(index, &serde_json::to_vec(&map).unwrap());
             assert_eq!(committed_map.borrow().as_deref(), Some(&map));
         }

@@ -1,7 +1,7 @@
 //! Declares a datacenter lost, so that retention no longer waits for it.
 
 use tokio::time::Instant;
-use trunkline_types::{ClusterMap, DatacenterName};
+use trunkline_types::{ClusterMap, Datacenter, DatacenterName};
 use trunkline_wire::internal::{OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse};
 
 use super::group::MapGroup;
@@ -27,18 +27,10 @@ fn with_lost_flag(
     name: &DatacenterName,
     lost: bool,
 ) -> Result<Option<ClusterMap>, MapError> {
-    let mut newer = map.clone();
-    let Some(datacenter) = newer.datacenters.iter_mut().find(|datacenter| datacenter.name == *name) else {
-        return Err(
-            InvalidField::new("datacenter", format!("is {:?}, which is not in the map", name.0)).into()
-        );
-    };
-    if datacenter.lost == lost {
-        return Ok(None);
-    }
-    datacenter.lost = lost;
-    newer.version += 1;
-    if newer.datacenters.iter().all(|datacenter| datacenter.lost) {
+    let unknown = |_| InvalidField::new("datacenter", format!("is {:?}, which is not in the map", name.0));
+    let Some(newer) = map.set_lost(name, lost).map_err(unknown)? else { return Ok(None) };
+    let are_all_lost = |datacenters: &[Datacenter]| datacenters.iter().all(|datacenter| datacenter.lost);
+    if are_all_lost(&newer.datacenters) || are_all_lost(newer.target().datacenters) {
         return Err(InvalidField::new("datacenter", "is the last one that is not lost").into());
     }
     Ok(Some(newer))

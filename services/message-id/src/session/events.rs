@@ -1,13 +1,14 @@
 //! Streams the order events of one group to a store, in log order, as soon as they are applied on this voter.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_cluster::stream::StreamError;
-use trunkline_ordering::group::{GroupState, HistoryRead, OrderEvent};
+use trunkline_ordering::group::{HistoryRead, OrderEvent};
 use trunkline_ports::process::failure_timeout;
 use trunkline_types::limits::{EVENTS_MESSAGE_RUNS_MAX, HEARTBEAT_INTERVAL};
-use trunkline_types::{Bucket, ClusterMap, NodeId};
+use trunkline_types::{Bucket, NodeId};
 use trunkline_wire::internal::{
     self, AppliedHash, CheckpointCompared, EventsUnavailable, GroupCursor, OrderEvents,
     session_response::Kind,
@@ -21,18 +22,14 @@ use crate::member::Member;
 /// session, and returns only with an error.
 pub(super) async fn stream(
     member: Arc<Member>,
-    map: Arc<ClusterMap>,
     store: NodeId,
     cursor: GroupCursor,
     sender: ResponseBatcher,
 ) -> Result<(), StreamError> {
-    let layout = member.read(GroupState::layout);
-    let buckets =
-        layout.own_buckets().filter(|bucket| trunkline_placement::is_replica(&map, store, *bucket)).collect();
     EventStream {
         group: member.id().to_u32(),
         member,
-        buckets,
+        buckets: cursor.buckets.into_iter().collect(),
         next_index: cursor.events_from,
         sender,
         sent_at: Instant::now(),
@@ -45,8 +42,8 @@ pub(super) async fn stream(
 struct EventStream {
     group: u32,
     member: Arc<Member>,
-    /// The group's buckets of which the store is a replica, in ascending order.
-    buckets: Vec<Bucket>,
+    /// The buckets whose events the store has requested.
+    buckets: BTreeSet<u32>,
     /// The first log index whose events have not been sent yet.
     next_index: u64,
     sender: ResponseBatcher,
@@ -72,7 +69,7 @@ impl EventStream {
         if !reached {
             return std::future::pending().await;
         }
-        self.send_log_numbers().await?;
+        self.send_preamble().await?;
         // The last applied index that was announced to the store.
         let mut announced = self.next_index.saturating_sub(1);
         loop {
@@ -84,7 +81,7 @@ impl EventStream {
             self.next_index = upto + 1;
             let entries: Vec<internal::EntryEvents> = entries
                 .iter()
-                .filter_map(|entry| entry_events(entry, |bucket| self.is_replica_of(bucket)))
+                .filter_map(|entry| entry_events(entry, |bucket| self.is_requested(bucket)))
                 .collect();
             let due = self.sent_at + HEARTBEAT_INTERVAL;
             if !entries.is_empty() || (upto > announced && Instant::now() >= due) {
@@ -119,11 +116,15 @@ impl EventStream {
     }
 
     /// Sends the mapping from log numbers to log IDs, which must precede the events that use those numbers.
-    async fn send_log_numbers(&mut self) -> Result<(), StreamError> {
-        let numbers = self.member.read(|state| state.log_opened_events(self.next_index));
+    /// Then repeats the latest fence if the store has passed it, so that stores need not save it.
+    async fn send_preamble(&mut self) -> Result<(), StreamError> {
+        let from = self.next_index;
+        let (numbers, fence) =
+            self.member.read(|state| (state.log_opened_events(from), state.fence_event_before(from)));
         let relevant: Vec<OrderEvent> = numbers
             .into_iter()
-            .filter(|event| event.bucket().is_none_or(|bucket| self.is_replica_of(bucket)))
+            .chain(fence)
+            .filter(|event| event.bucket().is_none_or(|bucket| self.is_requested(bucket)))
             .collect();
         for part in relevant.chunks(EVENTS_MESSAGE_RUNS_MAX) {
             let events = part.iter().map(encode_event).collect();
@@ -152,7 +153,7 @@ impl EventStream {
         std::future::pending().await
     }
 
-    fn is_replica_of(&self, bucket: Bucket) -> bool {
-        self.buckets.binary_search(&bucket).is_ok()
+    fn is_requested(&self, bucket: Bucket) -> bool {
+        self.buckets.contains(&u32::from(bucket.0))
     }
 }

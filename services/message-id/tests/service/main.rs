@@ -4,13 +4,13 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 #![allow(missing_debug_implementations, unreachable_pub, reason = "a test binary has no public API")]
 
+mod changes;
 mod cluster;
 mod commit_clock;
 mod entries;
 mod groups;
 mod policy;
 mod producers;
-mod replace;
 mod restore;
 mod sessions;
 mod store;

@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use trunkline_testkit::fixture::{SimulatedNode, node};
-use trunkline_types::Role;
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, HEARTBEAT_INTERVAL};
+use trunkline_types::{Node, NodeId, Phase, Role};
 use trunkline_wire::Code;
 use trunkline_wire::internal::session_response::Kind;
 use trunkline_wire::internal::{self, EventsUnavailable, LogReport, RestartReports, order_event};
@@ -254,16 +254,61 @@ async fn expired_cursor_receives_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_or_map_change_ends_session() {
+async fn drain_or_retirement_ends_session() {
     let (cluster, _, mut stores) = with_stores().await;
     cluster.voter("nyc").shutdown.drain();
     let ended = stores[0].next().await.unwrap_err();
     assert_eq!(reason_of(&ended).as_deref(), Some(reason::DRAINING));
-    let mut newer = cluster.map.clone();
-    newer.version += 1;
+    let old = cluster.map.node(stores[2].node.ctx.identity.node).unwrap();
+    let newer = cluster.map.replace(old.id, Node { id: NodeId(77), ..old.clone() }).unwrap().unwrap();
     cluster.voter("sea").node.set_map(&newer);
     let ended = stores[2].next().await.unwrap_err();
-    assert_eq!(reason_of(&ended).as_deref(), Some(reason::STALE));
+    assert_eq!(reason_of(&ended).as_deref(), Some(reason::NODE_REPLACED));
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_sends_only_requested_buckets() {
+    let (cluster, _, _) = with_stores().await;
+    let own = u32::from(cluster.bucket_of("orders").0);
+    let open = |bucket| {
+        let store = node(Role::MessageStore, &"nyc".into(), 2);
+        let store = SimulatedNode::start(&cluster.network, &cluster.map, &store, 1);
+        let cursor = internal::GroupCursor { buckets: vec![bucket], ..internal::GroupCursor::default() };
+        FakeStore::resume(store, &cluster, "nyc", cursor, 1)
+    };
+    // Of the two groups, one has the even buckets and one the odd buckets.
+    for (bucket, events) in [(own, 1), (own ^ 2, 0)] {
+        let mut store = open(bucket).await.unwrap();
+        store.wait_applied(1).await;
+        assert_eq!(store.events.len(), events, "{:?}", store.events);
+    }
+    assert_eq!(open(own ^ 1).await.map(drop).unwrap_err().code(), Code::InvalidArgument);
+}
+
+/// Drains the first store of nyc. The stores keep their first map and their sessions throughout.
+#[tokio::test(start_paused = true)]
+async fn verify_fence_closes_logs_of_leaver() {
+    let (cluster, topic, mut stores) = with_stores().await;
+    let origin = log(&cluster, &stores[0].node);
+    for store in &mut stores {
+        store.report(true, vec![log_report(origin, 1, &[(topic, 2)])]).await;
+    }
+    stores[0].ordered(2).await;
+    let mut target = cluster.map.placement().to_placement();
+    target.nodes.retain(|node| node.id != origin.node);
+    target.nodes.push(node(Role::MessageStore, &"nyc".into(), 3));
+    let mut map = cluster.map.start(target, 0, 1).unwrap();
+    let mut fenced = 0;
+    while let Some(phase) = map.phase() {
+        cluster.voters.iter().for_each(|voter| voter.node.set_map(&map));
+        fenced = stores[0].fenced(map.fence).await;
+        let closed = Some(order_event::Kind::LogClosed(internal::LogClosed { number: 1, end: 3 }));
+        let is_closed = stores[0].events.iter().any(|(_, event)| event.kind == closed);
+        assert_eq!(is_closed, phase == Phase::Verify, "{phase}");
+        map = map.advance().unwrap();
+    }
+    let mut late = FakeStore::open(&cluster, "mci", "mci", fenced + 1).await;
+    assert_eq!(late.fenced(map.fence - 1).await, 0, "a new session repeats the latest fence");
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use trunkline_wire::internal::order_service::SESSION;
 use trunkline_wire::internal::session_request::Kind as Says;
 use trunkline_wire::internal::session_response::Kind;
 use trunkline_wire::internal::{
-    Digest, EntryEvents, GroupCursor, Heartbeat, LogProgress, LogReport, OrderEvent, Report, Run,
+    Digest, EntryEvents, Fenced, GroupCursor, Heartbeat, LogProgress, LogReport, OrderEvent, Report, Run,
     SessionHello, SessionRequest, SessionRequests, SessionResponses, StoreProgress, order_event,
 };
 
@@ -47,8 +47,9 @@ impl FakeStore {
         events_from: u64,
         session: u64,
     ) -> Result<Self, Status> {
-        Self::resume(node, cluster, voter, GroupCursor { events_from, ..GroupCursor::default() }, session)
-            .await
+        let buckets = vec![u32::from(cluster.bucket_of("orders").0)];
+        let cursor = GroupCursor { events_from, buckets, ..GroupCursor::default() };
+        Self::resume(node, cluster, voter, cursor, session).await
     }
 
     pub async fn resume(
@@ -200,6 +201,20 @@ impl FakeStore {
         };
         let result = tokio::time::timeout(Duration::from_secs(30), receiving).await;
         result.unwrap_or_else(|_| panic!("{} of {index}", self.applied));
+    }
+
+    /// Waits for the fence of `map_version`, and returns the index with which it has arrived.
+    pub async fn fenced(&mut self, map_version: u64) -> u64 {
+        let fence = Some(order_event::Kind::Fenced(Fenced { map_version }));
+        let receiving = async {
+            loop {
+                if let Some((index, _)) = self.events.iter().find(|(_, event)| event.kind == fence) {
+                    return *index;
+                }
+                self.receive().await.unwrap().unwrap();
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), receiving).await.expect("the fence is committed")
     }
 
     /// Returns the ID of this store's first log in the bucket of "orders".

@@ -24,7 +24,7 @@ pub(crate) async fn serve(
     responses: Responder<AppendResponse>,
 ) -> Result<(), StoreError> {
     let first = first_request(&mut requests).await?;
-    rpc.ctx.check_envelope(first.hello.as_ref())?;
+    rpc.ctx.check_sender(first.hello.as_ref())?;
     let hello_response = AppendResponse { hello: Some(rpc.ctx.envelope()), results: Vec::new() };
     send_response(&responses, &hello_response).await?;
     let (tx, mut rx) = rpc.handle.stream_queue();

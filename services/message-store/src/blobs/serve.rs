@@ -8,7 +8,7 @@ use trunkline_ordering::store::LogNo;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::limits::{DEADLINE_MAX, HEARTBEAT_INTERVAL};
-use trunkline_types::{LogId, MessageId, Sequence, TopicId};
+use trunkline_types::{Bucket, LogId, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{
     MessageAddress, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, RecordAddress, read_payload_request,
@@ -21,6 +21,7 @@ use crate::disk::payloads::{self, PayloadRef};
 use crate::error::{RepairError, StoreError};
 use crate::read::cold;
 use crate::read::input::ReadInput;
+use crate::replication::input::ReplicationInput;
 use crate::rpc_context::{RpcContext, first_request};
 
 /// A payload that is being served.
@@ -41,10 +42,13 @@ pub(crate) async fn serve(
     responses: Responder<ReadPayloadResponse>,
 ) -> Result<(), StoreError> {
     let first = first_request(&mut requests).await?;
-    rpc.ctx.check_envelope(first.hello.as_ref())?;
-    let mut reader = match first.target.ok_or(Malformed("target"))? {
-        read_payload_request::Target::Record(address) => open_by_record(rpc, address).await?,
-        read_payload_request::Target::Message(address) => open_by_message(rpc, address).await?,
+    let caller = NodeId(rpc.ctx.check_sender(first.hello.as_ref())?.node);
+    let (mut reader, limited) = match first.target.ok_or(Malformed("target"))? {
+        read_payload_request::Target::Record(RecordAddress { log, sequence }) => {
+            let (log, seq) = (convert::log_id(log)?, Sequence(number(sequence, "sequence")?));
+            (open_by_record(rpc, log, seq).await?, limited_bucket(rpc, caller, log, seq).await?)
+        }
+        read_payload_request::Target::Message(address) => (open_by_message(rpc, address).await?, None),
     };
     let payload = Some((*reader.payload_ref.descriptor).clone());
     send_response(&responses, &ReadPayloadResponse { payload, chunk: Bytes::new() }).await?;
@@ -58,14 +62,30 @@ pub(crate) async fn serve(
         credit -= 1;
         reader.wait_for(next, &responses).await?;
         let chunk = reader.read(rpc, next).await?;
+        while let Some(bucket) = limited
+            && !rpc.copy_limit.acquire(caller, bucket, chunk.len()).await
+        {
+            send_response(&responses, &ReadPayloadResponse::default()).await?;
+        }
         rpc.metrics.payload_bytes.inc_by(chunk.len() as u64);
         send_response(&responses, &ReadPayloadResponse { payload: None, chunk }).await?;
     }
     Ok(())
 }
 
-async fn open_by_record(rpc: &RpcContext, address: RecordAddress) -> Result<PayloadReader, StoreError> {
-    let (log, seq) = (convert::log_id(address.log)?, Sequence(number(address.sequence, "sequence")?));
+/// Returns the record's bucket if the rate limit of a change applies, because `node` is a learner and the record is old.
+async fn limited_bucket(
+    rpc: &RpcContext,
+    node: NodeId,
+    log: LogId,
+    seq: Sequence,
+) -> Result<Option<Bucket>, StoreError> {
+    let is_limited = rpc.copy_limit.applies_to(node, log.bucket)
+        && rpc.handle.request(|reply| ReplicationInput::IsOld { node, log, seq, reply }).await?;
+    Ok(is_limited.then_some(log.bucket))
+}
+
+async fn open_by_record(rpc: &RpcContext, log: LogId, seq: Sequence) -> Result<PayloadReader, StoreError> {
     let log = match rpc.handle.request(|reply| BlobInput::LocatePayload { log, seq, reply }).await? {
         Some(PayloadLocation::InFlight { log, payload_ref, durable_chunks }) => {
             return Ok(PayloadReader {
@@ -98,7 +118,7 @@ async fn open_by_message(rpc: &RpcContext, address: MessageAddress) -> Result<Pa
     let not_here = || StoreError::MessageNotFound(id);
     let topic = TopicId(topic_id);
     rpc.diverged.check(topic.bucket())?;
-    let runs = rpc.handle.request(|reply| ReadInput::LocateMessage { topic, id, reply }).await?;
+    let runs = rpc.handle.request(|reply| ReadInput::LocateMessage { topic, id, reply }).await??;
     let request = ReadRequest { topic_id, from: id.0, max_messages: 1, ..ReadRequest::default() };
     let runs = cold::find_index_runs(&*rpc.storage, &request, id + 1, 1, runs.ok_or_else(not_here)?).await?;
     let run = runs.into_iter().find(|run| run.first <= id && id < run.end()).ok_or_else(not_here)?;

@@ -48,7 +48,7 @@ pub(crate) async fn serve(
     responses: Responder<UploadResponse>,
 ) -> Result<(), StoreError> {
     let first = first_request(&mut requests).await?;
-    rpc.ctx.check_envelope(first.hello.as_ref())?;
+    rpc.ctx.check_sender(first.hello.as_ref())?;
     check_sizes(first.bytes, first.chunk_bytes)
         .map_err(|malformed| StoreError::from(malformed).not_stored())?;
     if !rpc.storage.has_free_space() {

@@ -22,7 +22,8 @@ use crate::convert;
 use crate::error::TransferError;
 use crate::handle::WorkerHandle;
 
-const BACKOFF_FIRST: Duration = Duration::from_millis(200);
+/// The first delay is short, because a source is often only a few events behind, and the group may be paused.
+const BACKOFF_FIRST: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// The buckets to copy and the stores to copy them from, nearest first.
@@ -36,8 +37,8 @@ pub(super) struct CopyPlan {
     pub(super) sources: Vec<CopySource>,
 }
 
-/// A store to copy from, and the needed buckets that it replicates.
-#[derive(Debug)]
+/// A store to copy from, and the needed buckets that it holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CopySource {
     pub(super) address: Arc<str>,
     pub(super) buckets: BTreeSet<Bucket>,
@@ -55,6 +56,8 @@ pub(super) async fn fetch(ctx: NodeContext, handle: WorkerHandle, storage: Arc<d
         copied_index: u64::MAX,
         remaining: buckets,
         suspect: BTreeSet::new(),
+        last_stream: 0,
+        used: BTreeSet::new(),
     };
     let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     loop {
@@ -70,8 +73,9 @@ pub(super) async fn fetch(ctx: NodeContext, handle: WorkerHandle, storage: Arc<d
             }
         }
         if fetcher.remaining.is_empty() {
-            let event_index = fetcher.copied_index;
-            let _ = fetcher.handle.send(CatchUpInput::CopyEnded { group, event_index }).await;
+            let (stream, event_index, sources) = (fetcher.last_stream, fetcher.copied_index, fetcher.used);
+            let _ =
+                fetcher.handle.send(CatchUpInput::CopyEnded { group, stream, event_index, sources }).await;
             return;
         }
         backoff.wait(&fetcher.ctx.process).await;
@@ -91,10 +95,14 @@ struct IndexFetcher {
     /// Buckets of which a stream was inconsistent, in itself or with the local index. The local rows may be wrong, so
     /// these buckets are copied from the start.
     suspect: BTreeSet<Bucket>,
+    /// The ID of the last completed stream.
+    last_stream: u64,
+    /// The addresses of the sources of the completed streams.
+    used: BTreeSet<Arc<str>>,
 }
 
 impl IndexFetcher {
-    /// Copies the remaining buckets that `source` replicates, in as many streams as their cursors require.
+    /// Copies the remaining buckets that `source` holds, in as many streams as their cursors require.
     async fn fetch_from(&mut self, source: &CopySource) -> Result<(), TransferError> {
         loop {
             let mut buckets = &source.buckets & &self.remaining;
@@ -118,6 +126,8 @@ impl IndexFetcher {
                 self.suspect.extend(&requested);
             }
             self.copied_index = self.copied_index.min(result?);
+            self.last_stream = stream;
+            self.used.insert(source.address.clone());
             self.remaining.retain(|bucket| !requested.contains(bucket));
         }
     }

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::watch;
 use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{LogNo, TRIMMED_TOPIC};
 use trunkline_ports::{Receiver, Responder, Storage, StorageError};
@@ -31,12 +31,12 @@ use crate::state::StoreState;
 /// The maximum number of index rows per message. A row takes about 40 bytes.
 const ROWS_MAX: usize = 2_000;
 
-/// Returns the catalog's state for `buckets`. The snapshot holds `merge_guard` until it has been sent.
+/// Returns the catalog's state for `buckets`. The snapshot holds `guard` until it has been sent.
 pub(super) fn snapshot(
     store: &StoreState,
     group: u16,
     buckets: &BTreeSet<Bucket>,
-    merge_guard: Arc<()>,
+    guard: watch::Receiver<()>,
 ) -> IndexSnapshot {
     let event_index = store.catalog.groups().events_from(group) - 1;
     let open = store.catalog.logs().open_in(group).map(|log_no| (log_no, store.catalog.log(log_no)));
@@ -89,7 +89,7 @@ pub(super) fn snapshot(
         incarnations_ended: ended.collect(),
         everywhere: store.catalog.groups().durable_everywhere(group),
         next_log: store.catalog.logs().next_log(),
-        merge_guard,
+        guard,
     }
 }
 
@@ -100,7 +100,7 @@ pub(crate) async fn serve(
     responses: Responder<CopyIndexResponse>,
 ) -> Result<(), StoreError> {
     let request = first_request(&mut requests).await?;
-    rpc.ctx.check_envelope(request.envelope.as_ref())?;
+    rpc.ctx.check_sender(request.envelope.as_ref())?;
     let group = convert::ordering_group(request.group)?;
     let bucket = |&bucket: &u32| u16::try_from(bucket).map(Bucket).map_err(|_| Malformed("buckets"));
     let buckets = request.buckets.iter().map(bucket).collect::<Result<BTreeSet<_>, _>>()?;
@@ -108,8 +108,9 @@ pub(crate) async fn serve(
     let (requested, storage) = (buckets.clone(), &*rpc.storage);
     let snapshot =
         rpc.handle.request(|reply| CatchUpInput::CopySnapshot { group, buckets: requested, reply }).await??;
-    let IndexSnapshot { mut logs, in_memory, topics, producers, next_log, merge_guard: _merge_guard, .. } =
-        snapshot;
+    let IndexSnapshot { mut logs, in_memory, topics, producers, next_log, guard, .. } = snapshot;
+    // The receiver has no cursor for a log that it has completely, so the whole order would be sent and counted again.
+    logs.retain(|log| !convert::log_id(log.log).is_ok_and(|log| cursors.has_closed(&log)));
     let first = CopyIndexResponse {
         event_index: snapshot.event_index,
         incarnations_ended: snapshot.incarnations_ended,
@@ -145,6 +146,10 @@ pub(crate) async fn serve(
     }
     for producers in pages(producers, PAGE_BYTES_MAX) {
         send(&responses, CopyIndexResponse { producers, ..CopyIndexResponse::default() }).await?;
+    }
+    // The rows of a dropped bucket may have been deleted during the copy.
+    if guard.has_changed().unwrap_or(true) {
+        return Err(StoreError::NotReplica);
     }
     send(&responses, CopyIndexResponse { done: true, ..CopyIndexResponse::default() }).await
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{CopiedTopic, LogNo};
 use trunkline_types::{
@@ -29,8 +29,9 @@ pub(crate) enum CatchUpInput {
     CopyStream { group: u16, stream: u64, buckets: BTreeSet<Bucket>, reply: oneshot::Sender<LocalIndex> },
     /// One message of an incoming index copy.
     CopyPart { group: u16, stream: u64, part: IndexPart, permit: OwnedSemaphorePermit },
-    /// All buckets of an incoming index copy have arrived.
-    CopyEnded { group: u16, event_index: u64 },
+    /// All buckets of an incoming index copy have arrived, the last ones on `stream`. `sources` are the addresses of the
+    /// stores that have provided them.
+    CopyEnded { group: u16, stream: u64, event_index: u64, sources: BTreeSet<Arc<str>> },
     /// Returns the end of the trimmed range that starts at sequence `from`.
     TrimmedUntil { from: Sequence, orders: OrderedRuns, reply: oneshot::Sender<Sequence> },
     /// Records of a closed log arrived from another store.
@@ -46,7 +47,7 @@ pub(crate) struct CopiedRecords {
 }
 
 /// The catalog's state for a set of buckets at one point in time.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct IndexSnapshot {
     pub(super) event_index: u64,
     pub(super) logs: Vec<internal::CopiedLog>,
@@ -58,8 +59,8 @@ pub(crate) struct IndexSnapshot {
     pub(super) everywhere: u64,
     /// Logs with this number or a higher one were opened after the snapshot.
     pub(super) next_log: LogNo,
-    /// Prevents trimmed rows from being merged while the snapshot exists.
-    pub(super) merge_guard: Arc<()>,
+    /// Prevents trimmed rows from being merged while the snapshot exists. It changes when the store drops a bucket.
+    pub(super) guard: watch::Receiver<()>,
 }
 
 /// One validated message of an index copy.

@@ -2,8 +2,8 @@
 //! open.
 //!
 //! Replication streams carry only open logs. Other stores keep a closed and complete log only on disk, so it
-//! has to be requested by its ID. The order events give the end of each closed log, and guarantee that every
-//! store that was a replica when it closed has it up to that end.
+//! has to be requested by its ID. The order events give the end of each closed log, and guarantee that the
+//! bucket's replicas or leavers have it up to that end.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use trunkline_ports::{
     Backoff, CallOptions, NodeContext, Peer, Receiver, Responder, ScanLimit, Storage, TrafficClass,
 };
 use trunkline_types::limits::{CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE};
-use trunkline_types::{LogId, Sequence, TopicId, checksum};
+use trunkline_types::{LogId, NodeId, Sequence, TopicId, checksum};
 use trunkline_wire::Message as _;
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::replication_service::COPY_LOG;
@@ -50,14 +50,14 @@ pub(super) struct IncompleteLog {
     name: LogId,
     next: Sequence,
     end: Sequence,
-    /// The addresses of the other replicas, nearest first.
+    /// The addresses of the stores to copy from, in the order in which they are tried.
     sources: Vec<Arc<str>>,
 }
 
 impl IncompleteLog {
     pub(super) fn new(store: &StoreState, log: LogNo) -> Self {
         let state = store.catalog.log(log);
-        let sources = store.topology().replica_addresses(state.log_id.bucket);
+        let sources = store.topology().source_addresses(state.log_id.bucket);
         Self {
             log,
             name: state.log_id,
@@ -118,6 +118,9 @@ impl LogFetcher {
             let Some(frame) = frame else {
                 return Err(TransferError::Incomplete("the source's log is also incomplete"));
             };
+            if frame == CopyLogResponse::default() {
+                continue; // A heartbeat of a source that is waiting for the rate limit of a change.
+            }
             let permit = self.handle.reserve_replication(frame.encoded_len()).await?;
             let copied = validate(log, frame)?;
             self.skip_trimmed(log, copied.from).await?;
@@ -181,7 +184,7 @@ pub(crate) async fn serve(
     responses: Responder<CopyLogResponse>,
 ) -> Result<(), StoreError> {
     let request = first_request(&mut requests).await?;
-    rpc.ctx.check_envelope(request.envelope.as_ref())?;
+    let caller = NodeId(rpc.ctx.check_sender(request.envelope.as_ref())?.node);
     let (log, mut from) = (convert::log_id(request.log)?, Sequence(number(request.from, "from")?));
     let Some(location) = rpc.locate(log).await? else { return Ok(()) };
     let mut outbound = Outbound::from(responses);
@@ -200,9 +203,16 @@ pub(crate) async fn serve(
             }
             // Trimmed records can be on disk until they are purged.
             records.drain(..usize::try_from(from - first).unwrap_or(usize::MAX).min(records.len()));
-            for records in pages(records, FRAME_BYTES) {
+            let is_limited = rpc.copy_limit.applies_to(caller, log.bucket);
+            let frame_bytes =
+                if is_limited { FRAME_BYTES.min(rpc.copy_limit.burst_bytes()) } else { FRAME_BYTES };
+            for records in pages(records, frame_bytes) {
                 sent_end = from + records.len() as u64;
-                outbound.send(&CopyLogResponse { from: from.0, records }).await?;
+                let frame = CopyLogResponse { from: from.0, records };
+                while !rpc.copy_limit.acquire(caller, log.bucket, frame.encoded_len()).await {
+                    outbound.send(&CopyLogResponse::default()).await?;
+                }
+                outbound.send(&frame).await?;
                 from = sent_end;
             }
         }

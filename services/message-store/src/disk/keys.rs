@@ -28,7 +28,7 @@ const BY_SEQUENCE: AccessPattern = AccessPattern::Appended { prefix: 4 };
 
 /// (log number, sequence) → record.
 pub(crate) const RECORDS: ColumnFamily = ColumnFamily::for_payloads("records").with_access(BY_SEQUENCE);
-/// Log number → [`LogRow`].
+/// Log number → [`LogRow`], or [`DROPPED_LOG`].
 pub(crate) const LOGS: ColumnFamily = ColumnFamily::new("logs");
 /// Log ID → (log number, end). Contains only logs that are closed and complete.
 pub(crate) const CLOSED: ColumnFamily = ColumnFamily::new("closed");
@@ -73,6 +73,10 @@ pub(crate) const SIZES: ColumnFamily = ColumnFamily::new("sizes");
 /// The format version and other small state. [`Meta`] lists the kinds of rows.
 pub(crate) const META: ColumnFamily = ColumnFamily::new("meta");
 
+/// The row of [`LOGS`] for a log of a dropped bucket. It keeps the number from being used again, because the storage may
+/// still delete payloads under the log's keys.
+pub(crate) const DROPPED_LOG: &[u8] = b"";
+
 /// All column families of a message store. Open the storage that is passed to [`crate::start`] with these.
 pub const COLUMN_FAMILIES: &[ColumnFamily] = &[
     RECORDS,
@@ -113,6 +117,10 @@ pub(crate) fn log_end_key(log: LogNo) -> Bytes {
 
 pub(crate) fn log_key(log: LogNo) -> Bytes {
     Bytes::copy_from_slice(&log.0.to_be_bytes())
+}
+
+pub(crate) fn decode_log_key(key: &[u8]) -> Option<LogNo> {
+    FieldReader(key).u32().map(LogNo)
 }
 
 pub(crate) fn topic_key(topic: TopicId) -> Bytes {

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use trunkline_ordering::store::{Catalog, CatalogEffect, LogNo};
+use trunkline_ordering::store::{BucketState, Catalog, CatalogEffect, LogNo};
 use trunkline_ports::{Batch, ScanLimit, Storage};
 use trunkline_replication::IncarnationTracker;
-use trunkline_types::{Incarnation, Lane, MessageId, NodeId, Sequence};
+use trunkline_types::{Bucket, ClusterMap, Incarnation, Lane, MessageId, NodeId, Sequence};
 use trunkline_wire::internal::AppliedHash;
 
 use crate::disk::keys::{self, LogRow, Meta, PayloadNo, PeerProgress, TopicRow};
@@ -50,7 +50,7 @@ pub(crate) async fn recover(
     let (mut copying, mut incarnations, mut orphans) =
         (BTreeMap::new(), IncarnationTracker::default(), Batch::new());
     let (mut checkpoints, mut diverged) = (BTreeMap::new(), Vec::new());
-    let mut catalog = Catalog::new(layout.assigned.clone(), layout.map.ordering_groups);
+    let mut catalog = recover_buckets(storage, &layout.map).await?;
     recover_logs(storage, &mut catalog, me, incarnation).await?;
     let mut rows = RowScanner::new(keys::META);
     while let Some((key, value)) = rows.next(storage).await? {
@@ -74,43 +74,18 @@ pub(crate) async fn recover(
             Some(Meta::Checkpoint { group, applied }) => drop(checkpoints.insert(group, applied)),
             Some(Meta::Diverged { group }) => diverged.push(group),
             Some(Meta::PeerProgress { node, progress: PeerProgress { counter, log, end } }) => {
-                if let Some(peer) = layout.topology.peer(node).filter(|_| catalog.logs().get(log).is_some()) {
-                    catalog.log_mut(log).record_store_ack(node, counter, peer.datacenter, end);
+                let bucket = catalog.logs().get(log).map(|log| log.log_id.bucket);
+                let datacenter = bucket.and_then(|bucket| layout.topology.counted_datacenter(node, bucket));
+                if datacenter.is_some() {
+                    catalog.log_mut(log).record_store_ack(node, counter, datacenter, end);
                 }
             }
-            Some(Meta::Scrub) => {}
+            Some(Meta::Bucket { .. } | Meta::Scrub | Meta::Roles) => {}
             None if &key[..] == keys::FORMAT_KEY => {}
             None => return Err(StartError::Corrupt("meta")),
         }
     }
-    let mut rows = RowScanner::new(keys::TOPICS);
-    while let Some((key, value)) = rows.next(storage).await? {
-        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("topics"))?;
-        let row: TopicRow = keys::decode(&value).ok_or(StartError::Corrupt("topics"))?;
-        if row.purged {
-            catalog.topics_mut().recover_purged_topic(id);
-        } else {
-            catalog.topics_mut().recover_topic(id, row.name, row.options, row.deleted_at);
-        }
-    }
-    let mut rows = RowScanner::new(keys::MARKS);
-    while let Some((key, value)) = rows.next(storage).await? {
-        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("marks"))?;
-        let (next, readable) = keys::decode_pair(&value).ok_or(StartError::Corrupt("marks"))?;
-        catalog.topics_mut().recover_watermark(id, MessageId(next), MessageId(readable));
-    }
-    let mut rows = RowScanner::new(keys::TRIMS);
-    while let Some((key, value)) = rows.next(storage).await? {
-        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("trims"))?;
-        let (trimmed, purged) = keys::decode_pair(&value).ok_or(StartError::Corrupt("trims"))?;
-        catalog.topics_mut().recover_trim(id, MessageId(trimmed), MessageId(purged));
-    }
-    let mut rows = RowScanner::new(keys::PRODUCERS);
-    while let Some((key, value)) = rows.next(storage).await? {
-        let (topic, producer) = keys::decode_producer_key(&key).ok_or(StartError::Corrupt("producers"))?;
-        let sequences = keys::decode_ranges(&value).ok_or(StartError::Corrupt("producers"))?;
-        catalog.producers_mut().recover(topic, producer, sequences);
-    }
+    recover_topics(storage, &mut catalog).await?;
     let mut effects = Vec::new();
     catalog.recovered(&mut effects);
     for log in catalog.logs().all_open().map(|log| catalog.log(log).log_id) {
@@ -122,6 +97,65 @@ pub(crate) async fn recover(
     }
     let unsequenced = recover_unsequenced(storage, &catalog).await?;
     Ok(Recovered { catalog, incarnations, effects, copying, unsequenced, checkpoints, diverged })
+}
+
+/// Returns a catalog that has only the states of the buckets.
+async fn recover_buckets(storage: &dyn Storage, map: &ClusterMap) -> Result<Catalog, StartError> {
+    let mut catalog = Catalog::new((0..map.buckets).map(|_| false).collect(), map.ordering_groups);
+    let (from, to) = keys::bucket_keys();
+    let mut rows = RowScanner::within(keys::META, from, to);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let Some(Meta::Bucket { bucket, state, copied_index }) = keys::decode_meta(&key, &value) else {
+            return Err(StartError::Corrupt("meta"));
+        };
+        catalog.buckets_mut().recover(bucket, state, copied_index);
+    }
+    Ok(catalog)
+}
+
+/// Loads the topics and their producers.
+async fn recover_topics(storage: &dyn Storage, catalog: &mut Catalog) -> Result<(), StartError> {
+    let mut rows = RowScanner::new(keys::TOPICS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("topics"))?;
+        let row: TopicRow = keys::decode(&value).ok_or(StartError::Corrupt("topics"))?;
+        if is_dropped(catalog, id.bucket()) {
+            continue;
+        }
+        if row.purged {
+            catalog.topics_mut().recover_purged_topic(id);
+        } else {
+            catalog.topics_mut().recover_topic(id, row.name, row.options, row.deleted_at);
+        }
+    }
+    let mut rows = RowScanner::new(keys::MARKS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("marks"))?;
+        let (next, readable) = keys::decode_pair(&value).ok_or(StartError::Corrupt("marks"))?;
+        if !is_dropped(catalog, id.bucket()) {
+            catalog.topics_mut().recover_watermark(id, MessageId(next), MessageId(readable));
+        }
+    }
+    let mut rows = RowScanner::new(keys::TRIMS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("trims"))?;
+        let (trimmed, purged) = keys::decode_pair(&value).ok_or(StartError::Corrupt("trims"))?;
+        catalog.topics_mut().recover_trim(id, MessageId(trimmed), MessageId(purged));
+    }
+    let mut rows = RowScanner::new(keys::PRODUCERS);
+    while let Some((key, value)) = rows.next(storage).await? {
+        let (topic, producer) = keys::decode_producer_key(&key).ok_or(StartError::Corrupt("producers"))?;
+        let sequences = keys::decode_ranges(&value).ok_or(StartError::Corrupt("producers"))?;
+        if !is_dropped(catalog, topic.bucket()) {
+            catalog.producers_mut().recover(topic, producer, sequences);
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the rows of `bucket` are only waiting for their deletion.
+fn is_dropped(catalog: &Catalog, bucket: Bucket) -> bool {
+    catalog.buckets().state(bucket) == BucketState::Deleting
 }
 
 async fn recover_unsequenced(
@@ -175,15 +209,24 @@ async fn recover_logs(
     let mut rows = RowScanner::new(keys::LOGS);
     let mut expected = 0;
     while let Some((key, value)) = rows.next(storage).await? {
-        let row: LogRow = keys::decode(&value).ok_or(StartError::Corrupt("logs"))?;
-        let (name, log_no) = (row.name(), LogNo(expected));
+        let log_no = LogNo(expected);
         if key != keys::log_key(log_no) {
             return Err(StartError::Corrupt("logs"));
         }
+        expected += 1;
+        if value == keys::DROPPED_LOG {
+            catalog.logs_mut().recover_dropped();
+            continue;
+        }
+        let row: LogRow = keys::decode(&value).ok_or(StartError::Corrupt("logs"))?;
+        let name = row.name();
         if name.node == me && name.incarnation.counter >= incarnation.counter {
             return Err(StartError::StaleIncarnation { found: name.incarnation, own: incarnation });
         }
-        expected += 1;
+        if is_dropped(catalog, name.bucket) {
+            catalog.logs_mut().recover_dropped();
+            continue;
+        }
         if row.complete {
             catalog.logs_mut().recover_closed(&name);
             continue;

@@ -238,6 +238,12 @@ impl WriteBatcher {
         }
     }
 
+    /// Deletes the saved progress of a peer that has lost a bucket, because the peer may delete those records.
+    pub(crate) fn forget_peer_progress(&mut self, node: NodeId) {
+        self.peer_progress.remove(&node);
+        self.open.batch.delete(keys::META, keys::peer_progress_key(node));
+    }
+
     /// Adds to the next write whether a group has diverged.
     pub(crate) fn save_diverged(&mut self, group: u16, is_diverged: bool) {
         if is_diverged {
@@ -269,6 +275,12 @@ impl WriteBatcher {
         let batch = &mut self.open.batch;
         self.open.completion.bytes += ROW_BYTES;
         match row {
+            RowWrite::Bucket { bucket, state, copied_index } => match keys::bucket_value(state, copied_index)
+            {
+                Some(value) => batch.put(keys::META, keys::bucket_key(bucket), value),
+                None => batch.delete(keys::META, keys::bucket_key(bucket)),
+            },
+            RowWrite::ForgetGroup(group) => forget_group(batch, group),
             RowWrite::Log(log_no) => put_log(batch, catalog, log_no),
             RowWrite::DropBeyond { log, end } => {
                 for family in [keys::RECORDS, keys::RUNS, keys::PAYLOADS] {
@@ -428,6 +440,12 @@ impl WriteBatcher {
         let result = self.writes.next().await.expect("a write is in flight");
         let completion = self.in_flight.pop_front().expect("every write has a completion");
         result.map(|()| completion)
+    }
+}
+
+fn forget_group(batch: &mut Batch, group: u16) {
+    for key in [keys::event_index_key, keys::copying_key, keys::everywhere_key, keys::checkpoint_key] {
+        batch.delete(keys::META, key(group));
     }
 }
 

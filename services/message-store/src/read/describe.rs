@@ -49,7 +49,7 @@ pub(crate) fn on_input(
 ) {
     let mut describe = |store: &mut StoreState, query: &TopicQuery| {
         let id = TopicId(query.topic_id);
-        if is_copying(store.catalog.groups().group_of(id.bucket())) {
+        if !store.layout.is_replica(id.bucket()) || is_copying(store.catalog.groups().group_of(id.bucket())) {
             return unavailable();
         }
         let topic_deleted = store.catalog.topics().is_deleted(id);

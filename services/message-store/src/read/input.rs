@@ -17,7 +17,7 @@ use crate::stream_queue::StreamTx;
 #[derive(Debug)]
 pub(crate) enum ReadInput {
     /// Looks up the messages for a unary read.
-    Read { request: ReadRequest, reply: oneshot::Sender<ReadLookup> },
+    Read { request: ReadRequest, reply: oneshot::Sender<Result<ReadLookup, StoreError>> },
     /// A pop server opened a `Reads` stream.
     Opened { stream: u64, tx: StreamTx<Vec<PreparedRead>> },
     /// New reads, cancellations and flow control from a `Reads` stream.
@@ -36,7 +36,11 @@ pub(crate) enum ReadInput {
     /// the index rows of that message are durable.
     IsSequenced { topic: TopicId, key: ProducerSeq, reply: oneshot::Sender<bool> },
     /// Returns the cached index runs of a message, or `None` if it is not readable here.
-    LocateMessage { topic: TopicId, id: MessageId, reply: oneshot::Sender<Option<Vec<IndexRun>>> },
+    LocateMessage {
+        topic: TopicId,
+        id: MessageId,
+        reply: oneshot::Sender<Result<Option<Vec<IndexRun>>, StoreError>>,
+    },
 }
 
 /// A request to describe topics.

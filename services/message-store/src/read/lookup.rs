@@ -13,6 +13,11 @@ use crate::metrics::Metrics;
 use crate::read::input::{LogLocation, ReadLookup, TimesQuery, TopicTimes};
 use crate::state::StoreState;
 
+/// Checks that this store is a replica of the topic's bucket. Learners and leavers serve no reads.
+pub(super) fn check_replica(store: &StoreState, topic: TopicId) -> Result<(), StoreError> {
+    if store.layout.is_replica(topic.bucket()) { Ok(()) } else { Err(StoreError::NotReplica) }
+}
+
 /// Looks up a read in memory, without waiting for new messages.
 pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest) -> ReadLookup {
     let id = TopicId(request.topic_id);
@@ -105,7 +110,8 @@ pub(super) fn find_topic(
         "" => TopicId(request.topic_id),
         name => store.catalog.topics().find(name)?,
     };
-    let topic = store.catalog.topic(id)?;
+    // The index of any other bucket can be incomplete or outdated.
+    let topic = store.catalog.topic(id).filter(|_| store.catalog.is_indexed(id.bucket()))?;
     let (name, options) = (topic.name.clone(), topic.options.clone().into());
     Some(StoreFindTopicResponse { found: true, topic_id: id.0, options, name })
 }
@@ -116,6 +122,7 @@ pub(super) fn times(
     query: TimesQuery,
     is_copying: impl Fn(u16) -> bool,
 ) -> Result<Option<TopicTimes>, StoreError> {
+    check_replica(store, query.topic)?;
     if is_copying(store.catalog.groups().group_of(query.topic.bucket())) {
         return Err(StoreError::CopyingIndex);
     }

@@ -21,19 +21,14 @@ pub(crate) async fn serve(
     responses: Responder<ReadsResponse>,
 ) -> Result<(), StoreError> {
     let (mut outbound, inbound, first) = accept(requests, responses).await?;
-    let mut map = rpc.ctx.map.clone();
-    let version = map.borrow().version;
-    rpc.ctx.check_envelope(first.hello.as_ref())?;
+    rpc.ctx.check_sender(first.hello.as_ref())?;
     let hello_response = ReadsResponse { hello: Some(rpc.ctx.envelope()), results: Vec::new() };
     outbound.send(&hello_response).await?;
     let (tx, rx) = rpc.handle.stream_queue();
     let stream = rpc.handle.next_stream_id();
     rpc.handle.send(ReadInput::Opened { stream, tx }).await?;
-    let changed = map.wait_for(|now| now.version != version);
     tokio::select! {
         biased;
-        // This store's buckets may have changed, so make the pop server reconnect using the new map.
-        Ok(_) = changed => Err(StoreError::MapChanged),
         ended = receive_requests(rpc, stream, first, inbound) => ended,
         ended = send_results(rpc, rx, outbound) => ended,
     }

@@ -2,13 +2,13 @@
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use trunkline_ordering::store::LogNo;
-use trunkline_types::{Incarnation, NodeId, Sequence};
+use trunkline_types::{Incarnation, LogId, NodeId, Sequence};
 use trunkline_wire::internal::{ReplicateRequest, ReplicateResponse};
 
 use crate::disk::rows::OrderedRuns;
 use crate::stream_queue::StreamTx;
 
-/// A message from a replication stream, or from the task that copies closed logs.
+/// A message from a replication stream, or from a task that copies closed logs or serves a payload.
 #[derive(Debug)]
 pub(crate) enum ReplicationInput {
     /// A follower opened a replication stream to this store.
@@ -23,6 +23,8 @@ pub(crate) enum ReplicationInput {
     SourceDisconnected { node: NodeId },
     /// Skips trimmed records, up to `until`, while a closed log is being copied.
     SkipTrimmed { log: LogNo, until: Sequence, orders: OrderedRuns, reply: oneshot::Sender<SkipResult> },
+    /// Returns whether a record is one of the old records of the learner `node`, to which the rate limit applies.
+    IsOld { node: NodeId, log: LogId, seq: Sequence, reply: oneshot::Sender<bool> },
 }
 
 /// The state of a log after an attempt to skip trimmed records.

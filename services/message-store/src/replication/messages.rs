@@ -2,7 +2,7 @@
 
 use trunkline_ordering::store::{LogNo, LogState};
 use trunkline_replication::{FollowerOutput, FollowerStatus, LogRequest, Rollback};
-use trunkline_types::{NodeId, Sequence};
+use trunkline_types::{Bucket, NodeId, Sequence};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{
     self, DatacenterEnd, DiskBehind, DurableAck, LogCursor, LogEnd, LogRecords, LogSkip, Record,
@@ -12,11 +12,13 @@ use trunkline_wire::internal::{
 use crate::convert;
 use crate::state::StoreState;
 
-pub(super) fn follower_status(status: internal::FollowerStatus) -> FollowerStatus {
-    FollowerStatus {
+pub(super) fn follower_status(status: internal::FollowerStatus) -> Result<FollowerStatus, Malformed> {
+    let bucket = |bucket: u32| u16::try_from(bucket).map(Bucket).map_err(|_| Malformed("paused_buckets"));
+    Ok(FollowerStatus {
         can_relay: status.can_relay,
         unreachable: status.unreachable.into_iter().map(NodeId).collect(),
-    }
+        paused: status.paused_buckets.into_iter().map(bucket).collect::<Result<_, _>>()?,
+    })
 }
 
 pub(super) fn log_request(request: internal::LogRequest) -> Result<LogRequest, Malformed> {
@@ -64,9 +66,13 @@ pub(super) fn to_source(
     let mut frame = ReplicateRequest::default();
     for part in parts {
         match part {
-            FollowerOutput::Status(FollowerStatus { can_relay, unreachable }) => {
+            FollowerOutput::Status(FollowerStatus { can_relay, unreachable, paused }) => {
                 let unreachable = unreachable.into_iter().map(|node| node.0).collect();
-                frame.status = Some(internal::FollowerStatus { can_relay, unreachable });
+                let paused_buckets = paused.into_iter().map(|bucket| bucket.0.into()).collect();
+                frame.status = Some(internal::FollowerStatus { can_relay, unreachable, paused_buckets });
+                let map = &store.layout.map;
+                frame.map_version = map.version;
+                frame.switched_in = map.change.as_ref().and_then(|change| change.switched_in).unwrap_or(0);
             }
             FollowerOutput::Cursor(log) => {
                 let log = store.catalog.log(log);

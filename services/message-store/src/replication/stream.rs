@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use tokio::sync::Notify;
 use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, accept, expect_node};
 use trunkline_ports::{Backoff, NodeContext, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::{NodeId, checksum};
@@ -23,8 +24,15 @@ use crate::stream_queue::StreamRx;
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Replicates from one store, reconnecting with backoff, until the task is aborted or the worker stops.
-pub(crate) async fn replicate(ctx: NodeContext, handle: WorkerHandle, node: NodeId, address: Arc<str>) {
+/// Replicates from one store, reconnecting with backoff, until the task is aborted or the worker stops. `redial`
+/// ends one backoff early.
+pub(crate) async fn replicate(
+    ctx: NodeContext,
+    handle: WorkerHandle,
+    node: NodeId,
+    address: Arc<str>,
+    redial: Arc<Notify>,
+) {
     let mut dialer = Dialer::new(&ctx, Backoff::new(BACKOFF_FIRST, BACKOFF_MAX));
     let peer = Peer::new(address, TrafficClass::Replication);
     loop {
@@ -38,7 +46,11 @@ pub(crate) async fn replicate(ctx: NodeContext, handle: WorkerHandle, node: Node
         if handle.send(ReplicationInput::SourceDisconnected { node }).await.is_err() {
             return;
         }
-        dialer.back_off().await;
+        tokio::select! {
+            biased;
+            () = redial.notified() => {}
+            () = dialer.back_off() => {}
+        }
     }
 }
 
@@ -52,7 +64,7 @@ async fn replicate_once(
 ) -> Result<(), TransferError> {
     let hello = ReplicateRequest { hello: Some(ctx.envelope()), ..ReplicateRequest::default() };
     let (outbound, inbound, first) = dialer.connect(peer, REPLICATE, &hello).await?;
-    ctx.check_envelope(first.hello.as_ref())?;
+    ctx.check_sender(first.hello.as_ref())?;
     let incarnation = expect_node(first.hello.as_ref(), node)?;
     let (tx, rx) = handle.stream_queue();
     let stream = handle.next_stream_id();
@@ -94,7 +106,7 @@ pub(crate) async fn serve(
 ) -> Result<(), StoreError> {
     let RpcContext { ctx, handle, .. } = rpc;
     let (mut outbound, inbound, first) = accept(requests, responses).await?;
-    ctx.check_envelope(first.hello.as_ref())?;
+    ctx.check_sender(first.hello.as_ref())?;
     let hello = first.hello.ok_or(Malformed("hello"))?;
     let (node, incarnation) = (NodeId(hello.node), hello.incarnation());
     outbound.send(&ReplicateResponse { hello: Some(ctx.envelope()), ..ReplicateResponse::default() }).await?;

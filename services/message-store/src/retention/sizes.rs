@@ -11,8 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use trunkline_ordering::store::{IndexRun, SizeChunk, SizeTracker, TopicIndex};
-use trunkline_types::{Lane, MessageId, TopicId};
+use trunkline_types::{Bucket, Lane, MessageId, TopicId};
 use trunkline_wire::Message as _;
+use trunkline_wire::internal::BucketSize;
 use trunkline_wire::v1::{TopicOptions, TopicStats};
 
 use crate::disk::keys;
@@ -42,6 +43,8 @@ struct TopicSize {
     is_reading: bool,
     /// The readable IDs at the last update.
     ids: Range<MessageId>,
+    /// The size of those messages.
+    retained_bytes: u64,
     /// The result of [`TopicSizes::excess_below`] at the last update.
     excess: (MessageId, u64),
     /// Messages below this ID are not new traffic, because they precede the store's start or were counted before.
@@ -57,6 +60,7 @@ impl TopicSize {
             is_loaded,
             is_reading: false,
             ids: MessageId::FIRST..MessageId::FIRST,
+            retained_bytes: 0,
             excess: (MessageId::FIRST, 0),
             new_from,
             traffic: Volume::default(),
@@ -150,6 +154,22 @@ impl TopicSizes {
         self.usage.stats(id)
     }
 
+    /// Returns the size of the readable messages and the largest topic of each bucket that has topics.
+    pub(crate) fn by_bucket(&self, store: &StoreState) -> BTreeMap<Bucket, BucketSize> {
+        let mut buckets = BTreeMap::new();
+        for (id, state) in &self.topics {
+            let empty = || BucketSize { bucket: id.bucket().0.into(), ..BucketSize::default() };
+            let size = buckets.entry(id.bucket()).or_insert_with(empty);
+            size.bytes += state.retained_bytes;
+            if state.retained_bytes > size.largest_topic_bytes {
+                size.largest_topic_bytes = state.retained_bytes;
+                size.largest_topic =
+                    store.catalog.topic(*id).map(|topic| topic.name.clone()).unwrap_or_default();
+            }
+        }
+        buckets
+    }
+
     pub(crate) fn forget(&mut self, topic: TopicId) {
         self.topics.remove(&topic);
         self.usage.forget(topic);
@@ -226,6 +246,7 @@ impl TopicSizes {
                 messages: state.ids.end.saturating_since(state.ids.start),
                 bytes: state.sizes.retained_bytes(state.ids.clone()),
             };
+            state.retained_bytes = retained.bytes;
             self.usage.record(id, &topic.name, retained, std::mem::take(&mut state.traffic));
             self.unsaved.insert(id);
         }

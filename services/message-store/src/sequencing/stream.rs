@@ -5,6 +5,7 @@
 //! voter is ready.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -42,8 +43,9 @@ pub(crate) async fn run(ctx: NodeContext, handle: WorkerHandle, plan_index: usiz
         let Some(voter) = plan.voters.get(index) else { return };
         let nearest = plan.voters.first().filter(|_| index > 0);
         let mut last_received = None;
-        let stalled = Notify::new();
-        let session = session_once(&mut dialer, &handle, plan_index, voter, &mut last_received, &stalled);
+        let (stalled, reopen) = (Notify::new(), Arc::new(AtomicBool::new(false)));
+        let session =
+            session_once(&mut dialer, &handle, plan_index, voter, &mut last_received, &stalled, &reopen);
         let better = tokio::select! {
             biased;
             ended = session => {
@@ -56,6 +58,9 @@ pub(crate) async fn run(ctx: NodeContext, handle: WorkerHandle, plan_index: usiz
             other = ready_voter(&ctx, &plan.voters, index, &stalled) => Some(other),
         };
         let was_stable = dialer.disconnected() && last_received.is_some();
+        if better.is_none() && reopen.load(Ordering::Relaxed) {
+            continue;
+        }
         if was_stable && index == 0 {
             probe.reset();
         }
@@ -79,12 +84,13 @@ async fn session_once(
     voter: &Arc<str>,
     last_received: &mut Option<Instant>,
     stalled: &Notify,
+    reopen: &Arc<AtomicBool>,
 ) -> Result<(), TransferError> {
     let peer = Peer::new(voter.clone(), TrafficClass::Calls);
     let (mut outbound, inbound) = dialer.open(&peer, SESSION).await?;
     let (tx, rx) = handle.stream_queue();
     let stream = handle.next_stream_id();
-    handle.send(SequencingInput::SessionOpened { plan, stream, tx }).await?;
+    handle.send(SequencingInput::SessionOpened { plan, stream, tx, reopen: reopen.clone() }).await?;
     tokio::select! {
         biased;
         ended = receive(handle, plan, stream, inbound, last_received, stalled) => ended,

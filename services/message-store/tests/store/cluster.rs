@@ -13,14 +13,18 @@ use trunkline_testkit::network::Side;
 use trunkline_testkit::{
     MapBuilder, MemoryStorage, Random, RecordedTraces, SimulatedNetwork, SimulatedNode, eventually,
 };
-use trunkline_types::{ClusterMap, LogId, Node, NodeId, ProducerSeq, Role, TopicId, checksum};
+use trunkline_types::{
+    Bucket, BucketTable, ClusterMap, LogId, Node, NodeId, Phase, Placement, ProducerSeq, Role, TopicId,
+    checksum,
+};
 use trunkline_wire::Status;
 use trunkline_wire::convert::from_producer_seq;
+use trunkline_wire::internal::store_change_service::POLL_STORE;
 use trunkline_wire::internal::store_service::{APPEND, DESCRIBE_TOPICS, FIND_TIME, READ, RESOLVE};
 use trunkline_wire::internal::{
-    AppendRecord, AppendRequest, AppendResponse, Barrier, DescribeTopicsRequest, Envelope, ReadRequest,
-    ReadResponse, Record, ReplicationStatus, ResolveRequest, ResolveResponse, StoreFindTimeRequest,
-    StoreStatus, TopicDescription, TopicQuery, append_result,
+    AppendRecord, AppendRequest, AppendResponse, Barrier, DescribeTopicsRequest, Envelope, PollStoreRequest,
+    PollStoreResponse, ReadRequest, ReadResponse, Record, ReplicationStatus, ResolveRequest, ResolveResponse,
+    StoreFindTimeRequest, StoreStatus, TopicDescription, TopicQuery, append_result,
 };
 use trunkline_wire::v1::AckLevel;
 
@@ -49,7 +53,7 @@ pub(crate) struct Cluster {
     running: BTreeMap<String, Running>,
     voters: Vec<SimulatedNode>,
     client: SimulatedNode,
-    /// Stores that were replaced while they were running.
+    /// Stores that were replaced or removed while they were running.
     replaced: Vec<SimulatedNode>,
 }
 
@@ -98,7 +102,7 @@ impl Cluster {
     }
 
     pub(crate) fn node(&self, name: &str) -> &Node {
-        self.map.nodes.iter().find(|node| node.name == name).unwrap()
+        self.map.members().find(|node| node.name == name).unwrap()
     }
 
     pub(crate) fn voter(&self, name: &str) -> &SimulatedNode {
@@ -151,15 +155,98 @@ impl Cluster {
     pub(crate) async fn replace(&mut self, name: &str) {
         let old = self.node(name).clone();
         let new = Node { id: NodeId(old.id.0.wrapping_add(1)), ..old.clone() };
-        let begun = self.map.replace(old.id, new).unwrap().unwrap();
-        self.map = begun.finish_replacement().unwrap();
-        self.orderer.replaced(old.id, &self.map);
-        let stores = self.running.values().map(|running| &running.node);
+        self.set_map(self.map.replace(old.id, new).unwrap().unwrap()).await;
+    }
+
+    /// Gives a new map to the orderer and to all running nodes, and starts the stores that it adds, with empty disks.
+    pub(crate) async fn set_map(&mut self, map: ClusterMap) {
+        self.set_map_except(map, &[]).await;
+    }
+
+    /// Works like [`Self::set_map`], but the stores `late` keep their map.
+    pub(crate) async fn set_map_except(&mut self, map: ClusterMap, late: &[&str]) {
+        let before = std::mem::replace(&mut self.map, map);
+        self.orderer.set_map(&self.map);
+        self.map.other().iter().for_each(|other| self.network.apply_map(&self.map.with_placement(*other)));
+        let stores = self.running.iter().filter(|(name, _)| !late.contains(&name.as_str()));
+        let stores = stores.map(|(_, running)| &running.node);
         stores.chain(&self.voters).chain([&self.client]).for_each(|node| node.set_map(&self.map));
-        self.replaced.extend(self.running.remove(name).map(|running| running.node));
-        self.disks.insert(name.to_owned(), MemoryStorage::new());
-        self.starts.insert(name.to_owned(), 0);
-        self.start(name).await;
+        for retired in before.members_of(Role::MessageStore).filter(|node| self.map.member(node.id).is_none())
+        {
+            self.replaced.extend(self.running.remove(&retired.name).map(|running| running.node));
+            self.disks.remove(&retired.name);
+        }
+        let added = self.map.members_of(Role::MessageStore).filter(|node| before.member(node.id).is_none());
+        for name in Vec::from_iter(added.map(|node| node.name.clone())) {
+            self.disks.insert(name.clone(), MemoryStorage::new());
+            self.starts.insert(name.clone(), 0);
+            self.start(&name).await;
+        }
+    }
+
+    /// Returns a placement in which the replicas of each bucket in `datacenter` are the stores with the numbers
+    /// `stores(bucket)`, in rank order. Stores are added and removed as necessary.
+    pub(crate) fn placement(&self, datacenter: &str, stores: impl Fn(Bucket) -> Vec<u16>) -> Placement {
+        let mut target = self.map.placement().to_placement();
+        let rows: Vec<Vec<u16>> = (0..self.map.buckets as u16).map(Bucket).map(stores).collect();
+        let numbers = Vec::from_iter(std::collections::BTreeSet::from_iter(rows.concat()));
+        let node = |number: &u16| {
+            let new = trunkline_testkit::fixture::node(Role::MessageStore, &datacenter.into(), *number);
+            self.map.nodes.iter().find(|node| node.name == new.name).cloned().unwrap_or(new)
+        };
+        let nodes: Vec<Node> = numbers.iter().map(node).collect();
+        let row = |row: &Vec<u16>| row.iter().map(|number| numbers.binary_search(number).unwrap()).collect();
+        let table =
+            BucketTable::new(nodes.iter().map(Node::slot).collect(), &Vec::from_iter(rows.iter().map(row)));
+        target.datacenters.iter_mut().find(|found| found.name.0 == datacenter).unwrap().buckets = Some(table);
+        target.nodes.retain(|node| node.role != Role::MessageStore || node.datacenter.0 != datacenter);
+        target.nodes.extend(nodes);
+        target
+    }
+
+    /// Starts a change to `target`, with the default rate limit.
+    pub(crate) async fn start_change(&mut self, target: Placement) {
+        let rate_limit = trunkline_types::limits::CHANGE_RATE_LIMIT_DEFAULT;
+        self.set_map(self.map.start(target, 0, rate_limit).unwrap()).await;
+    }
+
+    /// Polls a store as the reconciler does.
+    pub(crate) async fn poll(&self, store: &str) -> PollStoreResponse {
+        let (ctx, address) = self.client_context(store);
+        let request = PollStoreRequest { cluster: self.map.cluster.0, with_buckets: true };
+        call(&ctx.network, &address, POLL_STORE, &request).await.unwrap()
+    }
+
+    /// Waits until all running stores have the current map and meet the condition of its phase.
+    pub(crate) async fn wait_for_phase(&self) {
+        let phase = self.map.phase();
+        for store in self.running.keys() {
+            let is_met = async || {
+                let poll = self.poll(store).await;
+                let is_met = match phase {
+                    Some(Phase::Copy | Phase::Vote | Phase::Verify) => poll.complete,
+                    Some(Phase::Drain) => poll.drained,
+                    Some(Phase::Cancel) => true,
+                    None => !poll.deleting,
+                };
+                (is_met && poll.map_version == self.map.version).then_some(())
+            };
+            eventually(LONG, &format!("{store} to meet the condition of {phase:?}"), is_met).await;
+        }
+    }
+
+    /// Moves the running change through its phases as the reconciler does, until it has entered `phase`.
+    pub(crate) async fn advance_to(&mut self, phase: Option<Phase>) {
+        while self.map.phase() != phase {
+            self.wait_for_phase().await;
+            self.set_map(self.map.advance().unwrap()).await;
+        }
+    }
+
+    /// Ends the running change, and waits until the stores have deleted the buckets that they have lost.
+    pub(crate) async fn finish_change(&mut self) {
+        self.advance_to(None).await;
+        self.wait_for_phase().await;
     }
 
     /// Waits for a replaced store to stop itself, and returns its reason.
@@ -419,6 +506,13 @@ impl Pusher {
         for body in bodies {
             records.push(self.record(topic, body, None, level, traceparent));
         }
+        self.sender.send(&AppendRequest { hello: None, records }).await.unwrap();
+    }
+
+    /// Sends one message of a client stream at LOCAL.
+    pub(crate) async fn send_in_stream(&mut self, topic: TopicId, body: &str, push_stream: u64) {
+        let records =
+            vec![AppendRecord { push_stream, ..self.record(topic, body, None, AckLevel::Local, "") }];
         self.sender.send(&AppendRequest { hello: None, records }).await.unwrap();
     }
 

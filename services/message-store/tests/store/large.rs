@@ -28,7 +28,7 @@ fn column_family(name: &str) -> ColumnFamily {
 }
 
 /// Returns bytes that depend on the payload's `name` and on their offset.
-fn payload(name: u8, bytes: usize) -> Vec<u8> {
+pub(crate) fn payload(name: u8, bytes: usize) -> Vec<u8> {
     (0..bytes).map(|at| name.wrapping_mul(31).wrapping_add((at % 251) as u8)).collect()
 }
 
@@ -44,7 +44,7 @@ fn body(payload: &[u8]) -> Vec<u8> {
 }
 
 /// The client side of an Upload stream.
-struct Upload {
+pub(crate) struct Upload {
     sender: Sender<UploadRequest>,
     receiver: Receiver<UploadResponse>,
     number: u64,
@@ -86,7 +86,7 @@ impl Upload {
 }
 
 /// Uploads a payload and appends its record. The returned value keeps the upload stream open.
-async fn push(
+pub(crate) async fn push(
     cluster: &Cluster,
     store: &str,
     pusher: &mut Pusher,
@@ -100,7 +100,7 @@ async fn push(
 }
 
 /// Reads a message's payload as a pop server does.
-async fn read(cluster: &Cluster, store: &str, topic: TopicId, id: u64) -> Result<Vec<u8>, Status> {
+pub(crate) async fn read(cluster: &Cluster, store: &str, topic: TopicId, id: u64) -> Result<Vec<u8>, Status> {
     let (ctx, address) = cluster.client_context(store);
     let peer = Peer::new(address, TrafficClass::Payloads);
     let (sender, mut receiver) = ctx.network.open(&peer, READ_PAYLOAD, CallOptions::default()).await?;

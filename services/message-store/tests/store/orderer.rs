@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 use trunkline_ports::Router;
-use trunkline_types::{ClusterMap, LogId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName};
+use trunkline_types::{Bucket, ClusterMap, LogId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName};
 use trunkline_wire::internal::{
     DurableEverywhere, EntryEvents, LogClosed, Predecessor, ProducersForgotten, StoreProgress,
     TopicConfigured, TopicCreated, TopicDeleted, TopicProgress, Trimmed, order_event, order_service,
@@ -36,6 +36,10 @@ struct Group {
     producer_seq: BTreeSet<(u64, ProducerSeq)>,
     counter: u64,
     numbers: u32,
+    /// The bucket of each log number.
+    buckets: BTreeMap<u32, Bucket>,
+    /// The map version of the latest fence.
+    fence: u64,
     closed: BTreeSet<LogId>,
     progress: BTreeMap<NodeId, StoreProgress>,
     /// For each node, the counter below which its incarnations have ended, and the index of that event.
@@ -238,17 +242,14 @@ impl Orderer {
         });
     }
 
-    /// Removes a replaced store's reports and ends all its incarnations.
-    pub(crate) fn replaced(&self, store: NodeId, map: &ClusterMap) {
+    /// Adopts a new map, and commits its fence in every group.
+    pub(crate) fn set_map(&self, map: &ClusterMap) {
         self.with(|state| {
             state.map = map.clone();
-            for group in state.groups.values_mut() {
-                for log in group.logs.values_mut() {
-                    log.durable_ends.remove(&store);
-                }
-                group.progress.remove(&store);
-                group.end_incarnations(store, u32::MAX);
+            for group in 0..map.ordering_groups {
+                state.groups.entry(group).or_default().fence(map);
             }
+            state.order_all();
         });
     }
 

@@ -58,7 +58,10 @@ impl TestCluster {
     }
 
     pub(super) async fn with(options: Options) -> Self {
-        let map = MapBuilder::three_datacenters().build();
+        Self::with_map(MapBuilder::three_datacenters().build(), options).await
+    }
+
+    pub(super) async fn with_map(map: ClusterMap, options: Options) -> Self {
         let network = SimulatedNetwork::new(&Random::new(7));
         network.apply_map(&map);
         let caller_process = network.process("caller", &"nyc".into());

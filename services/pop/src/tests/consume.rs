@@ -4,14 +4,14 @@ use super::cluster::ConsumeClient;
 use super::modes::{ack, options};
 use super::*;
 
-fn start() -> v1::ConsumeStart {
+pub(super) fn start() -> v1::ConsumeStart {
     let (topic, consumer, client_id) = ("t".to_owned(), "c".to_owned(), "worker".to_owned());
     v1::ConsumeStart { topic, consumer, client_id, ..v1::ConsumeStart::default() }
 }
 
 impl ConsumeClient {
     /// Returns the next deliveries, skipping responses that have none.
-    async fn deliveries(&mut self) -> Vec<v1::Delivery> {
+    pub(super) async fn deliveries(&mut self) -> Vec<v1::Delivery> {
         loop {
             let response = self.response().await;
             if !response.deliveries.is_empty() {
@@ -25,7 +25,7 @@ impl ConsumeClient {
         next.expect("a response arrives in time").expect("no error").expect("the stream is open")
     }
 
-    async fn end(&mut self) -> Status {
+    pub(super) async fn end(&mut self) -> Status {
         loop {
             if let Err(status) = self.receiver.next().await.map(|response| response.expect("not ended")) {
                 return status;

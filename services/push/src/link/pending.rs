@@ -79,10 +79,20 @@ impl PendingAppends {
         };
         self.waiters.insert(self.last_tag + 1, waiter);
         frame.reserve(count);
+        let push_stream = batch.push_stream;
         let mut add = |record, upload, barrier| {
             self.last_tag += 1;
             let (tag, level, traceparent) = (self.last_tag, batch.level.into(), String::new());
-            frame.push(AppendRecord { tag, record, level, timeout_ms, traceparent, upload, barrier });
+            frame.push(AppendRecord {
+                tag,
+                record,
+                level,
+                timeout_ms,
+                traceparent,
+                upload,
+                barrier,
+                push_stream,
+            });
         };
         match batch.content {
             BatchContent::Records { topic, records, upload } => {

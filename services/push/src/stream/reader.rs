@@ -9,6 +9,7 @@ use futures::future::OptionFuture;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use trunkline_cluster::access::QuotaExceeded;
+use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_ports::Receiver;
 use trunkline_types::TopicName;
@@ -120,6 +121,8 @@ impl<'a> Reader<'a> {
     }
 
     async fn read_all(&mut self, mut requests: Receiver<PushStreamRequest>) -> Result<(), PushError> {
+        let ctx = self.ctx;
+        let mut removed = std::pin::pin!(wait_for_service(&ctx.node, false));
         loop {
             let idle_timer = match &self.chunks {
                 Chunks::Uploading(active) => Some(sleep_until(active.idle_deadline)),
@@ -129,6 +132,7 @@ impl<'a> Reader<'a> {
                 biased;
                 () = self.broken.cancelled() => return Err(self.order_not_kept(OrderBroken)),
                 () = self.ctx.admission.draining() => return Err(PushError::StreamDrained { accepted: self.next }),
+                () = &mut removed => return Err(PushError::StreamDrained { accepted: self.next }),
                 request = requests.next() => match request.map_err(PushError::ClientStream)? {
                     Some(request) => self.on_request(request).await?,
                     None => return Ok(()),

@@ -17,13 +17,13 @@ use super::writer::{InFlightBatch, StreamEvent};
 use crate::admission::Permit;
 use crate::append::{AppendBatch, AppendOutcome, AppendStreamId, AppendUpdate, BatchContent, EncodedRecord};
 use crate::context::PushContext;
-use crate::coordinator::Coordinator;
+use crate::coordinator::{Coordinator, ReplicaSearch};
 use crate::error::{PushError, Recovery};
 use crate::lanes::{await_barrier, lane_barrier};
 use crate::progress::MessageProgress;
 use crate::upload::Upload;
 
-/// Maximum number of coordinators that are tried for one upload.
+/// Maximum number of coordinators that are tried for one upload, not counting stores that are not replicas.
 const UPLOAD_ATTEMPTS_MAX: usize = 3;
 
 /// Consecutive valid messages of one request, which are sent to the coordinator together.
@@ -59,6 +59,15 @@ impl StreamBatch<'_> {
 #[derive(Debug)]
 pub(super) struct OrderBroken;
 
+/// How a stream has sent its last message to one bucket.
+#[derive(Clone, Copy, Debug)]
+struct LastSent {
+    stream: AppendStreamId,
+    lane: Lane,
+    /// See [`Coordinators::next_stream_number`](crate::coordinator::Coordinators::next_stream_number).
+    push_stream: u64,
+}
+
 /// Passes every message of a stream to the writer exactly once, either as sent or as rejected.
 pub(super) struct Submitter<'a> {
     ctx: &'a PushContext,
@@ -67,8 +76,8 @@ pub(super) struct Submitter<'a> {
     events: mpsc::Sender<StreamEvent<'a>>,
     updates: mpsc::Sender<Vec<AppendUpdate>>,
     broken: &'a CancellationToken,
-    /// For each bucket used so far, the Append stream and the lane of its last message.
-    last_sent: BTreeMap<Bucket, (AppendStreamId, Lane)>,
+    /// Has an entry for each bucket used so far.
+    last_sent: BTreeMap<Bucket, LastSent>,
     /// The number of messages passed to the writer. They are passed in index order.
     submitted: u64,
 }
@@ -111,7 +120,9 @@ impl<'a> Submitter<'a> {
     ) -> Result<(Coordinator, Upload), PushError> {
         let (ctx, topic, bucket) = (self.ctx, batch.topic.id, batch.topic.id.bucket());
         let mut coordinator = ctx.coordinators.for_bucket(bucket, batch.deadline).await?;
-        for _ in 0..UPLOAD_ATTEMPTS_MAX {
+        let mut search = ReplicaSearch::new(&ctx.coordinators, batch.deadline);
+        let mut attempts_left = UPLOAD_ATTEMPTS_MAX;
+        while attempts_left > 0 {
             let opening =
                 Upload::begin(&ctx.node, coordinator.link.address(), topic, bytes, ctx.options.chunk_bytes());
             let error = match opening.await {
@@ -119,9 +130,18 @@ impl<'a> Submitter<'a> {
                 Err(error) => error,
             };
             match error.recovery() {
+                Recovery::FindReplica if self.last_sent.contains_key(&bucket) => {
+                    ctx.coordinators.record_not_replica(coordinator.stream.node, bucket);
+                    self.broken.cancel();
+                }
+                Recovery::FindReplica => {
+                    search.rejected(coordinator.stream.node, bucket, error).await?;
+                    coordinator = ctx.coordinators.for_bucket(bucket, batch.deadline).await?;
+                    continue;
+                }
                 Recovery::FailOver => match ctx.coordinators.fail_over(coordinator.stream.node, bucket) {
                     Some(other) if !self.last_sent.contains_key(&bucket) => {
-                        coordinator = other;
+                        (coordinator, attempts_left) = (other, attempts_left - 1);
                         continue;
                     }
                     Some(_) => self.broken.cancel(),
@@ -160,8 +180,12 @@ impl<'a> Submitter<'a> {
         }
         match self.await_lane_switch(lane, coordinator, &batch, &permit).await {
             Ok(()) => {
-                self.last_sent.insert(bucket, (coordinator.stream, lane));
-                self.append(batch, level, coordinator, permit, upload).await;
+                let push_stream = match self.last_sent.get(&bucket) {
+                    Some(last) => last.push_stream,
+                    None => self.ctx.coordinators.next_stream_number(),
+                };
+                self.last_sent.insert(bucket, LastSent { stream: coordinator.stream, lane, push_stream });
+                self.append(batch, level, coordinator, push_stream, permit, upload).await;
             }
             Err(error) => self.reject_batch(&batch, &error).await,
         }
@@ -170,7 +194,7 @@ impl<'a> Submitter<'a> {
 
     /// Returns whether `unsent` records on `stream` could overtake those that were sent to the bucket before.
     fn could_overtake(&self, bucket: Bucket, stream: AppendStreamId, unsent: usize) -> bool {
-        self.last_sent.get(&bucket).is_some_and(|&(previous, _)| {
+        self.last_sent.get(&bucket).is_some_and(|&LastSent { stream: previous, .. }| {
             previous != stream && !(previous.has_same_logs(stream) && self.window.is_idle(unsent))
         })
     }
@@ -186,7 +210,7 @@ impl<'a> Submitter<'a> {
     ) -> Result<(), PushError> {
         let (topic, deadline) = (batch.topic.id, batch.deadline);
         let waiting = async {
-            if let Some(&(_, previous)) = self.last_sent.get(&topic.bucket())
+            if let Some(&LastSent { lane: previous, .. }) = self.last_sent.get(&topic.bucket())
                 && previous != lane
             {
                 await_barrier(coordinator, lane_barrier(topic.bucket(), previous), permit, deadline).await?;
@@ -206,6 +230,7 @@ impl<'a> Submitter<'a> {
         batch: StreamBatch<'a>,
         level: AckLevel,
         coordinator: &Coordinator,
+        push_stream: u64,
         permit: Arc<Permit>,
         upload: Option<Box<Upload>>,
     ) {
@@ -244,6 +269,7 @@ impl<'a> Submitter<'a> {
             reply: self.updates.clone(),
             permit,
             stream: coordinator.stream,
+            push_stream,
             span,
         };
         if timeout_at(deadline, coordinator.link.append(batch)).await.is_err() {

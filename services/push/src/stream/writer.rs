@@ -213,6 +213,11 @@ impl<'a> Writer<'a> {
                         self.broken.cancel();
                     }
                 }
+                // The store also rejects the rest of this stream, even after it has become a replica.
+                Recovery::FindReplica => {
+                    self.ctx.coordinators.record_not_replica(batch.coordinator, topic.bucket());
+                    self.broken.cancel();
+                }
                 // The submitter detects a lost store from the link's state.
                 Recovery::Retry | Recovery::None => {}
             }

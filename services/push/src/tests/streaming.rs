@@ -14,7 +14,7 @@ use super::Cluster;
 
 pub(super) type Stream = (Sender<PushStreamRequest>, Receiver<PushStreamResponse>);
 
-async fn open(cluster: &Cluster) -> Stream {
+pub(super) async fn open(cluster: &Cluster) -> Stream {
     let options = CallOptions::default();
     cluster.client.open(&cluster.peer(), push_service::PUSH_STREAM, options).await.expect("open")
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use trunkline_cluster::topics::TopicClient;
-use trunkline_placement::{replicas, replicas_in};
+use trunkline_placement::{holders, replicas_in};
 use trunkline_ports::{NodeContext, Peer, TrafficClass, trace};
 use trunkline_types::limits::EXPIRY_CHECK_INTERVAL;
 use trunkline_types::{MessageId, TopicId};
@@ -36,7 +36,7 @@ pub(super) async fn readable_ids(
     deadline: Instant,
 ) -> Result<RangeInclusive<MessageId>, Status> {
     let map = ctx.map();
-    let mut stores = replicas(&map, topic.bucket());
+    let mut stores: Vec<_> = holders(&map, topic.bucket()).into_iter().map(|(store, _)| store).collect();
     stores.sort_by_key(|store| map.round_trip(&ctx.identity.datacenter, &store.datacenter));
     let request = range_request(ctx, topic, next_id.max(MessageId::FIRST));
     for store in stores {

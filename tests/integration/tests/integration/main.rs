@@ -14,6 +14,7 @@ mod processes;
 mod producers;
 mod python;
 mod replace;
+mod resize;
 mod restart;
 mod retention;
 mod slow;

@@ -60,7 +60,9 @@ impl Machines {
         }
         let map = self.install_file(map).display().to_string();
         let operator = ["--ca", "ca.pem", "--cert", "operator/tls.crt", "--cert-key", "operator/tls.key"];
-        let joined = self.command().args(["cluster", subcommand, "--map", &map]).args(operator).output();
+        let administrator = ["--ca", "ca.pem", "--token", "admin.token", "--yes"];
+        let flags = if subcommand == "init" { &operator[..] } else { &administrator[..] };
+        let joined = self.command().args(["cluster", subcommand, "--map", &map]).args(flags).output();
         let joined = joined.expect("trunkline can be run");
         assert!(joined.status.success(), "{}", String::from_utf8_lossy(&joined.stderr));
         for datacenter in datacenters {

@@ -11,8 +11,8 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use trunkline_simulation::faults::FaultKind;
-use trunkline_simulation::plan::{LastingFailure, Plan};
+use trunkline_simulation::faults::{Case, FaultKind};
+use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
     Simulation, World, backup, bit_rot, check, redrive, replaced_dispatcher, run, slow_clients,
@@ -49,7 +49,7 @@ fn main() -> ExitCode {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Scenario {
-    Faults,
+    Faults(Profile),
     SlowClients,
     ReplacedDispatcher,
     Redrive,
@@ -59,6 +59,7 @@ enum Scenario {
 
 impl Scenario {
     fn of(mutant: Mutant) -> Self {
+        let case = |case| Self::Faults(Profile::Case(case));
         match mutant {
             Mutant::UnreadResponsesUncounted => Self::SlowClients,
             Mutant::FailedCommitOpensWindow => Self::ReplacedDispatcher,
@@ -67,13 +68,29 @@ impl Scenario {
             Mutant::RestoreIgnoresOriginalIds
             | Mutant::RestoreLosesCommitTimes
             | Mutant::RestoreLosesProducers => Self::Backup,
-            _ => Self::Faults,
+            Mutant::NewVotersGetSomeGroups => case(Case::VotersGrowAndShrink),
+            Mutant::GainedBucketHasNoIndex
+            | Mutant::LeaverLogsStayOpen
+            | Mutant::LeaverFencedAsReplaced
+            | Mutant::DroppedIndexKept
+            | Mutant::SpaceNotReclaimed
+            | Mutant::BucketTableIgnored => case(Case::RegainBuckets),
+            Mutant::LeaverIsNoSource | Mutant::LeaverDrainedAtOnce | Mutant::StreamSurvivesSwitch => {
+                case(Case::RecordsOnlyOnLeavers)
+            }
+            Mutant::LearnerCountsForLocal => case(Case::LearnerIsOnlyFollower),
+            Mutant::LeaverAcceptsPushes => case(Case::PushServerMissesSwitch),
+            Mutant::LostDatacenterKnownByPosition
+            | Mutant::TwoDatacentersNeedOne
+            | Mutant::TimeNeedsThreeDatacenters => case(Case::RemoveDatacenters),
+            Mutant::EverywhereOmitsAddedDatacenter => case(Case::GrowFromOneProcess),
+            _ => Self::Faults(Profile::Fixed),
         }
     }
 
     async fn run(self, world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
         match self {
-            Self::Faults => Box::pin(run::explore_with(world, hooks)).await.failures,
+            Self::Faults(profile) => Box::pin(run::explore_with(world, profile, hooks)).await.failures,
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
@@ -196,7 +213,7 @@ impl Campaign {
         let recorded: Option<u64> = previous.and_then(|row| row.split('|').nth(3)?.trim().parse().ok());
         let (scenario, mut seeds) = (Scenario::of(mutant), Vec::from_iter(1..=self.seeds));
         seeds.sort_by_cached_key(|&seed| {
-            let plan = Plan::of_seed(seed);
+            let plan = Plan::of_seed(seed, Profile::Fixed);
             // More voters make a run several times slower.
             (Some(seed) != recorded, !is_promising(mutant, &plan), plan.topology.voters)
         });

@@ -1,20 +1,23 @@
 //! The simulator's command line. `make sim SEEDS=200` runs many seeds on all cores. `make sim SEED=7` replays
-//! one seed and prints its history.
+//! one seed and prints its history. With `RESIZE=1`, every seed resizes its cluster, instead of one in six.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use trunkline_simulation::faults::Case;
+use trunkline_simulation::plan::Profile;
 use trunkline_simulation::report::{Report, line};
-use trunkline_simulation::run::{RunResults, explore};
+use trunkline_simulation::run::{RunResults, explore_with};
+use trunkline_simulation::services::NoHooks;
 use trunkline_simulation::{History, Simulation};
 
 /// Every seed that is a multiple of this runs twice, to check that it is deterministic.
 const DETERMINISM_CHECK_INTERVAL: u64 = 20;
 
-const USAGE: &str = "sim [--seeds N] [--first N] [--threads N] | sim --seed N";
+const USAGE: &str = "sim [--resize | --case NAME] [--seeds N] [--first N] [--threads N] | sim [--resize | --case NAME] --seed N";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -29,6 +32,7 @@ struct Campaign {
     first: u64,
     count: u64,
     threads: usize,
+    profile: Profile,
     /// Whether to replay a single seed with its full history.
     replay: bool,
     next: AtomicU64,
@@ -46,8 +50,15 @@ impl Campaign {
     fn parse(arguments: &[String]) -> Option<Self> {
         let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let (mut first, mut count, mut threads, mut replay) = (1, 50, threads, false);
+        let (flags, arguments): (Vec<&String>, Vec<&String>) =
+            arguments.iter().partition(|name| *name == "--resize");
+        let mut profile = if flags.is_empty() { Profile::Mixed } else { Profile::Resize };
         for pair in arguments.chunks(2) {
             let [name, value] = pair else { return None };
+            if *name == "--case" {
+                profile = Profile::Case(Case::ALL.into_iter().find(|case| format!("{case:?}") == **value)?);
+                continue;
+            }
             let value: u64 = value.parse().ok()?;
             match name.as_str() {
                 "--seeds" => count = value,
@@ -58,7 +69,7 @@ impl Campaign {
             }
         }
         let (next, progress) = (AtomicU64::new(first), Mutex::default());
-        Some(Self { first, count, threads, replay, next, progress })
+        Some(Self { first, count, threads, profile, replay, next, progress })
     }
 
     fn run(&self) -> bool {
@@ -73,7 +84,8 @@ impl Campaign {
             let rate = progress.report.simulated().as_secs_f64() / cpu.max(0.01);
             println(&format!("{cpu:.1} s of CPU: {rate:.0} simulated seconds per CPU second"));
         }
-        let rare = if self.replay { Vec::new() } else { progress.report.coverage_gaps() };
+        let is_scripted = matches!(self.profile, Profile::Case(_));
+        let rare = if self.replay || is_scripted { Vec::new() } else { progress.report.coverage_gaps() };
         rare.iter().for_each(|rare| println(&format!("insufficient coverage: {rare}")));
         if !progress.failed_seeds.is_empty() {
             println(&format!(
@@ -82,7 +94,8 @@ impl Campaign {
                 self.count,
                 progress.failed_seeds
             ));
-            println(&format!("replay: make sim SEED={}", progress.failed_seeds[0]));
+            let resize = if self.profile == Profile::Resize { " RESIZE=1" } else { "" };
+            println(&format!("replay: make sim{resize} SEED={}", progress.failed_seeds[0]));
         }
         progress.failed_seeds.is_empty() && rare.is_empty()
     }
@@ -105,6 +118,7 @@ impl Campaign {
     }
 
     fn run_seed(&self, seed: u64) -> (History, RunResults) {
+        let explore = |world| explore_with(world, self.profile, Arc::new(NoHooks));
         if self.replay {
             return Simulation::new(seed).with_full_history().run(explore);
         }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use trunkline_wire::v1::AckLevel;
 
 use crate::oracle::{
-    Acked, Copies, Deployment, MessageNumber, PushAttempt, PushOutcome, RunRecord, Sighting, Subscription,
-    TopicMessageId,
+    Acked, Copies, Deployment, MessageNumber, Period, PushAttempt, PushOutcome, RunRecord, Sighting,
+    Subscription, TopicMessageId,
 };
 
 pub(super) fn ms(millis: u64) -> Duration {
@@ -20,9 +20,8 @@ pub(super) fn copies(stores: &[(usize, usize)]) -> Copies {
 
 pub(super) fn record() -> RunRecord {
     let names = ["nyc", "mci", "sea"].map(str::to_owned).to_vec();
-    let stores = |name: &String| vec![format!("{name}-message-store-1"), format!("{name}-message-store-2")];
-    let stores = names.iter().map(stores).collect();
-    RunRecord::new(Deployment { names, stores })
+    let periods = vec![Period { replicas: vec![2; 3], ..Period::default() }];
+    RunRecord::new(Deployment { names, periods })
 }
 
 /// Adds a push on PushStream 1 of nyc, with start and end times in milliseconds.

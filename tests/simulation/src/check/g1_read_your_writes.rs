@@ -33,6 +33,13 @@ pub(super) fn check(record: &RunRecord) -> Findings {
 /// Servers that are cut off from the voters may use their last known metadata.
 fn must_be_visible(record: &RunRecord, deletion: &Deletion, call: &TopicUse) -> bool {
     let from = call.sent.saturating_sub(RECOVERS_WITHIN);
+    // The servers of a datacenter that is not a full member may have no voter.
+    if [call.datacenter, deletion.datacenter]
+        .iter()
+        .any(|at| record.deployment.local_replicas(*at, from, call.returned) == 0)
+    {
+        return false;
+    }
     let mut faults = record.faults.iter().filter(|fault| {
         fault.overlaps(from, call.returned)
             && !matches!(fault.kind, FaultKind::ClockJump | FaultKind::DiskFull)

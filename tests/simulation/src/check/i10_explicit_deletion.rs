@@ -15,7 +15,7 @@ pub(super) fn check(record: &RunRecord) -> Findings {
     let mut findings: Findings = record.expired.iter().map(|range| format!("expired: {range}")).collect();
     let ids = record.ids();
     for receipt in &record.receipts {
-        let is_durable = record.push(receipt.message).is_some_and(|push| push.is_durable());
+        let is_durable = record.must_survive(receipt.message);
         let is_missing = matches!(
             receipt.state,
             ReceiptState::NeverStored | ReceiptState::TopicDeleted | ReceiptState::Expired
@@ -35,11 +35,13 @@ pub(super) fn check(record: &RunRecord) -> Findings {
             ));
         }
     }
-    findings.extend(record.ephemeral.findings(record.deployment.names.len()));
+    findings.extend(
+        record.ephemeral.findings(|from, until| record.deployment.redundancy(from, until).datacenters),
+    );
     let none = Copies::default();
     for (name, seen) in record.sightings.iter().filter_map(|(name, seen)| Some((name, seen.first()?))) {
         let copies = record.final_copies.get(&seen.message).unwrap_or(&none).datacenters();
-        if record.is_finished() && copies < record.deployment.names.len() {
+        if record.is_finished() && copies < record.deployment.last_redundancy().datacenters {
             findings.push(format!("{name} is on disk in {copies} datacenter(s) at the end"));
         }
     }

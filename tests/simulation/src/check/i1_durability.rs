@@ -2,6 +2,7 @@
 //! stays there. At EVERYWHERE, it is on disk in every datacenter.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use trunkline_wire::v1::AckLevel;
 
@@ -9,7 +10,6 @@ use super::Findings;
 use crate::oracle::{Copies, PushOutcome, RunRecord};
 
 pub(super) fn check(record: &RunRecord) -> Findings {
-    let min_stores = record.deployment.stores_min();
     let none = Copies::default();
     let ids = record.ids();
     let originals: BTreeMap<_, _> = record
@@ -22,14 +22,17 @@ pub(super) fn check(record: &RunRecord) -> Findings {
     let mut findings = Findings::new();
     for (message, push) in record.messages().filter(|(_, push)| push.is_durable()) {
         let PushOutcome::Acked(acked) = &push.outcome else { continue };
-        if acked.copies.stores() < min_stores {
+        // The original of a duplicate may have been stored under any earlier placement.
+        let since = if acked.duplicate { Duration::ZERO } else { push.sent };
+        let redundancy = record.deployment.redundancy(since, push.ended.unwrap_or(push.sent));
+        if acked.copies.stores() < redundancy.stores_min() {
             let (level, copies) = (acked.reached, acked.copies.stores());
             findings.push(format!(
                 "{message} was acknowledged at {level:?} while durable on only {copies} store(s)"
             ));
         }
         let datacenters = acked.copies.datacenters();
-        if acked.reached == AckLevel::Everywhere && datacenters < record.deployment.names.len() {
+        if acked.reached == AckLevel::Everywhere && datacenters < redundancy.datacenters {
             findings.push(format!(
                 "{message} was acknowledged at Everywhere while durable in only {datacenters} datacenter(s)"
             ));
@@ -37,7 +40,8 @@ pub(super) fn check(record: &RunRecord) -> Findings {
         // For a duplicate, the original message is the one that must stay on disk.
         let original = push.producer_seq.and_then(|of| originals.get(&(push.topic, of))).unwrap_or(&message);
         let final_copies = record.final_copies.get(original).unwrap_or(&none);
-        if record.is_finished() && final_copies.stores() < min_stores {
+        let is_short = final_copies.stores() < record.deployment.last_redundancy().stores_min();
+        if record.is_finished() && record.must_survive(message) && is_short {
             findings.push(format!("{message} is on disk on {} store(s) at the end", final_copies.stores()));
         }
     }

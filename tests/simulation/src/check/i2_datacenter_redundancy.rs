@@ -7,18 +7,20 @@
 use std::time::Duration;
 
 use super::Findings;
-use crate::oracle::{Copies, RunRecord, Sighting, TopicMessageId};
+use crate::oracle::{Copies, Redundancy, RunRecord, Sighting, TopicMessageId};
 
 pub(super) fn check(record: &RunRecord) -> Findings {
-    let (datacenters, stores) = (record.deployment.datacenters_min(), record.deployment.stores_min());
-    let enough = |copies: &Copies| copies.datacenters() >= datacenters && copies.stores() >= stores;
+    let enough = |copies: &Copies, redundancy: Redundancy| {
+        copies.datacenters() >= redundancy.datacenters_min() && copies.stores() >= redundancy.stores_min()
+    };
     let none = Copies::default();
     let mut findings = Findings::new();
     for (name, seen) in
         record.sightings.iter().flat_map(|(name, all)| all.iter().map(move |seen| (name, seen)))
     {
         let copies = countable_copies(record, *name, seen);
-        if !enough(&copies) {
+        let sent = record.push(seen.message).map_or(Duration::ZERO, |push| push.sent);
+        if !enough(&copies, record.deployment.redundancy(sent, seen.at)) {
             let datacenter_count = copies.datacenters();
             findings.push(format!(
                 "{name} was seen by {} while durable in only {datacenter_count} datacenter(s)",
@@ -26,7 +28,7 @@ pub(super) fn check(record: &RunRecord) -> Findings {
             ));
         }
         let final_copies = record.final_copies.get(&seen.message).unwrap_or(&none);
-        if record.is_finished() && !enough(final_copies) {
+        if record.is_finished() && !enough(final_copies, record.deployment.last_redundancy()) {
             findings.push(format!(
                 "{name} is on disk in {} datacenter(s) at the end",
                 final_copies.datacenters()

@@ -21,7 +21,7 @@ pub(super) fn check(record: &RunRecord) -> Findings {
     let ordered = record.ordered();
     let lost: Vec<_> = record
         .messages()
-        .filter(|(message, push)| push.is_durable() && !ordered.contains(message))
+        .filter(|(message, _)| record.must_survive(*message) && !ordered.contains(message))
         .map(|(message, _)| message)
         .collect();
     if record.is_finished() && !lost.is_empty() {

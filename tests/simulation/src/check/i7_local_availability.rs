@@ -2,10 +2,12 @@
 //! regardless of other failures.
 //!
 //! Two cases depend on other datacenters, so any fault excuses them: a datacenter with only one store, and a
-//! publisher that changes lanes.
+//! publisher that changes lanes. A change of the placement excuses only the end of a stream at the switch, and the pushes
+//! in a datacenter that is joining or leaving.
 
 use std::time::Duration;
 
+use trunkline_wire::status::reason;
 use trunkline_wire::v1::AckLevel;
 
 use super::Findings;
@@ -14,6 +16,9 @@ use crate::oracle::{Fault, PUBLISHER_ABORTED, PushAttempt, PushOutcome, RunRecor
 
 /// Time to reconnect after a fault, including failure detection and dial backoff.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(8);
+/// Parts of the errors that a publisher records when its stream ends to keep the order.
+const STREAM_ENDS: [&str; 3] =
+    [reason::ORDER_NOT_KEPT, "the coordinator has changed", "the stream has ended"];
 
 pub(super) fn check(record: &RunRecord) -> Findings {
     let mut findings = Findings::new();
@@ -28,7 +33,7 @@ pub(super) fn check(record: &RunRecord) -> Findings {
         let was_abandoned = error.contains(PUBLISHER_ABORTED) && took < PUSH_TIMEOUT;
         // A roaming producer may push to a remote datacenter over a link that is cut.
         let is_local = !push.roams && !was_abandoned;
-        if is_local && is_fault_free(record, push) {
+        if is_local && !was_ended_by_switch(record, push, error) && is_fault_free(record, push) {
             let (publisher, at) = (&push.publisher, push.sent.as_millis());
             findings.push(format!("{message} of {publisher}, sent at {at} ms, failed at LOCAL: {error}"));
         }
@@ -36,15 +41,25 @@ pub(super) fn check(record: &RunRecord) -> Findings {
     findings
 }
 
+/// Returns whether the push failed because its stream ended when the switch of a change gave it another coordinator.
+fn was_ended_by_switch(record: &RunRecord, push: &PushAttempt, error: &str) -> bool {
+    let from = push.sent.saturating_sub(RECOVERS_WITHIN);
+    push.stream.is_some()
+        && STREAM_ENDS.iter().any(|text| error.contains(text))
+        && record.deployment.is_switching(from, push.ended.unwrap_or(push.sent))
+}
+
 fn is_fault_free(record: &RunRecord, push: &PushAttempt) -> bool {
     let until = push.ended.unwrap_or(push.sent);
     let from = push.sent.saturating_sub(RECOVERS_WITHIN);
-    let (name, stores) =
-        (&record.deployment.names[push.datacenter], record.deployment.stores[push.datacenter].len());
+    let (name, stores) = (
+        &record.deployment.names[push.datacenter],
+        record.deployment.local_replicas(push.datacenter, from, until),
+    );
     // A lane change waits for IDs, so it depends on voters and stores in all datacenters.
     let needs_all = stores < 2 || record.lane_changers.contains(&push.publisher);
     let touches = |fault: &Fault| needs_all || fault.is_on_push_path_of(name);
-    !record.faults.iter().any(|fault| fault.overlaps(from, until) && touches(fault))
+    stores > 0 && !record.faults.iter().any(|fault| fault.overlaps(from, until) && touches(fault))
 }
 
 #[cfg(test)]
@@ -81,6 +96,18 @@ mod tests {
         }
         for node in ["nyc-message-store-2", "nyc-push-1"] {
             assert_eq!(failed_during(node), Findings::new());
+        }
+    }
+
+    #[test]
+    fn switch_excuses_only_the_end_of_a_stream() {
+        for (is_switched, error, expected) in
+            [(true, reason::ORDER_NOT_KEPT, 0), (false, reason::ORDER_NOT_KEPT, 1), (true, reason::STALE, 1)]
+        {
+            let mut record = record();
+            record.deployment.periods[0].is_switched = is_switched;
+            push(&mut record, 0, 1, PushOutcome::Rejected(error.to_owned()));
+            assert_eq!(check(&record).len(), expected, "{error}");
         }
     }
 

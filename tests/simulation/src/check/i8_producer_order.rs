@@ -68,7 +68,9 @@ fn must_be_in_order(record: &RunRecord, before: &PushAttempt, push: &PushAttempt
         let mut during = record.faults.iter().filter(|fault| fault.overlaps(from, until));
         during.any(|fault| fault.is_on_push_path_of(name))
     };
-    push.stream.is_some() || !touched()
+    // The switch of a change gives buckets new coordinators.
+    push.stream.is_some()
+        || !(touched() || record.deployment.is_switching(from, push.ended.unwrap_or(push.sent)))
 }
 
 #[cfg(test)]

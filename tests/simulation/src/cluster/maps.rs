@@ -5,16 +5,21 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::watch;
-use trunkline_ports::{CallContext, NodeContext, Router};
+use trunkline_ports::{CallContext, NodeContext, Router, Storage as _};
 use trunkline_runtime::Service;
 use trunkline_runtime::map_sync::{MapPoller, serve_poll};
+use trunkline_testkit::MemoryStorage;
 use trunkline_types::ClusterMap;
-use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, GetStatusResponse, node_service};
+use trunkline_wire::internal::{
+    GetMapRequest, GetStatusRequest, GetStatusResponse, IdentifyRequest, IdentifyResponse, node_service,
+};
 
 /// The newest cluster map on a node's disk. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct StoredMap {
     on_disk: Arc<Mutex<ClusterMap>>,
+    /// If set, the maps from this version on wait before they are stored.
+    delayed_from: watch::Sender<Option<u64>>,
 }
 
 /// Stores newer maps and publishes them to a running node.
@@ -22,38 +27,70 @@ pub(super) struct StoredMap {
 pub(super) struct MapUpdater {
     stored: StoredMap,
     running: watch::Sender<Arc<ClusterMap>>,
+    /// The newest map of the whole cluster.
+    newest: watch::Sender<Arc<ClusterMap>>,
 }
 
 impl StoredMap {
     pub(super) fn new(map: ClusterMap) -> Self {
-        Self { on_disk: Arc::new(Mutex::new(map)) }
+        Self { on_disk: Arc::new(Mutex::new(map)), delayed_from: watch::Sender::new(None) }
     }
 
     pub(super) fn get(&self) -> ClusterMap {
         self.on_disk.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(super) fn updater(&self, running: watch::Sender<Arc<ClusterMap>>) -> MapUpdater {
-        MapUpdater { stored: self.clone(), running }
+    pub(super) fn delay_from(&self, version: Option<u64>) {
+        self.delayed_from.send_replace(version);
+    }
+
+    pub(super) fn updater(
+        &self,
+        running: watch::Sender<Arc<ClusterMap>>,
+        newest: watch::Sender<Arc<ClusterMap>>,
+    ) -> MapUpdater {
+        MapUpdater { stored: self.clone(), running, newest }
     }
 }
 
 impl MapUpdater {
-    fn update(&self, map: &ClusterMap) {
+    async fn update(&self, map: Arc<ClusterMap>) {
+        self.announce(&map);
+        let mut delayed_from = self.stored.delayed_from.subscribe();
+        // `self` has the sender, so the wait cannot fail.
+        let _ = delayed_from.wait_for(|from| from.is_none_or(|from| map.version < from)).await;
         let mut on_disk = self.stored.on_disk.lock().unwrap_or_else(PoisonError::into_inner);
         if map.is_newer_than(on_disk.versions()) {
-            *on_disk = map.clone();
-            self.running.send_replace(Arc::new(map.clone()));
+            *on_disk = ClusterMap::clone(&map);
+            self.running.send_replace(map);
+        }
+    }
+
+    /// Makes `map` the newest map of the cluster, unless that is newer.
+    fn announce(&self, map: &Arc<ClusterMap>) {
+        let is_newer = map.is_newer_than(self.newest.borrow().versions());
+        if is_newer {
+            self.newest.send_replace(map.clone());
         }
     }
 
     /// Applies the maps that group 0 commits. Runs on the voters of that group.
     pub(super) async fn apply_committed(self, mut committed: watch::Receiver<Option<Arc<ClusterMap>>>) {
         loop {
-            if let Some(map) = committed.borrow_and_update().clone() {
-                self.update(&map);
-            }
-            if committed.changed().await.is_err() {
+            let map = committed.borrow_and_update().clone();
+            let apply = async {
+                if let Some(map) = map {
+                    self.update(map).await;
+                }
+                std::future::pending().await
+            };
+            // A newer map replaces one that is delayed.
+            let changed = tokio::select! {
+                biased;
+                never = apply => never,
+                changed = committed.changed() => changed,
+            };
+            if changed.is_err() {
                 return;
             }
         }
@@ -72,9 +109,10 @@ impl MapUpdater {
             seeds,
             caller: None,
         };
-        let offer = |map| {
-            self.update(&map);
-            std::future::ready(Ok::<_, Infallible>(()))
+        let updater = &self;
+        let offer = |map| async move {
+            updater.update(Arc::new(map)).await;
+            Ok::<_, Infallible>(())
         };
         poller.run(offer).await;
     }
@@ -86,6 +124,25 @@ pub(super) fn router(map: watch::Receiver<Arc<ClusterMap>>, service: &Service) -
     Router::new().unary(node_service::GET_MAP, move |context: CallContext, request: GetMapRequest| {
         let (map, ready) = (map.clone(), ready.clone());
         async move { Ok(serve_poll(map, &*ready, request, context.deadline).await) }
+    })
+}
+
+/// Returns a router that serves `Identify`, which a node also does while it waits to be added.
+pub(super) fn identify(ctx: &NodeContext, storage: MemoryStorage) -> Router {
+    let ctx = ctx.clone();
+    Router::new().unary(node_service::IDENTIFY, move |_, _: IdentifyRequest| {
+        let (identity, fill) = (&ctx.identity, storage.disk_fill().unwrap_or_default());
+        let response = IdentifyResponse {
+            node: identity.node.0,
+            role: identity.role.to_string(),
+            datacenter: identity.datacenter.to_string(),
+            cluster: ctx.map().cluster.0,
+            cluster_name: String::new(),
+            name: identity.name.clone(),
+            capacity_bytes: fill.capacity_bytes,
+            used_bytes: fill.used_bytes,
+        };
+        async move { Ok(response) }
     })
 }
 

@@ -5,20 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
-use trunkline_types::{ClusterMap, Node, NodeId, Role};
-use trunkline_wire::Status;
-use trunkline_wire::internal::map_service::REPLACE_NODE;
-use trunkline_wire::internal::{
-    GetMapRequest, ReplaceNodeRequest, ReplaceNodeResponse, StoreStatus, node_service,
-};
+use tokio::time::{sleep, timeout};
+use trunkline_types::{Node, NodeId, NodeStatus, Role};
+use trunkline_wire::internal::ReplaceNode;
+use trunkline_wire::internal::change_cluster_request::Operation;
 
 use super::FaultKind;
 use super::inject::Injector;
-use crate::cluster::Backup;
+use crate::cluster::{Backup, node_reference};
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for network faults to heal and nodes to reconnect, so that a restored store can detect its rollback.
 const ROLLBACK_DETECTION_TIMEOUT: Duration = Duration::from_secs(40);
@@ -26,10 +21,10 @@ const ROLLBACK_DETECTION_TIMEOUT: Duration = Duration::from_secs(40);
 impl Injector {
     pub(super) async fn disk_lost(&self) {
         let Some(_permit) = self.try_acquire_disk_loss() else { return };
-        let have_quorum = self.plan.topology.can_lose_a_voter();
+        let have_quorum = self.topology().can_lose_a_voter();
         let may_lose =
             |node: &Node| node.role == Role::MessageStore || (node.role.is_stateful() && have_quorum);
-        let Some(name) = self.any_node(may_lose) else { return };
+        let Some(name) = self.any_member(may_lose) else { return };
         let fault = self.record_start(FaultKind::DiskLost, [name.clone()], [], &name);
         self.take_down(&name);
         self.sleep_random(1, 4_000).await;
@@ -41,7 +36,7 @@ impl Injector {
     /// has lost data that it reported as durable.
     pub(super) async fn directory_restored(&self) {
         let Some(_permit) = self.try_acquire_disk_loss() else { return };
-        let Some(name) = self.any_node(|node| node.role == Role::MessageStore) else { return };
+        let Some(name) = self.any_member(|node| node.role == Role::MessageStore) else { return };
         let fault = self.record_start(FaultKind::DirectoryRestored, [name.clone()], [], &name);
         self.busy().insert(name.clone());
         let backup = self.backup(&name);
@@ -61,6 +56,12 @@ impl Injector {
             Err(_) => drop(self.busy().remove(&name)),
         }
         self.record_end(fault);
+    }
+
+    /// Like [`Self::any_node`], but picks only among the nodes that the cluster map lists.
+    pub(super) fn any_member(&self, predicate: impl Fn(&Node) -> bool) -> Option<String> {
+        let map = self.map();
+        self.any_node(|node| map.member(node.id).is_some() && predicate(node))
     }
 
     /// Copies a node's directory, in half of the cases while the node is stopped. Such a copy lacks a whole
@@ -88,113 +89,77 @@ impl Injector {
     pub(super) async fn replace_and_catch_up(&self, name: &str) {
         let new = self.replace_node(name).await;
         self.wait_for_catch_up(&new).await;
-        self.busy().remove(name);
     }
 
-    /// Replaces a stopped node, and waits only until the cluster map contains the new node.
+    /// Replaces a stopped node, and waits only until the ordering groups no longer count it. A change may remove the
+    /// old node first, so that the new one never joins.
     pub(super) async fn replace_node(&self, name: &str) -> Node {
         let old = self.cluster().node(name).id;
-        let new = self.cluster().lose_disk(name);
-        self.disk_changed(name);
         // The node stays marked as busy until it has caught up, because until then only the other replicas
         // have its data.
-        self.cluster().start_node(name);
-        self.replace(old, &new).await;
-        self.rare.replaced(new.role);
+        let mut new = self.start_on_empty_disk(name);
+        let retired_in = loop {
+            if let Some(version) = self.retired_in(old) {
+                break version;
+            }
+            // The replacement was part of a change that has been cancelled.
+            if self.retired_in(new.id).is_some() {
+                self.cluster().crash(name);
+                new = self.start_on_empty_disk(name);
+            }
+            let request = ReplaceNode { old: old.to_string(), new: Some(node_reference(&new)) };
+            if let Err(status) = self.admin.change(Operation::ReplaceNode(request), 0).await {
+                self.world.log(format_args!("{name} is not replaced yet: {status}"));
+            }
+            sleep(RETRY_INTERVAL).await;
+        };
+        self.world.log(format_args!("the lost node {name} is retired"));
+        if self.map().member(new.id).is_some() {
+            self.rare.replaced(new.role);
+        }
         if let Some(store) = self.store_index(&new) {
+            self.admin.wait_for_fence(retired_in).await;
             self.oracle.disks().mark_replaced(store, self.oracle.now());
         }
         new
     }
 
-    fn disk_changed(&self, name: &str) {
-        let (node, disk) = {
-            let cluster = self.cluster();
-            (cluster.node(name).clone(), cluster.disk(name).clone())
-        };
-        if let Some(store) = self.store_index(&node) {
-            self.oracle.disks().replace(store, disk);
+    fn start_on_empty_disk(&self, name: &str) -> Node {
+        let new = self.cluster().lose_disk(name);
+        self.disk_changed(name);
+        self.cluster().start_node(name);
+        new
+    }
+
+    /// Returns the map version that retired `node`, or `None` if it is not retired.
+    fn retired_in(&self, node: NodeId) -> Option<u64> {
+        match self.map().node_status(node) {
+            NodeStatus::Replaced(replaced) => Some(replaced.since),
+            _ => None,
         }
     }
 
-    /// Returns the oracle's (datacenter, store) index of `node`, or `None` if it is not a store.
-    fn store_index(&self, node: &Node) -> Option<(usize, usize)> {
-        self.oracle.with(|record| {
-            let at = record.deployment.names.iter().position(|name| *name == node.datacenter.0)?;
-            let number = record.deployment.stores[at].iter().position(|name| *name == node.name)?;
-            Some((at, number))
-        })
-    }
-
-    /// Repeats the `ReplaceNode` request until it is done, then fetches the new cluster map.
-    async fn replace(&self, old: NodeId, new: &Node) {
-        let mut attempt = 0;
-        loop {
-            attempt += 1;
-            match self.request_replacement(old, new, attempt).await {
-                Ok(response) if response.done => break,
-                Ok(_) => {}
-                Err(status) => self.world.log(format_args!("{} is not replaced yet: {status}", new.name)),
-            }
-            sleep(RETRY_INTERVAL).await;
-        }
-        self.world.log(format_args!("{} has replaced the lost node", new.name));
-        loop {
-            attempt += 1;
-            if let Ok(map) = self.fetch_map(attempt).await
-                && map.node(new.id).is_some()
-            {
-                return self.cluster().set_map(map);
-            }
-            sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    fn voter(&self, attempt: usize) -> (Peer, trunkline_ports::Network, u64) {
-        let cluster = self.cluster();
-        let voters: Vec<&Node> = cluster.map().nodes_of(Role::MessageId).collect();
-        let peer = Peer::new(voters[attempt % voters.len()].address.as_str(), TrafficClass::Calls);
-        (peer, self.world.network.network(cluster.clients()), cluster.map().cluster.0)
-    }
-
-    async fn request_replacement(
-        &self,
-        old: NodeId,
-        new: &Node,
-        attempt: usize,
-    ) -> Result<ReplaceNodeResponse, Status> {
-        let (peer, network, cluster) = self.voter(attempt);
-        let request = ReplaceNodeRequest {
-            cluster,
-            old: old.0,
-            new: new.id.0,
-            role: new.role.to_string(),
-            datacenter: new.datacenter.to_string(),
-            name: new.name.clone(),
-            address: new.address.clone(),
-        };
-        let options = CallOptions::until(Instant::now() + CALL_TIMEOUT);
-        network.call(&peer, REPLACE_NODE, &request, options).await
-    }
-
-    async fn fetch_map(&self, attempt: usize) -> Result<ClusterMap, Status> {
-        let (peer, network, _) = self.voter(attempt);
-        let options = CallOptions::until(Instant::now() + CALL_TIMEOUT);
-        let response = network.call(&peer, node_service::GET_MAP, &GetMapRequest::default(), options).await?;
-        serde_json::from_slice(&response.map).map_err(|error| Status::internal(error.to_string()))
-    }
-
-    /// Waits until a new store has copied its data. A new voter has already caught up when it is promoted.
+    /// Waits until a replacement has caught up, and ends its busy state. Removes it if the map does not list it.
     pub(super) async fn wait_for_catch_up(&self, new: &Node) {
-        if new.role != Role::MessageStore {
-            return;
-        }
-        let is_complete = |store: StoreStatus| {
-            store.topics >= self.plan.topics as u64 && store.logs_incomplete + store.indexes_copying == 0
-        };
-        while !self.cluster().store_status(&new.name).is_some_and(is_complete) {
+        let version = self.map().version;
+        while self.map().member(new.id).is_some() && !self.has_caught_up(new, version).await {
             sleep(RETRY_INTERVAL).await;
         }
+        if self.map().member(new.id).is_none() {
+            self.remove_node(&new.name);
+        }
+        self.busy().remove(&new.name);
+    }
+
+    /// Returns whether `new` has the data that the map `version` requires of it.
+    async fn has_caught_up(&self, new: &Node, version: u64) -> bool {
+        if new.role == Role::MessageStore {
+            let poll = self.admin.poll_store(new).await;
+            return poll.is_ok_and(|store| store.map_version >= version && store.complete);
+        }
+        // A switch requires that all groups have settled.
+        let switched_in = self.map().change.as_ref().and_then(|change| change.switched_in);
+        switched_in > Some(version) || self.admin.is_settled().await
     }
 }
 

@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::RwLock;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_testkit::Random;
-use trunkline_types::{Node, Role};
+use trunkline_types::{ClusterMap, Node, Role};
 
 use super::FaultKind;
-use crate::cluster::Cluster;
-use crate::oracle::{Fault, Oracle};
-use crate::plan::Plan;
+use crate::cluster::{Admin, Cluster};
+use crate::oracle::{Fault, Oracle, StoreIndex};
+use crate::plan::{Plan, Topology};
 use crate::rare::RareStates;
 use crate::simulation::World;
 
@@ -25,6 +25,7 @@ const GAP_MS: u64 = 3_000;
 pub struct Injector {
     pub(super) world: World,
     pub(super) cluster: Arc<Mutex<Cluster>>,
+    pub(super) admin: Admin,
     pub(super) oracle: Oracle,
     pub(super) rare: RareStates,
     pub(super) random: Random,
@@ -53,6 +54,7 @@ impl Injector {
         Self {
             world: world.clone(),
             cluster: cluster.clone(),
+            admin: cluster.lock().unwrap_or_else(PoisonError::into_inner).admin(),
             oracle: oracle.clone(),
             rare: rare.clone(),
             random: world.random.fork("injector"),
@@ -82,8 +84,30 @@ impl Injector {
         }
     }
 
+    /// Like [`Self::run`], but starts its faults right after a change has entered a new phase. Most phases are so short
+    /// that a fault at a random time would miss them.
+    pub async fn run_at_transitions(&self, until: Instant) {
+        let mut maps = self.cluster().maps();
+        loop {
+            let fence = maps.borrow_and_update().fence;
+            let has_moved =
+                timeout_at(until, maps.wait_for(|map| map.fence > fence)).await.is_ok_and(|map| map.is_ok());
+            if !has_moved {
+                return;
+            }
+            if let Some(kind) = self.random.pick(&self.plan.kinds).copied().filter(|_| self.random.one_in(3))
+            {
+                self.sleep_random(0, 200).await;
+                self.inject(kind).await;
+            }
+        }
+    }
+
     async fn inject(&self, kind: FaultKind) {
         let shared = self.healthy.read().await;
+        if !kind.is_possible_in(&self.topology()) {
+            return;
+        }
         match kind {
             FaultKind::Crash => self.crash().await,
             FaultKind::Pause => self.pause().await,
@@ -109,11 +133,68 @@ impl Injector {
             FaultKind::Outage => self.outage().await,
             FaultKind::OutageTwice => self.outage_twice().await,
             FaultKind::OutageInCatchUp => self.outage_in_catch_up().await,
+            FaultKind::StaleMap => self.stale_map().await,
+            FaultKind::DatacenterLost => unreachable!("no plan has this kind"),
         }
     }
 
     pub(super) fn cluster(&self) -> MutexGuard<'_, Cluster> {
         self.cluster.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the newest cluster map.
+    pub(super) fn map(&self) -> Arc<ClusterMap> {
+        self.admin.map()
+    }
+
+    /// Returns the shape on which a fault can rely. During a change, that is what both placements have.
+    pub(super) fn topology(&self) -> Topology {
+        let map = self.map();
+        let other = map.other().unwrap_or(map.placement());
+        let mut datacenters = self.datacenters();
+        datacenters
+            .retain(|&name| map.datacenter(&name.into()).and(other.datacenter(&name.into())).is_some());
+        let stores = map.nodes_of(Role::MessageStore).count().div_ceil(map.datacenters.len());
+        Topology {
+            datacenters,
+            stores: u16::try_from(stores).unwrap_or(u16::MAX),
+            replicas: map.replicas_per_datacenter.min(other.replicas_per_datacenter),
+            voters: map.voters_per_datacenter.min(other.voters_per_datacenter),
+            ..self.plan.topology.clone()
+        }
+    }
+
+    /// Returns the datacenters of both placements.
+    pub(super) fn datacenters(&self) -> Vec<&'static str> {
+        let map = self.map();
+        self.plan
+            .datacenters()
+            .iter()
+            .copied()
+            .filter(|&name| map.any_datacenter(&name.into()).is_some())
+            .collect()
+    }
+
+    /// Returns the oracle's index of `node`, or `None` if it is not a store.
+    pub(super) fn store_index(&self, node: &Node) -> Option<StoreIndex> {
+        self.oracle.with(|record| record.deployment.store_index(node))
+    }
+
+    /// Makes the oracle observe the disk that a node has now, instead of its previous one.
+    pub(super) fn disk_changed(&self, name: &str) {
+        let (node, disk) = {
+            let cluster = self.cluster();
+            (cluster.node(name).clone(), cluster.disk(name).clone())
+        };
+        if let Some(store) = self.store_index(&node) {
+            self.oracle.disks().watch(store, disk);
+        }
+    }
+
+    /// Stops a node for good, and deletes its directory.
+    pub(super) fn remove_node(&self, name: &str) {
+        self.cluster().remove_node(name);
+        self.disk_changed(name);
     }
 
     pub(super) fn busy(&self) -> MutexGuard<'_, BTreeSet<String>> {
@@ -160,15 +241,12 @@ impl Injector {
     }
 
     pub(super) fn any_datacenter(&self) -> &'static str {
-        self.random
-            .pick(&self.plan.topology.datacenters)
-            .copied()
-            .expect("a topology has at least one datacenter")
+        self.random.pick(&self.datacenters()).copied().expect("a topology has at least one datacenter")
     }
 
     /// Picks two different datacenters at random.
     pub(super) fn two_datacenters(&self) -> (&'static str, &'static str) {
-        let all = &self.plan.topology.datacenters;
+        let all = self.datacenters();
         let one = crate::plan::index(&self.random, all.len());
         let other = (one + 1 + crate::plan::index(&self.random, all.len() - 1)) % all.len();
         (all[one], all[other])
@@ -180,8 +258,12 @@ impl Injector {
         self.busy().insert(name.to_owned());
     }
 
+    /// Restarts a node after [`Self::take_down`], unless its datacenter was destroyed meanwhile.
     pub(super) fn bring_up(&self, name: &str) {
-        self.cluster().start_node(name);
+        let mut cluster = self.cluster();
+        if cluster.has(name) {
+            cluster.start_node(name);
+        }
         self.busy().remove(name);
     }
 }

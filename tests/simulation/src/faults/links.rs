@@ -47,7 +47,7 @@ impl Injector {
     }
 
     fn datacenter_link(&self) -> Link {
-        if self.plan.topology.datacenters.len() < 2 || self.random.one_in(2) {
+        if self.datacenters().len() < 2 || self.random.one_in(2) {
             let one = self.any_datacenter();
             let name = format!("{one} and all others");
             let datacenters = vec![one.to_owned()];

@@ -64,7 +64,7 @@ impl Injector {
             let buckets = 0..u16::try_from(map.buckets).unwrap_or(u16::MAX);
             let datacenter = self.any_datacenter().into();
             let first =
-                |bucket| trunkline_placement::replicas_in(map, Bucket(bucket), &datacenter).first().copied();
+                |bucket| trunkline_placement::replicas_in(&map, Bucket(bucket), &datacenter).first().copied();
             buckets.filter_map(first).map(|node| node.name.clone()).collect()
         };
         if let Some(node) = self.any_node(|node| relays.contains(&node.name)) {
@@ -118,7 +118,7 @@ impl Injector {
             1 => offsets.extend(self.cluster().names().map(|name| (name.to_owned(), self.clock_offset_ms()))),
             // All ordering voters agree on the wrong time.
             _ => offsets.extend(
-                self.cluster().map().nodes_of(Role::MessageId).map(|voter| (voter.name.clone(), agreed_ms)),
+                self.cluster().map().members_of(Role::MessageId).map(|voter| (voter.name.clone(), agreed_ms)),
             ),
         }
         offsets.insert(node, agreed_ms);

@@ -19,9 +19,9 @@ impl Injector {
     pub(super) async fn remote_replica_lost(&self) {
         let Some(_permit) = self.try_acquire_disk_loss() else { return };
         // The replacement request comes from the first datacenter, so that one is never cut off.
-        let Some(origin) = self.random.pick(&self.plan.topology.datacenters[1..]).copied() else { return };
+        let Some(origin) = self.random.pick(&self.topology().datacenters[1..]).copied() else { return };
         let is_remote = |node: &Node| node.datacenter.0 != origin;
-        let Some(replica) = self.any_node(|node| node.role == Role::MessageStore && is_remote(node)) else {
+        let Some(replica) = self.any_member(|node| node.role == Role::MessageStore && is_remote(node)) else {
             return;
         };
         let description = format!("{replica} is the only remote replica of the logs of {origin}");
@@ -54,7 +54,6 @@ impl Injector {
         self.heal_all(&origins, &stores);
         self.heal_all(&origins, &lost);
         self.wait_for_catch_up(&new).await;
-        self.busy().remove(&replica);
         self.record_end(fault);
     }
 

@@ -21,7 +21,12 @@ impl Injector {
         // A rollback that no peer has recorded is undetectable, so no other fault may prevent the recording.
         let healthy = self.healthy.write().await;
         let is_voter = |role| matches!(role, Role::MessageId | Role::SubscriptionPosition);
-        let Some(name) = self.any_node(|node| is_voter(node.role)) else { return };
+        // A voter that joins or leaves may have no peer that records its progress, and stops when it is retired.
+        let stays = |id| {
+            self.map().node(id).is_some() && self.map().other().is_none_or(|other| other.node(id).is_some())
+        };
+        let Some(name) = self.any_node(|node| is_voter(node.role) && stays(node.id)) else { return };
+        let id = self.cluster().node(&name).id;
         let is_stale = !self.random.one_in(4);
         let fault = self.record_start(
             FaultKind::VoterRestored,
@@ -51,9 +56,10 @@ impl Injector {
             () = sleep(QUARANTINE_MAX) => RestoreOutcome::StillQuarantined,
         };
         self.world.log(format_args!("{name}: {outcome:?}"));
-        self.oracle.with(|record| {
-            record.voter_restores.push(VoterRestore { node: name.clone(), is_stale, outcome })
-        });
+        if stays(id) {
+            let restore = VoterRestore { node: name.clone(), is_stale, outcome };
+            self.oracle.with(|record| record.voter_restores.push(restore));
+        }
         if outcome == RestoreOutcome::Rejoined && !is_stale {
             self.busy().remove(&name);
         } else {

@@ -59,8 +59,6 @@ pub(super) struct AccessLoad {
     /// The origin of the calls in each datacenter.
     origins: Vec<SimulatedProcess>,
     cluster: ClusterId,
-    /// The message-id nodes. A replacement keeps a node's address.
-    voters: Vec<Peer>,
     random: Random,
     /// The number of the current round's guest.
     guest: AtomicU64,
@@ -84,15 +82,12 @@ impl AccessLoad {
         tasks: &mut Vec<TaskGuard>,
     ) -> Arc<Self> {
         let (map, network) = (cluster.map(), &shared.world.network);
-        let names = map.datacenters.iter().map(|datacenter| &datacenter.name);
-        let voters =
-            map.nodes_of(Role::MessageId).map(|node| Peer::new(node.address.as_str(), TrafficClass::Calls));
+        let names = shared.plan.datacenters().iter();
         let load = Arc::new(Self {
             shared: shared.clone(),
             process: cluster.clients().process(),
-            origins: names.map(|name| network.process(&format!("{name}-client"), name)).collect(),
+            origins: names.map(|&name| network.process(&format!("{name}-client"), &name.into())).collect(),
             cluster: map.cluster,
-            voters: voters.collect(),
             random: shared.random("access"),
             guest: AtomicU64::new(0),
             open_streams: Mutex::default(),
@@ -151,7 +146,7 @@ impl AccessLoad {
         let name = guest.name();
         let mut granted = fixture::policy(&[(&name, Push, PREFIX), (&name, Consume, PREFIX)]);
         let (principal, grants) = granted.grants.pop_first().expect("the policy has one principal");
-        let datacenters = 0..self.origins.len();
+        let datacenters = self.shared.current_datacenters().into_iter();
         self.commit(&PolicyChange::Grant(principal.clone(), grants.clone())).await;
         if is_last {
             for datacenter in datacenters.clone() {
@@ -331,7 +326,10 @@ impl AccessLoad {
     ) -> Option<A> {
         let network = self.shared.world.network.network(self.random.pick(&self.origins)?);
         let options = CallOptions::until(Instant::now() + CALL_TIMEOUT);
-        network.call(self.random.pick(&self.voters)?, method, request, options).await.ok()
+        let map = self.shared.map();
+        let voters: Vec<_> = map.members_of(Role::MessageId).collect();
+        let voter = Peer::new(self.random.pick(&voters)?.address.as_str(), TrafficClass::Calls);
+        network.call(&voter, method, request, options).await.ok()
     }
 
     /// Repeats `attempt` until it returns a value. [`Self::finish`] reports `condition` if that never happens.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, Random, fixture};
-use trunkline_types::{ProducerId, ProducerSeq, Receipt, Role};
+use trunkline_types::{DatacenterName, ProducerId, ProducerSeq, Receipt, Role};
 use trunkline_wire::v1::{
     self, AckLevel, CreateTopicRequest, DeleteTopicRequest, PopRequest, PushRequest, ReadRequest,
     TopicOptions, pop_service, push_service, topic_service,
@@ -259,8 +259,8 @@ pub(super) async fn delete(shared: Arc<LoadContext>) {
 /// Returns the links over which a datacenter's pop server and stores learn of a deletion. Unless these lag, the deletion
 /// arrives before the client's next call even if `DeleteTopic` does not wait for it.
 fn metadata_links(shared: &LoadContext, datacenter: usize) -> Vec<(Side, Side)> {
-    let map = shared.plan.map();
-    let datacenter = &map.datacenters[datacenter].name;
+    let map = shared.map();
+    let datacenter = &DatacenterName::from(shared.plan.datacenters()[datacenter]);
     let local = |role| map.nodes_of(role).filter(|node| node.datacenter == *datacenter);
     let pop = fixture::node(Role::Pop, datacenter, 1);
     let mut links = Vec::new();

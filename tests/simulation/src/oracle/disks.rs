@@ -1,5 +1,7 @@
 //! Observes the stores' simulated disks to track which message is durable where.
 
+mod leftovers;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,6 +14,7 @@ use trunkline_testkit::MemoryStorage;
 use trunkline_wire::Message as _;
 use trunkline_wire::internal::{ChunkedPayload, Record, RecordBody};
 
+pub use self::leftovers::leftovers;
 use super::number_of;
 use super::record::MessageNumber;
 
@@ -40,23 +43,32 @@ impl Copies {
 }
 
 /// A datacenter's index and a store's index within that datacenter.
-pub(super) type StoreIndex = (usize, usize);
+pub type StoreIndex = (usize, usize);
+
+/// A set of stores, with one [`bit`] for each.
+type StoreSet = u128;
+/// Three datacenters with this many stores fit into a [`StoreSet`].
+const STORES_MAX: usize = 32;
+
+fn bit((datacenter, store): StoreIndex) -> StoreSet {
+    assert!(store < STORES_MAX, "a datacenter has at most {STORES_MAX} stores");
+    1 << (datacenter * STORES_MAX + store)
+}
 
 /// The former contents of a destroyed disk.
 struct LostDisk {
-    /// Its index in the list of disks.
-    at: usize,
+    store: StoreIndex,
     messages: BTreeSet<MessageNumber>,
     /// When its store's replacement completed. Its copies must not count after this time.
     replaced: Option<Duration>,
 }
 
 /// An observer of all stores' disks. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Disks {
-    disks: Arc<Mutex<Vec<(StoreIndex, MemoryStorage)>>>,
-    /// Per message, a bit mask of the disks on which it has become durable.
-    durable: Arc<Mutex<BTreeMap<MessageNumber, u32>>>,
+    disks: Arc<Mutex<BTreeMap<StoreIndex, MemoryStorage>>>,
+    /// Per message, the disks on which it has become durable.
+    durable: Arc<Mutex<BTreeMap<MessageNumber, StoreSet>>>,
     lost: Arc<Mutex<Vec<LostDisk>>>,
 }
 
@@ -102,21 +114,11 @@ fn chunk_keys(row: &Bytes) -> Option<impl Iterator<Item = Bytes> + use<>> {
 }
 
 impl Disks {
-    /// Starts observing the disks, which must be sorted by (datacenter, store) index.
-    pub fn watch(disks: Vec<(StoreIndex, MemoryStorage)>) -> Self {
-        let watched =
-            Self { disks: Arc::new(Mutex::new(disks)), durable: Arc::default(), lost: Arc::default() };
-        for (at, (_, disk)) in watched.disks().iter().enumerate() {
-            watched.watch_one(at, disk);
-        }
-        watched
-    }
-
-    fn disks(&self) -> MutexGuard<'_, Vec<(StoreIndex, MemoryStorage)>> {
+    fn disks(&self) -> MutexGuard<'_, BTreeMap<StoreIndex, MemoryStorage>> {
         self.disks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn watch_one(&self, at: usize, disk: &MemoryStorage) {
+    fn watch_one(&self, store: StoreIndex, disk: &MemoryStorage) {
         let (durable, payloads) = (self.durable.clone(), Mutex::new(Payloads::default()));
         disk.watch_disk(move |change| {
             let mut payloads = payloads.lock().unwrap_or_else(PoisonError::into_inner);
@@ -126,12 +128,12 @@ impl Disks {
                 && (!is_large || payloads.complete.contains(record_key))
             {
                 *durable.lock().unwrap_or_else(PoisonError::into_inner).entry(message).or_default() |=
-                    1 << at;
+                    bit(store);
             }
         });
     }
 
-    fn durable(&self) -> MutexGuard<'_, BTreeMap<MessageNumber, u32>> {
+    fn durable(&self) -> MutexGuard<'_, BTreeMap<MessageNumber, StoreSet>> {
         self.durable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -139,26 +141,23 @@ impl Disks {
         self.lost.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that a store's disk was destroyed, and observes `disk` instead.
-    pub fn replace(&self, store: StoreIndex, disk: MemoryStorage) {
-        let mut disks = self.disks();
-        if let Some(at) = disks.iter().position(|(candidate, _)| *candidate == store) {
-            let had = |(message, bits): (&MessageNumber, &mut u32)| {
-                let had = *bits & (1 << at) != 0;
-                *bits &= !(1 << at);
+    /// Starts observing a store's disk. If the store had another disk, records that it was destroyed.
+    pub fn watch(&self, store: StoreIndex, disk: MemoryStorage) {
+        self.watch_one(store, &disk);
+        if self.disks().insert(store, disk).is_some() {
+            let had = |(message, stores): (&MessageNumber, &mut StoreSet)| {
+                let had = *stores & bit(store) != 0;
+                *stores &= !bit(store);
                 had.then_some(*message)
             };
             let messages = self.durable().iter_mut().filter_map(had).collect();
-            self.lost().push(LostDisk { at, messages, replaced: None });
-            self.watch_one(at, &disk);
-            disks[at].1 = disk;
+            self.lost().push(LostDisk { store, messages, replaced: None });
         }
     }
 
-    /// Records that the replacement of a store with a destroyed disk has completed.
+    /// Records that the ordering groups no longer count the destroyed disks of `store`.
     pub fn mark_replaced(&self, store: StoreIndex, now: Duration) {
-        let at = self.disks().iter().position(|(candidate, _)| *candidate == store);
-        for lost in self.lost().iter_mut().filter(|lost| Some(lost.at) == at) {
+        for lost in self.lost().iter_mut().filter(|lost| lost.store == store) {
             lost.replaced.get_or_insert(now);
         }
     }
@@ -166,32 +165,29 @@ impl Disks {
     /// Returns the stores on which a message has become durable. Destroyed disks are included, because a
     /// response may predate their loss.
     pub fn copies(&self, message: MessageNumber) -> Copies {
-        self.disks().iter().for_each(|(_, disk)| disk.settle());
+        self.disks().values().for_each(MemoryStorage::settle);
         let durable = self.durable().get(&message).copied().unwrap_or_default();
         let lost = self.lost();
         let had = lost.iter().filter(|lost| lost.messages.contains(&message));
-        self.copies_from_mask(had.fold(durable, |bits, lost| bits | 1 << lost.at))
+        self.copies_in(had.fold(durable, |stores, lost| stores | bit(lost.store)))
     }
 
     /// Returns the copies of a message that were only on destroyed disks, each with the time after which it
     /// must not count.
     pub fn destroyed(&self, message: MessageNumber) -> Vec<(StoreIndex, Duration)> {
         let durable = self.durable().get(&message).copied().unwrap_or_default();
-        let mut destroyed: BTreeMap<usize, Option<Duration>> = BTreeMap::new();
+        let mut destroyed: BTreeMap<StoreIndex, Option<Duration>> = BTreeMap::new();
         for lost in self.lost().iter().filter(|lost| lost.messages.contains(&message)) {
             // If a store lost several disks, the last one wins. A disk that is not yet replaced is always the
             // last.
-            destroyed.insert(lost.at, lost.replaced);
+            destroyed.insert(lost.store, lost.replaced);
         }
-        let disks = self.disks();
-        let missing = destroyed.into_iter().filter(|(at, _)| durable & (1 << at) == 0);
-        missing.filter_map(|(at, replaced)| Some((disks[at].0, replaced?))).collect()
+        let missing = destroyed.into_iter().filter(|(store, _)| durable & bit(*store) == 0);
+        missing.filter_map(|(store, replaced)| Some((store, replaced?))).collect()
     }
 
-    fn copies_from_mask(&self, bits: u32) -> Copies {
-        let disks = self.disks();
-        let selected = disks.iter().enumerate().filter(|(at, _)| bits & (1 << at) != 0);
-        Copies(selected.map(|(_, (store, _))| *store).collect())
+    fn copies_in(&self, stores: StoreSet) -> Copies {
+        Copies(self.disks().keys().copied().filter(|store| stores & bit(*store) != 0).collect())
     }
 
     /// Scans all disks and returns the current copies of every message.
@@ -199,20 +195,28 @@ impl Disks {
     /// # Panics
     /// Panics if a disk cannot be read.
     pub async fn read(&self) -> BTreeMap<MessageNumber, Copies> {
-        let mut bits: BTreeMap<MessageNumber, u32> = BTreeMap::new();
-        let disks: Vec<MemoryStorage> = self.disks().iter().map(|(_, disk)| disk.reopen()).collect();
-        for (at, disk) in disks.iter().enumerate() {
-            let (from, to) = (Bytes::new(), Bytes::from_static(&[u8::MAX; 16]));
-            let rows = disk.scan(ColumnFamily::new(RECORDS), from, to, ScanLimit::rows(usize::MAX)).await;
-            for (key, value) in rows.expect("a disk in memory") {
+        let mut copies: BTreeMap<MessageNumber, Copies> = BTreeMap::new();
+        let disks: Vec<_> = self.disks().iter().map(|(store, disk)| (*store, disk.reopen())).collect();
+        for (store, disk) in disks {
+            for (key, value) in all_rows(&disk, RECORDS).await {
                 let Some((message, is_large)) = message_of(value) else { continue };
-                if !is_large || has_payload(disk, &key).await {
-                    *bits.entry(message).or_default() |= 1 << at;
+                if !is_large || has_payload(&disk, &key).await {
+                    let stores = &mut copies.entry(message).or_default().0;
+                    if stores.last() != Some(&store) {
+                        stores.push(store);
+                    }
                 }
             }
         }
-        bits.into_iter().map(|(message, bits)| (message, self.copies_from_mask(bits))).collect()
+        copies
     }
+}
+
+async fn all_rows(disk: &MemoryStorage, family: &'static str) -> Vec<(Bytes, Bytes)> {
+    let (from, to) = (Bytes::new(), Bytes::from_static(&[u8::MAX; 16]));
+    disk.scan(ColumnFamily::new(family), from, to, ScanLimit::rows(usize::MAX))
+        .await
+        .expect("a disk in memory")
 }
 
 /// Returns whether all chunks of the large record with this key are on the disk.

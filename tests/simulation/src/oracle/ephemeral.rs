@@ -143,7 +143,8 @@ impl EphemeralTopics {
     }
 
     /// Returns all violations, including messages that expired too early or before all datacenters had them.
-    pub fn findings(&self, datacenters: usize) -> Vec<String> {
+    /// `datacenters` returns the lowest number of datacenters between two times.
+    pub fn findings(&self, datacenters: impl Fn(Duration, Duration) -> usize) -> Vec<String> {
         let mut findings: Vec<String> = self.violations.clone();
         for (id, (sent, reported_at, copies)) in &self.expired {
             let age = reported_at.saturating_sub(*sent);
@@ -151,7 +152,7 @@ impl EphemeralTopics {
                 let (age, kept) = (age.as_millis(), self.retention.as_millis());
                 findings.push(format!("ID {id} expired after {age} ms, but the retention is {kept} ms"));
             }
-            if *copies < datacenters {
+            if *copies < datacenters(*sent, *reported_at) {
                 findings.push(format!("ID {id} expired after reaching only {copies} datacenter(s)"));
             }
         }
@@ -186,10 +187,10 @@ mod tests {
     fn detects_premature_expiry() {
         let mut topics = topics();
         topics.expired.insert(1, (ms(1_000), ms(6_000), 3));
-        assert_eq!(topics.findings(3), Vec::<String>::new());
+        assert_eq!(topics.findings(|_, _| 3), Vec::<String>::new());
         topics.expired.insert(2, (ms(1_000), ms(3_000), 2));
         assert_eq!(
-            topics.findings(3),
+            topics.findings(|_, _| 3),
             [
                 "ID 2 expired after 2000 ms, but the retention is 5000 ms",
                 "ID 2 expired after reaching only 2 datacenter(s)"
@@ -197,7 +198,7 @@ mod tests {
         );
         topics.expired.remove(&2);
         topics.leftover = 7;
-        assert_eq!(topics.findings(2), ["7 messages that should have been deleted are still on disk"]);
+        assert_eq!(topics.findings(|_, _| 2), ["7 messages that should have been deleted are still on disk"]);
     }
 
     #[test]

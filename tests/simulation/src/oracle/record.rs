@@ -12,6 +12,7 @@ use super::access::AccessHistory;
 use super::deletions::Deletions;
 use super::disks::{Copies, StoreIndex};
 use super::ephemeral::EphemeralTopics;
+use super::placements::{Changes, Deployment};
 use crate::faults::FaultKind;
 
 /// The oracle's number for a message, assigned in the order in which pushes start.
@@ -36,27 +37,6 @@ pub struct TopicMessageId {
 impl fmt::Display for TopicMessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "topic {} ID {}", self.topic, self.id)
-    }
-}
-
-/// The datacenters and stores of the simulated cluster.
-#[derive(Clone, Debug, Default)]
-pub struct Deployment {
-    /// Store names by datacenter index. Every store has every bucket.
-    pub stores: Vec<Vec<String>>,
-    /// Datacenter names by index.
-    pub names: Vec<String>,
-}
-
-impl Deployment {
-    /// Returns the number of stores that must have an acknowledged message.
-    pub fn stores_min(&self) -> usize {
-        self.stores.iter().map(Vec::len).sum::<usize>().min(2)
-    }
-
-    /// Returns the number of datacenters that must have an ordered message.
-    pub fn datacenters_min(&self) -> usize {
-        self.names.len().min(2)
     }
 }
 
@@ -110,7 +90,7 @@ pub struct Acked {
     pub id: Option<u64>,
     /// The receipt in its text form.
     pub receipt: String,
-    /// The stores that had the message at this moment. For a duplicate, those of the best-replicated message
+    /// The stores that had the message at this moment, except learners. For a duplicate, those of the best-replicated message
     /// with the same deduplication key.
     pub copies: Copies,
     /// Whether the push was reported as a duplicate.
@@ -156,7 +136,7 @@ pub struct Sighting {
     pub at: Duration,
     /// A description of the response that contained it.
     pub by: String,
-    /// The stores that had the message at that time.
+    /// The stores that had the message at that time, except learners.
     pub copies: Copies,
     /// The entries of `copies` whose disk was destroyed, each with the time after which it must not count.
     pub destroyed: Vec<(StoreIndex, Duration)>,
@@ -408,6 +388,10 @@ pub struct RunRecord {
     pub voter_restores: Vec<VoterRestore>,
     /// The result of the read by time at the end of the run, or why it failed.
     pub time_read: Option<Result<TimeRead, String>>,
+    /// The changes of the placement.
+    pub changes: Changes,
+    /// The messages that only a lost datacenter had when it was destroyed.
+    pub lost_with_datacenter: BTreeSet<MessageNumber>,
     /// The current time, if the run has not finished. Checks then report only what later events cannot explain.
     pub unfinished_at: Option<Duration>,
 }
@@ -430,6 +414,12 @@ impl RunRecord {
 
     pub(super) fn push_mut(&mut self, message: MessageNumber) -> &mut PushAttempt {
         &mut self.pushes[usize::try_from(message.0).expect("the index fits in usize")]
+    }
+
+    /// Returns whether `message` was acknowledged at LOCAL or above, and the operator has not accepted its loss.
+    pub fn must_survive(&self, message: MessageNumber) -> bool {
+        self.push(message).is_some_and(PushAttempt::is_durable)
+            && !self.lost_with_datacenter.contains(&message)
     }
 
     /// Returns all messages with their pushes, in start order.

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trunkline_types::{GroupId, Role};
+use trunkline_types::Bucket;
 
 use super::Run;
-use crate::oracle::{LivenessResult, MessageNumber, Mode, RunRecord};
+use crate::oracle::{LivenessResult, MessageNumber, Mode, RunRecord, StoreIndex};
 
 /// Time limit for ordering and delivering everything after the last fault.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,30 +45,24 @@ impl Run {
         let cluster = self.cluster();
         let map = cluster.map();
         let is_running = |name: &str| cluster.is_running(name);
-        let groups = (0..map.ordering_groups)
-            .map(GroupId::ordering)
-            .chain((0..map.position_groups).map(GroupId::position))
-            .chain([GroupId::MAP]);
-        let mut quorums = groups.map(|group| {
-            let voters = trunkline_placement::voters(map, group);
+        let mut quorums = map.groups().map(|group| {
+            let voters = trunkline_placement::voters(&map, group);
             2 * voters.iter().filter(|node| is_running(&node.name)).count() > voters.len()
         });
-        let stores: Vec<_> = map.nodes_of(Role::MessageStore).filter(|node| is_running(&node.name)).collect();
-        let datacenters: BTreeSet<_> = stores.iter().map(|node| &node.datacenter).collect();
-        let all = map.nodes_of(Role::MessageStore).count();
-        quorums.all(|quorum| quorum)
-            && datacenters.len() >= map.datacenters.len().min(2)
-            && stores.len() >= all.min(2)
+        let mut buckets = (0..u16::try_from(map.buckets).unwrap_or(u16::MAX)).map(|bucket| {
+            let all = trunkline_placement::replicas(&map, Bucket(bucket));
+            let stores: Vec<_> = all.iter().filter(|node| is_running(&node.name)).collect();
+            let datacenters: BTreeSet<_> = stores.iter().map(|node| &node.datacenter).collect();
+            datacenters.len() >= map.datacenters.len().min(2) && stores.len() >= all.len().min(2)
+        });
+        quorums.all(|quorum| quorum) && buckets.all(|has_enough| has_enough)
     }
 
     fn outstanding_work(&self, when: &str) -> LivenessResult {
-        let live_stores: BTreeSet<(usize, usize)> = {
+        let live_stores: BTreeSet<StoreIndex> = {
             let cluster = self.cluster();
-            let stores = self.oracle.with(|record| record.deployment.stores.clone());
-            let stores = (0..)
-                .zip(stores)
-                .flat_map(|(at, names)| (0..).zip(names).map(move |(n, name)| ((at, n), name)));
-            stores.filter(|(_, name)| cluster.is_running(name)).map(|(store, _)| store).collect()
+            let live = cluster.live().into_iter().map(|name| cluster.node(name));
+            self.oracle.with(|record| live.filter_map(|node| record.deployment.store_index(node)).collect())
         };
         let disks = self.oracle.disks();
         self.oracle.with(|record| {
@@ -78,8 +72,8 @@ impl Run {
             };
             let not_ordered = record
                 .messages()
-                .filter(|(message, push)| {
-                    push.is_durable() && !ordered.contains(message) && is_on_live_store(*message)
+                .filter(|(message, _)| {
+                    record.must_survive(*message) && !ordered.contains(message) && is_on_live_store(*message)
                 })
                 .map(|(message, _)| message)
                 .collect();

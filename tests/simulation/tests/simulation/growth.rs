@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_simulation::cluster::Cluster;
+use trunkline_simulation::cluster::{Cluster, desired_cluster};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, Load, MapBuilder};
-use trunkline_types::Role;
+use trunkline_types::{ClusterMap, Role};
+use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::v1::AckLevel;
 
 /// Interval between the pushes of one publisher.
@@ -31,7 +32,10 @@ async fn read_all(client: &Client) -> Vec<(u64, String)> {
 
 /// Adds two datacenters under load, then crashes the original one.
 async fn one_becomes_three(world: World) {
-    let sized = |builder: MapBuilder| builder.nodes(Role::MessageStore, 1).build();
+    let sized = |builder: MapBuilder| ClusterMap {
+        replicas_per_datacenter: 1,
+        ..builder.nodes(Role::MessageStore, 1).build()
+    };
     let (one, three) =
         (sized(MapBuilder::with_datacenters(&["nyc"])), sized(MapBuilder::three_datacenters()));
     let mut cluster = Cluster::start(&world, &one).await;
@@ -47,7 +51,7 @@ async fn one_becomes_three(world: World) {
     load.wait_for_acks(50).await;
 
     cluster.start_new_nodes(&three);
-    cluster.add_datacenters(&three).await;
+    cluster.admin().complete(Operation::AddDatacenters(desired_cluster(&three, three.placement()))).await;
     cluster.wait_until_ready().await;
     load.wait_for_acks(50).await;
     load.stop_and_verify().await;

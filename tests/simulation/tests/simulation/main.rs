@@ -12,6 +12,7 @@ mod over_http2;
 mod recovery;
 mod redrive;
 mod replaced_dispatcher;
+mod resizing;
 mod round_trips;
 mod runner;
 mod seeds;

@@ -1,6 +1,10 @@
 //! Runs the full simulation for a few seeds, twice each. `make sim` runs many more.
 
-use trunkline_simulation::run::explore;
+use std::sync::Arc;
+
+use trunkline_simulation::plan::Profile;
+use trunkline_simulation::run::{explore, explore_with};
+use trunkline_simulation::services::NoHooks;
 use trunkline_simulation::{Simulation, World};
 
 async fn assert_no_violations(world: World) {
@@ -24,7 +28,8 @@ fn regression_seeds_pass() {
         (81, "an index copied from a store that had itself just copied had a gap"),
         (113, "an isolated voter still believed in a former leader"),
     ] {
-        let (_, outcomes) = Simulation::new(seed).run(explore);
+        let (_, outcomes) =
+            Simulation::new(seed).run(|world| explore_with(world, Profile::Fixed, Arc::new(NoHooks)));
         assert_eq!(outcomes.failures, Vec::<String>::new(), "seed {seed}: {found}");
     }
 }

@@ -52,24 +52,27 @@ fn golden_bytes() {
     let with_producers = LogPart { log: LogReference::Number(5), from: Sequence(9), runs };
     let with_producers = Assignment { map_version: 1, logs: vec![with_producers], ..Assignment::default() };
     let producer_bytes: Vec<u8> =
-        [&[4, 2, 36, 4, 5, 9][..], &[0, 2, 4, 30, 0, 18, 5, 30, 0, 19, 6, 2, 31, 0, 0], &[7; 16], &[0xac, 2]]
+        [&[5, 2, 36, 4, 5, 9][..], &[0, 2, 4, 30, 0, 18, 5, 30, 0, 19, 6, 2, 31, 0, 0], &[7; 16], &[0xac, 2]]
             .concat();
-    let forget = Entry::ForgetProducers { topic: TopicId(7 << 16 | 1), producers: vec![(9, 300)] };
+    let forget =
+        Entry::ForgetProducers { map_version: 1, topic: TopicId(7 << 16 | 1), producers: vec![(9, 300)] };
+    let drained = vec![DrainedStore { store: NodeId(3), buckets: vec![Bucket(4), Bucket(5)] }];
+    let fence = Fence { map_version: 300, retired: vec![NodeId(2)], drained };
     let cases: [(Entry, &[u8]); 11] = [
-        (create, &[4, 0, 6, b'o', b'r', b'd', b'e', b'r', b's', 1, 9, 0xac, 2, 5, 0]),
-        (Entry::DeleteTopic { topic: TopicId(7 << 16 | 1) }, &[4, 1, 0x81, 0x80, 28]),
+        (create, &[5, 0, 6, b'o', b'r', b'd', b'e', b'r', b's', 1, 9, 0xac, 2, 5, 0]),
+        (Entry::DeleteTopic { topic: TopicId(7 << 16 | 1) }, &[5, 1, 0x81, 0x80, 28]),
         (
             Entry::Assign(assign),
             &[
-                4, 2, 27, 7, 2, 2, 0, 3, 0, 1, 2, 3, 4, 0, 5, 1, 4, 0xac, 2, 0, 1, 31, 2, 6, 0xac, 2, 28,
+                5, 2, 27, 7, 2, 2, 0, 3, 0, 1, 2, 3, 4, 0, 5, 1, 4, 0xac, 2, 0, 1, 31, 2, 6, 0xac, 2, 28,
                 0xa3, 6, 3,
             ],
         ),
-        (Entry::Assign(opening), &[4, 2, 5, 4, 5, 9, 3, 0]),
-        (Entry::EndIncarnations { node: NodeId(2), counter: 4 }, &[4, 3, 2, 4]),
-        (Entry::CloseLogs { logs: vec![(6, Sequence(301))] }, &[4, 4, 1, 6, 0xad, 2]),
+        (Entry::Assign(opening), &[5, 2, 5, 4, 5, 9, 3, 0]),
+        (Entry::EndIncarnations { node: NodeId(2), counter: 4 }, &[5, 3, 2, 4]),
+        (Entry::CloseLogs { map_version: 1, logs: vec![(6, Sequence(301))] }, &[5, 4, 1, 1, 6, 0xad, 2]),
         (Entry::Assign(with_producers), &producer_bytes),
-        (forget, &[4, 5, 0x81, 0x80, 28, 1, 9, 0xac, 2]),
+        (forget, &[5, 5, 1, 0x81, 0x80, 28, 1, 9, 0xac, 2]),
         (
             Entry::ConfigureTopic {
                 topic: TopicId(7),
@@ -77,17 +80,18 @@ fn golden_bytes() {
                 options: vec![9],
                 retention: RETENTION,
             },
-            &[4, 6, 7, 8, 1, 9, 0xac, 2, 5, 0],
+            &[5, 6, 7, 8, 1, 9, 0xac, 2, 5, 0],
         ),
         (
             Entry::Trim(Trim {
+                map_version: 1,
                 time: EntryTime::at(2),
                 durable_everywhere: 3,
                 topics: vec![TrimPart { topic: TopicId(7), config_index: 8, below: MessageId(300) }],
             }),
-            &[4, 7, 2, 2, 0, 3, 1, 7, 8, 0xac, 2],
+            &[5, 7, 1, 2, 2, 0, 3, 1, 7, 8, 0xac, 2],
         ),
-        (Entry::Fence { store: NodeId(2), map_version: 300 }, &[4, 8, 2, 0xac, 2]),
+        (Entry::Fence(fence), &[5, 8, 0xac, 2, 1, 2, 1, 3, 2, 4, 5]),
     ];
     for (entry, bytes) in cases {
         assert_eq!(entry.encode(), bytes, "{entry:?}");
@@ -99,17 +103,17 @@ fn golden_bytes() {
 fn restore_entries_keep_their_encoding() {
     let (name, first_id) = ("t".to_owned(), MessageId(300));
     let topic = Entry::RestoreTopic { name, options: vec![9], first_id, counter_min: 5 };
-    assert_eq!(topic.encode(), [4, 9, 1, b't', 1, 9, 0xac, 2, 5]);
+    assert_eq!(topic.encode(), [5, 9, 1, b't', 1, 9, 0xac, 2, 5]);
     let producers = Entry::RestoreProducers { topic: TopicId(7), producers: vec![(PRODUCER, vec![(1, 5)])] };
-    assert_eq!(producers.encode(), [&[4, 10, 7, 1][..], &PRODUCER.0, &[1, 1, 5]].concat());
+    assert_eq!(producers.encode(), [&[5, 10, 7, 1][..], &PRODUCER.0, &[1, 1, 5]].concat());
 }
 
 #[test]
 fn decode_rejects_unknown_and_malformed_entries() {
-    assert_eq!(Entry::decode(&[5, 0, 0]), Err(InvalidEntry::Format(5)));
+    assert_eq!(Entry::decode(&[4, 0, 0]), Err(InvalidEntry::Format(4)));
     assert!(matches!(Entry::decode(&[]), Err(InvalidEntry::Malformed(_))));
-    assert!(matches!(Entry::decode(&[4, 99]), Err(InvalidEntry::Malformed(_))));
-    assert!(matches!(Entry::decode(&[4, 2, 3, 4, 5, 9]), Err(InvalidEntry::Malformed(_))));
+    assert!(matches!(Entry::decode(&[5, 99]), Err(InvalidEntry::Malformed(_))));
+    assert!(matches!(Entry::decode(&[5, 2, 3, 4, 5, 9]), Err(InvalidEntry::Malformed(_))));
 }
 
 /// Measures the Raft log bytes per message at 3,000 messages per second, with one assignment per group every

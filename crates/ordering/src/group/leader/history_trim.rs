@@ -27,7 +27,7 @@ impl HistoryTrimmer {
     }
 
     /// Recomputes the index from the stores' progress. Events may be dropped if they are durable on every
-    /// replica, or if they are durable in two datacenters and enough newer ones remain for lagging stores.
+    /// holder, or if they are durable in two datacenters and enough newer ones remain for lagging stores.
     pub(super) fn update(&mut self, state: &GroupState, replicas: &Replicas, sessions: &Sessions) {
         let index = |store| sessions.event_index(store);
         let all = replicas.buckets().map(|bucket| replicas.reached_by_all(bucket, index)).min().unwrap_or(0);

@@ -27,13 +27,13 @@ impl ProducerExpiry {
         replicas: &Replicas,
         sessions: &Sessions,
         assigner: &Assigner,
+        map_version: u64,
     ) -> Option<Entry> {
         // All replicas must confirm this, because an offline store may have records that no other store has.
         let is_fully_sequenced = |topic: TopicId, producer: &Producer| {
-            let replicas = replicas.for_bucket(topic.bucket());
             let confirms =
                 |store| has_no_unsequenced_records(state, sessions, assigner, store, topic, producer);
-            !replicas.is_empty() && replicas.iter().all(|replica| confirms(replica.store))
+            replicas.all_confirm(topic.bucket(), confirms)
         };
         let now = state.time().retention_ms;
         let (mut checked, mut forgotten) = (0, Vec::new());
@@ -54,7 +54,7 @@ impl ProducerExpiry {
         if checked == 0 {
             self.cursor = (TopicId(0), 0);
         }
-        Some(Entry::ForgetProducers { topic: topic?, producers: forgotten })
+        Some(Entry::ForgetProducers { map_version, topic: topic?, producers: forgotten })
     }
 }
 

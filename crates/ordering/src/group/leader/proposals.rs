@@ -28,7 +28,8 @@ pub(super) enum ProposalKind {
     CloseLogs,
     Trim,
     ForgetProducers,
-    Fence(NodeId),
+    /// The fence for this map version.
+    Fence(u64),
 }
 
 /// The proposals whose outcome is not known yet.

@@ -14,8 +14,8 @@ use trunkline_types::{Bucket, Incarnation, Lane, NodeId, Ordinal};
 use super::sessions::IDLE_TICKS_MAX;
 use super::*;
 use crate::group::{
-    ApplyResult, GroupLayout, LogPart, LogReference, LogReport, PartRun, Predecessor, Replica, Retention,
-    Run, digest,
+    ApplyResult, Fence, GroupLayout, LogPart, LogReference, LogReport, PartRun, Predecessor, Replica,
+    Retention, Run, digest,
 };
 
 const LAYOUT: GroupLayout = GroupLayout { group: 0, groups: 1, buckets: 1 };

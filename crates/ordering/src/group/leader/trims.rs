@@ -48,11 +48,17 @@ impl TrimPlanner {
         state: &GroupState,
         replicas: &Replicas,
         sessions: &mut Sessions,
+        map_version: u64,
         time: EntryTime,
     ) -> Option<Trim> {
         let topics = self.trimmable_topics(state, replicas, sessions, time.retention_ms);
         let durable_everywhere = self.durable_everywhere_index(state, replicas, sessions);
-        (!topics.is_empty() || durable_everywhere > 0).then_some(Trim { time, durable_everywhere, topics })
+        (!topics.is_empty() || durable_everywhere > 0).then_some(Trim {
+            map_version,
+            time,
+            durable_everywhere,
+            topics,
+        })
     }
 
     /// Returns the next topics that exceed their retention age or size but retain unacknowledged messages,

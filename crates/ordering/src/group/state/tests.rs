@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
 
@@ -222,12 +224,15 @@ fn lost_predecessor_can_be_closed() {
     assert_eq!(opened, [3, 2]);
     assert_eq!(group.assign(part_by_number(2, 1, &[(1, 1)])), 0, "its own predecessor is still unknown");
     assert_eq!(
-        group.apply(&Entry::CloseLogs { logs: vec![(2, Sequence(1))] }),
+        group.apply(&Entry::CloseLogs { map_version: 1, logs: vec![(2, Sequence(1))] }),
         ApplyResult::Changed(0),
         "its incarnation is live"
     );
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
-    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(2, Sequence(1))] }), ApplyResult::Changed(1));
+    assert_eq!(
+        group.apply(&Entry::CloseLogs { map_version: 1, logs: vec![(2, Sequence(1))] }),
+        ApplyResult::Changed(1)
+    );
     assert_eq!(group.assign(part_by_number(1, 1, &[(1, 1)])), 1, "its predecessor is closed");
 }
 
@@ -267,24 +272,27 @@ fn closed_log_rejects_assignments() {
     let mut group = Group::new();
     group.assign(part_by_id(log(1, 1, 1), 1, &[(1, 3)]));
     assert_eq!(
-        group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(4))] }),
+        group.apply(&Entry::CloseLogs { map_version: 1, logs: vec![(1, Sequence(4))] }),
         ApplyResult::Changed(0),
         "its incarnation is live"
     );
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
     assert_eq!(group.last_events(), [OrderEvent::IncarnationsEnded { node: NodeId(1), counter: 2 }]);
     assert_eq!(
-        group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(3))] }),
+        group.apply(&Entry::CloseLogs { map_version: 1, logs: vec![(1, Sequence(3))] }),
         ApplyResult::Changed(0),
         "it is ordered beyond that"
     );
-    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(4))] }), ApplyResult::Changed(1));
+    assert_eq!(
+        group.apply(&Entry::CloseLogs { map_version: 1, logs: vec![(1, Sequence(4))] }),
+        ApplyResult::Changed(1)
+    );
     assert_eq!(
         group.last_events(),
         [OrderEvent::LogClosed { number: 1, log: log(1, 1, 1), end: Sequence(4) }]
     );
     assert_eq!(
-        group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(4))] }),
+        group.apply(&Entry::CloseLogs { map_version: 1, logs: vec![(1, Sequence(4))] }),
         ApplyResult::Changed(0),
         "once"
     );
@@ -310,13 +318,13 @@ fn successor_makes_ordered_log_closable() {
         }
         let number = group.state.logs().number(&log(1, 1, 1)).unwrap();
         assert_eq!(
-            group.apply(&Entry::CloseLogs { logs: vec![(number, Sequence(2))] }),
+            group.apply(&Entry::CloseLogs { map_version: 1, logs: vec![(number, Sequence(2))] }),
             ApplyResult::Changed(0),
             "one record is not ordered yet"
         );
         group.assign(part_by_number(number, 2, &[(1, 1)]));
         assert_eq!(
-            group.apply(&Entry::CloseLogs { logs: vec![(number, Sequence(3))] }),
+            group.apply(&Entry::CloseLogs { map_version: 1, logs: vec![(number, Sequence(3))] }),
             ApplyResult::Changed(1)
         );
     }
@@ -328,7 +336,7 @@ fn opened_events_include_recently_closed_logs() {
     group.assign(part_by_id(log(1, 1, 1), 1, &[(1, 1)]));
     group.assign(part_by_id(log(2, 1, 1), 1, &[(1, 1)]));
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
-    group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(2))] });
+    group.apply(&Entry::CloseLogs { map_version: 1, logs: vec![(1, Sequence(2))] });
     let numbers = |from| -> Vec<u32> {
         let number = |event| match event {
             OrderEvent::LogOpened { number, .. } => number,
@@ -415,7 +423,7 @@ proptest! {
             if step == delete_at { entries.push(Entry::DeleteTopic { topic: TopicId::new(2, Bucket(0)) }); }
             if step == end_at {
                 entries.push(Entry::EndIncarnations { node: NodeId(1), counter: 2 });
-                entries.push(Entry::CloseLogs { logs: group.state.logs().iter().map(|(n, l)| (n, l.ordered)).collect() });
+                entries.push(Entry::CloseLogs { map_version: 1, logs: group.state.logs().iter().map(|(n, l)| (n, l.ordered)).collect() });
             }
             for entry in entries {
                 group.apply(&entry);

@@ -17,7 +17,7 @@ impl GroupCount {
     }
 }
 
-/// A store's progress in the events of one ordering group. All numbers are Raft indexes.
+/// A store's progress in the events of one ordering group. All numbers but `fence` are Raft indexes.
 #[derive(Clone, Debug, Default)]
 struct GroupProgress {
     /// The events up to this index have been staged.
@@ -26,6 +26,10 @@ struct GroupProgress {
     durable_index: u64,
     /// The events up to this index are durable in every datacenter.
     durable_everywhere: u64,
+    /// No later event concerns a bucket that the store is gaining, as far as the events have been staged.
+    skipped_index: u64,
+    /// The map version of the latest staged fence. It is not saved, because every session repeats it.
+    fence: u64,
     /// Topics to purge, each once the events up to the given index are durable.
     pending_purges: BTreeMap<TopicId, u64>,
     /// The index whose events must be durable before discarded records are purged.
@@ -66,6 +70,17 @@ impl GroupCatalog {
         self.groups.get(&group).map_or(0, |group| group.durable_everywhere)
     }
 
+    /// Returns the Raft index that an index copy must include for the store to finish gaining buckets of the group. The
+    /// store has ignored no later event.
+    pub fn skipped_index(&self, group: u16) -> u64 {
+        self.groups.get(&group).map_or(0, |group| group.skipped_index)
+    }
+
+    /// Returns the map version of the group's latest fence that this store has seen since it started, or 0.
+    pub fn fence(&self, group: u16) -> u64 {
+        self.groups.get(&group).map_or(0, |group| group.fence)
+    }
+
     /// Notes that this store has received all of the group's order events up to Raft index `index`. Does nothing if
     /// it had already noted this index or a higher one.
     ///
@@ -90,6 +105,7 @@ impl GroupCatalog {
     pub fn recover_event_index(&mut self, group: u16, event_index: u64) {
         let group = self.group_mut(group);
         (group.staged_index, group.durable_index) = (event_index, event_index);
+        group.skipped_index = event_index;
     }
 
     /// Restores, at startup, the Raft index up to which a group's order events are durable in every datacenter.
@@ -100,6 +116,27 @@ impl GroupCatalog {
     /// Adds a group without any progress, unless it is known.
     pub(super) fn add(&mut self, group: u16) {
         self.group_mut(group);
+    }
+
+    /// Returns the number of ordering groups in the cluster.
+    pub(super) fn count(&self) -> u16 {
+        self.count.0
+    }
+
+    /// Removes all progress of a group.
+    pub(super) fn remove(&mut self, group: u16) {
+        self.groups.remove(&group);
+    }
+
+    /// Notes that some bucket lacks the events up to `index`.
+    pub(super) fn skip(&mut self, group: u16, index: u64) {
+        let state = self.group_mut(group);
+        state.skipped_index = state.skipped_index.max(index);
+    }
+
+    pub(super) fn stage_fence(&mut self, group: u16, map_version: u64) {
+        let state = self.group_mut(group);
+        state.fence = state.fence.max(map_version);
     }
 
     /// Returns the numbers of the known groups.
@@ -143,8 +180,9 @@ impl GroupCatalog {
 
     /// Records that the events up to `index` are durable, and requests the purges that were waiting for them.
     pub(super) fn publish_index(&mut self, group: u16, index: u64, effects: &mut Vec<CatalogEffect>) {
-        let state = self.group_mut(group);
-        state.durable_index = state.durable_index.max(index);
+        // The store may have left the group while the write was in flight.
+        let Some(state) = self.groups.get_mut(&group) else { return };
+        state.durable_index = state.durable_index.max(index.min(state.staged_index));
         let durable_index = state.durable_index;
         let due = state.pending_purges.extract_if(.., |_, index| *index <= durable_index);
         effects.extend(due.map(|(topic, _)| CatalogEffect::Purge(topic)));

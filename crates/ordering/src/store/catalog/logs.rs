@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 
-use trunkline_types::{EXPANSION_FENCE, Lane, LogId, NodeId, Ordinal, Sequence, TopicId};
+use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, Sequence, TopicId};
 
 use super::groups::GroupCount;
 use crate::closed_logs::ClosedLogs;
@@ -145,22 +145,6 @@ impl LogCatalog {
             .unwrap_or(0)
     }
 
-    /// Returns the version of the cluster map in which datacenters were most recently added to the cluster, or 0 if
-    /// no order event of `group` has announced an addition to this store.
-    ///
-    /// From that version on, the group counts copies in the new datacenters toward durability.
-    pub fn expansion_version(&self, group: u16) -> u32 {
-        let fence = self.groups.get(&group).and_then(|group| group.incarnations_ended.get(&EXPANSION_FENCE));
-        fence.copied().unwrap_or(0)
-    }
-
-    /// Returns the number of origin logs whose final length is committed, but whose records are not all durable in
-    /// this store. Records that have been received but not fsynced count as missing.
-    pub fn incomplete_count(&self) -> usize {
-        let is_incomplete = |log: &LogState| log.closed.is_some_and(|end| log.durable_end() < end);
-        self.all_open().filter(|no| is_incomplete(self.log(*no))).count()
-    }
-
     /// Returns the origin logs whose final length is committed, but of which this store has not received all
     /// records.
     pub fn missing_records(&self) -> impl Iterator<Item = LogNo> + '_ {
@@ -168,12 +152,17 @@ impl LogCatalog {
         self.all_open().filter(move |no| is_short(self.log(*no)))
     }
 
-    /// Returns how many records this store still has to fsync to catch up with the ordering group `group`. It counts
-    /// the records that the group is known to have ordered, but that are not durable here.
-    pub fn missing_record_count(&self, group: u16) -> u64 {
-        let lacks =
-            |log: &LogState| log.closed.unwrap_or(log.staged_end()).saturating_since(log.durable_end());
-        self.open_in(group).map(|no| lacks(self.log(no))).sum()
+    /// Returns the number of origin logs whose final length is committed, but whose records are not all durable in
+    /// this store. It counts only the buckets for which `is_counted` returns `true`.
+    pub fn incomplete_count(&self, is_counted: impl Fn(Bucket) -> bool) -> usize {
+        let is_incomplete = |log: &&LogState| log.closed.is_some() && log.missing_records() > 0;
+        self.logs.values().filter(is_incomplete).filter(|log| is_counted(log.log_id.bucket)).count()
+    }
+
+    /// Returns the number of records that are known to be ordered, but are not durable here. It counts only the buckets
+    /// for which `is_counted` returns `true`.
+    pub fn missing_record_count(&self, is_counted: impl Fn(Bucket) -> bool) -> u64 {
+        self.logs.values().filter(|log| is_counted(log.log_id.bucket)).map(LogState::missing_records).sum()
     }
 
     /// Takes a snapshot of how many records are on disk, for each origin log that holds large payloads.
@@ -334,6 +323,22 @@ impl LogCatalog {
         }
     }
 
+    /// Removes all traces of the logs of `buckets`. Their local numbers are not used again.
+    pub(super) fn drop_buckets(&mut self, buckets: &BTreeSet<Bucket>, rows: &mut Vec<RowWrite>) {
+        let dropped: Vec<_> =
+            self.logs.extract_if(.., |_, log| buckets.contains(&log.log_id.bucket)).collect();
+        for (no, log) in dropped {
+            let group = self.group_count.group_of(log.log_id.bucket);
+            self.log_numbers.remove(&log.log_id);
+            self.group_mut(group).open.remove(&no);
+            if let Some(number) = log.number() {
+                self.remove_number(group, number, rows);
+            }
+        }
+        self.complete.retain(|no| self.logs.contains_key(no));
+        self.closed.remove_buckets(|bucket| buckets.contains(&bucket));
+    }
+
     /// Records that the log is durable below `end`. Returns the topics whose watermark was waiting for one of
     /// those records, or `None` if the log has been forgotten.
     pub(super) fn written(&mut self, no: LogNo, end: Sequence) -> Option<Vec<TopicId>> {
@@ -398,22 +403,24 @@ impl LogCatalog {
         log.copied().ok_or(InconsistentEvent::UnknownNumber(number))
     }
 
-    /// Stages the group's number for a log, and adds the log if this store `is_replica` of its bucket.
+    /// Stages the group's number for a log, and adds the log if its bucket `is_indexed`.
     pub(super) fn stage_opened(
         &mut self,
         group: u16,
         number: u32,
         log_id: LogId,
         predecessor: Option<Predecessor>,
-        is_replica: bool,
+        is_indexed: bool,
         rows: &mut Vec<RowWrite>,
     ) {
-        if self.group_mut(group).numbers.contains_key(&number) {
+        // A number without a log is resolved again, because the store may have gained the log's bucket since.
+        if matches!(self.group_mut(group).numbers.get(&number), Some(Some(_))) {
             return;
         }
         // Staged events may be received again, and must not reopen a log that has been closed since.
-        let log = (is_replica && !self.is_closed(&log_id)).then(|| self.open(log_id, predecessor, rows));
-        rows.push(RowWrite::LogNumber { group, number, log });
+        let log = (is_indexed && !self.is_closed(&log_id)).then(|| self.open(log_id, predecessor, rows));
+        // Other numbers need no row, because every session starts with the numbers that its events use.
+        rows.extend(log.map(|_| RowWrite::LogNumber { group, number, log }));
         self.set_number(group, number, log);
     }
 
@@ -560,6 +567,11 @@ impl LogCatalog {
     /// Only its ID is kept, but it uses up the next store-local log number.
     pub fn recover_closed(&mut self, log_id: &LogId) {
         self.closed.insert(log_id);
+        self.take_number();
+    }
+
+    /// Uses up the next store-local log number at startup, because it belonged to a log of a dropped bucket.
+    pub fn recover_dropped(&mut self) {
         self.take_number();
     }
 

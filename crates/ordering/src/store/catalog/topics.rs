@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trunkline_types::{MessageId, Sequence, TopicId};
+use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 
 use super::logs::LogCatalog;
 use crate::group::OrderedRun;
@@ -272,6 +272,15 @@ impl TopicCatalog {
         if let Some(topic) = self.topics.get_mut(&id) {
             topic.evict_cold_runs(is_in_memory);
         }
+    }
+
+    /// Removes all traces of the topics of `buckets`, and returns the IDs of those that were not purged.
+    pub(super) fn drop_buckets(&mut self, buckets: &BTreeSet<Bucket>) -> Vec<TopicId> {
+        let is_kept = |id: &TopicId| !buckets.contains(&id.bucket());
+        self.topic_names.retain(|_, id| is_kept(id));
+        self.purged_topics.retain(is_kept);
+        self.index_late.retain(is_kept);
+        self.topics.extract_if(.., |id, _| !is_kept(id)).map(|(id, _)| id).collect()
     }
 
     /// Records that the topic's records below `purged_below` are deleted from disk. If `whole_topic` is set,

@@ -39,12 +39,12 @@ fn closed_log_completes_when_durable() {
         .stage_events(vec![opened(5, log_id(1, 1)), OrderEvent::LogClosed { number: 5, end: Sequence(3) }])
         .unwrap();
     assert_eq!(
-        (store.catalog.logs().missing_records().count(), store.catalog.logs().incomplete_count()),
+        (store.catalog.logs().missing_records().count(), store.catalog.logs().incomplete_count(|_| true)),
         (0, 1),
         "all records have been received"
     );
     store.written(log, 3);
-    assert_eq!(store.catalog.logs().incomplete_count(), 0);
+    assert_eq!(store.catalog.logs().incomplete_count(|_| true), 0);
 }
 
 /// Returns a store whose log of two readable records has just been closed, with the log and the reporter.

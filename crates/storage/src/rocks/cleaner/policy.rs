@@ -1,7 +1,7 @@
 //! Decides which segments the cleaner rewrites. It is the greedy policy of log-structured file systems (Rosenblum and
 //! Ousterhout, SOSP '91): the emptiest segments go first, and only while there is too much garbage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 use trunkline_types::ByteSize;
@@ -23,6 +23,8 @@ const GARBAGE_PERCENT: u64 = 10;
 const GARBAGE_BYTES_EXTRA: u64 = 64 * MIB;
 /// Replaces both allowances when the disk is nearly full.
 const NEARLY_FULL_PERCENT: u64 = 1;
+/// A sweep rewrites the segments in which more than this percentage of the payload bytes is dead.
+const SWEEP_PERCENT: u64 = 1;
 /// A log segment with more seeks per MiB than this is worth sorting.
 const SEEKS_PER_MIB_MAX: u64 = 8;
 /// Small segments are merged once there are this many.
@@ -32,6 +34,8 @@ const SMALL_SEGMENTS_MAX: usize = 8;
 #[derive(Debug)]
 pub(super) struct Policy<'a> {
     pub(super) segments: &'a BTreeMap<u32, Segment>,
+    /// The segments to rewrite regardless of the allowance for garbage.
+    pub(super) sweep: &'a BTreeSet<u32>,
     pub(super) options: &'a Options,
     pub(super) disk: Option<DiskUsage>,
     pub(super) now: Instant,
@@ -53,7 +57,7 @@ impl Policy<'_> {
                 self.segments.values().map(|segment| u64::from(segment.written.bytes)).sum(),
             ),
             live_bytes: ByteSize(self.live_bytes()),
-            reclaimable_bytes: ByteSize(self.excess()),
+            reclaimable_bytes: ByteSize(self.excess().max(self.swept().map(|(.., garbage)| garbage).sum())),
         }
     }
 
@@ -65,6 +69,14 @@ impl Policy<'_> {
         self.segments.iter().filter(is_empty).map(|(&number, _)| number).collect()
     }
 
+    /// Returns the segments for a sweep, which frees the space of a dropped bucket. The bucket's payloads are spread over
+    /// most segments, and are often fewer than the allowance for garbage.
+    pub(super) fn worth_sweeping(&self) -> BTreeSet<u32> {
+        let has_garbage =
+            |segment: &Segment| segment.dead_bytes * 100 > segment.written.payload_bytes * SWEEP_PERCENT;
+        self.segments.iter().filter(|(_, segment)| has_garbage(segment)).map(|(&number, _)| number).collect()
+    }
+
     /// Returns the segments whose live payloads should be copied into one new segment. `is_quiet` means that the
     /// disk has bandwidth to spare for sorting.
     pub(super) fn victims(&self, is_quiet: bool) -> Vec<u32> {
@@ -73,6 +85,7 @@ impl Policy<'_> {
         // Half of the free space is left to commits, because one that finds the disk full stops the process.
         let space = self.disk.map_or(u64::MAX, |disk| disk.free / 2);
         let mut wanted = self.emptiest(space);
+        wanted.extend(self.swept().map(|(number, ..)| number));
         wanted.extend(sealed().filter(|(_, segment, _)| segment.is_damaged).map(|(number, ..)| number));
         // The payloads of a small store are in the page cache, where their order does not matter.
         if is_quiet
@@ -154,6 +167,11 @@ impl Policy<'_> {
         })
     }
 
+    /// Returns the candidates that belong to the sweep.
+    fn swept(&self) -> impl Iterator<Item = (u32, &Segment, u64)> {
+        self.candidates().filter(|(number, ..)| self.sweep.contains(number))
+    }
+
     fn live_bytes(&self) -> u64 {
         self.segments.values().map(Segment::live_bytes).sum()
     }
@@ -179,8 +197,14 @@ mod tests {
     }
 
     fn victims(segments: &BTreeMap<u32, Segment>, disk: DiskUsage, is_quiet: bool) -> Vec<u32> {
-        Policy { segments, options: &Options::default(), disk: Some(disk), now: Instant::now() }
-            .victims(is_quiet)
+        Policy {
+            segments,
+            sweep: &BTreeSet::new(),
+            options: &Options::default(),
+            disk: Some(disk),
+            now: Instant::now(),
+        }
+        .victims(is_quiet)
     }
 
     #[test]
@@ -188,6 +212,26 @@ mod tests {
         let segments = table([segment(16, 1); 20]);
         assert_eq!(victims(&segments, ROOMY, true), [0; 0]);
         assert_eq!(victims(&segments, DiskUsage { above_reserve: 0, ..ROOMY }, true), [0]);
+    }
+
+    #[test]
+    fn sweep_rewrites_segments_within_the_allowance() {
+        let segments = table([segment(200, 1), segment(200, 12), segment(200, 0)]);
+        let (options, none) = (Options::default(), BTreeSet::new());
+        let idle = Policy {
+            segments: &segments,
+            sweep: &none,
+            options: &options,
+            disk: Some(ROOMY),
+            now: Instant::now(),
+        };
+        assert_eq!(idle.victims(false), [0; 0]);
+        let sweep = idle.worth_sweeping();
+        let sweeping = Policy { sweep: &sweep, ..idle };
+        assert_eq!(
+            (sweeping.victims(false), sweeping.usage().reclaimable_bytes),
+            (vec![2], ByteSize(12 * MIB))
+        );
     }
 
     #[test]
@@ -232,8 +276,14 @@ mod tests {
     fn segments_grow_with_store_and_fit_small_disks() {
         let size = |segments, disk| {
             let (options, now) = (Options::default(), Instant::now());
-            Policy { segments: &table(vec![segment(64, 0); segments]), options: &options, disk, now }
-                .segment_bytes()
+            Policy {
+                segments: &table(vec![segment(64, 0); segments]),
+                sweep: &BTreeSet::new(),
+                options: &options,
+                disk,
+                now,
+            }
+            .segment_bytes()
         };
         assert_eq!([1, 32, 1_000].map(|segments| size(segments, Some(ROOMY)) / MIB), [16, 64, 256]);
         assert_eq!(size(1, Some(DiskUsage { used: 60 * MIB, free: 100 * MIB, ..ROOMY })), 2 * MIB);

@@ -6,7 +6,7 @@ use trunkline_api::Message;
 use trunkline_api::method::Unary;
 use trunkline_api::v1::{TopicReference, backup_service, pop_service, topic_service};
 use trunkline_types::limits::NAME_BYTES_MAX;
-use trunkline_wire::internal::{access_service, admin_service, map_service, node_service};
+use trunkline_wire::internal::{access_service, admin_service, node_service};
 
 use super::truncate;
 
@@ -16,8 +16,9 @@ const ADMIN_REQUEST_BYTES_MAX: usize = 16 << 10;
 const ADMIN_SERVICES: [&str; 2] =
     ["/trunkline.internal.v1.AdminService/", "/trunkline.internal.v1.AccessService/"];
 /// Monitoring and the console call these methods every few seconds, and they change nothing.
-const POLLED_METHODS: [&str; 2] = [admin_service::STATUS.path(), admin_service::GET_SLOS.path()];
-const OTHER_METHODS: [&str; 14] = [
+const POLLED_METHODS: [&str; 3] =
+    [admin_service::STATUS.path(), admin_service::GET_SLOS.path(), admin_service::GET_CHANGE.path()];
+const OTHER_METHODS: [&str; 13] = [
     topic_service::CREATE_TOPIC.path(),
     topic_service::UPDATE_TOPIC.path(),
     topic_service::DELETE_TOPIC.path(),
@@ -31,7 +32,6 @@ const OTHER_METHODS: [&str; 14] = [
     backup_service::RESTORE_SUBSCRIPTION.path(),
     backup_service::FINISH_RESTORE.path(),
     node_service::BOOTSTRAP.path(),
-    map_service::ADD_DATACENTERS.path(),
 ];
 
 /// Returns whether every call of the method at `path` gets an audit record.
@@ -70,7 +70,6 @@ pub(super) fn describe(path: &str, request: &[u8]) -> Option<String> {
         })
         .or_else(|| call.decode(backup_service::FINISH_RESTORE).map(|r| topic(&name(r.topic))))
         .or_else(|| call.decode(node_service::BOOTSTRAP).map(|_| "cluster map".to_owned()))
-        .or_else(|| call.decode(map_service::ADD_DATACENTERS).map(|_| "cluster map".to_owned()))
         .or_else(|| {
             call.decode(access_service::GRANT).map(|r| grant(&r.principal, r.permissions(), &r.prefix))
         })
@@ -88,7 +87,9 @@ pub(super) fn describe(path: &str, request: &[u8]) -> Option<String> {
         .or_else(|| call.all_fields(admin_service::STOP_NODE))
         .or_else(|| call.all_fields(admin_service::START_NODE))
         .or_else(|| call.all_fields(admin_service::DECLARE_DATACENTER))
-        .or_else(|| call.all_fields(admin_service::REPLACE))
+        .or_else(|| call.all_fields(admin_service::CHANGE_CLUSTER))
+        .or_else(|| call.all_fields(admin_service::CANCEL_CHANGE))
+        .or_else(|| call.all_fields(admin_service::SET_CHANGE_RATE))
         .or_else(|| call.all_fields(admin_service::SCRUB))
 }
 

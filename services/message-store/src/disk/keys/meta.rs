@@ -1,14 +1,14 @@
 //! The rows of the `meta` column family. The first byte of a key identifies the kind of row.
 
 use bytes::Bytes;
-use trunkline_ordering::store::LogNo;
-use trunkline_types::{Incarnation, NodeId, Sequence};
+use trunkline_ordering::store::{BucketState, LogNo};
+use trunkline_types::{Bucket, Incarnation, NodeId, Sequence};
 use trunkline_wire::internal::AppliedHash;
 
 use super::fields::{FieldReader, PayloadNo};
 
 /// The version of the on-disk format.
-pub(crate) const FORMAT: u32 = 8;
+pub(crate) const FORMAT: u32 = 9;
 
 /// The key of the format version.
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
@@ -23,6 +23,11 @@ const CHECKPOINT: u8 = b'h';
 const DIVERGED: u8 = b'd';
 const PEER_PROGRESS: u8 = b't';
 const SCRUB: u8 = b'v';
+const ROLES: u8 = b'm';
+const BUCKET: u8 = b'i';
+/// The states of a bucket, by their byte on disk. An absent bucket has no row.
+const BUCKET_STATES: [BucketState; 4] =
+    [BucketState::Indexed, BucketState::Gaining, BucketState::Stranded, BucketState::Deleting];
 /// Stored instead of a log number if this store does not replicate the log.
 const NOT_REPLICATED: u32 = u32::MAX;
 
@@ -73,18 +78,41 @@ pub(crate) struct PeerProgress {
     pub(crate) end: Sequence,
 }
 
+pub(crate) fn peer_progress_key(node: NodeId) -> Bytes {
+    [&[PEER_PROGRESS][..], &node.0.to_be_bytes()].concat().into()
+}
+
 pub(crate) fn peer_progress_row(node: NodeId, progress: PeerProgress) -> (Bytes, Bytes) {
     let PeerProgress { counter, log, end } = progress;
     let value = [&counter.to_be_bytes()[..], &log.0.to_be_bytes(), &end.0.to_be_bytes()].concat();
-    ([&[PEER_PROGRESS][..], &node.0.to_be_bytes()].concat().into(), value.into())
+    (peer_progress_key(node), value.into())
 }
 
 pub(crate) fn pending_payload_key(payload: PayloadNo) -> Bytes {
     [&[PENDING_PAYLOAD][..], &payload.0.to_be_bytes()].concat().into()
 }
 
+pub(crate) fn bucket_key(bucket: Bucket) -> Bytes {
+    [&[BUCKET][..], &bucket.0.to_be_bytes()].concat().into()
+}
+
+/// Returns the inclusive lower and the exclusive upper bound of all [`bucket_key`]s.
+pub(crate) fn bucket_keys() -> (Bytes, Bytes) {
+    (Bytes::from_static(&[BUCKET]), Bytes::from_static(&[BUCKET + 1]))
+}
+
+/// Returns `None` for an absent bucket.
+pub(crate) fn bucket_value(state: BucketState, copied_index: u64) -> Option<Bytes> {
+    let (byte, _) = (0_u8..).zip(BUCKET_STATES).find(|(_, known)| *known == state)?;
+    Some([&[byte][..], &copied_index.to_be_bytes()].concat().into())
+}
+
 pub(crate) fn scrub_key() -> Bytes {
     Bytes::from_static(&[SCRUB])
+}
+
+pub(crate) fn roles_key() -> Bytes {
+    Bytes::from_static(&[ROLES])
 }
 
 /// A decoded row of `meta`.
@@ -111,8 +139,12 @@ pub(crate) enum Meta {
     PeerProgress { node: NodeId, progress: PeerProgress },
     /// A payload that has chunks on disk but no record yet.
     PendingPayload(PayloadNo),
+    /// The state of a bucket that is not absent, and the event index of its latest index copy.
+    Bucket { bucket: Bucket, state: BucketState, copied_index: u64 },
     /// The state of the scrubber, which decodes the row itself.
     Scrub,
+    /// The [saved roles](crate::disk::saved_roles), which are read before the other rows.
+    Roles,
 }
 
 pub(crate) fn decode_meta(key: &[u8], value: &[u8]) -> Option<Meta> {
@@ -141,7 +173,13 @@ pub(crate) fn decode_meta(key: &[u8], value: &[u8]) -> Option<Meta> {
                 PeerProgress { counter: value.u32()?, log: LogNo(value.u32()?), end: Sequence(value.u64()?) };
             Some(Meta::PeerProgress { node: NodeId(key.u64()?), progress })
         }
+        BUCKET => {
+            let [state] = value.take()?;
+            let state = *BUCKET_STATES.get(usize::from(state))?;
+            Some(Meta::Bucket { bucket: Bucket(key.u16()?), state, copied_index: value.u64()? })
+        }
         SCRUB => Some(Meta::Scrub),
+        ROLES => Some(Meta::Roles),
         PENDING_PAYLOAD => Some(Meta::PendingPayload(PayloadNo(key.u64()?))),
         INCARNATIONS_ENDED => Some(Meta::IncarnationsEnded {
             group: key.u16()?,
@@ -167,6 +205,11 @@ mod tests {
                 event_index_key(7),
                 Bytes::copy_from_slice(&9u64.to_be_bytes()),
                 Meta::EventIndex { group: 7, index: 9 },
+            ),
+            (
+                bucket_key(Bucket(7)),
+                bucket_value(BucketState::Deleting, 9).unwrap(),
+                Meta::Bucket { bucket: Bucket(7), state: BucketState::Deleting, copied_index: 9 },
             ),
             (number_key(7, 8), number_value(None), Meta::Number { group: 7, number: 8, log: None }),
             (
@@ -211,6 +254,6 @@ mod tests {
     fn format_names_the_kinds_of_rows() {
         let is_known = |kind: &u8| decode_meta(&[*kind; 32], &[0; 32]).is_some();
         let kinds: String = (0..=u8::MAX).filter(is_known).map(char::from).collect();
-        assert_eq!((FORMAT, kinds.as_str()), (8, "bcdefhnpstv"));
+        assert_eq!((FORMAT, kinds.as_str()), (9, "bcdefhimnpstv"));
     }
 }

@@ -1,9 +1,11 @@
 //! The fake orderer's decisions: assigning IDs, ending incarnations and closing logs.
 
-use trunkline_types::{ClusterMap, LogId, NodeId, ProducerId};
+use trunkline_placement::BucketRole;
+use trunkline_types::{Bucket, ClusterMap, LogId, NodeId, Phase, ProducerId, Role, TopicId};
 use trunkline_wire::convert::from_producer_seq;
 use trunkline_wire::internal::{
-    EntryEvents, IncarnationsEnded, LogClosed, LogOpened, OrderEvent, OrderedRun, RecordsOrdered, order_event,
+    EntryEvents, Fenced, IncarnationsEnded, LogClosed, LogOpened, OrderEvent, OrderedRun, RecordsOrdered,
+    order_event,
 };
 
 use super::{Group, Log, State};
@@ -25,6 +27,48 @@ impl Group {
             })]);
             self.ended.insert(store, (counter, self.events.len() as u64));
         }
+    }
+
+    /// Commits the fence of `map`, if it is new: ends the incarnations of retired stores, and in `Verify` closes the logs
+    /// of leavers.
+    pub(super) fn fence(&mut self, map: &ClusterMap) {
+        if map.fence <= self.fence {
+            return;
+        }
+        self.fence = map.fence;
+        for (store, _) in map.retired_nodes(Role::MessageStore) {
+            self.progress.remove(&store);
+            self.end_incarnations(store, u32::MAX);
+        }
+        let is_left = |name: &LogId| {
+            map.phase() == Some(Phase::Verify)
+                && trunkline_placement::role(map, name.node, name.bucket) == Some(BucketRole::Leaver)
+        };
+        let mut events = Vec::new();
+        for (name, log) in self.logs.extract_if(.., |name, log| log.number != 0 && is_left(name)) {
+            self.closed.insert(name);
+            events.push(order_event::Kind::LogClosed(LogClosed { number: log.number, end: log.ordered }));
+        }
+        events.push(order_event::Kind::Fenced(Fenced { map_version: map.fence }));
+        self.emit(events);
+    }
+
+    /// Returns whether a store that has requested `buckets` receives `event`.
+    pub(super) fn is_for(&self, event: &OrderEvent, buckets: &[u32]) -> bool {
+        use order_event::Kind;
+        let of_topic = |topic_id| TopicId(topic_id).bucket();
+        let bucket: Bucket = match event.kind.as_ref().unwrap() {
+            Kind::TopicCreated(created) => of_topic(created.topic.as_ref().unwrap().topic_id),
+            Kind::TopicDeleted(event) => of_topic(event.topic_id),
+            Kind::TopicConfigured(event) => of_topic(event.topic_id),
+            Kind::ProducersForgotten(event) => of_topic(event.topic_id),
+            Kind::Trimmed(event) => of_topic(event.topic_id),
+            Kind::LogOpened(LogOpened { number, .. })
+            | Kind::Ordered(RecordsOrdered { number, .. })
+            | Kind::LogClosed(LogClosed { number, .. }) => self.buckets[number],
+            Kind::IncarnationsEnded(_) | Kind::DurableEverywhere(_) | Kind::Fenced(_) => return true,
+        };
+        buckets.contains(&bucket.0.into())
     }
 
     pub(super) fn close(&mut self, map: &ClusterMap) -> bool {
@@ -57,8 +101,8 @@ impl Group {
     pub(super) fn order(&mut self, map: &ClusterMap, mut pending: Vec<LogId>) {
         while let Some(name) = pending.pop() {
             let ready = self.logs.get(&name).and_then(|log| {
-                let end =
-                    orderable_end(map, log).min(log.records.last_key_value().map_or(1, |(seq, _)| seq + 1));
+                let end = orderable_end(map, name.bucket, log)
+                    .min(log.records.last_key_value().map_or(1, |(seq, _)| seq + 1));
                 let before = log.predecessor.filter(|before| !before.overtaking).is_none_or(|before| {
                     let name = LogId { ordinal: before.ordinal.into(), ..name };
                     self.logs.get(&name).is_some_and(|log| log.ordered >= before.end)
@@ -79,6 +123,7 @@ impl Group {
         let mut events = Vec::new();
         if log.number == 0 {
             log.number = fresh;
+            self.buckets.insert(fresh, name.bucket);
             let (number, predecessor) = (log.number, log.predecessor);
             events.push(order_event::Kind::LogOpened(LogOpened {
                 number,
@@ -133,19 +178,20 @@ impl State {
 }
 
 /// Returns the end up to which a log is durable on enough stores and datacenters to be ordered.
-fn orderable_end(map: &ClusterMap, log: &Log) -> u64 {
-    let mut ends: Vec<u64> =
-        map.datacenters
-            .iter()
-            .map(|datacenter| {
-                let local_stores = log.durable_ends.iter().filter(|(node, _)| {
-                    map.node(**node).is_some_and(|node| node.datacenter == datacenter.name)
-                });
-                local_stores.map(|(_, &end)| end).max().unwrap_or(1)
-            })
-            .collect();
+fn orderable_end(map: &ClusterMap, bucket: Bucket, log: &Log) -> u64 {
+    let counted =
+        || log.durable_ends.iter().filter(|(node, _)| trunkline_placement::is_replica(map, **node, bucket));
+    let mut ends: Vec<u64> = map
+        .datacenters
+        .iter()
+        .map(|datacenter| {
+            let local_stores = counted()
+                .filter(|(node, _)| map.node(**node).is_some_and(|node| node.datacenter == datacenter.name));
+            local_stores.map(|(_, &end)| end).max().unwrap_or(1)
+        })
+        .collect();
     ends.sort_unstable_by_key(|end| std::cmp::Reverse(*end));
-    let mut stores: Vec<u64> = log.durable_ends.values().copied().collect();
+    let mut stores: Vec<u64> = counted().map(|(_, &end)| end).collect();
     stores.sort_unstable_by_key(|end| std::cmp::Reverse(*end));
     ends[map.datacenters_needed() - 1].min(stores.get(1).copied().unwrap_or(1))
 }

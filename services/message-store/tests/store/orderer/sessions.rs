@@ -31,10 +31,10 @@ impl Orderer {
             (NodeId(hello.envelope.unwrap().node), hello.envelope.unwrap().incarnation());
         let hello_response = session_response::Kind::Welcome(SessionWelcome { envelope: hello.envelope });
         send(&responses, hello_response).await?;
-        let mut next: BTreeMap<u16, u64> = hello
+        let mut next: BTreeMap<u16, (u64, &[u32])> = hello
             .groups
             .iter()
-            .map(|g| (GroupId::from_u32(g.group).unwrap().number, g.events_from))
+            .map(|g| (GroupId::from_u32(g.group).unwrap().number, (g.events_from, &g.buckets[..])))
             .collect();
         self.with(|state| {
             state.sessions += 1;
@@ -55,12 +55,12 @@ impl Orderer {
         self.handle_requests(store, first, &mut aliases)?;
         let mut behind = BTreeSet::new();
         let mut changed = self.changed.subscribe();
-        for (&group, &from) in &next {
-            self.send_log_numbers(group, from, &responses).await?;
+        for (&group, &(from, buckets)) in &next {
+            self.send_preamble(group, from, buckets, &responses).await?;
         }
         loop {
-            for (&group, next) in &mut next {
-                self.send_events(group, next, &mut behind, &responses).await?;
+            for (&group, (next, buckets)) in &mut next {
+                self.send_events(group, next, buckets, &mut behind, &responses).await?;
             }
             tokio::select! {
                 biased;
@@ -92,16 +92,18 @@ impl Orderer {
         Ok(())
     }
 
-    /// Sends the log numbers that were assigned by events before the store's first requested one.
-    async fn send_log_numbers(
+    /// Sends the log numbers and the fences of the events before the store's first requested one.
+    async fn send_preamble(
         &self,
         group: u16,
         from: u64,
+        buckets: &[u32],
         to: &Responder<SessionResponses>,
     ) -> Result<(), Status> {
         let events = self.state.lock().unwrap().groups.get(&group).map_or(Vec::new(), |state| {
-            let early = state.events.iter().filter(|at| at.index < from.max(state.kept_from));
             let before = state.events.iter().filter(|at| at.index < from).flat_map(|at| &at.events);
+            let is_fence = |fact: &&OrderEvent| matches!(fact.kind, Some(order_event::Kind::Fenced(_)));
+            let fence = before.clone().rfind(is_fence);
             let closed: BTreeSet<u32> = before
                 .filter_map(|fact| match &fact.kind {
                     Some(order_event::Kind::LogClosed(closed)) => Some(closed.number),
@@ -112,7 +114,9 @@ impl Orderer {
                 Some(order_event::Kind::LogOpened(opened)) => !closed.contains(&opened.number),
                 _ => false,
             };
-            early.flat_map(|at| at.events.iter().filter(opened).cloned()).collect()
+            // Like a voter, this includes the logs that are opened after `from`.
+            let all = state.events.iter().flat_map(|at| &at.events);
+            all.filter(opened).filter(|fact| state.is_for(fact, buckets)).chain(fence).cloned().collect()
         });
         let events = OrderEvents {
             group: packed(group),
@@ -127,13 +131,18 @@ impl Orderer {
         &self,
         group: u16,
         next: &mut u64,
+        buckets: &[u32],
         behind: &mut BTreeSet<u16>,
         to: &Responder<SessionResponses>,
     ) -> Result<(), Status> {
         let (at, kept_from) =
             self.state.lock().unwrap().groups.get(&group).map_or((Vec::new(), 0), |state| {
                 let sent = usize::try_from(*next - 1).unwrap().min(state.events.len());
-                (state.events[sent..].to_vec(), state.kept_from)
+                let mut entries = state.events[sent..].to_vec();
+                entries
+                    .iter_mut()
+                    .for_each(|entry| entry.events.retain(|event| state.is_for(event, buckets)));
+                (entries, state.kept_from)
             });
         if *next < kept_from {
             if behind.insert(group) {

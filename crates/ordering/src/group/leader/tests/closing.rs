@@ -35,8 +35,11 @@ fn ended(by_successor: bool) -> (Group, u64) {
 #[test]
 fn closing_requires_all_replicas_to_match() {
     type Step = fn(&mut Group, u64, LogId);
-    let cases: [(&str, bool, Step); 10] = [
+    let cases: [(&str, bool, Step); 11] = [
         ("all replicas confirm", true, |_, _, _| {}),
+        ("the bucket's replicas are being switched", false, |group, _, _| {
+            group.leader.set_replicas(group.leader.replicas.clone().with_switching_buckets([BUCKET].into()));
+        }),
         ("one lags", false, |group, index, log_id| group.progress(4, index, &[(log_id, 3)])),
         ("one has no records", false, |group, index, log_id| group.progress(4, index, &[(log_id, 1)])),
         ("one has more", false, |group, index, log_id| group.progress(4, index, &[(log_id, 5)])),
@@ -68,7 +71,9 @@ fn closing_requires_all_replicas_to_match() {
         let (mut group, index) = ended(by_successor);
         STORES.into_iter().for_each(|store| group.progress(store, index, &[(log_id, 4)]));
         step(&mut group, index, log_id);
-        let closed = group.periodic_tasks().contains(&Entry::CloseLogs { logs: vec![(1, Sequence(4))] });
+        let closed = group
+            .periodic_tasks()
+            .contains(&Entry::CloseLogs { map_version: 1, logs: vec![(1, Sequence(4))] });
         let is_closed = group.state.logs().is_closed(&log_id);
         assert_eq!((closed, is_closed), (closes, closes), "{name}, by a successor: {by_successor}");
     }
@@ -126,7 +131,9 @@ fn unordered_record_keeps_log_open() {
     assert_eq!(group.ordered(log_id), 3, "one record's topic is not known yet, and the log is open");
     group.create("three");
     group.assign_all();
-    assert!(group.periodic_tasks().contains(&Entry::CloseLogs { logs: vec![(1, Sequence(4))] }));
+    assert!(
+        group.periodic_tasks().contains(&Entry::CloseLogs { map_version: 1, logs: vec![(1, Sequence(4))] })
+    );
 }
 
 #[test]

@@ -1,20 +1,28 @@
-//! Tests of fencing a store whose disk is lost, while its reports and the proposals based on them still
-//! exist.
+//! Tests of changing a bucket's replicas, while reports and proposals from before the change still exist.
 
 use super::*;
 
-/// Returns the replicas of [`Group::new`], with store 3 being replaced since map version 2.
-fn without_three() -> Replicas {
+fn replicas(stores: [u64; 4]) -> Replicas {
     let replica = |store| Replica { store: NodeId(store), datacenter: usize::from(store > 2) };
-    let replicas = Replicas::new(2, BTreeMap::from([(BUCKET, STORES.map(replica).to_vec())]));
-    replicas.without_stores([(NodeId(3), 2)])
+    Replicas::new(2, BTreeMap::from([(BUCKET, stores.map(replica).to_vec())]))
 }
 
-/// Returns the replicas after store 5 has replaced store 3.
-fn with_five() -> Replicas {
-    let replica = |store| Replica { store: NodeId(store), datacenter: usize::from(store > 2) };
-    let replicas = Replicas::new(2, BTreeMap::from([(BUCKET, [1, 2, 5, 4].map(replica).to_vec())]));
-    replicas.without_stores([(NodeId(3), 2)])
+fn fence() -> Fence {
+    Fence { map_version: 2, retired: vec![NodeId(3)], drained: Vec::new() }
+}
+
+/// Returns the replicas of map version 2, in which store 5 has replaced store 3.
+fn without_three() -> Replicas {
+    replicas([1, 2, 5, 4]).with_fence(fence())
+}
+
+impl Group {
+    /// Commits the fence that is due, if any, and returns it.
+    fn fence(&mut self) -> Option<Entry> {
+        let proposal = self.leader.propose_fence(&self.state)?;
+        self.commit(&proposal);
+        Some(proposal.entry)
+    }
 }
 
 /// Returns a group in which stores 1 and 3, in different datacenters, have reported the same three records.
@@ -44,8 +52,7 @@ fn fence_rejects_in_flight_proposal() {
     let mut group = reported();
     let in_flight = group.assign().expect("two datacenters have reported");
     group.leader.set_replicas(without_three());
-    let fences = group.periodic_tasks();
-    assert_eq!(fences, [Entry::Fence { store: NodeId(3), map_version: 2 }]);
+    assert_eq!(group.fence(), Some(Entry::Fence(fence())));
     group.commit(&in_flight);
     assert_eq!(group.ordered(log(1, 1, 1)), 1, "it was applied after the fence");
     group.first_report(4, 1, vec![log_report(log(1, 1, 1), 1, 3, &[(1, 2)])]);
@@ -59,7 +66,7 @@ fn fence_rejects_in_flight_proposal() {
 fn new_map_retries_rejected_assignment() {
     let mut group = reported();
     group.first_report(4, 1, vec![log_report(log(1, 1, 1), 1, 4, &[(1, 3)])]);
-    group.apply(&Entry::Fence { store: NodeId(3), map_version: 2 });
+    group.apply(&Entry::Fence(fence()));
     // This leader does not know that map yet.
     group.assign_all();
     assert_eq!((group.ordered(log(1, 1, 1)), group.assign()), (1, None), "it waits");
@@ -73,14 +80,32 @@ fn new_map_retries_rejected_assignment() {
 fn fence_is_retried_until_committed() {
     let mut group = reported();
     group.leader.set_replicas(without_three());
-    let lost = group.leader.periodic_tasks(&group.state, 2, || None);
-    assert_eq!(lost.len(), 1);
-    assert_eq!(group.leader.periodic_tasks(&group.state, 2, || None), [], "the fence is in flight");
-    group.leader.completed(&group.state, lost[0].id, false);
-    assert_eq!(group.periodic_tasks(), [Entry::Fence { store: NodeId(3), map_version: 2 }]);
-    assert_eq!(group.periodic_tasks(), []);
-    let mut next = Leader::new(without_three());
-    assert_eq!(next.periodic_tasks(&group.state, 2, || None), []);
+    let lost = group.leader.propose_fence(&group.state).expect("the map requires a fence");
+    assert_eq!(group.fence(), None, "the fence is in flight");
+    group.leader.completed(&group.state, lost.id, false);
+    assert_eq!(group.fence(), Some(Entry::Fence(fence())));
+    assert_eq!(group.fence(), None);
+    assert_eq!(Leader::new(without_three()).propose_fence(&group.state), None);
+    group.leader.set_replicas(without_three().with_fence(Fence { map_version: 3, ..fence() }));
+    let next = Fence { map_version: 3, ..Fence::default() };
+    assert_eq!(group.fence(), Some(Entry::Fence(next)), "a store is retired only once");
+}
+
+#[test]
+fn learner_counts_from_the_switch() {
+    let others = |store| BTreeMap::from([(BUCKET, vec![NodeId(store)])]);
+    let mut group = Group::new();
+    group.leader.set_replicas(replicas(STORES).with_other_holders(others(5)));
+    let report = |group: &mut Group, store, durable_end: u64| {
+        let logs = vec![log_report(log(1, 1, 1), 1, durable_end, &[(1, durable_end - 1)])];
+        assert_eq!(group.first_report(store, 1, logs), ReportOutcome::Accepted);
+    };
+    report(&mut group, 1, 9);
+    report(&mut group, 5, 4);
+    assert_eq!(group.assign(), None, "a learner's copy does not count");
+    group.leader.set_replicas(replicas([1, 2, 5, 4]).with_other_holders(others(3)));
+    report(&mut group, 3, 9);
+    assert_eq!(parts(&group.assign()), [(1, 3)], "the earlier report counts now, but a leaver's does not");
 }
 
 #[test]
@@ -92,18 +117,18 @@ fn closing_waits_for_replacement_store() {
     }
     group.assign_all();
     group.leader.set_replicas(without_three());
-    group.periodic_tasks();
+    group.fence();
     let fenced = group.index;
     let report_end =
         |group: &mut Group, store, durable_end| group.progress(store, fenced, &[(own, durable_end)]);
     let closes = |group: &mut Group| {
-        group.periodic_tasks().into_iter().any(|entry| matches!(entry, Entry::CloseLogs { .. }))
+        let proposals = group.leader.periodic_tasks(&group.state, 2, || None);
+        proposals.iter().for_each(|proposal| group.commit(proposal));
+        proposals.iter().any(|proposal| matches!(proposal.entry, Entry::CloseLogs { .. }))
     };
     for store in [1, 2, 4] {
         report_end(&mut group, store, 3);
     }
-    assert!(!closes(&mut group), "the replacement has not joined");
-    group.leader.set_replicas(with_five());
     assert!(!closes(&mut group), "the replacement has not reported");
     report_end(&mut group, 5, 2);
     assert!(!closes(&mut group), "the replacement lacks a record");

@@ -141,7 +141,10 @@ fn expired_producer_is_forgotten() {
 #[test]
 fn possible_stragglers_keep_producer() {
     type Change = fn(&mut Group);
-    let cases: [(&str, Change); 5] = [
+    let cases: [(&str, Change); 6] = [
+        ("the bucket's replicas are being switched", |group| {
+            group.leader.set_replicas(group.leader.replicas.clone().with_switching_buckets([BUCKET].into()));
+        }),
         ("a store has disconnected", |group| group.leader.disconnected(source(4), 1)),
         ("its event index is behind", |group| group.progress(4, 1, &[])),
         ("its new session has no digest yet", |group| {

@@ -63,7 +63,7 @@ fn closed_log_is_not_proposed() {
     group.first_report(3, 1, report());
     group.assign_all();
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
-    group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(3))] });
+    group.apply(&Entry::CloseLogs { map_version: 1, logs: vec![(1, Sequence(3))] });
     group.first_report(1, 2, report());
     group.first_report(3, 2, report());
     assert_eq!(group.assign(), None);

@@ -52,7 +52,7 @@ fn report_topic(group: &mut Group, store: u64, topic: TopicId, readable_end: u64
 
 /// Commits the trim that is due, if any, and returns the topic's new earliest ID.
 fn trimmed(group: &mut Group, now_ms: u64) -> Option<u64> {
-    let proposal = group.leader.propose_trim(&group.state, EntryTime::at(now_ms))?;
+    let proposal = group.leader.propose_trim(&group.state, 1, EntryTime::at(now_ms))?;
     group.commit(&proposal);
     group.state.topics().get(TopicId::new(2, BUCKET)).map(|topic| topic.earliest_id.0)
 }
@@ -96,8 +96,8 @@ fn commit_time_expires_nothing() {
     let (mut group, topic) = group_with_retention(Retention { age_ms: HOUR, ..Retention::default() }, 1);
     STORES.iter().for_each(|&store| report_topic(&mut group, store, topic, 11, 1));
     let jumped = EntryTime { commit_ms: START + 9_000 * HOUR, ..EntryTime::at(START + 1) };
-    assert_eq!(group.leader.propose_trim(&group.state, jumped), None);
-    let checkpoint = group.leader.checkpoint_time(&group.state, jumped).unwrap();
+    assert_eq!(group.leader.propose_trim(&group.state, 1, jumped), None);
+    let checkpoint = group.leader.checkpoint_time(&group.state, 1, jumped).unwrap();
     group.commit(&checkpoint);
     assert_eq!(group.state.time(), jumped);
     assert_eq!(GroupState::restore(LAYOUT, &group.state.snapshot()), Ok(group.state.clone()));
@@ -195,7 +195,7 @@ fn unacknowledged_messages_are_retained() {
     assert_eq!(group.leader.topics_awaiting_acks(&group.state, now), []);
     group.leader.record_acknowledged([(topic, MessageId(200))].into());
     for _ in 0..20 {
-        assert_eq!(group.leader.propose_trim(&group.state, EntryTime::at(now)), None);
+        assert_eq!(group.leader.propose_trim(&group.state, 1, EntryTime::at(now)), None);
     }
     assert_eq!(trimmed(&mut group, now + HOUR), None, "a stale position is ignored");
 }
@@ -222,7 +222,8 @@ fn state_rejects_invalid_trims() {
         ("unknown topic", TrimPart { topic: other, ..part(MessageId(31)) }, then, false),
     ] {
         let mut state = group.state.clone();
-        let trim = Trim { time: EntryTime::at(now_ms), durable_everywhere: 0, topics: vec![part] };
+        let trim =
+            Trim { map_version: 1, time: EntryTime::at(now_ms), durable_everywhere: 0, topics: vec![part] };
         let result = state.apply(group.index + 1, &Entry::Trim(trim));
         assert_eq!(result, ApplyResult::Changed(accepted.into()), "{name}");
         let restored = GroupState::restore(LAYOUT, &state.snapshot());
@@ -256,26 +257,26 @@ fn configure_is_compare_and_swap() {
 fn discards_wait_for_every_datacenter() {
     let (mut group, topic) = group_with_retention(Retention::default(), 1);
     assert_eq!(
-        group.leader.propose_trim(&group.state, EntryTime::at(START)),
+        group.leader.propose_trim(&group.state, 1, EntryTime::at(START)),
         None,
         "nothing has been discarded"
     );
     group.apply(&Entry::DeleteTopic { topic });
     let deleted = group.index;
     let everywhere =
-        |group: &mut Group| match group.leader.propose_trim(&group.state, EntryTime::at(START))?.entry {
+        |group: &mut Group| match group.leader.propose_trim(&group.state, 1, EntryTime::at(START))?.entry {
             Entry::Trim(trim) => Some(trim.durable_everywhere),
             _ => None,
         };
     for (store, index) in [(1, deleted), (2, 0), (3, deleted - 1)] {
         group.progress(store, index, &[]);
     }
-    let proposal = group.leader.propose_trim(&group.state, EntryTime::at(START));
+    let proposal = group.leader.propose_trim(&group.state, 1, EntryTime::at(START));
     assert_eq!(proposal, None, "one datacenter lags, and no partial update is due");
     group.progress(4, deleted + 3, &[]);
     assert_eq!(everywhere(&mut group), Some(deleted));
     assert_eq!(
-        group.leader.propose_trim(&group.state, EntryTime::at(START)),
+        group.leader.propose_trim(&group.state, 1, EntryTime::at(START)),
         None,
         "the update is in flight"
     );

@@ -1,23 +1,33 @@
 //! Tests of fences in the group's state.
 
-use trunkline_types::EXPANSION_FENCE;
+use trunkline_types::limits::PRODUCER_KEPT_MIN;
 
 use super::*;
+use crate::group::{DrainedStore, ProducerReference, TrimPart};
 
 fn assign_under_map(map_version: u64, logs: Vec<LogPart>) -> Entry {
     Entry::Assign(Assignment { map_version, time: Some(EntryTime::at(70)), events_trim: 0, logs })
 }
 
-fn fence(store: u64, map_version: u64) -> Entry {
-    Entry::Fence { store: NodeId(store), map_version }
+fn fence(map_version: u64) -> Entry {
+    Entry::Fence(Fence { map_version, ..Fence::default() })
+}
+
+fn retiring(store: u64, map_version: u64) -> Entry {
+    Entry::Fence(Fence { map_version, retired: vec![NodeId(store)], drained: Vec::new() })
+}
+
+fn draining(store: u64, bucket: u16, map_version: u64) -> Entry {
+    let drained = vec![DrainedStore { store: NodeId(store), buckets: vec![Bucket(bucket)] }];
+    Entry::Fence(Fence { map_version, retired: Vec::new(), drained })
 }
 
 #[test]
 fn fence_rejects_older_assignments() {
     let mut group = Group::new();
     group.assign(part_by_id(log(1, 1, 1), 1, &[(1, 2)]));
-    assert_eq!(group.apply(&fence(1, 5)), ApplyResult::Changed(1));
-    assert_eq!((group.state.fence_version(), group.state.fences().get(&NodeId(1))), (5, Some(&5)));
+    group.apply(&fence(5));
+    assert_eq!((group.state.fence(), group.last_events()), (5, vec![OrderEvent::Fenced { map_version: 5 }]));
     let before = group.state.clone();
     for (name, part) in [
         ("more of a log", part_by_number(1, 3, &[(1, 1)])),
@@ -34,31 +44,37 @@ fn fence_rejects_older_assignments() {
     }
     let trim = Assignment { map_version: 4, time: None, events_trim: group.index, logs: Vec::new() };
     group.apply(&Entry::Assign(trim));
-    assert_eq!(group.state.history(), before.history(), "the event trim may rely on the fenced store");
-    let part = || vec![part_by_number(1, 3, &[(1, 1)])];
-    assert_eq!(
-        group.apply(&assign_under_map(5, part())),
-        ApplyResult::Assigned { records: 1 },
-        "other replicas may have the record"
-    );
+    assert_eq!(group.state.history(), before.history(), "the event trim may rely on former replicas");
+    let current = assign_under_map(5, vec![part_by_number(1, 3, &[(1, 1)])]);
+    assert_eq!(group.apply(&current), ApplyResult::Assigned { records: 1 });
     assert_eq!(group.ordered(), [(1, 3, 1)]);
 }
 
-/// Each expansion fence produces an event that carries its map version.
 #[test]
-fn expansion_fence_rejects_older_assignments() {
+fn fence_rejects_older_deletions() {
     let mut group = Group::new();
-    for version in [5, 8] {
-        group.apply(&fence(EXPANSION_FENCE.0, version));
-        let counter = u32::try_from(version).unwrap();
-        assert_eq!(group.last_events(), [OrderEvent::IncarnationsEnded { node: EXPANSION_FENCE, counter }]);
-        let one = || vec![part_by_id(log(1, 1, 1), 1, &[(1, 1)])];
-        assert_eq!(group.apply(&assign_under_map(version - 1, one())), ApplyResult::Assigned { records: 0 });
+    let (topic, retention) = (TopicId::new(1, Bucket(0)), Retention { age_ms: 1, ..Retention::default() });
+    group.apply(&Entry::ConfigureTopic { topic, config_index: 1, options: Vec::new(), retention });
+    let config_index = group.index;
+    let producer = ProducerReference::Id(ProducerId([7; 16]));
+    let runs =
+        vec![PartRun { kind: RunKind::WithProducer { topic_counter: 1, producer, sequence: 1 }, count: 2 }];
+    group.assign(LogPart { runs, ..part_by_id(log(1, 1, 1), 1, &[]) });
+    let pushed = group.index;
+    let time = EntryTime::at(2 * u64::try_from(PRODUCER_KEPT_MIN.as_millis()).unwrap());
+    group.apply(&Entry::Trim(Trim { time, ..Trim::default() }));
+    group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
+    group.apply(&fence(5));
+    let topics = vec![TrimPart { topic, config_index, below: MessageId(3) }];
+    for (map_version, changed) in [(4, 0), (5, 1)] {
+        for entry in [
+            Entry::CloseLogs { map_version, logs: vec![(1, Sequence(3))] },
+            Entry::ForgetProducers { map_version, topic, producers: vec![(1, pushed)] },
+            Entry::Trim(Trim { map_version, time, durable_everywhere: 0, topics: topics.clone() }),
+        ] {
+            assert_eq!(group.apply(&entry), ApplyResult::Changed(changed), "{entry:?}");
+        }
     }
-    assert_eq!(
-        group.apply(&assign_under_map(8, vec![part_by_id(log(1, 1, 1), 1, &[(1, 1)])])),
-        ApplyResult::Assigned { records: 1 }
-    );
 }
 
 #[test]
@@ -67,15 +83,51 @@ fn fence_ends_all_incarnations_once() {
     group.assign(part_by_id(log(1, 3, 1), 1, &[(1, 2)]));
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 3 });
     assert_eq!(group.state.logs().closable_from(&log(1, 3, 1)), None, "this incarnation is the newest");
-    group.apply(&fence(1, 5));
-    assert_eq!(group.last_events(), [OrderEvent::IncarnationsEnded { node: NodeId(1), counter: u32::MAX }]);
+    group.apply(&retiring(1, 5));
+    let ended = OrderEvent::IncarnationsEnded { node: NodeId(1), counter: u32::MAX };
+    assert_eq!(group.last_events(), [ended, OrderEvent::Fenced { map_version: 5 }]);
     assert_eq!(group.state.logs().closable_from(&log(1, 3, 1)), Some(group.index));
-    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(3))] }), ApplyResult::Changed(1));
-    assert_eq!(group.apply(&fence(1, 5)), ApplyResult::Changed(0), "again");
-    assert_eq!(group.last_events(), []);
-    assert_eq!(group.apply(&fence(1, 4)), ApplyResult::Changed(0), "a late one");
-    assert_eq!(group.state.fence_version(), 5);
-    group.apply(&fence(2, 3));
-    assert_eq!((group.state.fence_version(), group.state.fences().len()), (5, 2), "it never goes back");
+    for map_version in [5, 4] {
+        assert_eq!(group.apply(&retiring(1, map_version)), ApplyResult::Changed(0));
+    }
+    assert_eq!(group.state.fence(), 5, "it never goes back");
     assert_eq!(GroupState::restore(LAYOUT, &group.state.snapshot()), Ok(group.state));
+}
+
+#[test]
+fn fence_closes_only_drained_logs() {
+    let mut group = Group::new();
+    group.assign(part_by_id(log(1, 1, 1), 1, &[(1, 2)]));
+    group.assign(part_by_id(log(2, 1, 1), 1, &[(1, 1)]));
+    group.apply(&draining(1, 1, 4));
+    assert_eq!(group.state.logs().open_count(), 2, "the store has left another bucket");
+    group.apply(&draining(1, 0, 5));
+    let closed = OrderEvent::LogClosed { number: 1, log: log(1, 1, 1), end: Sequence(3) };
+    assert_eq!(group.last_events(), [closed, OrderEvent::Fenced { map_version: 5 }]);
+
+    // The store regains the bucket, and a former leader repeats the fence.
+    let next = part_after(log(1, 1, 2), (1, 3, false), 1, &[(1, 1)]);
+    assert_eq!(group.apply(&assign_under_map(9, vec![next])), ApplyResult::Assigned { records: 1 });
+    assert_eq!(group.apply(&draining(1, 0, 5)), ApplyResult::Changed(0));
+    assert_eq!(group.state.logs().open_count(), 2);
+}
+
+#[test]
+fn fence_takes_effect_after_closing_all_logs() {
+    let mut group = Group::new();
+    let counters = 1..=u32::try_from(ENTRY_EVENT_RUNS_MAX).unwrap() + 1;
+    group.apply(&assign(counters.map(|counter| part_by_id(log(1, counter, 1), 1, &[])).collect()));
+    for (open, fence) in [(1, 0), (0, 5)] {
+        group.apply(&draining(1, 0, 5));
+        assert_eq!((group.state.logs().open_count(), group.state.fence()), (open, fence));
+    }
+}
+
+#[test]
+fn passed_fence_is_repeated() {
+    let mut group = Group::new();
+    assert_eq!(group.state.fence_event_before(9), None);
+    group.apply(&fence(5));
+    assert_eq!(group.state.fence_event_before(group.index), None, "it is among the requested events");
+    assert_eq!(group.state.fence_event_before(group.index + 1), Some(OrderEvent::Fenced { map_version: 5 }));
 }

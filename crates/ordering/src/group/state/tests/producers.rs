@@ -143,7 +143,7 @@ fn producer_number_is_valid_until_forgotten() {
     );
     let last = group.index;
     let topic = TopicId::new(1, Bucket(0));
-    let forget = Entry::ForgetProducers { topic, producers: vec![(1, last), (9, last)] };
+    let forget = Entry::ForgetProducers { map_version: 1, topic, producers: vec![(1, last), (9, last)] };
     let kept = u64::try_from(PRODUCER_KEPT_MIN.as_millis()).unwrap();
     group.set_retention_age(kept + 1);
     assert_eq!(group.apply(&forget), ApplyResult::Changed(0), "too early");
@@ -162,8 +162,11 @@ fn producer_number_is_valid_until_forgotten() {
 fn new_push_prevents_forgetting() {
     let mut group = Group::new();
     group.assign(log_part(1, 1, &[producer_run(1, 7, 1, 1)]));
-    let forget =
-        Entry::ForgetProducers { topic: TopicId::new(1, Bucket(0)), producers: vec![(1, group.index)] };
+    let forget = Entry::ForgetProducers {
+        map_version: 1,
+        topic: TopicId::new(1, Bucket(0)),
+        producers: vec![(1, group.index)],
+    };
     group.set_retention_age(1_000);
     group.time(u64::try_from(PRODUCER_KEPT_MIN.as_millis()).unwrap());
     group.assign(log_part(2, 1, &[producer_run(1, 7, 1, 1)]));

@@ -86,7 +86,7 @@ fn incomplete_topic_is_not_trimmed() {
     let trim = |config_index| {
         let time = EntryTime { retention_ms: 1 << 40, ..EntryTime::default() };
         let topics = vec![TrimPart { topic: topic(), config_index, below: MessageId(FIRST_ID + 3) }];
-        Entry::Trim(Trim { time, durable_everywhere: 0, topics })
+        Entry::Trim(Trim { map_version: 1, time, durable_everywhere: 0, topics })
     };
     assert_eq!(group.apply(&trim(config_index)), ApplyResult::Changed(0));
     let retention = Retention { age_ms: 1_000, ..Retention::default() };

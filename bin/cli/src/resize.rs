@@ -1,0 +1,272 @@
+//! The steps that every command that resizes a cluster shares: plan, confirm, commit and watch.
+//!
+//! The cluster completes a committed change on its own. A command only watches it, so it is safe to interrupt, and
+//! repeating it resumes watching.
+
+pub(crate) mod report;
+pub(crate) mod watch;
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use trunkline_client::status::is_connect_failure;
+use trunkline_client::{Code, Status};
+use trunkline_ports::Network;
+use trunkline_types::NodeId;
+use trunkline_wire::Message;
+use trunkline_wire::internal::change_cluster_request::Operation;
+use trunkline_wire::internal::{
+    ChangeClusterRequest, ChangeClusterResponse, ChangeOutcome, GetChangeRequest, GetChangeResponse,
+    admin_service,
+};
+use trunkline_wire::method::Unary;
+
+use self::report::{Outcome, Report};
+use self::watch::{Goal, Timeout, watch};
+use crate::admin::{ADMIN_SETTING, call_any_within};
+use crate::args::{AdminConnection, size};
+use crate::confirm::Confirm;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output::{self, escape};
+
+/// Timeout of a call to one admin address. The call polls all stores and voters, of which some may be down.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a request is retried while the cluster reports a passing condition, such as an election.
+const RETRY_TIME: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the text below the flags of a command that starts a change.
+pub(crate) fn help(examples: &str) -> String {
+    format!(
+        "{examples}\n\nThe command shows the plan, asks for confirmation, and waits. The cluster completes the change \
+         on its own, so you can interrupt the command and repeat it (docs/operations/resizing.md).\n\n\
+         Exit codes: 0 on success, 1 if the request is rejected or fails, 2 if an argument is invalid or the \
+         confirmation is missing, 3 if the change continues after --timeout, 4 if it was cancelled."
+    )
+}
+
+/// Parses a rate limit in bytes per second.
+pub(crate) fn rate(text: &str) -> Result<u64, String> {
+    match size(text.strip_suffix("/s").unwrap_or(text))? {
+        0 => Err("must be more than 0".to_owned()),
+        bytes => Ok(bytes),
+    }
+}
+
+/// The flags of every command that starts a change.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ChangeArgs {
+    /// Show what would move and for how long, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// The bytes per second at which each store sends old messages [default: 50MB]
+    #[arg(long, value_parser = rate, value_name = "SIZE")]
+    rate_limit: Option<u64>,
+    /// Return once the change has started
+    #[arg(long, conflicts_with = "timeout")]
+    no_wait: bool,
+    #[command(flatten)]
+    timeout: Timeout,
+    #[command(flatten)]
+    confirm: Confirm,
+    #[command(flatten)]
+    connection: AdminConnection,
+}
+
+impl ChangeArgs {
+    /// Returns whether the command asks for confirmation.
+    pub(crate) fn asks(&self) -> bool {
+        !self.dry_run && self.confirm.is_needed()
+    }
+
+    pub(crate) fn connection(&self) -> &AdminConnection {
+        &self.connection
+    }
+}
+
+/// Calls the methods of `AdminService` that control changes. All of them are idempotent.
+pub(crate) struct ChangeClient {
+    network: Network,
+    addresses: Vec<String>,
+}
+
+impl ChangeClient {
+    pub(crate) fn new(context: &Context, connection: &AdminConnection) -> Result<Self, Failure> {
+        Ok(Self {
+            network: context.network_for(&connection.credentials)?,
+            addresses: connection.addresses()?,
+        })
+    }
+
+    /// Calls `method`, and retries for up to [`RETRY_TIME`] while the cluster is unavailable.
+    pub(crate) async fn call<Q: Message, A: Message + Default>(
+        &self,
+        method: Unary<Q, A>,
+        request: &Q,
+    ) -> Result<A, Failure> {
+        self.retry(method, request).await.map_err(|error| Failure::from_status(&error, ADMIN_SETTING))
+    }
+
+    pub(crate) async fn status(&self) -> Result<GetChangeResponse, Failure> {
+        self.call(admin_service::GET_CHANGE, &GetChangeRequest {}).await
+    }
+
+    /// Commits a request. The error states if the outcome is unknown.
+    async fn commit(&self, request: &ChangeClusterRequest) -> Result<ChangeClusterResponse, Failure> {
+        self.retry(admin_service::CHANGE_CLUSTER, request).await.map_err(|error| {
+            let failure = Failure::from_status(&error, ADMIN_SETTING);
+            match is_transient(&error) {
+                true => {
+                    Failure::Failed(format!("{failure}\nThe change may have started; repeat the command."))
+                }
+                false => failure,
+            }
+        })
+    }
+
+    async fn retry<Q: Message, A: Message + Default>(
+        &self,
+        method: Unary<Q, A>,
+        request: &Q,
+    ) -> Result<A, Status> {
+        let until = Instant::now() + RETRY_TIME;
+        loop {
+            match self.call_once(method, request).await {
+                // If nothing listens, the address is probably wrong.
+                Err(error)
+                    if is_transient(&error) && !is_connect_failure(&error) && Instant::now() < until =>
+                {
+                    sleep(RETRY_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn call_once<Q: Message, A: Message + Default>(
+        &self,
+        method: Unary<Q, A>,
+        request: &Q,
+    ) -> Result<A, Status> {
+        call_any_within(&self.network, &self.addresses, method, request, CALL_TIMEOUT).await
+    }
+}
+
+fn is_transient(error: &Status) -> bool {
+    matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded)
+}
+
+/// Plans `operation`, asks for confirmation, commits it, and waits until the cluster has carried it out.
+pub(crate) async fn change(
+    operation: Operation,
+    args: &ChangeArgs,
+    context: &mut Context,
+) -> Result<(), Failure> {
+    let client = ChangeClient::new(context, &args.connection)?;
+    let request = ChangeClusterRequest {
+        operation: Some(operation.clone()),
+        dry_run: true,
+        rate_limit: args.rate_limit.unwrap_or(0),
+        ..ChangeClusterRequest::default()
+    };
+    let mut response = client.call(admin_service::CHANGE_CLUSTER, &request).await?;
+    let mut plan = None;
+    if response.outcome() == ChangeOutcome::Planned {
+        let planned = plan.insert(response.plan.take().unwrap_or_default());
+        let text = report::describe_plan(planned);
+        if args.dry_run && !args.connection.json {
+            writeln!(context.stdout, "{text}")?;
+        } else if args.asks() {
+            args.confirm.ask(context, &text)?;
+        } else {
+            context.note(&text);
+        }
+        if !args.dry_run {
+            let request = ChangeClusterRequest {
+                dry_run: false,
+                expected_map_version: response.map_version,
+                allow_lower_redundancy: planned.lowers_redundancy,
+                ..request
+            };
+            response = client.commit(&request).await?;
+            plan = response.plan.take().or(plan);
+        }
+    } else if response.outcome() == ChangeOutcome::InProgress && args.rate_limit.is_some() {
+        context.note(
+            "the change is already running; use `trunkline cluster change set-rate` to set its rate limit",
+        );
+    }
+    let outcome = match response.outcome() {
+        ChangeOutcome::Planned => Outcome::Planned,
+        // A retry of the commit finds the request satisfied by the first attempt.
+        ChangeOutcome::Satisfied if plan.is_none() => Outcome::Unchanged,
+        ChangeOutcome::Satisfied | ChangeOutcome::Committed | ChangeOutcome::InProgress => Outcome::Started,
+        ChangeOutcome::Unspecified => {
+            return Err(Failure::Failed("the response has an unknown outcome".to_owned()));
+        }
+    };
+    let ChangeClusterResponse { change_id, map_version, .. } = response;
+    let mut report = Report { outcome, change_id, map_version, copied_bytes: 0, plan };
+    if !args.dry_run && !args.no_wait {
+        match goal(&operation, &response) {
+            Some(goal) => report.update(&watch(&client, &goal, map_version, args.timeout, context).await?),
+            None if outcome == Outcome::Started => report.outcome = Outcome::Finished,
+            None => {}
+        }
+    }
+    if args.connection.json {
+        report.print_json(context)?;
+    } else {
+        print_result(&operation, &response, &report, context)?;
+    }
+    report.outcome.to_result(change_id)
+}
+
+/// Returns the condition that ends the wait. An immediate edit is followed by a copy, which a repeated command must
+/// also wait for.
+fn goal(operation: &Operation, response: &ChangeClusterResponse) -> Option<Goal> {
+    match (operation, &response.replacement) {
+        _ if response.change_id != 0 => Some(Goal::Change(response.change_id)),
+        (_, Some(new)) => Some(Goal::NodeComplete(new.name.clone())),
+        (Operation::RemoveDatacenter(remove), _) if remove.accept_data_loss => Some(Goal::AllComplete),
+        _ => None,
+    }
+}
+
+fn print_result(
+    operation: &Operation,
+    response: &ChangeClusterResponse,
+    report: &Report,
+    context: &mut Context,
+) -> Result<(), Failure> {
+    let Report { change_id, map_version, .. } = report;
+    let subject = if *change_id == 0 { "the change".to_owned() } else { format!("change {change_id}") };
+    let line = match (report.outcome, operation, &response.replacement) {
+        (Outcome::Running | Outcome::Cancelled, ..) => return Ok(()),
+        (Outcome::Planned, ..) => "this was a dry run; nothing was changed".to_owned(),
+        (Outcome::Started, ..) => {
+            format!("{subject} is running; `trunkline cluster change status` shows its progress")
+        }
+        (_, Operation::ReplaceNode(replace), Some(new)) => {
+            format!("{} is replaced by node {} as of map version {map_version}", replace.old, NodeId(new.id))
+        }
+        (Outcome::Unchanged, Operation::RemoveDatacenter(remove), _) => {
+            format!("the cluster has no datacenter {}; nothing was changed", remove.datacenter)
+        }
+        (Outcome::Unchanged, ..) => {
+            "the cluster already satisfies the request; nothing was changed".to_owned()
+        }
+        (Outcome::Finished, ..) => format!("{subject} has finished with map version {map_version}"),
+    };
+    writeln!(context.stdout, "{line}")?;
+    if let Some(plan) = report.plan.as_ref().filter(|plan| !plan.removed_nodes.is_empty())
+        && report.outcome == Outcome::Finished
+        && response.replacement.is_none()
+    {
+        let nodes = output::count(plan.removed_nodes.len() as u64, "node");
+        let names = plan.removed_nodes.join(", ");
+        writeln!(context.stdout, "you can now delete the data of {nodes}: {}", escape(&names))?;
+    }
+    Ok(())
+}

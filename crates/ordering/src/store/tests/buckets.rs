@@ -1,0 +1,110 @@
+//! Tests of gaining and dropping buckets.
+
+use trunkline_types::{IntervalSet, ProducerId};
+
+use super::*;
+
+const PRODUCER: ProducerId = ProducerId([7; 16]);
+
+/// Returns a store that has applied event 1 without bucket 0, and is gaining that bucket now.
+fn gaining() -> Store {
+    let mut store = Store { catalog: Catalog::new(vec![false, true], 1), ..Store::new() };
+    store.stage_events(Vec::new()).unwrap();
+    store.catalog.gain_bucket(Bucket(0), &mut Vec::new());
+    store
+}
+
+/// Ends the gain with a copy that reflects the events up to `event_index`: topic 1 has three messages of one log.
+fn finish_gain(store: &mut Store, event_index: u64) -> LogNo {
+    let rows = &mut Vec::new();
+    let log = store.catalog.logs_mut().open(log_id(1, 1), None, rows);
+    let copied_topic = CopiedTopic {
+        topic: topic(1),
+        name: "t1".to_owned(),
+        options: vec![],
+        first_id: MessageId::FIRST,
+        deleted_at: 0,
+        next: MessageId(4),
+        trimmed: MessageId::FIRST,
+    };
+    let copied = CopiedIndex {
+        logs: vec![CopiedLog { log, number: Some(5), ordered: Sequence(4) }],
+        topics: vec![copied_topic],
+        producers: [((topic(1), PRODUCER), std::iter::once(1..4).collect::<IntervalSet>())].into(),
+        event_index,
+        ..CopiedIndex::default()
+    };
+    store.catalog.buckets_mut().stage_copied_index(Bucket(0), event_index, rows);
+    store.catalog.stage_copy(GROUP, copied, rows, &mut store.unpublished);
+    store.catalog.end_gain(GROUP, rows, &mut store.unpublished);
+    store.publish();
+    log
+}
+
+fn ordered(number: u32, from: u64, run: OrderedRun) -> OrderEvent {
+    OrderEvent::Ordered { number, from: Sequence(from), runs: vec![run] }
+}
+
+#[test]
+fn copy_must_include_the_last_ignored_event() {
+    let mut store = gaining();
+    assert_eq!(store.catalog.groups().skipped_index(GROUP), 1);
+    store.stage_events(vec![created(1), opened(5, log_id(1, 1)), ordered(5, 1, run(1, 1, 3))]).unwrap();
+    store.stage_events(vec![OrderEvent::DurableEverywhere { index: 1 }]).unwrap();
+    assert!(store.catalog.topic(topic(1)).is_none() && store.index.is_empty());
+    assert_eq!(
+        (store.catalog.groups().skipped_index(GROUP), store.catalog.groups().events_from(GROUP)),
+        (2, 4)
+    );
+}
+
+#[test]
+fn log_that_was_announced_during_the_gain_is_tracked_afterwards() {
+    let mut store = gaining();
+    store.stage_events(vec![opened(6, log_id(2, 1))]).unwrap();
+    finish_gain(&mut store, 2);
+    store.stage_events(vec![opened(6, log_id(2, 1)), ordered(6, 1, run(1, 4, 2))]).unwrap();
+    assert_eq!(store.catalog.topic(topic(1)).unwrap().staged_next, MessageId(6));
+}
+
+#[test]
+fn events_that_the_copy_includes_do_not_forget_its_producers() {
+    let mut store = gaining();
+    finish_gain(&mut store, 2);
+    for producers in [1, 0] {
+        store
+            .stage_events(vec![OrderEvent::ProducersForgotten { topic: topic(1), producers: vec![PRODUCER] }])
+            .unwrap();
+        assert_eq!(store.catalog.producers().count(), producers, "event {}", store.event_index);
+    }
+}
+
+#[test]
+fn backlog_needs_the_index_the_fence_and_the_earlier_records() {
+    let mut store = gaining();
+    let backlog = |store: &Store, fence| Backlog::at_fence(&store.catalog, fence, |_| true);
+    store.stage_events(vec![OrderEvent::Fenced { map_version: 8 }]).unwrap();
+    assert_eq!(backlog(&store, 8), None);
+    let log = finish_gain(&mut store, 2);
+    assert_eq!(backlog(&store, 9), None);
+    let backlog = backlog(&store, 8).unwrap();
+    store.stage_events(vec![ordered(5, 4, run(1, 4, 1))]).unwrap();
+    store.accept(log_id(1, 1), &[topic(1); 3]);
+    for (end, is_durable) in [(3, false), (4, true)] {
+        store.written(log, end);
+        assert_eq!(backlog.is_durable(&store.catalog), is_durable);
+    }
+}
+
+#[test]
+fn dropped_bucket_leaves_no_state() {
+    let mut store = gaining();
+    let (log, rows) = (finish_gain(&mut store, 1), &mut Vec::new());
+    assert_eq!(store.catalog.drop_buckets(&[Bucket(0)].into(), rows), [topic(1)]);
+    assert!(rows.contains(&RowWrite::RemoveLogNumber { group: GROUP, number: 5 }));
+    assert!(store.catalog.logs().has_no_open_logs() && store.catalog.topics().find("t1").is_none());
+    assert_eq!((store.catalog.producers().count(), store.catalog.holds(Bucket(0))), (0, false));
+    store.catalog.buckets_mut().stage_deleted(Bucket(0), rows);
+    store.catalog.gain_bucket(Bucket(0), rows);
+    assert!(finish_gain(&mut store, 1) > log, "a local log number is never used again");
+}

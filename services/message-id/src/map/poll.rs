@@ -1,0 +1,162 @@
+//! Queries the nodes for their part in a change of the placement.
+//!
+//! A replacement may have the address of the node that it replaces, so a response counts only if it has the expected ID.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::Instant;
+use trunkline_ordering::group::GroupState;
+use trunkline_placement::{all_voters, voters_by_distance};
+use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
+use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Phase, Role};
+use trunkline_wire::Message;
+use trunkline_wire::internal::map_service::GET_FENCE;
+use trunkline_wire::internal::node_service::IDENTIFY;
+use trunkline_wire::internal::raft_service::GET_MEMBERSHIP;
+use trunkline_wire::internal::store_change_service::POLL_STORE;
+use trunkline_wire::internal::{
+    GetFenceRequest, IdentifyRequest, IdentifyResponse, PollStoreRequest, PollStoreResponse,
+    RaftGetMembershipRequest, RaftGetMembershipResponse,
+};
+use trunkline_wire::method::Unary;
+
+use crate::member::Members;
+
+/// Timeout of a query to one node. It covers the round trip to a Raft leader and the leader's round trip to a quorum.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The responses to one poll. A node that did not respond, or was not queried, has no entry.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Responses {
+    pub(super) stores: BTreeMap<NodeId, PollStoreResponse>,
+    /// The responses of each group's voters, from both placements.
+    pub(super) groups: BTreeMap<GroupId, Vec<RaftGetMembershipResponse>>,
+    /// The latest fence that any voter of each ordering group has applied.
+    pub(super) fences: BTreeMap<GroupId, u64>,
+    /// The responses from the addresses of a request's new nodes, by the ID that the request gives them.
+    pub(super) new_nodes: BTreeMap<NodeId, IdentifyResponse>,
+}
+
+impl Responses {
+    pub(super) fn voters(&self, group: GroupId) -> &[RaftGetMembershipResponse] {
+        self.groups.get(&group).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn has_responded(&self, node: NodeId) -> bool {
+        self.stores.contains_key(&node)
+            || self.new_nodes.contains_key(&node)
+            || self.groups.values().flatten().any(|voter| voter.node == node.0)
+    }
+}
+
+/// Sends the queries of a poll concurrently.
+#[derive(Clone)]
+pub(crate) struct Poller {
+    ctx: NodeContext,
+    members: Arc<Members>,
+}
+
+impl Poller {
+    pub(crate) fn new(ctx: NodeContext, members: Arc<Members>) -> Self {
+        Self { ctx, members }
+    }
+
+    /// Returns the responses that the conditions of the map's phase depend on.
+    pub(super) async fn progress(&self, map: &ClusterMap) -> Responses {
+        let groups = async {
+            match map.phase() {
+                None | Some(Phase::Vote | Phase::Cancel) => self.groups(map, true).await,
+                Some(Phase::Copy) if lengthens_round_trip(map) => self.groups(map, false).await,
+                Some(Phase::Copy | Phase::Drain | Phase::Verify) => BTreeMap::new(),
+            }
+        };
+        let (stores, groups, fences) = futures::join!(self.stores(map, false), groups, self.fences(map));
+        Responses { stores, groups, fences, ..Responses::default() }
+    }
+
+    /// Returns the responses that validating and planning a request depend on. `named` are the nodes that it describes.
+    pub(super) async fn inventory(&self, map: &ClusterMap, named: &[Node]) -> Responses {
+        let new = named.iter().filter(|node| map.member(node.id).is_none());
+        let identities = join_all(new.map(|node| self.identify(node)));
+        let (stores, groups, identities) =
+            futures::join!(self.stores(map, true), self.groups(map, false), identities);
+        let new_nodes = identities.into_iter().flatten().collect();
+        Responses { stores, groups, new_nodes, ..Responses::default() }
+    }
+
+    async fn identify(&self, node: &Node) -> Option<(NodeId, IdentifyResponse)> {
+        Some((node.id, self.call(node, IDENTIFY, &IdentifyRequest {}).await?))
+    }
+
+    async fn stores(&self, map: &ClusterMap, with_buckets: bool) -> BTreeMap<NodeId, PollStoreResponse> {
+        let request = PollStoreRequest { cluster: map.cluster.0, with_buckets };
+        let stores: Vec<&Node> = map.members_of(Role::MessageStore).collect();
+        let responses = join_all(stores.iter().map(|store| self.call(store, POLL_STORE, &request))).await;
+        let responses =
+            stores.iter().zip(responses).filter_map(|(store, response)| Some((store.id, response?)));
+        responses.filter(|(store, response)| response.node == store.0).collect()
+    }
+
+    async fn groups(
+        &self,
+        map: &ClusterMap,
+        check_settled: bool,
+    ) -> BTreeMap<GroupId, Vec<RaftGetMembershipResponse>> {
+        let groups: Vec<GroupId> = map.groups().collect();
+        let responses = join_all(groups.iter().map(|group| self.voters(map, *group, check_settled))).await;
+        groups.into_iter().zip(responses).collect()
+    }
+
+    async fn voters(
+        &self,
+        map: &ClusterMap,
+        group: GroupId,
+        check_settled: bool,
+    ) -> Vec<RaftGetMembershipResponse> {
+        let envelope = Some(self.ctx.envelope());
+        let request = RaftGetMembershipRequest { envelope, group: group.to_u32(), check_settled };
+        let voters = all_voters(map, group);
+        let responses = join_all(voters.iter().map(|voter| self.call(voter, GET_MEMBERSHIP, &request))).await;
+        let responses = voters.iter().zip(responses);
+        responses
+            .filter_map(|(voter, response)| response.filter(|response| response.node == voter.id.0))
+            .collect()
+    }
+
+    async fn fences(&self, map: &ClusterMap) -> BTreeMap<GroupId, u64> {
+        let groups: Vec<GroupId> = (0..map.ordering_groups).map(GroupId::ordering).collect();
+        let fences = join_all(groups.iter().map(|group| self.fence(map, *group))).await;
+        groups.into_iter().zip(fences).collect()
+    }
+
+    /// Queries the other voters only if this node has not applied the fence of `map` itself.
+    async fn fence(&self, map: &ClusterMap, group: GroupId) -> u64 {
+        let own = self.members.healthy(group).map_or(0, |member| member.read(GroupState::fence));
+        if own >= map.fence {
+            return own;
+        }
+        let request = GetFenceRequest { cluster: map.cluster.0, group: group.to_u32() };
+        let voters = voters_by_distance(map, group, &self.ctx.identity.datacenter);
+        let responses = join_all(voters.iter().map(|voter| self.call(voter, GET_FENCE, &request))).await;
+        responses.into_iter().flatten().map(|response| response.fence).fold(own, u64::max)
+    }
+
+    async fn call<Q: Message, A: Message + Default>(
+        &self,
+        node: &Node,
+        method: Unary<Q, A>,
+        request: &Q,
+    ) -> Option<A> {
+        let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
+        let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
+        self.ctx.network.call(&peer, method, request, options).await.ok()
+    }
+}
+
+/// Returns whether the target has a longer round trip than the map's own placement, so that voters may need a restart.
+fn lengthens_round_trip(map: &ClusterMap) -> bool {
+    map.target().round_trip_worst() > map.placement().round_trip_worst()
+}

@@ -1,0 +1,188 @@
+//! The calls with which an operator changes a simulated cluster.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_types::{ClusterMap, DatacenterName, GroupId, Node, PlacementRef, Role};
+use trunkline_wire::internal::change_cluster_request::Operation;
+use trunkline_wire::internal::{
+    ChangeClusterRequest, ChangeClusterResponse, DesiredCluster, DesiredDatacenter, Envelope,
+    GetChangeResponse, GetFenceRequest, MapCancelChangeRequest, MapChangeClusterRequest, MapGetChangeRequest,
+    MapSetChangeRateRequest, NodeReference, OrderDeclareDatacenterRequest, PollStoreRequest,
+    PollStoreResponse, map_service, order_service, store_change_service,
+};
+use trunkline_wire::method::Unary;
+use trunkline_wire::{Message, Status};
+
+use crate::simulation::World;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// An operator's client. Each method makes one call unless its description states otherwise, and a failed call moves
+/// the client to the next voter. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Admin {
+    world: World,
+    network: Network,
+    maps: watch::Receiver<Arc<ClusterMap>>,
+    failures: Arc<AtomicUsize>,
+}
+
+impl Admin {
+    pub(super) fn new(world: World, network: Network, maps: watch::Receiver<Arc<ClusterMap>>) -> Self {
+        Self { world, network, maps, failures: Arc::default() }
+    }
+
+    /// Returns the newest map that any node has received.
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.maps.borrow().clone()
+    }
+
+    /// Requests a change that may lower the redundancy, planned on [`Self::map`]. `rate_limit` is in bytes per second,
+    /// and 0 selects the default.
+    ///
+    /// # Errors
+    /// The voter's rejection, or the error of the call.
+    pub async fn change(
+        &self,
+        operation: Operation,
+        rate_limit: u64,
+    ) -> Result<ChangeClusterResponse, Status> {
+        let map = self.map();
+        let request = ChangeClusterRequest {
+            operation: Some(operation),
+            dry_run: false,
+            expected_map_version: map.version,
+            rate_limit,
+            allow_lower_redundancy: true,
+        };
+        let request = MapChangeClusterRequest { cluster: map.cluster.0, request: Some(request) };
+        self.call_voter(map_service::CHANGE_CLUSTER, &request).await
+    }
+
+    /// Repeats `operation` until it is accepted, and waits until its change has ended.
+    pub async fn complete(&self, operation: Operation) {
+        while let Err(status) = self.change(operation.clone(), 0).await {
+            self.world.log(format_args!("the change has not started yet: {status}"));
+            sleep(RETRY_INTERVAL).await;
+        }
+        while !self.is_settled().await {
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns the progress of the running change, or of the latest immediate edit.
+    ///
+    /// # Errors
+    /// The error of the call.
+    pub async fn progress(&self) -> Result<GetChangeResponse, Status> {
+        self.call_voter(map_service::GET_CHANGE, &MapGetChangeRequest { cluster: self.map().cluster.0 }).await
+    }
+
+    /// Returns whether a voter confirms that no change is running, all stores are complete and all groups have settled.
+    pub async fn is_settled(&self) -> bool {
+        let fence = self.map().fence;
+        self.progress().await.is_ok_and(|progress| {
+            progress.map_version >= fence && progress.change_id == 0 && progress.waiting_for.is_empty()
+        })
+    }
+
+    pub(crate) async fn cancel(&self, change_id: u64) -> Result<(), Status> {
+        let request = MapCancelChangeRequest { cluster: self.map().cluster.0, change_id };
+        self.call_voter(map_service::CANCEL_CHANGE, &request).await.map(drop)
+    }
+
+    pub(crate) async fn set_rate(&self, change_id: u64, rate_limit: u64) -> Result<(), Status> {
+        let request = MapSetChangeRateRequest { cluster: self.map().cluster.0, change_id, rate_limit };
+        self.call_voter(map_service::SET_CHANGE_RATE, &request).await.map(drop)
+    }
+
+    pub(crate) async fn declare_lost(&self, datacenter: &DatacenterName) -> Result<(), Status> {
+        let map = self.map();
+        let envelope = Envelope { cluster: map.cluster.0, map_version: map.version, ..Envelope::default() };
+        let request = OrderDeclareDatacenterRequest {
+            envelope: Some(envelope),
+            datacenter: datacenter.to_string(),
+            lost: true,
+        };
+        self.call_voter(order_service::DECLARE_DATACENTER, &request).await.map(drop)
+    }
+
+    /// Waits until every ordering group has committed a fence for the map `version` or a later one.
+    pub(crate) async fn wait_for_fence(&self, version: u64) {
+        let map = self.map();
+        for group in (0..map.ordering_groups).map(GroupId::ordering) {
+            let request = GetFenceRequest { cluster: map.cluster.0, group: group.to_u32() };
+            while !self
+                .call_voter(map_service::GET_FENCE, &request)
+                .await
+                .is_ok_and(|found| found.fence >= version)
+            {
+                // This voter may be cut off from its group.
+                self.failures.fetch_add(1, Ordering::Relaxed);
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    pub(crate) async fn poll_store(&self, store: &Node) -> Result<PollStoreResponse, Status> {
+        let request = PollStoreRequest { cluster: self.map().cluster.0, with_buckets: false };
+        self.call(store, store_change_service::POLL_STORE, &request).await
+    }
+
+    async fn call_voter<Q: Message, A: Message + Default>(
+        &self,
+        method: Unary<Q, A>,
+        request: &Q,
+    ) -> Result<A, Status> {
+        let map = self.map();
+        let voters: Vec<&Node> = map.members_of(Role::MessageId).collect();
+        // Each voter gets two attempts, so that callers that also advance the counter do not skip a voter forever.
+        let voter = voters[self.failures.load(Ordering::Relaxed) / 2 % voters.len()];
+        let response = self.call(voter, method, request).await;
+        self.failures.fetch_add(usize::from(response.is_err()), Ordering::Relaxed);
+        response
+    }
+
+    async fn call<Q: Message, A: Message + Default>(
+        &self,
+        node: &Node,
+        method: Unary<Q, A>,
+        request: &Q,
+    ) -> Result<A, Status> {
+        let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
+        self.network.call(&peer, method, request, CallOptions::until(Instant::now() + CALL_TIMEOUT)).await
+    }
+}
+
+/// Returns `node` in the form in which a request names it.
+pub fn node_reference(node: &Node) -> NodeReference {
+    NodeReference {
+        address: node.address.clone(),
+        name: node.name.clone(),
+        role: node.role.to_string(),
+        datacenter: node.datacenter.to_string(),
+        id: node.id.0,
+    }
+}
+
+/// Returns the map file that gives the cluster of `map` this placement.
+pub fn desired_cluster(map: &ClusterMap, placement: PlacementRef<'_>) -> DesiredCluster {
+    let datacenters = placement.datacenters.iter().map(|datacenter| DesiredDatacenter {
+        name: datacenter.name.to_string(),
+        round_trip_ms: datacenter.round_trip_ms.iter().map(|(to, ms)| (to.to_string(), *ms)).collect(),
+    });
+    DesiredCluster {
+        name: map.name.clone(),
+        datacenters: datacenters.collect(),
+        nodes: placement.nodes.iter().map(node_reference).collect(),
+        replicas_per_datacenter: placement.replicas_per_datacenter.into(),
+        voters_per_datacenter: placement.voters_per_datacenter.into(),
+        ..DesiredCluster::default()
+    }
+}

@@ -1,0 +1,83 @@
+//! Finds what a store's disk still has from earlier placements. The formats must match
+//! `services/message-store/src/disk/keys.rs`.
+
+use std::collections::BTreeSet;
+
+use trunkline_placement::is_replica;
+use trunkline_testkit::MemoryStorage;
+use trunkline_types::{Bucket, ClusterMap, Node, NodeId, TopicId};
+use trunkline_wire::Message as _;
+use trunkline_wire::internal::Record;
+
+use super::{PAYLOADS, RECORDS, all_rows};
+
+/// The column families whose keys start with a topic ID.
+const BY_TOPIC: [&str; 9] =
+    ["index", "sequences", "sequence-ids", "producers", "topics", "marks", "times", "trims", "sizes"];
+/// The column families whose keys start with a log number.
+const BY_LOG: [&str; 5] = [RECORDS, PAYLOADS, "runs", "orders", "voids"];
+const LOGS: &str = "logs";
+
+/// Describes the rows of `store` that must not exist under the stable `map`: those of buckets that the store does not
+/// replicate, and open logs whose origin no longer replicates their bucket.
+///
+/// With `must_reclaim`, a store that has dropped a log must also have asked its storage to reclaim the space.
+pub async fn leftovers(
+    map: &ClusterMap,
+    store: &Node,
+    disk: &MemoryStorage,
+    must_reclaim: bool,
+) -> Vec<String> {
+    let is_foreign = |topic: u64| !is_replica(map, store.id, TopicId(topic).bucket());
+    let mut counts = Vec::new();
+    for family in BY_TOPIC {
+        let rows = all_rows(disk, family).await;
+        let topics = rows.iter().filter_map(|(key, _)| key.first_chunk().copied().map(u64::from_be_bytes));
+        counts.push((family, topics.filter(|topic| is_foreign(*topic)).count()));
+    }
+    let records = all_rows(disk, RECORDS).await.into_iter().filter_map(|(_, row)| Record::decode(row).ok());
+    counts.push((
+        RECORDS,
+        records.filter(|record| record.topic_id != 0 && is_foreign(record.topic_id)).count(),
+    ));
+    let logs = all_rows(disk, LOGS).await;
+    // A dropped log leaves a row without a value.
+    let dropped: BTreeSet<&[u8]> =
+        logs.iter().filter(|(_, row)| row.is_empty()).map(|(key, _)| &key[..]).collect();
+    for family in BY_LOG {
+        let rows = all_rows(disk, family).await;
+        counts.push((
+            family,
+            rows.iter().filter(|(key, _)| key.get(..4).is_some_and(|log| dropped.contains(log))).count(),
+        ));
+    }
+    let name = &store.name;
+    let counts = counts.into_iter().filter(|(_, rows)| *rows > 0);
+    let mut found: Vec<String> = counts
+        .map(|(family, rows)| {
+            format!("{name} has {rows} rows of `{family}` for buckets that it does not hold")
+        })
+        .collect();
+    for (bucket, origin) in logs.iter().filter_map(|(_, row)| unfinished_log(row)) {
+        if !is_replica(map, origin, bucket) {
+            found.push(format!(
+                "{name} has an unfinished log of bucket {} from its former replica {origin}",
+                bucket.0
+            ));
+        }
+    }
+    if must_reclaim && !dropped.is_empty() && disk.reclaims() == 0 {
+        found.push(format!("{name} has dropped buckets, but has not reclaimed their space"));
+    }
+    found
+}
+
+/// Returns the bucket and the origin of a row of `logs`, unless the log is closed and complete.
+fn unfinished_log(row: &[u8]) -> Option<(Bucket, NodeId)> {
+    // The row starts with these two numbers as varints, and ends with the flag `complete`.
+    let mut varints = row
+        .split_inclusive(|byte| byte & 0x80 == 0)
+        .map(|bytes| bytes.iter().rev().fold(0, |number, byte| (number << 7) | u64::from(byte & 0x7f)));
+    let (bucket, origin) = (Bucket(varints.next()?.try_into().ok()?), NodeId(varints.next()?));
+    (row.last() == Some(&0)).then_some((bucket, origin))
+}
