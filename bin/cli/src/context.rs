@@ -132,7 +132,7 @@ impl Context {
 
     /// Flushes the output, prints the error if there is one, and returns the exit code.
     pub fn finish(&mut self, result: Result<(), Failure>) -> Exit {
-        let flushed = result.and_then(|()| self.stdout.flush().map_err(Failure::from));
+        let flushed = result.and(self.stdout.flush().map_err(Failure::from));
         let (exit, message) = match flushed {
             Ok(()) | Err(Failure::OutputClosed) => return Exit::Done,
             Err(Failure::AlreadyReported) => return Exit::Failed,

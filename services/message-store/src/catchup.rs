@@ -447,10 +447,14 @@ impl CatchUp {
 }
 
 /// Returns the stores from which the index of `buckets` can be copied, nearest first.
+///
+/// Learners are left out. A source rejects a whole request if it lacks the index of one bucket, so two stores that gain
+/// each other's buckets would wait for each other.
 fn copy_sources(store: &StoreState, buckets: &BTreeSet<Bucket>) -> Vec<CopySource> {
     let mut held: BTreeMap<NodeId, BTreeSet<Bucket>> = BTreeMap::new();
     for &bucket in buckets {
-        for peer in store.topology().sources(bucket) {
+        let sources = store.topology().sources(bucket).into_iter();
+        for peer in sources.filter(|peer| !store.topology().is_learner(peer.node, bucket)) {
             held.entry(peer.node).or_default().insert(bucket);
         }
     }

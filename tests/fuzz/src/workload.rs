@@ -11,7 +11,7 @@ use trunkline_types::{ClusterMap, Datacenter, GroupId, Node, Placement, Role, ch
 use trunkline_wire::Status;
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
-    self, access_service, admin_service, map_service, node_service, store_change_service,
+    self, access_service, admin_service, map_service, node_service, order_service, store_change_service,
 };
 use trunkline_wire::method::Unary;
 use trunkline_wire::v1::{self, AckLevel, backup_service, pop_service, push_service, topic_service};
@@ -298,7 +298,13 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
     let [voter, store] =
         [Role::MessageId, Role::MessageStore].map(|role| fixture::node(role, &"nyc".into(), 1));
     let (change_id, rate_limit, group) = (2, 1_000, GroupId::ordering(0).to_u32());
+    let declare = internal::OrderDeclareDatacenterRequest {
+        envelope: Some(internal::Envelope { cluster, node: admin.id.0, ..Default::default() }),
+        datacenter: "sea".into(),
+        lost: false,
+    };
     let mut calls = vec![
+        call(&voter, order_service::DECLARE_DATACENTER, &declare),
         call(&admin, admin_service::CANCEL_CHANGE, &internal::CancelChangeRequest { change_id }),
         call(
             &admin,
