@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
-use trunkline_placement::{replicas_in, voters};
+use trunkline_placement::{replicas_in, required_voters, voters};
 use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::map_sync::decode;
 use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId, Role};
@@ -32,7 +32,7 @@ pub(super) async fn check(network: &Network, address: &str, options: CallOptions
     let (stopped, map) = query.await.map_err(|error| anyhow::anyhow!("{address}: {}", error.message()))?;
     // The node holds no data, or there is no cluster yet.
     let Some(map) = map else { return Ok(()) };
-    let others = map.nodes.iter().filter(|node| node.id != stopped);
+    let others = map.members().filter(|node| node.id != stopped);
     let healthy = join_all(others.map(|node| healthy_id(network, node, options.clone()))).await;
     match find_shortfall(&map, stopped, &healthy.into_iter().flatten().collect()) {
         Some(problem) => anyhow::bail!("{problem} without {address}"),
@@ -69,11 +69,13 @@ fn voter_shortfall(
     stopped: NodeId,
     healthy: &BTreeSet<NodeId>,
 ) -> Option<String> {
-    let voters = voters(map, group);
-    let remaining = voters.iter().filter(|node| healthy.contains(&node.id)).count();
-    let is_voter = voters.iter().any(|node| node.id == stopped);
-    (is_voter && remaining * 2 <= voters.len())
-        .then(|| format!("group {group} would have {remaining} of {} voters, no majority,", voters.len()))
+    // While a change moves the group, either set may be the one that votes.
+    [voters(map, group), required_voters(map, group)].into_iter().find_map(|voters| {
+        let remaining = voters.iter().filter(|node| healthy.contains(&node.id)).count();
+        let is_voter = voters.iter().any(|node| node.id == stopped);
+        (is_voter && remaining * 2 <= voters.len())
+            .then(|| format!("group {group} would have {remaining} of {} voters, no majority,", voters.len()))
+    })
 }
 
 fn replica_shortfall(
@@ -103,7 +105,7 @@ fn replica_shortfall(
 
 #[cfg(test)]
 mod tests {
-    use trunkline_testkit::MapBuilder;
+    use trunkline_testkit::{MapBuilder, fixture};
 
     use super::*;
 
@@ -112,8 +114,7 @@ mod tests {
     fn without(map: &ClusterMap, role: Role, down: &[&str]) -> Option<String> {
         let stopped = map.nodes_of(role).find(|node| node.datacenter.0 == "nyc").expect("each has one").id;
         let is_down = |node: &Node| down.iter().any(|name| node.name.starts_with(name));
-        let healthy =
-            map.nodes.iter().filter(|node| node.id != stopped && !is_down(node)).map(|node| node.id);
+        let healthy = map.members().filter(|node| node.id != stopped && !is_down(node)).map(|node| node.id);
         find_shortfall(map, stopped, &healthy.collect())
     }
 
@@ -137,6 +138,18 @@ mod tests {
             let problem = without(&map, role, &["sea"]).expect("two of three are away");
             assert!(problem.ends_with("would have 1 of 3 voters, no majority,"), "{problem}");
         }
+    }
+
+    #[test]
+    fn drain_preserves_majority_of_the_next_voters() {
+        let map = MapBuilder::three_datacenters().build();
+        let mut target = map.placement().to_placement();
+        let new = fixture::node(Role::MessageId, &"sea".into(), 2);
+        target.nodes.retain(|node| (node.role, &node.datacenter) != (new.role, &new.datacenter));
+        target.nodes.push(new.clone());
+        let voting = map.start(target, 0, 1).unwrap().advance().unwrap();
+        assert_eq!(without(&voting, Role::MessageId, &[]), None);
+        assert!(without(&voting, Role::MessageId, &[&new.name]).is_some());
     }
 
     #[test]

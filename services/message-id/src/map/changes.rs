@@ -68,7 +68,7 @@ pub(crate) async fn status(
     let responses = poller.progress(&map).await;
     let mut status = GetChangeResponse {
         map_version: map.version,
-        copied_bytes: copied_bytes(&responses),
+        copied_bytes: copied_bytes(&map, &responses),
         waiting_for: unmet_conditions(&map, &Participants::of(&map), &responses),
         last_cancelled_id: map.last_cancelled,
         ..GetChangeResponse::default()

@@ -74,8 +74,14 @@ pub(super) fn unmet_conditions(
 }
 
 /// Returns the bytes that the stores have copied, as far as they have responded.
-pub(super) fn copied_bytes(responses: &Responses) -> u64 {
-    responses.stores.values().map(|store| store.copied_bytes).fold(0, u64::saturating_add)
+///
+/// A store whose map has no change reports all its bytes. These count only while it is a replacement that catches up.
+pub(super) fn copied_bytes(map: &ClusterMap, responses: &Responses) -> u64 {
+    let is_copying = |store: &&PollStoreResponse| match &map.change {
+        Some(change) => (change.id..=map.version).contains(&store.map_version),
+        None => !store.complete && map.replaced.iter().any(|old| old.by == Some(NodeId(store.node))),
+    };
+    responses.stores.values().filter(is_copying).map(|store| store.copied_bytes).fold(0, u64::saturating_add)
 }
 
 fn store_condition(
@@ -252,6 +258,19 @@ pub(super) mod tests {
             assert_eq!(delayed, expected, "{name}");
         }
         assert_eq!(delayed_phases(|responses| responses.stores.clear()), [Copy, Vote, Drain, Verify]);
+    }
+
+    #[test]
+    fn copied_bytes_ignore_stores_before_and_after_the_change() {
+        let map = map_in(Phase::Verify);
+        let mut responses = healthy(&map);
+        let started = map.change.as_ref().unwrap().id;
+        let reports = [(started - 1, 1), (started, 20), (map.version, 300), (map.version + 1, 4_000)];
+        for (store, report) in responses.stores.values_mut().zip(reports) {
+            (store.map_version, store.copied_bytes) = report;
+        }
+        assert_eq!(copied_bytes(&map, &responses), 320);
+        assert_eq!(copied_bytes(&map.advance().unwrap(), &responses), 0);
     }
 
     #[test]

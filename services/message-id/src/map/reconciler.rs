@@ -134,8 +134,8 @@ impl Reconciler {
             }
             let responses = self.poller.progress(map).await;
             let unmet = unmet_conditions(map, &participants, &responses);
-            if copied_bytes(&responses) > copied {
-                (copied, progressed_at) = (copied_bytes(&responses), Instant::now());
+            if copied_bytes(map, &responses) > copied {
+                (copied, progressed_at) = (copied_bytes(map, &responses), Instant::now());
             }
             self.metrics.set(copied, unmet.len(), progressed_at.elapsed());
             if unmet.is_empty() {

@@ -13,12 +13,13 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use trunkline_cluster::stream::{Dialer, Inbound};
 use trunkline_ports::{Backoff, CallOptions, NodeContext, Peer, TrafficClass};
+use trunkline_types::GroupId;
 use trunkline_types::limits::SUSPECT_AFTER;
 use trunkline_wire::internal::node_service::GET_STATUS;
 use trunkline_wire::internal::order_service::SESSION;
 use trunkline_wire::internal::{
-    GetStatusRequest, Heartbeat, SessionRequest, SessionRequests, SessionResponses, session_request,
-    session_response,
+    GetStatusRequest, GetStatusResponse, Heartbeat, SessionRequest, SessionRequests, SessionResponses,
+    session_request, session_response,
 };
 
 use crate::error::TransferError;
@@ -156,5 +157,30 @@ async fn is_ready(ctx: &NodeContext, voter: &Arc<str>) -> bool {
     ctx.network
         .call(&peer, GET_STATUS, &GetStatusRequest { skip_stats: true }, until)
         .await
-        .is_ok_and(|status| status.ready)
+        .is_ok_and(|status| receives_commits(&status))
+}
+
+/// During a change, a voter that has left its groups is ready, but has no leader in them.
+fn receives_commits(voter: &GetStatusResponse) -> bool {
+    let mut ordering = voter.groups.iter().filter(|group| group.group != GroupId::MAP.to_u32());
+    voter.ready && ordering.all(|group| group.leader != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_wire::internal::GroupStatus;
+
+    use super::*;
+
+    #[test]
+    fn voter_needs_a_leader_in_its_ordering_groups() {
+        let voter = |leader| {
+            let group =
+                |id: GroupId, leader| GroupStatus { group: id.to_u32(), leader, ..Default::default() };
+            let groups = vec![group(GroupId::MAP, 0), group(GroupId::ordering(0), leader)];
+            GetStatusResponse { ready: true, groups, ..Default::default() }
+        };
+        assert!(receives_commits(&voter(7)));
+        assert!(!receives_commits(&voter(0)));
+    }
 }

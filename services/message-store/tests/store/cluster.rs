@@ -395,9 +395,9 @@ impl Cluster {
         while (all.len() as u64) < count {
             let read = self.read(store, topic, all.len() as u64 + 1, Duration::ZERO).await;
             assert!(!read.records.is_empty(), "{store} is stuck at {}", all.len());
-            all.extend(read.records.iter().map(|record| String::from_utf8(record.body.to_vec()).unwrap()));
+            let wanted = read.records.iter().take(usize::try_from(count).unwrap() - all.len());
+            all.extend(wanted.map(|record| String::from_utf8(record.body.to_vec()).unwrap()));
         }
-        all.truncate(usize::try_from(count).unwrap());
         all
     }
 
