@@ -105,8 +105,9 @@ async fn exit_code_reports_how_the_change_ended() {
         let outage = unavailable(reason::NO_QUORUM, "no quorum");
         let (fixture, _) =
             start_server(vec![Ok(status(PLANNED, 0, 0)), Err(outage), Ok(status(ID, ID, 0)), Ok(last)]);
-        let (exit, out, err) = fixture.run("stores drain nyc-1 --yes --json --timeout 1m").await;
-        let line: Value = serde_json::from_str(&out).expect("one object");
+        let (exit, out, err) =
+            fixture.run("stores drain nyc-1 --yes --json --timeout 1m --admin 127.0.0.1:7120").await;
+        let line: Value = serde_json::from_str(&out).expect(&err);
         assert_eq!((exit, line["result"].as_str()), (expected, Some(result)), "{err}");
         assert_eq!(line["copied_bytes"], 1_000 * ID);
     }

@@ -194,7 +194,10 @@ impl Resolver<'_> {
                 Ok(identity) => break identity,
                 Err(_) if Instant::now() + 2 * RETRY_INTERVAL < self.deadline => sleep(RETRY_INTERVAL).await,
                 Err(error) => {
-                    let message = format!("the new node at {address} is unreachable: {}", error.message());
+                    let message = format!(
+                        "the new node at {address} is unreachable: {}; if it has been retired, restart it with an empty data directory",
+                        error.message()
+                    );
                     return Err(status::unavailable(reason::UNREACHABLE, message));
                 }
             }

@@ -342,6 +342,7 @@ async fn rejected_requests_change_nothing() {
         (&["stores", "add", &elsewhere], "sea"),
         (&["stores", "add", &voter], "store"),
         (&["cluster", "remove", "nyc"], "datacenter"),
+        (&["cluster", "remove", "nyk"], "no datacenter nyk"),
         (&["cluster", "apply", "--map", &map], "buckets"),
         (&["cluster", "change", "cancel"], "no change is running"),
     ] {
