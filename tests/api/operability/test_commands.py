@@ -53,11 +53,16 @@ def test_questions_state_real_numbers(shared, nyc):
         (f"subscriptions delete {nyc.topic} c --dc nyc", "5 unacknowledged messages"),
         (f"topics update {nyc.topic} --retention-age 1h --dc nyc", "Older than that: 0 of 5 messages"),
         ("datacenters declare-lost sea", "of sea that respond: 4 of 4"),
-        ("nodes replace nyc-store-1 nyc-store-1", "the node still responds"),
     ]:
         code, shown = on_terminal(shared, "n", *command.split())
         assert code == 1 and expected in shown, shown
     assert nyc.position() == 0
+
+
+def test_replacing_a_running_node_warns(processes):
+    new = processes.launch(["nyc"]).start_new_store("nyc-store3")
+    code, shown = on_terminal(processes, "n", "nodes", "replace", "nyc-store1", new)
+    assert code == 1 and "the node still responds" in shown, shown
 
 
 @pytest.mark.parametrize("flags", [[], ["--yes"]])
