@@ -104,9 +104,9 @@ class Supervisor:
             elif (not command or command.poll() is not None) and node not in self.machines.killed | self.machines.starting:
                 env = self.machines.cli_env() | {"TRUNKLINE_ADMIN": self.machines.admins[next(self.admins)]}
                 with open(self.machines.directory / "operator.log", "a") as log:
-                    arguments = [BINARY, "nodes", "replace", "--yes", node, node, "--timeout", "10s"]
+                    arguments = [BINARY, "nodes", "replace", "--yes", node, node]
                     # Faults continue while a store copies, and `unfinished_copy` follows its progress.
-                    arguments += ["--no-wait"] * ("store" in node)
+                    arguments += ["--no-wait"] if "store" in node else ["--timeout", "10s"]
                     self.replacing[node] = subprocess.Popen(arguments, env=env, stdout=log, stderr=log)
 
     def record_errors(self):
