@@ -183,6 +183,10 @@ fn progress(context: &Context) -> impl Fn(Progress) + use<> {
 
 async fn list(source: &Source, context: &mut Context) -> Result<(), Failure> {
     let backups = trunkline_backup::list(&Location::open(&source.from)?).await?;
+    // An object store has no directories, so a mistyped URL looks like an empty location.
+    if backups.is_empty() {
+        return Err(Error::NoBackup.into());
+    }
     let mut table =
         output::table(&["backup", "started", "topics", "messages", "size", "new"], &[0, 2, 3, 4, 5]);
     for backup in &backups {

@@ -206,16 +206,6 @@ pub(crate) async fn change(
             return Err(Failure::Failed("the response has an unknown outcome".to_owned()));
         }
     };
-    // The map does not record removed datacenters, so a repeated removal looks like a mistyped name. After a success, a
-    // script would delete the data of a datacenter that is still a member.
-    if let (Outcome::Unchanged, Operation::RemoveDatacenter(remove)) = (outcome, &operation)
-        && !remove.accept_data_loss
-    {
-        return Err(Failure::Failed(format!(
-            "the cluster has no datacenter {}; `trunkline status` lists the datacenters",
-            remove.datacenter
-        )));
-    }
     let ChangeClusterResponse { change_id, map_version, .. } = response;
     let mut report = Report { outcome, change_id, map_version, copied_bytes: 0, plan };
     if !args.dry_run && !args.no_wait {
@@ -262,7 +252,7 @@ fn print_result(
             format!("{} is replaced by node {} as of map version {map_version}", replace.old, NodeId(new.id))
         }
         (Outcome::Unchanged, Operation::RemoveDatacenter(remove), _) => {
-            format!("the cluster has no datacenter {}; nothing was changed", remove.datacenter)
+            format!("{} has already been removed; nothing was changed", remove.datacenter)
         }
         (Outcome::Unchanged, ..) => {
             "the cluster already satisfies the request; nothing was changed".to_owned()

@@ -45,6 +45,16 @@ pub enum Error {
     /// The name is taken by a topic that does not come from the same restore.
     #[error("topic {0} already exists; delete it, or use another name")]
     TopicExists(String),
+    /// Several names are taken by topics that do not come from the same restore.
+    #[error(
+        "{count} topics of the backup already exist, such as {first}; restore into a new cluster, or select a topic with --topic"
+    )]
+    TopicsExist {
+        /// The number of names that are taken.
+        count: usize,
+        /// One of those names.
+        first: String,
+    },
     /// The location belongs to another cluster.
     #[error(
         "the location holds the backups of another cluster ({saved:016x}, not {current:016x}); use a new location"

@@ -49,8 +49,8 @@ pub struct RestoreReport {
 /// and quotas. Each topic gets a new topic ID. Repeating the call resumes an interrupted restore.
 ///
 /// # Errors
-/// - [`Error::NoBackup`], [`Error::BackupNotFound`], [`Error::TopicNotSaved`], [`Error::Damaged`] and
-///   [`Error::TopicExists`]. These are checked before the cluster is changed.
+/// - [`Error::NoBackup`], [`Error::BackupNotFound`], [`Error::TopicNotSaved`], [`Error::Damaged`],
+///   [`Error::TopicExists`] and [`Error::TopicsExist`]. These are checked before the cluster is changed.
 /// - [`Error::Cluster`], [`Error::Stalled`] and [`Error::Store`]. Unfinished topics stay hidden from clients.
 pub async fn restore(
     cluster: &impl Cluster,
@@ -127,13 +127,18 @@ async fn select(location: &Location, options: &RestoreOptions) -> Result<(Root, 
 async fn check_names(cluster: &impl Cluster, topics: &[TopicEntry]) -> Result<(), Error> {
     let wanted: BTreeMap<&str, u64> =
         topics.iter().map(|entry| (entry.name.as_str(), restore_id(entry))).collect();
+    let mut taken = Vec::new();
     for topic in cluster.list_topics().await? {
         let existing = topic.restore().map(|restore| restore.restore_id);
         if wanted.get(topic.name.as_str()).is_some_and(|id| existing != Some(*id)) {
-            return Err(Error::TopicExists(topic.name));
+            taken.push(topic.name);
         }
     }
-    Ok(())
+    match taken.len() {
+        0 => Ok(()),
+        1 => Err(Error::TopicExists(taken.remove(0))),
+        count => Err(Error::TopicsExist { count, first: taken.remove(0) }),
+    }
 }
 
 /// Returns the start of the index's hash, which covers all content of the topic.

@@ -433,10 +433,16 @@ async fn taken_name_and_dry_run_change_nothing() {
     target.before_calls(|_, method| panic!("{method} was called"));
     let report =
         restore(&target, &location, &RestoreOptions { dry_run: true, ..Default::default() }, QUIET).await;
-    assert_eq!(report.unwrap().topics.len(), 2);
+    let report = report.unwrap();
+    assert_eq!(report.topics.len(), 2);
     target.topic("orders");
     let result = restore(&target, &location, &RestoreOptions::default(), QUIET).await;
     assert!(matches!(result, Err(Error::TopicExists(name)) if name == "orders"));
+    for topic in report.topics.iter().filter(|topic| topic.name != "orders") {
+        target.topic(&topic.name);
+    }
+    let result = restore(&target, &location, &RestoreOptions::default(), QUIET).await;
+    assert!(matches!(result, Err(Error::TopicsExist { count: 2, .. })));
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ mod report;
 use std::collections::BTreeMap;
 
 use trunkline_types::limits::{CHANGE_RATE_LIMIT_DEFAULT, DISK_FILL_PERCENT_MAX};
+use trunkline_types::map::InvalidMap;
 use trunkline_types::{
     Bucket, BucketTable, ChangeError, ClusterMap, DatacenterName, Node, NodeId, Placement, PlacementRef, Role,
 };
@@ -58,7 +59,7 @@ pub fn plan(
     usage: &Usage,
 ) -> Result<Option<Plan>, ChangeError> {
     let mut target = normalized(map, wanted);
-    target.view().validate(map.buckets)?;
+    target.view().validate(map.buckets).map_err(|invalid| explain(map, target.view(), invalid))?;
     if let Some(unknown) = rebalance.iter().find(|name| target.view().datacenter(name).is_none()) {
         return Err(ChangeError::UnknownDatacenter(unknown.clone()));
     }
@@ -244,6 +245,21 @@ fn normalized(map: &ClusterMap, wanted: &Placement) -> Placement {
         map.datacenters.iter().position(|known| known.name == datacenter.name).unwrap_or(usize::MAX)
     });
     target
+}
+
+/// Returns the error for an invalid `target`. The mistakes that a command can make get an error with a next step.
+fn explain(map: &ClusterMap, target: PlacementRef<'_>, invalid: InvalidMap) -> ChangeError {
+    let has_namesake = |name: &str| target.nodes.iter().filter(|node| node.name == name).count() > 1;
+    match invalid {
+        InvalidMap::NoDatacenter => ChangeError::NoDatacenterKept,
+        InvalidMap::DuplicateNode(name) if has_namesake(&name) => ChangeError::NameTaken(name),
+        InvalidMap::RoleMissing(datacenter, Role::MessageStore)
+            if map.datacenter(&datacenter.as_str().into()).is_some() =>
+        {
+            ChangeError::LastStore(DatacenterName(datacenter))
+        }
+        invalid => invalid.into(),
+    }
 }
 
 /// Returns `true` if two valid placements differ at most in their bucket tables and in the order of their lists.

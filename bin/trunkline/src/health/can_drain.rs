@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
-use trunkline_placement::{replicas_in, required_voters, voters};
+use trunkline_placement::{replicas_in, voters};
 use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::map_sync::decode;
-use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId, Role};
+use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId, Phase, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, node_service};
 
@@ -70,7 +70,9 @@ fn voter_shortfall(
     healthy: &BTreeSet<NodeId>,
 ) -> Option<String> {
     // While a change moves the group, either set may be the one that votes.
-    [voters(map, group), required_voters(map, group)].into_iter().find_map(|voters| {
+    let is_moving = matches!(map.phase(), Some(Phase::Vote | Phase::Cancel));
+    let other = map.other().filter(|_| is_moving).map(|other| map.with_placement(other));
+    [map].into_iter().chain(&other).map(|map| voters(map, group)).find_map(|voters| {
         let remaining = voters.iter().filter(|node| healthy.contains(&node.id)).count();
         let is_voter = voters.iter().any(|node| node.id == stopped);
         (is_voter && remaining * 2 <= voters.len())
@@ -148,8 +150,10 @@ mod tests {
         target.nodes.retain(|node| (node.role, &node.datacenter) != (new.role, &new.datacenter));
         target.nodes.push(new.clone());
         let voting = map.start(target, 0, 1).unwrap().advance().unwrap();
-        assert_eq!(without(&voting, Role::MessageId, &[]), None);
-        assert!(without(&voting, Role::MessageId, &[&new.name]).is_some());
+        for map in [voting.cancel().unwrap().unwrap(), voting] {
+            assert_eq!(without(&map, Role::MessageId, &[]), None);
+            assert!(without(&map, Role::MessageId, &[&new.name]).is_some());
+        }
     }
 
     #[test]

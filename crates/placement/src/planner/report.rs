@@ -230,7 +230,7 @@ impl fmt::Display for Warning {
             }
             Self::AboveMinimum { bytes, minimum_bytes } => write!(
                 f,
-                "balancing the stores copies {}, although their shares differ by only {}",
+                "the change copies {} instead of the minimum of {}, because large topics must move to balance the stores",
                 ByteSize(*bytes),
                 ByteSize(*minimum_bytes)
             ),

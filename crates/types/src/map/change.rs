@@ -89,6 +89,9 @@ pub struct Replaced {
     pub role: Role,
     /// The name that the retired node had. A member may have the same name.
     pub name: String,
+    /// The datacenter in which the retired node ran.
+    #[serde(default)]
+    pub datacenter: DatacenterName,
     /// The node that replaced it, or `None` if it was removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<NodeId>,
@@ -147,13 +150,21 @@ pub enum ChangeError {
     )]
     DatacenterNotLost(DatacenterName),
     /// The map does not list this datacenter.
-    #[error("{0} is not a datacenter of the map")]
+    #[error("the cluster has no datacenter {0}; `trunkline status` lists the datacenters")]
     UnknownDatacenter(DatacenterName),
     /// The request keeps none of the datacenters of a placement.
     #[error("datacenters: at least one of the current datacenters must remain")]
     NoDatacenterKept,
+    /// This datacenter would have no store.
+    #[error(
+        "{0} would have no store; add a store first, or remove the datacenter with `trunkline cluster remove`"
+    )]
+    LastStore(DatacenterName),
     /// A datacenter would have too few nodes of a role.
-    #[error("{datacenter} would have {nodes} {role} nodes, but {setting} is {needed}")]
+    #[error(
+        "{datacenter} would have {nodes} {role} nodes, but {setting} is {needed}; add nodes first, lower the setting with \
+         `trunkline cluster apply`, or remove the datacenter"
+    )]
     TooFewNodes {
         /// The datacenter.
         datacenter: DatacenterName,
@@ -203,7 +214,7 @@ pub enum ChangeError {
     #[error("its {0} is {1}, not {2}")]
     Mismatch(&'static str, String, String),
     /// Another node already has the new node's name.
-    #[error("the map has another node of the name {0:?}")]
+    #[error("another node has the name {0:?}; restart the new node with a unique `node.name`")]
     NameTaken(String),
     /// The list of retired nodes would overflow.
     #[error("the map has reached its limit of {REPLACED_NODES_MAX} replaced or removed nodes")]
@@ -271,6 +282,11 @@ impl ClusterMap {
     /// Returns the datacenter with this name, from either placement.
     pub fn any_datacenter(&self, name: &DatacenterName) -> Option<&Datacenter> {
         self.datacenter(name).or_else(|| self.other()?.datacenter(name))
+    }
+
+    /// Returns `true` if a datacenter with this name is in either placement, or has been removed.
+    pub fn has_had_datacenter(&self, name: &DatacenterName) -> bool {
+        self.any_datacenter(name).is_some() || self.replaced.iter().any(|retired| retired.datacenter == *name)
     }
 
     /// Returns the datacenters of the map's own placement, followed by those that only the other placement lists.
@@ -537,8 +553,8 @@ impl ClusterMap {
 
     fn retire(&mut self, node: &Node, by: Option<NodeId>) {
         self.added.retain(|id| *id != node.id);
-        let (name, since) = (node.name.clone(), self.version);
-        self.replaced.push(Replaced { node: node.id, role: node.role, name, by, since });
+        let Node { id, role, name, datacenter, .. } = node.clone();
+        self.replaced.push(Replaced { node: id, role, name, datacenter, by, since: self.version });
     }
 
     /// Returns this map if it is valid, and if its change can retire its nodes whether it finishes or is cancelled.

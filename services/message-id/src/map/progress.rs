@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_placement::{BucketRole, all_voters, holders, is_moving};
 use trunkline_types::limits::{CHANGE_LAG_RECORDS_MAX, DISK_FILL_PERCENT_MAX};
-use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId, Phase, Role};
+use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId, NodeStatus, Phase, Role};
 use trunkline_wire::internal::{ChangeWait, PollStoreResponse};
 
 use super::poll::Responses;
@@ -59,8 +59,8 @@ pub(super) fn unmet_conditions(
     let mut unmet = Vec::new();
     for store in map.members_of(Role::MessageStore) {
         let condition = store_condition(map.phase(), participants, store.id);
-        let reason =
-            condition.and_then(|condition| check_store(map, condition, responses.stores.get(&store.id)));
+        let reason = condition
+            .and_then(|condition| check_store(map, store.id, condition, responses.stores.get(&store.id)));
         unmet.extend(reason.map(|reason| ChangeWait { name: store.name.clone(), reason }));
     }
     if map.phase() == Some(Phase::Copy) {
@@ -103,10 +103,15 @@ fn store_condition(
 /// Returns the reason why a store does not meet `condition`.
 fn check_store(
     map: &ClusterMap,
+    node: NodeId,
     condition: StoreCondition,
     response: Option<&PollStoreResponse>,
 ) -> Option<String> {
-    let Some(store) = response else { return Some("is unreachable".to_owned()) };
+    let Some(store) = response else {
+        // A new store serves only once it has received the map that lists it.
+        let is_joining = map.node_status(node) == NodeStatus::Joining;
+        return Some(if is_joining { "is starting, or is unreachable" } else { "is unreachable" }.to_owned());
+    };
     if store.map_version != map.version {
         return Some(format!("has map version {}, not {}", store.map_version, map.version));
     }
@@ -271,6 +276,17 @@ pub(super) mod tests {
         }
         assert_eq!(copied_bytes(&map, &responses), 320);
         assert_eq!(copied_bytes(&map.advance().unwrap(), &responses), 0);
+    }
+
+    #[test]
+    fn copied_bytes_count_a_replacement_until_it_is_complete() {
+        let map = MapBuilder::three_datacenters().nodes(Role::MessageStore, 2).build();
+        let map = map.replace(store("nyc", 2).id, store("nyc", 3)).unwrap().unwrap();
+        let mut responses = healthy(&map);
+        responses.stores.values_mut().for_each(|store| store.copied_bytes = 100);
+        assert_eq!(copied_bytes(&map, &responses), 0);
+        responses.stores.values_mut().for_each(|store| store.complete = false);
+        assert_eq!(copied_bytes(&map, &responses), 100);
     }
 
     #[test]

@@ -134,8 +134,9 @@ impl Reconciler {
             }
             let responses = self.poller.progress(map).await;
             let unmet = unmet_conditions(map, &participants, &responses);
-            if copied_bytes(map, &responses) > copied {
-                (copied, progressed_at) = (copied_bytes(map, &responses), Instant::now());
+            let reported = copied_bytes(map, &responses);
+            if reported > copied {
+                (copied, progressed_at) = (reported, Instant::now());
             }
             self.metrics.set(copied, unmet.len(), progressed_at.elapsed());
             if unmet.is_empty() {

@@ -83,10 +83,17 @@ fn goal(map: &ClusterMap, operation: &Operation) -> Result<Goal, MapError> {
             check_only_adds_datacenters(map, &wanted)?;
         }
         Operation::Apply(desired) => wanted = desired_placement(map, desired)?,
-        Operation::RemoveDatacenter(remove) if remove.accept_data_loss => {
-            return Ok(Goal::RemoveLost(remove.datacenter.as_str().into()));
+        Operation::RemoveDatacenter(remove) => {
+            let name = remove.datacenter.as_str().into();
+            // A repeated removal succeeds. A mistyped name must not, because a script would then delete live data.
+            if !map.has_had_datacenter(&name) {
+                return Err(ChangeError::UnknownDatacenter(name).into());
+            }
+            if remove.accept_data_loss {
+                return Ok(Goal::RemoveLost(name));
+            }
+            wanted.remove_datacenter(&name);
         }
-        Operation::RemoveDatacenter(remove) => wanted.remove_datacenter(&remove.datacenter.as_str().into()),
         Operation::ReplaceNode(ReplaceNode { old, new }) => {
             let new = node(new.as_ref().ok_or_else(|| InvalidField::new("new", "must be set"))?)?;
             return Ok(Goal::Replace { old: find(map, old, Some(new.id))?, new });

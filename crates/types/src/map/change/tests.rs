@@ -193,8 +193,8 @@ fn invalid_start_is_rejected() {
     let mut large = target.clone();
     large.nodes[8].address = "x".repeat(CHANGE_MAP_BYTES_MAX);
     assert!(matches!(map.start(large, 0, 1), Err(ChangeError::MapTooLarge(_))));
-    let entry =
-        Replaced { node: NodeId(999), role: Role::MessageId, name: String::new(), by: None, since: 1 };
+    let (name, datacenter) = Default::default();
+    let entry = Replaced { node: NodeId(999), role: Role::MessageId, name, datacenter, by: None, since: 1 };
     let with_room =
         |room| ClusterMap { replaced: vec![entry.clone(); REPLACED_NODES_MAX - room], ..map.clone() };
     assert_eq!(with_room(2).start(target.clone(), 0, 1), Err(ChangeError::TooManyReplaced));

@@ -148,6 +148,31 @@ fn start_needs_ready_nodes() {
 }
 
 #[test]
+fn removal_rejects_a_mistyped_datacenter() {
+    let map = three_datacenters();
+    let removed = finish(committed(decide_with(&map, &remove("sea", false), |_| ())).next);
+    for accept_data_loss in [false, true] {
+        assert_rejected(decide_with(&removed, &remove("see", accept_data_loss), |_| ()), "no datacenter see");
+        let again = decide_with(&removed, &remove("sea", accept_data_loss), |_| ());
+        assert!(matches!(again, Ok(Decision::Satisfied)), "{again:?}");
+    }
+}
+
+#[test]
+fn invalid_target_names_the_next_step() {
+    let map = cluster(&["nyc"]);
+    let namesake = NodeReference { id: 77, ..reference(&node(Role::MessageStore, "nyc", 1)) };
+    let stores = map.nodes_of(Role::MessageStore).map(|store| store.name.clone()).collect();
+    for (request, next_step) in [
+        (request(Operation::AddStores(AddStores { stores: vec![namesake] })), "a unique `node.name`"),
+        (request(Operation::DrainStores(DrainStores { stores })), "add a store first"),
+        (remove("nyc", false), "at least one of the current datacenters must remain"),
+    ] {
+        assert_rejected(decide_with(&map, &request, |_| ()), next_step);
+    }
+}
+
+#[test]
 fn lower_redundancy_needs_confirmation() {
     let request = ChangeClusterRequest { allow_lower_redundancy: false, ..remove("sea", false) };
     assert_rejected(decide_with(&three_datacenters(), &request, |_| ()), "--yes");

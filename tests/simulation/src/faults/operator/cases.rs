@@ -188,12 +188,14 @@ impl Operator {
         let edit = self.swap_all_stores(&"sea".into());
         let change = self.start(&edit, 0).await;
         self.injector.cluster().delay_maps(PUSH_SERVER, Some(change + SWITCH));
-        // The leavers also miss the end of the change, so they keep running.
-        let leavers = edit.removed.iter().map(|node| node.name.clone()).collect();
-        let delayed = self.injector.delay_maps(leavers, change + SWITCH + 2);
-        self.wait_until(|map| map.change.is_none()).await;
-        sleep(SOME_PUSHES).await;
-        self.injector.release_maps(delayed);
+        // The drained leavers miss the end of the change and the closing of their logs, so they keep running.
+        let leavers: Vec<String> = edit.removed.iter().map(|node| node.name.clone()).collect();
+        self.wait_for_phase(change, Phase::Verify).await;
+        let push_after_change = async {
+            self.wait_until(|map| map.change.is_none()).await;
+            sleep(SOME_PUSHES).await;
+        };
+        self.cut_during(&leavers, &self.names(|node| node.role == Role::MessageId), push_after_change).await;
         self.finish(&edit, change).await;
         sleep(SOME_PUSHES).await;
         self.injector.cluster().delay_maps(PUSH_SERVER, None);
