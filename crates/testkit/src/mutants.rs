@@ -10,6 +10,7 @@
 //! - `entries`, `duplicates`: bugs in proposing and applying Raft entries.
 //! - `streams`: bugs in appending, replicating and forwarding.
 //! - `delivery`: bugs in delivery and acknowledgement.
+//! - `skips`: bugs in filters and TTLs.
 //! - `access`: bugs in enforcing the access policy.
 //! - `resize`: bugs in changing the placement.
 //! - `restore`: bugs in restoring a topic.
@@ -25,6 +26,7 @@ mod resize;
 mod restore;
 mod sessions;
 mod short_scrub;
+mod skips;
 mod streams;
 mod tamper;
 
@@ -125,20 +127,14 @@ pub enum Mutant {
     StreamsAuthorizedOnce,
     /// A position commit that has failed counts as successful, so it opens the commit window.
     FailedCommitOpensWindow,
-    /// A new dispatcher knows only the position, and not the acknowledgements after it.
-    TakeoverKeepsOnlyPosition,
-    /// The position group does not store retry delays.
-    RetryDelayNotCommitted,
-    /// A new dispatcher starts every retry delay from the beginning.
-    RetryDelayRestarts,
-    /// A dispatcher ignores the subscription's limit on the processing time.
-    ProcessingTimeUnlimited,
-    /// A commit without changes does not count as a use of the subscription.
-    RenewalIgnored,
     /// A redriven message has no recipient, so every subscription receives it.
     RedriveReachesEveryone,
     /// A redriven message names the wrong instance of its subscription, so that subscription skips it too.
     RedriveSkippedByRecipient,
+    /// A dispatcher that takes over a subscription does not apply its filter.
+    FilterLostAtTakeover,
+    /// A voter reports its own wall clock as the commit time, by which TTLs are set and judged.
+    TtlByOneVotersClock,
     /// The source of an index copy ignores the receiver's cursors, and sends all history.
     IndexCopiedFromTheStart,
     /// A scrubbing pass ends after its first page, so most data is never verified.
@@ -185,7 +181,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 63] = [
+    pub const ALL: [Self; 60] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -221,13 +217,10 @@ impl Mutant {
         Self::RevocationsIgnored,
         Self::StreamsAuthorizedOnce,
         Self::FailedCommitOpensWindow,
-        Self::TakeoverKeepsOnlyPosition,
-        Self::RetryDelayNotCommitted,
-        Self::RetryDelayRestarts,
-        Self::ProcessingTimeUnlimited,
-        Self::RenewalIgnored,
         Self::RedriveReachesEveryone,
         Self::RedriveSkippedByRecipient,
+        Self::FilterLostAtTakeover,
+        Self::TtlByOneVotersClock,
         Self::IndexCopiedFromTheStart,
         Self::ScrubEndsEarly,
         Self::RestoreIgnoresOriginalIds,
@@ -289,13 +282,10 @@ impl Mutant {
             Self::RevocationsIgnored => "keep grants after they are revoked",
             Self::StreamsAuthorizedOnce => "authorize a stream only when it opens",
             Self::FailedCommitOpensWindow => "keep delivering after a failed commit",
-            Self::TakeoverKeepsOnlyPosition => "job queue: keep only the position at a takeover",
-            Self::RetryDelayNotCommitted => "job queue: forget retry delays at a takeover",
-            Self::RetryDelayRestarts => "job queue: restart retry delays at a takeover",
-            Self::ProcessingTimeUnlimited => "job queue: extend ack deadlines without a limit",
-            Self::RenewalIgnored => "job queue: count only acknowledgements as use",
             Self::RedriveReachesEveryone => "deliver a redriven message to every subscription",
             Self::RedriveSkippedByRecipient => "skip a redriven message in its own subscription",
+            Self::FilterLostAtTakeover => "ignore the filter after a takeover",
+            Self::TtlByOneVotersClock => "judge TTLs by one voter's wall clock",
             Self::IndexCopiedFromTheStart => "copy the whole index after an absence",
             Self::ScrubEndsEarly => "end a scrubbing pass after its first page",
             Self::RestoreIgnoresOriginalIds => "restore a message under any ID",
@@ -371,23 +361,11 @@ impl MutantHooks {
             Mutant::FencingTokenIgnored => Some(Arc::new(delivery::CommitsWithoutToken::default())),
             Mutant::TokensWithoutGeneration => Some(Arc::new(delivery::ForgetsGenerations::default())),
             Mutant::FailedCommitOpensWindow => Some(Arc::new(delivery::HidesCommitFailures)),
-            Mutant::TakeoverKeepsOnlyPosition => Some(Arc::new(delivery::EditsAcquired(|stored| {
-                stored.acknowledged.retain(|range| range.from == stored.start_id);
-            }))),
-            Mutant::RetryDelayNotCommitted => Some(Arc::new(delivery::EditsAcquired(|stored| {
-                stored.delivery_counts.iter_mut().for_each(|count| count.delay_ms = 0);
-            }))),
-            Mutant::RetryDelayRestarts => Some(Arc::new(delivery::EditsAcquired(|stored| {
-                stored.delivery_counts.iter_mut().for_each(|count| count.delay_ends_at_ms = u64::MAX);
-            }))),
-            Mutant::ProcessingTimeUnlimited => Some(Arc::new(delivery::EditsAcquired(|stored| {
-                stored.options.get_or_insert_default().processing_time_max = None;
-            }))),
-            Mutant::RenewalIgnored => Some(Arc::new(delivery::IgnoresRenewals)),
             Mutant::RedriveReachesEveryone => Some(Arc::new(delivery::EditsRedrives(|_| None))),
             Mutant::RedriveSkippedByRecipient => Some(Arc::new(delivery::EditsRedrives(|provenance| {
                 Some(Provenance { subscription_instance: provenance.subscription_instance + 1, ..provenance })
             }))),
+            Mutant::FilterLostAtTakeover => Some(Arc::new(skips::LosesFilterAtTakeover)),
             Mutant::IndexCopiedFromTheStart => Some(Arc::new(streams::IgnoresIndexCursors)),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             Mutant::RestoreIgnoresOriginalIds => {
@@ -485,6 +463,11 @@ impl PortHooks for MutantHooks {
             (Mutant::GainedBucketHasNoIndex, _) => {
                 per_node =
                     Arc::new(resize::OmitsGainedIndex::new(lock(&self.contexts)[&identity.node].clone()));
+                &per_node
+            }
+            (Mutant::TtlByOneVotersClock, _) => {
+                per_node =
+                    Arc::new(skips::ReportsOwnClock(lock(&self.contexts)[&identity.node].process.clone()));
                 &per_node
             }
             (Mutant::LeaverIsNoSource, _) => {

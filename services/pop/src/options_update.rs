@@ -1,12 +1,14 @@
 //! The changes that an UpdateSubscription request makes to a subscription's options.
 
 use trunkline_types::TopicName;
-use trunkline_types::limits::ACK_DEADLINE_MIN;
 use trunkline_wire::v1;
 
 use crate::error::{PopError, invalid};
 use crate::ownership::dead_letter_topic;
 use crate::validate;
+
+/// The path of the filter in an update mask.
+const FILTER: &str = "filter";
 
 /// The validated changes of an UpdateSubscription request.
 #[derive(Clone, Debug)]
@@ -14,6 +16,8 @@ pub(crate) struct OptionsUpdate {
     options: v1::SubscriptionOptions,
     /// The options to change. Their new values are in `options`.
     fields: Vec<OptionField>,
+    /// Whether the request states the filter, which must then equal the current one.
+    states_filter: bool,
 }
 
 /// A subscription option that can be updated.
@@ -23,19 +27,10 @@ enum OptionField {
     AckMode,
     Retry,
     DeadLetter,
-    ProcessingTimeMax,
-    DeleteAfterIdle,
 }
 
 impl OptionField {
-    const ALL: [Self; 6] = [
-        Self::AckDeadline,
-        Self::AckMode,
-        Self::Retry,
-        Self::DeadLetter,
-        Self::ProcessingTimeMax,
-        Self::DeleteAfterIdle,
-    ];
+    const ALL: [Self; 4] = [Self::AckDeadline, Self::AckMode, Self::Retry, Self::DeadLetter];
 
     fn name(self) -> &'static str {
         match self {
@@ -43,8 +38,6 @@ impl OptionField {
             Self::AckMode => "ack_mode",
             Self::Retry => "retry",
             Self::DeadLetter => "dead_letter",
-            Self::ProcessingTimeMax => "processing_time_max",
-            Self::DeleteAfterIdle => "delete_after_idle",
         }
     }
 
@@ -54,8 +47,6 @@ impl OptionField {
             Self::AckMode => options.ack_mode != 0,
             Self::Retry => options.retry.is_some(),
             Self::DeadLetter => options.dead_letter.is_some(),
-            Self::ProcessingTimeMax => options.processing_time_max.is_some(),
-            Self::DeleteAfterIdle => options.delete_after_idle.is_some(),
         }
     }
 
@@ -65,8 +56,6 @@ impl OptionField {
             Self::AckMode => to.ack_mode = from.ack_mode,
             Self::Retry => to.retry = from.retry,
             Self::DeadLetter => to.dead_letter.clone_from(&from.dead_letter),
-            Self::ProcessingTimeMax => to.processing_time_max = from.processing_time_max,
-            Self::DeleteAfterIdle => to.delete_after_idle = from.delete_after_idle,
         }
     }
 }
@@ -83,12 +72,20 @@ impl OptionsUpdate {
             }
             OptionField::ALL.into_iter().filter(|field| field.is_set(&options)).collect()
         } else {
-            paths.iter().map(|path| parse_field(path)).collect::<Result<_, _>>()?
+            paths
+                .iter()
+                .filter(|path| *path != FILTER)
+                .map(|path| parse_field(path))
+                .collect::<Result<_, _>>()?
         };
-        // Validate the new values now, before any lookup. The shortest ack deadline is valid with any other option.
-        let changes = Self { options, fields };
-        let ack_deadline = ACK_DEADLINE_MIN.try_into().ok();
-        changes.apply_to(&v1::SubscriptionOptions { ack_deadline, ..Default::default() }).map(|_| changes)
+        let states_filter = if paths.is_empty() {
+            !options.filter.is_empty()
+        } else {
+            paths.iter().any(|path| path == FILTER)
+        };
+        // Validate the new values now, before any lookup.
+        let changes = Self { options, fields, states_filter: false };
+        changes.apply_to(&v1::SubscriptionOptions::default()).map(|_| Self { states_filter, ..changes })
     }
 
     /// Returns the dead-letter topic, if the update sets a dead-letter policy.
@@ -101,6 +98,9 @@ impl OptionsUpdate {
         &self,
         current: &v1::SubscriptionOptions,
     ) -> Result<v1::SubscriptionOptions, PopError> {
+        if self.states_filter && self.options.filter != current.filter {
+            return Err(invalid("options.filter", "cannot be changed; create another subscription instead"));
+        }
         let mut updated = current.clone();
         self.fields.iter().for_each(|field| field.copy(&self.options, &mut updated));
         validate::options(Some(updated))
@@ -137,11 +137,13 @@ mod tests {
 
     #[test]
     fn update_applies_masked_or_set_options() {
-        let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 3 });
+        let dead_letter =
+            Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 3, ttl_expired: false });
         let current = v1::SubscriptionOptions {
             start: Some(latest()),
             ack_deadline: seconds(7),
             ack_mode: v1::AckMode::Explicit.into(),
+            retry: None,
             dead_letter: dead_letter.clone(),
             ..Default::default()
         };

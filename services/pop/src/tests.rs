@@ -9,8 +9,8 @@ mod diagnosis;
 mod expiry;
 mod extremes;
 mod fetching;
+mod filters;
 mod forwarding;
-mod idle;
 mod lag;
 mod modes;
 mod popping;
@@ -23,10 +23,10 @@ mod replicas;
 mod resizing;
 mod response_sizes;
 mod slow_readers;
-mod stuck;
 mod subscriptions;
 mod takeovers;
 mod traces;
+mod ttl;
 
 use std::time::Duration;
 

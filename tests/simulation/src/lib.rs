@@ -21,9 +21,10 @@
 //! - [`report`]: formats the results of a campaign, which is a run of many seeds (`src/bin/sim.rs`, `make
 //!   sim`).
 //!
-//! [`slow_clients`] is a separate scenario, because it needs the real transport. So are [`replaced_dispatcher`] and
-//! [`job_queue`], because they need a large backlog, [`redrive`], because it gives one message several IDs, [`bit_rot`],
+//! [`slow_clients`] is a separate scenario, because it needs the real transport. So are [`replaced_dispatcher`],
+//! because it needs a large backlog, [`redrive`], because it gives one message several IDs, [`bit_rot`],
 //! because its messages must not be read, and [`backup`], because it gives two topics the same messages.
+//! [`skips`] is separate because its subscriptions do not receive every message.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -38,7 +39,6 @@ pub mod check;
 pub mod cluster;
 pub mod faults;
 pub mod history;
-pub mod job_queue;
 pub mod load;
 pub mod log_capture;
 pub mod oracle;
@@ -53,6 +53,7 @@ mod roles;
 pub mod run;
 pub mod services;
 pub mod simulation;
+pub mod skips;
 pub mod slow_clients;
 
 /// The system allocator takes a tenth of a run's time on small allocations. mimalloc halves that.

@@ -26,14 +26,13 @@ pub(crate) struct Detail {
     pub(crate) client_count: u32,
     redeliveries: u64,
     dead_letters: u64,
-    /// The period that `redeliveries` and `dead_letters` cover. `None` without a dispatcher.
+    filtered: u64,
+    ttl_expired: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    filter: Option<String>,
+    /// The period that the counts from `redeliveries` to `ttl_expired` cover. `None` without a dispatcher.
     dispatcher_age_seconds: Option<f64>,
     oldest_attempts: Option<Attempts>,
-    /// Only `describe` shows this option and the next.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    processing_time_max_seconds: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    delete_after_idle_seconds: Option<f64>,
     /// Only `describe` receives the clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     clients: Option<Vec<ClientDetail>>,
@@ -112,6 +111,9 @@ impl Detail {
             client_count: status.client_count,
             redeliveries: status.redeliveries,
             dead_letters: status.dead_letters,
+            filtered: status.filtered,
+            ttl_expired: status.ttl_expired,
+            filter: subscription.options.map(|options| options.filter).filter(|text| !text.is_empty()),
             dispatcher_age_seconds: seconds(status.dispatcher_age),
             oldest_attempts: status.oldest_attempts.map(|oldest| Attempts {
                 attempts: oldest.attempts,
@@ -119,21 +121,13 @@ impl Detail {
                 client_id: oldest.client_id,
                 held: oldest.held,
             }),
-            processing_time_max_seconds: None,
-            delete_after_idle_seconds: None,
             clients: None,
         }
     }
 
     pub(super) fn with_clients(subscription: Subscription, mut status: SubscriptionStatus) -> Self {
         let clients = status.clients.drain(..).map(ClientDetail::from).collect();
-        let options = subscription.options.clone().unwrap_or_default();
-        Self {
-            processing_time_max_seconds: seconds(options.processing_time_max),
-            delete_after_idle_seconds: seconds(options.delete_after_idle),
-            clients: Some(clients),
-            ..Self::new(subscription, status)
-        }
+        Self { clients: Some(clients), ..Self::new(subscription, status) }
     }
 
     /// Formats the lag in seconds, with millisecond precision.
@@ -172,6 +166,12 @@ impl Detail {
             ("seeks", self.generation.to_string()),
             ("options", options),
         ]);
+        if let Some(filter) = &self.filter {
+            rows.extend([("filter", filter.clone()), ("skipped by the filter", recent(self.filtered))]);
+        }
+        if self.ttl_expired > 0 {
+            rows.push(("past their TTL", recent(self.ttl_expired)));
+        }
         for (name, value) in rows {
             writeln!(context.stdout, "{name:<24}{}", output::escape(&value))?;
         }

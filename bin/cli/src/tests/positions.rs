@@ -172,15 +172,6 @@ async fn subscriptions_update_and_delete() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn subscriptions_update_time_limits() {
-    let (fixture, _) = start_server();
-    let update = "subscriptions update orders billing";
-    let (_, out, _) = fixture.run(&format!("{update} --processing-time-max 2h --delete-after-idle 5m")).await;
-    assert!(out.ends_with("processing time at most 2h, deleted after 5m without use\n"), "{out}");
-    assert_eq!(fixture.run(&format!("{update} --keep-when-idle")).await.0, Exit::Done);
-}
-
-#[tokio::test(start_paused = true)]
 async fn lag_reports_partial_failures() {
     let (fixture, _) = start_server();
     let (exit, out, err) = fixture.run("lag --json").await;
@@ -191,7 +182,8 @@ async fn lag_reports_partial_failures() {
             "{{\"topic\":\"orders\",\"consumer\":\"{consumer}\",\"position\":7,\"generation\":2,\"outstanding\":1,\
              \"lag_messages\":{lag},\"lag_seconds\":{seconds},\"oldest_unacknowledged\":8,\
              \"dispatching_datacenter\":\"nyc\",\"stall\":null,\"client_count\":0,\"redeliveries\":0,\
-             \"dead_letters\":0,\"dispatcher_age_seconds\":null,\"oldest_attempts\":null}}\n"
+             \"dead_letters\":0,\"filtered\":0,\"ttl_expired\":0,\
+             \"dispatcher_age_seconds\":null,\"oldest_attempts\":null}}\n"
         )
     };
     assert_eq!(out, line("a", 3, "6.25") + &line("c", 9, "null"));

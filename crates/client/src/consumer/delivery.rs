@@ -57,8 +57,8 @@ impl Delivery {
         self.received.message.as_ref().unwrap_or(&EMPTY)
     }
 
-    /// Returns the message together with its metadata: its ID, its push time and, for a large payload that must be
-    /// downloaded separately, a reference to that payload.
+    /// Returns the message together with its metadata: its ID, its push time, the end of its TTL and, for a large
+    /// payload that must be downloaded separately, a reference to that payload.
     pub fn received(&self) -> &ReceivedMessage {
         &self.received
     }
@@ -96,9 +96,6 @@ impl Delivery {
     }
 
     /// Like [`Delivery::nack`], but uses `delay` instead of the subscription's retry delay.
-    ///
-    /// The server commits the delay in the background, normally within 200 ms. From then on it also holds across a
-    /// failover between pop servers.
     pub fn nack_after(mut self, delay: Duration) {
         self.nack_or_release(Some(delay));
     }

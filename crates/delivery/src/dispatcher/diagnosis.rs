@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::MessageId;
+use trunkline_types::limits::DELIVERY_WINDOW_MAX;
 
 use super::Dispatcher;
 use super::client::{Client, KeyShard};
@@ -104,11 +105,9 @@ pub enum Stall {
         /// The client that holds the key. `None` if the message waits for its retry delay.
         holder: Option<Client>,
     },
-    /// The subscription has [`UNACKNOWLEDGED_MAX`](trunkline_types::limits::UNACKNOWLEDGED_MAX) unacknowledged messages.
+    /// Delivery is [`DELIVERY_WINDOW_MAX`] IDs ahead of the message.
     WindowFull,
-    /// Clients hold [`HELD_MESSAGES_MAX`](trunkline_types::limits::HELD_MESSAGES_MAX) messages.
-    TooManyHeld,
-    /// The message is out of attempts, and pushes to the dead-letter topic fail.
+    /// The message is out of attempts or past its TTL, and pushes to the dead-letter topic fail.
     DeadLetterFailing,
     /// Reads from the stores fail.
     ReadsFailing {
@@ -192,7 +191,7 @@ struct OldestMessage<'a, M> {
 
 impl<M: Payload> OldestMessage<'_, M> {
     /// Returns the first cause that applies. Causes come before their effects: a poison message, for example, also
-    /// blocks its key, whose messages can fill the window.
+    /// blocks its key and fills the window.
     fn stall(&self) -> Option<Stall> {
         let failures = self.dispatcher.activity.failures();
         if !self.is_held && self.eligible_clients().next().is_none() {
@@ -204,7 +203,8 @@ impl<M: Payload> OldestMessage<'_, M> {
         }
         if failures.dead_letter
             && !self.is_held
-            && self.dispatcher.policy.is_out_of_attempts(self.history.counts())
+            && (self.dispatcher.policy.is_out_of_attempts(self.history.counts())
+                || self.dispatcher.is_dead_lettered_for_ttl(self.id))
         {
             return Some(Stall::DeadLetterFailing);
         }
@@ -315,12 +315,7 @@ impl<M: Payload> OldestMessage<'_, M> {
 
     fn window_full(&self) -> Option<Stall> {
         let next = self.dispatcher.buffer.next();
-        if next > self.watermark {
-            None
-        } else if next >= self.dispatcher.window_end() {
-            Some(Stall::WindowFull)
-        } else {
-            (self.dispatcher.room_to_hold() == 0).then_some(Stall::TooManyHeld)
-        }
+        (next <= self.watermark && next.saturating_since(self.id) >= DELIVERY_WINDOW_MAX)
+            .then_some(Stall::WindowFull)
     }
 }

@@ -1,7 +1,6 @@
 //! The inputs and outputs of a dispatcher.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use trunkline_types::{IntervalSet, MessageId};
 
@@ -34,7 +33,7 @@ pub struct Pop {
     /// The time at which to respond with an error if no response is possible. Not before `wait_until_ms`.
     pub deadline_ms: u64,
     /// Asks the dispatcher to hand the subscription over to the calling server. It does so once no client
-    /// holds a message and every retry delay is committed.
+    /// holds a message and no retry delay is running.
     pub requests_handover: bool,
 }
 
@@ -53,25 +52,23 @@ pub enum Event<M> {
         /// The time at which to stop waiting for the commit.
         deadline_ms: u64,
     },
-    /// A client has failed to process deliveries. Answered like [`Event::Ack`], but normally without waiting for a
+    /// A client has failed to process deliveries. Answered like [`Event::Ack`], but without waiting for a
     /// commit.
     Nack {
         /// A unique number that the caller of the dispatcher chooses. The response carries it.
         ack: u64,
         /// Each token with its redelivery delay in milliseconds. `None` uses the subscription's retry policy.
         tokens: Vec<(Token, Option<u64>)>,
-        /// If set, the response waits until the delays are committed, at most until this time.
-        commit_by_ms: Option<u64>,
     },
     /// A client returns deliveries that it has not processed. They are available again at once and do not
-    /// count as attempts. Answered at once.
+    /// count as attempts. Answered like [`Event::Nack`].
     ReleaseDeliveries {
         /// A unique number that the caller of the dispatcher chooses. The response carries it.
         ack: u64,
         /// The tokens to release.
         tokens: Vec<Token>,
     },
-    /// A client extends ack deadlines. Answered at once.
+    /// A client extends ack deadlines. Answered like [`Event::Nack`].
     Extend {
         /// A unique number that the caller of the dispatcher chooses. The response carries it.
         ack: u64,
@@ -131,15 +128,6 @@ pub enum Event<M> {
         /// The first ID that retention has not removed.
         earliest: MessageId,
     },
-    /// An [`Effect::ReadRanges`] has returned messages of more than one range.
-    ReadRanges {
-        /// The number of the read.
-        number: u64,
-        /// The messages of the requested ranges with their IDs, in order. Only messages at the end may be missing.
-        messages: Vec<(MessageId, M)>,
-        /// The first ID that retention has not removed.
-        earliest: MessageId,
-    },
     /// A store reported that retention has removed all IDs below `earliest`.
     Trimmed {
         /// The first ID that still exists.
@@ -171,8 +159,6 @@ pub enum Event<M> {
         /// The number of the commit.
         number: u64,
     },
-    /// The position group must learn that the subscription is in use. The dispatcher commits, even without changes.
-    Renew,
     /// The subscription is handed over to another server. The dispatcher commits its state and ends.
     Release,
     /// A timer has expired. See [`Dispatcher::wake_at`](super::Dispatcher::wake_at).
@@ -193,15 +179,28 @@ pub struct DeliveredMessage<M> {
     pub message: M,
 }
 
-/// A message that has used up its delivery attempts and must be pushed to the dead-letter topic.
+/// A message that has used up its delivery attempts or its TTL, and must be pushed to the dead-letter topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExhaustedMessage<M> {
     /// Its ID in the original topic.
     pub id: MessageId,
     /// Its failed attempts.
     pub counts: AttemptCounts,
+    /// Whether the cause is its TTL, and not its attempts.
+    pub ttl_expired: bool,
     /// The message.
     pub message: M,
+}
+
+/// The numbers of messages that a dispatcher has not delivered, by cause.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SkipCounts {
+    /// They were redriven to another subscription.
+    pub redriven: u64,
+    /// They do not match the filter.
+    pub filtered: u64,
+    /// Their TTL has passed. Includes those that are dead-lettered for this reason.
+    pub ttl_expired: u64,
 }
 
 /// An action that [`Dispatcher::step`](super::Dispatcher::step) asks the pop server to perform, such as sending a
@@ -239,23 +238,16 @@ pub enum Effect<M> {
     /// Read messages from a store. This supersedes an earlier read with the same value of `wait`, whose
     /// result is ignored.
     Read(StoreRead),
-    /// Like [`Effect::Read`]. If that read returns all its messages, also read the further ranges of IDs concurrently,
-    /// within the same limit on bytes, and report [`Event::ReadRanges`].
-    ReadRanges(StoreRead, Vec<Range<MessageId>>),
-    /// Count messages that the dispatcher has acknowledged without a delivery, because they are not meant for this
-    /// subscription.
-    Skipped {
-        /// The number of messages.
-        count: u64,
-    },
+    /// Count the messages that the dispatcher has skipped in this step.
+    Skipped(SkipCounts),
     /// Commit the changes to the position group. Several commits can be in flight. They may be applied, and their
     /// results reported, in any order.
     Commit {
         /// Identifies the commit in the event that reports its result.
         number: u64,
-        /// The IDs acknowledged since the last confirmed commit.
+        /// The IDs acknowledged since the previous commit.
         acknowledged: IntervalSet,
-        /// The changed counts of failed attempts, by message ID. Their delays are on the clock of `now_ms`.
+        /// The changed counts of failed attempts, by message ID.
         counts: BTreeMap<MessageId, AttemptCounts>,
         /// IDs that become unacknowledged again. Ack mode IMMEDIATE acknowledges messages before it delivers them,
         /// and these were never delivered.
@@ -315,15 +307,7 @@ pub struct ExpiredTokens {
 pub enum AckRejection {
     /// Some tokens are no longer valid. The request has taken effect for all other tokens.
     Expired(ExpiredTokens),
-    /// Some ack deadlines were extended only up to [`Policy::processing_time_max_ms`](super::Policy). The request has
-    /// taken effect for the tokens in neither list.
-    ProcessingTimeExceeded {
-        /// The indexes of their tokens in the request, in ascending order. Never empty.
-        exceeded: Vec<usize>,
-        /// The indexes of the tokens that are no longer valid.
-        expired: Vec<usize>,
-    },
-    /// The acknowledgement or delay was not committed before the deadline. It may still be committed later.
+    /// The acknowledgement was not committed before the deadline. It may still be committed later.
     Uncommitted,
     /// Too many acks are already waiting for a commit.
     TooManyWaiting,

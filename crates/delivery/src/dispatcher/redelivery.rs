@@ -8,8 +8,7 @@
 //! | broken stream | [`Redelivery::disconnect`] | after the retry delay | yes |
 //! | next Pop without the token | [`Redelivery::fail_unacknowledged`] | by that Pop | yes |
 //!
-//! A failed delivery does not count while an earlier message with the same key is unacknowledged. A delay is
-//! committed with the attempt counts, so that the next dispatcher waits for the rest of it.
+//! A failed delivery does not count while an earlier message with the same key is unacknowledged.
 //!
 //! With a dead-letter policy, a message that has used up its attempts moves to the dead-letter topic. A nack names
 //! the message that failed, but a timeout or a disconnect does not. The two rules below keep a healthy message from
@@ -51,9 +50,9 @@ use trunkline_types::limits::WAITING_POPS_MAX;
 use super::client::Client;
 use super::outstanding::Outstanding;
 use super::policy::Policy;
-use crate::position::{AttemptCounts, RetryDelay};
+use crate::position::AttemptCounts;
 
-/// New attempt counts to commit, by message ID. A later entry of a message replaces an earlier one.
+/// New attempt counts to commit, by message ID.
 type NewCounts = Vec<(MessageId, AttemptCounts)>;
 
 const HELD: &str = "a client holds every message that fails";
@@ -77,7 +76,6 @@ impl Redelivery {
     ) -> Option<AttemptCounts> {
         let (history, is_first_of_key) = outstanding.held_mut(id)?;
         history.nacks = history.nacks.saturating_add(1);
-        history.nack_delay_ms = delay_ms;
         history.is_suspect = false;
         history.clear_owner();
         if !is_first_of_key {
@@ -85,9 +83,8 @@ impl Redelivery {
         }
         let counts = history.counts();
         let delay_ms = delay_ms.filter(|_| !policy.is_out_of_attempts(counts));
-        let delay_ms = delay_ms.unwrap_or_else(|| policy.retry_delay_ms(counts));
-        outstanding.requeue(id, now_ms, delay_ms);
-        Some(AttemptCounts { delay: RetryDelay::starting(now_ms, delay_ms), ..counts })
+        outstanding.requeue(id, now_ms, delay_ms.unwrap_or_else(|| policy.retry_delay_ms(counts)));
+        Some(counts)
     }
 
     /// Makes a delivered message available at once, without counting the delivery.
@@ -175,14 +172,11 @@ impl Redelivery {
         now_ms: u64,
         policy: &Policy,
     ) -> NewCounts {
-        let mut counts = self.count_failures(outstanding, ids, policy);
+        let counts = self.count_failures(outstanding, ids, policy);
         for &id in ids {
             let (history, is_first_of_key) = outstanding.held_mut(id).expect(HELD);
             // A message behind another one of its key waits for that one instead.
             let delay_ms = if is_first_of_key { policy.retry_delay_ms(history.counts()) } else { 0 };
-            if let delay @ Some(_) = RetryDelay::starting(now_ms, delay_ms) {
-                counts.push((id, AttemptCounts { delay, ..history.counts() }));
-            }
             outstanding.requeue(id, now_ms, delay_ms);
         }
         counts

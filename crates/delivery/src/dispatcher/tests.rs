@@ -3,7 +3,6 @@
 mod acks;
 mod bounds;
 mod dead_letters;
-mod delays;
 mod diagnosis;
 mod expired_ranges;
 mod keys;
@@ -13,15 +12,15 @@ mod pipelining;
 mod reading;
 mod skips;
 mod takeovers;
+mod ttl;
 mod waiting;
-mod window;
 
 use super::*;
 use crate::position::Retry;
 
-/// A message that contains its own ID, its key and its recipient.
+/// A message that contains its own ID, its key, its recipient, whether it is filtered out, and the end of its TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Message(u64, Option<Key>, Option<Recipient>);
+struct Message(u64, Option<Key>, Option<Recipient>, bool, Option<u64>);
 
 impl Payload for Message {
     fn bytes(&self) -> u64 {
@@ -35,6 +34,14 @@ impl Payload for Message {
     fn recipient(&self) -> Option<Recipient> {
         self.2
     }
+
+    fn is_filtered(&self) -> bool {
+        self.3
+    }
+
+    fn expire_time_ms(&self) -> Option<u64> {
+        self.4
+    }
 }
 
 /// A dispatcher with a fake store that responds at once, and commits that succeed on request.
@@ -47,10 +54,6 @@ struct Harness {
     lost: Option<u64>,
     pops: u64,
     reads: Vec<StoreRead>,
-    /// The further ranges of the reads in flight, by number.
-    further: BTreeMap<u64, Vec<std::ops::Range<MessageId>>>,
-    /// The number of messages that reads have returned.
-    read_count: u64,
     /// The oldest commit in flight. It completes when the test calls `commit`.
     commit: Option<(u64, IntervalSet)>,
     /// The other commits in flight, oldest first.
@@ -62,6 +65,10 @@ struct Harness {
     keys: BTreeMap<u64, Key>,
     /// The recipients of the messages that are meant for one subscription, by ID.
     recipients: BTreeMap<u64, Recipient>,
+    /// Returns whether the filter excludes the message with a given ID.
+    is_filtered: fn(u64) -> bool,
+    /// The ends of TTLs, by ID.
+    expire_times: BTreeMap<u64, u64>,
     effects: Vec<Effect<Message>>,
     ended: bool,
 }
@@ -78,12 +85,13 @@ fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
         start_id: MessageId(1),
         acknowledged: acknowledged.iter().cloned().collect(),
         counts: BTreeMap::new(),
+        dead_lettering: BTreeSet::new(),
         policy: Policy {
             ack_mode: AckMode::OnNextPop,
             ack_deadline_ms: 30_000,
-            processing_time_max_ms: 3_600_000,
             retry: Retry::default(),
             attempts_max: None,
+            dead_letters_ttl_expired: false,
         },
     }
 }
@@ -117,14 +125,14 @@ impl Harness {
             lost: None,
             pops: 0,
             reads: Vec::new(),
-            further: BTreeMap::new(),
-            read_count: 0,
             commit: None,
             later_commits: Vec::new(),
             counts: BTreeMap::new(),
             released: IntervalSet::new(),
             keys: BTreeMap::new(),
             recipients: BTreeMap::new(),
+            is_filtered: |_| false,
+            expire_times: BTreeMap::new(),
             effects: Vec::new(),
             ended: false,
         }
@@ -140,11 +148,6 @@ impl Harness {
                 Effect::Read(read) => {
                     self.reads.retain(|before| before.wait != read.wait);
                     self.reads.push(read);
-                }
-                Effect::ReadRanges(read, further) => {
-                    self.reads.retain(|before| before.wait != read.wait);
-                    self.reads.push(read);
-                    self.further.insert(read.number, further);
                 }
                 Effect::Commit { number, acknowledged, counts, released } => {
                     self.later_commits.push((number, acknowledged));
@@ -165,19 +168,6 @@ impl Harness {
                 return self.step(Event::Lost { number: read.number, id: read.from });
             }
             let until = (read.from.0 + read.messages_max).min(lost.unwrap_or(self.last + 1));
-            let further = self.further.remove(&read.number).unwrap_or_default();
-            let further = further.into_iter().flat_map(|ids| ids.start.0..ids.end.0);
-            let further = Vec::from_iter(further.take_while(|&id| id <= self.last));
-            self.read_count += until.saturating_sub(read.from.0) + further.len() as u64;
-            if !further.is_empty() && lost.is_none() {
-                let ids = (read.from.0..until).chain(further);
-                let messages = ids.map(|id| (MessageId(id), self.message(id))).collect();
-                return self.step(Event::ReadRanges {
-                    number: read.number,
-                    messages,
-                    earliest: MessageId(1),
-                });
-            }
             let messages = (read.from.0..until).map(|id| self.message(id)).collect();
             self.step(Event::Read {
                 number: read.number,
@@ -190,7 +180,15 @@ impl Harness {
     }
 
     fn message(&self, id: u64) -> Message {
-        Message(id, self.keys.get(&id).copied(), self.recipients.get(&id).copied())
+        let (key, recipient) = (self.keys.get(&id).copied(), self.recipients.get(&id).copied());
+        Message(id, key, recipient, (self.is_filtered)(id), self.expire_times.get(&id).copied())
+    }
+
+    /// Returns the total of one count in all [`Effect::Skipped`] so far.
+    fn skipped(&self, count: fn(&SkipCounts) -> u64) -> u64 {
+        let counts =
+            |effect: &Effect<Message>| if let Effect::Skipped(counts) = effect { count(counts) } else { 0 };
+        self.effects.iter().map(counts).sum()
     }
 
     fn advance(&mut self, ms: u64) {

@@ -17,7 +17,7 @@ const CHECK_LEAD_MS: u64 = 50;
 pub(super) enum Blocked {
     /// The dispatcher has read no message for it.
     NoMessages,
-    /// Too many messages are held or unacknowledged, so only redeliveries are possible.
+    /// The delivery window is full, so only redeliveries are possible.
     WindowFull,
     /// The client holds a message that must be delivered alone, or must finish its messages before it receives one.
     Isolation,
@@ -60,6 +60,11 @@ impl WaitingPops {
     /// Returns the client of each waiting Pop.
     pub(super) fn clients(&self) -> impl Iterator<Item = &Client> {
         self.pops.iter().map(|waiting| &waiting.pop.client)
+    }
+
+    /// Returns the number of messages that the oldest Pop requests, or 0 if none is waiting.
+    pub(super) fn oldest_demand(&self) -> u64 {
+        self.pops.front().map_or(0, |waiting| waiting.pop.messages_max)
     }
 
     /// Adds a Pop. `has_redeliveries` is whether its client holds messages that must be redelivered first.

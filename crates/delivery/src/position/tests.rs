@@ -1,9 +1,8 @@
 mod administration;
 mod dead_letter_keys;
-mod idle;
 
-use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DEAD_LETTERS_AT_ONCE, DELIVERY_COUNTS_MAX};
-use trunkline_types::{Generation, IntervalSet, NodeId, ProducerId, ProducerSeq};
+use trunkline_types::limits::DELIVERY_COUNTS_MAX;
+use trunkline_types::{Generation, NodeId};
 
 use super::*;
 use crate::token::TokenKey;
@@ -21,8 +20,7 @@ fn options(start: Start) -> Options {
         ack_deadline_ms: 30_000,
         retry: Retry::default(),
         dead_letter: None,
-        processing_time_max_ms: 3_600_000,
-        delete_after_idle_ms: None,
+        filter: String::new(),
     }
 }
 
@@ -68,9 +66,8 @@ fn commit(instance: u64, generation: u64, token: u64, ranges: &[std::ops::Range<
 
 fn commit_counts(counts: &[(u64, u32, u32)], acknowledged: &[std::ops::Range<u64>]) -> Entry {
     let Entry::Commit(commit) = commit(9, 0, 1, acknowledged) else { unreachable!() };
-    let counts = counts
-        .iter()
-        .map(|&(id, deliveries, nacks)| (MessageId(id), AttemptCounts { deliveries, nacks, delay: None }));
+    let counts =
+        counts.iter().map(|&(id, deliveries, nacks)| (MessageId(id), AttemptCounts { deliveries, nacks }));
     Entry::Commit(Commit { counts: counts.collect(), ..commit })
 }
 
@@ -179,10 +176,7 @@ fn keeps_latest_counts_until_acknowledged() {
     assert_eq!(stored, [(6, 2), (7, 1)], "counts of acknowledged and skipped IDs are dropped");
     positions.apply(13, acquire(1, 2));
     assert!(matches!(positions.apply(14, commit_counts(&[(6, 9, 9)], &[])), ApplyResult::Fenced(_)));
-    assert_eq!(
-        found(&positions).counts[&MessageId(6)],
-        AttemptCounts { deliveries: 2, nacks: 1, delay: None }
-    );
+    assert_eq!(found(&positions).counts[&MessageId(6)], AttemptCounts { deliveries: 2, nacks: 1 });
     let max = DELIVERY_COUNTS_MAX as u64;
     let all: Vec<_> = (0..=max).map(|id| (100 + id, 1, 0)).collect();
     let mut positions = dispatched();
@@ -260,31 +254,21 @@ fn snapshot_round_trips() {
 }
 
 #[test]
-fn largest_commit_fits_in_a_raft_entry() {
-    let id = |n: usize| (1 << 47) + 2 * n as u64;
-    let ranges = Vec::from_iter((0..ACKNOWLEDGED_RANGES_MAX).map(|n| id(n)..id(n) + 1));
-    let Entry::Commit(mut commit) = commit(9, 0, 1, &ranges) else { unreachable!() };
-    let delay = RetryDelay::starting(0, 3_600_000).map(|delay| delay.to_commit_time(0, None));
-    let counts = AttemptCounts { deliveries: 2_000_000, nacks: 2_000_000, delay };
-    commit.counts = (0..DELIVERY_COUNTS_MAX).map(|n| (MessageId(id(n) + 1), counts)).collect();
-    let key = ProducerSeq { producer: ProducerId([7; 16]), sequence: u64::MAX };
-    commit.dead_letter_keys = (0..DEAD_LETTERS_AT_ONCE).map(|n| (MessageId(id(n) + 1), key)).collect();
-    let bytes = Entry::Commit(commit).encode().len();
-    assert!(bytes < 2 << 20, "{bytes} bytes");
-}
-
-#[test]
 fn encoding_is_stable_and_versioned() {
-    let Entry::Commit(mut delayed) = commit_counts(&[(6, 2, 1)], &[5..6]) else { unreachable!() };
-    delayed.counts.values_mut().for_each(|counts| counts.delay = RetryDelay::starting(1, 2));
-    let Entry::Delete(delete) = administration::delete(9) else { unreachable!() };
     for (entry, golden) in [
+        (create("c", Start::Id(MessageId(5)), 5), "050085801c066f72646572730163020500b0ea0100000000050708"),
         (
-            create("c", Start::Id(MessageId(5)), 5),
-            "050085801c066f72646572730163020500b0ea0100000080dddb0100050708",
+            acquire(3, 1),
+            "050185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
         ),
-        (Entry::Commit(delayed), "050285801c0163090001010506010602010103020000"),
-        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "050785801c01630903"),
+        (commit(9, 0, 1, &[5..7, 9..300]), "050285801c016309000102050709ac02000000"),
+        (commit_counts(&[(6, 2, 1)], &[5..6]), "050285801c0163090001010506010602010000"),
+        (administration::seek(9, 3, 77, 300), "050385801c016309034dac02"),
+        (
+            administration::update(9, options(Start::Latest), administration::with_deadline(1_000)),
+            "050485801c0163090000b0ea01000000000000e80700000000",
+        ),
+        (administration::delete(9), "050585801c016309"),
     ] {
         assert_eq!(hex(&entry.encode()), golden);
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
@@ -292,43 +276,14 @@ fn encoding_is_stable_and_versioned() {
     assert_eq!(
         hex(&dispatched().snapshot()),
         concat!(
-            "050185801c066f72646572730163090000b0ea0100000080dddb01000005000110303030303030303030303030303030",
-            "31036e79630e3132372e302e302e313a373130330100000007080000"
+            "050185801c066f72646572730163090000b0ea01000000000005000110303030303030303030303030303030",
+            "31036e79630e3132372e302e302e313a3731303301000000070800"
         )
     );
-}
-
-#[test]
-fn version_4_is_readable() {
-    for (entry, golden) in [
-        (create("c", Start::Id(MessageId(5)), 5), "040085801c066f72646572730163020500b0ea01000000050708"),
-        (
-            acquire(3, 1),
-            "040185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
-        ),
-        (commit(9, 0, 1, &[5..7, 9..300]), "040285801c016309000102050709ac02000000"),
-        (commit_counts(&[(6, 2, 1)], &[5..6]), "040285801c0163090001010506010602010000"),
-        (administration::seek(9, 3, 77, 300), "040385801c016309034dac02"),
-        (
-            administration::update(9, options(Start::Latest), administration::with_deadline(1_000)),
-            "040485801c0163090000b0ea010000000000e807000000",
-        ),
-        (administration::delete(9), "040585801c016309"),
-    ] {
-        assert_eq!(Entry::decode(&unhex(golden)), Ok(entry.clone()));
-        assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
-    }
-    let snapshot = concat!(
-        "040185801c066f72646572730163090000b0ea010000000005000110303030303030303030303030303030",
-        "31036e79630e3132372e302e302e313a3731303301000000070800"
-    );
-    let mut restored = Positions::default();
-    restored.restore(&unhex(snapshot)).unwrap();
-    assert_eq!(restored.subscriptions, dispatched().subscriptions);
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
     assert_eq!(Entry::decode(&[2, 0]), Err(DecodeError::Version(2)));
-    assert!(matches!(Entry::decode(&[4, 99]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(Entry::decode(&[5, 99]), Err(DecodeError::Malformed(_))));
     let too_long = [administration::delete(9).encode(), vec![0]].concat();
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }
@@ -337,14 +292,10 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
 }
 
-fn unhex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
-}
-
 fn create_with_dead_letter(owner: Option<&str>) -> Entry {
     let Entry::Create(mut create) = create("c", Start::Id(MessageId(5)), 5) else { panic!("a creation") };
     let (topic, owner) = (TopicName::new("d").unwrap(), owner.map(|name| name.parse().unwrap()));
-    create.options.dead_letter = Some(DeadLetter { topic, attempts_max: 3, owner });
+    create.options.dead_letter = Some(DeadLetter { topic, attempts_max: 3, owner, ttl_expired: false });
     Entry::Create(create)
 }
 
@@ -352,10 +303,26 @@ fn create_with_dead_letter(owner: Option<&str>) -> Entry {
 fn dead_letter_policy_without_owner_is_encoded_as_an_option() {
     for (owner, policy) in [(None, "01016403"), (Some("a"), "020164030161")] {
         let entry = create_with_dead_letter(owner);
-        let version_4 = format!("040085801c066f72646572730163020500b0ea010000{policy}050708");
-        assert_eq!(Entry::decode(&unhex(&version_4)), Ok(entry.clone()));
+        assert_eq!(
+            hex(&entry.encode()),
+            format!("050085801c066f72646572730163020500b0ea010000{policy}00050708")
+        );
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
     }
+}
+
+#[test]
+fn filter_and_ttl_policy_are_stored_and_filter_never_changes() {
+    let Entry::Create(mut create) = create_with_dead_letter(Some("a")) else { panic!("a creation") };
+    create.options.filter = "attributes:a".to_owned();
+    create.options.dead_letter.as_mut().unwrap().ttl_expired = true;
+    let (stored, entry) = (create.options.clone(), Entry::Create(create));
+    assert_eq!(Entry::decode(&entry.encode()), Ok(entry.clone()));
+    let mut positions = Positions::default();
+    positions.apply(9, entry);
+    positions.apply(10, administration::update(9, stored, administration::with_deadline(1_000)));
+    let options = &found(&positions).options;
+    assert_eq!((options.ack_deadline_ms, options.filter.as_str()), (1_000, "attributes:a"));
 }
 
 #[test]

@@ -120,7 +120,7 @@ impl World {
                         state.holds.remove(&token.id.0);
                     }
                 }
-                self.step(server, Event::Nack { ack, tokens, commit_by_ms: None });
+                self.step(server, Event::Nack { ack, tokens });
             }
             Action::Extend { client, server } => {
                 self.numbers += 1;

@@ -46,8 +46,8 @@ pub(super) struct DeadLetters {
     warned_at: Option<Instant>,
     /// The error of the last failed push.
     last_error: String,
-    /// The deduplication keys, allocated by this or an earlier dispatcher. Each is kept until its message is
-    /// acknowledged.
+    /// The deduplication keys, allocated by this or an earlier dispatcher. Each is kept until the position passes
+    /// its message.
     keys: DeadLetterDedupKeys,
     /// The dead letters that [`DeadLetters::start_pushes`] has yet to push.
     queued: Vec<ExhaustedMessage<CachedMessage>>,
@@ -87,9 +87,10 @@ impl DeadLetters {
         context: &WorkerContext,
         dispatcher: &Dispatcher<CachedMessage>,
     ) -> DeadLetterDedupKeys {
-        let waiting = BTreeSet::from_iter(dispatcher.pending_dead_letters());
-        // A waiting message can be acknowledged as part of an expired range.
-        self.keys.retain(|id, _| !dispatcher.is_acknowledged(*id) || waiting.contains(id));
+        let (position, waiting) =
+            (dispatcher.position(), BTreeSet::from_iter(dispatcher.pending_dead_letters()));
+        // The position can pass a waiting message if that message expires.
+        self.keys.retain(|id, _| *id > position || waiting.contains(id));
         if let Some(to) = &self.to {
             for &id in &waiting {
                 self.keys.entry(id).or_insert_with(|| context.dead_letters.next_dedup_key(to));
@@ -122,12 +123,17 @@ impl DeadLetters {
         topic: &TopicName,
     ) -> Option<Event<CachedMessage>> {
         let (mut small, mut large, mut failed) = (BTreeMap::new(), Vec::new(), Vec::new());
-        for ExhaustedMessage { id, counts, message } in std::mem::take(&mut self.queued) {
+        for ExhaustedMessage { id, counts, ttl_expired, message } in std::mem::take(&mut self.queued) {
             match self.keys.get(&id).filter(|_| self.to.is_some()) {
                 Some(&dedup_key) if message.is_large() => {
-                    large.push(BTreeMap::from([(id, DeadLetterMessage { dedup_key, counts, message })]));
+                    large.push(BTreeMap::from([(
+                        id,
+                        DeadLetterMessage { dedup_key, counts, ttl_expired, message },
+                    )]));
                 }
-                Some(&dedup_key) => _ = small.insert(id, DeadLetterMessage { dedup_key, counts, message }),
+                Some(&dedup_key) => {
+                    _ = small.insert(id, DeadLetterMessage { dedup_key, counts, ttl_expired, message })
+                }
                 // The options have changed since the message ran out of attempts. The state machine decides again
                 // with the current ones.
                 None => failed.push(id),

@@ -1,5 +1,7 @@
 //! Tests that dead-letter deduplication keys survive a change of dispatcher.
 
+use trunkline_types::{ProducerId, ProducerSeq};
+
 use super::*;
 
 fn keys() -> DeadLetterDedupKeys {
