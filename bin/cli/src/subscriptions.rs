@@ -98,9 +98,6 @@ pub struct Changes {
     /// Number of delivery attempts before a message is dead-lettered
     #[arg(long, value_name = "N", requires = "dead_letter", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
-    /// Also dead-letter the messages whose TTL has passed. --dead-letter without this flag turns that off
-    #[arg(long, requires = "dead_letter")]
-    dead_letter_ttl_expired: bool,
 }
 
 impl Changes {
@@ -112,12 +109,10 @@ impl Changes {
             ack_deadline: ack_deadline.map_err(|error| Failure::Usage(error.to_string()))?,
             ack_mode: ack_mode.into(),
             retry: self.retry,
-            dead_letter: self.dead_letter.zip(self.attempts).map(|(topic, attempts)| DeadLetterPolicy {
-                topic,
-                attempts,
-                ttl_expired: self.dead_letter_ttl_expired,
-            }),
-            filter: String::new(),
+            dead_letter: self
+                .dead_letter
+                .zip(self.attempts)
+                .map(|(topic, attempts)| DeadLetterPolicy { topic, attempts }),
         })
     }
 }
@@ -220,9 +215,8 @@ fn format_options(options: &SubscriptionOptions) -> String {
     if let Some(retry) = options.retry {
         text += &format!(", retry {}..{}", time(retry.min), time(retry.max));
     }
-    if let Some(DeadLetterPolicy { topic, attempts, ttl_expired }) = &options.dead_letter {
+    if let Some(DeadLetterPolicy { topic, attempts }) = &options.dead_letter {
         text += &format!(", dead letters to {topic} after {attempts} attempts");
-        text += if *ttl_expired { " or the TTL" } else { "" };
     }
     text
 }

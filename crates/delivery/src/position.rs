@@ -239,7 +239,6 @@ impl Positions {
         };
         let mut options = update.options;
         options.start = subscription.options.start;
-        options.filter.clone_from(&subscription.options.filter);
         let is_same = subscription.instance == update.instance;
         if is_same && subscription.options == options {
             return ApplyResult::Updated(Box::new(subscription.clone()));

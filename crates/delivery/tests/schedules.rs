@@ -135,7 +135,6 @@ impl World {
             ack_deadline_ms: ACK_DEADLINE_MS,
             retry: Retry { min_ms: 0, max_ms: 0 },
             dead_letter: None,
-            filter: String::new(),
         };
         let topic = TopicName::new("t").unwrap();
         let create = Create {

@@ -10,12 +10,13 @@
 //! - `entries`, `duplicates`: bugs in proposing and applying Raft entries.
 //! - `streams`: bugs in appending, replicating and forwarding.
 //! - `delivery`: bugs in delivery and acknowledgement.
-//! - `skips`: bugs in filters and TTLs.
 //! - `access`: bugs in enforcing the access policy.
 //! - `resize`: bugs in changing the placement.
 //! - `restore`: bugs in restoring a topic.
+//! - `delay`: bugs in releasing delayed messages.
 
 mod access;
+mod delay;
 mod delivery;
 mod destroyed_disks;
 mod duplicates;
@@ -26,7 +27,6 @@ mod resize;
 mod restore;
 mod sessions;
 mod short_scrub;
-mod skips;
 mod streams;
 mod tamper;
 
@@ -131,10 +131,6 @@ pub enum Mutant {
     RedriveReachesEveryone,
     /// A redriven message names the wrong instance of its subscription, so that subscription skips it too.
     RedriveSkippedByRecipient,
-    /// A dispatcher that takes over a subscription does not apply its filter.
-    FilterLostAtTakeover,
-    /// A voter reports its own wall clock as the commit time, by which TTLs are set and judged.
-    TtlByOneVotersClock,
     /// The source of an index copy ignores the receiver's cursors, and sends all history.
     IndexCopiedFromTheStart,
     /// A scrubbing pass ends after its first page, so most data is never verified.
@@ -145,6 +141,12 @@ pub enum Mutant {
     RestoreLosesCommitTimes,
     /// A restored topic has no deduplication state for the producers of its messages.
     RestoreLosesProducers,
+    /// A store's estimate of the commit time is ahead, and the ordering group does not check it.
+    ReleaseTimeUnchecked,
+    /// A round that was computed from an old state takes effect, so it releases messages again.
+    StaleRoundAccepted,
+    /// A delay log is trimmed up to its last released message, although earlier ones are still waiting.
+    WaitingMessagesTrimmed,
     /// Voter nodes that a change adds keep the old number of voters, so they get only some of the groups.
     NewVotersGetSomeGroups,
     /// A store that gains a bucket of a group that it already follows receives no index for it.
@@ -181,7 +183,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 60] = [
+    pub const ALL: [Self; 61] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -219,13 +221,14 @@ impl Mutant {
         Self::FailedCommitOpensWindow,
         Self::RedriveReachesEveryone,
         Self::RedriveSkippedByRecipient,
-        Self::FilterLostAtTakeover,
-        Self::TtlByOneVotersClock,
         Self::IndexCopiedFromTheStart,
         Self::ScrubEndsEarly,
         Self::RestoreIgnoresOriginalIds,
         Self::RestoreLosesCommitTimes,
         Self::RestoreLosesProducers,
+        Self::ReleaseTimeUnchecked,
+        Self::StaleRoundAccepted,
+        Self::WaitingMessagesTrimmed,
         Self::NewVotersGetSomeGroups,
         Self::GainedBucketHasNoIndex,
         Self::LeaverLogsStayOpen,
@@ -284,13 +287,14 @@ impl Mutant {
             Self::FailedCommitOpensWindow => "keep delivering after a failed commit",
             Self::RedriveReachesEveryone => "deliver a redriven message to every subscription",
             Self::RedriveSkippedByRecipient => "skip a redriven message in its own subscription",
-            Self::FilterLostAtTakeover => "ignore the filter after a takeover",
-            Self::TtlByOneVotersClock => "judge TTLs by one voter's wall clock",
             Self::IndexCopiedFromTheStart => "copy the whole index after an absence",
             Self::ScrubEndsEarly => "end a scrubbing pass after its first page",
             Self::RestoreIgnoresOriginalIds => "restore a message under any ID",
             Self::RestoreLosesCommitTimes => "restore a message without its commit time",
             Self::RestoreLosesProducers => "restore a topic without its producer state",
+            Self::ReleaseTimeUnchecked => "release delayed messages by a store's clock",
+            Self::StaleRoundAccepted => "release delayed messages in an outdated round",
+            Self::WaitingMessagesTrimmed => "trim delayed messages that are still waiting",
             Self::NewVotersGetSomeGroups => "spread the groups over added voter nodes",
             Self::GainedBucketHasNoIndex => "gain a bucket at the group's cursor, without its index",
             Self::LeaverLogsStayOpen => "never close a leaver's logs",
@@ -365,7 +369,6 @@ impl MutantHooks {
             Mutant::RedriveSkippedByRecipient => Some(Arc::new(delivery::EditsRedrives(|provenance| {
                 Some(Provenance { subscription_instance: provenance.subscription_instance + 1, ..provenance })
             }))),
-            Mutant::FilterLostAtTakeover => Some(Arc::new(skips::LosesFilterAtTakeover)),
             Mutant::IndexCopiedFromTheStart => Some(Arc::new(streams::IgnoresIndexCursors)),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             Mutant::RestoreIgnoresOriginalIds => {
@@ -375,6 +378,8 @@ impl MutantHooks {
                 Some(Arc::new(restore::EditsRestoredRecords(restore::drop_original)))
             }
             Mutant::RestoreLosesProducers => Some(Arc::new(restore::LosesProducers)),
+            Mutant::ReleaseTimeUnchecked => Some(Arc::new(delay::ReportsLaterTime)),
+            Mutant::WaitingMessagesTrimmed => Some(Arc::new(delay::ForgetsWaitingMessages)),
             Mutant::LeaverDrainedAtOnce => Some(Arc::new(resize::ReportsDrained)),
             // The other mutants either need one interceptor per node or change a different port.
             _ => None,
@@ -436,6 +441,8 @@ impl PortHooks for MutantHooks {
             Mutant::LeaverLogsStayOpen => OrderingBug::FenceClosesNoLogs,
             Mutant::LeaverFencedAsReplaced => OrderingBug::FenceRetiresLeavers,
             Mutant::TimeNeedsThreeDatacenters => OrderingBug::NeedsThreeClocks,
+            Mutant::ReleaseTimeUnchecked => OrderingBug::TrustsDueTimes,
+            Mutant::StaleRoundAccepted => OrderingBug::AcceptsStaleRounds,
             _ => return consensus,
         };
         let contexts = lock(&self.contexts);
@@ -463,11 +470,6 @@ impl PortHooks for MutantHooks {
             (Mutant::GainedBucketHasNoIndex, _) => {
                 per_node =
                     Arc::new(resize::OmitsGainedIndex::new(lock(&self.contexts)[&identity.node].clone()));
-                &per_node
-            }
-            (Mutant::TtlByOneVotersClock, _) => {
-                per_node =
-                    Arc::new(skips::ReportsOwnClock(lock(&self.contexts)[&identity.node].process.clone()));
                 &per_node
             }
             (Mutant::LeaverIsNoSource, _) => {

@@ -26,14 +26,6 @@ pub const KEY_BYTES_MAX: usize = KIB;
 pub const ATTRIBUTES_MAX: usize = 64;
 /// Maximum total size of a message's attributes.
 pub const ATTRIBUTES_BYTES_MAX: usize = 16 * KIB;
-/// The shortest time to live (TTL) of a message.
-pub const TTL_MIN: Duration = Duration::from_secs(1);
-/// The longest time to live (TTL) of a message.
-pub const TTL_MAX: Duration = RETENTION_AGE_MAX;
-/// Maximum length of a subscription's filter. It also bounds the time that the filter takes per message.
-pub const FILTER_BYTES_MAX: usize = 256;
-/// Maximum number of nested parentheses in a filter.
-pub const FILTER_DEPTH_MAX: usize = 16;
 /// Maximum number of labels of a topic or subscription.
 pub const LABELS_MAX: usize = 64;
 /// Maximum total size of the labels of a topic or subscription.
@@ -287,6 +279,19 @@ pub const OVERTAKE_AFTER: Duration = Duration::from_secs(5);
 /// records go into it, so they can get IDs without waiting until the old log's backlog is replicated. Several
 /// replicas reconnect after one outage, and this interval keeps each of them from causing a new log.
 pub const OVERTAKE_INTERVAL: Duration = Duration::from_secs(30);
+
+// Delayed delivery.
+
+/// Maximum number of delayed messages that one Raft entry releases.
+pub const RELEASE_ROUND_MESSAGES_MAX: usize = 1_000;
+/// Maximum number of a topic's delayed messages that are released and have no message ID yet.
+pub const RELEASES_PENDING_MAX: usize = 4_096;
+/// Maximum number of cutoffs with which an ordering group describes the released messages of one topic.
+pub const RELEASE_CUTOFFS_MAX: usize = 16;
+/// Maximum number of delayed messages that one store copies to their topics per second.
+pub const RELEASE_MESSAGES_PER_SECOND_MAX: u32 = 20_000;
+/// Maximum bytes of delayed messages that one store copies to their topics per second, without large payloads.
+pub const RELEASE_BYTES_PER_SECOND_MAX: u32 = 32 << 20;
 
 // Retention.
 

@@ -7,17 +7,12 @@ use crate::error::{PopError, invalid};
 use crate::ownership::dead_letter_topic;
 use crate::validate;
 
-/// The path of the filter in an update mask.
-const FILTER: &str = "filter";
-
 /// The validated changes of an UpdateSubscription request.
 #[derive(Clone, Debug)]
 pub(crate) struct OptionsUpdate {
     options: v1::SubscriptionOptions,
     /// The options to change. Their new values are in `options`.
     fields: Vec<OptionField>,
-    /// Whether the request states the filter, which must then equal the current one.
-    states_filter: bool,
 }
 
 /// A subscription option that can be updated.
@@ -72,20 +67,11 @@ impl OptionsUpdate {
             }
             OptionField::ALL.into_iter().filter(|field| field.is_set(&options)).collect()
         } else {
-            paths
-                .iter()
-                .filter(|path| *path != FILTER)
-                .map(|path| parse_field(path))
-                .collect::<Result<_, _>>()?
-        };
-        let states_filter = if paths.is_empty() {
-            !options.filter.is_empty()
-        } else {
-            paths.iter().any(|path| path == FILTER)
+            paths.iter().map(|path| parse_field(path)).collect::<Result<_, _>>()?
         };
         // Validate the new values now, before any lookup.
-        let changes = Self { options, fields, states_filter: false };
-        changes.apply_to(&v1::SubscriptionOptions::default()).map(|_| Self { states_filter, ..changes })
+        let changes = Self { options, fields };
+        changes.apply_to(&v1::SubscriptionOptions::default()).map(|_| changes)
     }
 
     /// Returns the dead-letter topic, if the update sets a dead-letter policy.
@@ -98,9 +84,6 @@ impl OptionsUpdate {
         &self,
         current: &v1::SubscriptionOptions,
     ) -> Result<v1::SubscriptionOptions, PopError> {
-        if self.states_filter && self.options.filter != current.filter {
-            return Err(invalid("options.filter", "cannot be changed; create another subscription instead"));
-        }
         let mut updated = current.clone();
         self.fields.iter().for_each(|field| field.copy(&self.options, &mut updated));
         validate::options(Some(updated))
@@ -137,15 +120,13 @@ mod tests {
 
     #[test]
     fn update_applies_masked_or_set_options() {
-        let dead_letter =
-            Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 3, ttl_expired: false });
+        let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 3 });
         let current = v1::SubscriptionOptions {
             start: Some(latest()),
             ack_deadline: seconds(7),
             ack_mode: v1::AckMode::Explicit.into(),
             retry: None,
             dead_letter: dead_letter.clone(),
-            ..Default::default()
         };
         let cases = [
             (&["ack_deadline"][..], seconds(9), 9),

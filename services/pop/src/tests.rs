@@ -9,7 +9,6 @@ mod diagnosis;
 mod expiry;
 mod extremes;
 mod fetching;
-mod filters;
 mod forwarding;
 mod lag;
 mod modes;
@@ -26,7 +25,6 @@ mod slow_readers;
 mod subscriptions;
 mod takeovers;
 mod traces;
-mod ttl;
 
 use std::time::Duration;
 

@@ -47,7 +47,7 @@ use crate::diagnosis::{DescribeQuery, Wording, decode_pause};
 use crate::error::PopError;
 use crate::handle::{AckCall, AckOp, Command, Inbox, PopCall};
 use crate::memory::{CachedMessage, MemoryReservation, encode_deliveries};
-use crate::ownership::{filter, ownership};
+use crate::ownership::ownership;
 use crate::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
 use crate::reply::Reply;
 use crate::routes::Route;
@@ -112,22 +112,21 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Creates a worker from the state that the acquisition returned. Fails if the filter cannot be parsed.
+    /// Creates a worker from the state that the acquisition returned.
     pub(crate) fn new(
         context: WorkerContext,
         key: SubscriptionKey,
         topic: TopicName,
         acquired: &StoredSubscription,
         inbox: Inbox,
-    ) -> Result<Self, PopError> {
-        let filter = filter(acquired)?;
+    ) -> Self {
         let ownership = ownership(&key, acquired);
         let epoch = OwnerEpoch {
             instance: ownership.instance,
             generation: ownership.generation.0,
             token: ownership.fencing_token.0,
         };
-        Ok(Self {
+        Self {
             reservation: context.memory.reservation(),
             dead_letters: DeadLetters::new(&context, acquired),
             counts: context.counts.add(&topic, &key.consumer),
@@ -142,7 +141,7 @@ impl Worker {
             dispatcher: Dispatcher::new(ownership),
             locality: Locality::default(),
             callers: PendingCalls::default(),
-            reads: Reads::new(filter),
+            reads: Reads::new(),
             commits: FuturesUnordered::new(),
             commit_retry: RetryDelay::new(),
             expiry: ExpiryCheck::new(),
@@ -156,7 +155,7 @@ impl Worker {
             newer_route: None,
             topic_deleted: false,
             ended: false,
-        })
+        }
     }
 
     /// Serves the subscription until it is released or lost, or the server stops.
@@ -248,8 +247,6 @@ impl Worker {
         let status = v1::SubscriptionStatus {
             redeliveries: self.counts.redeliveries.get(),
             dead_letters: self.counts.dead_letters.get(),
-            filtered: self.counts.filtered.get(),
-            ttl_expired: self.counts.ttl_expired.get(),
             dispatcher_age: self.started_at.elapsed().try_into().ok(),
             ..self.wording().status(&diagnosis, with_clients)
         };
@@ -349,9 +346,9 @@ impl Worker {
         }
         let event = match result {
             Ok(ReadBatch { lost: true, first_id, .. }) => Event::Lost { number, id: first_id },
-            Ok(ReadBatch { lost: false, first_id, messages, filtered, watermark, earliest, .. }) => {
-                let messages = CachedMessage::of_read(first_id, messages, filtered);
+            Ok(ReadBatch { lost: false, first_id, messages, watermark, earliest, .. }) => {
                 let has_more = first_id + (messages.len() as u64) <= watermark;
+                let messages = messages.into_iter().map(CachedMessage::from).collect();
                 Event::Read { number, first_id, messages, has_more, earliest }
             }
             Err(ReadError::Deleted) => return self.on_topic_deleted(),
@@ -402,7 +399,6 @@ impl Worker {
         // Report cancelled Pops first, so that the event delivers nothing to them.
         let pops = self.callers.take_cancelled();
         let mut events = if pops.is_empty() { vec![event] } else { vec![event, Event::Cancelled { pops }] };
-        self.dispatcher.set_commit_time(self.context.topics.client().estimated_commit_time(self.key.topic));
         while let Some(event) = events.pop() {
             let now_ms = self.at_ms(Instant::now());
             let mut effects = std::mem::take(&mut self.effects);
@@ -436,11 +432,7 @@ impl Worker {
                 self.start_commit(number, CommitData { acknowledged, counts, released, dead_letter_keys });
             }
             Effect::DeadLetter(dead) => self.dead_letters.queue(dead),
-            Effect::Skipped(skipped) => {
-                self.context.metrics.record_skipped(skipped);
-                self.counts.filtered.inc_by(skipped.filtered);
-                self.counts.ttl_expired.inc_by(skipped.ttl_expired);
-            }
+            Effect::Skipped { count } => _ = self.context.metrics.skipped.inc_by(count),
             Effect::Ended => self.ended = true,
         }
         None

@@ -26,19 +26,22 @@ pub(crate) struct EncodedRecord {
     pub(crate) checksum: u64,
     pub(crate) body: Bytes,
     pub(crate) producer_seq: Option<ProducerSeq>,
+    pub(crate) is_delayed: bool,
 }
 
 impl EncodedRecord {
     /// Encodes a validated message. `large` describes a payload that was uploaded to the coordinator in chunks.
-    /// `expire_time_ms` is the result of [`PushContext::expire_time_ms`](crate::context::PushContext::expire_time_ms).
+    /// A delay counts from the commit time `commit_ms`.
     pub(crate) fn new(
         message: Message,
         large: Option<ChunkedPayload>,
         push_time_ms: u64,
-        expire_time_ms: u64,
+        commit_ms: u64,
         producers: &mut ProducerScope<'_>,
     ) -> Self {
-        let Message { payload, key, attributes, producer_id, producer_sequence, ttl: _ } = message;
+        let due_ms = message.due_ms(commit_ms);
+        let Message { payload, key, attributes, producer_id, producer_sequence, delay: _, deliver_at: _ } =
+            message;
         let producer_seq =
             producer_seq(&producer_id, producer_sequence).expect("the caller has validated the message");
         let producer_seq =
@@ -51,10 +54,15 @@ impl EncodedRecord {
             large,
             provenance: None,
             restored: None,
-            expire_time_ms,
+            due_ms: due_ms.unwrap_or(0),
         };
         let body = Bytes::from(body.encode_to_vec());
-        Self { checksum: checksum(&body), body, producer_seq }
+        Self { checksum: checksum(&body), body, producer_seq, is_delayed: due_ms.is_some() }
+    }
+
+    /// Returns where the record is appended if it is pushed to `topic`: that topic, or its delay log.
+    pub(crate) fn destination(&self, topic: TopicId) -> TopicId {
+        if self.is_delayed { topic.delay_log() } else { topic }
     }
 }
 
@@ -80,7 +88,7 @@ impl AppendStreamId {
 /// The content of an [`AppendBatch`].
 #[derive(Debug)]
 pub(crate) enum BatchContent {
-    /// Records of one topic, in order.
+    /// Records of one topic and of its delay log, in order.
     Records {
         topic: TopicId,
         records: Vec<EncodedRecord>,

@@ -11,7 +11,6 @@ mod resizing;
 mod streaming;
 mod topic_calls;
 mod traces;
-mod ttl;
 
 use std::time::Duration;
 

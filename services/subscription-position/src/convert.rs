@@ -9,7 +9,7 @@ use trunkline_delivery::position::{
 };
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, ACKNOWLEDGED_RANGES_MAX,
-    DEAD_LETTER_ATTEMPTS_MAX, DELIVERY_COUNTS_MAX, FILTER_BYTES_MAX, NAME_BYTES_MAX, RETRY_DELAY_MAX,
+    DEAD_LETTER_ATTEMPTS_MAX, DELIVERY_COUNTS_MAX, NAME_BYTES_MAX, RETRY_DELAY_MAX,
 };
 use trunkline_types::{ConsumerName, IntervalSet, MessageId, NodeId, TopicName};
 use trunkline_wire::convert::{Malformed, duration, from_dead_letter_keys, timestamp};
@@ -57,12 +57,7 @@ pub(crate) fn options(
     };
     let retry = options.retry.map(retry).transpose()?.unwrap_or_default();
     let dead_letter = options.dead_letter.map(|policy| dead_letter(policy, dead_letter_owner)).transpose()?;
-    // Pop servers parse the filter. A voter stores any text, so that it need not know the same syntax.
-    let filter = options.filter;
-    if filter.len() > FILTER_BYTES_MAX {
-        return Err(Malformed("options.filter"));
-    }
-    Ok(Options { start, ack_mode, ack_deadline_ms, retry, dead_letter, filter })
+    Ok(Options { start, ack_mode, ack_deadline_ms, retry, dead_letter })
 }
 
 fn retry(value: v1::RetryPolicy) -> Result<Retry, Malformed> {
@@ -80,12 +75,7 @@ fn dead_letter(value: v1::DeadLetterPolicy, owner: &str) -> Result<DeadLetter, M
     }
     let owner =
         (!owner.is_empty()).then(|| owner.parse()).transpose().map_err(|_| Malformed("dead_letter_owner"))?;
-    Ok(DeadLetter {
-        topic: topic(value.topic)?,
-        attempts_max: value.attempts,
-        owner,
-        ttl_expired: value.ttl_expired,
-    })
+    Ok(DeadLetter { topic: topic(value.topic)?, attempts_max: value.attempts, owner })
 }
 
 /// Formats options for an error message, in the terms of the public API.
@@ -108,12 +98,8 @@ pub(crate) fn describe_options(options: &Options) -> String {
         let Retry { min_ms, max_ms } = options.retry;
         text += &format!(", retry after {} s to {} s", seconds(min_ms), seconds(max_ms));
     }
-    if let Some(DeadLetter { topic, attempts_max, ttl_expired, .. }) = &options.dead_letter {
+    if let Some(DeadLetter { topic, attempts_max, .. }) = &options.dead_letter {
         text += &format!(", dead letters to {topic} after {attempts_max} attempts");
-        text += if *ttl_expired { " or the TTL" } else { "" };
-    }
-    if !options.filter.is_empty() {
-        text += &format!(", filter {}", options.filter);
     }
     text
 }
@@ -236,9 +222,7 @@ fn encode_options(options: &Options) -> v1::SubscriptionOptions {
         dead_letter: dead_letter.map(|to| v1::DeadLetterPolicy {
             topic: to.topic.as_str().to_owned(),
             attempts: to.attempts_max,
-            ttl_expired: to.ttl_expired,
         }),
-        filter: options.filter.clone(),
     }
 }
 
@@ -254,14 +238,9 @@ mod tests {
         let topic = TopicName::new("dead").unwrap();
         for ack_mode in [AckMode::OnNextPop, AckMode::Explicit, AckMode::Immediate] {
             for start in [Start::Id(MessageId(7)), Start::Time(1_800_000_000_250)] {
-                let dead_letter = Some(DeadLetter {
-                    topic: topic.clone(),
-                    attempts_max: 5,
-                    owner: "alice".parse().ok(),
-                    ttl_expired: true,
-                });
-                let filter = "attributes:a".to_owned();
-                let all = Options { start, ack_mode, ack_deadline_ms: 1_000, retry, dead_letter, filter };
+                let dead_letter =
+                    Some(DeadLetter { topic: topic.clone(), attempts_max: 5, owner: "alice".parse().ok() });
+                let all = Options { start, ack_mode, ack_deadline_ms: 1_000, retry, dead_letter };
                 assert_eq!(options(Some(encode_options(&all)), "alice"), Ok(all));
             }
         }
@@ -289,8 +268,7 @@ mod tests {
             );
         }
         for attempts in [0, 1_001] {
-            let dead_letter =
-                Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts, ttl_expired: false });
+            let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts });
             assert!(
                 options(Some(v1::SubscriptionOptions { dead_letter, ..Default::default() }), "").is_err()
             );

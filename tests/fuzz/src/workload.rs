@@ -43,6 +43,7 @@ fn mask(path: &str) -> FieldMask {
 /// Uses every public method through the datacenter of `near`, and a few through that of `far`.
 pub(crate) async fn populate(near: &Client, far: &Client) -> Result<(), Status> {
     publish(near, far).await?;
+    publish_delayed(near).await?;
     consume(near, far).await?;
     back_up(near).await?;
     administer(near, far).await
@@ -56,7 +57,6 @@ async fn publish(near: &Client, far: &Client) -> Result<(), Status> {
             key: format!("key-{}", sequence % 3),
             attributes: [("name".to_owned(), "value".to_owned())],
             producer_id: vec![7_u8; 16],
-            ttl: seconds(86_400),
             producer_sequence: sequence
         })
     };
@@ -86,12 +86,23 @@ async fn publish(near: &Client, far: &Client) -> Result<(), Status> {
     far.call(pop_service::READ, &message!(ReadRequest { topic: TOPIC, from_time: from_time })).await.map(drop)
 }
 
+/// Leaves a topic with one released message and one that is waiting.
+async fn publish_delayed(near: &Client) -> Result<(), Status> {
+    let topic = "delayed";
+    near.create_topic(topic).await?;
+    let messages = [
+        message!(Message { payload: "later", delay: seconds(3_600) }),
+        message!(Message { payload: "now", deliver_at: Timestamp { seconds: 1, nanos: 0 } }),
+    ];
+    near.call(push_service::PUSH, &message!(PushRequest { topic: topic, messages: messages })).await?;
+    near.call(pop_service::READ, &message!(ReadRequest { topic: topic, wait: seconds(10) })).await.map(drop)
+}
+
 async fn consume(near: &Client, far: &Client) -> Result<(), Status> {
     let consumer = "explicit";
     let options = message!(SubscriptionOptions {
         start: message!(StartPosition { at: v1::start_position::At::MessageId(1) }),
         ack_deadline: seconds(60),
-        filter: r#"-attributes:a OR (attributes."name" != "\x41" AND hasPrefix(attributes.b, "c"))"#,
         ack_mode: v1::AckMode::Explicit,
         retry: message!(RetryPolicy { min: seconds(1), max: seconds(2) }),
         dead_letter: message!(DeadLetterPolicy { topic: "letters", attempts: 2_u32 })

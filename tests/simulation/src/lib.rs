@@ -23,8 +23,8 @@
 //!
 //! [`slow_clients`] is a separate scenario, because it needs the real transport. So are [`replaced_dispatcher`],
 //! because it needs a large backlog, [`redrive`], because it gives one message several IDs, [`bit_rot`],
-//! because its messages must not be read, and [`backup`], because it gives two topics the same messages.
-//! [`skips`] is separate because its subscriptions do not receive every message.
+//! because its messages must not be read, [`backup`], because it gives two topics the same messages, and [`delays`],
+//! because it does not keep the order of pushes.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -37,6 +37,7 @@ pub mod backup;
 pub mod bit_rot;
 pub mod check;
 pub mod cluster;
+pub mod delays;
 pub mod faults;
 pub mod history;
 pub mod load;
@@ -53,7 +54,6 @@ mod roles;
 pub mod run;
 pub mod services;
 pub mod simulation;
-pub mod skips;
 pub mod slow_clients;
 
 /// The system allocator takes a tenth of a run's time on small allocations. mimalloc halves that.

@@ -13,7 +13,6 @@
 mod cases;
 mod cluster;
 mod environment;
-mod filter;
 mod large;
 mod outcome;
 mod page;

@@ -42,7 +42,7 @@ pub(super) struct WaitingAck {
     pub(super) expired: Option<ExpiredTokens>,
 }
 
-/// The maximum number of entries in `AckTracker::acked_by`, and of ranges in `AckTracker::acked_here`.
+/// The maximum number of entries in `AckTracker::acked_by`.
 const ACKED_BY_MAX: usize = 20_000;
 
 /// The consecutive delivery attempts of a message that went to one client.
@@ -166,7 +166,7 @@ impl AckTracker {
     pub(super) fn acknowledge(&mut self, range: Range<MessageId>, now_ms: u64) {
         for new in self.acknowledged.missing(MessageId::raw_range(&range)) {
             self.start_timer(now_ms);
-            self.counts.extract_if(MessageId::range(new.clone()), |_, _| true).for_each(drop);
+            self.counts.retain(|id, _| !new.contains(&id.0));
             self.acknowledged.insert(new.clone());
             self.uncommitted.insert(new);
         }
@@ -181,11 +181,6 @@ impl AckTracker {
             self.uncommitted.insert(id.0..id.0 + 1);
         }
         self.acked_here.insert(id.0..id.0 + 1);
-        // Skipped and expired IDs leave gaps that never close.
-        if self.acked_here.range_count() > ACKED_BY_MAX {
-            let oldest = self.acked_here.iter().next().unwrap_or_default();
-            self.acked_here.remove(oldest);
-        }
         if by != self.all_attempts {
             self.acked_by.insert(id, by);
             if self.acked_by.len() > ACKED_BY_MAX
@@ -454,20 +449,6 @@ fn response<M>(ack: WaitingAck) -> Effect<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn skipped_ids_do_not_accumulate_ranges() {
-        let mut tracker = AckTracker::new(FencingToken(1), MessageId(1), IntervalSet::new());
-        for id in (1..100_000).step_by(2).map(MessageId) {
-            tracker.acknowledge_by(
-                id,
-                ClientAttempts { dispatcher: FencingToken(1), attempts: 1..=u32::MAX },
-                0,
-            );
-            tracker.acknowledge(id + 1..id + 2, 0);
-        }
-        assert_eq!(tracker.acked_here.range_count(), ACKED_BY_MAX);
-    }
 
     #[test]
     fn commit_respects_limit_on_counts() {

@@ -107,7 +107,7 @@ pub enum Stall {
     },
     /// Delivery is [`DELIVERY_WINDOW_MAX`] IDs ahead of the message.
     WindowFull,
-    /// The message is out of attempts or past its TTL, and pushes to the dead-letter topic fail.
+    /// The message is out of attempts, and pushes to the dead-letter topic fail.
     DeadLetterFailing,
     /// Reads from the stores fail.
     ReadsFailing {
@@ -203,8 +203,7 @@ impl<M: Payload> OldestMessage<'_, M> {
         }
         if failures.dead_letter
             && !self.is_held
-            && (self.dispatcher.policy.is_out_of_attempts(self.history.counts())
-                || self.dispatcher.is_dead_lettered_for_ttl(self.id))
+            && self.dispatcher.policy.is_out_of_attempts(self.history.counts())
         {
             return Some(Stall::DeadLetterFailing);
         }

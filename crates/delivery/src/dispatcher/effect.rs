@@ -179,28 +179,15 @@ pub struct DeliveredMessage<M> {
     pub message: M,
 }
 
-/// A message that has used up its delivery attempts or its TTL, and must be pushed to the dead-letter topic.
+/// A message that has used up its delivery attempts and must be pushed to the dead-letter topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExhaustedMessage<M> {
     /// Its ID in the original topic.
     pub id: MessageId,
     /// Its failed attempts.
     pub counts: AttemptCounts,
-    /// Whether the cause is its TTL, and not its attempts.
-    pub ttl_expired: bool,
     /// The message.
     pub message: M,
-}
-
-/// The numbers of messages that a dispatcher has not delivered, by cause.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SkipCounts {
-    /// They were redriven to another subscription.
-    pub redriven: u64,
-    /// They do not match the filter.
-    pub filtered: u64,
-    /// Their TTL has passed. Includes those that are dead-lettered for this reason.
-    pub ttl_expired: u64,
 }
 
 /// An action that [`Dispatcher::step`](super::Dispatcher::step) asks the pop server to perform, such as sending a
@@ -238,8 +225,12 @@ pub enum Effect<M> {
     /// Read messages from a store. This supersedes an earlier read with the same value of `wait`, whose
     /// result is ignored.
     Read(StoreRead),
-    /// Count the messages that the dispatcher has skipped in this step.
-    Skipped(SkipCounts),
+    /// Count messages that the dispatcher has acknowledged without a delivery, because they are not meant for this
+    /// subscription.
+    Skipped {
+        /// The number of messages.
+        count: u64,
+    },
     /// Commit the changes to the position group. Several commits can be in flight. They may be applied, and their
     /// results reported, in any order.
     Commit {

@@ -12,15 +12,14 @@ mod pipelining;
 mod reading;
 mod skips;
 mod takeovers;
-mod ttl;
 mod waiting;
 
 use super::*;
 use crate::position::Retry;
 
-/// A message that contains its own ID, its key, its recipient, whether it is filtered out, and the end of its TTL.
+/// A message that contains its own ID, its key and its recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Message(u64, Option<Key>, Option<Recipient>, bool, Option<u64>);
+struct Message(u64, Option<Key>, Option<Recipient>);
 
 impl Payload for Message {
     fn bytes(&self) -> u64 {
@@ -33,14 +32,6 @@ impl Payload for Message {
 
     fn recipient(&self) -> Option<Recipient> {
         self.2
-    }
-
-    fn is_filtered(&self) -> bool {
-        self.3
-    }
-
-    fn expire_time_ms(&self) -> Option<u64> {
-        self.4
     }
 }
 
@@ -65,10 +56,6 @@ struct Harness {
     keys: BTreeMap<u64, Key>,
     /// The recipients of the messages that are meant for one subscription, by ID.
     recipients: BTreeMap<u64, Recipient>,
-    /// Returns whether the filter excludes the message with a given ID.
-    is_filtered: fn(u64) -> bool,
-    /// The ends of TTLs, by ID.
-    expire_times: BTreeMap<u64, u64>,
     effects: Vec<Effect<Message>>,
     ended: bool,
 }
@@ -85,13 +72,11 @@ fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
         start_id: MessageId(1),
         acknowledged: acknowledged.iter().cloned().collect(),
         counts: BTreeMap::new(),
-        dead_lettering: BTreeSet::new(),
         policy: Policy {
             ack_mode: AckMode::OnNextPop,
             ack_deadline_ms: 30_000,
             retry: Retry::default(),
             attempts_max: None,
-            dead_letters_ttl_expired: false,
         },
     }
 }
@@ -131,8 +116,6 @@ impl Harness {
             released: IntervalSet::new(),
             keys: BTreeMap::new(),
             recipients: BTreeMap::new(),
-            is_filtered: |_| false,
-            expire_times: BTreeMap::new(),
             effects: Vec::new(),
             ended: false,
         }
@@ -180,15 +163,7 @@ impl Harness {
     }
 
     fn message(&self, id: u64) -> Message {
-        let (key, recipient) = (self.keys.get(&id).copied(), self.recipients.get(&id).copied());
-        Message(id, key, recipient, (self.is_filtered)(id), self.expire_times.get(&id).copied())
-    }
-
-    /// Returns the total of one count in all [`Effect::Skipped`] so far.
-    fn skipped(&self, count: fn(&SkipCounts) -> u64) -> u64 {
-        let counts =
-            |effect: &Effect<Message>| if let Effect::Skipped(counts) = effect { count(counts) } else { 0 };
-        self.effects.iter().map(counts).sum()
+        Message(id, self.keys.get(&id).copied(), self.recipients.get(&id).copied())
     }
 
     fn advance(&mut self, ms: u64) {

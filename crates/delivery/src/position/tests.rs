@@ -20,7 +20,6 @@ fn options(start: Start) -> Options {
         ack_deadline_ms: 30_000,
         retry: Retry::default(),
         dead_letter: None,
-        filter: String::new(),
     }
 }
 
@@ -256,19 +255,19 @@ fn snapshot_round_trips() {
 #[test]
 fn encoding_is_stable_and_versioned() {
     for (entry, golden) in [
-        (create("c", Start::Id(MessageId(5)), 5), "050085801c066f72646572730163020500b0ea0100000000050708"),
+        (create("c", Start::Id(MessageId(5)), 5), "040085801c066f72646572730163020500b0ea01000000050708"),
         (
             acquire(3, 1),
-            "050185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
+            "040185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
         ),
-        (commit(9, 0, 1, &[5..7, 9..300]), "050285801c016309000102050709ac02000000"),
-        (commit_counts(&[(6, 2, 1)], &[5..6]), "050285801c0163090001010506010602010000"),
-        (administration::seek(9, 3, 77, 300), "050385801c016309034dac02"),
+        (commit(9, 0, 1, &[5..7, 9..300]), "040285801c016309000102050709ac02000000"),
+        (commit_counts(&[(6, 2, 1)], &[5..6]), "040285801c0163090001010506010602010000"),
+        (administration::seek(9, 3, 77, 300), "040385801c016309034dac02"),
         (
             administration::update(9, options(Start::Latest), administration::with_deadline(1_000)),
-            "050485801c0163090000b0ea01000000000000e80700000000",
+            "040485801c0163090000b0ea010000000000e807000000",
         ),
-        (administration::delete(9), "050585801c016309"),
+        (administration::delete(9), "040585801c016309"),
     ] {
         assert_eq!(hex(&entry.encode()), golden);
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
@@ -276,14 +275,14 @@ fn encoding_is_stable_and_versioned() {
     assert_eq!(
         hex(&dispatched().snapshot()),
         concat!(
-            "050185801c066f72646572730163090000b0ea01000000000005000110303030303030303030303030303030",
+            "040185801c066f72646572730163090000b0ea010000000005000110303030303030303030303030303030",
             "31036e79630e3132372e302e302e313a3731303301000000070800"
         )
     );
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
     assert_eq!(Entry::decode(&[2, 0]), Err(DecodeError::Version(2)));
-    assert!(matches!(Entry::decode(&[5, 99]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(Entry::decode(&[4, 99]), Err(DecodeError::Malformed(_))));
     let too_long = [administration::delete(9).encode(), vec![0]].concat();
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }
@@ -295,7 +294,7 @@ fn hex(bytes: &[u8]) -> String {
 fn create_with_dead_letter(owner: Option<&str>) -> Entry {
     let Entry::Create(mut create) = create("c", Start::Id(MessageId(5)), 5) else { panic!("a creation") };
     let (topic, owner) = (TopicName::new("d").unwrap(), owner.map(|name| name.parse().unwrap()));
-    create.options.dead_letter = Some(DeadLetter { topic, attempts_max: 3, owner, ttl_expired: false });
+    create.options.dead_letter = Some(DeadLetter { topic, attempts_max: 3, owner });
     Entry::Create(create)
 }
 
@@ -305,24 +304,10 @@ fn dead_letter_policy_without_owner_is_encoded_as_an_option() {
         let entry = create_with_dead_letter(owner);
         assert_eq!(
             hex(&entry.encode()),
-            format!("050085801c066f72646572730163020500b0ea010000{policy}00050708")
+            format!("040085801c066f72646572730163020500b0ea010000{policy}050708")
         );
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
     }
-}
-
-#[test]
-fn filter_and_ttl_policy_are_stored_and_filter_never_changes() {
-    let Entry::Create(mut create) = create_with_dead_letter(Some("a")) else { panic!("a creation") };
-    create.options.filter = "attributes:a".to_owned();
-    create.options.dead_letter.as_mut().unwrap().ttl_expired = true;
-    let (stored, entry) = (create.options.clone(), Entry::Create(create));
-    assert_eq!(Entry::decode(&entry.encode()), Ok(entry.clone()));
-    let mut positions = Positions::default();
-    positions.apply(9, entry);
-    positions.apply(10, administration::update(9, stored, administration::with_deadline(1_000)));
-    let options = &found(&positions).options;
-    assert_eq!((options.ack_deadline_ms, options.filter.as_str()), (1_000, "attributes:a"));
 }
 
 #[test]

@@ -74,8 +74,6 @@ fn figures(status: &SubscriptionStatus) -> Markup {
                 @let age = format::period(status.dispatcher_age);
                 (figure(&format!("Redeliveries in {age}"), format::count(status.redeliveries), Tone::Neutral))
                 (figure(&format!("Dead letters in {age}"), format::count(status.dead_letters), Tone::Neutral))
-                @if status.filtered > 0 { (figure(&format!("Filtered out in {age}"), format::count(status.filtered), Tone::Neutral)) }
-                @if status.ttl_expired > 0 { (figure(&format!("Past their TTL in {age}"), format::count(status.ttl_expired), Tone::Neutral)) }
             }
         }
     }
@@ -142,13 +140,12 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
                 }
             }
             dt { "Dispatcher" } dd { (format::or_none(&status.dispatching_datacenter)) }
-            @if !options.filter.is_empty() { dt { "Filter" } dd { code { (options.filter) } } }
             dt { "Ack mode" } dd { (ack_mode) }
             @if options.ack_deadline.is_some() { dt { "Ack deadline" } dd { (format::period(options.ack_deadline)) } }
             dt { "Dead-letter topic" }
             dd {
                 @match &options.dead_letter {
-                    Some(policy) => { a href=(urls::dead_letters(topic, consumer)) { (policy.topic) } @if policy.ttl_expired { ", also for messages past their TTL" } }
+                    Some(policy) => { a href=(urls::dead_letters(topic, consumer)) { (policy.topic) } }
                     None => { "none" }
                 }
             }

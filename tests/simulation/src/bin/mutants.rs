@@ -15,7 +15,7 @@ use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
-    Simulation, World, backup, bit_rot, check, redrive, replaced_dispatcher, run, skips, slow_clients,
+    Simulation, World, backup, bit_rot, check, delays, redrive, replaced_dispatcher, run, slow_clients,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -53,9 +53,9 @@ enum Scenario {
     SlowClients,
     ReplacedDispatcher,
     Redrive,
-    Skips,
     BitRot,
     Backup,
+    Delays,
 }
 
 impl Scenario {
@@ -65,11 +65,13 @@ impl Scenario {
             Mutant::UnreadResponsesUncounted => Self::SlowClients,
             Mutant::FailedCommitOpensWindow => Self::ReplacedDispatcher,
             Mutant::RedriveReachesEveryone | Mutant::RedriveSkippedByRecipient => Self::Redrive,
-            Mutant::FilterLostAtTakeover | Mutant::TtlByOneVotersClock => Self::Skips,
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::RestoreIgnoresOriginalIds
             | Mutant::RestoreLosesCommitTimes
             | Mutant::RestoreLosesProducers => Self::Backup,
+            Mutant::ReleaseTimeUnchecked | Mutant::StaleRoundAccepted | Mutant::WaitingMessagesTrimmed => {
+                Self::Delays
+            }
             Mutant::NewVotersGetSomeGroups => case(Case::VotersGrowAndShrink),
             Mutant::GainedBucketHasNoIndex
             | Mutant::LeaverLogsStayOpen
@@ -97,8 +99,8 @@ impl Scenario {
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
             Self::Backup => Box::pin(backup::explore_with(world, hooks)).await,
+            Self::Delays => Box::pin(delays::explore_with(world, hooks)).await,
             Self::Redrive => Box::pin(redrive::explore_with(world, hooks)).await,
-            Self::Skips => Box::pin(skips::explore_with(world, hooks)).await,
         }
     }
 

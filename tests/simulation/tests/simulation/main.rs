@@ -3,6 +3,7 @@
 mod backup;
 mod bit_rot;
 mod dead_letters;
+mod delays;
 mod drain;
 mod frames;
 mod growth;
@@ -16,7 +17,6 @@ mod resizing;
 mod round_trips;
 mod runner;
 mod seeds;
-mod skips;
 mod stale_map;
 mod three_raft_nodes;
 mod whole_cluster;
