@@ -31,9 +31,6 @@ pub(crate) struct Line<'a> {
     key: &'a str,
     attributes: &'a BTreeMap<String, String>,
     push_time: String,
-    /// For a delayed message, the time at which it was due.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    due_time: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     attempt: Option<u32>,
     /// For a redriven message, the only consumer that receives it.
@@ -60,7 +57,6 @@ impl<'a> Line<'a> {
             key: &message.key,
             attributes: &message.attributes,
             push_time: time(received.push_time.as_ref()),
-            due_time: received.due_time.map(|due| time(Some(&due))),
             attempt: None,
             redriven_to: redrive(received).map(|redrive| redrive.consumer.as_str()),
             original_id: redrive(received).map(|redrive| redrive.original_id),
@@ -101,9 +97,6 @@ pub(crate) fn print(
     }
     for (name, value) in &message.attributes {
         write!(context.stdout, "  {}={}", output::escape(name), output::escape(value))?;
-    }
-    if let Some(due) = &received.due_time {
-        write!(context.stdout, "  (due {})", time(Some(due)))?;
     }
     if let Some(attempt) = attempt.filter(|&attempt| attempt > 1) {
         write!(context.stdout, "  (attempt {attempt})")?;

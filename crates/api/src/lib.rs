@@ -11,7 +11,6 @@
 
 pub mod check;
 pub mod convert;
-mod delay;
 mod descriptors;
 pub mod entries;
 mod labels;

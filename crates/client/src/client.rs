@@ -248,8 +248,12 @@ impl Client {
             }
             RetryDecision::After(delay) => delay + self.inner.backoff(1) / 2,
         };
+        // When a datacenter fails, all calls in flight fail together. Moving each to an untried one adds no load.
+        let is_first_failover = decision == (RetryDecision::FailOver { suspect: true })
+            && rounds == Some(&0)
+            && attempts[endpoint] == 1;
         // Do not retry if the server would not have enough time to respond.
-        if now + pause + DEADLINE_MARGIN >= deadline || !self.inner.withdraw() {
+        if now + pause + DEADLINE_MARGIN >= deadline || !(is_first_failover || self.inner.withdraw()) {
             return false;
         }
         if !pause.is_zero() {

@@ -29,7 +29,6 @@ mod map;
 mod member;
 mod metrics;
 mod options;
-mod releases;
 mod routing;
 mod session;
 mod start;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_cluster::metadata::Feed;
-use trunkline_ordering::group::{ApplyResult, Entry, EntryTime, GroupLayout, GroupState};
+use trunkline_ordering::group::{ApplyResult, Entry, GroupLayout, GroupState};
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{NodeContext, StateMachine};
 use trunkline_types::GroupId;
@@ -37,8 +37,8 @@ pub(crate) struct MachineView {
     state: SharedState,
     applied: watch::Receiver<u64>,
     applied_at_ms: Arc<AtomicU64>,
-    /// The committed times, and when this voter applied them.
-    time: watch::Receiver<(EntryTime, Instant)>,
+    /// The committed retention time in milliseconds, and when this voter applied it.
+    retention: watch::Receiver<(u64, Instant)>,
 }
 
 impl MachineView {
@@ -59,18 +59,8 @@ impl MachineView {
 
     /// Estimates the leader's retention time in milliseconds. It must not be used to decide a deletion.
     pub(crate) fn retention_ms(&self) -> u64 {
-        self.extrapolate(|time| time.retention_ms)
-    }
-
-    /// Returns a lower bound of the group's current commit time, in milliseconds since the Unix epoch. Omits a
-    /// forward jump of the clocks that the leader has not accepted, because it can still be undone.
-    pub(crate) fn commit_ms_min(&self) -> u64 {
-        self.extrapolate(|time| time.commit_ms.saturating_sub(time.ahead_ms))
-    }
-
-    fn extrapolate(&self, committed_ms: impl FnOnce(EntryTime) -> u64) -> u64 {
-        let (time, at) = *self.time.borrow();
-        committed_ms(time).saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX))
+        let (committed_ms, at) = *self.retention.borrow();
+        committed_ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 }
 
@@ -80,7 +70,7 @@ pub(crate) struct OrderingMachine {
     state: SharedState,
     applied: watch::Sender<u64>,
     applied_at_ms: Arc<AtomicU64>,
-    time: watch::Sender<(EntryTime, Instant)>,
+    retention: watch::Sender<(u64, Instant)>,
     feed: Feed,
     ctx: NodeContext,
     metrics: Metrics,
@@ -96,22 +86,22 @@ impl OrderingMachine {
         let state = SharedState(Arc::new(RwLock::new(GroupState::new(layout))));
         let (applied, applied_receiver) = watch::channel(0);
         let applied_at_ms = Arc::new(AtomicU64::new(0));
-        let time = watch::Sender::new((EntryTime::default(), Instant::now()));
+        let retention = watch::Sender::new((0, Instant::now()));
         let view = MachineView {
             state: state.clone(),
             applied: applied_receiver,
             applied_at_ms: applied_at_ms.clone(),
-            time: time.subscribe(),
+            retention: retention.subscribe(),
         };
-        (Self { layout, state, applied, applied_at_ms, time, feed, ctx, metrics }, view)
+        (Self { layout, state, applied, applied_at_ms, retention, feed, ctx, metrics }, view)
     }
 
     /// Publishes that the entries up to `index` are applied.
     fn publish(&self, index: u64) {
         self.applied_at_ms.store(self.ctx.process.wall_clock_ms(), Ordering::Relaxed);
-        let time = self.state.read(GroupState::time);
-        if self.time.borrow().0 != time {
-            self.time.send_replace((time, Instant::now()));
+        let retention_ms = self.state.read(GroupState::time).retention_ms;
+        if self.retention.borrow().0 != retention_ms {
+            self.retention.send_replace((retention_ms, Instant::now()));
         }
         self.applied.send_replace(index);
     }
@@ -174,15 +164,9 @@ fn topic_change(index: u64, entry: &Entry, result: &ApplyResult) -> Option<Metad
             Some(MetadataChange { topic_id: topic.0, topic_deleted: true, ..change })
         }
         (_, ApplyResult::Configured { id, options, accepted: true }) => {
-            let v1::TopicOptions { default_ack_level, message_bytes_max, retention_age, .. } =
+            let v1::TopicOptions { default_ack_level, message_bytes_max, .. } =
                 v1::TopicOptions::decode(&options[..]).unwrap_or_default();
-            Some(MetadataChange {
-                topic_id: id.0,
-                default_ack_level,
-                message_bytes_max,
-                retention_age,
-                ..change
-            })
+            Some(MetadataChange { topic_id: id.0, default_ack_level, message_bytes_max, ..change })
         }
         _ => None,
     }

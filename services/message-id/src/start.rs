@@ -1,12 +1,11 @@
 //! Starts the groups and the background tasks of a message-id node.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_cluster::metadata::Feed;
-use trunkline_placement::{all_voters, voters};
+use trunkline_placement::all_voters;
 use trunkline_ports::services::{MapService, OrderService};
 use trunkline_ports::{Consensus, Group, NodeContext, Router, StateMachine};
 use trunkline_runtime::{Service, Shutdown, replaced};
@@ -16,14 +15,13 @@ use crate::clocks::Clocks;
 use crate::error::StartError;
 use crate::forward::ForwardServer;
 use crate::grpc::Server;
-use crate::leader::{LeaderDriver, LeaderTime};
+use crate::leader::LeaderDriver;
 use crate::machine::OrderingMachine;
 use crate::map::reconciler::{ChangeMetrics, Reconciler};
 use crate::map::{MapGroup, MapMachine, Poller};
 use crate::member::{Member, Members};
 use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::releases::ReleaseServer;
 use crate::routing::ReportRouter;
 use crate::session::SessionServer;
 use crate::topics::Topics;
@@ -64,12 +62,11 @@ pub async fn start(
     }
     let members = Arc::new(start_members(&ctx, &map, consensus.as_ref(), &metrics, &feed).await?);
     let clocks = Arc::new(Clocks::new(ctx.process.clone()));
-    members.iter().for_each(|member| publish_commit_time(&ctx, &feed, member, &clocks));
 
     ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
     let offset = clocks.clone().report_offset(metrics.clock_offset_seconds.clone(), shutdown.clone());
     ctx.process.spawn("clock-offset", offset);
-    let (router, leader_times) = spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
+    let router = spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
     let poller = Poller::new(ctx.clone(), members.clone());
     let change_metrics = ChangeMetrics::register(registry, &committed_map);
     if let Some(group) = &map_group {
@@ -89,7 +86,6 @@ pub async fn start(
             shutdown.clone(),
         ),
         topics: Topics::new(ctx.clone(), members.clone(), clocks.clone(), options.topics_per_group_max),
-        releases: ReleaseServer::new(ctx.clone(), members.clone(), clocks.clone(), leader_times),
         members: members.clone(),
         map_group: map_group.clone(),
         poller,
@@ -142,18 +138,8 @@ async fn start_members(
     Ok(Members::new(ctx.identity.name.clone(), members))
 }
 
-/// Makes `feed` report the commit time of `member`'s group. As on the leader, that is the voters' agreed clock, unless
-/// the clocks have jumped backward.
-fn publish_commit_time(ctx: &NodeContext, feed: &Feed, member: &Member, clocks: &Arc<Clocks>) {
-    let (ctx, group, view, clocks) = (ctx.clone(), member.id(), member.view().clone(), clocks.clone());
-    feed.attach_commit_time(group, move || {
-        let agreed_ms = clocks.majority_ms(voters(&ctx.map(), group).len())?;
-        Some(agreed_ms.max(view.commit_ms_min()))
-    });
-}
-
 /// Spawns the tasks that carry reports to the groups' leaders and turn them into proposals. Returns the router
-/// through which reports enter, and the source of each group's time.
+/// through which reports enter.
 fn spawn_ordering_tasks(
     ctx: &NodeContext,
     members: &Members,
@@ -161,13 +147,12 @@ fn spawn_ordering_tasks(
     options: &Options,
     metrics: &Metrics,
     shutdown: &Shutdown,
-) -> (Arc<ReportRouter>, BTreeMap<u16, LeaderTime>) {
+) -> Arc<ReportRouter> {
     let mut router = ReportRouter::new(metrics.reports_dropped.clone());
     let queues: Vec<_> = members.iter().map(|member| router.add_group(member.number())).collect();
     let router = Arc::new(router);
     let groups = members.iter().map(|member| member.id()).collect();
     ctx.process.spawn("links", link::maintain_all(ctx.clone(), router.clone(), groups, shutdown.clone()));
-    let mut leader_times = BTreeMap::new();
     for (member, reports) in members.iter().zip(queues) {
         let leadership = member.raft().leadership();
         ctx.process.spawn(
@@ -182,8 +167,7 @@ fn spawn_ordering_tasks(
             metrics.clone(),
             shutdown.clone(),
         );
-        leader_times.insert(member.number(), driver.time());
         ctx.process.spawn("leader", driver.run(reports));
     }
-    (router, leader_times)
+    router
 }

@@ -503,7 +503,6 @@ pub(crate) fn to_received(id: MessageId, body: RecordBody) -> v1::ReceivedMessag
         push_time: Some(push_time),
         large,
         provenance: body.provenance,
-        due_time: (body.due_ms > 0).then(|| timestamp::from_ms(body.due_ms)),
     }
 }
 

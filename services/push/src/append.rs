@@ -26,43 +26,25 @@ pub(crate) struct EncodedRecord {
     pub(crate) checksum: u64,
     pub(crate) body: Bytes,
     pub(crate) producer_seq: Option<ProducerSeq>,
-    pub(crate) is_delayed: bool,
 }
 
 impl EncodedRecord {
     /// Encodes a validated message. `large` describes a payload that was uploaded to the coordinator in chunks.
-    /// A delay counts from the commit time `commit_ms`.
     pub(crate) fn new(
         message: Message,
         large: Option<ChunkedPayload>,
         push_time_ms: u64,
-        commit_ms: u64,
         producers: &mut ProducerScope<'_>,
     ) -> Self {
-        let due_ms = message.due_ms(commit_ms);
-        let Message { payload, key, attributes, producer_id, producer_sequence, delay: _, deliver_at: _ } =
-            message;
+        let Message { payload, key, attributes, producer_id, producer_sequence } = message;
         let producer_seq =
             producer_seq(&producer_id, producer_sequence).expect("the caller has validated the message");
         let producer_seq =
             producer_seq.map(|key| ProducerSeq { producer: producers.scope(key.producer), ..key });
-        let body = RecordBody {
-            payload,
-            key,
-            attributes,
-            push_time_ms,
-            large,
-            provenance: None,
-            restored: None,
-            due_ms: due_ms.unwrap_or(0),
-        };
+        let body =
+            RecordBody { payload, key, attributes, push_time_ms, large, provenance: None, restored: None };
         let body = Bytes::from(body.encode_to_vec());
-        Self { checksum: checksum(&body), body, producer_seq, is_delayed: due_ms.is_some() }
-    }
-
-    /// Returns where the record is appended if it is pushed to `topic`: that topic, or its delay log.
-    pub(crate) fn destination(&self, topic: TopicId) -> TopicId {
-        if self.is_delayed { topic.delay_log() } else { topic }
+        Self { checksum: checksum(&body), body, producer_seq }
     }
 }
 
@@ -88,7 +70,7 @@ impl AppendStreamId {
 /// The content of an [`AppendBatch`].
 #[derive(Debug)]
 pub(crate) enum BatchContent {
-    /// Records of one topic and of its delay log, in order.
+    /// Records of one topic, in order.
     Records {
         topic: TopicId,
         records: Vec<EncodedRecord>,

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use trunkline_cluster::access::{Authorizer, QuotaTracker};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
-use trunkline_types::TopicId;
 
 use crate::admission::Admission;
 use crate::coordinator::Coordinators;
@@ -27,12 +26,4 @@ pub(crate) struct PushContext {
     pub(crate) lanes: LaneBarriers,
     pub(crate) replicas: Replicas,
     pub(crate) metrics: Metrics,
-}
-
-impl PushContext {
-    /// Returns an estimate of the topic's commit time in milliseconds since the Unix epoch, or this server's wall clock
-    /// if no voter has reported one yet.
-    pub(crate) fn commit_ms(&self, topic: TopicId) -> u64 {
-        self.topics.client().estimated_commit_time(topic).unwrap_or_else(|| self.node.process.wall_clock_ms())
-    }
 }

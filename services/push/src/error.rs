@@ -137,11 +137,16 @@ impl PushError {
 impl From<PushError> for Status {
     fn from(error: PushError) -> Self {
         let (message, is_not_stored) = (error.to_string(), error.is_not_stored());
+        let is_not_replica = error.recovery() == Recovery::FindReplica;
         let unavailable = |reason| status::unavailable(reason, &message);
         let ended = |reason, accepted: u64| {
             status::with_metadata(&unavailable(reason), "accepted", accepted.to_string())
         };
         let status = match error {
+            // The store's FAILED_PRECONDITION would stop a stock client from retrying.
+            PushError::Rejected(status) if is_not_replica => {
+                status::unavailable(reason::STALE, status.message())
+            }
             PushError::Invalid(status)
             | PushError::ClientStream(status)
             | PushError::Topic(LookupError::OverQuota(status)) => status,

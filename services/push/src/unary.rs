@@ -73,20 +73,13 @@ async fn push_messages(
 ) -> Result<(AckLevel, Vec<MessageResult>), PushError> {
     let mut topic = ctx.topics.for_push(name, caller, deadline).await?;
     let level = topic.effective_level(level);
-    let commit_ms = ctx.commit_ms(topic.id);
-    for (index, message) in messages.iter().enumerate().filter(|(_, message)| message.is_delayed()) {
-        validate::delay_of_topic(format_args!("messages[{index}]"), message, commit_ms, topic.retention_age)
-            .map_err(PushError::Invalid)?;
-    }
     let permit = ctx.admission.try_acquire(topic.id, level, &messages)?;
     ctx.metrics.record_bytes(messages.iter().map(validate::size).sum());
     let largest = largest(&messages);
     let now = ctx.node.process.wall_clock_ms();
     let mut producers = ProducerScope::new(caller);
-    let records: Vec<_> = messages
-        .into_iter()
-        .map(|message| EncodedRecord::new(message, None, now, commit_ms, &mut producers))
-        .collect();
+    let records: Vec<_> =
+        messages.into_iter().map(|message| EncodedRecord::new(message, None, now, &mut producers)).collect();
 
     let push = UnaryPush { ctx, level, permit, deadline };
     let mut attempts = Attempts::default();
@@ -177,9 +170,8 @@ impl UnaryPush<'_> {
             return Ok(vec![MessageResult::failed(error); records.len()]);
         }
         let cluster = ctx.node.map().cluster;
-        let start = |record: &EncodedRecord| {
-            (MessageProgress::new(cluster, record.destination(topic), record.checksum, level), None)
-        };
+        let start =
+            |record: &EncodedRecord| (MessageProgress::new(cluster, topic, record.checksum, level), None);
         let mut waiting =
             InFlightMessages { remaining: records.len(), entries: records.iter().map(start).collect() };
         let mut polls = FuturesUnordered::new();
@@ -289,12 +281,7 @@ mod tests {
 
     fn record(has_producer: bool) -> EncodedRecord {
         let producer_seq = ProducerSeq { producer: ProducerId([1; 16]), sequence: 1 };
-        EncodedRecord {
-            checksum: 0,
-            body: Bytes::new(),
-            producer_seq: has_producer.then_some(producer_seq),
-            is_delayed: false,
-        }
+        EncodedRecord { checksum: 0, body: Bytes::new(), producer_seq: has_producer.then_some(producer_seq) }
     }
 
     fn ok() -> MessageResult {

@@ -23,8 +23,7 @@
 //!
 //! [`slow_clients`] is a separate scenario, because it needs the real transport. So are [`replaced_dispatcher`],
 //! because it needs a large backlog, [`redrive`], because it gives one message several IDs, [`bit_rot`],
-//! because its messages must not be read, [`backup`], because it gives two topics the same messages, and [`delays`],
-//! because it does not keep the order of pushes.
+//! because its messages must not be read, and [`backup`], because it gives two topics the same messages.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -37,7 +36,6 @@ pub mod backup;
 pub mod bit_rot;
 pub mod check;
 pub mod cluster;
-pub mod delays;
 pub mod faults;
 pub mod history;
 pub mod load;

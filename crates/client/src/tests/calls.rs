@@ -175,6 +175,17 @@ async fn retries_respect_budget_and_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn all_calls_in_flight_fail_over() {
+    let fixture = Fixture::new();
+    sleep_ms(100).await;
+    let down = not_stored(&unavailable(reason::UNREACHABLE, "no store"));
+    fixture.server("nyc").fail_calls(std::iter::repeat_n(down, 100));
+    let pushes = (0..100).map(|_| fixture.client.push_one("t", message(), AckLevel::Local));
+    let results = futures::future::join_all(pushes).await;
+    assert_eq!(results.iter().filter(|result| result.is_err()).count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn subscriber_resends_unconfirmed_tokens() {
     let fixture = Fixture::new();
     let mut subscriber = fixture.client.subscriber("t", "c");

@@ -9,19 +9,18 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_ports::{NodeContext, trace};
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAGE_SIZE_MAX};
-use trunkline_types::releases::Releases;
-use trunkline_types::{GroupId, MessageId, ProducerId, TopicId, TopicName};
+use trunkline_types::{GroupId, ProducerId, TopicId, TopicName};
 use trunkline_wire::Status;
 use trunkline_wire::internal::order_service::{
-    BEGIN_RESTORE, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, GET_RELEASES, LIST_PRODUCERS,
-    LIST_TOPICS, RESTORE_PRODUCERS, UPDATE_TOPIC,
+    BEGIN_RESTORE, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, LIST_PRODUCERS, LIST_TOPICS,
+    RESTORE_PRODUCERS, UPDATE_TOPIC,
 };
 use trunkline_wire::internal::{
-    GetReleasesRequest, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
-    OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse,
-    OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest,
-    OrderListTopicsResponse, OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse,
-    TopicDescription, TopicQuery,
+    OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest,
+    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
+    OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
+    OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse, TopicDescription,
+    TopicQuery,
 };
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::{AckLevel, SavedProducer, Topic, TopicOptions};
@@ -148,18 +147,6 @@ impl TopicClient {
         (response.commit_time_ms > 0).then_some(response.commit_time_ms)
     }
 
-    /// Estimates the current commit time of the topic's ordering group, in Unix milliseconds. Makes no call, and does
-    /// not use this server's wall clock.
-    ///
-    /// Voters report the time with every response of the change feed, but only while the clocks of a majority of them
-    /// agree. Between reports, and while no voter reports a time, the estimate advances with the monotonic clock. It
-    /// is behind by the network delay of the last report, so a new report can move it back slightly.
-    ///
-    /// Returns `None` until the first report, which normally arrives right after the server has started.
-    pub fn estimated_commit_time(&self, topic: TopicId) -> Option<u64> {
-        self.changes.estimated_commit_time(self.group_of_id(topic))
-    }
-
     /// Looks up a topic by ID at the nearest voter, together with the sequence numbers of `producer` that have a message
     /// ID. The result may be stale, because that voter may be behind its leader.
     ///
@@ -174,18 +161,6 @@ impl TopicClient {
         let producer_id = producer.0.to_vec().into();
         let request = OrderFindTopicRequest { topic_id: topic.0, producer_id, ..Default::default() };
         self.query(self.group_of_id(topic), request, Reach::Cluster, deadline).await
-    }
-
-    /// Returns which messages of the topic's delay log have been released, and that log's next ID. The read is
-    /// linearizable.
-    ///
-    /// # Errors
-    /// See [`TopicClient`].
-    pub async fn releases(&self, topic: TopicId, deadline: Instant) -> Result<(Releases, MessageId), Status> {
-        let (envelope, topic_id) = (Some(self.ctx().envelope()), topic.delay_log().0);
-        let request = GetReleasesRequest { envelope, topic_id, confirmed: true };
-        let found = self.peers.call_voters(self.group_of_id(topic), GET_RELEASES, &request, deadline).await?;
-        Ok((found.releases.unwrap_or_default().try_into()?, MessageId(found.next_id)))
     }
 
     /// Asks the stores for the range of IDs, the size and the rates of topics, and for the commit times of messages.

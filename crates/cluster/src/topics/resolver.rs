@@ -16,11 +16,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_ports::{Authentication, Caller, trace};
 use trunkline_types::access::Permission;
-use trunkline_types::limits::{
-    DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, RETENTION_AGE_DEFAULT, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX,
-};
+use trunkline_types::limits::{DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX};
 use trunkline_types::{Bucket, TopicId, TopicName};
-use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::{
     MetadataChange, StoreFindTopicRequest, StoreFindTopicResponse, store_service,
 };
@@ -54,8 +51,6 @@ pub struct TopicInfo {
     pub default_level: AckLevel,
     /// Maximum size of a payload, in bytes.
     pub message_bytes_max: u64,
-    /// The age at which messages expire, which is also the longest delay.
-    pub retention_age: Duration,
 }
 
 impl TopicInfo {
@@ -68,8 +63,7 @@ impl TopicInfo {
             0 => PAYLOAD_BYTES_MAX,
             bytes => bytes.min(PAYLOAD_BYTES_MAX),
         };
-        let retention_age = options.retention_age.and_then(to_std).unwrap_or(RETENTION_AGE_DEFAULT);
-        Self { id, default_level, message_bytes_max, retention_age }
+        Self { id, default_level, message_bytes_max }
     }
 
     /// Returns the ack level that applies to a push to this topic: `level`, or the topic's default if `level` is
@@ -127,12 +121,10 @@ impl CachedTopic {
     fn updated(self, log: &ChangeLog) -> Self {
         let update =
             log.latest(self.topic.id, "").filter(|change| change.index > self.index && !change.topic_deleted);
-        let Some(&MetadataChange { index, default_ack_level, message_bytes_max, retention_age, .. }) = update
-        else {
+        let Some(&MetadataChange { index, default_ack_level, message_bytes_max, .. }) = update else {
             return self;
         };
-        let options =
-            TopicOptions { default_ack_level, message_bytes_max, retention_age, ..TopicOptions::default() };
+        let options = TopicOptions { default_ack_level, message_bytes_max, ..TopicOptions::default() };
         Self { topic: TopicInfo::new(self.topic.id, &options), index }
     }
 }

@@ -82,9 +82,6 @@ pub(super) async fn browse(
             @for (label, value) in labels.into_iter().zip(topics::values(described.stats)) {
                 (figure(label, value, Tone::Neutral))
             }
-            @if let Some(stats) = described.stats.filter(|stats| stats.delayed_messages > 0) {
-                (figure("Delayed", format::count(stats.delayed_messages), Tone::Neutral))
-            }
             @if options.retention_age.is_some() { (figure("Retention", format::period(options.retention_age), Tone::Neutral)) }
         }
         section.card {
@@ -175,7 +172,6 @@ pub(super) async fn show(
         (heading(&title, html! { a href="/topics" { "Topics" } " / " a href=(urls::topic(&topic)) { (topic) } }, ""))
         dl.card.facts {
             dt { "Pushed" } dd { (format::time(received.push_time)) " UTC" }
-            @if received.due_time.is_some() { dt { "Delayed until" } dd { (format::time(received.due_time)) " UTC" } }
             dt { "Size" } dd { (format::bytes(size)) }
             dt { "Key" } dd { (format::or_none(&message.key)) }
             (provenance(&received))

@@ -96,9 +96,7 @@ impl PendingAppends {
         };
         match batch.content {
             BatchContent::Records { topic, records, upload } => {
-                for record in records {
-                    let topic = record.destination(topic);
-                    let EncodedRecord { checksum, body, producer_seq, .. } = record;
+                for EncodedRecord { checksum, body, producer_seq } in records {
                     bytes += body.len();
                     let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
                     let record = Record { topic_id: topic.0, checksum, body, producer_id, producer_sequence };

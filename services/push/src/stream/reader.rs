@@ -228,9 +228,8 @@ impl<'a> Reader<'a> {
     ) -> Result<Option<QuotaExceeded>, OrderBroken> {
         let now = self.ctx.node.process.wall_clock_ms();
         let (mut batch, mut exceeded) = (new_batch(self.next), None);
-        let commit_ms = self.ctx.commit_ms(batch.topic.id);
         for (index, message) in messages.into_iter().enumerate() {
-            if let Err(status) = check(index, &message, batch.topic, commit_ms) {
+            if let Err(status) = check(index, &message, batch.topic) {
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next + 1))).await?;
                 self.reject_next(1, &PushError::Invalid(status)).await;
                 continue;
@@ -247,7 +246,7 @@ impl<'a> Reader<'a> {
                 break;
             }
             batch.charged_bytes.push(bytes as u64);
-            batch.records.push(EncodedRecord::new(message, None, now, commit_ms, &mut self.producers));
+            batch.records.push(EncodedRecord::new(message, None, now, &mut self.producers));
             batch.bytes += bytes;
             self.next += 1;
         }
@@ -267,9 +266,6 @@ impl<'a> Reader<'a> {
             .map_err(PushError::Invalid)?;
         let (quotas, caller) = (&self.ctx.quotas, self.access.caller());
         let message = large.message.unwrap_or_default();
-        let commit_ms = self.ctx.commit_ms(batch.topic.id);
-        validate::delay_of_topic("large.message", &message, commit_ms, batch.topic.retention_age)
-            .map_err(PushError::Invalid)?;
         let charged_bytes = validate::size(&message) as u64 + large.payload_bytes;
         quotas.admit(caller, [charged_bytes])?;
         // Only a few chunks are in memory at a time, so only their size is reserved.
@@ -322,8 +318,7 @@ impl<'a> Reader<'a> {
         batch.since = Instant::now();
         batch.deadline = self.deadline.min(batch.since + LARGE_ACK_TIMEOUT);
         let now = self.ctx.node.process.wall_clock_ms();
-        let commit_ms = self.ctx.commit_ms(batch.topic.id);
-        batch.records.push(EncodedRecord::new(message, Some(payload), now, commit_ms, &mut self.producers));
+        batch.records.push(EncodedRecord::new(message, Some(payload), now, &mut self.producers));
         self.submitter.send(batch, &coordinator, Some(Box::new(upload))).await
     }
 
@@ -347,8 +342,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn check(index: usize, message: &Message, topic: TopicInfo, commit_ms: u64) -> Result<(), Status> {
+fn check(index: usize, message: &Message, topic: TopicInfo) -> Result<(), Status> {
     validate::message(index, message)?;
-    validate::delay_of_topic(format_args!("messages[{index}]"), message, commit_ms, topic.retention_age)?;
     validate::payload_of_topic(index, message, topic.message_bytes_max)
 }

@@ -146,6 +146,9 @@ impl<'a> Writer<'a> {
                 self.in_flight.insert(first, batch);
             }
             StreamEvent::Rejected(index, error) => {
+                if error.recovery() == Recovery::FindReplica {
+                    self.broken.cancel();
+                }
                 self.results.push(stream_result(index, MessageResult::failed(error)));
             }
             StreamEvent::Ended(result) => self.ended = Some(result),
@@ -230,6 +233,10 @@ impl<'a> Writer<'a> {
     }
 }
 
-fn stream_result(index: u64, result: MessageResult) -> PushStreamResult {
+fn stream_result(index: u64, mut result: MessageResult) -> PushStreamResult {
+    // The bucket has moved to another store, which ends the stream.
+    if let Some(error) = result.error.as_mut().filter(|error| error.recovery() == Recovery::FindReplica) {
+        *error = PushError::RejectedToKeepOrder;
+    }
     PushStreamResult { index, result: Some(result.into()) }
 }

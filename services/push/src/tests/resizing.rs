@@ -106,6 +106,7 @@ async fn search_ends_if_no_store_is_a_replica() {
     let started = Instant::now();
     let rejection = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect_err("no replica");
     assert!(is_not_stored(&rejection) && started.elapsed() < Duration::from_secs(3), "{rejection:?}");
+    assert_eq!(rejection.code(), Code::Unavailable);
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,8 +121,14 @@ async fn rejected_stream_ends_and_next_has_higher_number() {
     set_replica(&[first], false);
     stream.0.send(&message).await.expect("sent");
     let (rejected, ended) = end(&mut stream).await;
-    assert!(error(&rejected[0]).is_some_and(|error| is_not_stored(&error)), "{rejected:?}");
-    assert_eq!(reason_of(&ended.expect_err("it ends")).as_deref(), Some(reason::ORDER_NOT_KEPT));
+    let rejection = error(&rejected[0]).expect("it is rejected");
+    assert!(is_not_stored(&rejection), "{rejection:?}");
+    for error in [rejection, ended.expect_err("it ends")] {
+        assert_eq!(
+            (error.code(), reason_of(&error).as_deref()),
+            (Code::Unavailable, Some(reason::ORDER_NOT_KEPT))
+        );
+    }
 
     let mut stream = open(&cluster).await;
     stream.0.send(&message).await.expect("sent");

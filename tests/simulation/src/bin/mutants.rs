@@ -15,7 +15,7 @@ use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
-    Simulation, World, backup, bit_rot, check, delays, redrive, replaced_dispatcher, run, slow_clients,
+    Simulation, World, backup, bit_rot, check, redrive, replaced_dispatcher, run, slow_clients,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -55,7 +55,6 @@ enum Scenario {
     Redrive,
     BitRot,
     Backup,
-    Delays,
 }
 
 impl Scenario {
@@ -69,9 +68,6 @@ impl Scenario {
             Mutant::RestoreIgnoresOriginalIds
             | Mutant::RestoreLosesCommitTimes
             | Mutant::RestoreLosesProducers => Self::Backup,
-            Mutant::ReleaseTimeUnchecked | Mutant::StaleRoundAccepted | Mutant::WaitingMessagesTrimmed => {
-                Self::Delays
-            }
             Mutant::NewVotersGetSomeGroups => case(Case::VotersGrowAndShrink),
             Mutant::GainedBucketHasNoIndex
             | Mutant::LeaverLogsStayOpen
@@ -99,7 +95,6 @@ impl Scenario {
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
             Self::Backup => Box::pin(backup::explore_with(world, hooks)).await,
-            Self::Delays => Box::pin(delays::explore_with(world, hooks)).await,
             Self::Redrive => Box::pin(redrive::explore_with(world, hooks)).await,
         }
     }
