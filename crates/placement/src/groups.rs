@@ -56,7 +56,7 @@ pub fn voters_by_distance<'a>(
 }
 
 /// Returns the voters of `group` in `placement`, the preferred leader first.
-pub(crate) fn voters_of(placement: PlacementRef<'_>, group: GroupId) -> Vec<&Node> {
+pub fn voters_of(placement: PlacementRef<'_>, group: GroupId) -> Vec<&Node> {
     let mut datacenters: Vec<_> = placement.datacenters.iter().map(|datacenter| &datacenter.name).collect();
     let near = nearest_to_quorum(placement);
     datacenters.sort_by_key(|name| !near.contains(name));

@@ -26,6 +26,12 @@ pub use placement::{BucketTable, Placement, PlacementRef};
 #[serde(transparent)]
 pub struct DatacenterName(pub String);
 
+impl DatacenterName {
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 impl fmt::Display for DatacenterName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)

@@ -60,7 +60,7 @@ pub(crate) enum PushError {
     OrderNotKept { accepted: u64 },
     #[error("this push server is shutting down, or its datacenter has been removed; open a new stream")]
     StreamDrained { accepted: u64 },
-    /// The access policy does not allow the stream to continue. `cause` is [a policy error](Self::is_policy_error).
+    /// The stream cannot continue, because of [a policy error](Self::is_policy_error) or because no store is reachable.
     #[error("{cause}")]
     StreamStopped { cause: Box<Self>, accepted: u64 },
     /// The client's side of the stream has failed.

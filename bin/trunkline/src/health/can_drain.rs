@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
-use trunkline_placement::{replicas_in, voters};
+use trunkline_placement::{replicas_in, voters_of};
 use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::map_sync::decode;
 use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId, Phase, Role};
@@ -71,8 +71,8 @@ fn voter_shortfall(
 ) -> Option<String> {
     // While a change moves the group, either set may be the one that votes.
     let is_moving = matches!(map.phase(), Some(Phase::Vote | Phase::Cancel));
-    let other = map.other().filter(|_| is_moving).map(|other| map.with_placement(other));
-    [map].into_iter().chain(&other).map(|map| voters(map, group)).find_map(|voters| {
+    let placements = [map.placement()].into_iter().chain(map.other().filter(|_| is_moving));
+    placements.map(|placement| voters_of(placement, group)).find_map(|voters| {
         let remaining = voters.iter().filter(|node| healthy.contains(&node.id)).count();
         let is_voter = voters.iter().any(|node| node.id == stopped);
         (is_voter && remaining * 2 <= voters.len())

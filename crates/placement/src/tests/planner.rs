@@ -221,10 +221,9 @@ fn satisfied_request_needs_no_plan() {
 fn invalid_request_is_rejected() {
     let (map, usage) = (map(2), usage(|_| GB));
     let error = |map: &ClusterMap, wanted: Placement| plan(map, &wanted, &[], &usage).unwrap_err();
-    assert_eq!(
-        error(&map, without_node(&map, 3)).to_string(),
-        "nyc would have 1 message-store nodes, but replicas-per-datacenter is 2"
-    );
+    let too_few = error(&map, without_node(&map, 3)).to_string();
+    let expected = "nyc would have 1 message-store nodes, but replicas-per-datacenter is 2; add nodes first";
+    assert!(too_few.starts_with(expected), "{too_few}");
     let more_voters = edited(&map, |wanted| wanted.voters_per_datacenter = 3);
     assert!(matches!(error(&map, more_voters), ChangeError::TooFewNodes { role: Role::MessageId, .. }));
     let voter = |id| Node { id: NodeId(id), name: format!("voter-{id}"), ..map.nodes[0].clone() };

@@ -19,7 +19,7 @@ use trunkline_wire::status::invalid;
 use trunkline_wire::v1::{AckLevel, LargeMessage, Message, PayloadChunk, PushStreamRequest};
 
 use super::access::StreamAccess;
-use super::submitter::{OrderBroken, StreamBatch, Submitter};
+use super::submitter::{StreamBatch, Submitter};
 use super::window::StreamWindow;
 use crate::append::EncodedRecord;
 use crate::context::PushContext;
@@ -130,7 +130,7 @@ impl<'a> Reader<'a> {
             };
             tokio::select! {
                 biased;
-                () = self.broken.cancelled() => return Err(self.order_not_kept(OrderBroken)),
+                () = self.broken.cancelled() => return Err(PushError::OrderNotKept { accepted: self.next }),
                 () = self.ctx.admission.draining() => return Err(PushError::StreamDrained { accepted: self.next }),
                 () = &mut removed => return Err(PushError::StreamDrained { accepted: self.next }),
                 request = requests.next() => match request.map_err(PushError::ClientStream)? {
@@ -189,8 +189,7 @@ impl<'a> Reader<'a> {
             permit: None,
             bytes: 0,
         };
-        let sent = self.on_small_messages(request.messages, new_batch).await;
-        if let Some(exceeded) = sent.map_err(|broken| self.order_not_kept(broken))? {
+        if let Some(exceeded) = self.on_small_messages(request.messages, new_batch).await? {
             return Err(
                 QuotaExceeded { retry_after: exceeded.retry_after.max(QUOTA_RETRY_MIN), ..exceeded }.into()
             );
@@ -225,7 +224,7 @@ impl<'a> Reader<'a> {
         &mut self,
         messages: Vec<Message>,
         new_batch: impl Fn(u64) -> StreamBatch<'a>,
-    ) -> Result<Option<QuotaExceeded>, OrderBroken> {
+    ) -> Result<Option<QuotaExceeded>, PushError> {
         let now = self.ctx.node.process.wall_clock_ms();
         let (mut batch, mut exceeded) = (new_batch(self.next), None);
         for (index, message) in messages.into_iter().enumerate() {
@@ -297,7 +296,7 @@ impl<'a> Reader<'a> {
         active.batch.charged_bytes[0] -= bytes;
         if active.upload.is_sent() {
             self.chunks = Chunks::Unexpected;
-            self.finish_upload(*active).await.map_err(|broken| self.order_not_kept(broken))?;
+            self.finish_upload(*active).await?;
         } else {
             active.idle_deadline = Instant::now() + PAYLOAD_IDLE_MAX;
             self.chunks = Chunks::Uploading(active);
@@ -306,7 +305,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Waits until the store has written the last chunk, and appends the record.
-    async fn finish_upload(&mut self, active: ActiveUpload<'a>) -> Result<(), OrderBroken> {
+    async fn finish_upload(&mut self, active: ActiveUpload<'a>) -> Result<(), PushError> {
         let ActiveUpload { message, coordinator, mut upload, mut batch, .. } = active;
         let payload = match upload.finish().await {
             Ok(payload) => payload,
@@ -335,10 +334,6 @@ impl<'a> Reader<'a> {
         let first = self.next;
         self.next += count as u64;
         self.submitter.reject(first..self.next, self.level, error).await;
-    }
-
-    fn order_not_kept(&self, _: OrderBroken) -> PushError {
-        PushError::OrderNotKept { accepted: self.next }
     }
 }
 

@@ -55,10 +55,6 @@ impl StreamBatch<'_> {
     }
 }
 
-/// A batch was rejected because it could overtake earlier messages. The stream must end.
-#[derive(Debug)]
-pub(super) struct OrderBroken;
-
 /// How a stream has sent its last message to one bucket.
 #[derive(Clone, Copy, Debug)]
 struct LastSent {
@@ -100,16 +96,22 @@ impl<'a> Submitter<'a> {
     }
 
     /// Waits until a batch of small messages fits into the window, and sends it to its bucket's coordinator.
-    pub(super) async fn send_small(&mut self, mut batch: StreamBatch<'a>) -> Result<(), OrderBroken> {
+    ///
+    /// # Errors
+    /// An error ends the stream. That includes an unreachable coordinator, because each later batch would wait for it in
+    /// turn, while the client could continue in another datacenter.
+    pub(super) async fn send_small(&mut self, mut batch: StreamBatch<'a>) -> Result<(), PushError> {
         if batch.records.is_empty() {
             return Ok(());
         }
         batch.permit = Some(self.window.acquire(batch.records.len(), batch.bytes).await);
         match self.ctx.coordinators.for_bucket(batch.topic.id.bucket(), batch.deadline).await {
-            Ok(coordinator) => return self.send(batch, &coordinator, None).await,
-            Err(error) => self.reject_batch(&batch, &error).await,
+            Ok(coordinator) => self.send(batch, &coordinator, None).await,
+            Err(cause) => {
+                self.ctx.quotas.refund(self.access.caller(), batch.charged_bytes);
+                Err(PushError::StreamStopped { cause: Box::new(cause), accepted: self.submitted })
+            }
         }
-        Ok(())
     }
 
     /// Opens an upload of `bytes` at the batch's coordinator. Fails over to another store if that cannot reorder the stream.
@@ -156,12 +158,15 @@ impl<'a> Submitter<'a> {
     }
 
     /// Sends a batch to `coordinator`. With an `upload`, the batch is one large message.
+    ///
+    /// # Errors
+    /// Rejects the batch and returns [`PushError::OrderNotKept`] if it could overtake earlier messages.
     pub(super) async fn send(
         &mut self,
         batch: StreamBatch<'a>,
         coordinator: &Coordinator,
         upload: Option<Box<Upload>>,
-    ) -> Result<(), OrderBroken> {
+    ) -> Result<(), PushError> {
         let (bucket, count) = (batch.topic.id.bucket(), batch.records.len());
         let level = batch.topic.effective_level(batch.requested_level);
         let lane = if upload.is_some() { Lane::LARGE } else { Lane::SMALL };
@@ -176,7 +181,7 @@ impl<'a> Submitter<'a> {
             };
         if self.could_overtake(bucket, coordinator.stream, count) || self.broken.is_cancelled() {
             self.reject_batch(&batch, &PushError::RejectedToKeepOrder).await;
-            return Err(OrderBroken);
+            return Err(PushError::OrderNotKept { accepted: self.submitted });
         }
         match self.await_lane_switch(lane, coordinator, &batch, &permit).await {
             Ok(()) => {

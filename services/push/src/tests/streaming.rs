@@ -137,6 +137,26 @@ async fn idle_stream_does_not_fail_over() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn loss_of_all_stores_ends_stream_after_one_wait() {
+    let cluster = Cluster::start().await;
+    let stores = cluster.ranked("orders");
+    let mut stream = open(&cluster).await;
+    stream.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
+    results(&mut stream, 1).await;
+    stores.iter().for_each(|store| store.node.process.crash());
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let started = tokio::time::Instant::now();
+    for _ in 0..3 {
+        stream.0.send(&request("", AckLevel::Unspecified, &[1])).await.expect("sent");
+    }
+    let (remaining, ended) = end(&mut stream).await;
+    let ended = ended.expect_err("no store");
+    assert_eq!(reason_of(&ended).as_deref(), Some(reason::UNREACHABLE));
+    assert_eq!((metadata_of(&ended, "accepted").as_deref(), remaining.len()), (Some("1"), 0));
+    assert!(started.elapsed() < Duration::from_secs(3), "{:?} of simulated time", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn rejection_moves_next_stream_to_sibling() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
