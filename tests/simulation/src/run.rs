@@ -18,6 +18,7 @@ use crate::check;
 use crate::cluster::Cluster;
 use crate::faults::{FaultKind, Injector, Operation, Operator};
 use crate::load::{FIRST_EPHEMERAL_MESSAGE, Load, initial_policy};
+use crate::log_capture::LogEvent;
 use crate::oracle::{Copies, Deployment, Fault, MessageNumber, Oracle, PushAttempt, PushOutcome, RunRecord};
 use crate::plan::{LastingFailure, Plan, Profile, index};
 use crate::rare::{RareState, RareStates};
@@ -130,7 +131,7 @@ impl Run {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let cluster = listener_cluster.lock().unwrap_or_else(PoisonError::into_inner);
                 for event in listener_world.log_events.take() {
-                    if event.level == Level::ERROR {
+                    if event.level == Level::ERROR && !is_expected(&event, &listener_oracle) {
                         let line = format!(
                             "{} logged an error at {} ms: {}",
                             event.node,
@@ -210,14 +211,18 @@ impl Run {
         let until = Instant::now() + self.plan.short_retention + PURGE_TIMEOUT;
         loop {
             let copies = self.oracle.disks().read().await;
-            let left = copies.range(MessageNumber(FIRST_EPHEMERAL_MESSAGE)..).filter(|(message, _)| {
-                self.oracle.with(|record| {
-                    let at = usize::try_from(message.0 - FIRST_EPHEMERAL_MESSAGE).unwrap_or(usize::MAX);
-                    record.ephemeral.pushes.get(at).is_some_and(|push| push.is_short_retention)
-                })
+            let left: Vec<String> = self.oracle.with(|record| {
+                let describe = |(message, copies): (&MessageNumber, &Copies)| {
+                    let push = record.ephemeral.push(*message).filter(|push| push.is_short_retention)?;
+                    Some(format!(
+                        "{message}, sent at {} ms, on the stores {:?}",
+                        push.sent.as_millis(),
+                        copies.0
+                    ))
+                };
+                copies.range(MessageNumber(FIRST_EPHEMERAL_MESSAGE)..).filter_map(describe).collect()
             });
-            let left = left.count();
-            if left == 0 || Instant::now() >= until {
+            if left.is_empty() || Instant::now() >= until {
                 self.oracle.with(|record| {
                     record.ephemeral.leftover = left;
                 });
@@ -378,6 +383,15 @@ impl Run {
             }
         })
     }
+}
+
+/// Returns whether a logged error is the correct reaction of a store whose directory was restored.
+fn is_expected(error: &LogEvent, oracle: &Oracle) -> bool {
+    // Its saved roles may be those of an old map, under which it must keep a bucket (I10). When it detects the
+    // rollback, it exits, and its other tasks can still see their disk fail in the same instant.
+    let is_reaction = error.message.ends_with("it was never drained")
+        || error.fields.get("error").is_some_and(|cause| cause.ends_with("the process has crashed"));
+    is_reaction && oracle.with(|record| record.was_restored(&error.node))
 }
 
 fn faults(record: &RunRecord) -> BTreeMap<FaultKind, u64> {

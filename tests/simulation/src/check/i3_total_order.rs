@@ -49,9 +49,14 @@ fn check_final_reads(record: &RunRecord, findings: &mut Findings) {
         let highest = rows.last().map_or(0, |(id, _)| *id);
         let range =
             TopicMessageId { topic: *topic, id: highest + 1 }..TopicMessageId { topic: topic + 1, id: 0 };
-        if let Some((beyond, _)) = record.sightings.range(range).next() {
-            findings
-                .push(format!("{datacenter_name} reads only up to ID {highest}, although {beyond} was seen"));
+        if let Some((beyond, seen)) = record.sightings.range(range).next() {
+            let by = seen
+                .first()
+                .map(|seen| format!("{} at {} ms, as {}", seen.by, seen.at.as_millis(), seen.message));
+            findings.push(format!(
+                "{datacenter_name} reads only up to ID {highest}, although {beyond} was seen by {}",
+                by.unwrap_or_default()
+            ));
         }
         for (id, message) in rows {
             let sightings = record.sightings.get(&TopicMessageId { topic: *topic, id: *id });

@@ -58,8 +58,8 @@ pub struct EphemeralTopics {
     /// Violations found while reading: responses that mix topics, IDs whose message changed, and unexplained
     /// gaps.
     pub violations: Vec<String>,
-    /// Number of messages that should have expired but are still on a disk at the end.
-    pub leftover: usize,
+    /// Describes each message that should have expired but is still on a disk at the end.
+    pub leftover: Vec<String>,
 }
 
 impl EphemeralTopics {
@@ -156,9 +156,10 @@ impl EphemeralTopics {
                 findings.push(format!("ID {id} expired after reaching only {copies} datacenter(s)"));
             }
         }
-        if self.leftover > 0 {
-            findings
-                .push(format!("{} messages that should have been deleted are still on disk", self.leftover));
+        if let (count, Some(first)) = (self.leftover.len(), self.leftover.first()) {
+            findings.push(format!(
+                "{count} messages that should have been deleted are still on disk, such as {first}"
+            ));
         }
         findings
     }
@@ -197,8 +198,11 @@ mod tests {
             ]
         );
         topics.expired.remove(&2);
-        topics.leftover = 7;
-        assert_eq!(topics.findings(|_, _| 2), ["7 messages that should have been deleted are still on disk"]);
+        topics.leftover = vec!["#7".to_owned()];
+        assert_eq!(
+            topics.findings(|_, _| 2),
+            ["1 messages that should have been deleted are still on disk, such as #7"]
+        );
     }
 
     #[test]

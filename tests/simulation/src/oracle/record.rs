@@ -397,6 +397,13 @@ pub struct RunRecord {
 }
 
 impl RunRecord {
+    /// Returns whether the directory of the node `name` has ever been replaced with an old copy.
+    pub fn was_restored(&self, name: &str) -> bool {
+        self.faults
+            .iter()
+            .any(|fault| fault.kind == FaultKind::DirectoryRestored && fault.nodes.contains(name))
+    }
+
     /// Creates an empty record.
     pub fn new(deployment: Deployment) -> Self {
         Self { deployment, ..Self::default() }

@@ -8,7 +8,6 @@ use trunkline_placement::{is_moving, replicas, voters};
 use trunkline_types::{Bucket, ClusterMap, Node, Phase, Role};
 
 use super::Run;
-use crate::faults::FaultKind;
 use crate::oracle::{Copies, MessageNumber, MissingCopies, RunRecord, leftovers};
 
 /// Time limit for the stores to copy what they lack and delete what they have dropped, after everything is ordered.
@@ -140,12 +139,7 @@ impl Run {
             (cluster.disk(&store.name).reopen(), cluster.incarnation_of(store.id))
         };
         // A store that was restored may have a saved role under which it must keep a bucket (I10).
-        let was_restored = self.oracle.with(|record| {
-            record
-                .faults
-                .iter()
-                .any(|fault| fault.kind == FaultKind::DirectoryRestored && fault.nodes.contains(&store.name))
-        });
+        let was_restored = self.oracle.with(|record| record.was_restored(&store.name));
         // A restart ends the pass that reclaims space.
         if was_restored { Vec::new() } else { leftovers(map, store, &disk, starts == Some(1)).await }
     }
