@@ -188,6 +188,8 @@ impl Load {
     pub async fn read_everything(&self, timeout: Duration) {
         let shared = &self.shared;
         for _ in 0..PASSES_MAX {
+            let now = shared.oracle.now();
+            shared.oracle.with(|record| record.final_reads_from = now);
             let highest: Vec<u64> = (0..shared.plan.topics).map(|topic| self.highest(topic)).collect();
             for datacenter in shared.current_datacenters() {
                 for (topic, highest) in highest.iter().enumerate() {

@@ -391,7 +391,12 @@ impl Catalog {
                     self.groups.publish_index(*group, *index, effects);
                 }
                 StagedChange::Trimmed { topic } => self.topics.advance(*topic, &mut self.logs, effects),
-                StagedChange::Copied { logs, topics } => self.publish_copy(logs, topics, effects),
+                StagedChange::Copied { logs, topics, event_index } => {
+                    for &(topic, _) in topics {
+                        self.groups.resume_purge(topic, *event_index);
+                    }
+                    self.publish_copy(logs, topics, effects);
+                }
             }
         }
     }
@@ -442,7 +447,7 @@ impl Catalog {
             }
             topics.push((topic, source.next));
             self.topics.stage_copy(source, rows);
-            self.groups.schedule_purge(group, topic, copied.event_index);
+            self.groups.suspend_purge(group, topic);
         }
         for ((topic, producer), sequences) in copied.producers {
             self.producers.recover(topic, producer, sequences);
@@ -458,7 +463,7 @@ impl Catalog {
         for (node, counter) in copied.incarnations_ended {
             self.logs.stage_ended_incarnations(group, node, counter, rows);
         }
-        changes.push(StagedChange::Copied { logs, topics });
+        changes.push(StagedChange::Copied { logs, topics, event_index: copied.event_index });
     }
 
     /// Finishes copying the ordering state of `group` from other stores. Call it after [`Catalog::stage_copy`] has been

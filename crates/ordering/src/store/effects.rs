@@ -213,6 +213,8 @@ pub enum StagedChange {
         logs: Vec<(LogNo, Sequence)>,
         /// The next message ID of each copied topic.
         topics: Vec<(TopicId, MessageId)>,
+        /// The Raft index of the last order event that the copy includes.
+        event_index: u64,
     },
 }
 

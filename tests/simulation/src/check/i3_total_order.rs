@@ -49,14 +49,12 @@ fn check_final_reads(record: &RunRecord, findings: &mut Findings) {
         let highest = rows.last().map_or(0, |(id, _)| *id);
         let range =
             TopicMessageId { topic: *topic, id: highest + 1 }..TopicMessageId { topic: topic + 1, id: 0 };
-        if let Some((beyond, seen)) = record.sightings.range(range).next() {
-            let by = seen
-                .first()
-                .map(|seen| format!("{} at {} ms, as {}", seen.by, seen.at.as_millis(), seen.message));
-            findings.push(format!(
-                "{datacenter_name} reads only up to ID {highest}, although {beyond} was seen by {}",
-                by.unwrap_or_default()
-            ));
+        let mut later = record.sightings.range(range);
+        if let Some((beyond, _)) =
+            later.find(|(_, seen)| seen.iter().any(|seen| seen.at <= record.final_reads_from))
+        {
+            findings
+                .push(format!("{datacenter_name} reads only up to ID {highest}, although {beyond} was seen"));
         }
         for (id, message) in rows {
             let sightings = record.sightings.get(&TopicMessageId { topic: *topic, id: *id });

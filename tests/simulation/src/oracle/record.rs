@@ -374,6 +374,8 @@ pub struct RunRecord {
     pub unexpected: Vec<String>,
     /// The results of the liveness waits.
     pub settled: Vec<LivenessResult>,
+    /// When the final reads began. A push that was never acknowledged can still get an ID afterwards.
+    pub final_reads_from: Duration,
     /// The final read of each (datacenter, topic), as (ID, message) from ID 1 on.
     pub final_reads: BTreeMap<(usize, usize), Vec<(u64, MessageNumber)>>,
     /// The stores that have each message at the end of the run.

@@ -172,6 +172,20 @@ impl GroupCatalog {
         self.group_mut(group).pending_purges.insert(topic, index);
     }
 
+    /// Prevents purges of `topic` until [`Self::resume_purge`]. A purge that read the topic's index while copied rows are
+    /// being written would miss their records, and never return to them.
+    pub(super) fn suspend_purge(&mut self, group: u16, topic: TopicId) {
+        self.schedule_purge(group, topic, u64::MAX);
+    }
+
+    /// Schedules a suspended purge for when the events up to `index` are durable, unless a later event has scheduled it.
+    pub(super) fn resume_purge(&mut self, topic: TopicId, index: u64) {
+        let group = self.groups.get_mut(&self.group_of(topic.bucket()));
+        if let Some(pending @ &mut u64::MAX) = group.and_then(|group| group.pending_purges.get_mut(&topic)) {
+            *pending = index;
+        }
+    }
+
     /// Returns `true` if the topic's group is known, and no purge of the topic waits for its events.
     pub(super) fn may_begin_purge(&self, topic: TopicId) -> bool {
         let group = self.groups.get(&self.group_of(topic.bucket()));

@@ -16,6 +16,13 @@ fn gaining() -> Store {
 
 /// Ends the gain with a copy that reflects the events up to `event_index`: topic 1 has three messages of one log.
 fn finish_gain(store: &mut Store, event_index: u64) -> LogNo {
+    let log = stage_gain(store, event_index, MessageId::FIRST);
+    store.publish();
+    log
+}
+
+/// Like [`finish_gain`], but leaves the rows unwritten. The messages below `trimmed` have expired.
+fn stage_gain(store: &mut Store, event_index: u64, trimmed: MessageId) -> LogNo {
     let rows = &mut Vec::new();
     let log = store.catalog.logs_mut().open(log_id(1, 1), None, rows);
     let copied_topic = CopiedTopic {
@@ -25,7 +32,7 @@ fn finish_gain(store: &mut Store, event_index: u64) -> LogNo {
         first_id: MessageId::FIRST,
         deleted_at: 0,
         next: MessageId(4),
-        trimmed: MessageId::FIRST,
+        trimmed,
     };
     let copied = CopiedIndex {
         logs: vec![CopiedLog { log, number: Some(5), ordered: Sequence(4) }],
@@ -37,12 +44,22 @@ fn finish_gain(store: &mut Store, event_index: u64) -> LogNo {
     store.catalog.buckets_mut().stage_copied_index(Bucket(0), event_index, rows);
     store.catalog.stage_copy(GROUP, copied, rows, &mut store.unpublished);
     store.catalog.end_gain(GROUP, rows, &mut store.unpublished);
-    store.publish();
     log
 }
 
 fn ordered(number: u32, from: u64, run: OrderedRun) -> OrderEvent {
     OrderEvent::Ordered { number, from: Sequence(from), runs: vec![run] }
+}
+
+#[test]
+fn purge_waits_for_the_copied_rows() {
+    let mut store = gaining();
+    let earlier = std::mem::take(&mut store.unpublished);
+    stage_gain(&mut store, 1, MessageId(3));
+    store.catalog.publish(&earlier, &mut Vec::new());
+    assert_eq!(store.catalog.begin_purge(topic(1)), None);
+    store.catalog.publish(&store.unpublished, &mut Vec::new());
+    assert_eq!(store.catalog.begin_purge(topic(1)).map(|plan| plan.until), Some(MessageId(3)));
 }
 
 #[test]
