@@ -27,6 +27,9 @@ class Subscription:
     acked: set
     generation: int
     ack_deadline: int = 600
+    # The IDs that were nacked with a delay that outlasts the test.
+    delayed: set = field(default_factory=set)
+    limits: dict = field(default_factory=dict)
 
     @property
     def position(self):
@@ -147,7 +150,7 @@ class Walk:
 
     def subscribe(self, client, subscription):
         if subscription:
-            existing = client.subscribe(start=subscription.start, ack_deadline=seconds(subscription.ack_deadline))
+            existing = client.subscribe(start=subscription.start, ack_deadline=seconds(subscription.ack_deadline), **subscription.limits)
             assert existing.generation == subscription.generation
             return
         start, skipped = self.random_start()
@@ -163,7 +166,8 @@ class Walk:
             with fails("NOT_FOUND"):
                 client.UpdateSubscription(options={"ack_deadline": seconds(deadline)})
             return
-        client.UpdateSubscription(options={"ack_deadline": seconds(deadline)})
+        subscription.limits = {name: seconds(self.random.randint(3600, 7200)) for name in ("processing_time_max", "delete_after_idle")}
+        client.UpdateSubscription(options={"ack_deadline": seconds(deadline), **subscription.limits})
         subscription.ack_deadline = deadline
         self.changed()
 
@@ -181,16 +185,18 @@ class Walk:
             return
         moved = client.Seek(to=to).subscription
         subscription.acked, subscription.generation = skipped, subscription.generation + 1
+        subscription.delayed.clear()
         assert (moved.position, moved.generation) == (subscription.position, subscription.generation)
         self.changed()
 
     def pop(self, client, subscription):
-        """Pops the next messages, acknowledges a random part, and returns the rest."""
+        """Pops the next messages, acknowledges a random part, and nacks the rest, sometimes with a long delay."""
         if not subscription:
             with fails("FAILED_PRECONDITION", "NOT_SUBSCRIBED"):
                 client.Pop()
             return
-        expected = [(n, payload) for n, payload in enumerate(self.topic.payloads, 1) if n not in subscription.acked][:4]
+        unavailable = subscription.acked | subscription.delayed
+        expected = [(n, payload) for n, payload in enumerate(self.topic.payloads, 1) if n not in unavailable][:4]
         if not expected:
             assert not client.poll()
             return
@@ -200,7 +206,9 @@ class Walk:
         client.Ack(tokens=tokens(done))
         subscription.acked.update(ids(done))
         if rest := [one for one in delivered if one not in done]:
-            client.Nack(tokens=tokens(rest))
+            is_delayed = self.random.random() < 0.3
+            client.Nack(tokens=tokens(rest), delay=seconds(3600) if is_delayed else None)
+            subscription.delayed.update(ids(rest) if is_delayed else ())
         assert client.position() == subscription.position
 
     def describe(self, client, _):

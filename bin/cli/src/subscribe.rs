@@ -16,6 +16,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline subscribe orders replay --from 1000
   trunkline subscribe orders today --from 2027-01-15
   trunkline subscribe orders recent --from 6h          # from six hours ago
+  trunkline subscribe orders preview --delete-after-idle 1d
   trunkline subscribe orders billing --ack-mode explicit --retry 1s..5m
   trunkline subscribe orders billing --dead-letter orders-dead --attempts 10";
 
@@ -44,6 +45,12 @@ pub struct Args {
     /// Number of delivery attempts before a message is dead-lettered
     #[arg(long, value_name = "N", requires = "dead_letter", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     attempts: u32,
+    /// The longest time for which a client can keep a message by extending its ack deadline [default: 1h]
+    #[arg(long, value_name = "TIME", value_parser = api_duration)]
+    processing_time_max: Option<prost_types::Duration>,
+    /// Delete the subscription when no client has used it for this long [default: never]
+    #[arg(long, value_name = "TIME", value_parser = api_duration)]
+    delete_after_idle: Option<prost_types::Duration>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -71,8 +78,12 @@ impl From<AckModeArg> for AckMode {
 /// Parses a retry policy such as `1s..5m`. A single duration is both the minimum and the maximum.
 pub(crate) fn retry(text: &str) -> Result<RetryPolicy, String> {
     let (min, max) = text.split_once("..").unwrap_or((text, text));
-    let part = |text| prost_types::Duration::try_from(duration(text)?).map_err(|error| error.to_string());
-    Ok(RetryPolicy { min: Some(part(min)?), max: Some(part(max)?) })
+    Ok(RetryPolicy { min: Some(api_duration(min)?), max: Some(api_duration(max)?) })
+}
+
+/// Parses a duration for a field of a request.
+pub(crate) fn api_duration(text: &str) -> Result<prost_types::Duration, String> {
+    prost_types::Duration::try_from(duration(text)?).map_err(|error| error.to_string())
 }
 
 /// The JSON form of a subscription.
@@ -101,6 +112,8 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         ack_mode: AckMode::from(args.ack_mode).into(),
         retry: args.retry,
         dead_letter,
+        processing_time_max: args.processing_time_max,
+        delete_after_idle: args.delete_after_idle,
     };
     let subscription = client.subscribe(&args.topic, &args.consumer, options).await?;
     if args.connection.json {

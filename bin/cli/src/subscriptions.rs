@@ -10,6 +10,7 @@ use trunkline_client::api::{
     AckMode, DeadLetterPolicy, ListSubscriptionsRequest, RetryPolicy, Subscription, SubscriptionOptions,
     UpdateSubscriptionRequest,
 };
+use trunkline_types::limits::PROCESSING_TIME_DEFAULT;
 use trunkline_wire::convert::duration::to_std;
 
 use crate::args::{Connection, duration};
@@ -17,7 +18,7 @@ use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::probe_topics::ProbeTopics;
-use crate::subscribe::{self, AckModeArg, retry};
+use crate::subscribe::{self, AckModeArg, api_duration, retry};
 use crate::{losses, output};
 pub(crate) use detail::Detail;
 
@@ -98,9 +99,31 @@ pub struct Changes {
     /// Number of delivery attempts before a message is dead-lettered
     #[arg(long, value_name = "N", requires = "dead_letter", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
+    /// The longest time for which a client can keep a message by extending its ack deadline
+    #[arg(long, value_name = "TIME", value_parser = api_duration)]
+    processing_time_max: Option<prost_types::Duration>,
+    /// Delete the subscription when no client has used it for this long
+    #[arg(long, value_name = "TIME", value_parser = api_duration)]
+    delete_after_idle: Option<prost_types::Duration>,
+    /// Keep the subscription however long it is idle
+    #[arg(long, conflicts_with = "delete_after_idle")]
+    keep_when_idle: bool,
 }
 
 impl Changes {
+    /// Returns the names of the options to change, for the request's update mask.
+    fn paths(&self) -> Vec<String> {
+        let options = [
+            ("ack_deadline", self.ack_deadline.is_some()),
+            ("ack_mode", self.ack_mode.is_some()),
+            ("retry", self.retry.is_some()),
+            ("dead_letter", self.dead_letter.is_some()),
+            ("processing_time_max", self.processing_time_max.is_some()),
+            ("delete_after_idle", self.delete_after_idle.is_some() || self.keep_when_idle),
+        ];
+        options.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned()).collect()
+    }
+
     fn options(self) -> Result<SubscriptionOptions, Failure> {
         let ack_deadline = self.ack_deadline.map(prost_types::Duration::try_from).transpose();
         let ack_mode = self.ack_mode.map_or(AckMode::Unspecified, AckMode::from);
@@ -113,6 +136,8 @@ impl Changes {
                 .dead_letter
                 .zip(self.attempts)
                 .map(|(topic, attempts)| DeadLetterPolicy { topic, attempts }),
+            processing_time_max: self.processing_time_max,
+            delete_after_idle: self.delete_after_idle,
         })
     }
 }
@@ -184,13 +209,14 @@ async fn update(
     connection: &Connection,
     context: &mut Context,
 ) -> Result<(), Failure> {
-    let options = changes.options()?;
-    if options == SubscriptionOptions::default() {
-        let problem =
-            "give at least one option to change: --ack-deadline, --ack-mode, --retry or --dead-letter";
+    let (paths, options) = (changes.paths(), changes.options()?);
+    if paths.is_empty() {
+        let problem = "give at least one option to change: --ack-deadline, --ack-mode, --retry, --dead-letter, \
+                       --processing-time-max, --delete-after-idle or --keep-when-idle";
         return Err(Failure::Usage(problem.to_owned()));
     }
-    let request = UpdateSubscriptionRequest { topic, consumer, options: Some(options), update_mask: None };
+    let update_mask = Some(prost_types::FieldMask { paths });
+    let request = UpdateSubscriptionRequest { topic, consumer, options: Some(options), update_mask };
     let updated = context.client(connection)?.update_subscription(&request).await?;
     if connection.json {
         output::json(context, &subscribe::Line::new(&updated))?;
@@ -217,6 +243,12 @@ fn format_options(options: &SubscriptionOptions) -> String {
     }
     if let Some(DeadLetterPolicy { topic, attempts }) = &options.dead_letter {
         text += &format!(", dead letters to {topic} after {attempts} attempts");
+    }
+    if options.processing_time_max.and_then(to_std).is_some_and(|max| max != PROCESSING_TIME_DEFAULT) {
+        text += &format!(", processing time at most {}", time(options.processing_time_max));
+    }
+    if options.delete_after_idle.is_some() {
+        text += &format!(", deleted after {} without use", time(options.delete_after_idle));
     }
     text
 }

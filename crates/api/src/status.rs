@@ -31,6 +31,9 @@ pub mod reason {
     /// `FAILED_PRECONDITION`: A delivery token is no longer valid, for example because the message was
     /// redelivered to another client.
     pub const DELIVERY_EXPIRED: &str = "DELIVERY_EXPIRED";
+    /// `FAILED_PRECONDITION`: An ack deadline was extended only up to the subscription's `processing_time_max`. Stop
+    /// extending it. The token can still acknowledge, nack or release the message.
+    pub const PROCESSING_TIME_EXCEEDED: &str = "PROCESSING_TIME_EXCEEDED";
     /// `FAILED_PRECONDITION`: `Fetch` was called for a message that is not large. Its payload is part of the
     /// message that `Pop`, `Consume` and `Read` return.
     pub const NOT_LARGE: &str = "NOT_LARGE";

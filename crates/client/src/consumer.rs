@@ -38,7 +38,8 @@ pub enum Event {
 
 /// A stream of messages from one subscription.
 ///
-/// A background task extends each message's ack deadline until the application acks, nacks or releases it. If the
+/// A background task extends each message's ack deadline until the application acks, nacks or releases it, at most
+/// for [`ConsumeOptions::processing_time_max`](crate::ConsumeOptions::processing_time_max). If the
 /// gRPC stream ends, the task opens a new one, in another datacenter if necessary. Deliveries from the old stream
 /// remain valid where possible.
 ///

@@ -97,6 +97,9 @@ pub struct ConsumeOptions {
     pub key_shard: Option<KeyShard>,
     /// The time for which the consumer keeps extending the ack deadline of a message that the application has not
     /// finished. Defaults to one hour.
+    ///
+    /// The subscription has a limit with the same name and default, and the shorter one applies. At either limit, the
+    /// message is redelivered. An ack still succeeds until another client has received the message.
     pub processing_time_max: Duration,
 }
 

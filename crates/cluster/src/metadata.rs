@@ -11,6 +11,8 @@
 //!
 //! The feed also serves a server that has an older cluster map, because that server still uses its caches.
 //!
+//! The feed of an ordering group also carries the group's commit time, so that servers need not trust their own wall clocks.
+//!
 //! Leases use the monotonic clock and affect only freshness. No invariant depends on them.
 
 mod feed;

@@ -17,6 +17,12 @@
 //! when its Consume stream ends. A new dispatcher starts from the committed acknowledgements only. Ack mode
 //! IMMEDIATE is at most once: it commits the acknowledgement before the delivery.
 //!
+//! # The delivery window
+//!
+//! The dispatcher reads and accepts only IDs below `Dispatcher::window_end`. Exactly [`UNACKNOWLEDGED_MAX`] messages
+//! below that ID are unacknowledged, so every acknowledgement moves it, wherever the oldest unacknowledged message
+//! is. This one rule bounds the dispatcher's memory and the state of the position group (see ADR 23).
+//!
 //! # Modules
 //!
 //! This file handles the events, validates tokens and builds the responses. Each submodule owns a part of the
@@ -65,7 +71,7 @@ mod waiting;
 use std::collections::BTreeMap;
 use std::mem;
 
-use trunkline_types::limits::{DELIVERY_WINDOW_MAX, UNCOMMITTED_DELIVERIES_MAX, WAITING_POPS_MAX};
+use trunkline_types::limits::{HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX, WAITING_POPS_MAX};
 use trunkline_types::{FencingToken, Generation, IntervalSet, MessageId};
 
 pub use client::{Client, Key, KeyShard};
@@ -79,7 +85,7 @@ pub use locality::Locality;
 pub use policy::Policy;
 pub use prefetch::{Payload, Recipient};
 
-use crate::position::{AckMode, AttemptCounts};
+use crate::position::{AckMode, AckSummary, AttemptCounts, RetryDelay};
 use crate::token::{DeliveryToken, ExpiredRangeToken, Token, TokenKey, TokenSigner};
 use ack_tracker::{AckTracker, ClientAttempts, WaitingAck};
 use activity::Activity;
@@ -89,7 +95,7 @@ use history::{Attempt, DeliveryHistory};
 use keys::KeyOwner;
 use outstanding::{Outstanding, TokenValidity};
 use prefetch::PrefetchBuffer;
-use reading::{InFlightRead, ReadNeed, ReadScheduler};
+use reading::{InFlightRead, ReadNeed, ReadScheduler, plan_ranges};
 use redelivery::Redelivery;
 use reserving::Reservations;
 use waiting::{Blocked, WaitingPops};
@@ -115,7 +121,7 @@ pub struct Ownership {
     pub start_id: MessageId,
     /// The IDs whose acknowledgement is committed.
     pub acknowledged: IntervalSet,
-    /// The committed counts of failed attempts, by message ID.
+    /// The committed counts of failed attempts, by message ID. Their delays are on the clock of the new dispatcher.
     pub counts: BTreeMap<MessageId, AttemptCounts>,
     /// The subscription's delivery options.
     pub policy: Policy,
@@ -143,6 +149,8 @@ pub struct Dispatcher<M> {
     activity: Activity,
     /// The first ID that retention has not removed, as far as the stores have reported.
     earliest: MessageId,
+    /// Every lower ID is acknowledged or expired. [`Dispatcher::lowest`] starts its search here.
+    finished_below: MessageId,
     /// Whether the subscription should move to another server. It moves once no client holds a message,
     /// because the next dispatcher would deliver those messages again.
     should_move: bool,
@@ -180,6 +188,7 @@ impl<M: Payload> Dispatcher<M> {
             dead_letter_window: DeadLetterWindow::new(),
             activity: Activity::default(),
             earliest: MessageId(0),
+            finished_below: start_id,
             should_move: false,
             releasing: false,
             ended: false,
@@ -197,11 +206,13 @@ impl<M: Payload> Dispatcher<M> {
         match event {
             Event::Pop(pop) => self.pop(now_ms, pop, effects),
             Event::Ack { ack, tokens, deadline_ms } => self.ack(now_ms, ack, &tokens, deadline_ms, effects),
-            Event::Nack { ack, tokens } => self.nack(now_ms, ack, &tokens, effects),
+            Event::Nack { ack, tokens, commit_by_ms } => {
+                self.nack(now_ms, ack, &tokens, commit_by_ms, effects)
+            }
             Event::ReleaseDeliveries { ack, tokens } => {
                 self.release_deliveries(now_ms, ack, &tokens, effects)
             }
-            Event::Extend { ack, tokens } => self.extend(ack, &tokens, effects),
+            Event::Extend { ack, tokens } => self.extend(now_ms, ack, &tokens, effects),
             Event::Disconnected { client } => self.on_disconnect(&client, now_ms),
             Event::Stopped { client } => self.on_stop(&client, now_ms),
             Event::Cancelled { pops } => self.waiting.cancel(|pop| pops.contains(&pop.number)),
@@ -214,6 +225,11 @@ impl<M: Payload> Dispatcher<M> {
                 self.expire_below(earliest);
                 let messages = first_id.up_to(MessageId::MAX).zip(messages);
                 self.on_read(now_ms, number, messages, has_more, effects);
+            }
+            Event::ReadRanges { number, messages, earliest } => {
+                self.expire_below(earliest);
+                self.on_read(now_ms, number, messages.into_iter(), true, effects);
+                self.reads.skipped(number);
             }
             Event::Trimmed { earliest } => self.expire_below(earliest),
             Event::Lost { number, id } => self.on_lost(now_ms, number, id),
@@ -237,10 +253,12 @@ impl<M: Payload> Dispatcher<M> {
                 }
             }
             Event::CommitRejected { number } if self.acks.is_in_flight(number) => self.end(effects),
+            Event::Renew => self.acks.request_commit(),
             Event::Release => self.releasing = true,
             Event::CommitRejected { .. } | Event::Time => {}
         }
         self.advance(now_ms, effects);
+        self.finished_below = self.lowest();
         self.activity.record_oldest(now_ms, self.oldest_unfinished(), &self.outstanding);
     }
 
@@ -281,6 +299,17 @@ impl<M: Payload> Dispatcher<M> {
     /// includes acknowledgements that are not committed yet.
     pub fn position(&self) -> MessageId {
         self.acks.lowest() - 1
+    }
+
+    /// Returns whether message `id` is acknowledged, which may not be committed yet.
+    pub fn is_acknowledged(&self, id: MessageId) -> bool {
+        self.acks.is_acknowledged(id)
+    }
+
+    /// Returns the summary of all acknowledgements, whether committed or not. The time that this takes is linear in the
+    /// number of unacknowledged messages.
+    pub fn ack_summary(&self) -> AckSummary {
+        self.acks.summary()
     }
 
     /// Returns the IDs of the messages that have used up their delivery attempts, but cannot be pushed to the
@@ -369,7 +398,10 @@ impl<M: Payload> Dispatcher<M> {
         if self.ended {
             return;
         }
-        self.releasing |= self.should_move && self.outstanding.is_empty() && !self.outstanding.has_delayed();
+        // A dispatcher that is releasing does not repeat a failed commit, which could lose a delay.
+        self.releasing |= self.should_move
+            && self.outstanding.is_empty()
+            && (!self.outstanding.has_delayed() || self.acks.is_settled());
         let missing = self.serve(now_ms, effects);
         self.reserve(now_ms);
         // Pass the IDs that were skipped, or acknowledged with the tokens of an earlier dispatcher. They would otherwise
@@ -377,7 +409,9 @@ impl<M: Payload> Dispatcher<M> {
         self.buffer.advance(self.acks.first_missing(self.buffer.next()));
         self.waiting.time_out(now_ms, &self.reads, self.releasing, effects);
         let need = missing.map_or_else(|| self.prefetch_need(), ReadNeed::Refetch);
-        effects.extend(self.reads.next_read(now_ms, need).map(Effect::Read));
+        if let Some(read) = self.reads.next_read(now_ms, need) {
+            effects.push(self.narrow_read(read, missing.is_some()));
+        }
         self.acks.time_out_acks(now_ms, effects);
         self.acks.commit_if_due(now_ms, self.releasing, effects);
         if self.releasing && self.acks.is_settled() {
@@ -423,7 +457,7 @@ impl<M: Payload> Dispatcher<M> {
 
     /// Returns the lowest ID that is neither acknowledged nor expired.
     fn lowest(&self) -> MessageId {
-        let mut id = self.acks.lowest();
+        let mut id = self.finished_below;
         loop {
             let next = self.acks.first_missing(self.expired_ranges.first_unexpired(id));
             if next == id {
@@ -431,6 +465,17 @@ impl<M: Payload> Dispatcher<M> {
             }
             id = next;
         }
+    }
+
+    /// Returns the first ID beyond the delivery window. An expired range counts as one unacknowledged message, because
+    /// it leaves one gap between the acknowledged IDs.
+    fn window_end(&self) -> MessageId {
+        self.acks.compacted_end() + self.expired_ranges.surplus() + UNACKNOWLEDGED_MAX
+    }
+
+    /// Returns the number of new messages that clients may receive in addition to those that they hold.
+    fn room_to_hold(&self) -> u64 {
+        HELD_MESSAGES_MAX.saturating_sub(self.outstanding.len() as u64)
     }
 
     /// Ends the dispatcher, and redirects all waiting Pops and acks to its successor.
@@ -550,12 +595,12 @@ impl<M: Payload> Dispatcher<M> {
     }
 
     fn add_new(&mut self, pop: &Pop, now_ms: u64, response: &mut Response<M>) -> Result<(), Option<Blocked>> {
-        let lowest = self.lowest();
         loop {
             let id = self.acks.first_missing(self.buffer.next());
             // Check the window first. Nothing is read beyond it, so the absence of a message there cannot be
             // confirmed.
-            if id.saturating_since(lowest) >= DELIVERY_WINDOW_MAX {
+            let room = self.window_end().saturating_since(id).min(self.room_to_hold());
+            if room == 0 {
                 return Err(Some(Blocked::WindowFull));
             }
             let is_read = id < self.buffer.ahead();
@@ -568,12 +613,14 @@ impl<M: Payload> Dispatcher<M> {
             let Some(message) = self.buffer.get(id) else { return Err(Some(Blocked::Evicted(id))) };
             let key = message.key();
             let is_other_shard = pop.shard.is_some_and(|shard| !shard.contains(key));
-            if is_other_shard || !self.outstanding.is_free(key, &response.owner) {
+            if let Some(delay) = self.inherited_delay(id, now_ms) {
+                self.outstanding.delay(id, self.initial_history(id, key), delay.ends_at_ms);
+            } else if is_other_shard || !self.outstanding.is_free(key, &response.owner) {
                 self.outstanding.defer(id, self.initial_history(id, key), false);
             } else {
                 self.offer(id, pop, now_ms, response)?;
             }
-            let end = self.extend_response(id, lowest + DELIVERY_WINDOW_MAX, pop, now_ms, response);
+            let end = self.extend_response(id, id + room, pop, now_ms, response);
             self.buffer.advance(end);
         }
     }
@@ -609,7 +656,7 @@ impl<M: Payload> Dispatcher<M> {
             self.acks.record_delivery();
             end += 1;
         }
-        self.outstanding.deliver_run(id + 1..end, pop, now_ms + self.policy.ack_deadline_ms);
+        self.outstanding.deliver_run(id + 1..end, pop, now_ms..now_ms + self.policy.ack_deadline_ms);
         end
     }
 
@@ -669,12 +716,17 @@ impl<M: Payload> Dispatcher<M> {
             return Attempt { number: 1, reported: 1, nacks: 0 };
         }
         let due_ms = now_ms + self.policy.ack_deadline_ms;
-        self.outstanding.deliver(id, self.initial_history(id, key), pop, due_ms)
+        self.outstanding.deliver(id, self.initial_history(id, key), pop, now_ms..due_ms)
     }
 
     /// Returns the initial history of a message that this dispatcher has not delivered yet.
     fn initial_history(&self, id: MessageId, key: Option<Key>) -> DeliveryHistory {
         DeliveryHistory::new(key, self.counts.get(&id).copied().unwrap_or_default())
+    }
+
+    /// Returns the delay that follows an earlier dispatcher's delivery of message `id`, unless it is over.
+    fn inherited_delay(&self, id: MessageId, now_ms: u64) -> Option<RetryDelay> {
+        self.counts.get(&id)?.delay.filter(|delay| delay.ends_at_ms > now_ms)
     }
 
     fn is_out_of_attempts(&self, id: MessageId) -> bool {
@@ -743,6 +795,10 @@ impl InvalidTokens {
     }
 }
 
+fn ack_response<M>(ack: u64, result: Result<(), AckRejection>) -> Effect<M> {
+    result.map_or_else(|reason| Effect::AckRejected { ack, reason }, |()| Effect::Acked { ack })
+}
+
 /// Acks, nacks, releases and deadline extensions.
 ///
 /// A token of this dispatcher is valid unless the message has since been delivered to another client. A token
@@ -773,24 +829,79 @@ impl<M: Payload> Dispatcher<M> {
         self.acks.respond_when_committed(waiting, &ids, effects);
     }
 
-    fn nack(&mut self, now_ms: u64, ack: u64, tokens: &[(Token, Option<u64>)], effects: &mut Vec<Effect<M>>) {
-        self.apply_each(ack, tokens, effects, |this, token, delay_ms| {
+    fn nack(
+        &mut self,
+        now_ms: u64,
+        ack: u64,
+        tokens: &[(Token, Option<u64>)],
+        commit_by_ms: Option<u64>,
+        effects: &mut Vec<Effect<M>>,
+    ) {
+        let mut ids = Vec::new();
+        let result = self.apply_each(tokens, |this, token, delay_ms| {
+            let delay = delay_ms.and_then(|delay_ms| RetryDelay::starting(now_ms, delay_ms));
             if let Some(id) = this.returned(token)? {
                 let counts = Redelivery::nack(&mut this.outstanding, id, now_ms, *delay_ms, &this.policy);
                 this.acks.record_counts(counts.map(|counts| (id, counts)), now_ms);
+            } else if let (Token::Delivery(token), Some(delay)) = (token, delay) {
+                this.delay_unheld(token, delay, now_ms)?;
+            }
+            if let (Token::Delivery(token), Some(_)) = (token, commit_by_ms) {
+                ids.push(token.id);
             }
             Ok(())
         });
+        let (deadline_ms, expired) = match (commit_by_ms, result) {
+            (Some(deadline_ms), Ok(())) => (deadline_ms, None),
+            (Some(deadline_ms), Err(AckRejection::Expired(expired))) => (deadline_ms, Some(expired)),
+            (_, result) => return effects.push(ack_response(ack, result)),
+        };
+        self.acks.respond_when_committed(WaitingAck { number: ack, deadline_ms, expired }, &ids, effects);
+    }
+
+    /// Applies the delay of a nack whose valid token no longer holds its message, for example because the ack deadline
+    /// has passed or the dispatcher has changed. Repeating the nack has no effect. If the message has been delivered
+    /// again, the error is its ID.
+    fn delay_unheld(
+        &mut self,
+        token: &DeliveryToken,
+        delay: RetryDelay,
+        now_ms: u64,
+    ) -> Result<(), MessageId> {
+        let (id, is_own) = (token.id, token.fencing_token == self.signer.fencing_token);
+        let mut history =
+            self.outstanding.history(id).cloned().unwrap_or_else(|| self.initial_history(id, None));
+        if is_own && token.attempt != history.attempt {
+            return Err(id);
+        }
+        let is_repeated = if is_own {
+            history.nack_delay_ms.replace(delay.length_ms.into()) == Some(delay.length_ms.into())
+        } else {
+            self.inherited_delay(id, now_ms).is_some_and(|running| running.length_ms == delay.length_ms)
+        };
+        if is_repeated || self.is_out_of_attempts(id) {
+            return Ok(());
+        }
+        let counts = AttemptCounts { delay: Some(delay), ..history.counts() };
+        self.acks.record_counts([(id, counts)], now_ms);
+        if !is_own {
+            self.counts.insert(id, counts);
+        }
+        if self.outstanding.contains(id) {
+            self.outstanding.delay(id, history, delay.ends_at_ms);
+        }
+        Ok(())
     }
 
     fn release_deliveries(&mut self, now_ms: u64, ack: u64, tokens: &[Token], effects: &mut Vec<Effect<M>>) {
         let tokens: Vec<_> = tokens.iter().map(|&token| (token, ())).collect();
-        self.apply_each(ack, &tokens, effects, |this, token, ()| {
+        let result = self.apply_each(&tokens, |this, token, ()| {
             if let Some(id) = this.returned(token)? {
                 Redelivery::release(&mut this.outstanding, id, now_ms);
             }
             Ok(())
         });
+        effects.push(ack_response(ack, result));
     }
 
     /// Validates the token of a nack or release. Returns the ID if the client still holds that message. If
@@ -813,32 +924,45 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// Sets a new ack deadline for each token. See `Outstanding::extend`.
-    fn extend(&mut self, ack: u64, tokens: &[(Token, u64)], effects: &mut Vec<Effect<M>>) {
-        self.apply_each(ack, tokens, effects, |this, token, due_ms| match token {
-            Token::ExpiredRange(range_token) if this.signer.verify_range(range_token) => Ok(()),
-            Token::ExpiredRange(range_token) => Err(range_token.from),
-            Token::Delivery(token) => {
+    /// Sets a new ack deadline for each token, up to the limit on its processing time. See `Outstanding::extend`.
+    fn extend(&mut self, now_ms: u64, ack: u64, tokens: &[(Token, u64)], effects: &mut Vec<Effect<M>>) {
+        let (mut exceeded, mut indexes) = (Vec::new(), 0..);
+        let result = self.apply_each(tokens, |this, token, &due_ms| match (token, indexes.next()) {
+            (Token::ExpiredRange(range_token), _) if this.signer.verify_range(range_token) => Ok(()),
+            (Token::ExpiredRange(range_token), _) => Err(range_token.from),
+            (Token::Delivery(token), index) => {
                 let is_own = token.fencing_token == this.signer.fencing_token
                     && !matches!(this.check_token(token), TokenCheck::Invalid);
-                let extended = is_own && this.outstanding.extend(token.id, token.attempt, *due_ms);
-                if extended { Ok(()) } else { Err(token.id) }
+                let history = this.outstanding.history(token.id).filter(|_| is_own).ok_or(token.id)?;
+                let limit_ms = history.delivered_at_ms + this.policy.processing_time_max_ms;
+                if limit_ms > now_ms
+                    && !this.outstanding.extend(token.id, token.attempt, due_ms.min(limit_ms))
+                {
+                    return Err(token.id);
+                }
+                exceeded.extend(index.filter(|_| due_ms > limit_ms));
+                Ok(())
             }
         });
+        let result = match result {
+            result if exceeded.is_empty() => result,
+            Err(AckRejection::Expired(ExpiredTokens { indexes: expired, .. })) => {
+                Err(AckRejection::ProcessingTimeExceeded { exceeded, expired })
+            }
+            _ => Err(AckRejection::ProcessingTimeExceeded { exceeded, expired: Vec::new() }),
+        };
+        effects.push(ack_response(ack, result));
     }
 
-    /// Calls `act` for each token and responds at once. `act` returns the message ID as an error if the token
-    /// is invalid.
+    /// Calls `act` for each token, and returns the result of the request. `act` returns the message ID as an error if
+    /// the token is invalid.
     fn apply_each<T>(
         &mut self,
-        ack: u64,
         tokens: &[(Token, T)],
-        effects: &mut Vec<Effect<M>>,
-        act: impl Fn(&mut Self, &Token, &T) -> Result<(), MessageId>,
-    ) {
+        mut act: impl FnMut(&mut Self, &Token, &T) -> Result<(), MessageId>,
+    ) -> Result<(), AckRejection> {
         if self.ended {
-            effects.push(Effect::AckRejected { ack, reason: AckRejection::NotDispatcher });
-            return;
+            return Err(AckRejection::NotDispatcher);
         }
         let mut invalid = InvalidTokens::default();
         for (index, (token, argument)) in tokens.iter().enumerate() {
@@ -846,10 +970,7 @@ impl<M: Payload> Dispatcher<M> {
                 invalid.push(index, id);
             }
         }
-        effects.push(match invalid.0 {
-            None => Effect::Acked { ack },
-            Some(expired) => Effect::AckRejected { ack, reason: AckRejection::Expired(expired) },
-        });
+        invalid.0.map_or(Ok(()), |expired| Err(AckRejection::Expired(expired)))
     }
 
     /// Acknowledges the tokens of a Pop. Invalid tokens are ignored.
@@ -863,7 +984,10 @@ impl<M: Payload> Dispatcher<M> {
     fn accept_one(&mut self, token: &Token, now_ms: u64) -> Result<MessageId, MessageId> {
         match token {
             Token::ExpiredRange(range_token) => {
-                if !self.signer.verify_range(range_token) {
+                // An earlier dispatcher may have reported a range beyond this one's window.
+                let is_near =
+                    range_token.from < self.window_end() || self.expired_ranges.contains(range_token.from);
+                if !self.signer.verify_range(range_token) || !is_near {
                     return Err(range_token.from);
                 }
                 self.acknowledge_range(range_token, now_ms);
@@ -898,9 +1022,9 @@ impl<M: Payload> Dispatcher<M> {
             Some(TokenValidity::Valid { is_with_client }) => TokenCheck::Valid { is_with_client },
             Some(TokenValidity::Superseded | TokenValidity::Unknown) => TokenCheck::Invalid,
             None => {
-                // The window of an earlier dispatcher may have started above its committed position.
-                let reach = DELIVERY_WINDOW_MAX + UNCOMMITTED_DELIVERIES_MAX;
-                let is_near = token.id - self.acks.lowest() < reach;
+                // Acknowledgements that an earlier dispatcher did not commit may have moved its window further. An ack
+                // beyond this window, or within an expired range, would add a gap that the window does not count.
+                let is_near = token.id < self.window_end() && !self.expired_ranges.contains(token.id);
                 // A message that is out of attempts may already be in the dead-letter topic.
                 if is_near && !self.outstanding.was_delivered(token.id) && !self.is_out_of_attempts(token.id)
                 {
@@ -993,7 +1117,7 @@ impl<M: Payload> Dispatcher<M> {
     /// Returns the new messages that are worth reading now.
     fn prefetch_need(&self) -> ReadNeed {
         let from = self.acks.first_missing(self.buffer.ahead());
-        let in_window = from.saturating_since(self.lowest()) < DELIVERY_WINDOW_MAX;
+        let in_window = from < self.window_end();
         // At the end of the topic, prefetch only while a Pop is waiting. The next Pop starts its own read.
         let is_useful = self.reads.has_more() || !self.waiting.is_empty();
         if !is_useful || !in_window || self.releasing || !self.buffer.should_prefetch() {
@@ -1004,6 +1128,18 @@ impl<M: Payload> Dispatcher<M> {
             capacity: self.buffer.prefetch_capacity(),
             check_at_ms: self.waiting.check_at(&self.reads),
         }
+    }
+
+    /// Restricts a read to the messages that are needed, which may be far apart.
+    fn narrow_read(&self, read: StoreRead, is_refetch: bool) -> Effect<M> {
+        let mut ranges = if is_refetch {
+            plan_ranges(self.outstanding.needed_from(read.from).map(|id| id..id + 1), read.messages_max)
+        } else {
+            plan_ranges(self.acks.missing(read.from..self.window_end()), read.messages_max)
+        };
+        let first = ranges.remove(0);
+        let read = StoreRead { messages_max: first.end - first.start, ..read };
+        if ranges.is_empty() { Effect::Read(read) } else { Effect::ReadRanges(read, ranges) }
     }
 
     fn on_read(

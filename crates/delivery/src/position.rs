@@ -8,28 +8,31 @@
 //! - [`entry`]: the commands in the Raft log.
 //! - [`apply_result`]: the results that proposers receive.
 //! - [`subscription`]: the state of one subscription.
+//! - [`idle`]: decides when an idle subscription is deleted.
 
 pub mod apply_result;
 pub mod entry;
+pub mod idle;
 pub mod subscription;
 
 mod format;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
 mod tests;
+mod v4;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, SUBSCRIPTIONS_PER_GROUP_MAX};
-use trunkline_types::{ConsumerName, FencingToken, IntervalSet, MessageId, TopicId, TopicName};
+use trunkline_types::limits::SUBSCRIPTIONS_PER_GROUP_MAX;
+use trunkline_types::{ConsumerName, FencingToken, MessageId, TopicId, TopicName};
 
 pub use apply_result::ApplyResult;
-pub use entry::{Acquire, Commit, Create, Delete, Entry, Seek, Update};
+pub use entry::{Acquire, Commit, Create, Delete, DeleteIdle, Entry, Seek, Update};
 pub use format::DecodeError;
 pub use subscription::{
-    AckMode, AttemptCounts, DeadLetter, DeadLetterDedupKeys, DispatcherNode, Options, Retry, Start,
-    Subscription,
+    AckMode, AckSummary, AttemptCounts, DeadLetter, DeadLetterDedupKeys, DispatcherNode, Options, Retry,
+    RetryDelay, Start, Subscription,
 };
 
 /// Identifies a subscription by its topic ID and consumer name. The key uses the topic's ID and not its name, so
@@ -47,6 +50,8 @@ pub struct Positions {
     subscriptions: BTreeMap<SubscriptionKey, Subscription>,
     /// An index of `subscriptions` in listing order.
     by_name: BTreeSet<(TopicName, ConsumerName, TopicId)>,
+    /// The subscriptions that are deleted when they are idle.
+    with_idle_limit: BTreeSet<SubscriptionKey>,
     subscriptions_max: usize,
 }
 
@@ -69,7 +74,12 @@ impl Positions {
     /// Creates the state of an empty position group that accepts up to `subscriptions_max` subscriptions. All
     /// voters must use the same limit, or their states would diverge.
     pub fn new(subscriptions_max: usize) -> Self {
-        Self { subscriptions: BTreeMap::new(), by_name: BTreeSet::new(), subscriptions_max }
+        Self {
+            subscriptions: BTreeMap::new(),
+            by_name: BTreeSet::new(),
+            with_idle_limit: BTreeSet::new(),
+            subscriptions_max,
+        }
     }
 
     /// Returns the number of subscriptions.
@@ -141,6 +151,7 @@ impl Positions {
             Entry::Update(update) => self.update(update),
             Entry::Delete(delete) => self.delete(delete),
             Entry::TopicDeleted(topic) => self.topic_deleted(topic),
+            Entry::DeleteIdle(idle) => self.delete_idle(idle),
         }
     }
 
@@ -153,9 +164,9 @@ impl Positions {
     /// Replaces the state with the output of [`Self::snapshot`].
     ///
     /// # Errors
-    /// [`DecodeError`] if the bytes are malformed or have another format version. The state is then unchanged.
+    /// [`DecodeError`] if the bytes are malformed or have an unsupported format version. The state is then unchanged.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
-        let subscriptions: Vec<Subscription> = format::decode(bytes)?;
+        let subscriptions = format::decode_or_upgrade(bytes, v4::upgrade_snapshot)?;
         let mut restored = Self::new(self.subscriptions_max);
         for subscription in subscriptions {
             restored.insert(subscription);
@@ -166,12 +177,12 @@ impl Positions {
 
     fn create(&mut self, index: u64, create: Create) -> ApplyResult {
         let key = (create.topic_id, create.consumer.clone());
-        if let Some(existing) = self.subscriptions.get(&key) {
-            let existing = Box::new(existing.clone());
+        if let Some(existing) = self.subscriptions.get_mut(&key) {
             return if existing.options.without_owner() == create.options.without_owner() {
-                ApplyResult::Existing(existing)
+                existing.record_activity();
+                ApplyResult::Existing(Box::new(existing.clone()))
             } else {
-                ApplyResult::OptionsDiffer(existing)
+                ApplyResult::OptionsDiffer(Box::new(existing.clone()))
             };
         }
         if self.subscriptions.len() >= self.subscriptions_max {
@@ -191,6 +202,7 @@ impl Positions {
         }
         subscription.fencing_token = FencingToken(subscription.fencing_token.0.saturating_add(1));
         subscription.dispatcher = Some(acquire.dispatcher);
+        subscription.record_activity();
         ApplyResult::Acquired(Box::new(subscription.clone()))
     }
 
@@ -202,22 +214,21 @@ impl Positions {
         if !subscription.is_current(commit.instance, commit.generation, commit.fencing_token) {
             return ApplyResult::Fenced(Box::new(subscription.clone()));
         }
-        match merge_acknowledged(&subscription.acknowledged, &commit.acknowledged, subscription.start_id) {
-            Some(mut acknowledged) => {
-                commit.released.iter().for_each(|range| acknowledged.remove(range));
-                subscription.acknowledged = acknowledged;
-                subscription.merge_counts(commit.counts);
-                subscription.merge_dead_letter_keys(commit.dead_letter_keys);
-                ApplyResult::Committed
-            }
-            None => ApplyResult::TooManyRanges,
+        if !subscription.merge_acknowledged(&commit.acknowledged) {
+            return ApplyResult::TooManyRanges;
         }
+        commit.released.iter().for_each(|range| subscription.acknowledged.remove(range));
+        subscription.merge_counts(commit.counts);
+        subscription.merge_dead_letter_keys(commit.dead_letter_keys);
+        subscription.record_activity();
+        ApplyResult::Committed
     }
 
     fn seek(&mut self, seek: Seek) -> ApplyResult {
         let Some(subscription) = self.subscriptions.get_mut(&(seek.topic_id, seek.consumer)) else {
             return ApplyResult::NotFound;
         };
+        subscription.record_activity();
         let is_same = subscription.instance == seek.instance;
         if is_same && seek.seek_id != 0 && subscription.last_seek == seek.seek_id {
             return ApplyResult::SeekApplied {
@@ -234,9 +245,9 @@ impl Positions {
     }
 
     fn update(&mut self, update: Update) -> ApplyResult {
-        let Some(subscription) = self.subscriptions.get_mut(&(update.topic_id, update.consumer)) else {
-            return ApplyResult::NotFound;
-        };
+        let key = (update.topic_id, update.consumer);
+        let Some(subscription) = self.subscriptions.get_mut(&key) else { return ApplyResult::NotFound };
+        subscription.record_activity();
         let mut options = update.options;
         options.start = subscription.options.start;
         let is_same = subscription.instance == update.instance;
@@ -248,6 +259,11 @@ impl Positions {
         }
         subscription.options = options;
         subscription.revision = subscription.revision.saturating_add(1);
+        if subscription.options.delete_after_idle_ms.is_some() {
+            self.with_idle_limit.insert(key);
+        } else {
+            self.with_idle_limit.remove(&key);
+        }
         ApplyResult::Updated(Box::new(subscription.clone()))
     }
 
@@ -258,12 +274,25 @@ impl Positions {
         }
         let Some(removed) = self.subscriptions.remove(&key) else { return ApplyResult::NotFound };
         self.by_name.remove(&(removed.topic, removed.consumer, removed.topic_id));
+        self.with_idle_limit.remove(&key);
         ApplyResult::Deleted { previous_dispatcher: removed.dispatcher }
+    }
+
+    fn delete_idle(&mut self, DeleteIdle { delete, activity_seen }: DeleteIdle) -> ApplyResult {
+        match self.find(delete.topic_id, &delete.consumer) {
+            Some(used) if used.activity != activity_seen => ApplyResult::Conflict(Box::new(used.clone())),
+            _ => self.delete(delete),
+        }
+    }
+
+    fn with_idle_limit(&self) -> impl Iterator<Item = &Subscription> {
+        self.with_idle_limit.iter().filter_map(|key| self.subscriptions.get(key))
     }
 
     fn topic_deleted(&mut self, topic: TopicId) -> ApplyResult {
         let removed: Vec<SubscriptionKey> = self.of_topic(topic).map(|(key, _)| key.clone()).collect();
         for key in &removed {
+            self.with_idle_limit.remove(key);
             if let Some(subscription) = self.subscriptions.remove(key) {
                 self.by_name.remove(&(subscription.topic, subscription.consumer, topic));
             }
@@ -290,6 +319,9 @@ impl Positions {
     fn insert(&mut self, subscription: Subscription) {
         let (id, consumer) = (subscription.topic_id, subscription.consumer.clone());
         self.by_name.insert((subscription.topic.clone(), consumer.clone(), id));
+        if subscription.options.delete_after_idle_ms.is_some() {
+            self.with_idle_limit.insert((id, consumer.clone()));
+        }
         self.subscriptions.insert((id, consumer), subscription);
     }
 }
@@ -297,18 +329,4 @@ impl Positions {
 /// Returns the consumer name that sorts first.
 fn least_consumer() -> ConsumerName {
     ConsumerName::new("-").expect("the first character of the alphabet of names")
-}
-
-/// Returns the union of `current` and the IDs of `added` from `start` on, or `None` if it has too many
-/// ranges.
-fn merge_acknowledged(
-    current: &IntervalSet,
-    added: &IntervalSet,
-    MessageId(start): MessageId,
-) -> Option<IntervalSet> {
-    let mut all = current.clone();
-    for range in added.iter() {
-        all.insert(range.start.max(start)..range.end.max(start));
-    }
-    (all.range_count() <= ACKNOWLEDGED_RANGES_MAX).then_some(all)
 }

@@ -135,6 +135,8 @@ impl World {
             ack_deadline_ms: ACK_DEADLINE_MS,
             retry: Retry { min_ms: 0, max_ms: 0 },
             dead_letter: None,
+            processing_time_max_ms: u32::MAX,
+            delete_after_idle_ms: None,
         };
         let topic = TopicName::new("t").unwrap();
         let create = Create {

@@ -125,6 +125,16 @@ pub enum Mutant {
     StreamsAuthorizedOnce,
     /// A position commit that has failed counts as successful, so it opens the commit window.
     FailedCommitOpensWindow,
+    /// A new dispatcher knows only the position, and not the acknowledgements after it.
+    TakeoverKeepsOnlyPosition,
+    /// The position group does not store retry delays.
+    RetryDelayNotCommitted,
+    /// A new dispatcher starts every retry delay from the beginning.
+    RetryDelayRestarts,
+    /// A dispatcher ignores the subscription's limit on the processing time.
+    ProcessingTimeUnlimited,
+    /// A commit without changes does not count as a use of the subscription.
+    RenewalIgnored,
     /// A redriven message has no recipient, so every subscription receives it.
     RedriveReachesEveryone,
     /// A redriven message names the wrong instance of its subscription, so that subscription skips it too.
@@ -175,7 +185,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 58] = [
+    pub const ALL: [Self; 63] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -211,6 +221,11 @@ impl Mutant {
         Self::RevocationsIgnored,
         Self::StreamsAuthorizedOnce,
         Self::FailedCommitOpensWindow,
+        Self::TakeoverKeepsOnlyPosition,
+        Self::RetryDelayNotCommitted,
+        Self::RetryDelayRestarts,
+        Self::ProcessingTimeUnlimited,
+        Self::RenewalIgnored,
         Self::RedriveReachesEveryone,
         Self::RedriveSkippedByRecipient,
         Self::IndexCopiedFromTheStart,
@@ -274,6 +289,11 @@ impl Mutant {
             Self::RevocationsIgnored => "keep grants after they are revoked",
             Self::StreamsAuthorizedOnce => "authorize a stream only when it opens",
             Self::FailedCommitOpensWindow => "keep delivering after a failed commit",
+            Self::TakeoverKeepsOnlyPosition => "job queue: keep only the position at a takeover",
+            Self::RetryDelayNotCommitted => "job queue: forget retry delays at a takeover",
+            Self::RetryDelayRestarts => "job queue: restart retry delays at a takeover",
+            Self::ProcessingTimeUnlimited => "job queue: extend ack deadlines without a limit",
+            Self::RenewalIgnored => "job queue: count only acknowledgements as use",
             Self::RedriveReachesEveryone => "deliver a redriven message to every subscription",
             Self::RedriveSkippedByRecipient => "skip a redriven message in its own subscription",
             Self::IndexCopiedFromTheStart => "copy the whole index after an absence",
@@ -351,6 +371,19 @@ impl MutantHooks {
             Mutant::FencingTokenIgnored => Some(Arc::new(delivery::CommitsWithoutToken::default())),
             Mutant::TokensWithoutGeneration => Some(Arc::new(delivery::ForgetsGenerations::default())),
             Mutant::FailedCommitOpensWindow => Some(Arc::new(delivery::HidesCommitFailures)),
+            Mutant::TakeoverKeepsOnlyPosition => Some(Arc::new(delivery::EditsAcquired(|stored| {
+                stored.acknowledged.retain(|range| range.from == stored.start_id);
+            }))),
+            Mutant::RetryDelayNotCommitted => Some(Arc::new(delivery::EditsAcquired(|stored| {
+                stored.delivery_counts.iter_mut().for_each(|count| count.delay_ms = 0);
+            }))),
+            Mutant::RetryDelayRestarts => Some(Arc::new(delivery::EditsAcquired(|stored| {
+                stored.delivery_counts.iter_mut().for_each(|count| count.delay_ends_at_ms = u64::MAX);
+            }))),
+            Mutant::ProcessingTimeUnlimited => Some(Arc::new(delivery::EditsAcquired(|stored| {
+                stored.options.get_or_insert_default().processing_time_max = None;
+            }))),
+            Mutant::RenewalIgnored => Some(Arc::new(delivery::IgnoresRenewals)),
             Mutant::RedriveReachesEveryone => Some(Arc::new(delivery::EditsRedrives(|_| None))),
             Mutant::RedriveSkippedByRecipient => Some(Arc::new(delivery::EditsRedrives(|provenance| {
                 Some(Provenance { subscription_instance: provenance.subscription_instance + 1, ..provenance })

@@ -126,19 +126,20 @@ impl IntervalSet {
 
     /// Returns the parts of `range` that are not in the set, in ascending order.
     pub fn missing(&self, range: Range<u64>) -> Vec<Range<u64>> {
-        let mut gaps = Vec::new();
+        self.gaps(range).collect()
+    }
+
+    /// Like [`Self::missing`], but finds each part only when the iterator reaches it.
+    pub fn gaps(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> + '_ {
         let mut at = range.start;
-        while at < range.end {
-            let from = self.first_missing(at);
-            if from >= range.end {
-                break;
+        std::iter::from_fn(move || {
+            if at >= range.end {
+                return None;
             }
-            let until =
-                self.ranges.range(from..).next().map_or(range.end, |(&start, _)| start.min(range.end));
-            gaps.push(from..until);
-            at = until;
-        }
-        gaps
+            let from = Some(self.first_missing(at)).filter(|&from| from < range.end)?;
+            at = self.ranges.range(from..).next().map_or(range.end, |(&start, _)| start.min(range.end));
+            Some(from..at)
+        })
     }
 }
 

@@ -78,6 +78,14 @@ pub const ACK_DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 pub const ACK_DEADLINE_MAX: Duration = Duration::from_secs(600);
 /// Minimum ack deadline, the time that a client has to acknowledge a delivery before it is redelivered.
 pub const ACK_DEADLINE_MIN: Duration = Duration::from_secs(1);
+/// Default time for which a client can keep one delivery by extending its ack deadline.
+pub const PROCESSING_TIME_DEFAULT: Duration = Duration::from_secs(3_600);
+/// The highest configurable time for which a client can keep one delivery by extending its ack deadline.
+pub const PROCESSING_TIME_MAX: Duration = Duration::from_secs(7 * 86_400);
+/// The shortest configurable time after which an idle subscription is deleted.
+pub const DELETE_AFTER_IDLE_MIN: Duration = Duration::from_secs(1);
+/// The longest configurable time after which an idle subscription is deleted.
+pub const DELETE_AFTER_IDLE_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 // Messages between processes.
 
@@ -436,17 +444,23 @@ pub const CLIENT_STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 pub const UNCOMMITTED_DELIVERIES_MIN: u64 = 1_000;
 /// The largest commit window. A dispatcher that has been replaced delivers at most this many more messages.
 pub const UNCOMMITTED_DELIVERIES_MAX: u64 = 25_000;
-/// How far a dispatcher may deliver ahead of a subscription's lowest unacknowledged message, in message IDs. At
-/// this limit, it delivers no new messages until that message is acknowledged.
-pub const DELIVERY_WINDOW_MAX: u64 = 20_000;
+/// The number of messages that the clients of one subscription may hold: delivered, and within their ack deadlines. At
+/// this limit, a dispatcher makes only redeliveries.
+pub const HELD_MESSAGES_MAX: u64 = 20_000;
+/// Maximum number of unacknowledged messages that a dispatcher has read, however far apart their IDs are. They include
+/// held messages, and those that wait for a retry delay, for their key or for a client of their key shard. An expired
+/// range counts as one message. At this limit, the dispatcher reads no new messages.
+///
+/// The ranges and attempt counts of this many messages must fit in one Raft entry.
+pub const UNACKNOWLEDGED_MAX: u64 = 50_000;
 /// How long a read waits for the local store to receive a message that already has an ID. After this time, the pop
 /// server reads the message from another store.
 pub const READ_THROUGH_AFTER: Duration = Duration::from_millis(200);
 /// Maximum number of subscriptions in one position group.
 pub const SUBSCRIPTIONS_PER_GROUP_MAX: usize = 1 << 20;
 /// Maximum number of separate ranges of acknowledged IDs in one subscription. Acknowledging out of order creates
-/// ranges: the IDs 5, 6 and 9 form the two ranges 5–6 and 9.
-pub const ACKNOWLEDGED_RANGES_MAX: usize = 40_000;
+/// ranges: the IDs 5, 6 and 9 form the two ranges 5–6 and 9. An unacknowledged message lies between any two ranges.
+pub const ACKNOWLEDGED_RANGES_MAX: usize = 50_001;
 /// The interval at which a pop server commits the acknowledgements of all its subscriptions together. An
 /// acknowledgement is committed sooner if a client is waiting for the commit.
 pub const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
@@ -468,7 +482,7 @@ pub const WAITING_ACKS_MAX: usize = 1_000;
 pub const RESERVED_MAX: u64 = 500;
 /// Maximum number of delivery attempt counters that one subscription stores. Each counter belongs to one
 /// unacknowledged message.
-pub const DELIVERY_COUNTS_MAX: usize = 20_000;
+pub const DELIVERY_COUNTS_MAX: usize = 50_000;
 /// Maximum redelivery delay of a nacked message.
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// The highest configurable number of attempts before a message is moved to a dead letter topic.
@@ -521,10 +535,10 @@ const _: () = assert!(
         < FRAME_BYTES_MAX
 );
 const _: () = assert!(POP_BYTES_MAX + PAYLOAD_INLINE_BYTES_MAX < FRAME_BYTES_MAX);
-// In the worst case, every second ID is acknowledged, both in the window and among an earlier dispatcher's
-// deliveries beyond it.
-const _: () =
-    assert!(ACKNOWLEDGED_RANGES_MAX as u64 > (DELIVERY_WINDOW_MAX + 2 * UNCOMMITTED_DELIVERIES_MAX) / 2);
+const _: () = assert!(ACKNOWLEDGED_RANGES_MAX as u64 == UNACKNOWLEDGED_MAX + 1);
+const _: () = assert!(DELIVERY_COUNTS_MAX as u64 == UNACKNOWLEDGED_MAX);
+// A new dispatcher must accept the tokens of its predecessor's held messages and unconfirmed deliveries.
+const _: () = assert!(HELD_MESSAGES_MAX + UNCOMMITTED_DELIVERIES_MAX < UNACKNOWLEDGED_MAX);
 const _: () = assert!(READ_RESPONSE_BYTES_MAX * DISK_READS_MAX as u64 * 2 <= READS_IN_FLIGHT_BYTES_MAX);
 // A slow reader must reach this limit before the HTTP/2 window, so that its responses do not block those of
 // other streams.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
-use trunkline_ordering::group::{VoterClocks, agreed_clock};
+use trunkline_ordering::group::{VoterClocks, agreed_clock, majority_clock};
 use trunkline_ports::Process;
 use trunkline_ports::process::next_multiple;
 use trunkline_runtime::Shutdown;
@@ -52,6 +52,13 @@ impl Clocks {
     /// Returns the wall clock on which the voters agree, in milliseconds since the Unix epoch.
     pub(crate) fn agreed_ms(&self) -> u64 {
         self.agreed_with(self.process.wall_clock_ms())
+    }
+
+    /// Like [`Self::agreed_ms`], but returns `None` unless a majority of a group's `voters` agree.
+    pub(crate) fn majority_ms(&self, voters: usize) -> Option<u64> {
+        let mut clocks = self.readings().now(self.elapsed());
+        clocks.push(self.process.wall_clock_ms());
+        majority_clock(&clocks, voters)
     }
 
     /// Announces that an operator has confirmed the clocks, so that the groups led here accept a jump.

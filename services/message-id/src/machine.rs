@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_cluster::metadata::Feed;
-use trunkline_ordering::group::{ApplyResult, Entry, GroupLayout, GroupState};
+use trunkline_ordering::group::{ApplyResult, Entry, EntryTime, GroupLayout, GroupState};
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{NodeContext, StateMachine};
 use trunkline_types::GroupId;
@@ -37,8 +37,8 @@ pub(crate) struct MachineView {
     state: SharedState,
     applied: watch::Receiver<u64>,
     applied_at_ms: Arc<AtomicU64>,
-    /// The committed retention time in milliseconds, and when this voter applied it.
-    retention: watch::Receiver<(u64, Instant)>,
+    /// The committed times, and when this voter applied them.
+    time: watch::Receiver<(EntryTime, Instant)>,
 }
 
 impl MachineView {
@@ -59,8 +59,18 @@ impl MachineView {
 
     /// Estimates the leader's retention time in milliseconds. It must not be used to decide a deletion.
     pub(crate) fn retention_ms(&self) -> u64 {
-        let (committed_ms, at) = *self.retention.borrow();
-        committed_ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX))
+        self.extrapolate(|time| time.retention_ms)
+    }
+
+    /// Returns a lower bound of the group's current commit time, in milliseconds since the Unix epoch. Omits a
+    /// forward jump of the clocks that the leader has not accepted, because it can still be undone.
+    pub(crate) fn commit_ms_min(&self) -> u64 {
+        self.extrapolate(|time| time.commit_ms.saturating_sub(time.ahead_ms))
+    }
+
+    fn extrapolate(&self, committed_ms: impl FnOnce(EntryTime) -> u64) -> u64 {
+        let (time, at) = *self.time.borrow();
+        committed_ms(time).saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 }
 
@@ -70,7 +80,7 @@ pub(crate) struct OrderingMachine {
     state: SharedState,
     applied: watch::Sender<u64>,
     applied_at_ms: Arc<AtomicU64>,
-    retention: watch::Sender<(u64, Instant)>,
+    time: watch::Sender<(EntryTime, Instant)>,
     feed: Feed,
     ctx: NodeContext,
     metrics: Metrics,
@@ -86,22 +96,22 @@ impl OrderingMachine {
         let state = SharedState(Arc::new(RwLock::new(GroupState::new(layout))));
         let (applied, applied_receiver) = watch::channel(0);
         let applied_at_ms = Arc::new(AtomicU64::new(0));
-        let retention = watch::Sender::new((0, Instant::now()));
+        let time = watch::Sender::new((EntryTime::default(), Instant::now()));
         let view = MachineView {
             state: state.clone(),
             applied: applied_receiver,
             applied_at_ms: applied_at_ms.clone(),
-            retention: retention.subscribe(),
+            time: time.subscribe(),
         };
-        (Self { layout, state, applied, applied_at_ms, retention, feed, ctx, metrics }, view)
+        (Self { layout, state, applied, applied_at_ms, time, feed, ctx, metrics }, view)
     }
 
     /// Publishes that the entries up to `index` are applied.
     fn publish(&self, index: u64) {
         self.applied_at_ms.store(self.ctx.process.wall_clock_ms(), Ordering::Relaxed);
-        let retention_ms = self.state.read(GroupState::time).retention_ms;
-        if self.retention.borrow().0 != retention_ms {
-            self.retention.send_replace((retention_ms, Instant::now()));
+        let time = self.state.read(GroupState::time);
+        if self.time.borrow().0 != time {
+            self.time.send_replace((time, Instant::now()));
         }
         self.applied.send_replace(index);
     }

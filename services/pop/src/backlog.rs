@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use trunkline_types::MessageId;
+use trunkline_wire::internal::AckSummary;
 
-/// The readable messages after a subscription's position.
+/// The readable messages that a subscription has not acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Backlog {
     pub(crate) messages: u64,
@@ -14,11 +15,21 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     /// Returns the backlog of a subscription at `position`, in a topic with the readable IDs `earliest..=watermark`.
-    pub(crate) fn new(position: MessageId, earliest: MessageId, watermark: MessageId) -> Self {
+    ///
+    /// `summary` does not tell which of the IDs below its end are unacknowledged. If some of those IDs are not readable,
+    /// the count can therefore be too high, but never too low.
+    pub(crate) fn new(
+        position: MessageId,
+        summary: AckSummary,
+        earliest: MessageId,
+        watermark: MessageId,
+    ) -> Self {
         // Expired messages are not lag, although the position passes them only when a client acknowledges the
         // expired range.
         let position = position.max(earliest.saturating_sub(1));
-        let messages = watermark.saturating_since(position);
+        let after_last_ack = watermark.saturating_since(MessageId(summary.end).saturating_sub(1));
+        let messages =
+            watermark.saturating_since(position).min(after_last_ack.saturating_add(summary.unacknowledged));
         Self { messages, oldest: (messages > 0).then(|| position + 1) }
     }
 }
@@ -42,8 +53,19 @@ mod tests {
             (3, 10, 9, 0, None),
             (12, 1, 9, 0, None),
         ] {
-            let backlog = Backlog::new(MessageId(position), MessageId(earliest), MessageId(watermark));
+            let summary = AckSummary { end: position + 1, unacknowledged: 0 };
+            let backlog =
+                Backlog::new(MessageId(position), summary, MessageId(earliest), MessageId(watermark));
             assert_eq!(backlog, Backlog { messages, oldest: oldest.map(MessageId) });
+        }
+    }
+
+    #[test]
+    fn backlog_omits_acknowledged_messages() {
+        let summary = AckSummary { end: 1_000_001, unacknowledged: 2 };
+        for (earliest, watermark, messages) in [(1, 1_000_005, 7), (1, 900, 2), (1_000_003, 1_000_005, 3)] {
+            let backlog = Backlog::new(MessageId(3), summary, MessageId(earliest), MessageId(watermark));
+            assert_eq!(backlog.messages, messages, "{earliest}..={watermark}");
         }
     }
 }

@@ -10,7 +10,7 @@ use trunkline_delivery::dispatcher::{
     STALL_AFTER_MS, Stall, StreamCredit,
 };
 use trunkline_ports::Caller;
-use trunkline_types::limits::DELIVERY_WINDOW_MAX;
+use trunkline_types::limits::{HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX};
 use trunkline_types::{ConsumerName, MessageId, TopicName};
 use trunkline_wire::internal::{self, DispatchStatus, PausedStream};
 use trunkline_wire::v1::{self, ClientState, StallReason};
@@ -126,8 +126,16 @@ impl Wording<'_> {
             ),
             Stall::WindowFull => stall(
                 StallReason::WindowFull,
-                format!("Delivery has reached its limit of {DELIVERY_WINDOW_MAX} IDs ahead of message {id}."),
-                format!("{inspect}; delivery resumes when it is acknowledged or dead-lettered."),
+                format!(
+                    "The subscription has reached its limit of {UNACKNOWLEDGED_MAX} unacknowledged messages, the \
+                     oldest of which is message {id}."
+                ),
+                format!("{inspect}; delivery resumes when any message is acknowledged or dead-lettered."),
+            ),
+            Stall::TooManyHeld => stall(
+                StallReason::WindowFull,
+                format!("Clients hold {HELD_MESSAGES_MAX} unacknowledged messages, which is the limit."),
+                "Make the clients acknowledge sooner, or nack with a delay the messages that have to wait.",
             ),
             Stall::DeadLetterFailing => stall(
                 StallReason::DeadLetterFailing,

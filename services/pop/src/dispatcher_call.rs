@@ -158,13 +158,14 @@ fn encode_token(token: &Token) -> Bytes {
 fn encode_ack_op(op: &AckOp) -> forward_ack_request::Kind {
     let timed = |tokens: &[(Token, Option<u32>)]| TimedTokens {
         tokens: tokens.iter().map(|(token, ms)| TimedToken { token: encode_token(token), ms: *ms }).collect(),
+        await_commit: matches!(op, AckOp::NackAndCommit(_)),
     };
     match op {
         AckOp::Ack(tokens) => forward_ack_request::Kind::Ack(v1::AckRequest {
             tokens: tokens.iter().map(encode_token).collect(),
             ..v1::AckRequest::default()
         }),
-        AckOp::Nack(tokens) => forward_ack_request::Kind::Nack(timed(tokens)),
+        AckOp::Nack(tokens) | AckOp::NackAndCommit(tokens) => forward_ack_request::Kind::Nack(timed(tokens)),
         AckOp::Extend(tokens) => forward_ack_request::Kind::Extend(timed(tokens)),
         AckOp::Release(tokens) => forward_ack_request::Kind::Release(v1::ReleaseRequest {
             tokens: tokens.iter().map(encode_token).collect(),
@@ -196,6 +197,9 @@ pub(crate) fn decode_ack_op(
     };
     Ok(match forwarded.ok_or(Malformed("kind"))? {
         forward_ack_request::Kind::Ack(ack) => AckOp::Ack(tokens(&ack.tokens)?),
+        forward_ack_request::Kind::Nack(tokens) if tokens.await_commit => {
+            AckOp::NackAndCommit(timed(tokens)?)
+        }
         forward_ack_request::Kind::Nack(tokens) => AckOp::Nack(timed(tokens)?),
         forward_ack_request::Kind::Extend(tokens) => AckOp::Extend(timed(tokens)?),
         forward_ack_request::Kind::Release(release) => AckOp::Release(tokens(&release.tokens)?),

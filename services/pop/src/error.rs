@@ -22,6 +22,8 @@ pub enum StartError {
 
 /// The `ErrorInfo` metadata key of `DELIVERY_EXPIRED` that lists the indexes of the expired tokens.
 const EXPIRED: &str = "expired";
+/// Like [`EXPIRED`], for the tokens whose extension has failed with `PROCESSING_TIME_EXCEEDED`.
+const EXCEEDED: &str = "exceeded";
 const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
 /// The suggested delay after [`PopError::SubscriptionQuota`].
 const SUBSCRIPTION_QUOTA_DELAY: Duration = Duration::from_secs(60);
@@ -103,6 +105,12 @@ pub(crate) enum PopError {
          by a seek or re-created, or another principal received the token; do not retry"
     )]
     TokenExpired,
+    /// Holds indexes of tokens. Both lists are empty in the error for one token of a Consume stream.
+    #[error(
+        "the ack deadline was extended only up to the subscription's processing_time_max; acknowledge the message \
+         before then, or raise that option"
+    )]
+    ProcessingTimeExceeded { exceeded: Vec<usize>, expired: Vec<usize> },
     /// Holds the name of the field with the token. The call had no effect.
     #[error(
         "{0} belongs to another subscription, or to a topic that was deleted and re-created: its message can no \
@@ -118,7 +126,8 @@ pub(crate) enum PopError {
     )]
     PopUncommitted,
     #[error(
-        "the acknowledgement was not committed within the deadline; it may still be committed, and a retry is safe"
+        "the acknowledgement or delay was not committed within the deadline; it may still be committed, and a \
+         retry is safe"
     )]
     AckUncommitted,
 
@@ -190,6 +199,9 @@ impl PopError {
     pub(crate) fn from_ack_rejection(rejection: AckRejection) -> Option<Self> {
         Some(match rejection {
             AckRejection::Expired(expired) => Self::TokensExpired(expired),
+            AckRejection::ProcessingTimeExceeded { exceeded, expired } => {
+                Self::ProcessingTimeExceeded { exceeded, expired }
+            }
             AckRejection::Uncommitted => Self::AckUncommitted,
             AckRejection::TooManyWaiting => {
                 Self::Overloaded("too many acks are waiting on this subscription")
@@ -198,15 +210,19 @@ impl PopError {
         })
     }
 
-    /// Returns the indexes of the expired tokens, or `None` if the error applies to the whole call.
-    pub(crate) fn expired_tokens(&self) -> Option<Vec<usize>> {
-        match self {
-            Self::TokensExpired(expired) => Some(expired.indexes.clone()),
-            Self::Rpc(error) => {
-                status::metadata_of(error, EXPIRED)?.split(',').map(|index| index.parse().ok()).collect()
-            }
-            _ => None,
-        }
+    /// Splits the error of a call with `count` tokens into errors for single tokens, each with the indexes of the tokens
+    /// that it applies to, in ascending order. The original error may list every rejected token, so repeating it for
+    /// each of them would exceed 4 MiB.
+    pub(crate) fn by_token(&self, count: usize) -> Vec<(Status, Vec<usize>)> {
+        let error = self.to_status();
+        let listed = |key, single: Self| {
+            let indexes = status::metadata_of(&error, key)?;
+            Some((single.to_status(), indexes.split(',').filter_map(|index| index.parse().ok()).collect()))
+        };
+        let exceeded = Self::ProcessingTimeExceeded { exceeded: Vec::new(), expired: Vec::new() };
+        let errors =
+            Vec::from_iter(listed(EXPIRED, Self::TokenExpired).into_iter().chain(listed(EXCEEDED, exceeded)));
+        if errors.is_empty() { vec![(error, (0..count).collect())] } else { errors }
     }
 
     /// Returns whether an outdated topic ID could have caused the error.
@@ -247,10 +263,14 @@ impl PopError {
             Self::NotRestoring(_) => status::failed_precondition(reason::REFUSED, message),
             Self::Contended | Self::Stale(_) => status::unavailable(reason::STALE, message),
             Self::Replaced => status::failed_precondition(reason::REPLACED, message),
-            Self::TokensExpired(expired) => {
-                let indexes: Vec<String> = expired.indexes.iter().map(ToString::to_string).collect();
-                let error = status::failed_precondition(reason::DELIVERY_EXPIRED, message);
-                status::with_metadata(&error, EXPIRED, indexes.join(","))
+            Self::TokensExpired(expired) => with_indexes(
+                status::failed_precondition(reason::DELIVERY_EXPIRED, message),
+                EXPIRED,
+                &expired.indexes,
+            ),
+            Self::ProcessingTimeExceeded { exceeded, expired } => {
+                let error = status::failed_precondition(reason::PROCESSING_TIME_EXCEEDED, message);
+                with_indexes(with_indexes(error, EXCEEDED, exceeded), EXPIRED, expired)
             }
             Self::TokenExpired | Self::ForeignToken(_) | Self::OtherPrincipalsToken(_) => {
                 status::failed_precondition(reason::DELIVERY_EXPIRED, message)
@@ -272,6 +292,12 @@ impl PopError {
             Self::Rpc(error) => error.clone(),
         }
     }
+}
+
+/// Lists `indexes` under `key` in the error's metadata, unless there are none.
+fn with_indexes(error: Status, key: &str, indexes: &[usize]) -> Status {
+    let indexes: Vec<String> = indexes.iter().map(ToString::to_string).collect();
+    if indexes.is_empty() { error } else { status::with_metadata(&error, key, indexes.join(",")) }
 }
 
 impl From<PopError> for Status {

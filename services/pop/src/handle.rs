@@ -54,6 +54,8 @@ pub(crate) enum AckOp {
     Ack(Vec<Token>),
     /// Nacks each token with a redelivery delay in milliseconds. `None` uses the subscription's retry policy.
     Nack(Vec<(Token, Option<u32>)>),
+    /// Like [`Self::Nack`], but the reply waits until the delays are committed.
+    NackAndCommit(Vec<(Token, Option<u32>)>),
     /// Sets each token's ack deadline to this many milliseconds from now. `None` uses the subscription's ack
     /// deadline.
     Extend(Vec<(Token, Option<u32>)>),
@@ -78,7 +80,7 @@ impl AckOp {
             Self::Ack(tokens) | Self::Release(tokens) | Self::EndStream { last_acks: tokens, .. } => {
                 tokens.iter_mut().for_each(change);
             }
-            Self::Nack(tokens) | Self::Extend(tokens) => {
+            Self::Nack(tokens) | Self::NackAndCommit(tokens) | Self::Extend(tokens) => {
                 tokens.iter_mut().for_each(|(token, _)| change(token))
             }
             Self::PauseStream(_) => {}

@@ -137,6 +137,7 @@ impl LagScanner {
         let is_current = !listed.is_stale;
         let lags = listed.subscriptions.into_iter().map(|stored| SubscriptionLag {
             position: MessageId(position(&stored)),
+            ack_summary: stored.ack_summary.unwrap_or_default(),
             topic_id: TopicId(stored.topic_id),
             topic: stored.topic,
             consumer: stored.consumer,
@@ -161,8 +162,12 @@ impl LagScanner {
             let Some(found) = described.get(&lag.topic_id) else { return false };
             match found {
                 Some(found) => {
-                    lag.backlog =
-                        Backlog::new(lag.position, MessageId(found.earliest), MessageId(found.watermark));
+                    lag.backlog = Backlog::new(
+                        lag.position,
+                        lag.ack_summary,
+                        MessageId(found.earliest),
+                        MessageId(found.watermark),
+                    );
                 }
                 None => lag.is_current = false,
             }

@@ -1,6 +1,7 @@
 //! The changes that an UpdateSubscription request makes to a subscription's options.
 
 use trunkline_types::TopicName;
+use trunkline_types::limits::ACK_DEADLINE_MIN;
 use trunkline_wire::v1;
 
 use crate::error::{PopError, invalid};
@@ -22,10 +23,19 @@ enum OptionField {
     AckMode,
     Retry,
     DeadLetter,
+    ProcessingTimeMax,
+    DeleteAfterIdle,
 }
 
 impl OptionField {
-    const ALL: [Self; 4] = [Self::AckDeadline, Self::AckMode, Self::Retry, Self::DeadLetter];
+    const ALL: [Self; 6] = [
+        Self::AckDeadline,
+        Self::AckMode,
+        Self::Retry,
+        Self::DeadLetter,
+        Self::ProcessingTimeMax,
+        Self::DeleteAfterIdle,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -33,6 +43,8 @@ impl OptionField {
             Self::AckMode => "ack_mode",
             Self::Retry => "retry",
             Self::DeadLetter => "dead_letter",
+            Self::ProcessingTimeMax => "processing_time_max",
+            Self::DeleteAfterIdle => "delete_after_idle",
         }
     }
 
@@ -42,6 +54,8 @@ impl OptionField {
             Self::AckMode => options.ack_mode != 0,
             Self::Retry => options.retry.is_some(),
             Self::DeadLetter => options.dead_letter.is_some(),
+            Self::ProcessingTimeMax => options.processing_time_max.is_some(),
+            Self::DeleteAfterIdle => options.delete_after_idle.is_some(),
         }
     }
 
@@ -51,6 +65,8 @@ impl OptionField {
             Self::AckMode => to.ack_mode = from.ack_mode,
             Self::Retry => to.retry = from.retry,
             Self::DeadLetter => to.dead_letter.clone_from(&from.dead_letter),
+            Self::ProcessingTimeMax => to.processing_time_max = from.processing_time_max,
+            Self::DeleteAfterIdle => to.delete_after_idle = from.delete_after_idle,
         }
     }
 }
@@ -69,9 +85,10 @@ impl OptionsUpdate {
         } else {
             paths.iter().map(|path| parse_field(path)).collect::<Result<_, _>>()?
         };
-        // Validate the new values now, before any lookup.
+        // Validate the new values now, before any lookup. The shortest ack deadline is valid with any other option.
         let changes = Self { options, fields };
-        changes.apply_to(&v1::SubscriptionOptions::default()).map(|_| changes)
+        let ack_deadline = ACK_DEADLINE_MIN.try_into().ok();
+        changes.apply_to(&v1::SubscriptionOptions { ack_deadline, ..Default::default() }).map(|_| changes)
     }
 
     /// Returns the dead-letter topic, if the update sets a dead-letter policy.
@@ -125,8 +142,8 @@ mod tests {
             start: Some(latest()),
             ack_deadline: seconds(7),
             ack_mode: v1::AckMode::Explicit.into(),
-            retry: None,
             dead_letter: dead_letter.clone(),
+            ..Default::default()
         };
         let cases = [
             (&["ack_deadline"][..], seconds(9), 9),

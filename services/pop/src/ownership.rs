@@ -4,19 +4,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trunkline_delivery::dispatcher::{Ownership, Policy};
-use trunkline_delivery::position::{AckMode, AttemptCounts, Retry};
+use trunkline_delivery::position::{AckMode, AttemptCounts, Retry, RetryDelay};
 use trunkline_delivery::token::{TokenKey, subscription_check};
 use trunkline_ports::{Authentication, Caller};
 use trunkline_types::access::Principal;
-use trunkline_types::limits::ACK_DEADLINE_DEFAULT;
+use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, PROCESSING_TIME_DEFAULT};
 use trunkline_types::{FencingToken, Generation, MessageId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::v1;
 
 use crate::positions::SubscriptionKey;
 
-/// Returns the state that a dispatcher starts from after it has acquired `subscription`.
-pub(crate) fn ownership(key: &SubscriptionKey, subscription: &StoredSubscription) -> Ownership {
+/// Returns the state that a dispatcher starts from after it has acquired `subscription`. `now_ms` is the time on
+/// the dispatcher's clock, and `commit_time_ms` the commit time at the same moment, if it is known.
+pub(crate) fn ownership(
+    key: &SubscriptionKey,
+    subscription: &StoredSubscription,
+    now_ms: u64,
+    commit_time_ms: Option<u64>,
+) -> Ownership {
     let options = subscription.options.clone().unwrap_or_default();
     let counts = subscription.delivery_counts.iter();
     Ownership {
@@ -29,9 +35,11 @@ pub(crate) fn ownership(key: &SubscriptionKey, subscription: &StoredSubscription
         acknowledged: subscription.acknowledged.iter().map(|range| range.from..range.to).collect(),
         counts: counts
             .map(|count| {
+                let delay = RetryDelay { ends_at_ms: count.delay_ends_at_ms, length_ms: count.delay_ms };
+                let delay = (delay.length_ms > 0).then(|| delay.to_dispatcher_time(now_ms, commit_time_ms));
                 (
                     MessageId(count.message_id),
-                    AttemptCounts { deliveries: count.deliveries, nacks: count.nacks },
+                    AttemptCounts { deliveries: count.deliveries, nacks: count.nacks, delay },
                 )
             })
             .collect(),
@@ -59,7 +67,8 @@ pub(crate) fn dead_letter_owner(subscription: &StoredSubscription) -> Caller {
     Caller::new(subscription.dead_letter_owner.parse().map_or(Authentication::Anonymous, principal))
 }
 
-fn policy(options: &v1::SubscriptionOptions) -> Policy {
+/// Returns the options that a dispatcher enforces.
+pub(crate) fn policy(options: &v1::SubscriptionOptions) -> Policy {
     let ms = |duration: Option<prost_types::Duration>| {
         let duration = duration.and_then(|duration| Duration::try_from(duration).ok());
         duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
@@ -73,6 +82,8 @@ fn policy(options: &v1::SubscriptionOptions) -> Policy {
             v1::AckMode::Immediate => AckMode::Immediate,
         },
         ack_deadline_ms: ms(options.ack_deadline).unwrap_or(ACK_DEADLINE_DEFAULT.as_secs() * 1_000),
+        processing_time_max_ms: ms(options.processing_time_max)
+            .unwrap_or(PROCESSING_TIME_DEFAULT.as_secs() * 1_000),
         retry: retry.map_or_else(Retry::default, |retry| Retry {
             min_ms: ms_u32(retry.min),
             max_ms: ms_u32(retry.max),

@@ -58,7 +58,7 @@ pub(crate) struct OwnerEpoch {
 #[derive(Clone, Debug)]
 pub(crate) struct CommitData {
     pub(crate) acknowledged: IntervalSet,
-    /// The failed deliveries of unacknowledged messages, by message ID.
+    /// The failed deliveries of unacknowledged messages, by message ID. Their delays end at a commit time.
     pub(crate) counts: BTreeMap<MessageId, AttemptCounts>,
     /// IDs that were reserved in ack mode IMMEDIATE but not delivered.
     pub(crate) released: IntervalSet,
@@ -361,9 +361,14 @@ impl PositionClient {
         epoch: OwnerEpoch,
         progress: &CommitData,
     ) -> CommitResult {
-        let count = |(&MessageId(message_id), counts): (&MessageId, &AttemptCounts)| {
-            internal::DeliveryCount { message_id, deliveries: counts.deliveries, nacks: counts.nacks }
-        };
+        let count =
+            |(&MessageId(message_id), counts): (&MessageId, &AttemptCounts)| internal::DeliveryCount {
+                message_id,
+                deliveries: counts.deliveries,
+                nacks: counts.nacks,
+                delay_ms: counts.delay.map_or(0, |delay| delay.length_ms),
+                delay_ends_at_ms: counts.delay.map_or(0, |delay| delay.ends_at_ms),
+            };
         let range = |range: Range<u64>| internal::Range { from: range.start, to: range.end };
         let commit = CommitRequest {
             topic_id: key.topic.0,

@@ -135,7 +135,8 @@ impl PopService for PopServer {
         let (deadline, delay) = (validate::deadline(&context), validate::delay_ms("delay", request.delay)?);
         let nack = |key: &SubscriptionKey| {
             let tokens = validate::tokens("tokens", &request.tokens, key)?;
-            Ok(AckOp::Nack(tokens.into_iter().map(|token| (token, delay)).collect()))
+            let op = if delay.is_some_and(|ms| ms > 0) { AckOp::NackAndCommit } else { AckOp::Nack };
+            Ok(op(tokens.into_iter().map(|token| (token, delay)).collect()))
         };
         self.deliveries.run_ack_op(&subscriber, deadline, nack).await.map(|_| v1::NackResponse {})
     }

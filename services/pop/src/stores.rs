@@ -5,6 +5,7 @@
 //! stores are tried too, in case they have become replicas in a cluster map that this server lacks.
 
 mod lag;
+mod ranges;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +66,8 @@ pub(crate) struct ReadBatch {
     pub(crate) lost: bool,
     /// The store's response. Its records start at `first_id`, and have the fields that consumers do not receive.
     pub(crate) response: Option<Arc<ReadResponse>>,
+    /// The messages of the further ranges of [`StoreClient::read_ranges`], in order.
+    pub(crate) further: Vec<v1::ReceivedMessage>,
 }
 
 impl ReadBatch {
@@ -462,8 +465,15 @@ impl StoreClient {
             }
             messages.push(to_received(id, body));
         }
-        let batch =
-            ReadBatch { first_id, messages, watermark, earliest, lost, response: Some(response.clone()) };
+        let batch = ReadBatch {
+            first_id,
+            messages,
+            watermark,
+            earliest,
+            lost,
+            response: Some(response.clone()),
+            further: Vec::new(),
+        };
         if batch.is_empty(range.from) { ReadOutcome::Empty(batch) } else { ReadOutcome::Batch(batch) }
     }
 

@@ -24,7 +24,7 @@ use crate::error::PopError;
 use crate::lag_scan::{LagScans, SubscriptionLag};
 use crate::metrics::Metrics;
 use crate::ownership::{dead_letter_owner_name, dead_letter_topic};
-use crate::positions::{ListFilter, PositionClient, SubscriptionKey, position};
+use crate::positions::{ChangeOutcome, ListFilter, PositionClient, SubscriptionKey, position};
 use crate::starts::StartResolver;
 use crate::stores::StoreClient;
 
@@ -110,11 +110,11 @@ impl SubscriptionHandler {
             // The nearest voter may not have applied a creation or a deletion yet.
             && let Some(existing) = self.positions.find_confirmed(key, deadline).await?
         {
-            if is_same(&existing) {
+            if is_same(&existing) && self.record_use(key, &existing, deadline).await? {
                 return Ok(to_public(&existing));
             }
             // The position group rejects the creation, with an error that describes the current options.
-            topic_to_create = None;
+            topic_to_create = topic_to_create.filter(|_| is_same(&existing));
         }
         let prepare = async {
             may_push?;
@@ -165,6 +165,21 @@ impl SubscriptionHandler {
             return Err(status::unavailable(status::reason::NO_QUORUM, message).into());
         };
         Ok(to_public(&created?))
+    }
+
+    /// Restarts the idle time of a subscription with the option `delete_after_idle`, by an update that changes nothing.
+    /// Returns `false` if the subscription has changed since `seen` was read.
+    async fn record_use(
+        &self,
+        key: &SubscriptionKey,
+        seen: &StoredSubscription,
+        deadline: Instant,
+    ) -> Result<bool, PopError> {
+        let Some(options) = seen.options.clone().filter(|options| options.delete_after_idle.is_some()) else {
+            return Ok(true);
+        };
+        let outcome = self.positions.update(key, seen, options, &seen.dead_letter_owner, deadline).await?;
+        Ok(matches!(outcome, ChangeOutcome::Done(_)))
     }
 
     /// Returns the prefixes of `topic` that have a quota on subscriptions, shortest first, each with its limit.
@@ -265,15 +280,23 @@ impl SubscriptionHandler {
         {
             described = Described::Unknown;
         }
-        let mut outstanding = 0;
+        let (mut outstanding, mut summary) = (0, stored.ack_summary);
         if let Described::Running(reported) = &described {
             outstanding = reported.outstanding;
             let same = (reported.instance, reported.generation) == committed_version;
             let committed = if same { subscription.position } else { 0 };
+            if reported.position >= committed {
+                summary = reported.ack_summary;
+            }
             subscription.position = reported.position.max(committed);
             subscription.generation = reported.generation;
         }
-        let backlog = Backlog::new(MessageId(subscription.position), bounds.earliest, bounds.watermark);
+        let backlog = Backlog::new(
+            MessageId(subscription.position),
+            summary.unwrap_or_default(),
+            bounds.earliest,
+            bounds.watermark,
+        );
         let lag_time = match backlog.oldest {
             Some(oldest) => self.age(key.topic, oldest, deadline).await,
             None => Some(Duration::ZERO),

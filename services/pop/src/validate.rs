@@ -10,8 +10,9 @@ use trunkline_delivery::token::{PrincipalTag, Token, subscription_check};
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEAD_LETTER_ATTEMPTS_MAX,
-    DEADLINE_MAX, KEY_SHARDS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX,
-    POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
+    DEADLINE_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, KEY_SHARDS_MAX, PAGE_SIZE_MAX,
+    PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX, POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX,
+    PROCESSING_TIME_DEFAULT, PROCESSING_TIME_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
     RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, TOKENS_MAX,
 };
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
@@ -206,7 +207,32 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::Su
         ack_mode: ack_mode.into(),
         retry: options.retry.map(retry).transpose()?.flatten(),
         dead_letter: options.dead_letter.map(dead_letter).transpose()?,
+        processing_time_max: processing_time_max(options.processing_time_max, ack_deadline)?,
+        delete_after_idle: options.delete_after_idle.map(delete_after_idle).transpose()?.flatten(),
     })
+}
+
+fn processing_time_max(
+    value: Option<prost_types::Duration>,
+    ack_deadline: Duration,
+) -> Result<Option<prost_types::Duration>, PopError> {
+    const FIELD: &str = "options.processing_time_max";
+    let time = value.map_or(Ok(PROCESSING_TIME_DEFAULT), |value| duration(FIELD, value))?;
+    if !(ack_deadline..=PROCESSING_TIME_MAX).contains(&time) {
+        let (min, max) = (ack_deadline.as_secs_f64(), PROCESSING_TIME_MAX.as_secs());
+        return Err(invalid(FIELD, format!("must be from options.ack_deadline, {min} s, to {max} s")));
+    }
+    Ok(whole_ms(time))
+}
+
+fn delete_after_idle(value: prost_types::Duration) -> Result<Option<prost_types::Duration>, PopError> {
+    const FIELD: &str = "options.delete_after_idle";
+    let time = duration(FIELD, value)?;
+    if !(DELETE_AFTER_IDLE_MIN..=DELETE_AFTER_IDLE_MAX).contains(&time) {
+        let (min, max) = (DELETE_AFTER_IDLE_MIN.as_secs(), DELETE_AFTER_IDLE_MAX.as_secs());
+        return Err(invalid(FIELD, format!("must be {min} s to {max} s")));
+    }
+    Ok(whole_ms(time))
 }
 
 fn whole_ms(duration: Duration) -> Option<prost_types::Duration> {

@@ -14,6 +14,7 @@
 //! - `dead_lettering`: pushes to the dead letter topic.
 //! - `expiry`, `ownership_check` and `deletion_check`: periodic checks for expired messages, for a change of the
 //!   subscription, and for the deletion of its topic.
+//! - `renewal`: the commits that keep a subscription from being deleted as idle.
 //! - `stall_warning`: the log line about a stalled subscription.
 
 mod callers;
@@ -23,6 +24,7 @@ mod expiry;
 mod in_flight;
 mod ownership_check;
 mod reads;
+mod renewal;
 mod stall_warning;
 
 use std::pin::pin;
@@ -38,7 +40,7 @@ use trunkline_delivery::dispatcher::{Client, DeliveredMessage, Dispatcher, Effec
 use trunkline_delivery::token::{ExpiredRangeToken, Token, TokenKey};
 use trunkline_ports::trace;
 use trunkline_types::{MessageId, TopicName};
-use trunkline_wire::internal::{DispatchStatus, StoredSubscription};
+use trunkline_wire::internal::{AckSummary, DispatchStatus, StoredSubscription};
 use trunkline_wire::v1;
 
 use crate::change::{ChangeEffect, SubscriptionChange};
@@ -47,7 +49,7 @@ use crate::diagnosis::{DescribeQuery, Wording, decode_pause};
 use crate::error::PopError;
 use crate::handle::{AckCall, AckOp, Command, Inbox, PopCall};
 use crate::memory::{CachedMessage, MemoryReservation, encode_deliveries};
-use crate::ownership::ownership;
+use crate::ownership::{ownership, policy};
 use crate::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
 use crate::reply::Reply;
 use crate::routes::Route;
@@ -61,6 +63,7 @@ use expiry::ExpiryCheck;
 use in_flight::RetryDelay;
 use ownership_check::OwnershipCheck;
 use reads::{ReadResult, Reads};
+use renewal::Renewal;
 use stall_warning::StallWarning;
 
 /// Cached messages are evicted after this long without a call.
@@ -94,6 +97,7 @@ pub(crate) struct Worker {
     expiry: ExpiryCheck,
     ownership_check: OwnershipCheck,
     deletion_check: DeletionCheck,
+    renewal: Renewal,
     stall_warning: StallWarning,
     started_at: Instant,
     /// A reusable buffer for the effects of one step.
@@ -120,7 +124,9 @@ impl Worker {
         acquired: &StoredSubscription,
         inbox: Inbox,
     ) -> Self {
-        let ownership = ownership(&key, acquired);
+        let now_ms = u64::try_from(context.clock_origin.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let ownership =
+            ownership(&key, acquired, now_ms, context.topics.client().estimated_commit_time(key.topic));
         let epoch = OwnerEpoch {
             instance: ownership.instance,
             generation: ownership.generation.0,
@@ -147,6 +153,7 @@ impl Worker {
             expiry: ExpiryCheck::new(),
             ownership_check: OwnershipCheck::new(),
             deletion_check: DeletionCheck::new(),
+            renewal: Renewal::new(acquired),
             stall_warning: StallWarning::new(),
             started_at: Instant::now(),
             effects: Vec::new(),
@@ -250,6 +257,7 @@ impl Worker {
             dispatcher_age: self.started_at.elapsed().try_into().ok(),
             ..self.wording().status(&diagnosis, with_clients)
         };
+        let summary = self.dispatcher.ack_summary();
         DispatchStatus {
             position: self.dispatcher.position().0,
             outstanding: self.dispatcher.outstanding() as u64,
@@ -257,6 +265,7 @@ impl Worker {
             generation: self.epoch.generation,
             fencing_token: self.epoch.token,
             diagnosis: Some(status),
+            ack_summary: Some(AckSummary { end: summary.end.0, unacknowledged: summary.unacknowledged }),
         }
     }
 
@@ -270,15 +279,16 @@ impl Worker {
             // The state machine reports another principal's tokens as expired.
             op.for_each_token(|token| _ = self.token_key.unbind(token, principal));
         }
+        let commit_by_ms = matches!(op, AckOp::NackAndCommit(_)).then(|| self.at_ms(deadline));
         match op {
             AckOp::Ack(tokens) => {
                 let deadline_ms = self.at_ms(deadline);
                 self.step(Event::Ack { ack, tokens, deadline_ms });
             }
-            AckOp::Nack(tokens) => {
+            AckOp::Nack(tokens) | AckOp::NackAndCommit(tokens) => {
                 self.context.metrics.nacks.inc_by(tokens.len() as u64);
                 let tokens = tokens.into_iter().map(|(token, ms)| (token, ms.map(u64::from))).collect();
-                self.step(Event::Nack { ack, tokens });
+                self.step(Event::Nack { ack, tokens, commit_by_ms });
             }
             AckOp::Extend(tokens) => {
                 let until = |ms: Option<u32>| {
@@ -345,6 +355,11 @@ impl Worker {
             self.deletion_check.postpone();
         }
         let event = match result {
+            Ok(ReadBatch { messages, further, earliest, .. }) if !further.is_empty() => {
+                let with_id = |message: v1::ReceivedMessage| (MessageId(message.message_id), message.into());
+                let messages = messages.into_iter().chain(further).map(with_id).collect();
+                Event::ReadRanges { number, messages, earliest }
+            }
             Ok(ReadBatch { lost: true, first_id, .. }) => Event::Lost { number, id: first_id },
             Ok(ReadBatch { lost: false, first_id, messages, watermark, earliest, .. }) => {
                 let has_more = first_id + (messages.len() as u64) <= watermark;
@@ -370,6 +385,7 @@ impl Worker {
         let (outcome, event) = match result {
             CommitResult::Committed { revision } => {
                 self.commit_retry.reset();
+                self.renewal.record_commit(took);
                 self.ownership_check.postpone();
                 missed_update = revision > self.revision;
                 ("committed", Event::Committed { number })
@@ -426,7 +442,10 @@ impl Worker {
                 let reply = self.rejection(PopError::from_ack_rejection(reason));
                 self.callers.reply_to_ack(ack, reply);
             }
-            Effect::Read(request) => self.reads.start(&self.context, self.key.topic, request),
+            Effect::Read(request) => self.reads.start(&self.context, self.key.topic, request, Vec::new()),
+            Effect::ReadRanges(request, further) => {
+                self.reads.start(&self.context, self.key.topic, request, further)
+            }
             Effect::Commit { number, acknowledged, counts, released } => {
                 let dead_letter_keys = self.dead_letters.assign_keys(&self.context, &self.dispatcher);
                 self.start_commit(number, CommitData { acknowledged, counts, released, dead_letter_keys });
@@ -480,7 +499,14 @@ impl Worker {
         None
     }
 
-    fn start_commit(&mut self, number: u64, progress: CommitData) {
+    fn start_commit(&mut self, number: u64, mut progress: CommitData) {
+        if progress.counts.values().any(|counts| counts.delay.is_some()) {
+            let commit_time_ms = self.context.topics.client().estimated_commit_time(self.key.topic);
+            let now_ms = self.at_ms(Instant::now());
+            for delay in progress.counts.values_mut().filter_map(|counts| counts.delay.as_mut()) {
+                *delay = delay.to_commit_time(now_ms, commit_time_ms);
+            }
+        }
         let (positions, key, epoch) = (self.context.positions.clone(), self.key.clone(), self.epoch);
         let started_at = Instant::now();
         self.commits.push(Box::pin(async move {
@@ -522,13 +548,14 @@ impl Worker {
 
     /// Applies new options. Releases the subscription if the state machine cannot adopt them while running.
     fn configure(&mut self, current: &StoredSubscription) {
-        let policy = ownership(&self.key, current).policy;
+        let policy = policy(&current.options.clone().unwrap_or_default());
         if !self.dispatcher.configure(policy) {
             return self.step(Event::Release);
         }
         self.revision = current.revision;
         self.ack_deadline = Duration::from_millis(policy.ack_deadline_ms);
         self.dead_letters.configure(current);
+        self.renewal.configure(current);
     }
 
     /// Ends the worker because its topic is deleted.
@@ -549,7 +576,9 @@ impl Worker {
         let dispatcher_at =
             self.dispatcher.wake_at().map(|at_ms| self.context.clock_origin + Duration::from_millis(at_ms));
         let expiry_at = self.expiry.due().filter(|_| self.may_wait_for_expired());
-        [dispatcher_at, expiry_at, self.ownership_check.due()]
+        let renewal_at = self.renewal.due().filter(|_| self.dispatcher.has_waiting());
+        let renewal_at = renewal_at.map(|at| at.max(Instant::now() + HOUSEKEEPING_INTERVAL));
+        [dispatcher_at, expiry_at, renewal_at, self.ownership_check.due()]
             .into_iter()
             .flatten()
             .fold(idle_at, Instant::min)
@@ -563,6 +592,10 @@ impl Worker {
     /// Starts the periodic checks that are due, evicts cached messages that are not needed, and releases an
     /// idle subscription.
     fn housekeeping(&mut self) {
+        let used_at = || if self.dispatcher.has_waiting() { Instant::now() } else { self.last_call };
+        if self.renewal.due().is_some_and(|at| at <= used_at()) && self.commits.is_empty() && !self.ended {
+            self.step(Event::Renew);
+        }
         if self.ownership_check.due().is_some_and(|at| at <= Instant::now()) {
             self.check_ownership();
         }

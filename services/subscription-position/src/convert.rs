@@ -1,15 +1,16 @@
 //! Conversions between protobuf messages and the types of [`trunkline_delivery::position`].
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use trunkline_delivery::position::{
-    AckMode, AttemptCounts, DeadLetter, DispatcherNode, Options, Retry, Start, Subscription,
+    AckMode, AttemptCounts, DeadLetter, DispatcherNode, Options, Retry, RetryDelay, Start, Subscription,
 };
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, ACKNOWLEDGED_RANGES_MAX,
-    DEAD_LETTER_ATTEMPTS_MAX, DELIVERY_COUNTS_MAX, NAME_BYTES_MAX, RETRY_DELAY_MAX,
+    DEAD_LETTER_ATTEMPTS_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, DELIVERY_COUNTS_MAX,
+    NAME_BYTES_MAX, PROCESSING_TIME_DEFAULT, PROCESSING_TIME_MAX, RETRY_DELAY_MAX,
 };
 use trunkline_types::{ConsumerName, IntervalSet, MessageId, NodeId, TopicName};
 use trunkline_wire::convert::{Malformed, duration, from_dead_letter_keys, timestamp};
@@ -57,7 +58,35 @@ pub(crate) fn options(
     };
     let retry = options.retry.map(retry).transpose()?.unwrap_or_default();
     let dead_letter = options.dead_letter.map(|policy| dead_letter(policy, dead_letter_owner)).transpose()?;
-    Ok(Options { start, ack_mode, ack_deadline_ms, retry, dead_letter })
+    let processing_time = options.processing_time_max.map_or(Some(PROCESSING_TIME_DEFAULT), duration::to_std);
+    let processing_time_max_ms =
+        ms_within("options.processing_time_max", processing_time, ack_deadline..=PROCESSING_TIME_MAX)?;
+    let idle_ms = |time| {
+        ms_within(
+            "options.delete_after_idle",
+            duration::to_std(time),
+            DELETE_AFTER_IDLE_MIN..=DELETE_AFTER_IDLE_MAX,
+        )
+    };
+    let delete_after_idle_ms = options.delete_after_idle.map(idle_ms).transpose()?;
+    Ok(Options {
+        start,
+        ack_mode,
+        ack_deadline_ms,
+        retry,
+        dead_letter,
+        processing_time_max_ms,
+        delete_after_idle_ms,
+    })
+}
+
+fn ms_within<T: TryFrom<u128>>(
+    field: &'static str,
+    value: Option<Duration>,
+    allowed: RangeInclusive<Duration>,
+) -> Result<T, Malformed> {
+    let value = value.filter(|value| allowed.contains(value));
+    value.and_then(|value| value.as_millis().try_into().ok()).ok_or(Malformed(field))
 }
 
 fn retry(value: v1::RetryPolicy) -> Result<Retry, Malformed> {
@@ -101,6 +130,12 @@ pub(crate) fn describe_options(options: &Options) -> String {
     if let Some(DeadLetter { topic, attempts_max, .. }) = &options.dead_letter {
         text += &format!(", dead letters to {topic} after {attempts_max} attempts");
     }
+    if u128::from(options.processing_time_max_ms) != PROCESSING_TIME_DEFAULT.as_millis() {
+        text += &format!(", processing time at most {} s", seconds(options.processing_time_max_ms));
+    }
+    if let Some(ms) = options.delete_after_idle_ms {
+        text += &format!(", deleted after {} s without use", Duration::from_millis(ms).as_secs_f64());
+    }
     text
 }
 
@@ -128,7 +163,9 @@ pub(crate) fn counts(
         return Err(Malformed("delivery_counts"));
     }
     let count = |one: &internal::DeliveryCount| {
-        (MessageId(one.message_id), AttemptCounts { deliveries: one.deliveries, nacks: one.nacks })
+        let delay = (one.delay_ms > 0)
+            .then_some(RetryDelay { ends_at_ms: one.delay_ends_at_ms, length_ms: one.delay_ms });
+        (MessageId(one.message_id), AttemptCounts { deliveries: one.deliveries, nacks: one.nacks, delay })
     };
     Ok(counts.iter().map(count).collect())
 }
@@ -138,6 +175,8 @@ fn encode_counts(counts: &BTreeMap<MessageId, AttemptCounts>) -> Vec<internal::D
         message_id,
         deliveries: counts.deliveries,
         nacks: counts.nacks,
+        delay_ms: counts.delay.map_or(0, |delay| delay.length_ms),
+        delay_ends_at_ms: counts.delay.map_or(0, |delay| delay.ends_at_ms),
     };
     counts.iter().map(encode).collect()
 }
@@ -169,6 +208,7 @@ fn with_acknowledged(
 ) -> internal::StoredSubscription {
     let dispatcher = subscription.dispatcher.as_ref().map(to_dispatcher);
     let owner = subscription.options.dead_letter.as_ref().and_then(|policy| policy.owner.clone());
+    let summary = subscription.ack_summary();
     internal::StoredSubscription {
         topic_id: subscription.topic_id.0,
         topic: subscription.topic.as_str().to_owned(),
@@ -187,6 +227,10 @@ fn with_acknowledged(
         token_key_0: subscription.token_key.0,
         token_key_1: subscription.token_key.1,
         dead_letter_owner: owner.map(String::from).unwrap_or_default(),
+        ack_summary: Some(internal::AckSummary {
+            end: summary.end.0,
+            unacknowledged: summary.unacknowledged,
+        }),
     }
 }
 
@@ -223,6 +267,10 @@ fn encode_options(options: &Options) -> v1::SubscriptionOptions {
             topic: to.topic.as_str().to_owned(),
             attempts: to.attempts_max,
         }),
+        processing_time_max: duration(options.processing_time_max_ms),
+        delete_after_idle: options
+            .delete_after_idle_ms
+            .and_then(|ms| Duration::from_millis(ms).try_into().ok()),
     }
 }
 
@@ -240,7 +288,15 @@ mod tests {
             for start in [Start::Id(MessageId(7)), Start::Time(1_800_000_000_250)] {
                 let dead_letter =
                     Some(DeadLetter { topic: topic.clone(), attempts_max: 5, owner: "alice".parse().ok() });
-                let all = Options { start, ack_mode, ack_deadline_ms: 1_000, retry, dead_letter };
+                let all = Options {
+                    start,
+                    ack_mode,
+                    ack_deadline_ms: 1_000,
+                    retry,
+                    dead_letter,
+                    processing_time_max_ms: 5_000,
+                    delete_after_idle_ms: Some(1 << 34),
+                };
                 assert_eq!(options(Some(encode_options(&all)), "alice"), Ok(all));
             }
         }

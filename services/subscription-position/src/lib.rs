@@ -6,11 +6,13 @@
 //! on every voter, and `service` returns the result.
 //!
 //! - `groups`: this node's members of the position groups.
+//! - `idle`: deletes the subscriptions that have been idle for too long.
 //! - `sweep`: removes the subscriptions of deleted topics.
 
 mod convert;
 mod error;
 mod groups;
+mod idle;
 mod machine;
 mod metrics;
 mod service;
@@ -44,6 +46,7 @@ pub async fn start(
     let groups = Arc::new(PositionGroups::start(&ctx, consensus.as_ref(), metrics).await?);
     ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
     let (status, ready) = (groups.clone(), groups.clone());
+    ctx.process.spawn("idle", idle::run(ctx.clone(), groups.clone()));
     ctx.process.spawn("sweep", sweep::run(ctx.clone(), groups.clone()));
     Ok(Service {
         internal: groups

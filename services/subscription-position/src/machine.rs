@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use prometheus_client::metrics::gauge::Gauge;
 use trunkline_cluster::metadata::Feed;
-use trunkline_delivery::position::{Entry, Positions};
+use trunkline_delivery::position::{DeleteIdle, Entry, Positions};
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Process, StateMachine};
 use trunkline_types::GroupId;
@@ -96,7 +96,9 @@ fn subscription_change(index: u64, entry: &Entry) -> Option<MetadataChange> {
     let (topic, consumer) = match entry {
         Entry::Seek(seek) => (seek.topic_id, &seek.consumer),
         Entry::Update(update) => (update.topic_id, &update.consumer),
-        Entry::Delete(delete) => (delete.topic_id, &delete.consumer),
+        Entry::Delete(delete) | Entry::DeleteIdle(DeleteIdle { delete, .. }) => {
+            (delete.topic_id, &delete.consumer)
+        }
         _ => return None,
     };
     Some(MetadataChange {

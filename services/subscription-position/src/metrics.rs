@@ -18,13 +18,16 @@ pub(crate) struct ProposalLabels {
 pub(crate) struct Metrics {
     pub(crate) proposals: Family<ProposalLabels, Counter>,
     pub(crate) subscriptions: Gauge,
+    pub(crate) idle_deletions: Counter,
 }
 
 impl Metrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         // Create the series, so that Prometheus can detect their first event.
-        for call in ["create", "acquire", "commit", "seek", "update", "delete", "topic_deleted"] {
+        for call in
+            ["create", "acquire", "commit", "seek", "update", "delete", "delete_idle", "topic_deleted"]
+        {
             for outcome in ["applied", "existing", "conflict", "rejected", "failed"] {
                 metrics.proposals.get_or_create(&ProposalLabels { call, outcome }).inc_by(0);
             }
@@ -39,6 +42,11 @@ impl Metrics {
             "subscriptions",
             "Subscriptions in this node's groups",
             metrics.subscriptions.clone(),
+        );
+        registry.register(
+            "idle_deletions",
+            "Subscriptions that this node, as their group's leader, has deleted because of `delete_after_idle`",
+            metrics.idle_deletions.clone(),
         );
         metrics
     }

@@ -12,8 +12,8 @@ use trunkline_delivery::position::Entry;
 use trunkline_placement::voters_by_distance;
 use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
 use trunkline_types::{GroupId, TopicId};
-use trunkline_wire::internal::OrderFindTopicRequest;
 use trunkline_wire::internal::order_service::FIND_TOPIC;
+use trunkline_wire::internal::{OrderFindTopicRequest, OrderFindTopicResponse};
 
 use crate::groups::{GroupMember, PositionGroups};
 
@@ -35,7 +35,7 @@ pub(crate) async fn run(ctx: NodeContext, groups: Arc<PositionGroups>) {
             let topics: Vec<TopicId> = member.state.read().topics(*last).take(TOPICS_PER_ROUND).collect();
             *last = topics.last().copied().filter(|_| topics.len() == TOPICS_PER_ROUND).unwrap_or_default();
             for topic in topics {
-                if is_deleted(&ctx, topic).await {
+                if find_topic(&ctx, topic).await.is_some_and(|found| found.deleted) {
                     remove_subscriptions(&groups, member, topic).await;
                 }
             }
@@ -43,9 +43,8 @@ pub(crate) async fn run(ctx: NodeContext, groups: Arc<PositionGroups>) {
     }
 }
 
-/// Returns whether the nearest responding voter reports the topic as deleted. Returns `false` if none
-/// responds.
-async fn is_deleted(ctx: &NodeContext, topic: TopicId) -> bool {
+/// Looks up a topic at the nearest responding voter. Returns `None` if none responds.
+pub(crate) async fn find_topic(ctx: &NodeContext, topic: TopicId) -> Option<OrderFindTopicResponse> {
     let map = ctx.map();
     let group = map.ordering_group(topic.bucket());
     let request = OrderFindTopicRequest {
@@ -57,10 +56,10 @@ async fn is_deleted(ctx: &NodeContext, topic: TopicId) -> bool {
         let peer = Peer::new(voter.address.as_str(), TrafficClass::Calls);
         let until = CallOptions::until(Instant::now() + LOOKUP_TIMEOUT);
         if let Ok(response) = ctx.network.call(&peer, FIND_TOPIC, &request, until).await {
-            return response.deleted;
+            return Some(response);
         }
     }
-    false
+    None
 }
 
 async fn remove_subscriptions(groups: &PositionGroups, member: &GroupMember, topic: TopicId) {

@@ -140,7 +140,13 @@ impl Cluster {
             generation: 0,
             fencing_token: token,
             acknowledged: vec![Range { from, to }],
-            delivery_counts: vec![DeliveryCount { message_id: to, deliveries: 2, nacks: 1 }],
+            delivery_counts: vec![DeliveryCount {
+                message_id: to,
+                deliveries: 2,
+                nacks: 1,
+                delay_ms: 9,
+                delay_ends_at_ms: 77,
+            }],
             released: Vec::new(),
             dead_letter_keys: Vec::new(),
         }

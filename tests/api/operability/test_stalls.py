@@ -14,7 +14,7 @@ from client import TIMEOUT, seconds, stays, tokens, wait_until
 from cluster import Dev
 from trunkline.v1 import pop_pb2
 
-WINDOW = 20_000
+WINDOW = 50_000
 # The reason that the API returns for each topic, and the name that the CLI shows.
 STALLS = {
     "abandoned": ("NO_CONSUMER", "no consumer"),
@@ -93,8 +93,8 @@ class Consumers:
 
     def delayed(self, client):
         client.subscribe()
-        client.push(*[b"a"] * (WINDOW + 1))
-        self.work(client, fails={1}, delay=600, credit=1000)
+        client.push(*[b"a"] * (WINDOW + 1), batch=1000)
+        self.work(client, fails=range(1, WINDOW + 1), delay=600, credit=1000)
 
     def forbidden(self, client):
         self.cluster.change_policy("acl grant owner push,consume,manage --prefix forbidden")
@@ -149,7 +149,7 @@ def test_lag_and_describe_name_the_stall(cluster, topic):
         ("starved", 'client "worker" has no byte credit'),
         ("keyed", "The key of message 1 is blocked by a retry delay, which delays 2 messages."),
         ("sharded", "No client requests key shard 1 of 2"),
-        ("delayed", f"{WINDOW} IDs ahead of message 1."),
+        ("delayed", f"{WINDOW} unacknowledged messages, the oldest of which is message 1."),
         ("forbidden", "forbidden.dead"),
     ],
 )

@@ -92,7 +92,9 @@ async fn consume(near: &Client, far: &Client) -> Result<(), Status> {
         ack_deadline: seconds(60),
         ack_mode: v1::AckMode::Explicit,
         retry: message!(RetryPolicy { min: seconds(1), max: seconds(2) }),
-        dead_letter: message!(DeadLetterPolicy { topic: "letters", attempts: 2_u32 })
+        dead_letter: message!(DeadLetterPolicy { topic: "letters", attempts: 2_u32 }),
+        processing_time_max: seconds(600),
+        delete_after_idle: seconds(86_400)
     });
     near.create_topic("letters").await?;
     let subscribe = message!(SubscribeRequest { topic: TOPIC, consumer: consumer, options: options });

@@ -79,6 +79,12 @@ pub(crate) const DUPLICATES_ARE_BOUNDED: Invariant = Invariant {
     name: "duplicates are bounded",
     description: "A dispatcher that is cut off delivers at most one commit window of further messages.",
 };
+/// Checked by [`crate::job_queue`], because it needs a large backlog.
+pub(crate) const SUBSCRIPTION_TIMERS_HOLD: Invariant = Invariant {
+    id: "G12",
+    name: "subscription timers hold",
+    description: "A delayed message stops no other, and returns on time. Extensions end at their limit. Only an idle subscription is deleted.",
+};
 /// Checked by [`crate::bit_rot`], because a read would repair the data too.
 pub(crate) const CORRUPTION_IS_REPAIRED: Invariant = Invariant {
     id: "G8",
@@ -135,6 +141,7 @@ pub fn is_violation(finding: &str) -> bool {
     let mut checked = CHECKS.iter().map(|(invariant, _)| invariant).chain([
         &SLOW_CLIENTS_ARE_BOUNDED,
         &DUPLICATES_ARE_BOUNDED,
+        &SUBSCRIPTION_TIMERS_HOLD,
         &CORRUPTION_IS_REPAIRED,
         &RESTORE_MATCHES_BACKUP,
     ]);

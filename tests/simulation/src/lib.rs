@@ -21,8 +21,8 @@
 //! - [`report`]: formats the results of a campaign, which is a run of many seeds (`src/bin/sim.rs`, `make
 //!   sim`).
 //!
-//! [`slow_clients`] is a separate scenario, because it needs the real transport. So are [`replaced_dispatcher`],
-//! because it needs a large backlog, [`redrive`], because it gives one message several IDs, [`bit_rot`],
+//! [`slow_clients`] is a separate scenario, because it needs the real transport. So are [`replaced_dispatcher`] and
+//! [`job_queue`], because they need a large backlog, [`redrive`], because it gives one message several IDs, [`bit_rot`],
 //! because its messages must not be read, and [`backup`], because it gives two topics the same messages.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
@@ -38,6 +38,7 @@ pub mod check;
 pub mod cluster;
 pub mod faults;
 pub mod history;
+pub mod job_queue;
 pub mod load;
 pub mod log_capture;
 pub mod oracle;

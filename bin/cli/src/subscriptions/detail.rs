@@ -29,6 +29,11 @@ pub(crate) struct Detail {
     /// The period that `redeliveries` and `dead_letters` cover. `None` without a dispatcher.
     dispatcher_age_seconds: Option<f64>,
     oldest_attempts: Option<Attempts>,
+    /// Only `describe` shows this option and the next.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    processing_time_max_seconds: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delete_after_idle_seconds: Option<f64>,
     /// Only `describe` receives the clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     clients: Option<Vec<ClientDetail>>,
@@ -114,13 +119,21 @@ impl Detail {
                 client_id: oldest.client_id,
                 held: oldest.held,
             }),
+            processing_time_max_seconds: None,
+            delete_after_idle_seconds: None,
             clients: None,
         }
     }
 
     pub(super) fn with_clients(subscription: Subscription, mut status: SubscriptionStatus) -> Self {
         let clients = status.clients.drain(..).map(ClientDetail::from).collect();
-        Self { clients: Some(clients), ..Self::new(subscription, status) }
+        let options = subscription.options.clone().unwrap_or_default();
+        Self {
+            processing_time_max_seconds: seconds(options.processing_time_max),
+            delete_after_idle_seconds: seconds(options.delete_after_idle),
+            clients: Some(clients),
+            ..Self::new(subscription, status)
+        }
     }
 
     /// Formats the lag in seconds, with millisecond precision.

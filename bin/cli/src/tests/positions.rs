@@ -172,6 +172,15 @@ async fn subscriptions_update_and_delete() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn subscriptions_update_time_limits() {
+    let (fixture, _) = start_server();
+    let update = "subscriptions update orders billing";
+    let (_, out, _) = fixture.run(&format!("{update} --processing-time-max 2h --delete-after-idle 5m")).await;
+    assert!(out.ends_with("processing time at most 2h, deleted after 5m without use\n"), "{out}");
+    assert_eq!(fixture.run(&format!("{update} --keep-when-idle")).await.0, Exit::Done);
+}
+
+#[tokio::test(start_paused = true)]
 async fn lag_reports_partial_failures() {
     let (fixture, _) = start_server();
     let (exit, out, err) = fixture.run("lag --json").await;

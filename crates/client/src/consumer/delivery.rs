@@ -96,6 +96,9 @@ impl Delivery {
     }
 
     /// Like [`Delivery::nack`], but uses `delay` instead of the subscription's retry delay.
+    ///
+    /// The server commits the delay in the background, normally within 200 ms. From then on it also holds across a
+    /// failover between pop servers.
     pub fn nack_after(mut self, delay: Duration) {
         self.nack_or_release(Some(delay));
     }

@@ -22,6 +22,8 @@ type AckReply = oneshot::Sender<Result<(), Status>>;
 struct UnsettledDelivery {
     bytes: u64,
     received_at: Instant,
+    /// Whether the server extends its ack deadline no further.
+    is_at_limit: bool,
 }
 
 /// The unsettled deliveries and pending operations of one consumer, keyed by delivery token.
@@ -53,7 +55,7 @@ impl Outstanding {
 
     pub(super) fn track(&mut self, token: Bytes, bytes: u64, now: Instant) {
         self.unsettled_bytes += bytes;
-        self.unsettled.insert(token, UnsettledDelivery { bytes, received_at: now });
+        self.unsettled.insert(token, UnsettledDelivery { bytes, received_at: now, is_at_limit: false });
     }
 
     pub(super) fn ack(&mut self, token: Bytes, reply: Option<AckReply>) {
@@ -90,6 +92,13 @@ impl Outstanding {
             self.complete_ack(token, Err(status));
         } else if self.acks.contains_key(token) {
             self.unsent_acks.insert(token.clone());
+        }
+    }
+
+    /// Stops extending the ack deadline of `token`, which has reached the subscription's limit.
+    pub(super) fn stop_renewing(&mut self, token: &Bytes) {
+        if let Some(delivery) = self.unsettled.get_mut(token) {
+            delivery.is_at_limit = true;
         }
     }
 
@@ -159,10 +168,9 @@ impl Outstanding {
     ) -> Vec<ConsumeRequest> {
         self.renew_at = Some(now + deadline / RENEWALS_PER_DEADLINE);
         let deadline = prost_types::Duration::try_from(deadline).ok();
-        let unsettled = self
-            .unsettled
-            .iter()
-            .filter(|(_, unsettled)| now.duration_since(unsettled.received_at) < processing_time_max);
+        let unsettled = self.unsettled.iter().filter(|(_, unsettled)| {
+            !unsettled.is_at_limit && now.duration_since(unsettled.received_at) < processing_time_max
+        });
         let extend =
             |(token, _): (&Bytes, &UnsettledDelivery)| ConsumeExtension { token: token.clone(), deadline };
         let extensions: Vec<ConsumeExtension> = unsettled.map(extend).collect();

@@ -259,6 +259,15 @@ impl Worker {
         response.acked.iter().for_each(|token| self.outstanding.on_acked(token));
         for error in response.errors {
             let status = from_message(&error.status.unwrap_or_default());
+            // The token is still valid, so this error must not fail an ack that is in flight.
+            if reason_of(&status).as_deref() == Some(reason::PROCESSING_TIME_EXCEEDED) {
+                tracing::warn!(
+                    topic = %self.start.topic, consumer = %self.start.consumer,
+                    "a message is about to reach the subscription's processing_time_max, and is then redelivered"
+                );
+                self.outstanding.stop_renewing(&error.token);
+                continue;
+            }
             let is_final = !matches!(status.code(), Code::Unavailable | Code::ResourceExhausted);
             if reason_of(&status).as_deref() != Some(reason::DELIVERY_EXPIRED) {
                 tracing::debug!(%status, "the server rejected an operation on a delivery");

@@ -74,6 +74,19 @@ async fn only_unsettled_deliveries_are_renewed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn renewals_stop_at_the_subscriptions_limit() {
+    let fixture = Fixture::new();
+    let subscription = subscribe(&fixture);
+    subscription.with(|state| state.limits_extensions = true);
+    subscription.push([1]);
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
+    let slow = next(&mut consumer).await;
+    sleep_ms(5_500).await;
+    assert_eq!(subscription.with(|state| state.extended[&token(1)]), 1);
+    slow.ack().await.expect("the token is still valid");
+}
+
+#[tokio::test(start_paused = true)]
 async fn renewals_follow_shortened_deadline() {
     let fixture = Fixture::new();
     let subscription = subscribe(&fixture);

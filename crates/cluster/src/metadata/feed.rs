@@ -1,6 +1,7 @@
 //! The voter's side: serves `MetadataService`.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
@@ -39,6 +40,15 @@ struct GroupFeed {
     /// `None` for a fake voter. Weak, because the member's state machine holds this feed.
     member: Option<Weak<dyn Group>>,
     leases: BTreeMap<NodeId, Lease>,
+    commit_time: Option<CommitTimeSource>,
+}
+
+struct CommitTimeSource(Box<dyn Fn() -> Option<u64> + Send + Sync>);
+
+impl fmt::Debug for CommitTimeSource {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("CommitTimeSource")
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +88,16 @@ impl Feed {
     /// the fake voter is never reported as lagging.
     pub fn attach_fake(&self, group: GroupId, applied: watch::Receiver<u64>) {
         self.update(group, |feed| feed.applied = Some(applied));
+    }
+
+    /// Adds the commit time of the ordering group `group` to every response. `now_ms` returns it in Unix
+    /// milliseconds, or `None` if this voter cannot vouch for it. It must not lock the group's state or call the feed.
+    pub fn attach_commit_time(
+        &self,
+        group: GroupId,
+        now_ms: impl Fn() -> Option<u64> + Send + Sync + 'static,
+    ) {
+        self.update(group, |feed| feed.commit_time = Some(CommitTimeSource(Box::new(now_ms))));
     }
 
     /// Returns the handlers of `MetadataService`, through which push and pop servers poll this feed.
@@ -127,6 +147,7 @@ impl Feed {
                 floor: feed.log.floor(),
                 index: applied.max(feed.log.last_until(u64::MAX)),
                 current: !stale.contains(&cursor.group),
+                commit_time_ms: feed.commit_time.as_ref().and_then(|source| (source.0)()).unwrap_or(0),
             })
         });
         WatchChangesResponse { groups: changes.collect() }

@@ -52,6 +52,8 @@ struct GroupView {
     renewal_deadline: Option<Instant>,
     /// The voters that reported being current, and when each report expires.
     current_until: BTreeMap<NodeId, Instant>,
+    /// The last reported commit time in Unix milliseconds, and when it arrived.
+    commit_time: Option<(u64, Instant)>,
 }
 
 impl GroupView {
@@ -66,6 +68,9 @@ impl GroupView {
     }
 
     fn merge(&mut self, group: GroupId, changes: GroupChanges, invalidate: &impl Fn(Invalidated<'_>)) {
+        if changes.commit_time_ms > 0 {
+            self.commit_time = Some((changes.commit_time_ms, Instant::now()));
+        }
         if changes.floor > self.seen {
             self.log.discard_until(changes.floor);
             invalidate(Invalidated::Group(group));
@@ -138,6 +143,13 @@ impl Watcher {
     /// `group`, and returns its result.
     pub fn read<R>(&self, group: GroupId, read: impl FnOnce(&ChangeLog) -> R) -> R {
         self.view(group, |view| read(&view.log))
+    }
+
+    /// Returns the last commit time that a voter of `group` has reported, plus the monotonic time since then, in Unix
+    /// milliseconds. Returns `None` before the first report.
+    pub(crate) fn estimated_commit_time(&self, group: GroupId) -> Option<u64> {
+        let (reported_ms, at) = self.view(group, |view| view.commit_time)?;
+        Some(reported_ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)))
     }
 
     /// Returns the Raft index that a voter of `group` must have applied before it lists topics or subscriptions

@@ -147,6 +147,18 @@ impl TopicClient {
         (response.commit_time_ms > 0).then_some(response.commit_time_ms)
     }
 
+    /// Estimates the current commit time of the topic's ordering group, in Unix milliseconds. Makes no call, and does
+    /// not use this server's wall clock.
+    ///
+    /// Voters report the time with every response of the change feed, but only while the clocks of a majority of them
+    /// agree. Between reports, and while no voter reports a time, the estimate advances with the monotonic clock. It
+    /// is behind by the network delay of the last report, so a new report can move it back slightly.
+    ///
+    /// Returns `None` until the first report, which normally arrives right after the server has started.
+    pub fn estimated_commit_time(&self, topic: TopicId) -> Option<u64> {
+        self.changes.estimated_commit_time(self.group_of_id(topic))
+    }
+
     /// Looks up a topic by ID at the nearest voter, together with the sequence numbers of `producer` that have a message
     /// ID. The result may be stale, because that voter may be behind its leader.
     ///

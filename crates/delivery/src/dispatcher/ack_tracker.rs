@@ -7,8 +7,9 @@
 //! - Commits that are in flight together give the same result in any order. Acknowledgements only add IDs. A message's
 //!   attempt counts replace the stored ones, so a commit waits while other counts of the same message are in flight.
 //!   Reservations are withdrawn only while no commit is in flight.
-//! - The position group keeps a limited number of attempt counts, and drops a dead letter's deduplication key with its
-//!   counts. A commit therefore waits while acknowledgements that make room for its counts are in flight.
+//! - A commit repeats the acknowledgements of the unconfirmed commits before it. The position group therefore always
+//!   has a set of IDs that the dispatcher once had, so the dispatcher's limit on unacknowledged messages also bounds
+//!   the group's ranges and attempt counts.
 //! - A commit is *confirmed* when it and all earlier commits have succeeded. Only then are its Acks answered.
 //! - After a failure, no commit starts until all results have arrived. The next commit then repeats the changes of all
 //!   unconfirmed commits.
@@ -16,12 +17,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 
-use trunkline_types::limits::{COMMIT_INTERVAL, DELIVERY_COUNTS_MAX, WAITING_ACKS_MAX};
+use trunkline_types::limits::{
+    ACKNOWLEDGED_RANGES_MAX, COMMIT_INTERVAL, DELIVERY_COUNTS_MAX, WAITING_ACKS_MAX,
+};
 use trunkline_types::{FencingToken, IntervalSet, MessageId};
 
 use super::commit_window::CommitWindow;
 use super::effect::{AckRejection, Effect, ExpiredTokens};
-use crate::position::AttemptCounts;
+use crate::position::{AckSummary, AttemptCounts};
 use crate::token::DeliveryToken;
 
 const COMMIT_INTERVAL_MS: u64 = 200;
@@ -32,7 +35,7 @@ const COMMIT_SPACING_MS: u64 = 50;
 /// The maximum number of unconfirmed commits. With [`COMMIT_SPACING_MS`], this covers a round trip of 400 ms.
 const COMMITS_IN_FLIGHT_MAX: usize = 8;
 
-/// An Ack request that waits until its acknowledgements are committed.
+/// An Ack or Nack request that waits until its acknowledgements or delays are committed.
 #[derive(Debug)]
 pub(super) struct WaitingAck {
     pub(super) number: u64,
@@ -42,7 +45,7 @@ pub(super) struct WaitingAck {
     pub(super) expired: Option<ExpiredTokens>,
 }
 
-/// The maximum number of entries in `AckTracker::acked_by`.
+/// The maximum number of entries in `AckTracker::acked_by`, and of ranges in `AckTracker::acked_here`.
 const ACKED_BY_MAX: usize = 20_000;
 
 /// The consecutive delivery attempts of a message that went to one client.
@@ -66,23 +69,13 @@ struct InFlightCommit {
     number: u64,
     state: CommitState,
     started_ms: u64,
+    /// The IDs that no earlier commit contains.
     acknowledged: IntervalSet,
     counts: BTreeMap<MessageId, AttemptCounts>,
     acks: Vec<WaitingAck>,
     /// The delivery count when the commit was proposed. Its success confirms that the fencing token was valid
     /// for these deliveries.
     delivered: u64,
-}
-
-impl InFlightCommit {
-    /// Returns whether the position group must apply this commit before it stores `counts` for message `id`.
-    fn must_precede(&self, id: MessageId, counts: AttemptCounts) -> bool {
-        // The group keeps the counts of the lowest IDs. It can drop those of `id` only if it still has the counts of a
-        // message that is at least this far below.
-        let makes_room =
-            self.acknowledged.iter().next().is_some_and(|ids| ids.start + DELIVERY_COUNTS_MAX as u64 <= id.0);
-        makes_room || self.counts.get(&id).is_some_and(|sent| *sent != counts)
-    }
 }
 
 /// The acknowledged IDs of a subscription, and the changes that are not committed yet.
@@ -93,6 +86,8 @@ pub(super) struct AckTracker {
     start_id: MessageId,
     /// All acknowledged IDs, whether committed or not.
     acknowledged: IntervalSet,
+    /// The number of IDs in `acknowledged`.
+    acknowledged_count: u64,
     /// The acknowledged IDs that are not part of any commit yet.
     uncommitted: IntervalSet,
     uncommitted_since_ms: u64,
@@ -128,6 +123,7 @@ impl AckTracker {
         Self {
             all_attempts: ClientAttempts { dispatcher, attempts: 1..=u32::MAX },
             start_id,
+            acknowledged_count: acknowledged.len(),
             acknowledged,
             uncommitted: IntervalSet::new(),
             uncommitted_since_ms: 0,
@@ -155,8 +151,17 @@ impl AckTracker {
         MessageId(self.acknowledged.first_missing(from.0))
     }
 
-    pub(super) fn missing(&self, range: Range<MessageId>) -> impl Iterator<Item = Range<MessageId>> + use<> {
-        self.acknowledged.missing(MessageId::raw_range(&range)).into_iter().map(MessageId::range)
+    pub(super) fn missing(&self, range: Range<MessageId>) -> impl Iterator<Item = Range<MessageId>> + '_ {
+        self.acknowledged.gaps(MessageId::raw_range(&range)).map(MessageId::range)
+    }
+
+    /// Returns the ID that would be the lowest unacknowledged one if all acknowledged IDs were consecutive.
+    pub(super) fn compacted_end(&self) -> MessageId {
+        self.start_id + self.acknowledged_count
+    }
+
+    pub(super) fn summary(&self) -> AckSummary {
+        AckSummary::new(self.start_id, &self.acknowledged)
     }
 
     pub(super) fn is_acknowledged(&self, id: MessageId) -> bool {
@@ -166,8 +171,8 @@ impl AckTracker {
     pub(super) fn acknowledge(&mut self, range: Range<MessageId>, now_ms: u64) {
         for new in self.acknowledged.missing(MessageId::raw_range(&range)) {
             self.start_timer(now_ms);
-            self.counts.retain(|id, _| !new.contains(&id.0));
-            self.acknowledged.insert(new.clone());
+            self.counts.extract_if(MessageId::range(new.clone()), |_, _| true).for_each(drop);
+            self.acknowledged_count += self.acknowledged.insert(new.clone());
             self.uncommitted.insert(new);
         }
     }
@@ -177,10 +182,16 @@ impl AckTracker {
     pub(super) fn acknowledge_by(&mut self, id: MessageId, by: ClientAttempts, now_ms: u64) {
         if self.acknowledged.insert(id.0..id.0 + 1) > 0 {
             self.start_timer(now_ms);
+            self.acknowledged_count += 1;
             self.counts.remove(&id);
             self.uncommitted.insert(id.0..id.0 + 1);
         }
         self.acked_here.insert(id.0..id.0 + 1);
+        // Skipped and expired IDs leave gaps that never close.
+        if self.acked_here.range_count() > ACKED_BY_MAX {
+            let oldest = self.acked_here.iter().next().unwrap_or_default();
+            self.acked_here.remove(oldest);
+        }
         if by != self.all_attempts {
             self.acked_by.insert(id, by);
             if self.acked_by.len() > ACKED_BY_MAX
@@ -210,7 +221,9 @@ impl AckTracker {
         for (id, counts) in counts {
             self.start_timer(now_ms);
             self.counts.insert(id, counts);
-            if let Some(commit) = self.in_flight.iter().rfind(|commit| commit.must_precede(id, counts)) {
+            let has_other =
+                |commit: &&InFlightCommit| commit.counts.get(&id).is_some_and(|sent| *sent != counts);
+            if let Some(commit) = self.in_flight.iter().rfind(has_other) {
                 self.barrier = self.barrier.max(commit.number);
             }
         }
@@ -261,7 +274,8 @@ impl AckTracker {
         self.commits + 1
     }
 
-    /// Responds to an Ack as soon as the acknowledgements of `ids` are committed, which may be at once.
+    /// Responds to a request as soon as the acknowledgements and attempt counts of `ids` are committed, which may be at
+    /// once.
     pub(super) fn respond_when_committed<M>(
         &mut self,
         ack: WaitingAck,
@@ -271,10 +285,10 @@ impl AckTracker {
         let waiting = self.acks.len() + self.in_flight.iter().map(|commit| commit.acks.len()).sum::<usize>();
         if waiting >= WAITING_ACKS_MAX {
             effects.push(Effect::AckRejected { ack: ack.number, reason: AckRejection::TooManyWaiting });
-        } else if overlaps(&self.uncommitted, ids) {
+        } else if overlaps(&self.uncommitted, &self.counts, ids) {
             self.acks.push(ack);
         } else if let Some(commit) =
-            self.in_flight.iter_mut().rfind(|commit| overlaps(&commit.acknowledged, ids))
+            self.in_flight.iter_mut().rfind(|commit| overlaps(&commit.acknowledged, &commit.counts, ids))
         {
             commit.acks.push(ack);
         } else {
@@ -304,12 +318,21 @@ impl AckTracker {
         };
         effects.push(Effect::Commit {
             number: commit.number,
-            acknowledged: commit.acknowledged.clone(),
+            acknowledged: self.with_unconfirmed(commit.acknowledged.clone()),
             counts: commit.counts.clone(),
             // A dispatcher that withdraws reservations ends if a commit fails, so it never repeats them.
             released: std::mem::take(&mut self.released),
         });
         self.in_flight.push_back(commit);
+    }
+
+    /// Adds the acknowledgements of the commits in flight to `ids`.
+    fn with_unconfirmed(&self, mut ids: IntervalSet) -> IntervalSet {
+        for range in self.in_flight.iter().flat_map(|commit| commit.acknowledged.iter()) {
+            ids.insert(range);
+        }
+        // The changes can be more fragmented than the whole set, because they also fill its earlier gaps.
+        if ids.range_count() > ACKNOWLEDGED_RANGES_MAX { self.acknowledged.clone() } else { ids }
     }
 
     /// Returns when the next commit is due, or `None` if there is nothing to commit or it must wait for a commit in
@@ -435,8 +458,9 @@ impl AckTracker {
     }
 }
 
-fn overlaps(set: &IntervalSet, ids: &[MessageId]) -> bool {
-    !set.is_empty() && ids.iter().any(|id| set.contains(id.0))
+fn overlaps(set: &IntervalSet, counts: &BTreeMap<MessageId, AttemptCounts>, ids: &[MessageId]) -> bool {
+    !(set.is_empty() && counts.is_empty())
+        && ids.iter().any(|id| set.contains(id.0) || counts.contains_key(id))
 }
 
 fn response<M>(ack: WaitingAck) -> Effect<M> {
@@ -454,7 +478,7 @@ mod tests {
     fn commit_respects_limit_on_counts() {
         let max = DELIVERY_COUNTS_MAX as u64;
         let mut tracker = AckTracker::new(FencingToken(1), MessageId(1), IntervalSet::new());
-        let failed = |id| (MessageId(id), AttemptCounts { deliveries: 1, nacks: 0 });
+        let failed = |id| (MessageId(id), AttemptCounts { deliveries: 1, nacks: 0, delay: None });
         tracker.record_counts((1..=max + 1).map(failed), 0);
         let mut effects = Vec::<Effect<()>>::new();
         tracker.commit_if_due(0, true, &mut effects);

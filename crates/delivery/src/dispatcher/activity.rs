@@ -93,6 +93,10 @@ impl Activity {
                 let end = first_id.saturating_add(messages.len() as u64 + u64::from(*has_more));
                 self.watermark = self.watermark.max(end.saturating_sub(1));
             }
+            Event::ReadRanges { messages, .. } => {
+                (self.failures.read, self.failures.corrupt_id) = (false, None);
+                self.watermark = messages.last().map_or(self.watermark, |(id, _)| self.watermark.max(*id));
+            }
             Event::Lost { .. } => (self.failures.read, self.failures.corrupt_id) = (false, None),
             Event::ReadFailed { corrupt_id, .. } => {
                 (self.failures.read, self.failures.corrupt_id) = (true, *corrupt_id);

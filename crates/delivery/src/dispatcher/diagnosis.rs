@@ -8,7 +8,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::MessageId;
-use trunkline_types::limits::DELIVERY_WINDOW_MAX;
 
 use super::Dispatcher;
 use super::client::{Client, KeyShard};
@@ -105,8 +104,10 @@ pub enum Stall {
         /// The client that holds the key. `None` if the message waits for its retry delay.
         holder: Option<Client>,
     },
-    /// Delivery is [`DELIVERY_WINDOW_MAX`] IDs ahead of the message.
+    /// The subscription has [`UNACKNOWLEDGED_MAX`](trunkline_types::limits::UNACKNOWLEDGED_MAX) unacknowledged messages.
     WindowFull,
+    /// Clients hold [`HELD_MESSAGES_MAX`](trunkline_types::limits::HELD_MESSAGES_MAX) messages.
+    TooManyHeld,
     /// The message is out of attempts, and pushes to the dead-letter topic fail.
     DeadLetterFailing,
     /// Reads from the stores fail.
@@ -191,7 +192,7 @@ struct OldestMessage<'a, M> {
 
 impl<M: Payload> OldestMessage<'_, M> {
     /// Returns the first cause that applies. Causes come before their effects: a poison message, for example, also
-    /// blocks its key and fills the window.
+    /// blocks its key, whose messages can fill the window.
     fn stall(&self) -> Option<Stall> {
         let failures = self.dispatcher.activity.failures();
         if !self.is_held && self.eligible_clients().next().is_none() {
@@ -314,7 +315,12 @@ impl<M: Payload> OldestMessage<'_, M> {
 
     fn window_full(&self) -> Option<Stall> {
         let next = self.dispatcher.buffer.next();
-        (next <= self.watermark && next.saturating_since(self.id) >= DELIVERY_WINDOW_MAX)
-            .then_some(Stall::WindowFull)
+        if next > self.watermark {
+            None
+        } else if next >= self.dispatcher.window_end() {
+            Some(Stall::WindowFull)
+        } else {
+            (self.dispatcher.room_to_hold() == 0).then_some(Stall::TooManyHeld)
+        }
     }
 }

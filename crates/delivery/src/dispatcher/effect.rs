@@ -1,6 +1,7 @@
 //! The inputs and outputs of a dispatcher.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use trunkline_types::{IntervalSet, MessageId};
 
@@ -33,7 +34,7 @@ pub struct Pop {
     /// The time at which to respond with an error if no response is possible. Not before `wait_until_ms`.
     pub deadline_ms: u64,
     /// Asks the dispatcher to hand the subscription over to the calling server. It does so once no client
-    /// holds a message and no retry delay is running.
+    /// holds a message and every retry delay is committed.
     pub requests_handover: bool,
 }
 
@@ -52,23 +53,25 @@ pub enum Event<M> {
         /// The time at which to stop waiting for the commit.
         deadline_ms: u64,
     },
-    /// A client has failed to process deliveries. Answered like [`Event::Ack`], but without waiting for a
+    /// A client has failed to process deliveries. Answered like [`Event::Ack`], but normally without waiting for a
     /// commit.
     Nack {
         /// A unique number that the caller of the dispatcher chooses. The response carries it.
         ack: u64,
         /// Each token with its redelivery delay in milliseconds. `None` uses the subscription's retry policy.
         tokens: Vec<(Token, Option<u64>)>,
+        /// If set, the response waits until the delays are committed, at most until this time.
+        commit_by_ms: Option<u64>,
     },
     /// A client returns deliveries that it has not processed. They are available again at once and do not
-    /// count as attempts. Answered like [`Event::Nack`].
+    /// count as attempts. Answered at once.
     ReleaseDeliveries {
         /// A unique number that the caller of the dispatcher chooses. The response carries it.
         ack: u64,
         /// The tokens to release.
         tokens: Vec<Token>,
     },
-    /// A client extends ack deadlines. Answered like [`Event::Nack`].
+    /// A client extends ack deadlines. Answered at once.
     Extend {
         /// A unique number that the caller of the dispatcher chooses. The response carries it.
         ack: u64,
@@ -128,6 +131,15 @@ pub enum Event<M> {
         /// The first ID that retention has not removed.
         earliest: MessageId,
     },
+    /// An [`Effect::ReadRanges`] has returned messages of more than one range.
+    ReadRanges {
+        /// The number of the read.
+        number: u64,
+        /// The messages of the requested ranges with their IDs, in order. Only messages at the end may be missing.
+        messages: Vec<(MessageId, M)>,
+        /// The first ID that retention has not removed.
+        earliest: MessageId,
+    },
     /// A store reported that retention has removed all IDs below `earliest`.
     Trimmed {
         /// The first ID that still exists.
@@ -159,6 +171,8 @@ pub enum Event<M> {
         /// The number of the commit.
         number: u64,
     },
+    /// The position group must learn that the subscription is in use. The dispatcher commits, even without changes.
+    Renew,
     /// The subscription is handed over to another server. The dispatcher commits its state and ends.
     Release,
     /// A timer has expired. See [`Dispatcher::wake_at`](super::Dispatcher::wake_at).
@@ -225,6 +239,9 @@ pub enum Effect<M> {
     /// Read messages from a store. This supersedes an earlier read with the same value of `wait`, whose
     /// result is ignored.
     Read(StoreRead),
+    /// Like [`Effect::Read`]. If that read returns all its messages, also read the further ranges of IDs concurrently,
+    /// within the same limit on bytes, and report [`Event::ReadRanges`].
+    ReadRanges(StoreRead, Vec<Range<MessageId>>),
     /// Count messages that the dispatcher has acknowledged without a delivery, because they are not meant for this
     /// subscription.
     Skipped {
@@ -236,9 +253,9 @@ pub enum Effect<M> {
     Commit {
         /// Identifies the commit in the event that reports its result.
         number: u64,
-        /// The IDs acknowledged since the previous commit.
+        /// The IDs acknowledged since the last confirmed commit.
         acknowledged: IntervalSet,
-        /// The changed counts of failed attempts, by message ID.
+        /// The changed counts of failed attempts, by message ID. Their delays are on the clock of `now_ms`.
         counts: BTreeMap<MessageId, AttemptCounts>,
         /// IDs that become unacknowledged again. Ack mode IMMEDIATE acknowledges messages before it delivers them,
         /// and these were never delivered.
@@ -298,7 +315,15 @@ pub struct ExpiredTokens {
 pub enum AckRejection {
     /// Some tokens are no longer valid. The request has taken effect for all other tokens.
     Expired(ExpiredTokens),
-    /// The acknowledgement was not committed before the deadline. It may still be committed later.
+    /// Some ack deadlines were extended only up to [`Policy::processing_time_max_ms`](super::Policy). The request has
+    /// taken effect for the tokens in neither list.
+    ProcessingTimeExceeded {
+        /// The indexes of their tokens in the request, in ascending order. Never empty.
+        exceeded: Vec<usize>,
+        /// The indexes of the tokens that are no longer valid.
+        expired: Vec<usize>,
+    },
+    /// The acknowledgement or delay was not committed before the deadline. It may still be committed later.
     Uncommitted,
     /// Too many acks are already waiting for a commit.
     TooManyWaiting,

@@ -8,6 +8,9 @@ use trunkline_types::{IntervalSet, MessageId};
 
 use super::client::Client;
 
+/// The maximum number of ranges that clients have received and not acknowledged. Every step examines them.
+const REPORTED_MAX: usize = 4 * EXPIRED_RANGES_MAX;
+
 /// A range that was reported to a client, which must acknowledge it by `due_ms`.
 #[derive(Debug)]
 struct ReportedRange {
@@ -18,6 +21,10 @@ struct ReportedRange {
 
 #[derive(Debug, Default)]
 pub(super) struct ExpiredRanges {
+    /// The expired IDs that no client has acknowledged, whether they are reported or not.
+    all: IntervalSet,
+    /// The number of IDs in `all`.
+    count: u64,
     unreported: IntervalSet,
     /// Keyed by the first ID of the range.
     reported: BTreeMap<MessageId, ReportedRange>,
@@ -25,13 +32,24 @@ pub(super) struct ExpiredRanges {
 
 impl ExpiredRanges {
     pub(super) fn add(&mut self, range: Range<MessageId>) {
+        self.count += self.all.insert(MessageId::raw_range(&range));
         self.unreported.insert(MessageId::raw_range(&range));
+    }
+
+    /// Returns the number of expired IDs, not counting the first of each range.
+    pub(super) fn surplus(&self) -> u64 {
+        self.count - self.all.range_count() as u64
+    }
+
+    pub(super) fn contains(&self, id: MessageId) -> bool {
+        self.all.contains(id.0)
     }
 
     /// Returns the unreported ranges, and assigns them to `client` until `due_ms`.
     pub(super) fn take(&mut self, client: &Client, due_ms: u64) -> Vec<Range<MessageId>> {
+        let count = EXPIRED_RANGES_MAX.min(REPORTED_MAX - self.reported.len());
         let ranges: Vec<Range<MessageId>> =
-            self.unreported.iter().take(EXPIRED_RANGES_MAX).map(MessageId::range).collect();
+            self.unreported.iter().take(count).map(MessageId::range).collect();
         for range in &ranges {
             self.unreported.remove(MessageId::raw_range(range));
             self.reported
@@ -50,7 +68,7 @@ impl ExpiredRanges {
     pub(super) fn requeue(&mut self, range: Range<MessageId>) {
         // The token may belong to an earlier report with a different end.
         if let Some(reported) = self.reported.remove(&range.start) {
-            self.add(range.start..reported.to);
+            self.unreported.insert(range.start.0..reported.to.0);
         }
     }
 
@@ -67,8 +85,12 @@ impl ExpiredRanges {
 
     /// Forgets a range that a client has acknowledged.
     pub(super) fn acknowledged(&mut self, range: &Range<MessageId>) {
-        self.unreported.remove(MessageId::raw_range(range));
-        self.reported.retain(|&from, reported| !(range.contains(&from) && reported.to <= range.end));
+        let ids = MessageId::raw_range(range);
+        let unexpired: u64 = self.all.gaps(ids.clone()).map(|gap| gap.end - gap.start).sum();
+        self.count -= ids.end - ids.start - unexpired;
+        self.all.remove(ids.clone());
+        self.unreported.remove(ids);
+        self.reported.extract_if(range.clone(), |_, reported| reported.to <= range.end).for_each(drop);
     }
 
     pub(super) fn next_due(&self) -> Option<u64> {
@@ -77,16 +99,7 @@ impl ExpiredRanges {
 
     /// Returns the first ID at or above `from` that is not in an expired range.
     pub(super) fn first_unexpired(&self, from: MessageId) -> MessageId {
-        let mut id = from;
-        loop {
-            let reported = self.reported.range(..=id).next_back().filter(|(_, reported)| reported.to > id);
-            let next = reported
-                .map_or_else(|| MessageId(self.unreported.first_missing(id.0)), |(_, reported)| reported.to);
-            if next == id {
-                return id;
-            }
-            id = next;
-        }
+        MessageId(self.all.first_missing(from.0))
     }
 
     pub(super) fn are_outstanding(&self) -> bool {

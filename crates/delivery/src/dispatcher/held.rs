@@ -132,7 +132,7 @@ impl HeldMessages {
 
     /// Adds the messages `ids`, which no client holds, all with the same state. `ids` must not be empty.
     pub(super) fn insert(&mut self, ids: Range<MessageId>, state: Delivered) {
-        let count = usize::try_from(ids.end - ids.start).expect("a run is shorter than the delivery window");
+        let count = usize::try_from(ids.end - ids.start).expect("a run fits in one response");
         self.count += count;
         if state.assignment.client != Client::TokensOnly {
             self.by_client.entry(state.assignment.client.clone()).or_default().count += count;

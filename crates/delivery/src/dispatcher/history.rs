@@ -20,6 +20,8 @@ pub(super) struct DeliveryHistory {
     pub(super) since: u32,
     /// The number of deliveries by this dispatcher.
     pub(super) attempt: u32,
+    /// The time of the last delivery.
+    pub(super) delivered_at_ms: u64,
     /// Attempts that do not count as failures, for example because a lower message of the key was not acknowledged.
     excused: u32,
     /// The last attempt that was excused.
@@ -32,6 +34,8 @@ pub(super) struct DeliveryHistory {
     /// Whether the message may have crashed a client together with others, and is therefore delivered alone.
     pub(super) is_suspect: bool,
     pub(super) nacks: u32,
+    /// The delay that a nack of the last delivery has asked for. Used to recognize a repeated nack.
+    pub(super) nack_delay_ms: Option<u64>,
     /// Whether a push to the dead-letter topic has started. From then on no token of the message is valid.
     pub(super) is_dead_lettered: bool,
 }
@@ -55,12 +59,14 @@ impl DeliveryHistory {
             owner: None,
             since: 1,
             attempt: 0,
+            delivered_at_ms: 0,
             excused: 0,
             excused_at: 0,
             released: 0,
             failed_at: 0,
             is_suspect: false,
             nacks: 0,
+            nack_delay_ms: None,
             is_dead_lettered: false,
         }
     }
@@ -70,6 +76,7 @@ impl DeliveryHistory {
         AttemptCounts {
             deliveries: self.inherited.deliveries.saturating_add(self.attempt - self.excused),
             nacks: self.inherited.nacks.saturating_add(self.nacks),
+            delay: None,
         }
     }
 
@@ -119,9 +126,10 @@ impl DeliveryHistory {
     }
 
     /// Records a new delivery to the client of `pop`.
-    pub(super) fn record_delivery(&mut self, pop: &Pop) -> Attempt {
+    pub(super) fn record_delivery(&mut self, pop: &Pop, now_ms: u64) -> Attempt {
         let client = &pop.client;
         self.attempt += 1;
+        (self.delivered_at_ms, self.nack_delay_ms) = (now_ms, None);
         let has_identity = matches!(client, Client::Named(..) | Client::Stream(_));
         if !has_identity || self.last.as_ref() != Some(client) {
             self.since = self.attempt;

@@ -29,6 +29,9 @@ struct Pending {
 /// The delivery time of a message that waits for [`Outstanding::resume`].
 const UNTIL_RESUMED: u64 = u64::MAX;
 
+/// The maximum number of pending messages that [`Outstanding::needed_from`] examines.
+const NEEDED_SCAN_MAX: usize = 1_000;
+
 /// Whether a token of this dispatcher can still settle its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TokenValidity {
@@ -67,7 +70,7 @@ impl Outstanding {
         self.delivered.is_empty() && self.dead_lettering.is_empty()
     }
 
-    /// Returns whether a message is delayed. Another dispatcher would not know about the delay.
+    /// Returns whether a message is delayed.
     pub(super) fn has_delayed(&self) -> bool {
         !self.delayed.is_empty()
     }
@@ -142,6 +145,15 @@ impl Outstanding {
         self.pending.len()
     }
 
+    /// Returns `id`, which a Pop needs, and the higher IDs that are likely to be needed next.
+    pub(super) fn needed_from(&self, id: MessageId) -> Box<dyn Iterator<Item = MessageId> + '_> {
+        if self.delivered.get(id).is_some() {
+            return Box::new(self.delivered.within(id..MessageId::MAX));
+        }
+        let later = self.pending.range(id + 1..).take(NEEDED_SCAN_MAX);
+        Box::new([id].into_iter().chain(later.filter(|(_, pending)| !pending.is_delayed).map(|(&id, _)| id)))
+    }
+
     /// Returns the delivered and pending IDs in `range`.
     pub(super) fn within(&self, range: Range<MessageId>) -> Vec<MessageId> {
         let delivered = self.delivered.within(range.clone());
@@ -185,6 +197,14 @@ impl Outstanding {
         self.insert_pending(id, history, if is_paused { UNTIL_RESUMED } else { 0 }, is_paused);
     }
 
+    /// Makes a message that no client holds wait until `not_before_ms`, and replaces its history. Its last client can
+    /// no longer extend the ack deadline.
+    pub(super) fn delay(&mut self, id: MessageId, mut history: DeliveryHistory, not_before_ms: u64) {
+        self.take_pending(id);
+        history.clear_owner();
+        self.insert_pending(id, history, not_before_ms, true);
+    }
+
     /// Ends the delay of a pending message.
     pub(super) fn resume(&mut self, id: MessageId) {
         if let Some(history) = self.take_pending(id) {
@@ -193,19 +213,25 @@ impl Outstanding {
     }
 
     /// Records the delivery of `id` to the client of `pop`. `new` is the history to use if the message has
-    /// none yet.
-    pub(super) fn deliver(&mut self, id: MessageId, new: DeliveryHistory, pop: &Pop, due_ms: u64) -> Attempt {
+    /// none yet. `held_ms` is the time from now to the ack deadline.
+    pub(super) fn deliver(
+        &mut self,
+        id: MessageId,
+        new: DeliveryHistory,
+        pop: &Pop,
+        held_ms: Range<u64>,
+    ) -> Attempt {
         let earlier = match self.take_delivered(id) {
             Some(Delivered { history, assignment, .. }) => (history, Some(assignment)),
             None => (self.take_pending(id).unwrap_or(new), None),
         };
-        self.assign(id..id + 1, earlier, pop, due_ms)
+        self.assign(id..id + 1, earlier, pop, held_ms)
     }
 
     /// Records the first delivery of `ids`, which have no keys and no earlier attempts, to the client of `pop`.
-    pub(super) fn deliver_run(&mut self, ids: Range<MessageId>, pop: &Pop, due_ms: u64) {
+    pub(super) fn deliver_run(&mut self, ids: Range<MessageId>, pop: &Pop, held_ms: Range<u64>) {
         if !ids.is_empty() {
-            self.assign(ids, (DeliveryHistory::new(None, AttemptCounts::default()), None), pop, due_ms);
+            self.assign(ids, (DeliveryHistory::new(None, AttemptCounts::default()), None), pop, held_ms);
         }
     }
 
@@ -214,10 +240,10 @@ impl Outstanding {
         ids: Range<MessageId>,
         earlier: (DeliveryHistory, Option<Assignment>),
         pop: &Pop,
-        due_ms: u64,
+        Range { start: now_ms, end: due_ms }: Range<u64>,
     ) -> Attempt {
         let (client, mut history) = (&pop.client, earlier.0.clone());
-        let attempt = history.record_delivery(pop);
+        let attempt = history.record_delivery(pop, now_ms);
         let assignment = Assignment { client: client.clone(), owner: pop.into(), due_ms };
         self.insert_delivered(ids.clone(), Delivered { history, assignment, earlier });
         if let Some(deliveries) =

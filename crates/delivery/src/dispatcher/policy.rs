@@ -14,6 +14,8 @@ pub struct Policy {
     pub ack_mode: AckMode,
     /// The time that a client has to acknowledge a delivery before the message is redelivered.
     pub ack_deadline_ms: u64,
+    /// The longest time for which a client can keep one delivery by extending its ack deadline.
+    pub processing_time_max_ms: u64,
     /// The delay before a redelivery.
     pub retry: Retry,
     /// The number of failed attempts after which a message is dead-lettered. `None` if there is no
@@ -26,6 +28,7 @@ impl From<&Options> for Policy {
         Self {
             ack_mode: options.ack_mode,
             ack_deadline_ms: options.ack_deadline_ms.into(),
+            processing_time_max_ms: options.processing_time_max_ms.into(),
             retry: options.retry,
             attempts_max: options.dead_letter.as_ref().map(|DeadLetter { attempts_max, .. }| *attempts_max),
         }
@@ -69,11 +72,19 @@ mod tests {
     #[test]
     fn retry_delay_doubles_up_to_max() {
         let retry = Retry { min_ms: 100, max_ms: 1_000 };
-        let policy =
-            Policy { ack_mode: AckMode::Explicit, ack_deadline_ms: 1_000, retry, attempts_max: Some(9) };
-        let delay = |deliveries| policy.retry_delay_ms(AttemptCounts { deliveries, nacks: 0 });
+        let policy = Policy {
+            ack_mode: AckMode::Explicit,
+            ack_deadline_ms: 1_000,
+            processing_time_max_ms: 1_000,
+            retry,
+            attempts_max: Some(9),
+        };
+        let delay = |deliveries| policy.retry_delay_ms(AttemptCounts { deliveries, nacks: 0, delay: None });
         assert_eq!([1, 2, 3, 4, 5, 8, 9].map(delay), [100, 200, 400, 800, 1_000, 1_000, 0]);
         let forever = Policy { attempts_max: None, ..policy };
-        assert_eq!(forever.retry_delay_ms(AttemptCounts { deliveries: u32::MAX, nacks: 0 }), 1_000);
+        assert_eq!(
+            forever.retry_delay_ms(AttemptCounts { deliveries: u32::MAX, nacks: 0, delay: None }),
+            1_000
+        );
     }
 }

@@ -84,14 +84,19 @@ impl<M: Payload> PrefetchBuffer<M> {
         self.find(id).map(|index| &self.messages[index].1)
     }
 
+    /// Returns the number of prefetched messages. Their IDs can be far apart.
+    fn ahead_count(&self) -> u64 {
+        (self.messages.len() - self.index_of(self.next)) as u64
+    }
+
     /// Returns whether at least half of the prefetch capacity is free. A smaller read is not worth its cost.
     pub(super) fn should_prefetch(&self) -> bool {
-        self.ahead - self.next <= READ_AHEAD_MESSAGES_MAX / 2 && self.ahead_bytes <= READ_AHEAD_BYTES_MAX / 2
+        self.ahead_count() <= READ_AHEAD_MESSAGES_MAX / 2 && self.ahead_bytes <= READ_AHEAD_BYTES_MAX / 2
     }
 
     /// Returns the free prefetch capacity, as (messages, bytes).
     pub(super) fn prefetch_capacity(&self) -> (u64, u64) {
-        let messages = READ_AHEAD_MESSAGES_MAX.saturating_sub(self.ahead - self.next);
+        let messages = READ_AHEAD_MESSAGES_MAX.saturating_sub(self.ahead_count());
         (messages, READ_AHEAD_BYTES_MAX.saturating_sub(self.ahead_bytes))
     }
 

@@ -3,6 +3,11 @@
 //! A dispatcher has up to two reads in flight. A long poll prefetches new messages. An immediate read either
 //! fetches an evicted message again, or confirms that there is no new message before a Pop gets an empty
 //! response.
+//!
+//! The messages that a dispatcher needs can be far apart, for example after a takeover. One read then covers several
+//! ranges of IDs; see [`plan_ranges`].
+
+use std::ops::Range;
 
 use trunkline_types::MessageId;
 
@@ -13,6 +18,33 @@ const REFETCH_MESSAGES_MAX: u64 = 100;
 const REFETCH_BYTES_MAX: u64 = 1 << 20;
 /// The delay before the next read if a store did not return a message that is needed.
 const REFETCH_RETRY_MS: u64 = 100;
+
+/// The maximum number of ranges in one read.
+const RANGES_MAX: usize = 256;
+/// Two ranges are read as one if at most this many IDs lie between them, which is cheaper than another request.
+const BRIDGED_IDS_MAX: u64 = 3;
+
+/// Returns the ranges that one read of up to `messages_max` messages should cover. `wanted` is in ascending order.
+pub(super) fn plan_ranges(
+    wanted: impl Iterator<Item = Range<MessageId>>,
+    messages_max: u64,
+) -> Vec<Range<MessageId>> {
+    let (mut ranges, mut room) = (Vec::<Range<MessageId>>::new(), messages_max);
+    for ids in wanted {
+        let before = ranges.pop_if(|last| ids.start - last.end <= BRIDGED_IDS_MAX.min(room - 1));
+        if ranges.len() == RANGES_MAX {
+            break;
+        }
+        let (start, from) = before.map_or((ids.start, ids.start), |before| (before.start, before.end));
+        let count = (ids.end - from).min(room);
+        ranges.push(start..from + count);
+        room -= count;
+        if room == 0 {
+            break;
+        }
+    }
+    ranges
+}
 
 /// The messages that the dispatcher needs from a store.
 #[derive(Debug)]
@@ -48,7 +80,8 @@ pub(super) struct ReadScheduler {
     immediate: Option<InFlightRead>,
     /// The number of the last read that found no new message.
     last_empty: u64,
-    /// The number of the last read that returned a message which the subscription skips.
+    /// The number of the last read that returned a message which the subscription skips, or that covered several
+    /// ranges.
     last_skipping: u64,
     not_before_ms: u64,
     /// Whether a read is needed and waits for `not_before_ms`.

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::MessageId;
-use trunkline_types::limits::DELIVERY_WINDOW_MAX;
+use trunkline_types::limits::UNACKNOWLEDGED_MAX;
 
 use super::client::{Key, KeyShard};
 use super::keys::{Head, KeyOwner};
 
 /// Maximum size of all indexes together, in IDs. Clients choose their key shards, so the size needs a limit.
 /// A subscription normally uses one shard count, or two while it is resized, and each count indexes at most
-/// one delivery window.
-const INDEXED_MAX: u64 = 5 * DELIVERY_WINDOW_MAX;
+/// the unacknowledged messages.
+const INDEXED_MAX: u64 = 3 * UNACKNOWLEDGED_MAX;
 /// The size of an empty index, in IDs.
 const INDEX_OVERHEAD: u64 = 16;
 
@@ -170,7 +170,7 @@ mod tests {
     fn indexes_of_waiting_shards_survive_limit() {
         // All keys belong to shard 0, whatever the count.
         let mut free = FreeKeys::default();
-        (1..=DELIVERY_WINDOW_MAX).for_each(|id| free.insert(MessageId(id), 0));
+        (1..=UNACKNOWLEDGED_MAX).for_each(|id| free.insert(MessageId(id), 0));
         for count in 2..20 {
             assert_eq!(free.first(Some(KeyShard { index: 1, count })), None);
             assert_eq!(free.first(Some(KeyShard { index: 0, count })), Some(MessageId(1)));

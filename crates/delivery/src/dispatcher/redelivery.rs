@@ -8,7 +8,8 @@
 //! | broken stream | [`Redelivery::disconnect`] | after the retry delay | yes |
 //! | next Pop without the token | [`Redelivery::fail_unacknowledged`] | by that Pop | yes |
 //!
-//! A failed delivery does not count while an earlier message with the same key is unacknowledged.
+//! A failed delivery does not count while an earlier message with the same key is unacknowledged. A delay is
+//! committed with the attempt counts, so that the next dispatcher waits for the rest of it.
 //!
 //! With a dead-letter policy, a message that has used up its attempts moves to the dead-letter topic. A nack names
 //! the message that failed, but a timeout or a disconnect does not. The two rules below keep a healthy message from
@@ -50,9 +51,9 @@ use trunkline_types::limits::WAITING_POPS_MAX;
 use super::client::Client;
 use super::outstanding::Outstanding;
 use super::policy::Policy;
-use crate::position::AttemptCounts;
+use crate::position::{AttemptCounts, RetryDelay};
 
-/// New attempt counts to commit, by message ID.
+/// New attempt counts to commit, by message ID. A later entry of a message replaces an earlier one.
 type NewCounts = Vec<(MessageId, AttemptCounts)>;
 
 const HELD: &str = "a client holds every message that fails";
@@ -76,6 +77,7 @@ impl Redelivery {
     ) -> Option<AttemptCounts> {
         let (history, is_first_of_key) = outstanding.held_mut(id)?;
         history.nacks = history.nacks.saturating_add(1);
+        history.nack_delay_ms = delay_ms;
         history.is_suspect = false;
         history.clear_owner();
         if !is_first_of_key {
@@ -83,8 +85,9 @@ impl Redelivery {
         }
         let counts = history.counts();
         let delay_ms = delay_ms.filter(|_| !policy.is_out_of_attempts(counts));
-        outstanding.requeue(id, now_ms, delay_ms.unwrap_or_else(|| policy.retry_delay_ms(counts)));
-        Some(counts)
+        let delay_ms = delay_ms.unwrap_or_else(|| policy.retry_delay_ms(counts));
+        outstanding.requeue(id, now_ms, delay_ms);
+        Some(AttemptCounts { delay: RetryDelay::starting(now_ms, delay_ms), ..counts })
     }
 
     /// Makes a delivered message available at once, without counting the delivery.
@@ -172,11 +175,14 @@ impl Redelivery {
         now_ms: u64,
         policy: &Policy,
     ) -> NewCounts {
-        let counts = self.count_failures(outstanding, ids, policy);
+        let mut counts = self.count_failures(outstanding, ids, policy);
         for &id in ids {
             let (history, is_first_of_key) = outstanding.held_mut(id).expect(HELD);
             // A message behind another one of its key waits for that one instead.
             let delay_ms = if is_first_of_key { policy.retry_delay_ms(history.counts()) } else { 0 };
+            if let delay @ Some(_) = RetryDelay::starting(now_ms, delay_ms) {
+                counts.push((id, AttemptCounts { delay, ..history.counts() }));
+            }
             outstanding.requeue(id, now_ms, delay_ms);
         }
         counts

@@ -3,6 +3,7 @@
 mod acks;
 mod bounds;
 mod dead_letters;
+mod delays;
 mod diagnosis;
 mod expired_ranges;
 mod keys;
@@ -13,6 +14,7 @@ mod reading;
 mod skips;
 mod takeovers;
 mod waiting;
+mod window;
 
 use super::*;
 use crate::position::Retry;
@@ -45,6 +47,10 @@ struct Harness {
     lost: Option<u64>,
     pops: u64,
     reads: Vec<StoreRead>,
+    /// The further ranges of the reads in flight, by number.
+    further: BTreeMap<u64, Vec<std::ops::Range<MessageId>>>,
+    /// The number of messages that reads have returned.
+    read_count: u64,
     /// The oldest commit in flight. It completes when the test calls `commit`.
     commit: Option<(u64, IntervalSet)>,
     /// The other commits in flight, oldest first.
@@ -75,6 +81,7 @@ fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
         policy: Policy {
             ack_mode: AckMode::OnNextPop,
             ack_deadline_ms: 30_000,
+            processing_time_max_ms: 3_600_000,
             retry: Retry::default(),
             attempts_max: None,
         },
@@ -110,6 +117,8 @@ impl Harness {
             lost: None,
             pops: 0,
             reads: Vec::new(),
+            further: BTreeMap::new(),
+            read_count: 0,
             commit: None,
             later_commits: Vec::new(),
             counts: BTreeMap::new(),
@@ -132,6 +141,11 @@ impl Harness {
                     self.reads.retain(|before| before.wait != read.wait);
                     self.reads.push(read);
                 }
+                Effect::ReadRanges(read, further) => {
+                    self.reads.retain(|before| before.wait != read.wait);
+                    self.reads.push(read);
+                    self.further.insert(read.number, further);
+                }
                 Effect::Commit { number, acknowledged, counts, released } => {
                     self.later_commits.push((number, acknowledged));
                     (self.counts, self.released) = (counts, released);
@@ -151,6 +165,19 @@ impl Harness {
                 return self.step(Event::Lost { number: read.number, id: read.from });
             }
             let until = (read.from.0 + read.messages_max).min(lost.unwrap_or(self.last + 1));
+            let further = self.further.remove(&read.number).unwrap_or_default();
+            let further = further.into_iter().flat_map(|ids| ids.start.0..ids.end.0);
+            let further = Vec::from_iter(further.take_while(|&id| id <= self.last));
+            self.read_count += until.saturating_sub(read.from.0) + further.len() as u64;
+            if !further.is_empty() && lost.is_none() {
+                let ids = (read.from.0..until).chain(further);
+                let messages = ids.map(|id| (MessageId(id), self.message(id))).collect();
+                return self.step(Event::ReadRanges {
+                    number: read.number,
+                    messages,
+                    earliest: MessageId(1),
+                });
+            }
             let messages = (read.from.0..until).map(|id| self.message(id)).collect();
             self.step(Event::Read {
                 number: read.number,

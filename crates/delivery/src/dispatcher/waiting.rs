@@ -17,7 +17,7 @@ const CHECK_LEAD_MS: u64 = 50;
 pub(super) enum Blocked {
     /// The dispatcher has read no message for it.
     NoMessages,
-    /// The delivery window is full, so only redeliveries are possible.
+    /// Too many messages are held or unacknowledged, so only redeliveries are possible.
     WindowFull,
     /// The client holds a message that must be delivered alone, or must finish its messages before it receives one.
     Isolation,

@@ -39,7 +39,7 @@ pub enum ApplyResult {
     },
     /// The subscription has the requested options.
     Updated(Box<Subscription>),
-    /// The seek or update was rejected, because the subscription has changed since the proposer read it.
+    /// The seek, update or idle deletion was rejected, because the subscription has changed since the proposer read it.
     Conflict(Box<Subscription>),
     /// The subscription was deleted.
     Deleted {

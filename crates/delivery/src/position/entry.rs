@@ -7,6 +7,7 @@ use trunkline_types::{ConsumerName, FencingToken, Generation, IntervalSet, Messa
 
 use super::format::{self, DecodeError};
 use super::subscription::{AttemptCounts, DeadLetterDedupKeys, DispatcherNode, Options, Subscription};
+use super::v4;
 use crate::token::TokenKey;
 
 /// One command in the Raft log of a position group. New variants must be added at the end, because the encoding
@@ -27,6 +28,8 @@ pub enum Entry {
     Delete(Delete),
     /// Deletes all subscriptions of a deleted topic.
     TopicDeleted(TopicId),
+    /// Deletes a subscription that has been idle for too long.
+    DeleteIdle(DeleteIdle),
 }
 
 /// A Raft command that creates a subscription unless it already exists. Idempotent.
@@ -65,6 +68,7 @@ impl Create {
             last_seek: 0,
             token_key: self.token_key,
             dead_letter_keys: DeadLetterDedupKeys::new(),
+            activity: 0,
         }
     }
 }
@@ -87,7 +91,7 @@ pub struct Acquire {
 
 /// A Raft command with which a dispatcher adds acknowledged IDs to a subscription. Idempotent.
 ///
-/// A commit without IDs only confirms that the sender is still the dispatcher.
+/// A commit without IDs only confirms that the sender is still the dispatcher, and that the subscription is in use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
     /// The subscription's topic.
@@ -162,6 +166,16 @@ pub struct Delete {
     pub instance: u64,
 }
 
+/// A Raft command that deletes an idle subscription. It is a compare-and-swap, which has no effect if the subscription
+/// has been used since the proposer started to measure its idle time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeleteIdle {
+    /// The subscription to delete.
+    pub delete: Delete,
+    /// Must equal [`Subscription::activity`].
+    pub activity_seen: u64,
+}
+
 impl Entry {
     /// Encodes the entry for the Raft log.
     pub fn encode(&self) -> Vec<u8> {
@@ -171,8 +185,8 @@ impl Entry {
     /// Decodes the output of [`Entry::encode`].
     ///
     /// # Errors
-    /// [`DecodeError`] if the bytes are malformed or have another format version.
+    /// [`DecodeError`] if the bytes are malformed or have an unsupported format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        format::decode(bytes)
+        format::decode_or_upgrade(bytes, v4::Entry::upgrade)
     }
 }

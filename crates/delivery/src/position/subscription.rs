@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use trunkline_types::access::PrincipalName;
-use trunkline_types::limits::DELIVERY_COUNTS_MAX;
+use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX};
 use trunkline_types::{
     ConsumerName, FencingToken, Generation, IntervalSet, MessageId, NodeId, ProducerSeq, TopicId, TopicName,
 };
@@ -61,7 +61,7 @@ pub struct DeadLetter {
 /// The encoding of [`Options::dead_letter`]. Postcard encodes the first two variants like an `Option`, so versions
 /// that know no owners can read a policy without one, and the reverse.
 #[derive(Serialize, Deserialize)]
-enum EncodedDeadLetter {
+pub(super) enum EncodedDeadLetter {
     None,
     WithoutOwner(TopicName, u32),
     WithOwner(TopicName, u32, PrincipalName),
@@ -80,7 +80,7 @@ impl EncodedDeadLetter {
         encoded.serialize(serializer)
     }
 
-    fn decode<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<DeadLetter>, D::Error> {
+    pub(super) fn decode<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<DeadLetter>, D::Error> {
         Ok(match Self::deserialize(deserializer)? {
             Self::None => None,
             Self::WithoutOwner(topic, attempts_max) => Some(DeadLetter { topic, attempts_max, owner: None }),
@@ -88,6 +88,44 @@ impl EncodedDeadLetter {
                 Some(DeadLetter { topic, attempts_max, owner: Some(owner) })
             }
         })
+    }
+}
+
+/// The time for which a message is held back after a failed delivery.
+///
+/// A dispatcher states its end on its own monotonic clock. The position group stores it as a commit time of the
+/// topic's ordering group, which all pop servers share. The pop server converts between the two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetryDelay {
+    /// The end of the delay, in milliseconds.
+    pub ends_at_ms: u64,
+    /// The length of the whole delay, in milliseconds. Above 0.
+    pub length_ms: u32,
+}
+
+impl RetryDelay {
+    /// A commit time that is never reached, for a delay whose end is unknown.
+    const UNKNOWN_END_MS: u64 = 1 << 48;
+
+    /// Returns a delay that starts at `now_ms`, or `None` if `length_ms` is 0.
+    pub(crate) fn starting(now_ms: u64, length_ms: u64) -> Option<Self> {
+        let length_ms = u32::try_from(length_ms).unwrap_or(u32::MAX);
+        (length_ms > 0).then_some(Self { ends_at_ms: now_ms + u64::from(length_ms), length_ms })
+    }
+
+    /// Converts from a dispatcher's clock, which reads `now_ms`, to the commit time, which reads `commit_time_ms`. If
+    /// the commit time is unknown, the next dispatcher waits for the whole delay.
+    pub fn to_commit_time(self, now_ms: u64, commit_time_ms: Option<u64>) -> Self {
+        let remaining_ms = self.ends_at_ms.saturating_sub(now_ms);
+        let ends_at_ms = commit_time_ms.map_or(Self::UNKNOWN_END_MS, |ms| ms.saturating_add(remaining_ms));
+        Self { ends_at_ms, ..self }
+    }
+
+    /// Reverses [`Self::to_commit_time`]. At most the whole delay remains, even if the commit time is wrong or
+    /// unknown.
+    pub fn to_dispatcher_time(self, now_ms: u64, commit_time_ms: Option<u64>) -> Self {
+        let remaining_ms = self.ends_at_ms.saturating_sub(commit_time_ms.unwrap_or(0));
+        Self { ends_at_ms: now_ms + remaining_ms.min(self.length_ms.into()), ..self }
     }
 }
 
@@ -99,6 +137,8 @@ pub struct AttemptCounts {
     pub deliveries: u32,
     /// The number of nacks.
     pub nacks: u32,
+    /// The delay after the last failed attempt, which may be over.
+    pub delay: Option<RetryDelay>,
 }
 
 /// Maps the ID of each message that is being moved to the dead-letter topic to the producer ID and sequence number
@@ -120,6 +160,10 @@ pub struct Options {
     /// The dead-letter policy. Without one, a message is redelivered until it expires.
     #[serde(serialize_with = "EncodedDeadLetter::encode", deserialize_with = "EncodedDeadLetter::decode")]
     pub dead_letter: Option<DeadLetter>,
+    /// The longest time for which a client can keep one delivery by extending its ack deadline.
+    pub processing_time_max_ms: u32,
+    /// The time without activity after which the subscription is deleted. `None` keeps it forever.
+    pub delete_after_idle_ms: Option<u64>,
 }
 
 impl Options {
@@ -175,6 +219,26 @@ pub struct Subscription {
     pub token_key: TokenKey,
     /// The deduplication keys of the messages in `counts` that are being dead-lettered.
     pub dead_letter_keys: DeadLetterDedupKeys,
+    /// The number of entries that have shown that the subscription is in use. It changes only while
+    /// [`Options::delete_after_idle_ms`] is set.
+    pub activity: u64,
+}
+
+/// The acknowledgements of a subscription, in a constant size. Used to compute its lag.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AckSummary {
+    /// The ID after the highest acknowledged one, or the first ID to deliver if none is acknowledged.
+    pub end: MessageId,
+    /// The number of unacknowledged IDs below `end`.
+    pub unacknowledged: u64,
+}
+
+impl AckSummary {
+    /// Summarizes `acknowledged`, which has no IDs below `start_id`.
+    pub(crate) fn new(start_id: MessageId, acknowledged: &IntervalSet) -> Self {
+        let end = acknowledged.last().map_or(start_id, |last| MessageId(last + 1));
+        Self { end, unacknowledged: end.saturating_since(start_id).saturating_sub(acknowledged.len()) }
+    }
 }
 
 impl Subscription {
@@ -194,10 +258,34 @@ impl Subscription {
         MessageId(self.acknowledged.first_missing(self.start_id.0)).saturating_sub(1)
     }
 
-    /// Merges newer counts, and drops those of acknowledged messages.
-    pub(super) fn merge_counts(&mut self, newer: BTreeMap<MessageId, AttemptCounts>) {
+    /// Returns the summary of the committed acknowledgements.
+    pub fn ack_summary(&self) -> AckSummary {
+        AckSummary::new(self.start_id, &self.acknowledged)
+    }
+
+    /// Adds the IDs of `added` from `start_id` on, and drops their counts. Returns `false`, and changes nothing, if
+    /// the result would have too many ranges.
+    pub(super) fn merge_acknowledged(&mut self, added: &IntervalSet) -> bool {
+        let start = self.start_id.0;
+        let ranges = || added.iter().map(|range| range.start.max(start)..range.end.max(start));
+        if self.acknowledged.range_count() + added.range_count() > ACKNOWLEDGED_RANGES_MAX {
+            let mut all = self.acknowledged.clone();
+            ranges().for_each(|range| _ = all.insert(range));
+            if all.range_count() > ACKNOWLEDGED_RANGES_MAX {
+                return false;
+            }
+        }
+        for range in ranges() {
+            self.counts.extract_if(MessageId::range(range.clone()), |_, _| true).for_each(drop);
+            self.acknowledged.insert(range);
+        }
+        true
+    }
+
+    /// Merges the newer counts of unacknowledged messages.
+    pub(super) fn merge_counts(&mut self, mut newer: BTreeMap<MessageId, AttemptCounts>) {
+        newer.retain(|&id, _| id >= self.start_id && !self.acknowledged.contains(id.0));
         self.counts.extend(newer);
-        self.counts.retain(|&id, _| id >= self.start_id && !self.acknowledged.contains(id.0));
         // Keep the lowest IDs, because they hold the position back.
         while self.counts.len() > DELIVERY_COUNTS_MAX {
             self.counts.pop_last();
@@ -208,6 +296,11 @@ impl Subscription {
     pub(super) fn merge_dead_letter_keys(&mut self, added: DeadLetterDedupKeys) {
         self.dead_letter_keys.extend(added);
         self.dead_letter_keys.retain(|id, _| self.counts.contains_key(id));
+    }
+
+    /// Records that the subscription is in use.
+    pub(super) fn record_activity(&mut self) {
+        self.activity = self.activity.wrapping_add(self.options.delete_after_idle_ms.is_some().into());
     }
 
     pub(super) fn is_current(&self, instance: u64, generation: Generation, token: FencingToken) -> bool {

@@ -1,8 +1,9 @@
 mod administration;
 mod dead_letter_keys;
+mod idle;
 
-use trunkline_types::limits::DELIVERY_COUNTS_MAX;
-use trunkline_types::{Generation, NodeId};
+use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DEAD_LETTERS_AT_ONCE, DELIVERY_COUNTS_MAX};
+use trunkline_types::{Generation, IntervalSet, NodeId, ProducerId, ProducerSeq};
 
 use super::*;
 use crate::token::TokenKey;
@@ -20,6 +21,8 @@ fn options(start: Start) -> Options {
         ack_deadline_ms: 30_000,
         retry: Retry::default(),
         dead_letter: None,
+        processing_time_max_ms: 3_600_000,
+        delete_after_idle_ms: None,
     }
 }
 
@@ -65,8 +68,9 @@ fn commit(instance: u64, generation: u64, token: u64, ranges: &[std::ops::Range<
 
 fn commit_counts(counts: &[(u64, u32, u32)], acknowledged: &[std::ops::Range<u64>]) -> Entry {
     let Entry::Commit(commit) = commit(9, 0, 1, acknowledged) else { unreachable!() };
-    let counts =
-        counts.iter().map(|&(id, deliveries, nacks)| (MessageId(id), AttemptCounts { deliveries, nacks }));
+    let counts = counts
+        .iter()
+        .map(|&(id, deliveries, nacks)| (MessageId(id), AttemptCounts { deliveries, nacks, delay: None }));
     Entry::Commit(Commit { counts: counts.collect(), ..commit })
 }
 
@@ -175,7 +179,10 @@ fn keeps_latest_counts_until_acknowledged() {
     assert_eq!(stored, [(6, 2), (7, 1)], "counts of acknowledged and skipped IDs are dropped");
     positions.apply(13, acquire(1, 2));
     assert!(matches!(positions.apply(14, commit_counts(&[(6, 9, 9)], &[])), ApplyResult::Fenced(_)));
-    assert_eq!(found(&positions).counts[&MessageId(6)], AttemptCounts { deliveries: 2, nacks: 1 });
+    assert_eq!(
+        found(&positions).counts[&MessageId(6)],
+        AttemptCounts { deliveries: 2, nacks: 1, delay: None }
+    );
     let max = DELIVERY_COUNTS_MAX as u64;
     let all: Vec<_> = (0..=max).map(|id| (100 + id, 1, 0)).collect();
     let mut positions = dispatched();
@@ -253,7 +260,46 @@ fn snapshot_round_trips() {
 }
 
 #[test]
+fn largest_commit_fits_in_a_raft_entry() {
+    let id = |n: usize| (1 << 47) + 2 * n as u64;
+    let ranges = Vec::from_iter((0..ACKNOWLEDGED_RANGES_MAX).map(|n| id(n)..id(n) + 1));
+    let Entry::Commit(mut commit) = commit(9, 0, 1, &ranges) else { unreachable!() };
+    let delay = RetryDelay::starting(0, 3_600_000).map(|delay| delay.to_commit_time(0, None));
+    let counts = AttemptCounts { deliveries: 2_000_000, nacks: 2_000_000, delay };
+    commit.counts = (0..DELIVERY_COUNTS_MAX).map(|n| (MessageId(id(n) + 1), counts)).collect();
+    let key = ProducerSeq { producer: ProducerId([7; 16]), sequence: u64::MAX };
+    commit.dead_letter_keys = (0..DEAD_LETTERS_AT_ONCE).map(|n| (MessageId(id(n) + 1), key)).collect();
+    let bytes = Entry::Commit(commit).encode().len();
+    assert!(bytes < 2 << 20, "{bytes} bytes");
+}
+
+#[test]
 fn encoding_is_stable_and_versioned() {
+    let Entry::Commit(mut delayed) = commit_counts(&[(6, 2, 1)], &[5..6]) else { unreachable!() };
+    delayed.counts.values_mut().for_each(|counts| counts.delay = RetryDelay::starting(1, 2));
+    let Entry::Delete(delete) = administration::delete(9) else { unreachable!() };
+    for (entry, golden) in [
+        (
+            create("c", Start::Id(MessageId(5)), 5),
+            "050085801c066f72646572730163020500b0ea0100000080dddb0100050708",
+        ),
+        (Entry::Commit(delayed), "050285801c0163090001010506010602010103020000"),
+        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "050785801c01630903"),
+    ] {
+        assert_eq!(hex(&entry.encode()), golden);
+        assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
+    }
+    assert_eq!(
+        hex(&dispatched().snapshot()),
+        concat!(
+            "050185801c066f72646572730163090000b0ea0100000080dddb01000005000110303030303030303030303030303030",
+            "31036e79630e3132372e302e302e313a373130330100000007080000"
+        )
+    );
+}
+
+#[test]
+fn version_4_is_readable() {
     for (entry, golden) in [
         (create("c", Start::Id(MessageId(5)), 5), "040085801c066f72646572730163020500b0ea01000000050708"),
         (
@@ -269,16 +315,16 @@ fn encoding_is_stable_and_versioned() {
         ),
         (administration::delete(9), "040585801c016309"),
     ] {
-        assert_eq!(hex(&entry.encode()), golden);
+        assert_eq!(Entry::decode(&unhex(golden)), Ok(entry.clone()));
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
     }
-    assert_eq!(
-        hex(&dispatched().snapshot()),
-        concat!(
-            "040185801c066f72646572730163090000b0ea010000000005000110303030303030303030303030303030",
-            "31036e79630e3132372e302e302e313a3731303301000000070800"
-        )
+    let snapshot = concat!(
+        "040185801c066f72646572730163090000b0ea010000000005000110303030303030303030303030303030",
+        "31036e79630e3132372e302e302e313a3731303301000000070800"
     );
+    let mut restored = Positions::default();
+    restored.restore(&unhex(snapshot)).unwrap();
+    assert_eq!(restored.subscriptions, dispatched().subscriptions);
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
     assert_eq!(Entry::decode(&[2, 0]), Err(DecodeError::Version(2)));
@@ -289,6 +335,10 @@ fn encoding_is_stable_and_versioned() {
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+}
+
+fn unhex(text: &str) -> Vec<u8> {
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
 }
 
 fn create_with_dead_letter(owner: Option<&str>) -> Entry {
@@ -302,10 +352,8 @@ fn create_with_dead_letter(owner: Option<&str>) -> Entry {
 fn dead_letter_policy_without_owner_is_encoded_as_an_option() {
     for (owner, policy) in [(None, "01016403"), (Some("a"), "020164030161")] {
         let entry = create_with_dead_letter(owner);
-        assert_eq!(
-            hex(&entry.encode()),
-            format!("040085801c066f72646572730163020500b0ea010000{policy}050708")
-        );
+        let version_4 = format!("040085801c066f72646572730163020500b0ea010000{policy}050708");
+        assert_eq!(Entry::decode(&unhex(&version_4)), Ok(entry.clone()));
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
     }
 }

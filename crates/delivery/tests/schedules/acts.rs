@@ -120,7 +120,7 @@ impl World {
                         state.holds.remove(&token.id.0);
                     }
                 }
-                self.step(server, Event::Nack { ack, tokens });
+                self.step(server, Event::Nack { ack, tokens, commit_by_ms: None });
             }
             Action::Extend { client, server } => {
                 self.numbers += 1;

@@ -81,7 +81,9 @@ impl World {
             Effect::PopRejected { pop, .. } => {
                 state.waiting.remove(&pop);
             }
-            Effect::Read(request) => state.reads[usize::from(request.wait)] = Some(request),
+            Effect::Read(request) | Effect::ReadRanges(request, _) => {
+                state.reads[usize::from(request.wait)] = Some(request)
+            }
             Effect::Commit { number, acknowledged, counts, released } => {
                 let subscription = state.subscription.as_ref().unwrap();
                 let (instance, generation, token) =

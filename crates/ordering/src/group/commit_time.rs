@@ -221,6 +221,14 @@ pub fn agreed_clock(mut clocks: Vec<u64>) -> u64 {
     clocks.into_iter().rfind(|clock| clock.abs_diff(median) <= ms(CLOCK_SKEW_MAX)).unwrap_or(median)
 }
 
+/// Like [`agreed_clock`], but returns `None` unless more than half of a group's `voters` have a clock within
+/// [`CLOCK_SKEW_MAX`] of the result. A voter that is cut off therefore does not trust its own clock.
+pub fn majority_clock(clocks: &[u64], voters: usize) -> Option<u64> {
+    let agreed = agreed_clock(clocks.to_vec());
+    let agreeing = clocks.iter().filter(|clock| clock.abs_diff(agreed) <= ms(CLOCK_SKEW_MAX)).count();
+    (agreeing > voters.max(clocks.len()) / 2).then_some(agreed)
+}
+
 fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -262,6 +270,15 @@ mod tests {
         assert_eq!(agreed_clock(vec![NOW - DAY, NOW, NOW + 5]), NOW + 5);
         assert_eq!(agreed_clock(vec![NOW + DAY, NOW]), NOW);
         assert_eq!(agreed_clock(vec![NOW - 70, NOW - 35, NOW]), NOW, "remote clocks arrive late");
+    }
+
+    #[test]
+    fn majority_clock_needs_agreeing_majority() {
+        assert_eq!(majority_clock(&[NOW + DAY, NOW, NOW + 5], 3), Some(NOW + 5));
+        assert_eq!(majority_clock(&[NOW, NOW + 5], 3), Some(NOW + 5));
+        assert_eq!(majority_clock(&[NOW - DAY, NOW], 3), None);
+        assert_eq!(majority_clock(&[NOW + DAY], 3), None);
+        assert_eq!(majority_clock(&[NOW], 1), Some(NOW));
     }
 
     #[test]

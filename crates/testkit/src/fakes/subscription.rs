@@ -7,8 +7,10 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use trunkline_ports::{Receiver, Responder, Router};
 use trunkline_wire::Status;
-use trunkline_wire::status::{failed_precondition, reason, unavailable};
-use trunkline_wire::v1::{ConsumeRequest, ConsumeResponse, Delivery, Message, ReceivedMessage, pop_service};
+use trunkline_wire::status::{failed_precondition, reason, to_message, unavailable};
+use trunkline_wire::v1::{
+    ConsumeError, ConsumeRequest, ConsumeResponse, Delivery, Message, ReceivedMessage, pop_service,
+};
 
 /// The state of a [`FakeSubscription`], which tests inspect and change.
 #[derive(Debug, Default)]
@@ -27,6 +29,8 @@ pub struct SubscriptionState {
     pub silent: bool,
     /// Whether an ack ends its stream with `NOT_SUBSCRIBED`, as if the subscription had been deleted.
     pub rejects_acks: bool,
+    /// Whether extensions fail with `PROCESSING_TIME_EXCEEDED`.
+    pub limits_extensions: bool,
     /// The ack deadline in seconds.
     pub ack_deadline: i64,
     /// The unused credit of the current stream, in messages.
@@ -119,6 +123,13 @@ impl FakeSubscription {
         let is_unknown = request.start.as_ref().is_some_and(|start| start.consumer == "nobody");
         if is_unknown || (!request.acks.is_empty() && self.with(|state| state.rejects_acks)) {
             return Err(failed_precondition(reason::NOT_SUBSCRIBED, "call Subscribe first"));
+        }
+        if !request.extensions.is_empty() && self.with(|state| state.limits_extensions) {
+            let status = Some(to_message(&failed_precondition(reason::PROCESSING_TIME_EXCEEDED, "too long")));
+            let tokens = request.extensions.iter().map(|extension| extension.token.clone());
+            let errors = tokens.map(|token| ConsumeError { token, status: status.clone() }).collect();
+            let response = ConsumeResponse { errors, ..ConsumeResponse::default() };
+            responses.send(&response).await.map_err(|_| Status::cancelled("gone"))?;
         }
         let acked = request.acks.clone();
         let silent = self.with(|state| {

@@ -214,6 +214,10 @@ impl FakeTopics {
     /// Returns the router of one voter, with the change feed and the topic calls of `OrderService`.
     pub fn voter(&self, ctx: &NodeContext) -> Router {
         self.groups().for_each(|group| self.feed.attach_fake(group, self.index.subscribe()));
+        for group in self.groups() {
+            let state = self.state.clone();
+            self.feed.attach_commit_time(group, move || Some(state.lock().ok()?.commit_time_ms));
+        }
         let [find, create, update, delete, list] = std::array::from_fn(|_| self.clone());
         self.feed
             .router(ctx)

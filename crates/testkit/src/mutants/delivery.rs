@@ -175,6 +175,57 @@ impl Tamper for HidesCommitFailures {
     }
 }
 
+/// Changes the state from which a new dispatcher starts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EditsAcquired(pub(super) fn(&mut StoredSubscription));
+
+impl Tamper for EditsAcquired {
+    fn response(
+        &self,
+        path: &'static str,
+        _request: &Bytes,
+        body: Result<Bytes, Status>,
+    ) -> Result<Bytes, Status> {
+        if path != position_service::ACQUIRE.path() {
+            return body;
+        }
+        Ok(edit(body?, |response: &mut AcquireResponse| response.subscription.iter_mut().for_each(self.0)))
+    }
+}
+
+/// Makes the position group reject commits without changes, and reports them as successful.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct IgnoresRenewals;
+
+impl Tamper for IgnoresRenewals {
+    fn request(&self, path: &'static str, request: Bytes) -> Bytes {
+        edit_commits(path, request, |commit| {
+            if commit.acknowledged.is_empty() && commit.delivery_counts.is_empty() {
+                commit.fencing_token = 0;
+            }
+        })
+    }
+
+    fn response(
+        &self,
+        path: &'static str,
+        request: &Bytes,
+        body: Result<Bytes, Status>,
+    ) -> Result<Bytes, Status> {
+        if path != position_service::COMMIT_ALL.path() {
+            return body;
+        }
+        let commits = decoded::<CommitAllRequest>(request).commits;
+        Ok(edit(body?, |response: &mut CommitAllResponse| {
+            for (commit, result) in commits.iter().zip(&mut response.outcomes) {
+                if let Some(commit_outcome::Outcome::Response(response)) = &mut result.outcome {
+                    response.committed |= commit.fencing_token == 0;
+                }
+            }
+        }))
+    }
+}
+
 /// Replaces or removes the provenance of each redriven message on its way to a store.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EditsRedrives(pub(super) fn(Provenance) -> Option<Provenance>);

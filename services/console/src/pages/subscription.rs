@@ -142,6 +142,8 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
             dt { "Dispatcher" } dd { (format::or_none(&status.dispatching_datacenter)) }
             dt { "Ack mode" } dd { (ack_mode) }
             @if options.ack_deadline.is_some() { dt { "Ack deadline" } dd { (format::period(options.ack_deadline)) } }
+            @if options.processing_time_max.is_some() { dt { "Longest processing time" } dd { (format::period(options.processing_time_max)) } }
+            @if options.delete_after_idle.is_some() { dt { "Deleted when idle for" } dd { (format::period(options.delete_after_idle)) } }
             dt { "Dead-letter topic" }
             dd {
                 @match &options.dead_letter {

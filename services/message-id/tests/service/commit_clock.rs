@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_testkit::process::EPOCH_MS;
+use trunkline_wire::internal::{WatchChangesRequest, WatchCursor, metadata_service};
 
 use crate::cluster::{Cluster, DATACENTERS, until};
 use crate::store::{FakeStore, log_report};
@@ -57,6 +58,19 @@ impl Fixture {
             - true_ms as f64
     }
 
+    /// Returns how far the time in a voter's change feed is ahead of the true time, in milliseconds.
+    async fn feed_ahead_ms(&self, datacenter: &str) -> Option<i64> {
+        let request = WatchChangesRequest {
+            envelope: Some(self.cluster.caller.ctx.envelope()),
+            cursors: vec![WatchCursor { group: self.cluster.group().to_u32(), seen: 0, lease: false }],
+            wait: false,
+        };
+        let response = self.cluster.call(datacenter, metadata_service::WATCH_CHANGES, request).await.unwrap();
+        let true_ms = EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap();
+        let reported_ms = response.groups[0].commit_time_ms;
+        (reported_ms > 0).then(|| reported_ms.cast_signed() - true_ms.cast_signed())
+    }
+
     fn is_stalled(&self) -> bool {
         self.cluster.metric(&self.leader, STALLED_GAUGE) > 0.0
     }
@@ -102,4 +116,19 @@ async fn outvoted_clock_reports_its_offset() {
         until("only the wrong clock has an offset", || offsets().iter().eq(&expected)).await;
         assert!(!fixture.is_stalled());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_feed_ignores_wrong_clock_of_isolated_voter() {
+    let fixture = Fixture::new().await;
+    let (wrong, other) = fixture.cluster.followers();
+    fixture.set_clock(&wrong, DAY_MS);
+    let ahead_ms = fixture.feed_ahead_ms(&wrong).await.unwrap();
+    assert!((-300..=0).contains(&ahead_ms), "{ahead_ms}");
+    fixture.cluster.cut(&wrong, &other);
+    fixture.cluster.cut(&wrong, &fixture.leader);
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    assert_eq!(fixture.feed_ahead_ms(&wrong).await, None);
+    let ahead_ms = fixture.feed_ahead_ms(&other).await.unwrap();
+    assert!((-300..=0).contains(&ahead_ms), "{ahead_ms}");
 }

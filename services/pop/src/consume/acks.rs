@@ -222,15 +222,11 @@ fn apply_batch(
                 .run_ack_op(&subscriber, Instant::now() + ACK_TIMEOUT, |_| Ok(make_op(tokens.clone())))
                 .await
         };
-        let expired = outcome.as_ref().err().and_then(PopError::expired_tokens);
-        // The original error lists every expired token. Repeating it for each of them would exceed 4 MiB.
-        let error = if expired.is_some() { Some(PopError::TokenExpired) } else { outcome.err() };
-        let error = error.map(|error| error.to_status());
-        let is_rejected = |index| expired.as_ref().is_none_or(|expired| expired.contains(&index));
+        let rejections = outcome.err().map(|error| error.by_token(bytes.len())).unwrap_or_default();
         let mut acked = Vec::with_capacity(if is_ack { bytes.len() } else { 0 });
         for (index, token) in bytes.into_iter().enumerate() {
-            match &error {
-                Some(error) if is_rejected(index) => errors.push(token_error(token, error)),
+            match rejections.iter().find(|(_, indexes)| indexes.binary_search(&index).is_ok()) {
+                Some((error, _)) => errors.push(token_error(token, error)),
                 _ if is_ack => acked.push(token),
                 _ => {}
             }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_runtime::metrics::MetricWriter;
 use trunkline_types::{MessageId, TopicId};
+use trunkline_wire::internal::AckSummary;
 
 use crate::backlog::Backlog;
 
@@ -18,6 +19,7 @@ pub(crate) struct SubscriptionLag {
     pub(crate) consumer: String,
     /// The committed position.
     pub(crate) position: MessageId,
+    pub(crate) ack_summary: AckSummary,
     pub(crate) backlog: Backlog,
     /// The age of the oldest unacknowledged message, or zero if there is none. `None` if it could not be determined.
     pub(crate) age: Option<Duration>,
@@ -70,7 +72,7 @@ impl LagSnapshot {
             lags.first().and_then(|lag| lag.age).unwrap_or_default().as_secs_f64()
         };
 
-        let help = "Readable messages after the subscription's committed position";
+        let help = "Readable messages for which the subscription has committed no acknowledgement";
         let series = exported.iter().map(|lag| (lag.labels(), lag.backlog.messages));
         out.gauges("subscription_lag_messages", help, series)?;
         let help = "Age of the subscription's oldest unacknowledged message, or 0 if there is none";

@@ -1,8 +1,8 @@
 //! Expiry of messages while the dispatcher does not read.
 
-use trunkline_types::limits::DELIVERY_WINDOW_MAX;
+use trunkline_types::limits::UNACKNOWLEDGED_MAX;
 
-use super::modes::{ack, nack, options};
+use super::modes::{nack, options};
 use super::*;
 
 async fn pop(cluster: &TestCluster, max_messages: u32, seconds: i64) -> v1::PopResponse {
@@ -25,19 +25,19 @@ fn expired(response: &v1::PopResponse) -> Vec<(u64, u64)> {
 async fn expiry_opens_a_full_window() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    cluster.topics.push("t", DELIVERY_WINDOW_MAX + 1);
-    nack(&cluster, "nyc", &tokens(&pop(&cluster, 1, 0).await.deliveries), 3_600).await.unwrap();
+    cluster.topics.push("t", UNACKNOWLEDGED_MAX + 1);
     let mut highest = 0;
-    while highest < DELIVERY_WINDOW_MAX {
+    while highest < UNACKNOWLEDGED_MAX {
         let deliveries = pop(&cluster, 1_000, 0).await.deliveries;
         highest = *ids(&deliveries).last().unwrap();
-        ack(&cluster, "nyc", &tokens(&deliveries)).await.unwrap();
+        nack(&cluster, "nyc", &tokens(&deliveries), 3_600).await.unwrap();
     }
     assert_eq!(pop(&cluster, 1, 2).await.deliveries, []);
-    cluster.topics.trim("t", 2);
+    cluster.topics.trim("t", 3);
     let trimmed = Instant::now();
-    assert_eq!(expired(&pop(&cluster, 1, 9).await), [(1, 2)]);
+    assert_eq!(expired(&pop(&cluster, 1, 9).await), [(1, 3)]);
     assert!(trimmed.elapsed() < Duration::from_secs(2), "{:?}", trimmed.elapsed());
+    assert_eq!(ids(&pop(&cluster, 1, 9).await.deliveries), [UNACKNOWLEDGED_MAX + 1]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -46,8 +46,8 @@ pub(super) struct DeadLetters {
     warned_at: Option<Instant>,
     /// The error of the last failed push.
     last_error: String,
-    /// The deduplication keys, allocated by this or an earlier dispatcher. Each is kept until the position passes
-    /// its message.
+    /// The deduplication keys, allocated by this or an earlier dispatcher. Each is kept until its message is
+    /// acknowledged.
     keys: DeadLetterDedupKeys,
     /// The dead letters that [`DeadLetters::start_pushes`] has yet to push.
     queued: Vec<ExhaustedMessage<CachedMessage>>,
@@ -87,10 +87,9 @@ impl DeadLetters {
         context: &WorkerContext,
         dispatcher: &Dispatcher<CachedMessage>,
     ) -> DeadLetterDedupKeys {
-        let (position, waiting) =
-            (dispatcher.position(), BTreeSet::from_iter(dispatcher.pending_dead_letters()));
-        // The position can pass a waiting message if that message expires.
-        self.keys.retain(|id, _| *id > position || waiting.contains(id));
+        let waiting = BTreeSet::from_iter(dispatcher.pending_dead_letters());
+        // A waiting message can be acknowledged as part of an expired range.
+        self.keys.retain(|id, _| !dispatcher.is_acknowledged(*id) || waiting.contains(id));
         if let Some(to) = &self.to {
             for &id in &waiting {
                 self.keys.entry(id).or_insert_with(|| context.dead_letters.next_dedup_key(to));

@@ -1,10 +1,11 @@
 //! Executes a dispatcher's reads at the stores.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use trunkline_delivery::dispatcher::StoreRead;
 use trunkline_ports::{Process, trace};
-use trunkline_types::TopicId;
+use trunkline_types::{MessageId, TopicId};
 
 use super::in_flight::{InFlight, RetryDelay, finished};
 use crate::stores::{ReadBatch, ReadError, ReadRange};
@@ -36,8 +37,14 @@ impl Reads {
         self.immediate.is_none() && self.long_poll.is_none()
     }
 
-    /// Starts a read, and cancels the previous one of the same kind.
-    pub(super) fn start(&mut self, context: &WorkerContext, topic: TopicId, request: StoreRead) {
+    /// Starts a read, and cancels the previous one of the same kind. `further` has the ranges to read after `request`.
+    pub(super) fn start(
+        &mut self,
+        context: &WorkerContext,
+        topic: TopicId,
+        request: StoreRead,
+        further: Vec<Range<MessageId>>,
+    ) {
         let stores = context.stores.clone();
         let bytes_max = if context.memory.is_full() { READ_BYTES_WHEN_FULL } else { u64::MAX };
         let range = ReadRange {
@@ -47,7 +54,8 @@ impl Reads {
             bytes_max: request.bytes_max.min(bytes_max),
             wait: if request.wait { LONG_POLL_WAIT } else { Duration::ZERO },
         };
-        let reading = trace::scope(trace::current(), async move { stores.read(range).await });
+        let reading =
+            trace::scope(trace::current(), async move { stores.read_ranges(range, &further).await });
         let read = InFlight::new(request.number, reading);
         *(if request.wait { &mut self.long_poll } else { &mut self.immediate }) = Some(read);
     }

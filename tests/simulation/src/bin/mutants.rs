@@ -15,7 +15,7 @@ use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
-    Simulation, World, backup, bit_rot, check, redrive, replaced_dispatcher, run, slow_clients,
+    Simulation, World, backup, bit_rot, check, job_queue, redrive, replaced_dispatcher, run, slow_clients,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -52,6 +52,7 @@ enum Scenario {
     Faults(Profile),
     SlowClients,
     ReplacedDispatcher,
+    JobQueue,
     Redrive,
     BitRot,
     Backup,
@@ -63,6 +64,11 @@ impl Scenario {
         match mutant {
             Mutant::UnreadResponsesUncounted => Self::SlowClients,
             Mutant::FailedCommitOpensWindow => Self::ReplacedDispatcher,
+            Mutant::TakeoverKeepsOnlyPosition
+            | Mutant::RetryDelayNotCommitted
+            | Mutant::RetryDelayRestarts
+            | Mutant::ProcessingTimeUnlimited
+            | Mutant::RenewalIgnored => Self::JobQueue,
             Mutant::RedriveReachesEveryone | Mutant::RedriveSkippedByRecipient => Self::Redrive,
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::RestoreIgnoresOriginalIds
@@ -93,6 +99,7 @@ impl Scenario {
             Self::Faults(profile) => Box::pin(run::explore_with(world, profile, hooks)).await.failures,
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
+            Self::JobQueue => Box::pin(job_queue::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
             Self::Backup => Box::pin(backup::explore_with(world, hooks)).await,
             Self::Redrive => Box::pin(redrive::explore_with(world, hooks)).await,

@@ -6,6 +6,7 @@ mod dead_letters;
 mod drain;
 mod frames;
 mod growth;
+mod job_queue;
 mod latency;
 mod metadata;
 mod over_http2;

@@ -1,6 +1,6 @@
-//! Tests of the limits on uncommitted deliveries, on the delivery window and on response size.
+//! Tests of the limits on uncommitted deliveries and on response size.
 
-use trunkline_types::limits::UNCOMMITTED_DELIVERIES_MIN;
+use trunkline_types::limits::{UNCOMMITTED_DELIVERIES_MAX, UNCOMMITTED_DELIVERIES_MIN};
 
 use super::*;
 
@@ -66,26 +66,6 @@ fn commit_window_follows_delivery_rate() {
     assert_eq!(windows, [UNCOMMITTED_DELIVERIES_MIN, 4_000, 16_000, max, max, max]);
     harness.advance(2_000);
     assert_eq!(fill_commit_window(&mut harness), UNCOMMITTED_DELIVERIES_MIN, "after a pause");
-}
-
-#[test]
-fn full_window_allows_only_redeliveries() {
-    let mut harness = Harness::new(1, &[], 30_000);
-    let first = harness.pop(named("slow"), &[], 1);
-    let mut previous = Vec::new();
-    let mut delivered = 1;
-    for _ in 0..40 {
-        let given = harness.pop(named("fast"), &previous, 900);
-        delivered += given.len() as u64;
-        previous = tokens(&given);
-        harness.advance(210);
-        harness.commit_all();
-    }
-    assert_eq!(delivered, DELIVERY_WINDOW_MAX, "the highest is below 1 + the window");
-    assert_eq!(ids(&harness.pop(named("other"), &[], 5)), [], "beyond the window there is nothing");
-    assert_eq!(ids(&harness.pop(named("slow"), &[], 5)), [(1, 2)]);
-    let free = harness.pop(named("slow"), &tokens(&first), 1);
-    assert_eq!(ids(&free), [(DELIVERY_WINDOW_MAX + 1, 1)]);
 }
 
 #[test]

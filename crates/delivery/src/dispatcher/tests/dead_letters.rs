@@ -7,7 +7,8 @@ use crate::dispatcher::dead_letter_window::AT_ONCE_AFTER_FAILURE;
 
 fn harness(counts: &[(u64, u32)], last: u64) -> Harness {
     let policy = Policy { ack_mode: AckMode::Explicit, attempts_max: Some(3), ..ownership(1, &[]).policy };
-    let count = |&(id, deliveries): &(u64, u32)| (MessageId(id), AttemptCounts { deliveries, nacks: 1 });
+    let count =
+        |&(id, deliveries): &(u64, u32)| (MessageId(id), AttemptCounts { deliveries, nacks: 1, delay: None });
     Harness::with(Ownership { policy, counts: counts.iter().map(count).collect(), ..ownership(1, &[]) }, last)
 }
 
@@ -47,7 +48,7 @@ fn dead_letters_after_last_attempt() {
         last = Some(delivered[0].token);
     }
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [(2, 1)], "others go on");
-    assert_eq!(harness.dead_letters(), [(1, AttemptCounts { deliveries: 3, nacks: 3 })]);
+    assert_eq!(harness.dead_letters(), [(1, AttemptCounts { deliveries: 3, nacks: 3, delay: None })]);
     let late = harness.ack(&[last.unwrap()]);
     assert!(matches!(harness.acked(late), Some(Err(AckRejection::Expired(_)))), "the push has started");
     harness.pushed(&[], &[1]);
@@ -69,7 +70,7 @@ fn attempts_under_earlier_dispatchers_count() {
     assert_eq!(ids(&delivered), [(2, 1), (3, 1)]);
     assert_eq!(
         harness.dead_letters(),
-        [(1, AttemptCounts { deliveries: 3, nacks: 1 })],
+        [(1, AttemptCounts { deliveries: 3, nacks: 1, delay: None })],
         "the previous dispatcher did not finish"
     );
     assert_eq!(
@@ -81,7 +82,7 @@ fn attempts_under_earlier_dispatchers_count() {
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [(3, 2)]);
     assert_eq!(
         harness.dead_letters(),
-        [(2, AttemptCounts { deliveries: 3, nacks: 1 })],
+        [(2, AttemptCounts { deliveries: 3, nacks: 1, delay: None })],
         "a deadline counts like a nack"
     );
 }
@@ -180,7 +181,7 @@ fn dead_letter_waits_for_commit() {
     harness.step(Event::CommitFailed { number, retry_ms: 100 });
     assert!(!is_moved(&harness));
     harness.advance(100);
-    assert_eq!(harness.counts[&MessageId(1)], AttemptCounts { deliveries: 3, nacks: 2 });
+    assert_eq!(harness.counts[&MessageId(1)], AttemptCounts { deliveries: 3, nacks: 2, delay: None });
     harness.commit();
     assert!(is_moved(&harness));
     let mut next = self::harness(&[(1, 3)], 1);
@@ -228,7 +229,7 @@ fn poison_message_spares_its_batch() {
                     harness.ack(&batch);
                 }
             }
-            let dead = [(3, AttemptCounts { deliveries: attempts, nacks: 0 })];
+            let dead = [(3, AttemptCounts { deliveries: attempts, nacks: 0, delay: None })];
             assert_eq!(
                 (done, harness.dead_letters()),
                 (vec![1, 2, 4, 5], dead.to_vec()),
@@ -359,7 +360,7 @@ fn poison_message_spares_multi_pop_batch() {
                 harness.ack(&batch);
             }
         }
-        let dead = vec![(3, AttemptCounts { deliveries: attempts, nacks: 0 })];
+        let dead = vec![(3, AttemptCounts { deliveries: attempts, nacks: 0, delay: None })];
         assert_eq!((done, harness.dead_letters()), (vec![1, 2, 4, 5], dead), "{attempts} {is_stream}");
     }
 }

@@ -273,18 +273,24 @@ fn missing_shard_is_named() {
 }
 
 #[test]
-fn window_is_full_behind_a_delayed_message() {
-    let mut harness = harness(DELIVERY_WINDOW_MAX + 1, |_| {});
+fn window_is_full_of_delayed_messages() {
+    let mut harness = harness(UNACKNOWLEDGED_MAX + 1, |_| {});
     let first = harness.pop(named("a"), &[], 1);
     harness.nack(&[(first[0].token, Some(600_000))]).unwrap();
     harness.advance(STALL_AFTER_MS);
     assert_eq!(harness.stall(), None, "a retry delay alone holds nothing up");
-    let mut delivered = harness.pop(named("a"), &[], 400);
-    while !delivered.is_empty() {
-        harness.commit_all();
-        delivered = harness.pop(named("a"), &tokens(&delivered), 400);
-    }
+    harness.drain(|_| true);
     assert_eq!(harness.stall(), Some(Stall::WindowFull));
+}
+
+#[test]
+fn clients_hold_too_many_messages() {
+    let mut harness = harness(HELD_MESSAGES_MAX + 1, |_| {});
+    while !harness.pop(named("a"), &[], 400).is_empty() {
+        harness.commit_all();
+    }
+    harness.advance(STALL_AFTER_MS);
+    assert_eq!(harness.stall(), Some(Stall::TooManyHeld));
 }
 
 #[test]

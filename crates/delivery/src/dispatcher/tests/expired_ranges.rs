@@ -54,7 +54,7 @@ fn expired_range_does_not_fill_window() {
     let mut harness = Harness::new(1, &[], 0);
     harness.start_pop(named("a"), &[], 9, 5_000);
     let read = harness.reads.pop().unwrap();
-    let first_id = MessageId(2 * DELIVERY_WINDOW_MAX);
+    let first_id = MessageId(2 * UNACKNOWLEDGED_MAX);
     let messages = vec![Message(first_id.0, None, None)];
     harness.step(Event::Read {
         number: read.number,

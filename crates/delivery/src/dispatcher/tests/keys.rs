@@ -129,7 +129,7 @@ fn tokens_only_client_owns_no_key() {
 
 #[test]
 fn slow_key_blocks_only_itself() {
-    let last = DELIVERY_WINDOW_MAX + 5_000;
+    let last = 2 * UNACKNOWLEDGED_MAX + 5_000;
     let keys: Vec<Key> = (1..=last).map(|id| if id % 2 == 1 { 7 } else { 100 + id }).collect();
     let mut harness = keyed(&keys, AckMode::Explicit);
     assert_eq!(ids(&harness.pop(named("slow"), &[], 1)), [(1, 1)]);
@@ -144,9 +144,9 @@ fn slow_key_blocks_only_itself() {
         harness.ack(&tokens(&delivered));
         harness.commit_all();
     }
-    assert_eq!(got, DELIVERY_WINDOW_MAX / 2, "every other key, until the window is full");
+    assert_eq!(got, UNACKNOWLEDGED_MAX - 1, "every other key, until the window is full");
     let held = harness.dispatcher.outstanding.pending_len() as u64;
-    assert_eq!(held, DELIVERY_WINDOW_MAX / 2 - 1);
+    assert_eq!(held, UNACKNOWLEDGED_MAX - 1);
     assert!(harness.dispatcher.cached_bytes() <= trunkline_types::limits::CACHED_BYTES_MAX);
 }
 

@@ -15,7 +15,7 @@ impl Harness {
     pub(super) fn nack(&mut self, tokens: &[(DeliveryToken, Option<u64>)]) -> Result<(), AckRejection> {
         self.pops += 1;
         let tokens = tokens.iter().map(|&(token, delay_ms)| (token.into(), delay_ms)).collect();
-        self.step(Event::Nack { ack: self.pops, tokens });
+        self.step(Event::Nack { ack: self.pops, tokens, commit_by_ms: None });
         self.acked(self.pops).expect("answered at once")
     }
 
@@ -73,7 +73,11 @@ fn nack_redelivers_after_delay() {
     let counts: Vec<_> = harness.counts.iter().map(|(&id, counts)| (id.0, counts.nacks)).collect();
     assert_eq!((harness.commit(), counts), (vec![], vec![(1, 2)]), "later counts wait for the next commit");
     harness.advance(210);
-    assert_eq!(harness.counts[&MessageId(1)], AttemptCounts { deliveries: 4, nacks: 4 });
+    let counts = harness.counts[&MessageId(1)];
+    assert_eq!(
+        (counts.deliveries, counts.nacks, counts.delay.map(|delay| delay.length_ms)),
+        (4, 4, Some(3_000))
+    );
 }
 
 #[test]
@@ -90,6 +94,30 @@ fn extends_ack_deadline() {
     harness.advance(30_000);
     assert_eq!(ids(&harness.pop(named("b"), &[], 1)), [(1, 2)]);
     assert_eq!(harness.extend(&a[..1], 30_000), expired(&[0], 1), "too late");
+}
+
+#[test]
+fn extensions_end_at_the_processing_time_limit() {
+    let mut harness = harness(AckMode::Explicit, 3);
+    harness.dispatcher.configure(Policy { processing_time_max_ms: 50_000, ..harness.dispatcher.policy });
+    let mut held = tokens(&harness.pop(named("a"), &[], 2));
+    harness.advance(20_000);
+    assert_eq!(harness.extend(&held, 30_000), Ok(()), "exactly up to the limit");
+    held.extend(tokens(&harness.pop(named("a"), &[], 1)));
+    held.push(DeliveryToken { signature: 0, ..held[0] });
+    harness.advance(10_000);
+    let rejection = AckRejection::ProcessingTimeExceeded { exceeded: vec![0, 1], expired: vec![3] };
+    assert_eq!(harness.extend(&held, 30_000), Err(rejection));
+    harness.advance(19_999);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), []);
+    let ack = harness.ack(&held[..1]);
+    harness.commit_all();
+    assert_eq!(harness.acked(ack), Some(Ok(())), "the token is valid until the limit");
+    harness.advance(1);
+    assert!(harness.extend(&held[1..2], 1_000).is_err(), "the message cannot be reclaimed");
+    let again = harness.pop(named("b"), &[], 9);
+    assert_eq!(ids(&again), [(2, 2)], "message 3 was delivered later");
+    assert_eq!(harness.extend(&tokens(&again), 50_000), Ok(()), "each delivery has its own limit");
 }
 
 #[test]

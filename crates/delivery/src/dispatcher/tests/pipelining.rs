@@ -1,7 +1,5 @@
 //! Tests of several commits in flight.
 
-use trunkline_types::limits::DELIVERY_COUNTS_MAX;
-
 use super::*;
 
 /// Returns a dispatcher with one commit in flight for each of the messages 1 and 2, and the Acks that wait for them.
@@ -13,7 +11,7 @@ fn two_commits() -> (Harness, [u64; 2]) {
     harness.advance(49);
     assert_eq!(harness.later_commits, [], "commits are 50 ms apart");
     harness.advance(1);
-    assert_eq!(harness.later_commits, [(2, [2..3].into_iter().collect())]);
+    assert_eq!(harness.later_commits, [(2, [1..3].into_iter().collect())], "it repeats the first commit");
     (harness, acks)
 }
 
@@ -34,7 +32,7 @@ fn failure_repeats_all_unconfirmed_commits() {
     harness.step(Event::CommitFailed { number, retry_ms: 100 });
     harness.advance(500);
     assert_eq!(harness.later_commits, [], "the retry waits for the result of the second commit");
-    assert_eq!(harness.commit(), [2..3]);
+    assert_eq!(harness.commit(), [1..3]);
     assert_eq!(acks.map(|ack| harness.acked(ack)), [None, None]);
     assert_eq!(harness.commit(), [1..3]);
     assert_eq!(acks.map(|ack| harness.acked(ack)), [Some(Ok(())), Some(Ok(()))]);
@@ -62,25 +60,6 @@ fn counts_of_one_message_commit_in_order() {
     assert_eq!(harness.later_commits, [], "the older count could overwrite the newer one");
     harness.commit();
     assert_eq!(harness.counts[&MessageId(2)].deliveries, 2);
-}
-
-#[test]
-fn dead_letter_waits_for_acks_that_make_room_for_its_key() {
-    let max = DELIVERY_COUNTS_MAX as u64;
-    for (dead, is_pipelined) in [(max, true), (max + 1, false)] {
-        let mut ownership = ownership(1, &[2..dead]);
-        ownership.policy.attempts_max = Some(1);
-        ownership.counts.insert(MessageId(dead), AttemptCounts { deliveries: 1, nacks: 1 });
-        let mut harness = Harness::with(ownership, dead);
-        let first = tokens(&harness.pop(named("a"), &[], 1));
-        harness.ack(&first);
-        harness.start_pop(named("a"), &[], 1, 1_000);
-        assert!(harness.dispatcher.pending_dead_letters().eq([MessageId(dead)]));
-        harness.advance(500);
-        assert_eq!(!harness.later_commits.is_empty(), is_pipelined, "message {dead}");
-        assert_eq!(harness.commit(), [1..2]);
-        assert!(harness.counts.contains_key(&MessageId(dead)));
-    }
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn only_the_recipient_receives_a_message() {
 
 #[test]
 fn skips_are_committed_without_a_delivery() {
-    let last = 2 * DELIVERY_WINDOW_MAX;
+    let last = 2 * HELD_MESSAGES_MAX;
     let mut harness = harness(AckMode::OnNextPop, last, 1..=last);
     assert_eq!(ids(&harness.pop(named("a"), &[], 1)), []);
     harness.advance(200);

@@ -43,9 +43,9 @@ fn old_token_must_be_within_window() {
             signature: 0,
         })
     };
-    let far = harness.ack(&[token(1 + DELIVERY_WINDOW_MAX + UNCOMMITTED_DELIVERIES_MAX)]);
+    let far = harness.ack(&[token(1 + UNACKNOWLEDGED_MAX)]);
     assert!(matches!(harness.acked(far), Some(Err(AckRejection::Expired(_)))));
-    let near = harness.ack(&[token(DELIVERY_WINDOW_MAX + UNCOMMITTED_DELIVERIES_MAX)]);
+    let near = harness.ack(&[token(UNACKNOWLEDGED_MAX)]);
     harness.commit();
     assert_eq!(harness.acked(near), Some(Ok(())));
 }
@@ -113,17 +113,19 @@ fn handover_commits_and_redirects() {
 }
 
 #[test]
-fn handover_waits_for_retry_delay() {
+fn handover_waits_until_a_delay_is_committed() {
     let mut harness = Harness::new(1, &[], 1);
     let delivered = tokens(&harness.pop(named("far"), &[], 1));
     harness.nack(&[(delivered[0], Some(5_000))]).unwrap();
     pop_with_handover(&mut harness, 77, &[]);
     assert_eq!(harness.outcome(77), Some(Ok(Vec::new())));
-    harness.advance(4_999);
-    harness.commit_all();
+    harness.advance(200);
+    let (number, _) = harness.commit.take().unwrap();
+    harness.step(Event::CommitFailed { number, retry_ms: 100 });
     assert!(!harness.ended);
-    harness.advance(1);
-    harness.commit_all();
+    harness.advance(200);
+    assert_eq!(harness.counts[&MessageId(1)].delay, RetryDelay::starting(1_000, 5_000));
+    harness.commit();
     assert!(harness.ended);
 }
 
@@ -150,7 +152,7 @@ fn handover_commits_failed_attempts() {
     harness.step(Event::Release);
     assert_eq!(
         harness.counts,
-        [(MessageId(1), AttemptCounts { deliveries: 3, nacks: 0 })].into(),
+        [(MessageId(1), AttemptCounts { deliveries: 3, nacks: 0, delay: None })].into(),
         "the fourth has not failed"
     );
     harness.commit();

@@ -1,7 +1,5 @@
 //! Tests that dead-letter deduplication keys survive a change of dispatcher.
 
-use trunkline_types::{ProducerId, ProducerSeq};
-
 use super::*;
 
 fn keys() -> DeadLetterDedupKeys {

@@ -1,0 +1,64 @@
+//! Reads several ranges of IDs with few round trips.
+//!
+//! Each range is an ordinary read. Concurrent reads share the frames of the stream to their store.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use futures::future::join_all;
+use trunkline_types::MessageId;
+
+use super::{ReadBatch, ReadError, ReadRange, StoreClient};
+use crate::memory::response_bytes;
+
+/// The maximum number of ranges that are read at the same time.
+const CONCURRENCY_MAX: usize = 64;
+
+impl StoreClient {
+    /// Reads `first`, and then the ranges in `further`, whose messages it returns in [`ReadBatch::further`].
+    ///
+    /// Stops at about `first.bytes_max` bytes in total, or after a range that is incomplete. An error in a further range
+    /// only ends the result, because the caller's next read starts there and reports it.
+    pub(crate) async fn read_ranges(
+        &self,
+        first: ReadRange,
+        mut further: &[Range<MessageId>],
+    ) -> Result<ReadBatch, ReadError> {
+        let mut batch = self.read(first).await?;
+        if further.is_empty()
+            || batch.first_id != first.from
+            || batch.messages.len() as u64 != first.messages_max
+        {
+            return Ok(batch);
+        }
+        let mut bytes: u64 = batch.messages.iter().map(response_bytes).sum();
+        loop {
+            // Start only as many reads as fit in the limit if their messages have the average size so far.
+            let bytes_max = first.bytes_max.saturating_sub(bytes);
+            let average = bytes / (batch.messages.len() + batch.further.len()) as u64 + 1;
+            let totals = further.iter().take(CONCURRENCY_MAX).scan(0, |total, ids| {
+                Some(std::mem::replace(total, *total + (ids.end - ids.start) * average))
+            });
+            let (round, rest) = further.split_at(totals.take_while(|before| *before < bytes_max).count());
+            if round.is_empty() {
+                return Ok(batch);
+            }
+            let reads = round.iter().map(|ids| {
+                let (from, messages_max) = (ids.start, ids.end - ids.start);
+                self.read(ReadRange { from, messages_max, bytes_max, wait: Duration::ZERO, ..first })
+            });
+            for (ids, result) in round.iter().zip(join_all(reads).await) {
+                let Some(read) = result.ok().filter(|read| read.first_id == ids.start) else {
+                    return Ok(batch);
+                };
+                let is_complete = read.messages.len() as u64 == ids.end - ids.start;
+                bytes += read.messages.iter().map(response_bytes).sum::<u64>();
+                batch.further.extend(read.messages);
+                if !is_complete || bytes >= first.bytes_max {
+                    return Ok(batch);
+                }
+            }
+            further = rest;
+        }
+    }
+}

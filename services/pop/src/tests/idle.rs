@@ -1,0 +1,100 @@
+//! The deletion of idle subscriptions.
+
+use tokio::time::sleep;
+
+use super::consume::start;
+use super::*;
+
+const LIMIT: Duration = Duration::from_secs(10);
+/// Several times the limit and the grace period.
+const LONG: Duration = Duration::from_secs(200);
+
+fn limited() -> v1::SubscriptionOptions {
+    v1::SubscriptionOptions { delete_after_idle: LIMIT.try_into().ok(), ..Default::default() }
+}
+
+async fn subscribed() -> TestCluster {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", limited()).await.unwrap();
+    cluster
+}
+
+/// Describes the subscription until it is deleted, and asserts that this happens on time.
+async fn assert_deleted_on_time(cluster: &TestCluster) {
+    let since = Instant::now();
+    while cluster.describe("sea").await.map_err(|error| assert_eq!(error.code(), Code::NotFound)).is_ok() {
+        assert!(since.elapsed() < LIMIT + Duration::from_secs(40), "not deleted");
+        sleep(Duration::from_millis(500)).await;
+    }
+    assert!(since.elapsed() >= LIMIT, "deleted after {:?}", since.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_reaches_the_dispatcher() {
+    let cluster = subscribed().await;
+    cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
+    assert_deleted_on_time(&cluster).await;
+    cluster.topics.push("t", 1);
+    let error = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap_err();
+    assert_eq!(reason_of(&error).1, reason::NOT_SUBSCRIBED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_keep_a_subscription() {
+    for call in ["pop", "subscribe", "seek", "update"] {
+        let (cluster, since) = (subscribed().await, Instant::now());
+        cluster.seek("nyc", LATEST, "").await.unwrap();
+        while since.elapsed() < LONG {
+            sleep(LIMIT - Duration::from_secs(1)).await;
+            match call {
+                "pop" => drop(cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()),
+                "subscribe" => {
+                    let existing = cluster.subscribe_with("sea", "t", "c", limited()).await.unwrap();
+                    assert_eq!(existing.generation, 1, "the subscription was created again");
+                }
+                "seek" => drop(cluster.seek("sea", LATEST, "").await.unwrap()),
+                _ => drop(cluster.update("sea", 30).await.unwrap()),
+            }
+        }
+        assert_deleted_on_time(&cluster).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_stream_keeps_a_subscription() {
+    for credit in [0, 1] {
+        let cluster = subscribed().await;
+        cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
+        let stream = cluster.consume("sea", start(), credit).await;
+        sleep(LONG / 2).await;
+        cluster.pops["nyc"].node.process.crash();
+        sleep(LONG).await;
+        drop(stream);
+        assert_deleted_on_time(&cluster).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn time_without_a_quorum_does_not_count() {
+    let cluster = subscribed().await;
+    sleep(LIMIT).await;
+    cluster.set_quorum(false);
+    sleep(LONG).await;
+    cluster.set_quorum(true);
+    assert_deleted_on_time(&cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_subscription_with_the_option_is_renewed() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", LATEST).await.unwrap();
+    let stream = cluster.consume("nyc", start(), 1).await;
+    sleep(LIMIT).await;
+    let before = cluster.committed();
+    sleep(LONG).await;
+    assert_eq!(cluster.committed(), before);
+    cluster.update_to("sea", limited()).await.unwrap();
+    sleep(LONG).await;
+    drop(stream);
+    assert_deleted_on_time(&cluster).await;
+}
