@@ -19,6 +19,18 @@ if "TRUNKLINE_SEED" in os.environ:
     SEEDS = [int(os.environ["TRUNKLINE_SEED"])]
 STEPS = 60
 CONSUMERS = ("a", "b")
+# Each filter, and whether it matches the message with a given sequence number. See `attributes`.
+FILTERS = {
+    "": lambda sequence: True,
+    "attributes:odd": lambda sequence: sequence % 2 == 1,
+    'NOT hasPrefix(attributes.sequence, "1") OR attributes.odd != "yes"': lambda sequence: str(sequence)[0] != "1" or sequence % 2 == 0,
+}
+# The TTLs in seconds of the messages with these sequence numbers. The short one ends during a walk.
+TTLS = {7: 1, 14: 1, 21: 3600, 28: 3600}
+
+
+def attributes(sequence):
+    return {"sequence": str(sequence)} | ({"odd": "yes"} if sequence % 2 else {})
 
 
 @dataclass
@@ -26,6 +38,7 @@ class Subscription:
     start: dict
     acked: set
     generation: int
+    filter: str
     ack_deadline: int = 600
     # The IDs that were nacked with a delay that outlasts the test.
     delayed: set = field(default_factory=set)
@@ -42,6 +55,8 @@ class Topic:
     labels: dict = field(default_factory=dict)
     payloads: list = field(default_factory=list)
     id_by_sequence: dict = field(default_factory=dict)
+    # The time at which all short TTLs have certainly ended.
+    expired_at: float = 0
     subscriptions: dict = field(default_factory=dict)
 
 
@@ -124,6 +139,8 @@ class Walk:
         # The small range of sequences causes duplicates.
         batch = {sequence: b"%d.%d" % (len(self.history), sequence) for sequence in self.random.sample(range(1, 30), 3)}
         sent = [{"payload": payload, "producer_id": b"p" * 16, "producer_sequence": n} for n, payload in batch.items()]
+        for message, sequence in zip(sent, batch):
+            message.update(attributes=attributes(sequence), ttl=seconds(TTLS[sequence]) if sequence in TTLS else None)
         results = client.Push(messages=sent, ack_level=level).results
         self.ensure_topic(client)
         for (sequence, payload), result in zip(batch.items(), results, strict=True):
@@ -132,6 +149,8 @@ class Walk:
             if not is_duplicate:
                 self.topic.payloads.append(payload)
                 self.topic.id_by_sequence[sequence] = len(self.topic.payloads)
+                if TTLS.get(sequence) == 1:
+                    self.topic.expired_at = time.monotonic() + 1.5
             if level == ACK_LEVEL_LOCAL:
                 result = wait_until(lambda: (now := client.GetReceipt(receipt=result.receipt)).state != RECEIPT_STATE_PENDING and now)
             else:
@@ -146,18 +165,22 @@ class Walk:
         count = len(self.topic.payloads)
         beyond = client.Read(from_=count + 1)
         assert (beyond.topic_id, ids(beyond.messages)) == (self.topic.id, [])
-        assert payloads(client.read(count)) == self.topic.payloads
+        received = client.read(count)
+        assert payloads(received) == self.topic.payloads
+        assert [one.HasField("expire_time") for one in received] == [n in TTLS for n in self.topic.id_by_sequence]
 
     def subscribe(self, client, subscription):
         if subscription:
-            existing = client.subscribe(start=subscription.start, ack_deadline=seconds(subscription.ack_deadline), **subscription.limits)
+            deadline = seconds(subscription.ack_deadline)
+            existing = client.subscribe(start=subscription.start, filter=subscription.filter, ack_deadline=deadline, **subscription.limits)
             assert existing.generation == subscription.generation
             return
         start, skipped = self.random_start()
-        created = client.subscribe(start=start)
+        chosen = self.random.choice(list(FILTERS))
+        created = client.subscribe(start=start, filter=chosen)
         self.ensure_topic(client)
         assert created.position == len(skipped)
-        self.topic.subscriptions[created.consumer] = Subscription(start, skipped, created.generation)
+        self.topic.subscriptions[created.consumer] = Subscription(start, skipped, created.generation, chosen)
         self.changed()
 
     def update_subscription(self, client, subscription):
@@ -195,6 +218,11 @@ class Walk:
             with fails("FAILED_PRECONDITION", "NOT_SUBSCRIBED"):
                 client.Pop()
             return
+        time.sleep(max(0, self.topic.expired_at - time.monotonic()))
+        matches = FILTERS[subscription.filter]
+        for sequence, message_id in self.topic.id_by_sequence.items():
+            if not matches(sequence) or TTLS.get(sequence) == 1:
+                subscription.acked.add(message_id)
         unavailable = subscription.acked | subscription.delayed
         expected = [(n, payload) for n, payload in enumerate(self.topic.payloads, 1) if n not in unavailable][:4]
         if not expected:
@@ -209,7 +237,11 @@ class Walk:
             is_delayed = self.random.random() < 0.3
             client.Nack(tokens=tokens(rest), delay=seconds(3600) if is_delayed else None)
             subscription.delayed.update(ids(rest) if is_delayed else ())
-        assert client.position() == subscription.position
+        if rest:
+            assert client.position() == subscription.position
+        else:
+            # The dispatcher may not have read the messages yet that it will skip next.
+            assert min(ids(delivered)[-1], subscription.position) <= client.position() <= subscription.position
 
     def describe(self, client, _):
         topics = [(one.topic_id, dict(one.options.labels)) for one in client.ListTopics(prefix=client.topic).topics]

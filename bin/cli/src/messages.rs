@@ -31,6 +31,9 @@ pub(crate) struct Line<'a> {
     key: &'a str,
     attributes: &'a BTreeMap<String, String>,
     push_time: String,
+    /// The end of the message's TTL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expire_time: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     attempt: Option<u32>,
     /// For a redriven message, the only consumer that receives it.
@@ -57,6 +60,7 @@ impl<'a> Line<'a> {
             key: &message.key,
             attributes: &message.attributes,
             push_time: time(received.push_time.as_ref()),
+            expire_time: received.expire_time.map(|at| time(Some(&at))),
             attempt: None,
             redriven_to: redrive(received).map(|redrive| redrive.consumer.as_str()),
             original_id: redrive(received).map(|redrive| redrive.original_id),
@@ -97,6 +101,9 @@ pub(crate) fn print(
     }
     for (name, value) in &message.attributes {
         write!(context.stdout, "  {}={}", output::escape(name), output::escape(value))?;
+    }
+    if let Some(at) = &received.expire_time {
+        write!(context.stdout, "  (TTL until {})", time(Some(at)))?;
     }
     if let Some(attempt) = attempt.filter(|&attempt| attempt > 1) {
         write!(context.stdout, "  (attempt {attempt})")?;
@@ -220,6 +227,18 @@ mod tests {
         let (mut context, out) = buffered();
         print(&mut context, false, "orders", &received(b"hello"), Some(1)).expect("printed");
         assert_eq!(text(&out), "       7  2027-01-15T08:00:00.25Z  hello  key=order-1  k=v\n");
+    }
+
+    #[tokio::test]
+    async fn end_of_ttl_is_printed() {
+        let (mut context, out) = buffered();
+        let expire_time = Some(prost_types::Timestamp { seconds: 1_800_000_030, nanos: 0 });
+        let received = ReceivedMessage { expire_time, ..received(b"hello") };
+        print(&mut context, true, "orders", &received, None).expect("printed");
+        print(&mut context, false, "orders", &received, None).expect("printed");
+        let text = text(&out);
+        assert!(text.contains(",\"expire_time\":\"2027-01-15T08:00:30Z\"}\n"), "{text}");
+        assert!(text.ends_with("  (TTL until 2027-01-15T08:00:30Z)\n"), "{text}");
     }
 
     #[tokio::test]

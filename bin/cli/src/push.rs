@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::ArgGroup;
 use serde::Serialize;
@@ -13,7 +14,7 @@ use trunkline_types::ProducerId;
 use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_wire::status::is_not_stored;
 
-use crate::args::{AckArgs, Connection, pair, producer};
+use crate::args::{AckArgs, Connection, duration, pair, producer};
 use crate::context::Context;
 use crate::failure::{Failure, code_name, describe_push};
 use crate::files::FileSource;
@@ -23,6 +24,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline push orders 'hello'
   trunkline push orders --file order.json --key c7 --attribute kind=order
   trunkline push orders 'hello' --dc sea --ack ordered --json
+  trunkline push prices '41.20' --ttl 30s
   echo hello | trunkline push orders
   seq 1000 | trunkline push numbers --lines
   # up to 100,000,000 bytes
@@ -55,6 +57,9 @@ pub struct Args {
     /// Add an attribute; can be repeated
     #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
+    /// The time to live: subscriptions skip the message once this time has passed [default: the topic's default TTL]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    ttl: Option<Duration>,
     /// The producer ID, for deduplication: messages with the same producer ID and sequence number are
     /// delivered once, however often and wherever they are pushed. A UUID, 32 hexadecimal digits, or a name
     /// of at most 16 bytes [default: random]
@@ -153,8 +158,9 @@ impl Args {
     /// Builds a message. `number` is its zero-based index, which is added to `--sequence`.
     fn build_message(&self, payload: Vec<u8>, number: u64) -> Message {
         let attributes: BTreeMap<_, _> = self.attributes.iter().cloned().collect();
+        let ttl = self.ttl.and_then(|ttl| ttl.try_into().ok());
         let message =
-            Message { payload: payload.into(), key: self.key.clone(), attributes, ..Message::default() };
+            Message { payload: payload.into(), key: self.key.clone(), attributes, ttl, ..Message::default() };
         let Some((producer, first)) = self.producer.zip(self.sequence) else { return message };
         let producer_sequence = first.saturating_add(number);
         Message { producer_id: producer.0.to_vec().into(), producer_sequence, ..message }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use trunkline_client::api::{AckMode, DeadLetterPolicy, RetryPolicy, Subscription, SubscriptionOptions};
+use trunkline_delivery::filter::{Filter, FilterError};
 
 use crate::args::{Connection, StartAt, duration};
 use crate::context::Context;
@@ -18,7 +19,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline subscribe orders recent --from 6h          # from six hours ago
   trunkline subscribe orders preview --delete-after-idle 1d
   trunkline subscribe orders billing --ack-mode explicit --retry 1s..5m
-  trunkline subscribe orders billing --dead-letter orders-dead --attempts 10";
+  trunkline subscribe orders billing --dead-letter orders-dead --attempts 10
+  trunkline subscribe orders europe --filter 'attributes.region = \"eu\" AND NOT attributes:test'";
 
 /// The arguments of `trunkline subscribe`.
 #[derive(Clone, Debug, clap::Args)]
@@ -51,6 +53,12 @@ pub struct Args {
     /// Delete the subscription when no client has used it for this long [default: never]
     #[arg(long, value_name = "TIME", value_parser = api_duration)]
     delete_after_idle: Option<prost_types::Duration>,
+    /// Also dead-letter the messages whose TTL has passed, instead of skipping them
+    #[arg(long, requires = "dead_letter")]
+    dead_letter_ttl_expired: bool,
+    /// Deliver only the messages whose attributes match this filter, and skip the others. It cannot be changed later
+    #[arg(long, value_name = "FILTER", value_parser = filter, allow_hyphen_values = true)]
+    filter: Option<String>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -86,6 +94,18 @@ pub(crate) fn api_duration(text: &str) -> Result<prost_types::Duration, String> 
     prost_types::Duration::try_from(duration(text)?).map_err(|error| error.to_string())
 }
 
+/// Checks the syntax of a filter. The error points to the column.
+fn filter(text: &str) -> Result<String, String> {
+    match text.parse::<Filter>() {
+        Ok(_) => Ok(text.to_owned()),
+        Err(error @ FilterError::Syntax { column, .. }) => {
+            let line = text.replace(char::is_control, " ");
+            Err(format!("the filter {error}\n\n  {line}\n  {:>column$}", "^"))
+        }
+        Err(error) => Err(format!("the filter {error}")),
+    }
+}
+
 /// The JSON form of a subscription.
 #[derive(Debug, Serialize)]
 pub(crate) struct Line<'a> {
@@ -104,7 +124,11 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let client = context.client(&args.connection)?;
     let ack_deadline = args.ack_deadline.map(prost_types::Duration::try_from).transpose();
     let ack_deadline = ack_deadline.map_err(|error| Failure::Usage(error.to_string()))?;
-    let dead_letter = args.dead_letter.map(|topic| DeadLetterPolicy { topic, attempts: args.attempts });
+    let dead_letter = args.dead_letter.map(|topic| DeadLetterPolicy {
+        topic,
+        attempts: args.attempts,
+        ttl_expired: args.dead_letter_ttl_expired,
+    });
     let now_ms = context.process.wall_clock_ms();
     let options = SubscriptionOptions {
         start: Some(args.from.start(now_ms)),
@@ -114,6 +138,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         dead_letter,
         processing_time_max: args.processing_time_max,
         delete_after_idle: args.delete_after_idle,
+        filter: args.filter.unwrap_or_default(),
     };
     let subscription = client.subscribe(&args.topic, &args.consumer, options).await?;
     if args.connection.json {
@@ -124,4 +149,16 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         writeln!(context.stdout, "next: trunkline pop {} {}", args.topic, args.consumer)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filter_error_points_to_its_column() {
+        let expected = "the filter has a syntax error at column 16: expected a string in double quotes\n\n  \
+                        attributes.a = eu\n                 ^";
+        assert_eq!(filter("attributes.a =\teu"), Err(expected.to_owned()));
+    }
 }

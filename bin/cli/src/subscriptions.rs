@@ -99,6 +99,9 @@ pub struct Changes {
     /// Number of delivery attempts before a message is dead-lettered
     #[arg(long, value_name = "N", requires = "dead_letter", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
+    /// Also dead-letter the messages whose TTL has passed. --dead-letter without this flag turns that off
+    #[arg(long, requires = "dead_letter")]
+    dead_letter_ttl_expired: bool,
     /// The longest time for which a client can keep a message by extending its ack deadline
     #[arg(long, value_name = "TIME", value_parser = api_duration)]
     processing_time_max: Option<prost_types::Duration>,
@@ -132,10 +135,12 @@ impl Changes {
             ack_deadline: ack_deadline.map_err(|error| Failure::Usage(error.to_string()))?,
             ack_mode: ack_mode.into(),
             retry: self.retry,
-            dead_letter: self
-                .dead_letter
-                .zip(self.attempts)
-                .map(|(topic, attempts)| DeadLetterPolicy { topic, attempts }),
+            dead_letter: self.dead_letter.zip(self.attempts).map(|(topic, attempts)| DeadLetterPolicy {
+                topic,
+                attempts,
+                ttl_expired: self.dead_letter_ttl_expired,
+            }),
+            filter: String::new(),
             processing_time_max: self.processing_time_max,
             delete_after_idle: self.delete_after_idle,
         })
@@ -241,8 +246,9 @@ fn format_options(options: &SubscriptionOptions) -> String {
     if let Some(retry) = options.retry {
         text += &format!(", retry {}..{}", time(retry.min), time(retry.max));
     }
-    if let Some(DeadLetterPolicy { topic, attempts }) = &options.dead_letter {
+    if let Some(DeadLetterPolicy { topic, attempts, ttl_expired }) = &options.dead_letter {
         text += &format!(", dead letters to {topic} after {attempts} attempts");
+        text += if *ttl_expired { " or the TTL" } else { "" };
     }
     if options.processing_time_max.and_then(to_std).is_some_and(|max| max != PROCESSING_TIME_DEFAULT) {
         text += &format!(", processing time at most {}", time(options.processing_time_max));

@@ -101,7 +101,7 @@ pub enum Command {
     },
 }
 
-/// The flags of `trunkline topics create` and `update` that set how long a topic keeps its messages.
+/// The flags of `trunkline topics create` and `update` that set how long a topic keeps and delivers its messages.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RetentionArgs {
     /// How long to keep messages, such as 12h or 30d. A topic that is created without this option keeps them
@@ -116,6 +116,10 @@ pub struct RetentionArgs {
     /// or --retention-bytes would delete it. 0 turns this off
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retain_until_acknowledged: Option<Duration>,
+    /// The time to live of messages that are pushed from now on without --ttl. Subscriptions skip a message once it
+    /// has passed. 0 turns this off
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    default_ttl: Option<Duration>,
 }
 
 impl RetentionArgs {
@@ -134,6 +138,10 @@ impl RetentionArgs {
             options.retain_until_acknowledged = proto(until).filter(|_| !until.is_zero());
             paths.push("retain_until_acknowledged");
         }
+        if let Some(ttl) = self.default_ttl {
+            options.default_ttl = proto(ttl).filter(|_| !ttl.is_zero());
+            paths.push("default_ttl");
+        }
     }
 }
 
@@ -146,6 +154,8 @@ struct Line<'a> {
     retention_age_seconds: u64,
     retention_bytes: u64,
     retain_until_acknowledged_seconds: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    default_ttl_seconds: Option<u64>,
     labels: &'a BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     declared_lost_below: Option<u64>,
@@ -363,6 +373,9 @@ fn describe(
     if line.retain_until_acknowledged_seconds > 0 {
         rows.push(("retention if unacknowledged", output::age(line.retain_until_acknowledged_seconds)));
     }
+    if let Some(seconds) = line.default_ttl_seconds {
+        rows.push(("default TTL", output::age(seconds)));
+    }
     if let Some(id) = line.declared_lost_below {
         rows.push(("declared lost", format!("corrupt messages below message {id}")));
     }
@@ -408,6 +421,7 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
         },
         retention_bytes: options.retention_bytes,
         retain_until_acknowledged_seconds: seconds(options.retain_until_acknowledged),
+        default_ttl_seconds: options.default_ttl.map(|ttl| seconds(Some(ttl))),
         labels: &options.labels,
         declared_lost_below: Some(options.declared_lost_below).filter(|&id| id > 0),
         earliest: state.map(|state| state.earliest),

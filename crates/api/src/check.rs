@@ -10,7 +10,7 @@ use trunkline_types::limits::{
     ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, KEY_BYTES_MAX,
     LABELS_BYTES_MAX, LABELS_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, PRODUCER_ID_BYTES,
     PRODUCER_SEQUENCE_MAX, RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT, RETENTION_AGE_MAX,
-    RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN,
+    RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN, TTL_MAX, TTL_MIN,
 };
 
 use crate::convert::duration::to_std;
@@ -48,7 +48,7 @@ pub fn messages(messages: &[Message]) -> Result<(), Status> {
     messages.iter().enumerate().try_for_each(|(index, entry)| message(index, entry))
 }
 
-/// Checks the payload size, key, attributes and producer fields of one pushed message. `index` is the message's
+/// Checks the payload size, key, attributes, TTL and producer fields of one pushed message. `index` is the message's
 /// position in the request, and appears in the error.
 ///
 /// # Errors
@@ -66,6 +66,9 @@ fn fields(message: &Message, path: impl std::fmt::Display) -> Result<(), Status>
         return Err(invalid(format!("{path}.key"), problem));
     }
     pairs(|| format!("{path}.attributes"), &message.attributes, ATTRIBUTES_MAX, ATTRIBUTES_BYTES_MAX)?;
+    if let Some(ttl) = message.ttl {
+        within(format_args!("{path}.ttl"), ttl, TTL_MIN, TTL_MAX)?;
+    }
     producer(message, path)
 }
 
@@ -172,8 +175,8 @@ pub fn pairs(
     Ok(())
 }
 
-/// Checks that a topic's default ack level, maximum message size, labels and retention settings are within their
-/// limits.
+/// Checks that a topic's default ack level, maximum message size, labels, default TTL and retention settings are
+/// within their limits.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
@@ -187,6 +190,9 @@ pub fn topic_options(options: &TopicOptions) -> Result<(), Status> {
         return Err(invalid("options.message_bytes_max", problem));
     }
     pairs(|| "options.labels".to_owned(), &options.labels, LABELS_MAX, LABELS_BYTES_MAX)?;
+    if let Some(ttl) = options.default_ttl {
+        within("options.default_ttl", ttl, TTL_MIN, TTL_MAX)?;
+    }
     retention(options)
 }
 
@@ -209,7 +215,7 @@ fn retention(options: &TopicOptions) -> Result<(), Status> {
 }
 
 fn within(
-    field: &str,
+    field: impl std::fmt::Display,
     duration: prost_types::Duration,
     min: Duration,
     max: Duration,
@@ -220,7 +226,10 @@ fn within(
         // Formatting a negative duration can overflow.
         None => "negative".to_owned(),
     };
-    Err(invalid(field, format!("is {value}, from {} s to {} s are allowed", min.as_secs(), max.as_secs())))
+    Err(invalid(
+        field.to_string(),
+        format!("is {value}, from {} s to {} s are allowed", min.as_secs(), max.as_secs()),
+    ))
 }
 
 fn pairs_bytes(pairs: &BTreeMap<String, String>) -> usize {
@@ -375,6 +384,28 @@ mod tests {
         }
         let largest = LargeMessage { message: message(), payload_bytes: 100_000_000 };
         assert!(large(&largest, 1 << 20).is_ok());
+    }
+
+    #[test]
+    fn ttl_outside_its_limits_is_rejected() {
+        let ttl = |seconds, nanos| Some(prost_types::Duration { seconds, nanos });
+        for (ttl, value) in [
+            (ttl(0, 0), "0s"),
+            (ttl(0, 999_000_000), "0.999s"),
+            (ttl(i64::MIN, 0), "negative"),
+            (ttl(315_360_001, 0), "315360001s"),
+        ] {
+            let problem = format!("is {value}, from 1 s to 315360000 s are allowed");
+            let error = messages(&[Message { ttl, ..Message::default() }]).expect_err(value);
+            assert_eq!(error.message(), format!("messages[0].ttl {problem}"));
+            let error =
+                topic_options(&TopicOptions { default_ttl: ttl, ..Default::default() }).expect_err(value);
+            assert_eq!(error.message(), format!("options.default_ttl {problem}"));
+        }
+        assert!(
+            messages(&[ttl(1, 0), ttl(315_360_000, 0)].map(|ttl| Message { ttl, ..Message::default() }))
+                .is_ok()
+        );
     }
 
     #[test]

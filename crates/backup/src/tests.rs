@@ -515,6 +515,7 @@ async fn export_and_import_round_trip() {
         retain_until_acknowledged: Some(prost_types::Duration { seconds: 90, nanos: 0 }),
         declared_lost_below: 7,
         restore: None,
+        default_ttl: Some(prost_types::Duration { seconds: 30, nanos: 0 }),
     };
     cluster.topic("orders").options = options.clone();
     cluster.topic("orders").content.next_id = 40;

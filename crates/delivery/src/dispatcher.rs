@@ -11,7 +11,8 @@
 //! - A client presents its delivery token, or an anonymous client makes its next Pop.
 //! - The message has been pushed to the dead-letter topic.
 //! - The message has expired, and a client has acknowledged the expired range.
-//! - The message is not meant for this subscription, which therefore skips it. `Dispatcher::skips` decides that.
+//! - The subscription skips the message, because it was redriven to another one, does not match the filter, or is past
+//!   its TTL. `Dispatcher::skips` and the module `ttl` decide that.
 //!
 //! An unacknowledged message is redelivered at its client's next Pop, after a nack, at its ack deadline, or
 //! when its Consume stream ends. A new dispatcher starts from the committed acknowledgements only. Ack mode
@@ -38,6 +39,7 @@
 //! | `dead_letter_window` | Limits the messages that are being moved to the dead-letter topic. |
 //! | `commit_window` | The limit on deliveries that no commit has confirmed. |
 //! | `expired_ranges` | IDs that can no longer be delivered. |
+//! | `ttl` | Messages whose time to live has passed. |
 //! | `prefetch`, `reading` | Messages in memory, and the reads that fetch them. |
 //! | `reserving` | Acknowledgements in advance, for ack mode IMMEDIATE. |
 //! | `locality` | Decides when the dispatcher should move to another datacenter. |
@@ -66,9 +68,10 @@ mod reserving;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
 mod tests;
+mod ttl;
 mod waiting;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use trunkline_types::limits::{HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX, WAITING_POPS_MAX};
@@ -79,7 +82,7 @@ pub use clients::{ClientOrigin, ClientReport, Pause, StreamCredit};
 pub use diagnosis::{ClientStatus, Diagnosis, MessageAttempts, STALL_AFTER_MS, Stall};
 pub use effect::{
     AckRejection, DeliveredMessage, Effect, Event, ExhaustedMessage, ExpiredTokens, Pop, PopRejection,
-    StoreRead,
+    SkipCounts, StoreRead,
 };
 pub use locality::Locality;
 pub use policy::Policy;
@@ -98,10 +101,14 @@ use prefetch::PrefetchBuffer;
 use reading::{InFlightRead, ReadNeed, ReadScheduler, plan_ranges};
 use redelivery::Redelivery;
 use reserving::Reservations;
+use ttl::TtlState;
 use waiting::{Blocked, WaitingPops};
 
 /// The delay of a dead letter while the [`DeadLetterWindow`] is full. It ends early when another one succeeds.
 const DEAD_LETTER_DELAY_MS: u64 = 1_000;
+/// The maximum time for which waiting Pops are held back while reads skip most of a backlog, so that a response has the
+/// messages of several reads.
+const LINGER_MS: u64 = 5;
 
 /// The committed state of a subscription, as a pop server receives it when it becomes that subscription's
 /// dispatcher. It is the input of [`Dispatcher::new`].
@@ -123,6 +130,8 @@ pub struct Ownership {
     pub acknowledged: IntervalSet,
     /// The committed counts of failed attempts, by message ID. Their delays are on the clock of the new dispatcher.
     pub counts: BTreeMap<MessageId, AttemptCounts>,
+    /// The IDs that have a committed deduplication key, and may therefore be in the dead-letter topic.
+    pub dead_lettering: BTreeSet<MessageId>,
     /// The subscription's delivery options.
     pub policy: Policy,
 }
@@ -146,6 +155,11 @@ pub struct Dispatcher<M> {
     /// Messages for the dead-letter topic, each with the number of the commit that must succeed first.
     dead_letters: Vec<(u64, ExhaustedMessage<M>)>,
     dead_letter_window: DeadLetterWindow,
+    ttl: TtlState,
+    /// The messages that the current step has skipped.
+    skipped: SkipCounts,
+    /// Set while Pops are held back for further reads. See [`LINGER_MS`].
+    linger_until_ms: Option<u64>,
     activity: Activity,
     /// The first ID that retention has not removed, as far as the stores have reported.
     earliest: MessageId,
@@ -186,6 +200,9 @@ impl<M: Payload> Dispatcher<M> {
             expired_ranges: ExpiredRanges::default(),
             dead_letters: Vec::new(),
             dead_letter_window: DeadLetterWindow::new(),
+            ttl: TtlState::new(ownership.dead_lettering),
+            skipped: SkipCounts::default(),
+            linger_until_ms: None,
             activity: Activity::default(),
             earliest: MessageId(0),
             finished_below: start_id,
@@ -203,6 +220,7 @@ impl<M: Payload> Dispatcher<M> {
         self.acks.expire_window(now_ms);
         self.expired_ranges.expire(now_ms);
         self.activity.record_event(now_ms, &event, &self.outstanding);
+        let linger_until_ms = self.linger_until_ms.take();
         match event {
             Event::Pop(pop) => self.pop(now_ms, pop, effects),
             Event::Ack { ack, tokens, deadline_ms } => self.ack(now_ms, ack, &tokens, deadline_ms, effects),
@@ -224,11 +242,12 @@ impl<M: Payload> Dispatcher<M> {
             Event::Read { number, first_id, messages, has_more, earliest } => {
                 self.expire_below(earliest);
                 let messages = first_id.up_to(MessageId::MAX).zip(messages);
-                self.on_read(now_ms, number, messages, has_more, effects);
+                self.on_read(now_ms, number, messages, has_more);
+                self.linger(now_ms, linger_until_ms.unwrap_or(now_ms + LINGER_MS));
             }
             Event::ReadRanges { number, messages, earliest } => {
                 self.expire_below(earliest);
-                self.on_read(now_ms, number, messages.into_iter(), true, effects);
+                self.on_read(now_ms, number, messages.into_iter(), true);
                 self.reads.skipped(number);
             }
             Event::Trimmed { earliest } => self.expire_below(earliest),
@@ -259,6 +278,9 @@ impl<M: Payload> Dispatcher<M> {
         }
         self.advance(now_ms, effects);
         self.finished_below = self.lowest();
+        if self.skipped != SkipCounts::default() {
+            effects.push(Effect::Skipped(mem::take(&mut self.skipped)));
+        }
         self.activity.record_oldest(now_ms, self.oldest_unfinished(), &self.outstanding);
     }
 
@@ -288,6 +310,7 @@ impl<M: Payload> Dispatcher<M> {
             self.acks.wake_at(self.releasing),
             self.acks.next_ack_deadline(),
             self.reads.wake_at(),
+            self.linger_until_ms,
             self.waiting.next_timeout(&self.reads, self.releasing),
         ]
         .into_iter()
@@ -402,12 +425,16 @@ impl<M: Payload> Dispatcher<M> {
         self.releasing |= self.should_move
             && self.outstanding.is_empty()
             && (!self.outstanding.has_delayed() || self.acks.is_settled());
-        let missing = self.serve(now_ms, effects);
+        self.sweep_ttl(now_ms);
+        let is_lingering = self.linger_until_ms.is_some();
+        let missing = if is_lingering { None } else { self.serve(now_ms, effects) };
         self.reserve(now_ms);
         // Pass the IDs that were skipped, or acknowledged with the tokens of an earlier dispatcher. They would otherwise
         // count as prefetched, and delay the next read.
         self.buffer.advance(self.acks.first_missing(self.buffer.next()));
-        self.waiting.time_out(now_ms, &self.reads, self.releasing, effects);
+        if !is_lingering {
+            self.waiting.time_out(now_ms, &self.reads, self.releasing, effects);
+        }
         let need = missing.map_or_else(|| self.prefetch_need(), ReadNeed::Refetch);
         if let Some(read) = self.reads.next_read(now_ms, need) {
             effects.push(self.narrow_read(read, missing.is_some()));
@@ -649,6 +676,7 @@ impl<M: Payload> Dispatcher<M> {
             && !self.counts.contains_key(&end)
             && let Some(message) = self.buffer.get(end).filter(|message| message.key().is_none())
             && response.bytes + message.bytes() <= pop.bytes_max
+            && !self.is_past_ttl(end, message)
         {
             response.bytes += message.bytes();
             let (token, message) = (self.signer.delivery(end, 1), message.clone());
@@ -681,6 +709,10 @@ impl<M: Payload> Dispatcher<M> {
         let Some(message) = self.buffer.get(id).cloned() else { return Err(Some(Blocked::Evicted(id))) };
         if self.is_out_of_attempts(id) {
             self.dead_letter(id, message, now_ms);
+            return Ok(());
+        }
+        if self.is_past_ttl(id, &message) {
+            self.on_past_ttl(id, message, now_ms);
             return Ok(());
         }
         if self.breaks_isolation(id, pop, response) {
@@ -734,17 +766,20 @@ impl<M: Payload> Dispatcher<M> {
         self.policy.is_out_of_attempts(known.or_else(|| self.counts.get(&id).copied()).unwrap_or_default())
     }
 
-    /// Starts to push a message that is out of attempts to the dead-letter topic.
+    /// Starts to push a message that is out of attempts or past its TTL to the dead-letter topic.
     fn dead_letter(&mut self, id: MessageId, message: M, now_ms: u64) {
         let history = self.initial_history(id, message.key());
         if !self.dead_letter_window.try_add(id, prefetch::cost(&message) + message.copy_bytes()) {
             self.outstanding.postpone(id, history, now_ms + DEAD_LETTER_DELAY_MS);
         } else {
+            let ttl_expired = !self.is_out_of_attempts(id);
             let counts = self.outstanding.start_dead_lettering(id, history);
             // Commit the counts first. After that commit, no dispatcher accepts an ack for the message.
             self.acks.record_counts([(id, counts)], now_ms);
-            self.dead_letters
-                .push((self.acks.request_commit_number(), ExhaustedMessage { id, counts, message }));
+            self.dead_letters.push((
+                self.acks.request_commit_number(),
+                ExhaustedMessage { id, counts, ttl_expired, message },
+            ));
         }
     }
 
@@ -1018,6 +1053,9 @@ impl<M: Payload> Dispatcher<M> {
             // A newer dispatcher may exist. If so, the next commit is rejected.
             self.acks.request_commit();
         }
+        if attempt.is_none() && self.is_dead_lettered_for_ttl(token.id) {
+            return TokenCheck::Invalid;
+        }
         match attempt.map(|attempt| self.outstanding.validity(token.id, attempt)) {
             Some(TokenValidity::Valid { is_with_client }) => TokenCheck::Valid { is_with_client },
             Some(TokenValidity::Superseded | TokenValidity::Unknown) => TokenCheck::Invalid,
@@ -1148,7 +1186,6 @@ impl<M: Payload> Dispatcher<M> {
         number: u64,
         messages: impl Iterator<Item = (MessageId, M)>,
         has_more: bool,
-        effects: &mut Vec<Effect<M>>,
     ) {
         let Some(InFlightRead { request, is_refetch }) = self.reads.succeeded(number) else { return };
         if is_refetch {
@@ -1170,16 +1207,33 @@ impl<M: Payload> Dispatcher<M> {
         for range in skipped.iter() {
             self.acks.acknowledge(MessageId::range(range), now_ms);
         }
-        effects.push(Effect::Skipped { count: skipped.len() });
     }
 
-    /// Returns whether the subscription skips `message`: acknowledges it without a delivery.
+    /// Holds back the waiting Pops until `until_ms` or the next event, if the read of this step has skipped messages
+    /// and the next read can add to a response that is not full.
+    fn linger(&mut self, now_ms: u64, until_ms: u64) {
+        let should_linger = self.skipped != SkipCounts::default()
+            && now_ms < until_ms
+            && self.reads.has_more()
+            && (1..self.waiting.oldest_demand()).contains(&self.buffer.ahead_count())
+            && matches!(self.prefetch_need(), ReadNeed::Prefetch { .. });
+        self.linger_until_ms = should_linger.then_some(until_ms);
+    }
+
+    /// Returns whether the subscription skips `message`: acknowledges it without a delivery. Counts the skip.
     ///
-    /// The decision is made once, when the message is read. A skipped message therefore never enters the buffer, from
+    /// The decision is made when the message is read. A skipped message therefore never enters the buffer, from
     /// which all deliveries and reservations are made, and it cannot use credit or hold a key.
-    fn skips(&self, message: &M) -> bool {
+    fn skips(&mut self, id: MessageId, message: &M) -> bool {
         let this = Recipient { check: self.signer.check, instance: self.signer.instance };
-        message.recipient().is_some_and(|recipient| recipient != this)
+        let count = match message.recipient() {
+            Some(recipient) if recipient != this => &mut self.skipped.redriven,
+            None if message.is_filtered() => &mut self.skipped.filtered,
+            _ if self.skips_for_ttl(id, message) => &mut self.skipped.ttl_expired,
+            _ => return false,
+        };
+        *count += 1;
+        true
     }
 
     fn on_refetch(&mut self, now_ms: u64, from: MessageId, messages: impl Iterator<Item = (MessageId, M)>) {
@@ -1201,10 +1255,12 @@ impl<M: Payload> Dispatcher<M> {
         if id > expected {
             return false;
         }
-        if id == expected && self.skips(&message) {
+        if id == expected && self.skips(id, &message) {
             self.buffer.skip_ahead(id + 1);
+            self.counts.remove(&id);
             skipped.insert(id.0..id.0 + 1);
         } else if id == expected {
+            self.ttl.record_prefetched(&message);
             self.buffer.add_prefetched(id, message);
         }
         true

@@ -4,8 +4,10 @@
 //!   acknowledgements and its dispatcher.
 //! - [`dispatcher`]: the in-memory state of one subscription on a pop server, which decides deliveries and
 //!   redeliveries.
+//! - [`filter`]: the expressions with which a subscription selects messages.
 //! - [`token`]: the signed tokens with which clients settle deliveries.
 
 pub mod dispatcher;
+pub mod filter;
 pub mod position;
 pub mod token;

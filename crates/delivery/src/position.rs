@@ -250,6 +250,7 @@ impl Positions {
         subscription.record_activity();
         let mut options = update.options;
         options.start = subscription.options.start;
+        options.filter.clone_from(&subscription.options.filter);
         let is_same = subscription.instance == update.instance;
         if is_same && subscription.options == options {
             return ApplyResult::Updated(Box::new(subscription.clone()));

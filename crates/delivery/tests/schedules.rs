@@ -137,6 +137,7 @@ impl World {
             dead_letter: None,
             processing_time_max_ms: u32::MAX,
             delete_after_idle_ms: None,
+            filter: String::new(),
         };
         let topic = TopicName::new("t").unwrap();
         let create = Create {

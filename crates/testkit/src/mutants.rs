@@ -10,6 +10,7 @@
 //! - `entries`, `duplicates`: bugs in proposing and applying Raft entries.
 //! - `streams`: bugs in appending, replicating and forwarding.
 //! - `delivery`: bugs in delivery and acknowledgement.
+//! - `skips`: bugs in filters and TTLs.
 //! - `access`: bugs in enforcing the access policy.
 //! - `resize`: bugs in changing the placement.
 //! - `restore`: bugs in restoring a topic.
@@ -25,6 +26,7 @@ mod resize;
 mod restore;
 mod sessions;
 mod short_scrub;
+mod skips;
 mod streams;
 mod tamper;
 
@@ -139,6 +141,10 @@ pub enum Mutant {
     RedriveReachesEveryone,
     /// A redriven message names the wrong instance of its subscription, so that subscription skips it too.
     RedriveSkippedByRecipient,
+    /// A dispatcher that takes over a subscription does not apply its filter.
+    FilterLostAtTakeover,
+    /// A voter reports its own wall clock as the commit time, by which TTLs are set and judged.
+    TtlByOneVotersClock,
     /// The source of an index copy ignores the receiver's cursors, and sends all history.
     IndexCopiedFromTheStart,
     /// A scrubbing pass ends after its first page, so most data is never verified.
@@ -185,7 +191,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 63] = [
+    pub const ALL: [Self; 65] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -228,6 +234,8 @@ impl Mutant {
         Self::RenewalIgnored,
         Self::RedriveReachesEveryone,
         Self::RedriveSkippedByRecipient,
+        Self::FilterLostAtTakeover,
+        Self::TtlByOneVotersClock,
         Self::IndexCopiedFromTheStart,
         Self::ScrubEndsEarly,
         Self::RestoreIgnoresOriginalIds,
@@ -296,6 +304,8 @@ impl Mutant {
             Self::RenewalIgnored => "job queue: count only acknowledgements as use",
             Self::RedriveReachesEveryone => "deliver a redriven message to every subscription",
             Self::RedriveSkippedByRecipient => "skip a redriven message in its own subscription",
+            Self::FilterLostAtTakeover => "ignore the filter after a takeover",
+            Self::TtlByOneVotersClock => "judge TTLs by one voter's wall clock",
             Self::IndexCopiedFromTheStart => "copy the whole index after an absence",
             Self::ScrubEndsEarly => "end a scrubbing pass after its first page",
             Self::RestoreIgnoresOriginalIds => "restore a message under any ID",
@@ -388,6 +398,7 @@ impl MutantHooks {
             Mutant::RedriveSkippedByRecipient => Some(Arc::new(delivery::EditsRedrives(|provenance| {
                 Some(Provenance { subscription_instance: provenance.subscription_instance + 1, ..provenance })
             }))),
+            Mutant::FilterLostAtTakeover => Some(Arc::new(skips::LosesFilterAtTakeover)),
             Mutant::IndexCopiedFromTheStart => Some(Arc::new(streams::IgnoresIndexCursors)),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             Mutant::RestoreIgnoresOriginalIds => {
@@ -485,6 +496,11 @@ impl PortHooks for MutantHooks {
             (Mutant::GainedBucketHasNoIndex, _) => {
                 per_node =
                     Arc::new(resize::OmitsGainedIndex::new(lock(&self.contexts)[&identity.node].clone()));
+                &per_node
+            }
+            (Mutant::TtlByOneVotersClock, _) => {
+                per_node =
+                    Arc::new(skips::ReportsOwnClock(lock(&self.contexts)[&identity.node].process.clone()));
                 &per_node
             }
             (Mutant::LeaverIsNoSource, _) => {

@@ -26,6 +26,14 @@ pub const KEY_BYTES_MAX: usize = KIB;
 pub const ATTRIBUTES_MAX: usize = 64;
 /// Maximum total size of a message's attributes.
 pub const ATTRIBUTES_BYTES_MAX: usize = 16 * KIB;
+/// The shortest time to live (TTL) of a message.
+pub const TTL_MIN: Duration = Duration::from_secs(1);
+/// The longest time to live (TTL) of a message.
+pub const TTL_MAX: Duration = RETENTION_AGE_MAX;
+/// Maximum length of a subscription's filter. It also bounds the time that the filter takes per message.
+pub const FILTER_BYTES_MAX: usize = 256;
+/// Maximum number of nested parentheses in a filter.
+pub const FILTER_DEPTH_MAX: usize = 16;
 /// Maximum number of labels of a topic or subscription.
 pub const LABELS_MAX: usize = 64;
 /// Maximum total size of the labels of a topic or subscription.

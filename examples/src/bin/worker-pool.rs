@@ -54,7 +54,11 @@ fn options(topic: &str) -> SubscriptionOptions {
         start: Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) }),
         ack_mode: AckMode::Explicit.into(),
         retry: Some(RetryPolicy { min: seconds(1), max: seconds(60) }),
-        dead_letter: Some(DeadLetterPolicy { topic: format!("{topic}-failed"), attempts: 3 }),
+        dead_letter: Some(DeadLetterPolicy {
+            topic: format!("{topic}-failed"),
+            attempts: 3,
+            ttl_expired: false,
+        }),
         ..SubscriptionOptions::default()
     }
 }

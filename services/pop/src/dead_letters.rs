@@ -1,4 +1,4 @@
-//! Pushes messages that are out of delivery attempts to a dead letter topic.
+//! Pushes messages that are out of delivery attempts, or past their TTL, to a dead letter topic.
 //!
 //! A dead letter is appended to the bucket's coordinator like any other message. Its producer ID and sequence
 //! number are committed first (see `dedup_keys`), so a repeated push is deduplicated even if another
@@ -66,6 +66,8 @@ pub(crate) struct DeadLetterMessage {
     /// The committed producer ID and sequence number that deduplicate the push.
     pub(crate) dedup_key: ProducerSeq,
     pub(crate) counts: AttemptCounts,
+    /// Whether the cause is the message's TTL.
+    pub(crate) ttl_expired: bool,
     pub(crate) message: CachedMessage,
 }
 
@@ -114,8 +116,8 @@ impl DeadLetterPublisher {
             Err(error) => return PushOutcome { error, ..outcome },
         };
         let copy = |id: MessageId| {
-            let DeadLetterMessage { dedup_key, counts, message } = &batch.messages[&id];
-            (*dedup_key, batch.subscription.dead_letter(message.received(), *counts))
+            let DeadLetterMessage { dedup_key, counts, ttl_expired, message } = &batch.messages[&id];
+            (*dedup_key, batch.subscription.dead_letter(message.received(), *counts, *ttl_expired))
         };
         let topic_id = batch.subscription.key.topic.0;
         let large = batch.large().map(|(id, _)| MessageAddress { topic_id, message_id: id.0 });

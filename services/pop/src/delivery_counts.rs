@@ -1,4 +1,4 @@
-//! The redeliveries and dead letters of each subscription that this server dispatches.
+//! The redeliveries, dead letters and skipped messages of each subscription that this server dispatches.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,15 +19,26 @@ pub(crate) struct DeliveryCountTable(Arc<Mutex<Entries>>);
 #[derive(Debug, Default)]
 struct Entries {
     last_key: u64,
-    /// The names, the redeliveries and the dead letters of each worker, in the order in which the workers started.
-    by_key: BTreeMap<u64, (Names, Counter, Counter)>,
+    /// The names and the counters of each worker, in the order in which the workers started.
+    by_key: BTreeMap<u64, (Names, [Counter; SERIES.len()])>,
 }
+
+/// The name of each counter's metric, and the messages that it counts. Earlier ones take priority in selecting the
+/// subscriptions to export.
+const SERIES: [(&str, &str); 4] = [
+    ("subscription_dead_letters", "dead-lettered"),
+    ("subscription_ttl_expired", "skipped or dead-lettered because of their TTL"),
+    ("subscription_redeliveries", "redelivered"),
+    ("subscription_filtered", "skipped because of the filter"),
+];
 
 /// The counters of one worker, since it started. Dropping them removes their series.
 #[derive(Debug)]
 pub(crate) struct DeliveryCounts {
     pub(crate) redeliveries: Counter,
     pub(crate) dead_letters: Counter,
+    pub(crate) filtered: Counter,
+    pub(crate) ttl_expired: Counter,
     table: DeliveryCountTable,
     key: u64,
 }
@@ -49,47 +60,44 @@ impl DeliveryCountTable {
 
     /// Returns new counters for the worker of a subscription.
     pub(crate) fn add(&self, topic: &TopicName, consumer: &ConsumerName) -> DeliveryCounts {
-        let (redeliveries, dead_letters) = (Counter::default(), Counter::default());
+        let counters: [Counter; SERIES.len()] = Default::default();
         let names = Arc::new((topic.clone(), consumer.clone()));
         let mut entries = self.lock();
         entries.last_key += 1;
         let key = entries.last_key;
-        entries.by_key.insert(key, (names, redeliveries.clone(), dead_letters.clone()));
-        DeliveryCounts { redeliveries, dead_letters, table: self.clone(), key }
+        entries.by_key.insert(key, (names, counters.clone()));
+        let [dead_letters, ttl_expired, redeliveries, filtered] = counters;
+        DeliveryCounts { redeliveries, dead_letters, filtered, ttl_expired, table: self.clone(), key }
     }
 
-    /// Writes the counters of the subscriptions with the most dead letters, and then the most redeliveries.
+    /// Writes the counters of the subscriptions with the highest counts, compared in the order of [`SERIES`].
     fn write_metrics(&self, out: &mut MetricWriter<'_>, subscriptions_max: usize) -> fmt::Result {
         let entries = self.lock();
-        let counts = entries.by_key.iter().map(|(key, (names, redeliveries, dead_letters))| {
-            (*key, names, redeliveries.get(), dead_letters.get())
-        });
+        let counts = entries
+            .by_key
+            .iter()
+            .map(|(key, (names, counters))| (*key, names, counters.each_ref().map(Counter::get)));
         let mut counts = Vec::from_iter(counts);
         if counts.len() > subscriptions_max {
-            counts.select_nth_unstable_by_key(subscriptions_max, |&(key, _, redeliveries, dead_letters)| {
-                (Reverse((dead_letters, redeliveries)), key)
-            });
+            counts.select_nth_unstable_by_key(subscriptions_max, |&(key, _, counts)| (Reverse(counts), key));
             counts.truncate(subscriptions_max);
         }
         // A worker that is ending can have the same names as its successor, and a series must appear only once.
         counts.sort_unstable_by_key(|(key, ..)| *key);
-        let by_names: BTreeMap<Names, [u64; 2]> = counts
-            .into_iter()
-            .map(|(_, names, redeliveries, dead_letters)| (names.clone(), [redeliveries, dead_letters]))
-            .collect();
+        let by_names: BTreeMap<Names, _> =
+            counts.into_iter().map(|(_, names, counts)| (names.clone(), counts)).collect();
         drop(entries);
 
-        let series = |index: usize| {
-            by_names.iter().map(move |(names, counts)| {
+        for (index, (name, action)) in SERIES.into_iter().enumerate() {
+            let help = format!(
+                "Messages of the subscription that this server has {action} since it became the dispatcher"
+            );
+            let series = by_names.iter().map(|(names, counts)| {
                 ([("topic", names.0.as_str()), ("consumer", names.1.as_str())], counts[index])
-            })
-        };
-        let help =
-            "Messages of the subscription that this server has redelivered since it became the dispatcher";
-        out.counters("subscription_redeliveries", help, series(0))?;
-        let help =
-            "Messages of the subscription that this server has dead-lettered since it became the dispatcher";
-        out.counters("subscription_dead_letters", help, series(1))
+            });
+            out.counters(name, &help, series)?;
+        }
+        Ok(())
     }
 
     fn lock(&self) -> MutexGuard<'_, Entries> {

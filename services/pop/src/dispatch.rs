@@ -289,7 +289,7 @@ impl DispatchRouter {
                 tracing::debug!(%topic, consumer = %key.consumer, token_seen, "acquired the subscription");
                 let (handle, inbox) = WorkerHandle::new();
                 let worker =
-                    Worker::new(self.context.clone(), key.clone(), topic.clone(), &subscription, inbox);
+                    Worker::new(self.context.clone(), key.clone(), topic.clone(), &subscription, inbox)?;
                 let registration = claim.register(handle.clone());
                 // A change that was reported during the acquisition found no worker to notify.
                 if self.context.positions.required_index(key) != last_change

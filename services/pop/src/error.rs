@@ -5,6 +5,7 @@ use std::time::Duration;
 use thiserror::Error;
 use trunkline_cluster::access::{PermissionDenied, QuotaExceeded, topic_denial};
 use trunkline_delivery::dispatcher::{AckRejection, ExpiredTokens, PopRejection};
+use trunkline_delivery::filter::FilterError;
 use trunkline_ports::Authentication;
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
@@ -169,6 +170,8 @@ pub(crate) enum PopError {
     /// Another node sent a response in which this field is missing or invalid.
     #[error("malformed message: {0}")]
     MalformedResponse(&'static str),
+    #[error("the subscription's filter {0}; a newer pop server may have created it, so upgrade this one")]
+    StoredFilter(FilterError),
     /// The status of a failed call to another node, or of a failed stream. It is passed on unchanged.
     #[error(transparent)]
     Rpc(#[from] Status),
@@ -288,7 +291,7 @@ impl PopError {
             Self::Corrupt(_) => Status::data_loss(message),
             Self::ClientDisconnected | Self::ClientStalled => Status::cancelled(message),
             Self::MalformedRequest(malformed) => (*malformed).into(),
-            Self::MalformedResponse(_) => Status::internal(message),
+            Self::MalformedResponse(_) | Self::StoredFilter(_) => Status::internal(message),
             Self::Rpc(error) => error.clone(),
         }
     }

@@ -22,9 +22,9 @@
 //! - Clients and stall reasons in the API: `diagnosis`.
 //! - Routing: `table` and `handle` (local dispatchers), `routes` and `peers` (remote dispatchers),
 //!   `dispatcher_call` and `reply` (the calls and their results).
-//! - Worker state: `ownership`, `memory` and `worker_context`.
+//! - Worker state: `ownership`, `memory` and `worker_context`. `filtering` applies a subscription's filter.
 //! - Lag and metrics: `backlog` defines lag, `lag_scan` measures it for all subscriptions, and `delivery_counts`
-//!   counts redeliveries and dead letters.
+//!   counts redeliveries, dead letters and skipped messages.
 //! - Metadata changes: `invalidation` notifies the workers, and `change` determines the effect on them.
 //! - Clients of other services: `read_link` (the read stream to a store), `append` and `dead_letters`.
 
@@ -43,6 +43,7 @@ mod dispatch;
 mod dispatcher_call;
 mod error;
 mod fetching;
+mod filtering;
 mod handle;
 mod invalidation;
 mod lag_scan;

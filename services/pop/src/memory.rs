@@ -7,7 +7,8 @@ use bytes::Bytes;
 use trunkline_delivery::dispatcher::{DeliveredMessage, Key, Payload, Recipient};
 use trunkline_delivery::token::{self, DeliveryToken};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, UPLOAD_CHUNKS_AHEAD};
-use trunkline_types::{ConsumerName, TopicId, hash64};
+use trunkline_types::{ConsumerName, MessageId, TopicId, hash64};
+use trunkline_wire::convert::timestamp;
 use trunkline_wire::{Message as _, v1};
 
 /// The memory that a decoded attribute needs beside its name and value.
@@ -19,6 +20,8 @@ pub(crate) struct CachedMessage {
     message: Arc<v1::ReceivedMessage>,
     /// The size, as defined by [`response_bytes`].
     bytes: u64,
+    /// Whether this stands for a message that the filter excludes. `message` is then empty.
+    is_filtered: bool,
 }
 
 impl Payload for CachedMessage {
@@ -48,9 +51,36 @@ impl Payload for CachedMessage {
         let check = token::subscription_check(TopicId(provenance.topic_id), &consumer);
         Some(Recipient { check, instance: provenance.subscription_instance })
     }
+
+    fn is_filtered(&self) -> bool {
+        self.is_filtered
+    }
+
+    fn expire_time_ms(&self) -> Option<u64> {
+        timestamp::to_ms(self.message.expire_time.as_ref()?)
+    }
 }
 
 impl CachedMessage {
+    /// Returns an entry for each message of a read that starts at `first_id`: `messages`, and a placeholder for each of
+    /// the `filtered` messages between them.
+    pub(crate) fn of_read(
+        first_id: MessageId,
+        messages: Vec<v1::ReceivedMessage>,
+        filtered: u64,
+    ) -> Vec<Self> {
+        if filtered == 0 {
+            return messages.into_iter().map(Self::from).collect();
+        }
+        let ids = first_id.0..first_id.0 + messages.len() as u64 + filtered;
+        let placeholder = Self { message: Arc::default(), bytes: 0, is_filtered: true };
+        let mut messages = messages.into_iter().peekable();
+        ids.map(|id| {
+            messages.next_if(|next| next.message_id == id).map_or_else(|| placeholder.clone(), Self::from)
+        })
+        .collect()
+    }
+
     /// Returns whether the payload is stored separately, in chunks.
     pub(crate) fn is_large(&self) -> bool {
         self.message.large.is_some()
@@ -64,7 +94,7 @@ impl CachedMessage {
 impl From<v1::ReceivedMessage> for CachedMessage {
     fn from(message: v1::ReceivedMessage) -> Self {
         let bytes = response_bytes(&message);
-        Self { message: Arc::new(message), bytes }
+        Self { message: Arc::new(message), bytes, is_filtered: false }
     }
 }
 

@@ -8,6 +8,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
+use trunkline_delivery::dispatcher::SkipCounts;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Outcome {
@@ -32,7 +33,9 @@ pub(crate) struct Metrics {
     pub(crate) redeliveries: Counter,
     pub(crate) nacks: Counter,
     pub(crate) releases: Counter,
-    pub(crate) skipped: Counter,
+    skipped: Counter,
+    filtered: Counter,
+    ttl_expired: Counter,
     pub(crate) redriven: Counter,
     pub(crate) quota_rejections: Counter,
     pub(crate) streams: Gauge,
@@ -56,6 +59,8 @@ impl Metrics {
             nacks: Counter::default(),
             releases: Counter::default(),
             skipped: Counter::default(),
+            filtered: Counter::default(),
+            ttl_expired: Counter::default(),
             redriven: Counter::default(),
             quota_rejections: Counter::default(),
             streams: Gauge::default(),
@@ -97,6 +102,12 @@ impl Metrics {
             "skipped",
             "Messages that a subscription passed without a delivery, because they were redriven to another one",
             self.skipped.clone(),
+        );
+        to.register("filtered", "Messages that did not match a subscription's filter", self.filtered.clone());
+        to.register(
+            "ttl_expired",
+            "Messages that a subscription skipped or dead-lettered because their TTL had passed",
+            self.ttl_expired.clone(),
         );
         to.register("redriven", "Dead letters returned to their subscription", self.redriven.clone());
         to.register("streams", "Open Consume streams", self.streams.clone());
@@ -142,6 +153,12 @@ impl Metrics {
 
     pub(crate) fn record_dead_letters(&self, outcome: &'static str, count: usize) {
         self.dead_letters.get_or_create(&Outcome { outcome }).inc_by(count as u64);
+    }
+
+    pub(crate) fn record_skipped(&self, counts: SkipCounts) {
+        self.skipped.inc_by(counts.redriven);
+        self.filtered.inc_by(counts.filtered);
+        self.ttl_expired.inc_by(counts.ttl_expired);
     }
 
     /// Counts an open Consume stream until the returned guard is dropped.

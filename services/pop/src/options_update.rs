@@ -8,12 +8,17 @@ use crate::error::{PopError, invalid};
 use crate::ownership::dead_letter_topic;
 use crate::validate;
 
+/// The path of the filter in an update mask.
+const FILTER: &str = "filter";
+
 /// The validated changes of an UpdateSubscription request.
 #[derive(Clone, Debug)]
 pub(crate) struct OptionsUpdate {
     options: v1::SubscriptionOptions,
     /// The options to change. Their new values are in `options`.
     fields: Vec<OptionField>,
+    /// Whether the request states the filter, which must then equal the current one.
+    states_filter: bool,
 }
 
 /// A subscription option that can be updated.
@@ -83,12 +88,21 @@ impl OptionsUpdate {
             }
             OptionField::ALL.into_iter().filter(|field| field.is_set(&options)).collect()
         } else {
-            paths.iter().map(|path| parse_field(path)).collect::<Result<_, _>>()?
+            paths
+                .iter()
+                .filter(|path| *path != FILTER)
+                .map(|path| parse_field(path))
+                .collect::<Result<_, _>>()?
+        };
+        let states_filter = if paths.is_empty() {
+            !options.filter.is_empty()
+        } else {
+            paths.iter().any(|path| path == FILTER)
         };
         // Validate the new values now, before any lookup. The shortest ack deadline is valid with any other option.
-        let changes = Self { options, fields };
+        let changes = Self { options, fields, states_filter: false };
         let ack_deadline = ACK_DEADLINE_MIN.try_into().ok();
-        changes.apply_to(&v1::SubscriptionOptions { ack_deadline, ..Default::default() }).map(|_| changes)
+        changes.apply_to(&v1::SubscriptionOptions { ack_deadline, ..Default::default() }).map(|_| Self { states_filter, ..changes })
     }
 
     /// Returns the dead-letter topic, if the update sets a dead-letter policy.
@@ -101,6 +115,9 @@ impl OptionsUpdate {
         &self,
         current: &v1::SubscriptionOptions,
     ) -> Result<v1::SubscriptionOptions, PopError> {
+        if self.states_filter && self.options.filter != current.filter {
+            return Err(invalid("options.filter", "cannot be changed; create another subscription instead"));
+        }
         let mut updated = current.clone();
         self.fields.iter().for_each(|field| field.copy(&self.options, &mut updated));
         validate::options(Some(updated))
@@ -137,7 +154,8 @@ mod tests {
 
     #[test]
     fn update_applies_masked_or_set_options() {
-        let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 3 });
+        let dead_letter =
+            Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 3, ttl_expired: false });
         let current = v1::SubscriptionOptions {
             start: Some(latest()),
             ack_deadline: seconds(7),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trunkline_delivery::dispatcher::{Ownership, Policy};
+use trunkline_delivery::filter::Filter;
 use trunkline_delivery::position::{AckMode, AttemptCounts, Retry, RetryDelay};
 use trunkline_delivery::token::{TokenKey, subscription_check};
 use trunkline_ports::{Authentication, Caller};
@@ -13,6 +14,7 @@ use trunkline_types::{FencingToken, Generation, MessageId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::v1;
 
+use crate::error::PopError;
 use crate::positions::SubscriptionKey;
 
 /// Returns the state that a dispatcher starts from after it has acquired `subscription`. `now_ms` is the time on
@@ -43,8 +45,15 @@ pub(crate) fn ownership(
                 )
             })
             .collect(),
+        dead_lettering: subscription.dead_letter_keys.iter().map(|key| MessageId(key.message_id)).collect(),
         policy: policy(&options),
     }
+}
+
+/// Returns the subscription's filter, if it has one. Fails if this server cannot parse it.
+pub(crate) fn filter(subscription: &StoredSubscription) -> Result<Option<Filter>, PopError> {
+    let text = subscription.options.as_ref().map_or("", |options| &options.filter);
+    (!text.is_empty()).then(|| text.parse()).transpose().map_err(PopError::StoredFilter)
 }
 
 /// Returns the subscription's dead letter topic, if it has one.
@@ -89,5 +98,6 @@ pub(crate) fn policy(options: &v1::SubscriptionOptions) -> Policy {
             max_ms: ms_u32(retry.max),
         }),
         attempts_max: options.dead_letter.as_ref().map(|to| to.attempts),
+        dead_letters_ttl_expired: options.dead_letter.as_ref().is_some_and(|to| to.ttl_expired),
     }
 }

@@ -76,7 +76,14 @@ impl ReadHandler {
             begin = ReadStart::Id(from);
             let wait = until.saturating_duration_since(Instant::now());
             let stored_max = bytes_max + messages_max * RECORD_OVERHEAD_BYTES;
-            let read = self.stores.read(ReadRange { topic, from, messages_max, bytes_max: stored_max, wait });
+            let read = self.stores.read(ReadRange {
+                topic,
+                from,
+                messages_max,
+                bytes_max: stored_max,
+                wait,
+                filter: None,
+            });
             let mut batch = match timeout_at(deadline, read).await {
                 Ok(Err(ReadError::Deleted)) => {
                     self.topics.evict(&name);

@@ -103,8 +103,14 @@ impl StartResolver {
         at_ms: u64,
         deadline: Instant,
     ) -> Result<bool, PopError> {
-        let read =
-            self.stores.read(ReadRange { topic, from: id, messages_max: 1, bytes_max: 1, wait: PROBE_WAIT });
+        let read = self.stores.read(ReadRange {
+            topic,
+            from: id,
+            messages_max: 1,
+            bytes_max: 1,
+            wait: PROBE_WAIT,
+            filter: None,
+        });
         let batch = match timeout_at(deadline, read).await {
             Ok(Err(ReadError::Corrupt(_))) => return Ok(false),
             Ok(batch) => batch?,

@@ -14,6 +14,7 @@ use thiserror::Error;
 use tokio::time::Instant;
 use tracing::warn;
 use trunkline_cluster::peers::{Candidate, PeerSelector, local};
+use trunkline_delivery::filter::Filter;
 use trunkline_ports::trace;
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_types::{MessageId, TopicId, checksum};
@@ -28,6 +29,7 @@ use trunkline_wire::retry;
 use trunkline_wire::{Code, Message, Status, v1};
 
 use crate::error::PopError;
+use crate::filtering;
 use crate::metrics::Metrics;
 use crate::read_link::{ReadLinks, ReadParams, SharedReadResult};
 use lag::LagTracker;
@@ -42,7 +44,7 @@ const VOTER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The parameters of a read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReadRange {
+pub(crate) struct ReadRange<'a> {
     pub(crate) topic: TopicId,
     /// The first message ID to read.
     pub(crate) from: MessageId,
@@ -50,14 +52,18 @@ pub(crate) struct ReadRange {
     pub(crate) bytes_max: u64,
     /// How long to wait for a first message.
     pub(crate) wait: Duration,
+    /// Messages that this filter excludes are counted toward the limits, but are not decoded or returned.
+    pub(crate) filter: Option<&'a Filter>,
 }
 
 /// The result of a read: zero or more consecutive messages, and the topic's bounds.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBatch {
-    /// The ID of the first message in `messages`.
+    /// The ID of the first message.
     pub(crate) first_id: MessageId,
     pub(crate) messages: Vec<v1::ReceivedMessage>,
+    /// The number of messages that the read's filter has left out of `messages`.
+    pub(crate) filtered: u64,
     /// The highest ID up to which the store can serve every message.
     pub(crate) watermark: MessageId,
     /// The lowest ID that has not expired.
@@ -66,11 +72,16 @@ pub(crate) struct ReadBatch {
     pub(crate) lost: bool,
     /// The store's response. Its records start at `first_id`, and have the fields that consumers do not receive.
     pub(crate) response: Option<Arc<ReadResponse>>,
-    /// The messages of the further ranges of [`StoreClient::read_ranges`], in order.
-    pub(crate) further: Vec<v1::ReceivedMessage>,
+    /// The further ranges of [`StoreClient::read_ranges`], in order.
+    pub(crate) further: Vec<Self>,
 }
 
 impl ReadBatch {
+    /// Returns the number of messages that were read, including those that the filter has left out.
+    fn read_count(&self) -> u64 {
+        self.messages.len() as u64 + self.filtered
+    }
+
     /// Returns the first ID at or after `from` that this batch does not report as expired or lost.
     pub(crate) fn first_retained(&self, from: MessageId) -> MessageId {
         if self.lost { self.first_id + 1 } else { from.max(self.earliest) }
@@ -78,7 +89,7 @@ impl ReadBatch {
 
     /// Returns whether the batch has neither messages nor expired or lost IDs for a reader at `from`.
     pub(crate) fn is_empty(&self, from: MessageId) -> bool {
-        self.messages.is_empty() && self.first_retained(from) == from
+        self.messages.is_empty() && self.filtered == 0 && self.first_retained(from) == from
     }
 }
 
@@ -123,7 +134,7 @@ impl StoreClient {
 
     /// Reads messages from `range.from` on, and waits up to `range.wait` for the first one. Returns an empty
     /// batch if none arrives.
-    pub(crate) async fn read(&self, range: ReadRange) -> Result<ReadBatch, ReadError> {
+    pub(crate) async fn read(&self, range: ReadRange<'_>) -> Result<ReadBatch, ReadError> {
         let until = Instant::now() + range.wait;
         let (mut corrupt_count, mut last_error, mut empty_batch) = (0, None, None);
         let candidates = self.candidates(range.topic);
@@ -172,7 +183,7 @@ impl StoreClient {
     }
 
     /// Reads from the local stores that do not have the topic's bucket in this server's cluster map.
-    async fn read_from_other_stores(&self, range: ReadRange, until: Instant) -> Option<ReadBatch> {
+    async fn read_from_other_stores(&self, range: ReadRange<'_>, until: Instant) -> Option<ReadBatch> {
         for store in self.peers.other_local_stores(range.topic.bucket()).iter() {
             match self.read_from(store, range, until).await {
                 Ok(ReadOutcome::Batch(batch)) => return Some(batch),
@@ -344,7 +355,7 @@ impl StoreClient {
     async fn read_from(
         &self,
         candidate: &Candidate,
-        range: ReadRange,
+        range: ReadRange<'_>,
         until: Instant,
     ) -> Result<ReadOutcome, Status> {
         let (store, topic) = (candidate.node, range.topic);
@@ -381,7 +392,12 @@ impl StoreClient {
 
     /// Sends a read that waits up to `wait` for a first message. Also returns whether the store itself ended
     /// the long poll.
-    async fn send_read(&self, to: &Candidate, range: ReadRange, wait: Duration) -> (SharedReadResult, bool) {
+    async fn send_read(
+        &self,
+        to: &Candidate,
+        range: ReadRange<'_>,
+        wait: Duration,
+    ) -> (SharedReadResult, bool) {
         let send = |long_poll, until| {
             let params = ReadParams {
                 topic: range.topic,
@@ -432,7 +448,7 @@ impl StoreClient {
 
     /// Verifies and decodes a store's response, up to the limits of `range` or the first corrupt record or
     /// placeholder. A placeholder stands for a message that was already lost when its topic was backed up.
-    fn decode(&self, range: ReadRange, response: &Arc<ReadResponse>, from: &Candidate) -> ReadOutcome {
+    fn decode(&self, range: ReadRange<'_>, response: &Arc<ReadResponse>, from: &Candidate) -> ReadOutcome {
         if response.topic_deleted {
             return ReadOutcome::Deleted;
         }
@@ -443,17 +459,24 @@ impl StoreClient {
         let first_id = MessageId(response.first_id);
         // A shared response may exceed this caller's limits.
         let messages_max = usize::try_from(range.messages_max).unwrap_or(usize::MAX);
-        let (mut messages, mut bytes) = (Vec::with_capacity(response.records.len().min(messages_max)), 0);
-        let mut lost = response.lost;
+        let capacity = if range.filter.is_some() { 0 } else { response.records.len().min(messages_max) };
+        let (mut messages, mut bytes) = (Vec::with_capacity(capacity), 0);
+        let (mut lost, mut filtered) = (response.lost, 0);
         for (id, record) in first_id.up_to(MessageId::MAX).zip(&response.records).take(messages_max) {
             bytes += record.body.len() as u64;
-            if bytes > range.bytes_max && !messages.is_empty() {
+            if bytes > range.bytes_max && id > first_id {
                 break;
+            }
+            if range.filter.is_some_and(|filter| filtering::excludes(filter, &record.body))
+                && is_intact(record)
+            {
+                filtered += 1;
+                continue;
             }
             let Some(body) = decode_body(record) else {
                 self.metrics.corrupt_records.inc();
                 warn!(topic = %range.topic, %id, store = %from.node, "corrupt record, trying another replica");
-                if messages.is_empty() {
+                if id == first_id {
                     return ReadOutcome::Corrupt;
                 }
                 break;
@@ -468,6 +491,7 @@ impl StoreClient {
         let batch = ReadBatch {
             first_id,
             messages,
+            filtered,
             watermark,
             earliest,
             lost,
@@ -489,9 +513,13 @@ impl StoreClient {
     }
 }
 
+fn is_intact(record: &Record) -> bool {
+    checksum(&record.body) == record.checksum
+}
+
 /// Decodes the body of a record. Returns `None` if it is corrupt.
 pub(crate) fn decode_body(record: &Record) -> Option<RecordBody> {
-    if checksum(&record.body) != record.checksum {
+    if !is_intact(record) {
         return None;
     }
     RecordBody::decode(record.body.clone()).ok()
@@ -513,6 +541,7 @@ pub(crate) fn to_received(id: MessageId, body: RecordBody) -> v1::ReceivedMessag
         push_time: Some(push_time),
         large,
         provenance: body.provenance,
+        expire_time: (body.expire_time_ms > 0).then(|| timestamp::from_ms(body.expire_time_ms)),
     }
 }
 

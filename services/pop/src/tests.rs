@@ -9,6 +9,7 @@ mod diagnosis;
 mod expiry;
 mod extremes;
 mod fetching;
+mod filters;
 mod forwarding;
 mod idle;
 mod lag;
@@ -27,6 +28,7 @@ mod stuck;
 mod subscriptions;
 mod takeovers;
 mod traces;
+mod ttl;
 
 use std::time::Duration;
 

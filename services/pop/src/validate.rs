@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_delivery::dispatcher::{Client, ClientReport, KeyShard};
+use trunkline_delivery::filter::Filter;
 use trunkline_delivery::token::{PrincipalTag, Token, subscription_check};
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{
@@ -201,6 +202,9 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::Su
     if ack_mode == v1::AckMode::Immediate && options.dead_letter.is_some() {
         return Err(invalid("options.dead_letter", "has no meaning in IMMEDIATE, which delivers once"));
     }
+    if !options.filter.is_empty() {
+        options.filter.parse::<Filter>().map_err(|problem| invalid("options.filter", problem.to_string()))?;
+    }
     Ok(v1::SubscriptionOptions {
         start: Some(v1::StartPosition { at: Some(at) }),
         ack_deadline: whole_ms(ack_deadline),
@@ -209,6 +213,7 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::Su
         dead_letter: options.dead_letter.map(dead_letter).transpose()?,
         processing_time_max: processing_time_max(options.processing_time_max, ack_deadline)?,
         delete_after_idle: options.delete_after_idle.map(delete_after_idle).transpose()?.flatten(),
+        filter: options.filter,
     })
 }
 
@@ -263,7 +268,7 @@ fn dead_letter(value: v1::DeadLetterPolicy) -> Result<v1::DeadLetterPolicy, PopE
         let problem = format!("is {attempts}, at most {DEAD_LETTER_ATTEMPTS_MAX} are allowed");
         return Err(invalid("options.dead_letter.attempts", problem));
     }
-    Ok(v1::DeadLetterPolicy { topic: name.as_str().to_owned(), attempts })
+    Ok(v1::DeadLetterPolicy { topic: name.as_str().to_owned(), attempts, ttl_expired: value.ttl_expired })
 }
 
 /// Rejects options whose dead letter topic is the subscription's own topic.
@@ -450,7 +455,7 @@ mod tests {
         let start = Some(zero);
         assert!(options(Some(v1::SubscriptionOptions { start, ..Default::default() })).is_err());
         let retry = v1::RetryPolicy { min: Some(prost_types::Duration { seconds: 2, nanos: 7 }), max: None };
-        let dead_letter = v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 0 };
+        let dead_letter = v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 0, ttl_expired: false };
         let requested = v1::SubscriptionOptions {
             ack_mode: v1::AckMode::Explicit.into(),
             retry: Some(retry),

@@ -49,7 +49,7 @@ use crate::diagnosis::{DescribeQuery, Wording, decode_pause};
 use crate::error::PopError;
 use crate::handle::{AckCall, AckOp, Command, Inbox, PopCall};
 use crate::memory::{CachedMessage, MemoryReservation, encode_deliveries};
-use crate::ownership::{ownership, policy};
+use crate::ownership::{filter, ownership, policy};
 use crate::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
 use crate::reply::Reply;
 use crate::routes::Route;
@@ -116,14 +116,15 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Creates a worker from the state that the acquisition returned.
+    /// Creates a worker from the state that the acquisition returned. Fails if the filter cannot be parsed.
     pub(crate) fn new(
         context: WorkerContext,
         key: SubscriptionKey,
         topic: TopicName,
         acquired: &StoredSubscription,
         inbox: Inbox,
-    ) -> Self {
+    ) -> Result<Self, PopError> {
+        let filter = filter(acquired)?;
         let now_ms = u64::try_from(context.clock_origin.elapsed().as_millis()).unwrap_or(u64::MAX);
         let ownership =
             ownership(&key, acquired, now_ms, context.topics.client().estimated_commit_time(key.topic));
@@ -132,7 +133,7 @@ impl Worker {
             generation: ownership.generation.0,
             token: ownership.fencing_token.0,
         };
-        Self {
+        Ok(Self {
             reservation: context.memory.reservation(),
             dead_letters: DeadLetters::new(&context, acquired),
             counts: context.counts.add(&topic, &key.consumer),
@@ -147,7 +148,7 @@ impl Worker {
             dispatcher: Dispatcher::new(ownership),
             locality: Locality::default(),
             callers: PendingCalls::default(),
-            reads: Reads::new(),
+            reads: Reads::new(filter),
             commits: FuturesUnordered::new(),
             commit_retry: RetryDelay::new(),
             expiry: ExpiryCheck::new(),
@@ -162,7 +163,7 @@ impl Worker {
             newer_route: None,
             topic_deleted: false,
             ended: false,
-        }
+        })
     }
 
     /// Serves the subscription until it is released or lost, or the server stops.
@@ -254,6 +255,8 @@ impl Worker {
         let status = v1::SubscriptionStatus {
             redeliveries: self.counts.redeliveries.get(),
             dead_letters: self.counts.dead_letters.get(),
+            filtered: self.counts.filtered.get(),
+            ttl_expired: self.counts.ttl_expired.get(),
             dispatcher_age: self.started_at.elapsed().try_into().ok(),
             ..self.wording().status(&diagnosis, with_clients)
         };
@@ -355,15 +358,18 @@ impl Worker {
             self.deletion_check.postpone();
         }
         let event = match result {
-            Ok(ReadBatch { messages, further, earliest, .. }) if !further.is_empty() => {
-                let with_id = |message: v1::ReceivedMessage| (MessageId(message.message_id), message.into());
-                let messages = messages.into_iter().chain(further).map(with_id).collect();
+            Ok(mut first) if !first.further.is_empty() => {
+                let (further, earliest) = (std::mem::take(&mut first.further), first.earliest);
+                let with_ids = |ReadBatch { first_id, messages, filtered, .. }| {
+                    first_id.up_to(MessageId::MAX).zip(CachedMessage::of_read(first_id, messages, filtered))
+                };
+                let messages = std::iter::once(first).chain(further).flat_map(with_ids).collect();
                 Event::ReadRanges { number, messages, earliest }
             }
             Ok(ReadBatch { lost: true, first_id, .. }) => Event::Lost { number, id: first_id },
-            Ok(ReadBatch { lost: false, first_id, messages, watermark, earliest, .. }) => {
+            Ok(ReadBatch { lost: false, first_id, messages, filtered, watermark, earliest, .. }) => {
+                let messages = CachedMessage::of_read(first_id, messages, filtered);
                 let has_more = first_id + (messages.len() as u64) <= watermark;
-                let messages = messages.into_iter().map(CachedMessage::from).collect();
                 Event::Read { number, first_id, messages, has_more, earliest }
             }
             Err(ReadError::Deleted) => return self.on_topic_deleted(),
@@ -415,6 +421,7 @@ impl Worker {
         // Report cancelled Pops first, so that the event delivers nothing to them.
         let pops = self.callers.take_cancelled();
         let mut events = if pops.is_empty() { vec![event] } else { vec![event, Event::Cancelled { pops }] };
+        self.dispatcher.set_commit_time(self.context.topics.client().estimated_commit_time(self.key.topic));
         while let Some(event) = events.pop() {
             let now_ms = self.at_ms(Instant::now());
             let mut effects = std::mem::take(&mut self.effects);
@@ -451,7 +458,11 @@ impl Worker {
                 self.start_commit(number, CommitData { acknowledged, counts, released, dead_letter_keys });
             }
             Effect::DeadLetter(dead) => self.dead_letters.queue(dead),
-            Effect::Skipped { count } => _ = self.context.metrics.skipped.inc_by(count),
+            Effect::Skipped(skipped) => {
+                self.context.metrics.record_skipped(skipped);
+                self.counts.filtered.inc_by(skipped.filtered);
+                self.counts.ttl_expired.inc_by(skipped.ttl_expired);
+            }
             Effect::Ended => self.ended = true,
         }
         None

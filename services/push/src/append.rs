@@ -30,19 +30,29 @@ pub(crate) struct EncodedRecord {
 
 impl EncodedRecord {
     /// Encodes a validated message. `large` describes a payload that was uploaded to the coordinator in chunks.
+    /// `expire_time_ms` is the result of [`PushContext::expire_time_ms`](crate::context::PushContext::expire_time_ms).
     pub(crate) fn new(
         message: Message,
         large: Option<ChunkedPayload>,
         push_time_ms: u64,
+        expire_time_ms: u64,
         producers: &mut ProducerScope<'_>,
     ) -> Self {
-        let Message { payload, key, attributes, producer_id, producer_sequence } = message;
+        let Message { payload, key, attributes, producer_id, producer_sequence, ttl: _ } = message;
         let producer_seq =
             producer_seq(&producer_id, producer_sequence).expect("the caller has validated the message");
         let producer_seq =
             producer_seq.map(|key| ProducerSeq { producer: producers.scope(key.producer), ..key });
-        let body =
-            RecordBody { payload, key, attributes, push_time_ms, large, provenance: None, restored: None };
+        let body = RecordBody {
+            payload,
+            key,
+            attributes,
+            push_time_ms,
+            large,
+            provenance: None,
+            restored: None,
+            expire_time_ms,
+        };
         let body = Bytes::from(body.encode_to_vec());
         Self { checksum: checksum(&body), body, producer_seq }
     }

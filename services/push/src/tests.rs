@@ -11,6 +11,7 @@ mod resizing;
 mod streaming;
 mod topic_calls;
 mod traces;
+mod ttl;
 
 use std::time::Duration;
 

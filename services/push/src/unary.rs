@@ -78,8 +78,11 @@ async fn push_messages(
     let largest = largest(&messages);
     let now = ctx.node.process.wall_clock_ms();
     let mut producers = ProducerScope::new(caller);
-    let records: Vec<_> =
-        messages.into_iter().map(|message| EncodedRecord::new(message, None, now, &mut producers)).collect();
+    let encode = |message| {
+        let expire_time_ms = ctx.expire_time_ms(&topic, &message);
+        EncodedRecord::new(message, None, now, expire_time_ms, &mut producers)
+    };
+    let records: Vec<_> = messages.into_iter().map(encode).collect();
 
     let push = UnaryPush { ctx, level, permit, deadline };
     let mut attempts = Attempts::default();

@@ -9,7 +9,7 @@ use trunkline_delivery::position::{
 };
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, ACKNOWLEDGED_RANGES_MAX,
-    DEAD_LETTER_ATTEMPTS_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, DELIVERY_COUNTS_MAX,
+    DEAD_LETTER_ATTEMPTS_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, DELIVERY_COUNTS_MAX, FILTER_BYTES_MAX,
     NAME_BYTES_MAX, PROCESSING_TIME_DEFAULT, PROCESSING_TIME_MAX, RETRY_DELAY_MAX,
 };
 use trunkline_types::{ConsumerName, IntervalSet, MessageId, NodeId, TopicName};
@@ -58,6 +58,11 @@ pub(crate) fn options(
     };
     let retry = options.retry.map(retry).transpose()?.unwrap_or_default();
     let dead_letter = options.dead_letter.map(|policy| dead_letter(policy, dead_letter_owner)).transpose()?;
+    // Pop servers parse the filter. A voter stores any text, so that it need not know the same syntax.
+    let filter = options.filter;
+    if filter.len() > FILTER_BYTES_MAX {
+        return Err(Malformed("options.filter"));
+    }
     let processing_time = options.processing_time_max.map_or(Some(PROCESSING_TIME_DEFAULT), duration::to_std);
     let processing_time_max_ms =
         ms_within("options.processing_time_max", processing_time, ack_deadline..=PROCESSING_TIME_MAX)?;
@@ -77,6 +82,7 @@ pub(crate) fn options(
         dead_letter,
         processing_time_max_ms,
         delete_after_idle_ms,
+        filter,
     })
 }
 
@@ -104,7 +110,12 @@ fn dead_letter(value: v1::DeadLetterPolicy, owner: &str) -> Result<DeadLetter, M
     }
     let owner =
         (!owner.is_empty()).then(|| owner.parse()).transpose().map_err(|_| Malformed("dead_letter_owner"))?;
-    Ok(DeadLetter { topic: topic(value.topic)?, attempts_max: value.attempts, owner })
+    Ok(DeadLetter {
+        topic: topic(value.topic)?,
+        attempts_max: value.attempts,
+        owner,
+        ttl_expired: value.ttl_expired,
+    })
 }
 
 /// Formats options for an error message, in the terms of the public API.
@@ -127,8 +138,12 @@ pub(crate) fn describe_options(options: &Options) -> String {
         let Retry { min_ms, max_ms } = options.retry;
         text += &format!(", retry after {} s to {} s", seconds(min_ms), seconds(max_ms));
     }
-    if let Some(DeadLetter { topic, attempts_max, .. }) = &options.dead_letter {
+    if let Some(DeadLetter { topic, attempts_max, ttl_expired, .. }) = &options.dead_letter {
         text += &format!(", dead letters to {topic} after {attempts_max} attempts");
+        text += if *ttl_expired { " or the TTL" } else { "" };
+    }
+    if !options.filter.is_empty() {
+        text += &format!(", filter {}", options.filter);
     }
     if u128::from(options.processing_time_max_ms) != PROCESSING_TIME_DEFAULT.as_millis() {
         text += &format!(", processing time at most {} s", seconds(options.processing_time_max_ms));
@@ -266,11 +281,13 @@ fn encode_options(options: &Options) -> v1::SubscriptionOptions {
         dead_letter: dead_letter.map(|to| v1::DeadLetterPolicy {
             topic: to.topic.as_str().to_owned(),
             attempts: to.attempts_max,
+            ttl_expired: to.ttl_expired,
         }),
         processing_time_max: duration(options.processing_time_max_ms),
         delete_after_idle: options
             .delete_after_idle_ms
             .and_then(|ms| Duration::from_millis(ms).try_into().ok()),
+        filter: options.filter.clone(),
     }
 }
 
@@ -286,8 +303,13 @@ mod tests {
         let topic = TopicName::new("dead").unwrap();
         for ack_mode in [AckMode::OnNextPop, AckMode::Explicit, AckMode::Immediate] {
             for start in [Start::Id(MessageId(7)), Start::Time(1_800_000_000_250)] {
-                let dead_letter =
-                    Some(DeadLetter { topic: topic.clone(), attempts_max: 5, owner: "alice".parse().ok() });
+                let dead_letter = Some(DeadLetter {
+                    topic: topic.clone(),
+                    attempts_max: 5,
+                    owner: "alice".parse().ok(),
+                    ttl_expired: true,
+                });
+                let filter = "attributes:a".to_owned();
                 let all = Options {
                     start,
                     ack_mode,
@@ -296,6 +318,7 @@ mod tests {
                     dead_letter,
                     processing_time_max_ms: 5_000,
                     delete_after_idle_ms: Some(1 << 34),
+ filter,
                 };
                 assert_eq!(options(Some(encode_options(&all)), "alice"), Ok(all));
             }
@@ -324,7 +347,8 @@ mod tests {
             );
         }
         for attempts in [0, 1_001] {
-            let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts });
+            let dead_letter =
+                Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts, ttl_expired: false });
             assert!(
                 options(Some(v1::SubscriptionOptions { dead_letter, ..Default::default() }), "").is_err()
             );

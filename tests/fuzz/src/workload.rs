@@ -56,6 +56,7 @@ async fn publish(near: &Client, far: &Client) -> Result<(), Status> {
             key: format!("key-{}", sequence % 3),
             attributes: [("name".to_owned(), "value".to_owned())],
             producer_id: vec![7_u8; 16],
+            ttl: seconds(86_400),
             producer_sequence: sequence
         })
     };
@@ -90,6 +91,7 @@ async fn consume(near: &Client, far: &Client) -> Result<(), Status> {
     let options = message!(SubscriptionOptions {
         start: message!(StartPosition { at: v1::start_position::At::MessageId(1) }),
         ack_deadline: seconds(60),
+        filter: r#"-attributes:a OR (attributes."name" != "\x41" AND hasPrefix(attributes.b, "c"))"#,
         ack_mode: v1::AckMode::Explicit,
         retry: message!(RetryPolicy { min: seconds(1), max: seconds(2) }),
         dead_letter: message!(DeadLetterPolicy { topic: "letters", attempts: 2_u32 }),

@@ -150,6 +150,7 @@ impl Load {
             attributes: [("number".to_owned(), sequence.to_string())].into(),
             producer_id: PRODUCER.to_vec().into(),
             producer_sequence: sequence,
+            ttl: None,
         };
         (last + 1..=last + count).map(message).collect()
     }

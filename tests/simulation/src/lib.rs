@@ -24,6 +24,7 @@
 //! [`slow_clients`] is a separate scenario, because it needs the real transport. So are [`replaced_dispatcher`] and
 //! [`job_queue`], because they need a large backlog, [`redrive`], because it gives one message several IDs, [`bit_rot`],
 //! because its messages must not be read, and [`backup`], because it gives two topics the same messages.
+//! [`skips`] is separate because its subscriptions do not receive every message.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -53,6 +54,7 @@ mod roles;
 pub mod run;
 pub mod services;
 pub mod simulation;
+pub mod skips;
 pub mod slow_clients;
 
 /// The system allocator takes a tenth of a run's time on small allocations. mimalloc halves that.

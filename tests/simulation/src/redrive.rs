@@ -142,7 +142,7 @@ impl Load {
             self.clients[0].create_topic(topic).await.expect("there are no faults");
         }
         for consumer in CONSUMERS {
-            let policy = DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1 };
+            let policy = DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ttl_expired: false };
             let options = Some(SubscriptionOptions {
                 ack_mode: if consumer == IMMEDIATE { AckMode::Immediate } else { AckMode::Explicit }.into(),
                 ack_deadline: Duration::from_secs(2).try_into().ok(),
@@ -237,17 +237,7 @@ impl Load {
 
     /// Returns all messages of a topic, in ID order.
     async fn read_all(&self, topic: &str) -> Vec<ReceivedMessage> {
-        let (mut messages, until) = (Vec::new(), Instant::now() + SETTLE_TIMEOUT);
-        loop {
-            match self.any_client().read(topic, messages.len() as u64 + 1).await {
-                Ok(page) if page.messages.is_empty() => return messages,
-                Ok(page) => messages.extend(page.messages),
-                Err(error) => {
-                    assert!(Instant::now() < until, "{topic} is unreadable: {error}");
-                    sleep(PAUSE).await;
-                }
-            }
-        }
+        read_all(topic, || self.any_client()).await
     }
 
     /// Waits until all checks pass. Returns the findings that remain at the timeout.
@@ -264,6 +254,21 @@ impl Load {
             }
             if findings.is_empty() || Instant::now() >= until {
                 return findings;
+            }
+        }
+    }
+}
+
+/// Returns all messages of a topic, in ID order. `client` chooses the client for each call.
+pub(crate) async fn read_all<'a>(topic: &str, client: impl Fn() -> &'a Client) -> Vec<ReceivedMessage> {
+    let (mut messages, until) = (Vec::new(), Instant::now() + SETTLE_TIMEOUT);
+    loop {
+        match client().read(topic, messages.len() as u64 + 1).await {
+            Ok(page) if page.messages.is_empty() => return messages,
+            Ok(page) => messages.extend(page.messages),
+            Err(error) => {
+                assert!(Instant::now() < until, "{topic} is unreadable: {error}");
+                sleep(PAUSE).await;
             }
         }
     }

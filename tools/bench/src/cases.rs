@@ -27,7 +27,7 @@ impl Case {
             Scenario::Outage(workload, datacenter) => Scenario::Outage(at(workload), datacenter),
             Scenario::Replay { bytes, fresh } => Scenario::Replay { bytes, fresh: at(fresh) },
             Scenario::Large(workload) => Scenario::Large(at(workload)),
-            scenario @ (Scenario::Idle | Scenario::Start { .. }) => scenario,
+            scenario @ (Scenario::Idle | Scenario::Start { .. } | Scenario::Filter { .. }) => scenario,
         };
         Self { scenario, ..self }
     }
@@ -54,6 +54,10 @@ pub(crate) enum Scenario {
     },
     /// Runs the load twice: alone, and alongside four concurrent pushes of 100 MB.
     Large(Workload),
+    /// Pushes a backlog of this many messages. Then consumes it without a filter, and with one that matches 1%.
+    Filter {
+        messages: u64,
+    },
 }
 
 /// The traffic pattern of a case.
@@ -204,6 +208,13 @@ pub(crate) const SUITE: &[Case] = &[
         wan: "none",
         duration: HALF_MINUTE,
         scenario: Scenario::Replay { bytes: 400_000_000, fresh: LIGHT },
+    },
+    Case {
+        name: "filter",
+        description: "a backlog of 1,000,000 × 100 B, consumed with and without a filter that matches 1%",
+        wan: "none",
+        duration: HALF_MINUTE,
+        scenario: Scenario::Filter { messages: 1_000_000 },
     },
     Case {
         name: "large",

@@ -13,6 +13,7 @@
 mod cases;
 mod cluster;
 mod environment;
+mod filter;
 mod large;
 mod outcome;
 mod page;

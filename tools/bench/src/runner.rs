@@ -13,7 +13,7 @@ use crate::cases::{Case, FILL, Scenario};
 use crate::cluster::{Caches, Cluster, Site};
 use crate::environment::unless_interrupted;
 use crate::outcome::Outcome;
-use crate::{large, replay, start};
+use crate::{filter, large, replay, start};
 
 /// How long a new cluster settles before its idle usage is measured.
 const IDLE_SETTLE_TIME: Duration = Duration::from_secs(10);
@@ -75,6 +75,11 @@ pub(crate) async fn run(
             let fill = LoadSpec { topics: replay::TOPICS, ..site.load_spec(FILL, replay::FILL_MAX) };
             let fresh = site.load_spec(fresh, duration);
             replay::run(&mut outcome, bytes, fill, &fresh, context, interrupted).await?;
+            cluster.stop().await?;
+        }
+        Scenario::Filter { messages } => {
+            let client = context.client(&site.load_spec(FILL, duration).connection)?;
+            unless_interrupted(interrupted, filter::run(&mut outcome, &client, messages)).await??;
             cluster.stop().await?;
         }
         Scenario::Large(small) => {

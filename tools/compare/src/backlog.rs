@@ -54,7 +54,11 @@ pub async fn dead_letters(server: &str, duration: Duration) -> Result<Measuremen
     let backlog = Backlog::push(server, "nacked", DEAD_LETTER_MESSAGES).await?;
     let destination = Trunkline::connect(&[server.to_owned()], "dead-letters").await?;
     let options = api::SubscriptionOptions {
-        dead_letter: Some(api::DeadLetterPolicy { topic: destination.topic().to_owned(), attempts: 1 }),
+        dead_letter: Some(api::DeadLetterPolicy {
+            topic: destination.topic().to_owned(),
+            attempts: 1,
+            ttl_expired: false,
+        }),
         ..trunkline::subscription_options(api::AckMode::Explicit)
     };
     let mut subscription = Subscription::create(server, backlog.broker.topic(), 0, options).await?;

@@ -26,7 +26,11 @@ pub(crate) struct Detail {
     pub(crate) client_count: u32,
     redeliveries: u64,
     dead_letters: u64,
-    /// The period that `redeliveries` and `dead_letters` cover. `None` without a dispatcher.
+    filtered: u64,
+    ttl_expired: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    filter: Option<String>,
+    /// The period that the counts from `redeliveries` to `ttl_expired` cover. `None` without a dispatcher.
     dispatcher_age_seconds: Option<f64>,
     oldest_attempts: Option<Attempts>,
     /// Only `describe` shows this option and the next.
@@ -112,6 +116,9 @@ impl Detail {
             client_count: status.client_count,
             redeliveries: status.redeliveries,
             dead_letters: status.dead_letters,
+            filtered: status.filtered,
+            ttl_expired: status.ttl_expired,
+            filter: subscription.options.map(|options| options.filter).filter(|text| !text.is_empty()),
             dispatcher_age_seconds: seconds(status.dispatcher_age),
             oldest_attempts: status.oldest_attempts.map(|oldest| Attempts {
                 attempts: oldest.attempts,
@@ -172,6 +179,12 @@ impl Detail {
             ("seeks", self.generation.to_string()),
             ("options", options),
         ]);
+        if let Some(filter) = &self.filter {
+            rows.extend([("filter", filter.clone()), ("skipped by the filter", recent(self.filtered))]);
+        }
+        if self.ttl_expired > 0 {
+            rows.push(("past their TTL", recent(self.ttl_expired)));
+        }
         for (name, value) in rows {
             writeln!(context.stdout, "{name:<24}{}", output::escape(&value))?;
         }

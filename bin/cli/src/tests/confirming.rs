@@ -17,7 +17,8 @@ fn start_server() -> (Fixture, Arc<AtomicUsize>) {
     let changes = Arc::new(AtomicUsize::new(0));
     let [deletions, updates] = [changes.clone(), changes.clone()];
     let billing = || {
-        let dead_letter = Some(DeadLetterPolicy { topic: "dead".to_owned(), attempts: 5 });
+        let dead_letter =
+            Some(DeadLetterPolicy { topic: "dead".to_owned(), attempts: 5, ttl_expired: false });
         let options = Some(SubscriptionOptions { dead_letter, ..Default::default() });
         Subscription {
             topic: "t".to_owned(),

@@ -191,7 +191,8 @@ async fn lag_reports_partial_failures() {
             "{{\"topic\":\"orders\",\"consumer\":\"{consumer}\",\"position\":7,\"generation\":2,\"outstanding\":1,\
              \"lag_messages\":{lag},\"lag_seconds\":{seconds},\"oldest_unacknowledged\":8,\
              \"dispatching_datacenter\":\"nyc\",\"stall\":null,\"client_count\":0,\"redeliveries\":0,\
-             \"dead_letters\":0,\"dispatcher_age_seconds\":null,\"oldest_attempts\":null}}\n"
+             \"dead_letters\":0,\"filtered\":0,\"ttl_expired\":0,\
+             \"dispatcher_age_seconds\":null,\"oldest_attempts\":null}}\n"
         )
     };
     assert_eq!(out, line("a", 3, "6.25") + &line("c", 9, "null"));

@@ -49,6 +49,8 @@ struct Options {
     retention_bytes: u64,
     retain_until_acknowledged: Option<String>,
     declared_lost_below: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    default_ttl: Option<String>,
 }
 
 impl Header {
@@ -69,6 +71,7 @@ impl Header {
                 retention_bytes: options.retention_bytes,
                 retain_until_acknowledged: options.retain_until_acknowledged.map(|age| age.to_string()),
                 declared_lost_below: options.declared_lost_below,
+                default_ttl: options.default_ttl.map(|ttl| ttl.to_string()),
             },
             first_id,
             last_id,
@@ -89,6 +92,7 @@ impl Header {
             retain_until_acknowledged: parse("retain_until_acknowledged", options.retain_until_acknowledged)?,
             declared_lost_below: options.declared_lost_below,
             restore: None,
+            default_ttl: parse("default_ttl", options.default_ttl)?,
         };
         let restore = v1::TopicRestore {
             restore_id: self.restore_id,
@@ -113,6 +117,8 @@ pub(super) struct MessageLine {
     push_time: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     commit_time: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expire_time: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     key: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -152,6 +158,7 @@ impl MessageLine {
             lost: saved.lost,
             push_time: received.push_time.map(|time| time.to_string()),
             commit_time: saved.commit_time.map(|time| time.to_string()),
+            expire_time: received.expire_time.map(|time| time.to_string()),
             key: message.key,
             attributes: message.attributes,
             producer_id: producer_id.map(|id| format!("{id:032x}")),
@@ -189,6 +196,7 @@ impl MessageLine {
             attributes: self.attributes,
             producer_id: producer_id.map(|id| Bytes::copy_from_slice(&id.to_be_bytes())).unwrap_or_default(),
             producer_sequence: parse("producer_sequence", self.producer_sequence)?.unwrap_or(0),
+            ttl: None,
         };
         let received = v1::ReceivedMessage {
             message_id: self.message_id,
@@ -196,6 +204,7 @@ impl MessageLine {
             push_time: parse("push_time", self.push_time)?,
             large: large_payload.as_deref().map(describe_payload),
             provenance: self.provenance.map(Provenance::into_message).transpose()?.map(Box::new),
+            expire_time: parse("expire_time", self.expire_time)?,
         };
         Ok((v1::SavedMessage { received: Some(received), commit_time, lost: false }, large_payload))
     }

@@ -42,6 +42,7 @@ impl Topic {
             attributes: [("topic".to_owned(), self.id.to_string())].into(),
             producer_id: vec![7; 16].into(),
             producer_sequence: id,
+            ttl: None,
         };
         let received = v1::ReceivedMessage {
             message_id: id,
@@ -49,6 +50,7 @@ impl Topic {
             push_time: Some(timestamp::from_ms(1_700_000_000_000 + id)),
             large: is_large.then(|| describe_payload(payload)),
             provenance: None,
+            expire_time: (id % 2 == 1).then(|| timestamp::from_ms(1_700_000_030_000 + id)),
         };
         let commit_time = Some(timestamp::from_ms(1_700_000_000_500 + id));
         self.append(v1::SavedMessage { received: Some(received), commit_time, lost: false });

@@ -57,8 +57,8 @@ impl Delivery {
         self.received.message.as_ref().unwrap_or(&EMPTY)
     }
 
-    /// Returns the message together with its metadata: its ID, its push time and, for a large payload that must be
-    /// downloaded separately, a reference to that payload.
+    /// Returns the message together with its metadata: its ID, its push time, the end of its TTL and, for a large
+    /// payload that must be downloaded separately, a reference to that payload.
     pub fn received(&self) -> &ReceivedMessage {
         &self.received
     }

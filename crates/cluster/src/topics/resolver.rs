@@ -18,6 +18,7 @@ use trunkline_ports::{Authentication, Caller, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX};
 use trunkline_types::{Bucket, TopicId, TopicName};
+use trunkline_wire::convert::duration;
 use trunkline_wire::internal::{
     MetadataChange, StoreFindTopicRequest, StoreFindTopicResponse, store_service,
 };
@@ -51,6 +52,8 @@ pub struct TopicInfo {
     pub default_level: AckLevel,
     /// Maximum size of a payload, in bytes.
     pub message_bytes_max: u64,
+    /// The time to live of messages that do not specify one.
+    pub default_ttl: Option<Duration>,
 }
 
 impl TopicInfo {
@@ -63,7 +66,12 @@ impl TopicInfo {
             0 => PAYLOAD_BYTES_MAX,
             bytes => bytes.min(PAYLOAD_BYTES_MAX),
         };
-        Self { id, default_level, message_bytes_max }
+        Self {
+            id,
+            default_level,
+            message_bytes_max,
+            default_ttl: options.default_ttl.and_then(duration::to_std),
+        }
     }
 
     /// Returns the ack level that applies to a push to this topic: `level`, or the topic's default if `level` is
@@ -121,10 +129,12 @@ impl CachedTopic {
     fn updated(self, log: &ChangeLog) -> Self {
         let update =
             log.latest(self.topic.id, "").filter(|change| change.index > self.index && !change.topic_deleted);
-        let Some(&MetadataChange { index, default_ack_level, message_bytes_max, .. }) = update else {
+        let Some(&MetadataChange { index, default_ack_level, message_bytes_max, default_ttl, .. }) = update
+        else {
             return self;
         };
-        let options = TopicOptions { default_ack_level, message_bytes_max, ..TopicOptions::default() };
+        let options =
+            TopicOptions { default_ack_level, message_bytes_max, default_ttl, ..TopicOptions::default() };
         Self { topic: TopicInfo::new(self.topic.id, &options), index }
     }
 }

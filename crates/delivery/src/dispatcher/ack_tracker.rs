@@ -475,6 +475,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn skipped_ids_do_not_accumulate_ranges() {
+        let mut tracker = AckTracker::new(FencingToken(1), MessageId(1), IntervalSet::new());
+        for id in (1..100_000).step_by(2).map(MessageId) {
+            tracker.acknowledge_by(
+                id,
+                ClientAttempts { dispatcher: FencingToken(1), attempts: 1..=u32::MAX },
+                0,
+            );
+            tracker.acknowledge(id + 1..id + 2, 0);
+        }
+        assert_eq!(tracker.acked_here.range_count(), ACKED_BY_MAX);
+    }
+
+    #[test]
     fn commit_respects_limit_on_counts() {
         let max = DELIVERY_COUNTS_MAX as u64;
         let mut tracker = AckTracker::new(FencingToken(1), MessageId(1), IntervalSet::new());

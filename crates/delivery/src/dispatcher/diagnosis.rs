@@ -108,7 +108,7 @@ pub enum Stall {
     WindowFull,
     /// Clients hold [`HELD_MESSAGES_MAX`](trunkline_types::limits::HELD_MESSAGES_MAX) messages.
     TooManyHeld,
-    /// The message is out of attempts, and pushes to the dead-letter topic fail.
+    /// The message is out of attempts or past its TTL, and pushes to the dead-letter topic fail.
     DeadLetterFailing,
     /// Reads from the stores fail.
     ReadsFailing {
@@ -204,7 +204,8 @@ impl<M: Payload> OldestMessage<'_, M> {
         }
         if failures.dead_letter
             && !self.is_held
-            && self.dispatcher.policy.is_out_of_attempts(self.history.counts())
+            && (self.dispatcher.policy.is_out_of_attempts(self.history.counts())
+                || self.dispatcher.is_dead_lettered_for_ttl(self.id))
         {
             return Some(Stall::DeadLetterFailing);
         }

@@ -193,15 +193,28 @@ pub struct DeliveredMessage<M> {
     pub message: M,
 }
 
-/// A message that has used up its delivery attempts and must be pushed to the dead-letter topic.
+/// A message that has used up its delivery attempts or its TTL, and must be pushed to the dead-letter topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExhaustedMessage<M> {
     /// Its ID in the original topic.
     pub id: MessageId,
     /// Its failed attempts.
     pub counts: AttemptCounts,
+    /// Whether the cause is its TTL, and not its attempts.
+    pub ttl_expired: bool,
     /// The message.
     pub message: M,
+}
+
+/// The numbers of messages that a dispatcher has not delivered, by cause.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SkipCounts {
+    /// They were redriven to another subscription.
+    pub redriven: u64,
+    /// They do not match the filter.
+    pub filtered: u64,
+    /// Their TTL has passed. Includes those that are dead-lettered for this reason.
+    pub ttl_expired: u64,
 }
 
 /// An action that [`Dispatcher::step`](super::Dispatcher::step) asks the pop server to perform, such as sending a
@@ -242,12 +255,8 @@ pub enum Effect<M> {
     /// Like [`Effect::Read`]. If that read returns all its messages, also read the further ranges of IDs concurrently,
     /// within the same limit on bytes, and report [`Event::ReadRanges`].
     ReadRanges(StoreRead, Vec<Range<MessageId>>),
-    /// Count messages that the dispatcher has acknowledged without a delivery, because they are not meant for this
-    /// subscription.
-    Skipped {
-        /// The number of messages.
-        count: u64,
-    },
+    /// Count the messages that the dispatcher has skipped in this step.
+    Skipped(SkipCounts),
     /// Commit the changes to the position group. Several commits can be in flight. They may be applied, and their
     /// results reported, in any order.
     Commit {

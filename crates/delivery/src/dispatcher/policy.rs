@@ -21,6 +21,8 @@ pub struct Policy {
     /// The number of failed attempts after which a message is dead-lettered. `None` if there is no
     /// dead-letter topic.
     pub attempts_max: Option<u32>,
+    /// Whether a message whose TTL has passed is dead-lettered, instead of being skipped.
+    pub dead_letters_ttl_expired: bool,
 }
 
 impl From<&Options> for Policy {
@@ -31,6 +33,7 @@ impl From<&Options> for Policy {
             processing_time_max_ms: options.processing_time_max_ms.into(),
             retry: options.retry,
             attempts_max: options.dead_letter.as_ref().map(|DeadLetter { attempts_max, .. }| *attempts_max),
+            dead_letters_ttl_expired: options.dead_letter.as_ref().is_some_and(|policy| policy.ttl_expired),
         }
     }
 }
@@ -78,6 +81,7 @@ mod tests {
             processing_time_max_ms: 1_000,
             retry,
             attempts_max: Some(9),
+            dead_letters_ttl_expired: false,
         };
         let delay = |deliveries| policy.retry_delay_ms(AttemptCounts { deliveries, nacks: 0, delay: None });
         assert_eq!([1, 2, 3, 4, 5, 8, 9].map(delay), [100, 200, 400, 800, 1_000, 1_000, 0]);

@@ -11,8 +11,8 @@ use super::client::Key;
 /// The estimated fixed memory overhead of one cached message.
 const MESSAGE_BYTES: u64 = 256;
 
-/// A message as the dispatcher sees it. The dispatcher needs only the message's size, key and recipient, and passes
-/// the rest on unchanged. Cloning must be cheap.
+/// A message as the dispatcher sees it. The dispatcher needs only these properties, and passes the rest on
+/// unchanged. Cloning must be cheap.
 pub trait Payload: Clone {
     /// Returns the size that counts against a Pop's `bytes_max` and against the dispatcher's memory.
     fn bytes(&self) -> u64;
@@ -36,6 +36,17 @@ pub trait Payload: Clone {
     /// Returns the only subscription that may receive the message, or `None` if it is meant for all subscriptions of
     /// its topic.
     fn recipient(&self) -> Option<Recipient> {
+        None
+    }
+
+    /// Returns whether the subscription's filter excludes the message. The dispatcher then never delivers it, so the
+    /// caller need not decode it.
+    fn is_filtered(&self) -> bool {
+        false
+    }
+
+    /// Returns the commit time at which the message's TTL ends, in Unix milliseconds, or `None` if it has no TTL.
+    fn expire_time_ms(&self) -> Option<u64> {
         None
     }
 }
@@ -85,7 +96,7 @@ impl<M: Payload> PrefetchBuffer<M> {
     }
 
     /// Returns the number of prefetched messages. Their IDs can be far apart.
-    fn ahead_count(&self) -> u64 {
+    pub(super) fn ahead_count(&self) -> u64 {
         (self.messages.len() - self.index_of(self.next)) as u64
     }
 

@@ -13,15 +13,16 @@ mod pipelining;
 mod reading;
 mod skips;
 mod takeovers;
+mod ttl;
 mod waiting;
 mod window;
 
 use super::*;
 use crate::position::Retry;
 
-/// A message that contains its own ID, its key and its recipient.
+/// A message that contains its own ID, its key, its recipient, whether it is filtered out, and the end of its TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Message(u64, Option<Key>, Option<Recipient>);
+struct Message(u64, Option<Key>, Option<Recipient>, bool, Option<u64>);
 
 impl Payload for Message {
     fn bytes(&self) -> u64 {
@@ -34,6 +35,14 @@ impl Payload for Message {
 
     fn recipient(&self) -> Option<Recipient> {
         self.2
+    }
+
+    fn is_filtered(&self) -> bool {
+        self.3
+    }
+
+    fn expire_time_ms(&self) -> Option<u64> {
+        self.4
     }
 }
 
@@ -62,6 +71,10 @@ struct Harness {
     keys: BTreeMap<u64, Key>,
     /// The recipients of the messages that are meant for one subscription, by ID.
     recipients: BTreeMap<u64, Recipient>,
+    /// Returns whether the filter excludes the message with a given ID.
+    is_filtered: fn(u64) -> bool,
+    /// The ends of TTLs, by ID.
+    expire_times: BTreeMap<u64, u64>,
     effects: Vec<Effect<Message>>,
     ended: bool,
 }
@@ -78,12 +91,14 @@ fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
         start_id: MessageId(1),
         acknowledged: acknowledged.iter().cloned().collect(),
         counts: BTreeMap::new(),
+        dead_lettering: BTreeSet::new(),
         policy: Policy {
             ack_mode: AckMode::OnNextPop,
             ack_deadline_ms: 30_000,
             processing_time_max_ms: 3_600_000,
             retry: Retry::default(),
             attempts_max: None,
+            dead_letters_ttl_expired: false,
         },
     }
 }
@@ -125,6 +140,8 @@ impl Harness {
             released: IntervalSet::new(),
             keys: BTreeMap::new(),
             recipients: BTreeMap::new(),
+            is_filtered: |_| false,
+            expire_times: BTreeMap::new(),
             effects: Vec::new(),
             ended: false,
         }
@@ -190,7 +207,15 @@ impl Harness {
     }
 
     fn message(&self, id: u64) -> Message {
-        Message(id, self.keys.get(&id).copied(), self.recipients.get(&id).copied())
+        let (key, recipient) = (self.keys.get(&id).copied(), self.recipients.get(&id).copied());
+        Message(id, key, recipient, (self.is_filtered)(id), self.expire_times.get(&id).copied())
+    }
+
+    /// Returns the total of one count in all [`Effect::Skipped`] so far.
+    fn skipped(&self, count: fn(&SkipCounts) -> u64) -> u64 {
+        let counts =
+            |effect: &Effect<Message>| if let Effect::Skipped(counts) = effect { count(counts) } else { 0 };
+        self.effects.iter().map(counts).sum()
     }
 
     fn advance(&mut self, ms: u64) {

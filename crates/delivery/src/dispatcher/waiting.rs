@@ -62,6 +62,11 @@ impl WaitingPops {
         self.pops.iter().map(|waiting| &waiting.pop.client)
     }
 
+    /// Returns the number of messages that the oldest Pop requests, or 0 if none is waiting.
+    pub(super) fn oldest_demand(&self) -> u64 {
+        self.pops.front().map_or(0, |waiting| waiting.pop.messages_max)
+    }
+
     /// Adds a Pop. `has_redeliveries` is whether its client holds messages that must be redelivered first.
     pub(super) fn push(&mut self, now_ms: u64, reads: &ReadScheduler, pop: Pop, has_redeliveries: bool) {
         let check_at_ms = pop.wait_until_ms.saturating_sub(CHECK_LEAD_MS).max(now_ms);

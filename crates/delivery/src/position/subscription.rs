@@ -56,6 +56,8 @@ pub struct DeadLetter {
     /// The principal that set the policy. Dead letters are pushed with its permissions. `None` if the policy was set
     /// by a caller that needs no grants.
     pub owner: Option<PrincipalName>,
+    /// Whether the messages whose TTL has passed are also dead-lettered.
+    pub ttl_expired: bool,
 }
 
 /// The encoding of [`Options::dead_letter`]. Postcard encodes the first two variants like an `Option`, so versions
@@ -65,6 +67,7 @@ pub(super) enum EncodedDeadLetter {
     None,
     WithoutOwner(TopicName, u32),
     WithOwner(TopicName, u32, PrincipalName),
+    WithTtlExpired(TopicName, u32, Option<PrincipalName>),
 }
 
 impl EncodedDeadLetter {
@@ -72,8 +75,13 @@ impl EncodedDeadLetter {
     fn encode<S: Serializer>(policy: &Option<DeadLetter>, serializer: S) -> Result<S::Ok, S::Error> {
         let encoded = match policy.clone() {
             None => Self::None,
-            Some(DeadLetter { topic, attempts_max, owner: None }) => Self::WithoutOwner(topic, attempts_max),
-            Some(DeadLetter { topic, attempts_max, owner: Some(owner) }) => {
+            Some(DeadLetter { topic, attempts_max, owner, ttl_expired: true }) => {
+                Self::WithTtlExpired(topic, attempts_max, owner)
+            }
+            Some(DeadLetter { topic, attempts_max, owner: None, .. }) => {
+                Self::WithoutOwner(topic, attempts_max)
+            }
+            Some(DeadLetter { topic, attempts_max, owner: Some(owner), .. }) => {
                 Self::WithOwner(topic, attempts_max, owner)
             }
         };
@@ -81,13 +89,13 @@ impl EncodedDeadLetter {
     }
 
     pub(super) fn decode<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<DeadLetter>, D::Error> {
-        Ok(match Self::deserialize(deserializer)? {
-            Self::None => None,
-            Self::WithoutOwner(topic, attempts_max) => Some(DeadLetter { topic, attempts_max, owner: None }),
-            Self::WithOwner(topic, attempts_max, owner) => {
-                Some(DeadLetter { topic, attempts_max, owner: Some(owner) })
-            }
-        })
+        let (topic, attempts_max, owner, ttl_expired) = match Self::deserialize(deserializer)? {
+            Self::None => return Ok(None),
+            Self::WithoutOwner(topic, attempts_max) => (topic, attempts_max, None, false),
+            Self::WithOwner(topic, attempts_max, owner) => (topic, attempts_max, Some(owner), false),
+            Self::WithTtlExpired(topic, attempts_max, owner) => (topic, attempts_max, owner, true),
+        };
+        Ok(Some(DeadLetter { topic, attempts_max, owner, ttl_expired }))
     }
 }
 
@@ -164,13 +172,15 @@ pub struct Options {
     pub processing_time_max_ms: u32,
     /// The time without activity after which the subscription is deleted. `None` keeps it forever.
     pub delete_after_idle_ms: Option<u64>,
+    /// The text of the [filter](crate::filter), or empty if there is none. It never changes.
+    pub filter: String,
 }
 
 impl Options {
     /// Returns the options as a client states them, which is without the owner of the dead-letter policy.
     pub(super) fn without_owner(&self) -> Self {
         let dead_letter = self.dead_letter.clone().map(|policy| DeadLetter { owner: None, ..policy });
-        Self { dead_letter, ..*self }
+        Self { dead_letter, ..self.clone() }
     }
 }
 

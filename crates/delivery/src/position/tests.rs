@@ -23,6 +23,7 @@ fn options(start: Start) -> Options {
         dead_letter: None,
         processing_time_max_ms: 3_600_000,
         delete_after_idle_ms: None,
+        filter: String::new(),
     }
 }
 
@@ -281,7 +282,7 @@ fn encoding_is_stable_and_versioned() {
     for (entry, golden) in [
         (
             create("c", Start::Id(MessageId(5)), 5),
-            "050085801c066f72646572730163020500b0ea0100000080dddb0100050708",
+            "050085801c066f72646572730163020500b0ea0100000080dddb010000050708",
         ),
         (Entry::Commit(delayed), "050285801c0163090001010506010602010103020000"),
         (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "050785801c01630903"),
@@ -292,7 +293,7 @@ fn encoding_is_stable_and_versioned() {
     assert_eq!(
         hex(&dispatched().snapshot()),
         concat!(
-            "050185801c066f72646572730163090000b0ea0100000080dddb01000005000110303030303030303030303030303030",
+            "050185801c066f72646572730163090000b0ea0100000080dddb0100000005000110303030303030303030303030303030",
             "31036e79630e3132372e302e302e313a373130330100000007080000"
         )
     );
@@ -328,7 +329,7 @@ fn version_4_is_readable() {
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
     assert_eq!(Entry::decode(&[2, 0]), Err(DecodeError::Version(2)));
-    assert!(matches!(Entry::decode(&[4, 99]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(Entry::decode(&[5, 99]), Err(DecodeError::Malformed(_))));
     let too_long = [administration::delete(9).encode(), vec![0]].concat();
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }
@@ -344,7 +345,7 @@ fn unhex(text: &str) -> Vec<u8> {
 fn create_with_dead_letter(owner: Option<&str>) -> Entry {
     let Entry::Create(mut create) = create("c", Start::Id(MessageId(5)), 5) else { panic!("a creation") };
     let (topic, owner) = (TopicName::new("d").unwrap(), owner.map(|name| name.parse().unwrap()));
-    create.options.dead_letter = Some(DeadLetter { topic, attempts_max: 3, owner });
+    create.options.dead_letter = Some(DeadLetter { topic, attempts_max: 3, owner, ttl_expired: false });
     Entry::Create(create)
 }
 
@@ -356,6 +357,20 @@ fn dead_letter_policy_without_owner_is_encoded_as_an_option() {
         assert_eq!(Entry::decode(&unhex(&version_4)), Ok(entry.clone()));
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
     }
+}
+
+#[test]
+fn filter_and_ttl_policy_are_stored_and_filter_never_changes() {
+    let Entry::Create(mut create) = create_with_dead_letter(Some("a")) else { panic!("a creation") };
+    create.options.filter = "attributes:a".to_owned();
+    create.options.dead_letter.as_mut().unwrap().ttl_expired = true;
+    let (stored, entry) = (create.options.clone(), Entry::Create(create));
+    assert_eq!(Entry::decode(&entry.encode()), Ok(entry.clone()));
+    let mut positions = Positions::default();
+    positions.apply(9, entry);
+    positions.apply(10, administration::update(9, stored, administration::with_deadline(1_000)));
+    let options = &found(&positions).options;
+    assert_eq!((options.ack_deadline_ms, options.filter.as_str()), (1_000, "attributes:a"));
 }
 
 #[test]

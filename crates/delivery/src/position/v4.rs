@@ -35,6 +35,7 @@ impl Options {
             dead_letter,
             processing_time_max_ms: u32::try_from(PROCESSING_TIME_DEFAULT.as_millis()).expect("one hour"),
             delete_after_idle_ms: None,
+            filter: String::new(),
         }
     }
 }

@@ -34,6 +34,7 @@ impl World {
             start_id: subscription.start_id,
             acknowledged: subscription.acknowledged.clone(),
             counts: subscription.counts.clone(),
+            dead_lettering: subscription.dead_letter_keys.keys().copied().collect(),
             policy: Policy::from(&subscription.options),
         });
         self.servers[server] =
@@ -102,7 +103,7 @@ impl World {
                 state.commits.push((number, commit));
             }
             Effect::Ended => *state = Server::default(),
-            Effect::Acked { .. } | Effect::AckRejected { .. } | Effect::Skipped { .. } => {}
+            Effect::Acked { .. } | Effect::AckRejected { .. } | Effect::Skipped(_) => {}
             Effect::DeadLetter(dead) => panic!("there is no dead letter topic for {dead:?}"),
         }
     }

@@ -162,7 +162,11 @@ async fn read(client: &Client, selection: &Selection) -> Result<Listing, Status>
 
 fn letter_cells(dead_letter_topic: &str, letter: &DeadLetter) -> Markup {
     let Some(received) = &letter.message else { return html! {} };
-    let cause = if letter.reason == "nack" { "nacked" } else { "not acknowledged in time" };
+    let cause = match letter.reason.as_str() {
+        "nack" => "nacked",
+        "ttl" => "past its TTL",
+        _ => "not acknowledged in time",
+    };
     html! {
         td.nowrap { a href=(urls::message(dead_letter_topic, received.message_id)) { (letter.original_id) } }
         td.nowrap.muted { (format::time(received.push_time)) }

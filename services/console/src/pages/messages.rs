@@ -83,6 +83,7 @@ pub(super) async fn browse(
                 (figure(label, value, Tone::Neutral))
             }
             @if options.retention_age.is_some() { (figure("Retention", format::period(options.retention_age), Tone::Neutral)) }
+            @if options.default_ttl.is_some() { (figure("Default TTL", format::period(options.default_ttl), Tone::Neutral)) }
         }
         section.card {
             header {
@@ -172,6 +173,7 @@ pub(super) async fn show(
         (heading(&title, html! { a href="/topics" { "Topics" } " / " a href=(urls::topic(&topic)) { (topic) } }, ""))
         dl.card.facts {
             dt { "Pushed" } dd { (format::time(received.push_time)) " UTC" }
+            @if received.expire_time.is_some() { dt { "TTL until" } dd { (format::time(received.expire_time)) " UTC" } }
             dt { "Size" } dd { (format::bytes(size)) }
             dt { "Key" } dd { (format::or_none(&message.key)) }
             (provenance(&received))

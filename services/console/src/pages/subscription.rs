@@ -74,6 +74,8 @@ fn figures(status: &SubscriptionStatus) -> Markup {
                 @let age = format::period(status.dispatcher_age);
                 (figure(&format!("Redeliveries in {age}"), format::count(status.redeliveries), Tone::Neutral))
                 (figure(&format!("Dead letters in {age}"), format::count(status.dead_letters), Tone::Neutral))
+                @if status.filtered > 0 { (figure(&format!("Filtered out in {age}"), format::count(status.filtered), Tone::Neutral)) }
+                @if status.ttl_expired > 0 { (figure(&format!("Past their TTL in {age}"), format::count(status.ttl_expired), Tone::Neutral)) }
             }
         }
     }
@@ -140,6 +142,7 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
                 }
             }
             dt { "Dispatcher" } dd { (format::or_none(&status.dispatching_datacenter)) }
+            @if !options.filter.is_empty() { dt { "Filter" } dd { code { (options.filter) } } }
             dt { "Ack mode" } dd { (ack_mode) }
             @if options.ack_deadline.is_some() { dt { "Ack deadline" } dd { (format::period(options.ack_deadline)) } }
             @if options.processing_time_max.is_some() { dt { "Longest processing time" } dd { (format::period(options.processing_time_max)) } }
@@ -147,7 +150,7 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
             dt { "Dead-letter topic" }
             dd {
                 @match &options.dead_letter {
-                    Some(policy) => { a href=(urls::dead_letters(topic, consumer)) { (policy.topic) } }
+                    Some(policy) => { a href=(urls::dead_letters(topic, consumer)) { (policy.topic) } @if policy.ttl_expired { ", also for messages past their TTL" } }
                     None => { "none" }
                 }
             }

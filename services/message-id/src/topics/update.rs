@@ -29,6 +29,7 @@ pub(super) fn merge(
                 merged.retain_until_acknowledged = requested.retain_until_acknowledged;
             }
             "declared_lost_below" => merged.declared_lost_below = requested.declared_lost_below,
+            "default_ttl" => merged.default_ttl = requested.default_ttl,
             other => {
                 return Err(InvalidField::new(
                     "update_mask",

@@ -106,8 +106,12 @@ async fn feed_reports_updates_and_deletions() {
     let request = OrderUpdateTopicRequest {
         envelope,
         name: "orders".to_owned(),
-        options: Some(v1::TopicOptions { message_bytes_max: 7, ..Default::default() }),
-        update_mask: vec!["message_bytes_max".to_owned()],
+        options: Some(v1::TopicOptions {
+            message_bytes_max: 7,
+            default_ttl: Some(prost_types::Duration { seconds: 30, nanos: 0 }),
+            ..Default::default()
+        }),
+        update_mask: vec!["message_bytes_max".to_owned(), "default_ttl".to_owned()],
     };
     let updated = cluster.call("nyc", order_service::UPDATE_TOPIC, request).await.unwrap().index;
     let deleted = delete(&cluster, "mci", "orders").await.unwrap().index;
@@ -118,6 +122,7 @@ async fn feed_reports_updates_and_deletions() {
     let expected = [
         MetadataChange {
             message_bytes_max: 7,
+            default_ttl: Some(prost_types::Duration { seconds: 30, nanos: 0 }),
             default_ack_level: v1::AckLevel::Local.into(),
             ..change(updated)
         },

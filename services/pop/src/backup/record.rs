@@ -63,9 +63,12 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
     if saved.lost {
         received = v1::ReceivedMessage::default();
     }
-    let v1::Message { payload, key, attributes, producer_id, producer_sequence } =
+    let v1::Message { payload, key, attributes, producer_id, producer_sequence, ttl } =
         received.message.unwrap_or_default();
     let part = |name: &str| format!("{field}.received.message{name}");
+    if ttl.is_some() {
+        return Err(invalid(part(".ttl"), "must not be set; use received.expire_time"));
+    }
     if producer_seq(&producer_id, producer_sequence).is_err() {
         let problem = "must be empty, or have 16 bytes and a valid producer_sequence";
         return Err(invalid(part(".producer_id"), problem));
@@ -82,8 +85,26 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
         large: None,
         provenance: received.provenance,
         restored: Some(restored),
+        expire_time_ms: time_ms("received.expire_time", received.expire_time.unwrap_or_default())?,
     };
     let metadata_bytes = body.encoded_len() - body.payload.len();
     validate::at_most(&part(".attributes"), metadata_bytes, METADATA_BYTES_MAX, "bytes")?;
     Ok(RestoredMessage { id, body, large: received.large })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn end_of_ttl_survives_save_and_restore() {
+        for expire_time_ms in [0, 1_800_000_000_250] {
+            let body = RecordBody { expire_time_ms, ..RecordBody::default() }.encode_to_vec();
+            let record =
+                Record { checksum: trunkline_types::checksum(&body), body: body.into(), ..Record::default() };
+            let commit_time = Some(timestamp::from_ms(1));
+            let saved = v1::SavedMessage { commit_time, ..save(MessageId(1), &record).unwrap() };
+            assert_eq!(restore("message", saved).unwrap().body.expire_time_ms, expire_time_ms);
+        }
+    }
 }

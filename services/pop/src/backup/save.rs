@@ -128,6 +128,7 @@ impl Saver {
             from,
             messages_max: (last.0 - from.0 + 1).min(READ_MESSAGES_MAX as u64),
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
+            filter: None,
             wait: READ_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2),
         };
         let batch = loop {

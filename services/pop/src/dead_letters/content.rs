@@ -27,11 +27,21 @@ pub(crate) struct FailedSubscription {
 }
 
 impl FailedSubscription {
-    /// Returns the dead letter of a message that has used up its delivery attempts.
-    pub(super) fn dead_letter(&self, failed: &v1::ReceivedMessage, counts: AttemptCounts) -> RecordBody {
+    /// Returns the dead letter of a message that has used up its delivery attempts, or with `ttl_expired` its TTL.
+    pub(super) fn dead_letter(
+        &self,
+        failed: &v1::ReceivedMessage,
+        counts: AttemptCounts,
+        ttl_expired: bool,
+    ) -> RecordBody {
         let mut body = body_of(failed);
+        let reason = match counts.nacks {
+            _ if ttl_expired => "ttl",
+            0 => "deadline",
+            _ => "nack",
+        };
         let added = [
-            (REASON, if counts.nacks > 0 { "nack" } else { "deadline" }.to_owned()),
+            (REASON, reason.to_owned()),
             (ATTEMPTS, counts.deliveries.to_string()),
             (TOPIC, self.topic.as_str().to_owned()),
             (MESSAGE_ID, failed.message_id.to_string()),
@@ -96,7 +106,7 @@ impl FailedSubscription {
     }
 }
 
-/// Returns a body with the payload, key and attributes of `received`.
+/// Returns a body with the payload, key and attributes of `received`, and without a TTL.
 fn body_of(received: &v1::ReceivedMessage) -> RecordBody {
     let v1::Message { payload, key, attributes, .. } = received.message.clone().unwrap_or_default();
     RecordBody { payload, key, attributes, ..RecordBody::default() }

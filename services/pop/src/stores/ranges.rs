@@ -15,27 +15,28 @@ use crate::memory::response_bytes;
 const CONCURRENCY_MAX: usize = 64;
 
 impl StoreClient {
-    /// Reads `first`, and then the ranges in `further`, whose messages it returns in [`ReadBatch::further`].
+    /// Reads `first`, and then the ranges in `further`, which it returns in [`ReadBatch::further`].
     ///
     /// Stops at about `first.bytes_max` bytes in total, or after a range that is incomplete. An error in a further range
     /// only ends the result, because the caller's next read starts there and reports it.
     pub(crate) async fn read_ranges(
         &self,
-        first: ReadRange,
+        first: ReadRange<'_>,
         mut further: &[Range<MessageId>],
     ) -> Result<ReadBatch, ReadError> {
         let mut batch = self.read(first).await?;
         if further.is_empty()
             || batch.first_id != first.from
-            || batch.messages.len() as u64 != first.messages_max
+            || batch.read_count() != first.messages_max
         {
             return Ok(batch);
         }
         let mut bytes: u64 = batch.messages.iter().map(response_bytes).sum();
+        let mut count = batch.read_count();
         loop {
             // Start only as many reads as fit in the limit if their messages have the average size so far.
             let bytes_max = first.bytes_max.saturating_sub(bytes);
-            let average = bytes / (batch.messages.len() + batch.further.len()) as u64 + 1;
+            let average = bytes / count + 1;
             let totals = further.iter().take(CONCURRENCY_MAX).scan(0, |total, ids| {
                 Some(std::mem::replace(total, *total + (ids.end - ids.start) * average))
             });
@@ -51,9 +52,10 @@ impl StoreClient {
                 let Some(read) = result.ok().filter(|read| read.first_id == ids.start) else {
                     return Ok(batch);
                 };
-                let is_complete = read.messages.len() as u64 == ids.end - ids.start;
+                let is_complete = read.read_count() == ids.end - ids.start;
                 bytes += read.messages.iter().map(response_bytes).sum::<u64>();
-                batch.further.extend(read.messages);
+                count += read.read_count();
+                batch.further.push(read);
                 if !is_complete || bytes >= first.bytes_max {
                     return Ok(batch);
                 }

@@ -6,7 +6,8 @@ use super::modes::options;
 use super::*;
 
 pub(super) fn with_dead_letters() -> v1::SubscriptionOptions {
-    let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 2 });
+    let dead_letter =
+        Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 2, ttl_expired: false });
     v1::SubscriptionOptions {
         dead_letter,
         ack_deadline: Some(prost_types::Duration { seconds: 2, nanos: 0 }),
@@ -246,7 +247,7 @@ async fn update_adds_dead_letter_topic() {
         "the message is out of attempts"
     );
     assert_eq!(cluster.topics.bodies("dead").len(), 1);
-    let itself = Some(v1::DeadLetterPolicy { topic: "t".to_owned(), attempts: 2 });
+    let itself = Some(v1::DeadLetterPolicy { topic: "t".to_owned(), attempts: 2, ttl_expired: false });
     let itself = v1::SubscriptionOptions { dead_letter: itself, ..Default::default() };
     let error = cluster.update_to("sea", itself).await.unwrap_err();
     assert_eq!(error.message(), "options.dead_letter.topic is the topic itself");
@@ -276,7 +277,7 @@ async fn removing_dead_letter_topic_resumes_delivery() {
 #[tokio::test(start_paused = true)]
 async fn invalid_dead_letter_options_are_rejected() {
     let cluster = TestCluster::new().await;
-    let itself = v1::DeadLetterPolicy { topic: "t".to_owned(), attempts: 2 };
+    let itself = v1::DeadLetterPolicy { topic: "t".to_owned(), attempts: 2, ttl_expired: false };
     let itself = v1::SubscriptionOptions { dead_letter: Some(itself), ..with_dead_letters() };
     let error = cluster.subscribe_with("nyc", "t", "c", itself).await.unwrap_err();
     assert_eq!(error.message(), "options.dead_letter.topic is the topic itself");

@@ -26,6 +26,7 @@ fn framing_fits_beside_the_content() {
         push_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),
         large: Some(v1::LargePayload { bytes: u64::MAX, checksum: u64::MAX }),
         provenance: Some(Box::default()),
+        expire_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),
     };
     let token = Bytes::from(vec![0; token::BYTES_MAX]);
     let (attempt, nacks) = (u32::MAX, u32::MAX);

@@ -122,12 +122,17 @@ impl DeadLetters {
         topic: &TopicName,
     ) -> Option<Event<CachedMessage>> {
         let (mut small, mut large, mut failed) = (BTreeMap::new(), Vec::new(), Vec::new());
-        for ExhaustedMessage { id, counts, message } in std::mem::take(&mut self.queued) {
+        for ExhaustedMessage { id, counts, ttl_expired, message } in std::mem::take(&mut self.queued) {
             match self.keys.get(&id).filter(|_| self.to.is_some()) {
                 Some(&dedup_key) if message.is_large() => {
-                    large.push(BTreeMap::from([(id, DeadLetterMessage { dedup_key, counts, message })]));
+                    large.push(BTreeMap::from([(
+                        id,
+                        DeadLetterMessage { dedup_key, counts, ttl_expired, message },
+                    )]));
                 }
-                Some(&dedup_key) => _ = small.insert(id, DeadLetterMessage { dedup_key, counts, message }),
+                Some(&dedup_key) => {
+                    _ = small.insert(id, DeadLetterMessage { dedup_key, counts, ttl_expired, message })
+                }
                 // The options have changed since the message ran out of attempts. The state machine decides again
                 // with the current ones.
                 None => failed.push(id),

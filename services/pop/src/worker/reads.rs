@@ -1,9 +1,11 @@
 //! Executes a dispatcher's reads at the stores.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use trunkline_delivery::dispatcher::StoreRead;
+use trunkline_delivery::filter::Filter;
 use trunkline_ports::{Process, trace};
 use trunkline_types::{MessageId, TopicId};
 
@@ -26,11 +28,13 @@ pub(super) struct Reads {
     /// The long poll for new messages.
     long_poll: Option<InFlight<ReadResult>>,
     retry: RetryDelay,
+    /// The subscription's filter, which never changes.
+    filter: Option<Arc<Filter>>,
 }
 
 impl Reads {
-    pub(super) fn new() -> Self {
-        Self { immediate: None, long_poll: None, retry: RetryDelay::new() }
+    pub(super) fn new(filter: Option<Filter>) -> Self {
+        Self { immediate: None, long_poll: None, retry: RetryDelay::new(), filter: filter.map(Arc::new) }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -45,7 +49,7 @@ impl Reads {
         request: StoreRead,
         further: Vec<Range<MessageId>>,
     ) {
-        let stores = context.stores.clone();
+        let (stores, filter) = (context.stores.clone(), self.filter.clone());
         let bytes_max = if context.memory.is_full() { READ_BYTES_WHEN_FULL } else { u64::MAX };
         let range = ReadRange {
             topic,
@@ -53,9 +57,11 @@ impl Reads {
             messages_max: request.messages_max,
             bytes_max: request.bytes_max.min(bytes_max),
             wait: if request.wait { LONG_POLL_WAIT } else { Duration::ZERO },
+            filter: None,
         };
-        let reading =
-            trace::scope(trace::current(), async move { stores.read_ranges(range, &further).await });
+        let reading = trace::scope(trace::current(), async move {
+            stores.read_ranges(ReadRange { filter: filter.as_deref(), ..range }, &further).await
+        });
         let read = InFlight::new(request.number, reading);
         *(if request.wait { &mut self.long_poll } else { &mut self.immediate }) = Some(read);
     }

@@ -245,7 +245,8 @@ impl<'a> Reader<'a> {
                 break;
             }
             batch.charged_bytes.push(bytes as u64);
-            batch.records.push(EncodedRecord::new(message, None, now, &mut self.producers));
+            let expire_time_ms = self.ctx.expire_time_ms(&batch.topic, &message);
+            batch.records.push(EncodedRecord::new(message, None, now, expire_time_ms, &mut self.producers));
             batch.bytes += bytes;
             self.next += 1;
         }
@@ -317,7 +318,14 @@ impl<'a> Reader<'a> {
         batch.since = Instant::now();
         batch.deadline = self.deadline.min(batch.since + LARGE_ACK_TIMEOUT);
         let now = self.ctx.node.process.wall_clock_ms();
-        batch.records.push(EncodedRecord::new(message, Some(payload), now, &mut self.producers));
+        let expire_time_ms = self.ctx.expire_time_ms(&batch.topic, &message);
+        batch.records.push(EncodedRecord::new(
+            message,
+            Some(payload),
+            now,
+            expire_time_ms,
+            &mut self.producers,
+        ));
         self.submitter.send(batch, &coordinator, Some(Box::new(upload))).await
     }
 

@@ -23,7 +23,11 @@ fn options() -> SubscriptionOptions {
     SubscriptionOptions {
         start: Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) }),
         ack_mode: AckMode::Explicit.into(),
-        dead_letter: Some(DeadLetterPolicy { topic: "orders-dead".to_owned(), attempts: 3 }),
+        dead_letter: Some(DeadLetterPolicy {
+            topic: "orders-dead".to_owned(),
+            attempts: 3,
+            ttl_expired: false,
+        }),
         ..SubscriptionOptions::default()
     }
 }

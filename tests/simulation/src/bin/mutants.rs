@@ -15,7 +15,7 @@ use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
-    Simulation, World, backup, bit_rot, check, job_queue, redrive, replaced_dispatcher, run, slow_clients,
+    Simulation, World, backup, bit_rot, check, job_queue, redrive, replaced_dispatcher, run, skips, slow_clients,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -54,6 +54,7 @@ enum Scenario {
     ReplacedDispatcher,
     JobQueue,
     Redrive,
+    Skips,
     BitRot,
     Backup,
 }
@@ -70,6 +71,7 @@ impl Scenario {
             | Mutant::ProcessingTimeUnlimited
             | Mutant::RenewalIgnored => Self::JobQueue,
             Mutant::RedriveReachesEveryone | Mutant::RedriveSkippedByRecipient => Self::Redrive,
+            Mutant::FilterLostAtTakeover | Mutant::TtlByOneVotersClock => Self::Skips,
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::RestoreIgnoresOriginalIds
             | Mutant::RestoreLosesCommitTimes
@@ -103,6 +105,7 @@ impl Scenario {
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
             Self::Backup => Box::pin(backup::explore_with(world, hooks)).await,
             Self::Redrive => Box::pin(redrive::explore_with(world, hooks)).await,
+            Self::Skips => Box::pin(skips::explore_with(world, hooks)).await,
         }
     }
 

@@ -105,8 +105,11 @@ impl Subscriber {
             start: Some(StartPosition { at: Some(at) }),
             ack_deadline,
             ack_mode: self.mode().into(),
-            dead_letter: (self.plan.mode == Mode::Explicit)
-                .then(|| DeadLetterPolicy { topic: dead_letters::TOPIC.to_owned(), attempts: ATTEMPTS }),
+            dead_letter: (self.plan.mode == Mode::Explicit).then(|| DeadLetterPolicy {
+                topic: dead_letters::TOPIC.to_owned(),
+                attempts: ATTEMPTS,
+                ttl_expired: false,
+            }),
             ..SubscriptionOptions::default()
         };
         let (topic, consumer) = (self.topic(), self.plan.consumer.clone());

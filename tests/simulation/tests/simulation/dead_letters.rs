@@ -35,7 +35,7 @@ async fn start(world: &World) -> Cluster {
     let options = SubscriptionOptions {
         start: Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) }),
         ack_mode: AckMode::Explicit.into(),
-        dead_letter: Some(DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1 }),
+        dead_letter: Some(DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ttl_expired: false }),
         ..SubscriptionOptions::default()
     };
     let subscribe =

@@ -17,6 +17,7 @@ mod resizing;
 mod round_trips;
 mod runner;
 mod seeds;
+mod skips;
 mod stale_map;
 mod three_raft_nodes;
 mod whole_cluster;

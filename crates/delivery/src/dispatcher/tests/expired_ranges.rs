@@ -16,7 +16,7 @@ fn range_is_reported_until_acknowledged() {
     };
     let waiting = harness.start_pop(named("a"), &[], 9, 5_000);
     let read = harness.reads.pop().unwrap();
-    let messages = vec![Message(4, None, None), Message(5, None, None)];
+    let messages = vec![Message(4, None, None, false, None), Message(5, None, None, false, None)];
     harness.step(Event::Read {
         number: read.number,
         first_id: MessageId(4),
@@ -55,7 +55,7 @@ fn expired_range_does_not_fill_window() {
     harness.start_pop(named("a"), &[], 9, 5_000);
     let read = harness.reads.pop().unwrap();
     let first_id = MessageId(2 * UNACKNOWLEDGED_MAX);
-    let messages = vec![Message(first_id.0, None, None)];
+    let messages = vec![Message(first_id.0, None, None, false, None)];
     harness.step(Event::Read {
         number: read.number,
         first_id,

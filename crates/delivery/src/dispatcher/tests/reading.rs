@@ -86,7 +86,7 @@ fn refetches_only_on_demand() {
     let beyond = *beyond;
     harness.dispatcher.evict();
     effects.clear();
-    let messages = vec![Message(beyond.from.0, None, None)];
+    let messages = vec![Message(beyond.from.0, None, None, false, None)];
     let read = Event::Read {
         number: beyond.number,
         first_id: beyond.from,

@@ -1,4 +1,4 @@
-//! Messages that are meant for another subscription.
+//! Messages that are meant for another subscription, or do not match the filter.
 
 use super::*;
 
@@ -15,7 +15,7 @@ fn harness(ack_mode: AckMode, last: u64, foreign: impl IntoIterator<Item = u64>)
 }
 
 fn skipped(harness: &Harness) -> u64 {
-    harness.effects.iter().map(|effect| if let Effect::Skipped { count } = effect { *count } else { 0 }).sum()
+    harness.skipped(|counts| counts.redriven)
 }
 
 #[test]
@@ -94,4 +94,39 @@ fn pop_is_empty_if_skipping_outlasts_its_deadline() {
     let (mut harness, pop) = pop_during_skips(true);
     assert_eq!(outcome_after(&mut harness, pop, 1_000), None, "a later message may be deliverable");
     assert_eq!(outcome_after(&mut harness, pop, 9_000), Some(Ok(0)));
+}
+
+#[test]
+fn filter_skips_all_but_messages_redriven_to_this_subscription() {
+    for ack_mode in [AckMode::OnNextPop, AckMode::Explicit, AckMode::Immediate] {
+        let mut harness = harness(ack_mode, 6, [1]);
+        harness.recipients.insert(3, THIS);
+        harness.is_filtered = |id| id != 5;
+        let pop = harness.start_pop(named("a"), &[], 2, 0);
+        harness.commit_all();
+        assert_eq!(ids(&harness.outcome(pop).unwrap().unwrap()), [(3, 1), (5, 1)], "{ack_mode:?}");
+        assert_eq!((harness.skipped(|counts| counts.filtered), skipped(&harness)), (3, 1));
+    }
+}
+
+#[test]
+fn response_gathers_the_matches_of_several_reads() {
+    let mut harness = harness(AckMode::Explicit, 10_000, []);
+    harness.is_filtered = |id| id % 100 != 0;
+    assert_eq!(harness.pop(named("a"), &[], 25).len(), 25);
+    assert_eq!(harness.skipped(|counts| counts.filtered), 9_900, "skipped IDs do not count as prefetched");
+    assert_eq!(harness.pop(named("a"), &[], 1_000).len(), 75);
+}
+
+#[test]
+fn slow_read_holds_back_a_response_only_briefly() {
+    let mut harness = harness(AckMode::Explicit, 0, [1]);
+    let pop = harness.start_pop(named("a"), &[], 9, 1_000);
+    let (read, messages) = (harness.reads.remove(0), vec![harness.message(1), harness.message(2)]);
+    let (number, first_id, earliest) = (read.number, read.from, MessageId(1));
+    harness.step(Event::Read { number, first_id, messages, has_more: true, earliest });
+    harness.advance(LINGER_MS - 1);
+    assert_eq!(harness.outcome(pop), None);
+    harness.advance(1);
+    assert_eq!(ids(&harness.outcome(pop).unwrap().unwrap()), [(2, 1)]);
 }

@@ -1,0 +1,148 @@
+//! Messages whose TTL has passed.
+
+use super::*;
+
+/// The commit time at which the TTLs end. It is unrelated to the dispatcher's own clock.
+const END: u64 = 500;
+
+/// Returns a harness just before [`END`], whose topic has `last` messages. Those in `with_ttl` have a TTL.
+fn harness(ownership: Ownership, last: u64, with_ttl: &[u64]) -> Harness {
+    let mut harness = Harness::with(ownership, last);
+    harness.expire_times = with_ttl.iter().map(|&id| (id, END)).collect();
+    harness.dispatcher.set_commit_time(Some(END - 1));
+    harness
+}
+
+fn in_mode(ack_mode: AckMode) -> Ownership {
+    Ownership { policy: Policy { ack_mode, ..ownership(1, &[]).policy }, ..ownership(1, &[]) }
+}
+
+fn with_dead_letters(dead_letters_ttl_expired: bool) -> Ownership {
+    let policy =
+        Policy { attempts_max: Some(2), dead_letters_ttl_expired, ..in_mode(AckMode::Explicit).policy };
+    Ownership { policy, ..ownership(1, &[]) }
+}
+
+fn expired(harness: &Harness) -> u64 {
+    harness.skipped(|counts| counts.ttl_expired)
+}
+
+fn nack(harness: &mut Harness, token: DeliveryToken, delay_ms: u64) {
+    harness.step(Event::Nack { ack: 0, tokens: vec![(token.into(), Some(delay_ms))] });
+}
+
+fn ack(harness: &mut Harness, tokens: &[DeliveryToken]) -> Result<(), AckRejection> {
+    let ack = harness.ack(tokens);
+    harness.commit_all();
+    harness.acked(ack).expect("the commits have succeeded")
+}
+
+/// Returns the ID of each dead letter so far, and whether its cause is the TTL.
+fn dead_letters(harness: &mut Harness) -> Vec<(u64, bool)> {
+    harness.commit_all();
+    let dead = |effect: &Effect<Message>| match effect {
+        Effect::DeadLetter(dead) => Some((dead.id.0, dead.ttl_expired)),
+        _ => None,
+    };
+    harness.effects.iter().filter_map(dead).collect()
+}
+
+#[test]
+fn only_the_commit_time_expires_a_message() {
+    for (commit_time_ms, count) in [(None, 2), (Some(END - 1), 2), (Some(END), 1)] {
+        let mut harness = harness(in_mode(AckMode::Explicit), 2, &[1]);
+        harness.dispatcher.set_commit_time(commit_time_ms);
+        assert_eq!(harness.pop(named("a"), &[], 9).len(), count, "{commit_time_ms:?}");
+        assert_eq!(expired(&harness), 2 - count as u64);
+    }
+}
+
+#[test]
+fn prefetched_and_reserved_messages_expire() {
+    for ack_mode in [AckMode::OnNextPop, AckMode::Explicit, AckMode::Immediate] {
+        let mut harness = harness(in_mode(ack_mode), 5, &[2, 4]);
+        let first = harness.start_pop(named("a"), &[], 1, 0);
+        harness.commit_all();
+        let first = tokens(&harness.outcome(first).unwrap().unwrap());
+        harness.dispatcher.set_commit_time(Some(END));
+        let mut later = Vec::new();
+        for client in ["b", "c"] {
+            let pop = harness.start_pop(named(client), &first, 9, 0);
+            harness.commit_all();
+            later.extend(ids(&harness.outcome(pop).unwrap().unwrap()));
+        }
+        assert_eq!((later, expired(&harness)), (vec![(3, 1), (5, 1)], 2), "{ack_mode:?}");
+    }
+}
+
+#[test]
+fn held_message_can_be_acknowledged() {
+    let mut harness = harness(with_dead_letters(true), 1, &[1]);
+    let held = tokens(&harness.pop(named("a"), &[], 1));
+    harness.dispatcher.set_commit_time(Some(END));
+    harness.advance(5_000);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 1)), []);
+    assert_eq!((ack(&mut harness, &held), expired(&harness)), (Ok(()), 0));
+}
+
+#[test]
+fn expired_message_is_not_redelivered_and_late_ack_succeeds() {
+    for (ack_mode, pause_ms) in [(AckMode::OnNextPop, 0), (AckMode::Explicit, 30_000)] {
+        let mut harness = harness(in_mode(ack_mode), 1, &[1]);
+        let held = tokens(&harness.pop(named("a"), &[], 1));
+        harness.dispatcher.set_commit_time(Some(END));
+        harness.advance(pause_ms);
+        assert_eq!(ids(&harness.pop(named("a"), &[], 1)), []);
+        assert_eq!((harness.dispatcher.position(), expired(&harness)), (MessageId(1), 1));
+        assert_eq!(ack(&mut harness, &held), Ok(()));
+    }
+}
+
+#[test]
+fn delayed_message_frees_its_key_when_it_expires() {
+    let mut harness = harness(in_mode(AckMode::Explicit), 3, &[1, 2]);
+    harness.keys = [(1, 5), (2, 5), (3, 5)].into();
+    let held = harness.pop(named("a"), &[], 1);
+    nack(&mut harness, held[0].token, 3_600_000);
+    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
+    harness.dispatcher.set_commit_time(Some(END));
+    harness.advance(1_000);
+    assert_eq!((ids(&harness.pop(named("a"), &[], 9)), expired(&harness)), (vec![(3, 1)], 2));
+}
+
+#[test]
+fn policy_dead_letters_expired_messages_that_match_the_filter() {
+    let mut harness = harness(with_dead_letters(true), 3, &[1, 2]);
+    harness.is_filtered = |id| id == 2;
+    harness.dispatcher.set_commit_time(Some(END));
+    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [(3, 1)]);
+    assert_eq!(dead_letters(&mut harness), [(1, true)]);
+    harness.step(Event::DeadLettersPushed { moved: vec![], failed: vec![MessageId(1)], retry_ms: 100 });
+    harness.advance(100);
+    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
+    assert_eq!((dead_letters(&mut harness), expired(&harness)), (vec![(1, true); 2], 1));
+    assert_eq!(harness.dispatcher.position(), MessageId(0));
+    harness.step(Event::DeadLettersPushed { moved: vec![MessageId(1)], failed: vec![], retry_ms: 0 });
+    assert_eq!(harness.dispatcher.position(), MessageId(2));
+}
+
+#[test]
+fn successor_completes_a_dead_letter_without_a_commit_time() {
+    let held = tokens(&harness(with_dead_letters(true), 1, &[1]).pop(named("a"), &[], 1));
+    let (fencing_token, dead_lettering) = (FencingToken(2), [MessageId(1)].into());
+    let mut harness =
+        harness(Ownership { fencing_token, dead_lettering, ..with_dead_letters(true) }, 1, &[1]);
+    harness.dispatcher.set_commit_time(None);
+    assert!(ack(&mut harness, &held).is_err(), "it may be in the dead-letter topic");
+    assert_eq!(ids(&harness.pop(named("a"), &[], 1)), []);
+    assert_eq!(dead_letters(&mut harness), [(1, true)]);
+}
+
+#[test]
+fn message_that_is_out_of_attempts_is_dead_lettered_after_its_ttl() {
+    let counts = [(MessageId(1), AttemptCounts { deliveries: 2, ..AttemptCounts::default() })].into();
+    let mut harness = harness(Ownership { counts, ..with_dead_letters(false) }, 2, &[1, 2]);
+    harness.dispatcher.set_commit_time(Some(END));
+    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
+    assert_eq!((dead_letters(&mut harness), expired(&harness)), (vec![(1, false)], 1));
+}

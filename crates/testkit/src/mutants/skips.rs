@@ -1,0 +1,51 @@
+//! Bugs in filters and TTLs.
+
+use bytes::Bytes;
+use trunkline_ports::Process;
+use trunkline_wire::Status;
+use trunkline_wire::internal::{AcquireResponse, WatchChangesResponse, metadata_service, position_service};
+
+use super::tamper::{Tamper, edit};
+
+/// Removes the filter from the state that every dispatcher except the first receives.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LosesFilterAtTakeover;
+
+impl Tamper for LosesFilterAtTakeover {
+    fn response(
+        &self,
+        path: &'static str,
+        _request: &Bytes,
+        body: Result<Bytes, Status>,
+    ) -> Result<Bytes, Status> {
+        if path != position_service::ACQUIRE.path() {
+            return body;
+        }
+        Ok(edit(body?, |response: &mut AcquireResponse| {
+            if let Some(stored) = response.subscription.as_mut().filter(|stored| stored.fencing_token > 1) {
+                stored.options.get_or_insert_default().filter.clear();
+            }
+        }))
+    }
+}
+
+/// Replaces the commit time in a voter's change feed with the wall clock of its process.
+pub(super) struct ReportsOwnClock(pub(super) Process);
+
+impl Tamper for ReportsOwnClock {
+    fn response(
+        &self,
+        path: &'static str,
+        _request: &Bytes,
+        body: Result<Bytes, Status>,
+    ) -> Result<Bytes, Status> {
+        if path != metadata_service::WATCH_CHANGES.path() {
+            return body;
+        }
+        Ok(edit(body?, |response: &mut WatchChangesResponse| {
+            for changes in response.groups.iter_mut().filter(|changes| changes.commit_time_ms > 0) {
+                changes.commit_time_ms = self.0.wall_clock_ms();
+            }
+        }))
+    }
+}

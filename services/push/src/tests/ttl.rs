@@ -1,0 +1,42 @@
+//! The end of a message's TTL, as the push server stores it.
+
+use trunkline_wire::Message as _;
+use trunkline_wire::internal::{MetadataChange, RecordBody};
+
+use super::*;
+
+/// Far from the push server's wall clock.
+const COMMIT_TIME_MS: u64 = 1_000_000;
+
+fn seconds(seconds: i64) -> Option<prost_types::Duration> {
+    Some(prost_types::Duration { seconds, nanos: 0 })
+}
+
+/// Pushes a message with this TTL, and returns the body that the coordinator has received.
+async fn push(cluster: &Cluster, ttl: Option<prost_types::Duration>) -> RecordBody {
+    let messages = vec![Message { ttl, ..Message::default() }];
+    let response = cluster.push_all("orders", messages, AckLevel::Local, Duration::from_secs(5)).await;
+    assert_eq!(code(&response.expect("accepted")), None);
+    let record = cluster.ranked("orders")[0].appends().pop().and_then(|append| append.record);
+    RecordBody::decode(record.expect("one append").body).expect("a valid body")
+}
+
+#[tokio::test(start_paused = true)]
+async fn ttl_counts_from_commit_time_and_defaults_to_that_of_topic() {
+    let cluster = Cluster::start().await;
+    let topic = cluster.topics.create("orders");
+    cluster.topics.advance_commit_time(COMMIT_TIME_MS);
+    assert_eq!(push(&cluster, None).await.expire_time_ms, 0);
+    cluster.topics.report(topic, MetadataChange { index: 1, default_ttl: seconds(60), ..Default::default() });
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    for (ttl, expected) in [(None, 60), (seconds(5), 5), (seconds(90), 90)] {
+        assert_eq!((push(&cluster, ttl).await.expire_time_ms - COMMIT_TIME_MS) / 1_000, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ttl_counts_from_wall_clock_without_a_commit_time() {
+    let cluster = Cluster::start().await;
+    let body = push(&cluster, seconds(5)).await;
+    assert_eq!(body.expire_time_ms, body.push_time_ms + 5_000);
+}

@@ -1,0 +1,122 @@
+"""Filters and TTLs: the messages that a subscription skips."""
+
+import time
+
+import pytest
+from client import MIB, fails, ids, payloads, seconds, tokens, wait_until
+
+EUROPE = 'attributes.region = "eu" AND NOT attributes:test'
+EU, US, EU_TEST = ({"attributes": one} for one in ({"region": "eu"}, {"region": "us"}, {"region": "eu", "test": ""}))
+SHORT = {"ttl": seconds(1)}
+
+
+def wait_past(received):
+    """Sleeps until the TTL of a message has ended, with a margin for the servers' estimate of the time."""
+    time.sleep(max(0, received.expire_time.ToMilliseconds() / 1000 + 0.5 - time.time()))
+
+
+def pop_until_position(client, position):
+    """Asserts that the subscription reaches a position without delivering anything."""
+
+    def attempt():
+        assert not client.poll()
+        return client.position() == position
+
+    wait_until(attempt)
+
+
+@pytest.mark.parametrize("ack_mode", ["ACK_MODE_ON_NEXT_POP", "ACK_MODE_EXPLICIT", "ACK_MODE_IMMEDIATE"])
+def test_filter_skips_other_messages(nyc, ack_mode):
+    assert nyc.subscribe(filter=EUROPE, ack_mode=ack_mode).options.filter == EUROPE
+    nyc.push(US, EU_TEST, {}, EU, US)
+    nyc.push_large(bytes(MIB + 1))
+    [delivery] = nyc.pop()
+    assert ids([delivery]) == [4]
+    if ack_mode != "ACK_MODE_IMMEDIATE":
+        nyc.Ack(tokens=[delivery.token])
+    pop_until_position(nyc, 6)
+    assert nyc.GetSubscription().status.filtered == 5
+
+
+def test_skipped_messages_use_no_credit(client):
+    client.subscribe(filter=EUROPE)
+    client.push(*[US] * 2000, EU, US, EU, EU)
+    with client.consume(credit=2) as stream:
+        assert ids(stream.take(2)) == [2001, 2003]
+        assert stream.is_idle()
+
+
+def test_syntax_error_names_its_column(nyc):
+    with fails("INVALID_ARGUMENT", field="options.filter") as raised:
+        nyc.subscribe(filter="attributes:a AND attributes:b OR attributes:c")
+    assert "column 31" in raised.value.message
+
+
+def test_filter_is_immutable(nyc):
+    nyc.subscribe(filter=EUROPE)
+    mask = {"paths": ["filter", "ack_deadline"]}
+    updated = nyc.UpdateSubscription(options={"filter": EUROPE, "ack_deadline": seconds(600)}, update_mask=mask)
+    assert updated.subscription.options.filter == EUROPE
+    for other in ("", "attributes:region"):
+        with fails("INVALID_ARGUMENT", field="options.filter"):
+            nyc.UpdateSubscription(options={"filter": other}, update_mask=mask)
+        with fails("ALREADY_EXISTS"):
+            nyc.subscribe(filter=other)
+
+
+def test_expired_message_is_skipped_but_can_be_read(nyc, sea):
+    nyc.subscribe()
+    nyc.push(SHORT, {"ttl": seconds(3600)}, {})
+    short, long, forever = nyc.read(3)
+    assert abs(long.expire_time.seconds - long.push_time.seconds - 3600) <= 2
+    assert not forever.HasField("expire_time") and not short.message.HasField("ttl")
+    wait_past(short)
+    assert ids(nyc.pop(2)) == [2, 3]
+    assert nyc.GetSubscription().status.ttl_expired == 1
+    assert sea.read(3) == [short, long, forever]
+
+
+def test_expired_message_is_not_redelivered_and_late_ack_succeeds(nyc):
+    nyc.subscribe()
+    assert not nyc.poll()
+    nyc.push(*[{"ttl": seconds(4)}] * 2)
+    held, nacked = nyc.pop(2)
+    nyc.Nack(tokens=[nacked.token], delay=seconds(3600))
+    wait_past(nacked.message)
+    nyc.Ack(tokens=[held.token])
+    pop_until_position(nyc, 2)
+    nyc.Ack(tokens=[nacked.token])
+    assert nyc.GetSubscription().status.ttl_expired == 1
+
+
+def test_default_ttl_applies_to_later_pushes(nyc):
+    nyc.push({})
+    nyc.update_topic(default_ttl=seconds(600))
+    nyc.push({}, {"ttl": seconds(6000)})
+    nyc.push_large(bytes(MIB + 1))
+    nyc.UpdateTopic(update_mask={"paths": ["default_ttl"]})
+    nyc.push({})
+    with_ttl = [one for one in nyc.read(5) if one.HasField("expire_time")]
+    minutes = {one.message_id: round((one.expire_time.seconds - one.push_time.seconds) / 60) for one in with_ttl}
+    assert minutes == {2: 10, 3: 100, 4: 10}
+
+
+def test_ttl_does_not_extend_retention(nyc):
+    nyc.CreateTopic(options={"retention_age": seconds(1)})
+    nyc.push({"ttl": seconds(3600)})
+    wait_until(lambda: nyc.GetTopic().earliest == 2)
+
+
+def test_expired_message_is_dead_lettered_and_redriven(nyc):
+    dead = nyc.using(topic=nyc.topic + "-dead")
+    nyc.subscribe(filter=EUROPE, dead_letter={"topic": dead.topic, "ttl_expired": True})
+    nyc.push(US | SHORT, EU | SHORT | {"payload": b"late"})
+    wait_past(nyc.read(2)[1])
+    pop_until_position(nyc, 2)
+    [letter] = wait_until(lambda: nyc.ListDeadLetters().dead_letters)
+    assert (letter.original_id, letter.reason, letter.attempts) == (2, "ttl", 0)
+    assert not letter.message.HasField("expire_time")
+    nyc.RedriveDeadLetters(ids=[letter.message.message_id])
+    redriven = nyc.pop()
+    assert payloads(redriven) == [b"late"] and not redriven[0].message.HasField("expire_time")
+    nyc.Ack(tokens=tokens(redriven))
