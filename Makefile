@@ -33,7 +33,7 @@ SEEDS ?= 200
 .DEFAULT_GOAL := help
 .PHONY: help setup build build-optimized run install dist clean image up smoke drill three-machines down test test-api test-slow \
 	test-all chaos soak test-kubernetes sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts build-bench \
-	build-compare test-compare compare bench-baseline bench bench-full-load bench-security bench-storage \
+	build-compare test-compare compare bench-baseline bench bench-full-load bench-security bench-storage bench-delays \
 	profile plan verify-plan reference proto-baseline faults picture
 
 help:
@@ -193,6 +193,9 @@ bench-security: build-bench ## Compare the CPU time per message with and without
 
 bench-storage: $(if $(BIN),,build-optimized) ## Measure a store of 20 GB: start, cold reads, refill, reclaiming (GB=1: a trial; BIN=path)
 	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run large_store $(if $(GB),--gb $(GB)) $(ARGS)
+
+bench-delays: $(if $(BIN),,build-optimized) ## Measure delayed delivery: lateness, and a million waiting messages (BIN=path)
+	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run delays $(ARGS)
 
 profile: build-bench ## Profile the full load with perf, as root, and draw target/profile.svg
 	@deploy/setup perf flamegraph pgrep python3

@@ -243,6 +243,14 @@ groups:
         annotations:
           summary: "Replication from {{ $labels.from }} to {{ $labels.datacenter }} is {{ $value | humanizeDuration }} behind"
           runbook: docs/operations/alerts.md#trunklinereplicationbehind
+      - alert: TrunklineDelayedMessagesOverdue
+        expr: >-
+          max by (datacenter) (trunkline_message_store_delayed_overdue_seconds) > 60
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Delayed messages are {{ $value | humanizeDuration }} overdue in {{ $labels.datacenter }}"
+          runbook: docs/operations/alerts.md#trunklinedelayedmessagesoverdue
       - alert: TrunklineDiskFullInAWeek
         expr: >-
           predict_linear(trunkline_storage_free_bytes[1d], 7 * 86400) < 0

@@ -71,6 +71,7 @@ class Walk:
     def run(self):
         steps = {
             self.push: 6,
+            self.push_delayed: 2,
             self.pop: 6,
             self.subscribe: 4,
             self.read: 2,
@@ -156,6 +157,21 @@ class Walk:
             else:
                 assert result.duplicate == is_duplicate
             assert result.message_id == self.topic.id_by_sequence[sequence]
+
+    def push_delayed(self, client, _):
+        """Pushes one message with a short delay, and waits until it has its ID."""
+        sequence, payload, delay = self.random.randrange(1, 30), b"%d.delayed" % len(self.history), self.random.random() / 2
+        sent, began = {"payload": payload, "producer_id": b"p" * 16, "producer_sequence": sequence, "delay": seconds(delay)}, time.time()
+        [result] = client.Push(messages=[sent], ack_level=ACK_LEVEL_ORDERED).results
+        self.ensure_topic(client)
+        assert not result.HasField("error")
+        assert result.duplicate == (sequence in self.topic.id_by_sequence)
+        # A duplicate of a delayed message reports the ID 0.
+        assert result.message_id == self.topic.id_by_sequence.setdefault(sequence, 0)
+        if not result.duplicate:
+            self.topic.payloads.append(payload)
+            assert payloads(client.read(1, first=len(self.topic.payloads))) == [payload]
+            assert time.time() >= began + delay
 
     def read(self, client, _):
         if not self.topic:

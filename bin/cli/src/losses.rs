@@ -52,6 +52,9 @@ pub(crate) async fn of_topic(client: &Client, topic: &str) -> Result<String, Fai
     let size = found.stats.map(|stats| format!(" ({})", ByteSize(stats.retained_bytes))).unwrap_or_default();
     let mut lines =
         vec![format!("This permanently deletes topic {topic} and its {messages}{size} in every datacenter.")];
+    if let Some(stats) = found.stats.filter(|stats| stats.delayed_messages > 0) {
+        lines.push(format!("It also deletes {}.", count(stats.delayed_messages, "delayed message")));
+    }
     let request =
         ListSubscriptionsRequest { topic: topic.to_owned(), with_status: true, ..Default::default() };
     match client.list_subscriptions(&request).await {

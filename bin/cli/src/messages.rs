@@ -34,6 +34,9 @@ pub(crate) struct Line<'a> {
     /// The end of the message's TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
     expire_time: Option<String>,
+    /// For a delayed message, the time at which it was due.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    due_time: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     attempt: Option<u32>,
     /// For a redriven message, the only consumer that receives it.
@@ -61,6 +64,7 @@ impl<'a> Line<'a> {
             attributes: &message.attributes,
             push_time: time(received.push_time.as_ref()),
             expire_time: received.expire_time.map(|at| time(Some(&at))),
+            due_time: received.due_time.map(|due| time(Some(&due))),
             attempt: None,
             redriven_to: redrive(received).map(|redrive| redrive.consumer.as_str()),
             original_id: redrive(received).map(|redrive| redrive.original_id),
@@ -101,6 +105,9 @@ pub(crate) fn print(
     }
     for (name, value) in &message.attributes {
         write!(context.stdout, "  {}={}", output::escape(name), output::escape(value))?;
+    }
+    if let Some(due) = &received.due_time {
+        write!(context.stdout, "  (due {})", time(Some(due)))?;
     }
     if let Some(at) = &received.expire_time {
         write!(context.stdout, "  (TTL until {})", time(Some(at)))?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::ArgGroup;
 use serde::Serialize;
@@ -14,7 +14,7 @@ use trunkline_types::ProducerId;
 use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_wire::status::is_not_stored;
 
-use crate::args::{AckArgs, Connection, duration, pair, producer};
+use crate::args::{AckArgs, Connection, StartAt, duration, pair, producer};
 use crate::context::Context;
 use crate::failure::{Failure, code_name, describe_push};
 use crate::files::FileSource;
@@ -27,6 +27,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline push prices '41.20' --ttl 30s
   echo hello | trunkline push orders
   seq 1000 | trunkline push numbers --lines
+  trunkline push reminders 'call back' --delay 10m
+  trunkline push reminders 'renew' --at 2027-01-15T08:00:00Z
   # up to 100,000,000 bytes
   trunkline push films --file film.mkv
   # safe to repeat in any datacenter
@@ -69,6 +71,13 @@ pub struct Args {
     /// number of the first line
     #[arg(long, value_name = "N", requires = "producer", value_parser = clap::value_parser!(u64).range(1..))]
     sequence: Option<u64>,
+    /// Deliver the message after this time, such as 30s or 10m, up to the topic's retention age. The message gets
+    /// its ID only then
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    delay: Option<Duration>,
+    /// Like --delay, but takes a time such as 2027-01-15T08:00:00Z, or a date (UTC). A past time means now
+    #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = time)]
+    at: Option<SystemTime>,
     #[command(flatten)]
     acks: AckArgs,
     #[command(flatten)]
@@ -154,6 +163,13 @@ fn read_payload(context: &mut Context) -> Result<Vec<u8>, Failure> {
     Ok(payload)
 }
 
+fn time(text: &str) -> Result<SystemTime, &'static str> {
+    match text.parse() {
+        Ok(StartAt::Time(ms)) => Ok(SystemTime::UNIX_EPOCH + Duration::from_millis(ms)),
+        _ => Err("expected a time like 2027-01-15T08:00:00Z, or a date; for a duration, use --delay"),
+    }
+}
+
 impl Args {
     /// Builds a message. `number` is its zero-based index, which is added to `--sequence`.
     fn build_message(&self, payload: Vec<u8>, number: u64) -> Message {
@@ -161,6 +177,11 @@ impl Args {
         let ttl = self.ttl.and_then(|ttl| ttl.try_into().ok());
         let message =
             Message { payload: payload.into(), key: self.key.clone(), attributes, ttl, ..Message::default() };
+        let message = match (self.delay, self.at) {
+            (Some(delay), _) => message.delayed_by(delay),
+            (None, Some(at)) => message.delayed_until(at),
+            (None, None) => message,
+        };
         let Some((producer, first)) = self.producer.zip(self.sequence) else { return message };
         let producer_sequence = first.saturating_add(number);
         Message { producer_id: producer.0.to_vec().into(), producer_sequence, ..message }
@@ -188,7 +209,9 @@ fn print_outcome(context: &mut Context, args: &Args, outcome: &PushOutcome) -> R
         Ok(pushed) => {
             let id = pushed.message_id.map(|id| format!(" as message {id}")).unwrap_or_default();
             let duplicate_note = if pushed.duplicate { " (a duplicate of an earlier push)" } else { "" };
-            writeln!(context.stdout, "pushed to {topic}{id}{duplicate_note}")?;
+            let is_scheduled = (args.delay.is_some() || args.at.is_some()) && !pushed.duplicate;
+            let delay_note = if is_scheduled { "; the message gets its ID when it is due" } else { "" };
+            writeln!(context.stdout, "pushed to {topic}{id}{duplicate_note}{delay_note}")?;
             if !pushed.receipt.is_empty() {
                 writeln!(context.stdout, "receipt {}", pushed.receipt)?;
             }

@@ -134,6 +134,7 @@ fn metadata_router() -> Router {
                 retained_bytes: 3 << 20,
                 messages_per_second: 0.25,
                 bytes_per_second: 100.0,
+                ..Default::default()
             };
             Ok(ListTopicsResponse {
                 topics: vec![topic("a", 7), topic("orders", 65_543)],

@@ -184,6 +184,10 @@ struct Stats {
     retained_bytes: u64,
     messages_per_second: f64,
     bytes_per_second: f64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delayed_messages: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delayed_bytes: Option<u64>,
 }
 
 impl Stats {
@@ -193,6 +197,8 @@ impl Stats {
             retained_bytes: stats.retained_bytes,
             messages_per_second: output::round(stats.messages_per_second),
             bytes_per_second: output::round(stats.bytes_per_second),
+            delayed_messages: (stats.delayed_bytes > 0).then_some(stats.delayed_messages),
+            delayed_bytes: (stats.delayed_bytes > 0).then_some(stats.delayed_bytes),
         }
     }
 
@@ -391,6 +397,11 @@ fn describe(
         rows.push(("messages", messages));
         rows.push(("size", size));
         rows.push(("rate (last minute)", format!("{message_rate} messages/s, {byte_rate}/s")));
+    }
+    if let Some((waiting, bytes)) =
+        line.stats.and_then(|stats| stats.delayed_messages.zip(stats.delayed_bytes))
+    {
+        rows.push(("delayed messages", format!("{waiting} waiting, {} stored", ByteSize(bytes))));
     }
     for (name, value) in rows {
         writeln!(context.stdout, "{name:<24}{value}")?;

@@ -14,6 +14,7 @@ use trunkline_types::limits::{
 };
 
 use crate::convert::duration::to_std;
+use crate::convert::timestamp;
 use crate::status::invalid;
 use crate::v1::{AckLevel, LargeMessage, Message, TopicOptions};
 
@@ -48,7 +49,8 @@ pub fn messages(messages: &[Message]) -> Result<(), Status> {
     messages.iter().enumerate().try_for_each(|(index, entry)| message(index, entry))
 }
 
-/// Checks the payload size, key, attributes, TTL and producer fields of one pushed message. `index` is the message's
+/// Checks the payload size, key, attributes, TTL, delay and producer fields of one pushed message. `index` is the
+/// message's
 /// position in the request, and appears in the error.
 ///
 /// # Errors
@@ -69,7 +71,21 @@ fn fields(message: &Message, path: impl std::fmt::Display) -> Result<(), Status>
     if let Some(ttl) = message.ttl {
         within(format_args!("{path}.ttl"), ttl, TTL_MIN, TTL_MAX)?;
     }
+    delay(message, &path)?;
     producer(message, path)
+}
+
+fn delay(message: &Message, path: &impl std::fmt::Display) -> Result<(), Status> {
+    match (message.delay, message.deliver_at) {
+        (Some(_), Some(_)) => Err(invalid(format!("{path}.delay"), "cannot be combined with deliver_at")),
+        (Some(delay), None) => {
+            within(&format!("{path}.delay"), delay, Duration::ZERO, RETENTION_AGE_MAX).map(drop)
+        }
+        (None, Some(at)) if timestamp::to_ms(&at).is_none() => {
+            Err(invalid(format!("{path}.deliver_at"), "must be a valid time between 1970 and the year 10000"))
+        }
+        (None, _) => Ok(()),
+    }
 }
 
 fn producer(message: &Message, path: impl std::fmt::Display) -> Result<(), Status> {
@@ -78,6 +94,9 @@ fn producer(message: &Message, path: impl std::fmt::Display) -> Result<(), Statu
     match (bytes, sequence) {
         _ if message.producer_id[..] == ProducerId::RESTORE.0 => {
             Err(invalid(field_path("producer_id"), "is reserved for restores; choose another ID"))
+        }
+        _ if message.producer_id[..] == ProducerId::RELEASE.0 => {
+            Err(invalid(field_path("producer_id"), "is reserved for delayed delivery; choose another ID"))
         }
         (0, 0) | (PRODUCER_ID_BYTES, 1..=PRODUCER_SEQUENCE_MAX) => Ok(()),
         (0, _) => {

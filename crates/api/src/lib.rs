@@ -11,6 +11,7 @@
 
 pub mod check;
 pub mod convert;
+mod delay;
 mod descriptors;
 pub mod entries;
 mod labels;

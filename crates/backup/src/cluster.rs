@@ -22,8 +22,9 @@ pub trait Cluster {
     /// Adds the grants of `policy` and sets its quotas. Removes nothing.
     async fn add_policy(&self, policy: &AccessPolicy) -> Result<(), Status>;
 
-    /// Returns the whole payload of a large message. Fails with `DATA_LOSS` if no intact copy exists.
-    async fn fetch(&self, topic: &str, message_id: u64) -> Result<Vec<u8>, Status>;
+    /// Returns the whole payload of a large message. Fails with `DATA_LOSS` if no intact copy exists. `waiting` is
+    /// as in `FetchRequest`.
+    async fn fetch(&self, topic: &str, message_id: u64, waiting: bool) -> Result<Vec<u8>, Status>;
 
     /// Calls `BackupService.RestoreLargeMessage` with the chunks of `payload`, and returns the topic's next ID.
     async fn restore_large_message(

@@ -4,22 +4,25 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
+use tokio::time::Instant;
 use trunkline_api::{Code, v1};
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
+use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize};
 
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::format::{
-    Contents, MessageRange, Messages, ObjectReference, TopicEntry, TopicIndex, id_of, sha256,
+    Contents, MessageRange, Messages, ObjectReference, TopicEntry, TopicIndex, id_of, large_of, sha256,
 };
 use crate::location::Location;
 use crate::manifest::{Backup, Manifest, Root};
 use crate::producers::Producers;
-use crate::reader::{Item, Reader, reference_to, topic_range};
-use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
+use crate::reader::{Item, Reader, fetch_payload, reference_to, topic_range};
+use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer, pause};
 
 /// The size limit of a message object, apart from a few bytes of framing per message.
 const OBJECT_BYTES_MAX: usize = 16 << 20;
@@ -168,12 +171,14 @@ impl<C: Cluster> Run<'_, C> {
     }
 
     /// The order of the reads matters. Positions and producers are read before the last ID, so that neither refers
-    /// to a message that the backup lacks.
+    /// to a message that the backup lacks. The waiting messages are read in between, so that one that gets its ID
+    /// meanwhile is saved at least once.
     async fn save(&self, topic: &v1::TopicReference) -> Result<(TopicEntry, Sizes), Error> {
         let subscriptions = self.subscriptions(topic).await?;
         // The producer state covers the messages up to this ID, apart from producers that have been forgotten.
         let covered_id = topic_range(self.cluster, topic).await?.last_id;
         let mut producers = self.producers(topic).await?;
+        let waiting = self.waiting(topic, &mut producers).await?;
         let range = topic_range(self.cluster, topic).await?;
         let mut index = TopicIndex {
             cluster_id: self.cluster_id,
@@ -181,6 +186,7 @@ impl<C: Cluster> Run<'_, C> {
             first_id: range.first_id,
             last_id: range.last_id,
             subscriptions,
+            waiting,
             ..TopicIndex::default()
         };
         let base = self.bases.get(&topic.topic_id);
@@ -198,26 +204,85 @@ impl<C: Cluster> Run<'_, C> {
                     index.ranges.clear();
                 }
                 Item::Message(message, payload) => {
-                    let (id, bytes) = (id_of(&message), message.encoded_len());
-                    if batch.bytes + bytes > OBJECT_BYTES_MAX || batch.messages.len() == OBJECT_MESSAGES_MAX {
-                        index.ranges.extend(self.put_batch(mem::take(&mut batch)).await?);
-                    }
-                    if let Some(payload) = payload {
-                        let object =
-                            self.location.put(self.number, "payload", payload.content.clone()).await?;
-                        batch.payloads.insert(id, object);
-                    }
-                    if id > covered_id {
+                    if id_of(&message) > covered_id {
                         producers.add_message(&message);
                     }
-                    batch.bytes += bytes;
-                    batch.messages.push(*message);
+                    let content = payload.as_ref().map(|payload| payload.content.clone());
+                    index.ranges.extend(self.add(&mut batch, *message, content).await?);
                 }
             }
         }
         index.ranges.extend(self.put_batch(batch).await?);
         index.producers = producers.into_saved();
         self.put_index(index, base).await
+    }
+
+    /// Saves the delayed messages that have no ID yet, numbered from 1, and adds their keys to `producers`.
+    async fn waiting(
+        &self,
+        topic: &v1::TopicReference,
+        producers: &mut Producers,
+    ) -> Result<Vec<MessageRange>, Error> {
+        let read = |from, last_id| {
+            let request =
+                v1::ReadSavedMessagesRequest { topic: Some(topic.clone()), from, last_id, waiting: true };
+            self.cluster.read_saved_messages(request)
+        };
+        let (mut ranges, mut batch, mut count) = (Vec::new(), Batch::default(), 0);
+        let (mut from, mut last, mut since) = (1, PEER_NUMBER_MAX, Instant::now());
+        while from <= last {
+            let page = read(from, last).await?;
+            last = last.min(page.waiting_end.saturating_sub(1));
+            self.transfer.done(0, page.encoded_len() as u64).await;
+            for mut message in page.messages.into_iter().filter(|message| message.waiting) {
+                let (position, bytes) = (id_of(&message), large_of(&message).map(|large| large.bytes));
+                let _room = self.transfer.reserve(bytes.unwrap_or(0)).await;
+                let mut payload = None;
+                if let Some(bytes) = bytes {
+                    match fetch_payload(self.cluster, &topic.name, &message).await {
+                        Ok(content) => payload = Some(content),
+                        Err(status) => {
+                            let again = read(position, position).await?;
+                            if again.messages.is_empty() && again.waiting_next > position {
+                                continue; // The message has got its ID since.
+                            }
+                            return Err(status.into());
+                        }
+                    }
+                    self.transfer.done(0, bytes).await;
+                }
+                count += 1;
+                message.received.get_or_insert_default().message_id = count;
+                producers.add_message(&message);
+                ranges.extend(self.add(&mut batch, message, payload).await?);
+            }
+            if page.waiting_next > from {
+                (from, since) = (page.waiting_next, Instant::now());
+            } else if from <= last {
+                pause(since, &topic.name, from).await?;
+            }
+        }
+        ranges.extend(self.put_batch(batch).await?);
+        Ok(ranges)
+    }
+
+    /// Adds a message to `batch`, and writes its large payload. If the batch is full, writes and returns it first.
+    async fn add(
+        &self,
+        batch: &mut Batch,
+        message: v1::SavedMessage,
+        payload: Option<Bytes>,
+    ) -> Result<Option<MessageRange>, Error> {
+        let (bytes, mut written) = (message.encoded_len(), None);
+        if batch.bytes + bytes > OBJECT_BYTES_MAX || batch.messages.len() == OBJECT_MESSAGES_MAX {
+            written = self.put_batch(mem::take(batch)).await?;
+        }
+        if let Some(payload) = payload {
+            batch.payloads.insert(id_of(&message), self.location.put(self.number, "payload", payload).await?);
+        }
+        batch.bytes += bytes;
+        batch.messages.push(message);
+        Ok(written)
     }
 
     async fn subscriptions(&self, topic: &v1::TopicReference) -> Result<Vec<v1::SavedSubscription>, Error> {

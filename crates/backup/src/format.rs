@@ -92,12 +92,18 @@ pub(crate) struct TopicIndex {
     /// Consecutive. The first may start below `first_id`, and a restore skips that part.
     #[prost(message, repeated, tag = "7")]
     pub(crate) ranges: Vec<MessageRange>,
+    /// The delayed messages that had no ID yet, numbered from 1 in the order of their arrival.
+    #[prost(message, repeated, tag = "14")]
+    pub(crate) waiting: Vec<MessageRange>,
 }
 
 impl TopicIndex {
     /// Returns the message objects and the payload objects.
     pub(crate) fn objects(&self) -> impl Iterator<Item = &ObjectReference> {
-        self.ranges.iter().flat_map(|range| std::iter::once(&range.object).chain(range.payloads.values()))
+        self.ranges
+            .iter()
+            .chain(&self.waiting)
+            .flat_map(|range| std::iter::once(&range.object).chain(range.payloads.values()))
     }
 }
 
@@ -150,7 +156,7 @@ pub(crate) fn describe_payload(payload: &[u8]) -> v1::LargePayload {
 /// Returns a message that has an ID and no content.
 pub(crate) fn placeholder(message_id: u64, commit_time: Option<prost_types::Timestamp>) -> v1::SavedMessage {
     let received = v1::ReceivedMessage { message_id, ..Default::default() };
-    v1::SavedMessage { received: Some(received), commit_time, lost: true }
+    v1::SavedMessage { received: Some(received), commit_time, lost: true, waiting: false }
 }
 
 /// Serializes a value as a JSON string. Many JSON parsers round numbers above 2^53.

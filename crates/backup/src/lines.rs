@@ -23,7 +23,8 @@ use crate::writer::{RestoredTopic, Writer};
 const LINE_BYTES_MAX: u64 = PAYLOAD_BYTES_MAX / 3 * 4 + (1 << 20);
 
 /// Writes a header line for `topic` to `output`, and then one line per message, up to `last_id` or to the topic's
-/// current end. A message that expires meanwhile or is declared lost gets a line with `"lost":true`.
+/// current end. A message that expires meanwhile or is declared lost gets a line with `"lost":true`. Delayed
+/// messages that have no ID yet are omitted.
 ///
 /// # Errors
 /// [`Error::Cluster`], [`Error::Stalled`] and [`Error::Io`]. [`import`] rejects the incomplete output.

@@ -59,7 +59,12 @@ impl<'a, C: Cluster> Reader<'a, C> {
                 return self.with_payload(message).await.map(Some);
             }
             let (from, last_id) = (self.next_id, self.last_id);
-            let request = v1::ReadSavedMessagesRequest { topic: Some(self.topic.clone()), from, last_id };
+            let request = v1::ReadSavedMessagesRequest {
+                topic: Some(self.topic.clone()),
+                from,
+                last_id,
+                waiting: false,
+            };
             let response = self.cluster.read_saved_messages(request).await?;
             if !response
                 .messages
@@ -86,16 +91,9 @@ impl<'a, C: Cluster> Reader<'a, C> {
         let (id, mut payload) = (self.next_id, None);
         if let Some(large) = large_of(&message) {
             let room = self.transfer.reserve(large.bytes).await;
-            let fetched = self.cluster.fetch(&self.topic.name, id).await.and_then(|content| {
-                let problem = || format!("message {id} of topic {} has the wrong checksum", self.topic.name);
-                if describe_payload(&content) == large {
-                    Ok(content)
-                } else {
-                    Err(Status::internal(problem()))
-                }
-            });
+            let fetched = fetch_payload(self.cluster, &self.topic.name, &message).await;
             match fetched {
-                Ok(content) => payload = Some(Payload { content: content.into(), _room: room }),
+                Ok(content) => payload = Some(Payload { content, _room: room }),
                 Err(status) => {
                     // `Fetch` takes only a name, so this call also detects that the topic was deleted or replaced.
                     let range = topic_range(self.cluster, &self.topic).await?;
@@ -122,6 +120,20 @@ impl<'a, C: Cluster> Reader<'a, C> {
         self.transfer.done(expired.end - expired.start, 0).await;
         Item::Expired(expired)
     }
+}
+
+/// Downloads and verifies the large payload of `message`.
+pub(crate) async fn fetch_payload(
+    cluster: &impl Cluster,
+    topic: &str,
+    message: &v1::SavedMessage,
+) -> Result<Bytes, Status> {
+    let id = id_of(message);
+    let content = cluster.fetch(topic, id, message.waiting).await?;
+    if Some(describe_payload(&content)) != large_of(message) {
+        return Err(Status::internal(format!("message {id} of topic {topic} has the wrong checksum")));
+    }
+    Ok(content.into())
 }
 
 /// Returns the options and the ID range of `topic`, by a linearizable read.

@@ -10,7 +10,7 @@ use trunkline_types::access::AccessPolicy;
 
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::format::{Contents, Messages, TopicEntry, TopicIndex, id_of};
+use crate::format::{Contents, MessageRange, Messages, TopicEntry, TopicIndex, id_of};
 use crate::location::Location;
 use crate::manifest::{self, Root};
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
@@ -45,7 +45,7 @@ pub struct RestoreReport {
     pub policy: bool,
 }
 
-/// Restores topics with their message IDs, timestamps, subscriptions and producer state, and adds the saved grants
+/// Restores topics with their message IDs, timestamps, waiting delayed messages, subscriptions and producer state, and adds the saved grants
 /// and quotas. Each topic gets a new topic ID. Repeating the call resumes an interrupted restore.
 ///
 /// # Errors
@@ -169,7 +169,19 @@ async fn fill<C: Cluster>(
         RestoredTopic::new(&entry.name, &describe(entry, index.cluster_id), index.subscriptions.len());
     writer.add_subscriptions(index.subscriptions).await?;
     writer.add_producers(&index.producers).await?;
-    for range in &index.ranges {
+    append(location, transfer, &index.ranges, &mut writer).await?;
+    writer.begin_waiting(index.waiting.last().map_or(0, |range| range.last_id)).await?;
+    append(location, transfer, &index.waiting, &mut writer).await?;
+    Ok(RestoredTopic { topic_id: writer.finish().await?, ..restored })
+}
+
+async fn append<C: Cluster>(
+    location: &Location,
+    transfer: &Transfer<'_>,
+    ranges: &[MessageRange],
+    writer: &mut Writer<'_, C>,
+) -> Result<(), Error> {
+    for range in ranges {
         if !writer.needs(range.last_id) {
             continue;
         }
@@ -184,5 +196,5 @@ async fn fill<C: Cluster>(
             }
         }
     }
-    Ok(RestoredTopic { topic_id: writer.finish().await?, ..restored })
+    Ok(())
 }

@@ -110,6 +110,33 @@ async fn second_backup_copies_only_new_messages() {
 }
 
 #[tokio::test]
+async fn waiting_messages_survive_a_prune_and_a_restore() {
+    let (cluster, _, location) = backed_up().await;
+    for (payload, is_large) in [(b"a", false), (b"b", true), (b"c", false), (b"d", false), (b"e", false)] {
+        cluster.topic("orders").push_delayed(payload, is_large);
+    }
+    back_up(&cluster, &location).await.unwrap();
+    prune(&location, &KEEP_ONE).await.unwrap();
+    assert_eq!(restored(&location, None).await, cluster.contents());
+}
+
+#[tokio::test]
+async fn message_that_is_released_during_a_backup_is_saved() {
+    let (cluster, location) = (FakeCluster::new(1), Store::default().location());
+    for (payload, is_large) in [(b"a", true), (b"b", false), (b"c", false), (b"d", false)] {
+        cluster.topic("orders").push_delayed(payload, is_large);
+    }
+    cluster
+        .before("fetch", 1, |cluster| [0, 2].into_iter().for_each(|at| cluster.topic("orders").release(at)));
+    back_up(&cluster, &location).await.unwrap();
+    let content = restored(&location, None).await.remove("orders").unwrap();
+    assert_eq!(content.messages, cluster.topic("orders").content.messages);
+    let waiting = content.waiting.into_iter().flatten().filter_map(|(saved, _)| saved.received);
+    let waiting = waiting.map(|received| (received.message_id, received.message.unwrap().payload));
+    assert_eq!(Vec::from_iter(waiting), [(1, "b".into()), (2, "d".into())]);
+}
+
+#[tokio::test]
 async fn objects_and_requests_are_split() {
     let (cluster, store) = (FakeCluster::new(1), Store::default());
     for bytes in std::iter::repeat_n(PAYLOAD_INLINE_BYTES_MAX, 17).chain(std::iter::repeat_n(0, 1_100)) {

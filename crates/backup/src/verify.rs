@@ -75,9 +75,13 @@ async fn verify_topic(
     let mut damaged = Vec::new();
     let index = location.decode(&entry.index).await.and_then(|index| check_index(entry, index));
     let Some(index) = collect(index, &mut damaged)? else { return Ok(damaged) };
-    for range in &index.ranges {
+    if let Some(last) = index.waiting.last() {
+        transfer.found(last.last_id);
+    }
+    let waiting = index.waiting.iter().map(|range| (range, 1));
+    for (range, first_id) in index.ranges.iter().map(|range| (range, index.first_id)).chain(waiting) {
         let messages = location.decode(&range.object).await;
-        let messages = messages.and_then(|messages| check_messages(range, index.first_id, messages));
+        let messages = messages.and_then(|messages| check_messages(range, first_id, messages));
         let messages = collect(messages, &mut damaged)?.unwrap_or_default().messages;
         for (&id, object) in &range.payloads {
             let _room = transfer.reserve(object.bytes).await;
@@ -89,22 +93,25 @@ async fn verify_topic(
             }
             transfer.done(0, object.bytes).await;
         }
-        transfer.done(id_count(range.first_id.max(index.first_id), range.last_id), range.object.bytes).await;
+        transfer.done(id_count(range.first_id.max(first_id), range.last_id), range.object.bytes).await;
     }
     Ok(damaged)
 }
 
 fn check_index(entry: &TopicEntry, index: TopicIndex) -> Result<TopicIndex, Error> {
     let start = index.ranges.first().map_or(index.first_id, |range| range.first_id.min(index.first_id));
-    let end = index.ranges.iter().try_fold(start, |next, range| {
+    let follow = |next, range: &MessageRange| {
         (range.first_id == next && range.last_id >= next).then(|| range.last_id.saturating_add(1))
-    });
+    };
+    let end = index.ranges.iter().try_fold(start, follow);
     let problem = if (entry.topic_id, entry.first_id, entry.last_id)
         != (index.topic.topic_id, index.first_id, index.last_id)
     {
         "the index does not match the list of topics"
     } else if index.first_id == 0 || end != index.last_id.checked_add(1) {
         "the message objects do not cover the topic's ID range"
+    } else if index.waiting.iter().try_fold(1, follow).is_none() {
+        "the objects of the waiting messages have a gap"
     } else if index.subscriptions.iter().any(|subscription| subscription.position > index.last_id) {
         "a subscription's position is above the last ID"
     } else {

@@ -178,6 +178,16 @@ impl<'a, C: Cluster> Writer<'a, C> {
         Ok(())
     }
 
+    /// Sends the remaining messages. Afterwards, [`Self::append`] takes the `count` waiting messages, from number 1.
+    pub(crate) async fn begin_waiting(&mut self, count: u64) -> Result<(), Error> {
+        self.flush().await?;
+        self.next_id = if self.is_complete { count + 1 } else { 1 };
+        if !self.is_complete && count > 0 {
+            self.transfer.found(count);
+        }
+        Ok(())
+    }
+
     /// Sends the remaining messages, makes the topic available to clients, and returns its ID.
     pub(crate) async fn finish(mut self) -> Result<u64, Error> {
         self.flush().await?;

@@ -22,6 +22,7 @@ pub struct Fetch {
     client: Client,
     topic: String,
     message_id: u64,
+    waiting: bool,
     next_chunk: u32,
     received_bytes: u64,
     running_checksum: Checksum,
@@ -49,6 +50,7 @@ impl Client {
             client: self.clone(),
             topic: topic.to_owned(),
             message_id,
+            waiting: false,
             next_chunk: 0,
             received_bytes: 0,
             running_checksum: Checksum::default(),
@@ -61,6 +63,13 @@ impl Client {
 }
 
 impl Fetch {
+    /// For backups: if `waiting` is set, the message ID is that of a `SavedMessage` that is still waiting for its due
+    /// time. The download then needs the `admin` permission.
+    #[must_use]
+    pub fn waiting(self, waiting: bool) -> Self {
+        Self { waiting, ..self }
+    }
+
     /// Returns the next chunk, or `None` once all chunks have arrived and the whole payload matches its
     /// checksum.
     ///
@@ -165,7 +174,7 @@ impl Fetch {
         let (sender, receiver) = opened.map_err(|status| (endpoint, status))?;
         let (topic, message_id, first_chunk) = (self.topic.clone(), self.message_id, self.next_chunk);
         // If sending fails, the receiver reports the reason.
-        let _ = sender.send(&FetchRequest { topic, message_id, first_chunk }).await;
+        let _ = sender.send(&FetchRequest { topic, message_id, first_chunk, waiting: self.waiting }).await;
         Ok((endpoint, receiver))
     }
 }

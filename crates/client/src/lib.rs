@@ -36,6 +36,7 @@
 //! - [`Client`] makes each call at the best available endpoint, and retries failures within a retry budget.
 //!   Pushes are retried too, because the cluster deduplicates them by producer ID and sequence number. A
 //!   message without a producer ID is retried only if it was certainly not stored.
+//! - [`api::Message::delayed_by`] and [`api::Message::delayed_until`] hide a message from consumers until it is due.
 //! - [`PushStream`] pushes many messages to one topic, in order and in batches.
 //! - [`Fetch`] downloads a large payload in chunks. Large payloads are pushed in chunks automatically, from
 //!   memory or from a [`PayloadSource`].

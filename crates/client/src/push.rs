@@ -21,14 +21,15 @@ use crate::retry::{RetryDecision, RetrySafety, mark_maybe_stored, retry_decision
 pub struct Pushed {
     /// An opaque handle for [`Client::receipt`]. Empty at level `NONE`.
     pub receipt: String,
-    /// The ID of the message. Set at level `ORDERED` and above.
+    /// The ID of the message. Set at level `ORDERED` and above, unless the message is delayed.
     pub message_id: Option<u64>,
     /// The ack level that the message reached.
     pub reached: AckLevel,
     /// At level `EVERYWHERE`, the datacenters that have the message on disk.
     pub datacenters: Vec<String>,
     /// True if a message with the same producer ID and sequence number was pushed before. `message_id` is
-    /// then the ID of that message, or `None` if retention has removed that message and its ID is no longer known.
+    /// then the ID of that message, or `None` if that message was delayed, or if retention has removed it and its ID
+    /// is no longer known.
     pub duplicate: bool,
 }
 

@@ -11,6 +11,7 @@
 //! - [`LogRollover`] starts a new origin log after an outage.
 //! - [`PendingPayloads`] holds records whose large payload has not arrived yet.
 //! - [`Backlog`] decides whether the store has every record that was ordered before a fence.
+//! - [`RoundBuilder`] and [`Standby`] decide which delayed messages the store releases, and when.
 //! - [`SizeTracker`] measures the size of a topic.
 //! - [`UnknownTopics`] detects records whose topic is never created.
 //!
@@ -30,6 +31,7 @@ mod pending_payloads;
 mod producers;
 mod progress;
 mod purge;
+mod release;
 mod reports;
 mod rollover;
 mod runs;
@@ -52,6 +54,7 @@ pub use pending_payloads::{PendingPayloads, QuotaKey};
 pub use producers::{ProducerLimitError, ProducerTracker};
 pub use progress::{LogProgress, StoreProgress};
 pub use purge::{DurableEnds, MergePlan, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
+pub use release::{RoundBuilder, Standby};
 pub use reports::Reporter;
 pub use rollover::LogRollover;
 pub use sizes::{SizeChunk, SizeTracker};

@@ -201,7 +201,7 @@ impl Client {
         let fetching = async {
             let opening = self.network.open(&self.pop_peer, pop_service::FETCH, CallOptions::default());
             let (sender, mut receiver) = opening.await?;
-            let request = FetchRequest { topic: topic.to_owned(), message_id, first_chunk: 0 };
+            let request = FetchRequest { topic: topic.to_owned(), message_id, ..FetchRequest::default() };
             sender.send(&request).await.map_err(|_| Status::unknown("the stream has ended"))?;
             let (mut bytes, mut expected) = (Vec::new(), None);
             while let Some(response) = receiver.next().await? {

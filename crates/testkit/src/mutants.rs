@@ -14,8 +14,10 @@
 //! - `access`: bugs in enforcing the access policy.
 //! - `resize`: bugs in changing the placement.
 //! - `restore`: bugs in restoring a topic.
+//! - `delay`: bugs in releasing delayed messages.
 
 mod access;
+mod delay;
 mod delivery;
 mod destroyed_disks;
 mod duplicates;
@@ -155,6 +157,12 @@ pub enum Mutant {
     RestoreLosesCommitTimes,
     /// A restored topic has no deduplication state for the producers of its messages.
     RestoreLosesProducers,
+    /// A store's estimate of the commit time is ahead, and the ordering group does not check it.
+    ReleaseTimeUnchecked,
+    /// A round that was computed from an old state takes effect, so it releases messages again.
+    StaleRoundAccepted,
+    /// A delay log is trimmed up to its last released message, although earlier ones are still waiting.
+    WaitingMessagesTrimmed,
     /// Voter nodes that a change adds keep the old number of voters, so they get only some of the groups.
     NewVotersGetSomeGroups,
     /// A store that gains a bucket of a group that it already follows receives no index for it.
@@ -191,7 +199,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 65] = [
+    pub const ALL: [Self; 68] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -241,6 +249,9 @@ impl Mutant {
         Self::RestoreIgnoresOriginalIds,
         Self::RestoreLosesCommitTimes,
         Self::RestoreLosesProducers,
+        Self::ReleaseTimeUnchecked,
+        Self::StaleRoundAccepted,
+        Self::WaitingMessagesTrimmed,
         Self::NewVotersGetSomeGroups,
         Self::GainedBucketHasNoIndex,
         Self::LeaverLogsStayOpen,
@@ -311,6 +322,9 @@ impl Mutant {
             Self::RestoreIgnoresOriginalIds => "restore a message under any ID",
             Self::RestoreLosesCommitTimes => "restore a message without its commit time",
             Self::RestoreLosesProducers => "restore a topic without its producer state",
+            Self::ReleaseTimeUnchecked => "release delayed messages by a store's clock",
+            Self::StaleRoundAccepted => "release delayed messages in an outdated round",
+            Self::WaitingMessagesTrimmed => "trim delayed messages that are still waiting",
             Self::NewVotersGetSomeGroups => "spread the groups over added voter nodes",
             Self::GainedBucketHasNoIndex => "gain a bucket at the group's cursor, without its index",
             Self::LeaverLogsStayOpen => "never close a leaver's logs",
@@ -408,6 +422,8 @@ impl MutantHooks {
                 Some(Arc::new(restore::EditsRestoredRecords(restore::drop_original)))
             }
             Mutant::RestoreLosesProducers => Some(Arc::new(restore::LosesProducers)),
+            Mutant::ReleaseTimeUnchecked => Some(Arc::new(delay::ReportsLaterTime)),
+            Mutant::WaitingMessagesTrimmed => Some(Arc::new(delay::ForgetsWaitingMessages)),
             Mutant::LeaverDrainedAtOnce => Some(Arc::new(resize::ReportsDrained)),
             // The other mutants either need one interceptor per node or change a different port.
             _ => None,
@@ -469,6 +485,8 @@ impl PortHooks for MutantHooks {
             Mutant::LeaverLogsStayOpen => OrderingBug::FenceClosesNoLogs,
             Mutant::LeaverFencedAsReplaced => OrderingBug::FenceRetiresLeavers,
             Mutant::TimeNeedsThreeDatacenters => OrderingBug::NeedsThreeClocks,
+            Mutant::ReleaseTimeUnchecked => OrderingBug::TrustsDueTimes,
+            Mutant::StaleRoundAccepted => OrderingBug::AcceptsStaleRounds,
             _ => return consensus,
         };
         let contexts = lock(&self.contexts);

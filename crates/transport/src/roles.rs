@@ -71,6 +71,8 @@ const RULES: &[Rule] = &[
     (order::RESTORE_PRODUCERS.path(), &[POP], &[ID]),
     (order::FINISH_RESTORE.path(), &[POP], &[ID]),
     (order::LIST_PRODUCERS.path(), &[POP], &[ID]),
+    (order::GET_RELEASES.path(), &[POP, STORE], &[ID]),
+    (order::RELEASE.path(), &[STORE], &[ID]),
     (order::CONFIRM_COMMIT_TIME.path(), &[ID], &[ID]),
     (order::DECLARE_DATACENTER.path(), &[ID], &[ID]),
     (metadata::WATCH_CHANGES.path(), &[PUSH, POP], VOTERS),

@@ -210,12 +210,34 @@ impl fmt::Display for Incarnation {
 /// Identifies a topic. IDs are never reused, and 0 means no topic.
 ///
 /// The upper 48 bits hold a counter that the topic's ordering group increments for each new topic. The lower 16
-/// bits hold the topic's bucket.
+/// bits hold the topic's bucket. The highest bit is set only in the ID of a [delay log](Self::delay_log).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TopicId(pub u64);
 
 impl TopicId {
+    /// The highest counter of a topic. Higher values belong to delay logs.
+    pub const COUNTER_MAX: u64 = (1 << 47) - 1;
+    const DELAY_LOG: u64 = 1 << 63;
+
+    /// Returns the ID of the topic's *delay log*, the hidden topic in which its delayed messages wait. The IDs of all
+    /// delay logs sort after those of all topics.
+    #[must_use]
+    pub fn delay_log(self) -> Self {
+        Self(self.0 | Self::DELAY_LOG)
+    }
+
+    /// Returns `true` if this is the ID of a [delay log](Self::delay_log).
+    pub fn is_delay_log(self) -> bool {
+        self.0 & Self::DELAY_LOG != 0
+    }
+
+    /// Returns the topic to which this [delay log](Self::delay_log) belongs. Returns any other ID unchanged.
+    #[must_use]
+    pub fn base(self) -> Self {
+        Self(self.0 & !Self::DELAY_LOG)
+    }
+
     /// Builds a topic ID from the topic's bucket and `counter`, the serial number that the ordering group gave the
     /// topic when it was created.
     pub fn new(counter: u64, bucket: Bucket) -> Self {
@@ -361,6 +383,16 @@ impl ProducerId {
     /// The reserved producer of the records that a restore appends. Their sequence number is their original message
     /// ID. The ordering group gives such a record that ID if it is the topic's next one, and discards it otherwise.
     pub const RESTORE: Self = Self(*b"trunkline-import");
+
+    /// The reserved producer of the records that copy a delayed message to its topic. Their sequence number is the
+    /// message's release number. The ordering group discards such a record unless it has the next number.
+    pub const RELEASE: Self = Self(*b"trunkline-delays");
+
+    /// Returns `true` for [`Self::RESTORE`] and [`Self::RELEASE`]. Clients cannot use them, and the cluster keeps no
+    /// deduplication state for them.
+    pub fn is_reserved(&self) -> bool {
+        *self == Self::RESTORE || *self == Self::RELEASE
+    }
 
     /// Returns `true` if a client library generated this ID to make its retries idempotent. The cluster keeps the
     /// deduplication state of such a producer for a shorter time.

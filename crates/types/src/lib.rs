@@ -5,6 +5,7 @@
 //! - [`names`]: validated topic and consumer names.
 //! - [`interval_set`]: exact sets of integers, stored as ranges.
 //! - [`receipt`]: the opaque token that a push returns.
+//! - [`releases`]: which delayed messages of a topic have been released.
 //! - [`map`]: the cluster map.
 //! - [`access`]: principals, grants and quotas.
 //! - [`invariants`]: the guarantees that must hold under any failure.
@@ -19,6 +20,7 @@ pub mod limits;
 pub mod map;
 pub mod names;
 pub mod receipt;
+pub mod releases;
 
 pub use bucket_role::BucketRole;
 pub use bytesize::ByteSize;

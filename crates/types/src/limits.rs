@@ -296,6 +296,19 @@ pub const OVERTAKE_AFTER: Duration = Duration::from_secs(5);
 /// replicas reconnect after one outage, and this interval keeps each of them from causing a new log.
 pub const OVERTAKE_INTERVAL: Duration = Duration::from_secs(30);
 
+// Delayed delivery.
+
+/// Maximum number of delayed messages that one Raft entry releases.
+pub const RELEASE_ROUND_MESSAGES_MAX: usize = 1_000;
+/// Maximum number of a topic's delayed messages that are released and have no message ID yet.
+pub const RELEASES_PENDING_MAX: usize = 4_096;
+/// Maximum number of cutoffs with which an ordering group describes the released messages of one topic.
+pub const RELEASE_CUTOFFS_MAX: usize = 16;
+/// Maximum number of delayed messages that one store copies to their topics per second.
+pub const RELEASE_MESSAGES_PER_SECOND_MAX: u32 = 20_000;
+/// Maximum bytes of delayed messages that one store copies to their topics per second, without large payloads.
+pub const RELEASE_BYTES_PER_SECOND_MAX: u32 = 32 << 20;
+
 // Retention.
 
 /// Default age at which a topic's messages expire.

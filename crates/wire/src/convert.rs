@@ -10,6 +10,7 @@ mod envelope;
 mod log_id;
 mod malformed;
 mod producer_seq;
+mod releases;
 
 pub use access::permission;
 pub use dead_letter_keys::{dead_letter_keys, from_dead_letter_keys};

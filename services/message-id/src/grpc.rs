@@ -15,14 +15,14 @@ use trunkline_wire::internal::{
     CancelChangeResponse, ChangeClusterResponse, ChangePolicyRequest, ChangePolicyResponse,
     ConfirmCommitTimeRequest, ConfirmCommitTimeResponse, ConfirmMapRequest, ConfirmMapResponse,
     ForwardReportsRequest, ForwardReportsResponse, GetChangeResponse, GetFenceRequest, GetFenceResponse,
-    GetPolicyRequest, GetPolicyResponse, MapCancelChangeRequest, MapChangeClusterRequest,
-    MapGetChangeRequest, MapSetChangeRateRequest, OrderBeginRestoreRequest, OrderCreateTopicRequest,
-    OrderCreateTopicResponse, OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse,
-    OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse,
-    OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest,
-    OrderListTopicsResponse, OrderRestoreProducersRequest, OrderRestoreProducersResponse,
-    OrderUpdateTopicRequest, OrderUpdateTopicResponse, SessionRequests, SessionResponses,
-    SetChangeRateResponse,
+    GetPolicyRequest, GetPolicyResponse, GetReleasesRequest, GetReleasesResponse, MapCancelChangeRequest,
+    MapChangeClusterRequest, MapGetChangeRequest, MapSetChangeRateRequest, OrderBeginRestoreRequest,
+    OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeclareDatacenterRequest,
+    OrderDeclareDatacenterResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest,
+    OrderFindTopicResponse, OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse,
+    OrderListTopicsRequest, OrderListTopicsResponse, OrderRestoreProducersRequest,
+    OrderRestoreProducersResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse, ReleaseRequest,
+    ReleaseResponse, SessionRequests, SessionResponses, SetChangeRateResponse,
 };
 
 use crate::clocks::Clocks;
@@ -30,6 +30,7 @@ use crate::error::{MapError, PeerError};
 use crate::forward::ForwardServer;
 use crate::map::{MapGroup, Poller, changes, check_cluster, lost, policy};
 use crate::member::Members;
+use crate::releases::ReleaseServer;
 use crate::session::SessionServer;
 use crate::topics::Topics;
 
@@ -39,6 +40,7 @@ pub(crate) struct Server {
     pub(crate) sessions: SessionServer,
     pub(crate) forwards: ForwardServer,
     pub(crate) topics: Topics,
+    pub(crate) releases: ReleaseServer,
     pub(crate) members: Arc<Members>,
     /// `None` if this node is not a voter of group 0.
     pub(crate) map_group: Option<MapGroup>,
@@ -155,6 +157,24 @@ impl OrderService for Server {
     ) -> Result<OrderListProducersResponse, Status> {
         self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.list_producers(response_deadline(&context), request).await?)
+    }
+
+    async fn get_releases(
+        &self,
+        context: CallContext,
+        request: GetReleasesRequest,
+    ) -> Result<GetReleasesResponse, Status> {
+        self.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(self.releases.get(response_deadline(&context), request).await?)
+    }
+
+    async fn release(
+        &self,
+        context: CallContext,
+        request: ReleaseRequest,
+    ) -> Result<ReleaseResponse, Status> {
+        self.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(self.releases.release(response_deadline(&context), request).await?)
     }
 
     async fn confirm_commit_time(

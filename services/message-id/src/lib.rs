@@ -29,6 +29,7 @@ mod map;
 mod member;
 mod metrics;
 mod options;
+mod releases;
 mod routing;
 mod session;
 mod start;

@@ -174,13 +174,14 @@ fn topic_change(index: u64, entry: &Entry, result: &ApplyResult) -> Option<Metad
             Some(MetadataChange { topic_id: topic.0, topic_deleted: true, ..change })
         }
         (_, ApplyResult::Configured { id, options, accepted: true }) => {
-            let v1::TopicOptions { default_ack_level, message_bytes_max, default_ttl, .. } =
+            let v1::TopicOptions { default_ack_level, message_bytes_max, default_ttl, retention_age, .. } =
                 v1::TopicOptions::decode(&options[..]).unwrap_or_default();
             Some(MetadataChange {
                 topic_id: id.0,
                 default_ack_level,
                 message_bytes_max,
                 default_ttl,
+                retention_age,
                 ..change
             })
         }

@@ -1,5 +1,6 @@
 //! Starts the groups and the background tasks of a message-id node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
@@ -15,13 +16,14 @@ use crate::clocks::Clocks;
 use crate::error::StartError;
 use crate::forward::ForwardServer;
 use crate::grpc::Server;
-use crate::leader::LeaderDriver;
+use crate::leader::{LeaderDriver, LeaderTime};
 use crate::machine::OrderingMachine;
 use crate::map::reconciler::{ChangeMetrics, Reconciler};
 use crate::map::{MapGroup, MapMachine, Poller};
 use crate::member::{Member, Members};
 use crate::metrics::Metrics;
 use crate::options::Options;
+use crate::releases::ReleaseServer;
 use crate::routing::ReportRouter;
 use crate::session::SessionServer;
 use crate::topics::Topics;
@@ -67,7 +69,7 @@ pub async fn start(
     ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
     let offset = clocks.clone().report_offset(metrics.clock_offset_seconds.clone(), shutdown.clone());
     ctx.process.spawn("clock-offset", offset);
-    let router = spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
+    let (router, leader_times) = spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
     let poller = Poller::new(ctx.clone(), members.clone());
     let change_metrics = ChangeMetrics::register(registry, &committed_map);
     if let Some(group) = &map_group {
@@ -87,6 +89,7 @@ pub async fn start(
             shutdown.clone(),
         ),
         topics: Topics::new(ctx.clone(), members.clone(), clocks.clone(), options.topics_per_group_max),
+        releases: ReleaseServer::new(ctx.clone(), members.clone(), clocks.clone(), leader_times),
         members: members.clone(),
         map_group: map_group.clone(),
         poller,
@@ -150,7 +153,7 @@ fn publish_commit_time(ctx: &NodeContext, feed: &Feed, member: &Member, clocks: 
 }
 
 /// Spawns the tasks that carry reports to the groups' leaders and turn them into proposals. Returns the router
-/// through which reports enter.
+/// through which reports enter, and the source of each group's time.
 fn spawn_ordering_tasks(
     ctx: &NodeContext,
     members: &Members,
@@ -158,12 +161,13 @@ fn spawn_ordering_tasks(
     options: &Options,
     metrics: &Metrics,
     shutdown: &Shutdown,
-) -> Arc<ReportRouter> {
+) -> (Arc<ReportRouter>, BTreeMap<u16, LeaderTime>) {
     let mut router = ReportRouter::new(metrics.reports_dropped.clone());
     let queues: Vec<_> = members.iter().map(|member| router.add_group(member.number())).collect();
     let router = Arc::new(router);
     let groups = members.iter().map(|member| member.id()).collect();
     ctx.process.spawn("links", link::maintain_all(ctx.clone(), router.clone(), groups, shutdown.clone()));
+    let mut leader_times = BTreeMap::new();
     for (member, reports) in members.iter().zip(queues) {
         let leadership = member.raft().leadership();
         ctx.process.spawn(
@@ -178,7 +182,8 @@ fn spawn_ordering_tasks(
             metrics.clone(),
             shutdown.clone(),
         );
+        leader_times.insert(member.number(), driver.time());
         ctx.process.spawn("leader", driver.run(reports));
     }
-    router
+    (router, leader_times)
 }

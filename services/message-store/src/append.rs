@@ -14,7 +14,7 @@ use trunkline_ordering::store::{AppendStage, AppendUpdate, LogNo, LogRollover, P
 use trunkline_ports::{NodeContext, Span};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, ProducerId, ProducerSeq, Sequence, TopicId};
+use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, producer};
 use trunkline_wire::internal::{
     Accepted, AppendRecord, AppendResponse, AppendResult, Barrier, Duplicate, Everywhere, Ordered, Record,
@@ -208,8 +208,8 @@ impl Coordinator {
         }
         let record = append.record.ok_or(StoreError::Invalid("record", "is missing"))?;
         let run = convert::record_run(&record)?;
-        // Order events carry no producer for restored records, so the store would never stop tracking their keys.
-        let tracked = run.producer_seq.filter(|key| key.producer != ProducerId::RESTORE);
+        // Order events carry no reserved producer, so the store would never stop tracking its keys.
+        let tracked = run.producer_seq.filter(|key| !key.producer.is_reserved());
         self.check_push_stream(store, push.stream, run.topic.bucket(), append.push_stream)?;
         self.admit(store, run.topic, tracked)?;
         let (log, seq) = match append.upload {
@@ -365,7 +365,7 @@ impl Coordinator {
             return Err(StoreError::NotReplica);
         }
         self.diverged.check(bucket)?;
-        if store.catalog.topics().is_deleted(topic) {
+        if store.catalog.topics().is_deleted(topic.base()) {
             return Err(StoreError::TopicDeleted);
         }
         if self.is_full() {

@@ -162,7 +162,7 @@ impl Blobs {
         let Some(Upload { header, chunks: Some(chunks), .. }) = self.uploads.get(&number) else {
             return Err(StoreError::UnknownUpload);
         };
-        let matches = header.topic == TopicId(record.topic_id)
+        let matches = header.topic.base() == TopicId(record.topic_id).base()
             && (header.bytes, header.chunk_bytes) == (descriptor.bytes, descriptor.chunk_bytes)
             && *chunks == descriptor.chunks;
         if !matches {

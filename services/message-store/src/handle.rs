@@ -11,6 +11,7 @@ use crate::blobs::input::BlobInput;
 
 use crate::catchup::input::CatchUpInput;
 use crate::change::input::ChangeInput;
+use crate::delay::input::IndexWrite;
 use crate::error::WorkerStopped;
 use crate::read::input::{DescribeInput, ReadInput};
 use crate::repair::input::RepairInput;
@@ -35,6 +36,7 @@ pub(crate) enum Input {
     Blob(BlobInput),
     CatchUp(CatchUpInput),
     Change(ChangeInput),
+    Delay(IndexWrite),
     Describe(DescribeInput),
     Read(ReadInput),
     Repair(RepairInput),
@@ -57,6 +59,7 @@ impl_from!(
     Blob(BlobInput),
     CatchUp(CatchUpInput),
     Change(ChangeInput),
+    Delay(IndexWrite),
     Describe(DescribeInput),
     Read(ReadInput),
     Repair(RepairInput),

@@ -21,6 +21,7 @@
 //! | `blobs` | Transfers large payloads in chunks, before their records are written. |
 //! | `catchup` | Copies the index and closed logs from other stores, for a new bucket or after a long absence. |
 //! | `change` | Reports to the reconciler whether the store is complete, and how much it has copied. |
+//! | `delay` | Copies delayed messages from their delay log to their topic when they are due. |
 //! | `repair` | Replaces a corrupt record or chunk with a copy from another replica. |
 //! | `scrub` | Verifies all stored data in the background, and has `repair` replace what is corrupt. |
 //!
@@ -43,6 +44,7 @@ mod catchup;
 mod change;
 mod convert;
 mod copy_limit;
+mod delay;
 mod disk;
 mod diverged;
 mod error;
@@ -83,6 +85,7 @@ pub use options::Options;
 
 use blobs::chunks::ChunkDisk;
 use copy_limit::CopyLimit;
+use delay::Schedulers;
 use disk::saved_roles::SavedRoles;
 use diverged::DivergedGroups;
 use handle::WorkerHandle;
@@ -149,6 +152,7 @@ pub async fn start(
     };
     let process = ctx.process.clone();
     let init = WorkerInit {
+        schedulers: Schedulers::new(rpc.clone(), registry),
         ctx,
         options,
         shutdown,

@@ -23,6 +23,7 @@ use crate::repair::Repairer;
 use crate::scrub::Scrubber;
 
 /// Gives an RPC handler access to the worker and, for reads and payloads, directly to the disk.
+#[derive(Clone)]
 pub(crate) struct RpcContext {
     pub(crate) ctx: NodeContext,
     pub(crate) handle: WorkerHandle,

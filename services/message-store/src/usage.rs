@@ -98,6 +98,8 @@ impl TopicUsage {
             retained_bytes: usage.retained.bytes,
             messages_per_second: recent.messages as f64 / RATE_WINDOW.as_secs_f64(),
             bytes_per_second: recent.bytes as f64 / RATE_WINDOW.as_secs_f64(),
+            delayed_messages: 0,
+            delayed_bytes: topics.get(&id.delay_log()).map_or(0, |log| log.retained.bytes),
         })
     }
 

@@ -30,6 +30,7 @@ use crate::catchup::CatchUp;
 use crate::catchup::progress::CatchUpLog;
 use crate::change::ChangeProgress;
 use crate::copy_limit::CopyLimit;
+use crate::delay::Schedulers;
 use crate::disk::loader::{LoadPurpose, LoadResult};
 use crate::disk::recover::Recovered;
 use crate::disk::write_batcher::BatchCompletion;
@@ -76,6 +77,7 @@ pub(crate) struct WorkerInit {
     pub(crate) metrics: Metrics,
     pub(crate) stats: Arc<StoreStats>,
     pub(crate) usage: TopicUsage,
+    pub(crate) schedulers: Schedulers,
 }
 
 /// The event loop of a message store, and its components.
@@ -92,6 +94,7 @@ pub(crate) struct Worker {
     deleter: BucketDeleter,
     purger: Purger,
     sizes: TopicSizes,
+    schedulers: Schedulers,
     /// The ID of the latest change in which this store was drained, or 0.
     drained_in: u64,
 
@@ -157,6 +160,7 @@ impl Worker {
             deleter: BucketDeleter::new(ctx.clone(), handle.clone(), storage.clone()),
             purger: Purger::new(metrics.clone()),
             sizes: TopicSizes::new(&mut store, init.usage),
+            schedulers: init.schedulers,
             store,
             drained_in: init.drained_in,
             flush_timer: FlushTimer::new(ctx.batching.clone()),
@@ -239,8 +243,15 @@ impl Worker {
                 );
             }
             Input::Change(input) => self.on_change_input(input),
+            Input::Delay(write) => self.schedulers.on_write(store, write),
             Input::Describe(input) => {
-                describe::on_input(store, &mut self.sizes, |group| self.catch_up.is_copying(group), input);
+                describe::on_input(
+                    store,
+                    &mut self.sizes,
+                    &self.schedulers,
+                    |group| self.catch_up.is_copying(group),
+                    input,
+                );
             }
             Input::Read(input) => {
                 self.readers.on_input(store, &|group| self.catch_up.is_copying(group), input)
@@ -330,7 +341,10 @@ impl Worker {
                 Effect::RecordsWanted { node, log } => self.replication.request(store, node, log),
                 Effect::Published(changes) => changes.iter().for_each(|change| self.on_published(change)),
                 Effect::Truncated { log, end } => self.blobs.on_truncated(store, log, end),
-                Effect::DivergenceChanged(group) => self.release_reads(group),
+                Effect::DivergenceChanged(group) => {
+                    self.schedulers.update(store);
+                    self.release_reads(group);
+                }
                 Effect::IndexBehind { group, events_from } => {
                     self.catch_up.begin_index_copy(store, group, events_from);
                     self.release_reads(group);
@@ -372,6 +386,7 @@ impl Worker {
                 CatalogEffect::Readable(topic) => {
                     store.batcher.save_watermark(topic);
                     self.readers.on_readable(store, topic);
+                    self.schedulers.on_readable(store, topic);
                     store.forget_cold_runs(topic);
                     self.sequencer.topic_changed(store, topic);
                 }
@@ -447,6 +462,7 @@ impl Worker {
         self.sizes.each_second(&mut self.store);
         self.route_effects();
         self.purger.each_second(&self.store);
+        self.schedulers.update(&mut self.store);
         self.publish();
     }
 

@@ -74,6 +74,9 @@ impl FetchHandler {
         let request = requests.next().await?.unwrap_or_default();
         let name = validate::topic(&request.topic)?;
         validate::message_id("message_id", request.message_id)?;
+        if request.waiting {
+            self.access.check_admin(&caller)?;
+        }
         let download = self.download(&caller, &name, &request, deadline, responses);
         self.access.while_consuming(&caller, &name, download).await
     }
@@ -91,6 +94,7 @@ impl FetchHandler {
         let Some(topic) = self.topics.resolve(name, lookup_deadline).await? else {
             return Err(PopError::NoTopic(name.clone()));
         };
+        let topic = if request.waiting { topic.delay_log() } else { topic };
         let location = MessageAddress { topic_id: topic.0, message_id: request.message_id };
         let mut progress = FetchProgress {
             access: &self.access,

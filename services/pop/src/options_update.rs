@@ -102,7 +102,9 @@ impl OptionsUpdate {
         // Validate the new values now, before any lookup. The shortest ack deadline is valid with any other option.
         let changes = Self { options, fields, states_filter: false };
         let ack_deadline = ACK_DEADLINE_MIN.try_into().ok();
-        changes.apply_to(&v1::SubscriptionOptions { ack_deadline, ..Default::default() }).map(|_| Self { states_filter, ..changes })
+        changes
+            .apply_to(&v1::SubscriptionOptions { ack_deadline, ..Default::default() })
+            .map(|_| Self { states_filter, ..changes })
     }
 
     /// Returns the dead-letter topic, if the update sets a dead-letter policy.

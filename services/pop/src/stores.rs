@@ -542,6 +542,7 @@ pub(crate) fn to_received(id: MessageId, body: RecordBody) -> v1::ReceivedMessag
         large,
         provenance: body.provenance,
         expire_time: (body.expire_time_ms > 0).then(|| timestamp::from_ms(body.expire_time_ms)),
+        due_time: (body.due_ms > 0).then(|| timestamp::from_ms(body.due_ms)),
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use trunkline_cluster::topics::TopicInfo;
 use trunkline_ports::Span;
 use trunkline_types::{Incarnation, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId, checksum};
 use trunkline_wire::Message as _;
@@ -19,6 +20,16 @@ use crate::producers::ProducerScope;
 /// Maximum number of outcomes per record: stored, ordered, everywhere, and a final error.
 pub(crate) const OUTCOMES_MAX: usize = 4;
 
+/// The time at which a push arrives, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PushTime {
+    /// This server's wall clock.
+    pub(crate) wall_ms: u64,
+    /// The estimated commit time of the topic, from which TTLs and delays count. It equals `wall_ms` until a voter has
+    /// reported a time.
+    pub(crate) commit_ms: u64,
+}
+
 /// A message in the form in which stores keep it. It is encoded only once, and its checksum is verified along the path to
 /// the pop server.
 #[derive(Clone, Debug)]
@@ -26,19 +37,21 @@ pub(crate) struct EncodedRecord {
     pub(crate) checksum: u64,
     pub(crate) body: Bytes,
     pub(crate) producer_seq: Option<ProducerSeq>,
+    pub(crate) is_delayed: bool,
 }
 
 impl EncodedRecord {
     /// Encodes a validated message. `large` describes a payload that was uploaded to the coordinator in chunks.
-    /// `expire_time_ms` is the result of [`PushContext::expire_time_ms`](crate::context::PushContext::expire_time_ms).
     pub(crate) fn new(
         message: Message,
         large: Option<ChunkedPayload>,
-        push_time_ms: u64,
-        expire_time_ms: u64,
+        topic: &TopicInfo,
+        now: PushTime,
         producers: &mut ProducerScope<'_>,
     ) -> Self {
-        let Message { payload, key, attributes, producer_id, producer_sequence, ttl: _ } = message;
+        let due_ms = message.due_ms(now.commit_ms);
+        let ttl_ms = topic.ttl_of(&message).map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+        let Message { payload, key, attributes, producer_id, producer_sequence, .. } = message;
         let producer_seq =
             producer_seq(&producer_id, producer_sequence).expect("the caller has validated the message");
         let producer_seq =
@@ -47,14 +60,20 @@ impl EncodedRecord {
             payload,
             key,
             attributes,
-            push_time_ms,
+            push_time_ms: now.wall_ms,
             large,
             provenance: None,
             restored: None,
-            expire_time_ms,
+            expire_time_ms: ttl_ms.map_or(0, |ttl_ms| now.commit_ms.saturating_add(ttl_ms)),
+            due_ms: due_ms.unwrap_or(0),
         };
         let body = Bytes::from(body.encode_to_vec());
-        Self { checksum: checksum(&body), body, producer_seq }
+        Self { checksum: checksum(&body), body, producer_seq, is_delayed: due_ms.is_some() }
+    }
+
+    /// Returns where the record is appended if it is pushed to `topic`: that topic, or its delay log.
+    pub(crate) fn destination(&self, topic: TopicId) -> TopicId {
+        if self.is_delayed { topic.delay_log() } else { topic }
     }
 }
 
@@ -80,7 +99,7 @@ impl AppendStreamId {
 /// The content of an [`AppendBatch`].
 #[derive(Debug)]
 pub(crate) enum BatchContent {
-    /// Records of one topic, in order.
+    /// Records of one topic and of its delay log, in order.
     Records {
         topic: TopicId,
         records: Vec<EncodedRecord>,

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use trunkline_cluster::access::{Authorizer, QuotaTracker};
-use trunkline_cluster::topics::{TopicInfo, TopicResolver};
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
-use trunkline_wire::convert::duration;
-use trunkline_wire::v1::Message;
+use trunkline_types::TopicId;
 
 use crate::admission::Admission;
+use crate::append::PushTime;
 use crate::coordinator::Coordinators;
 use crate::lanes::LaneBarriers;
 use crate::metrics::Metrics;
@@ -31,15 +31,11 @@ pub(crate) struct PushContext {
 }
 
 impl PushContext {
-    /// Returns the commit time at which the TTL of a validated message ends if it is pushed to `topic` now, in Unix
-    /// milliseconds. Returns 0 if it has no TTL.
-    ///
-    /// Without an estimate of the commit time, it uses this server's wall clock, because a push must not depend on the
-    /// voters (I7).
-    pub(crate) fn expire_time_ms(&self, topic: &TopicInfo, message: &Message) -> u64 {
-        let Some(ttl) = message.ttl.and_then(duration::to_std).or(topic.default_ttl) else { return 0 };
-        let estimate = self.topics.client().estimated_commit_time(topic.id);
-        let now_ms = estimate.unwrap_or_else(|| self.node.process.wall_clock_ms());
-        now_ms.saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
+    /// Returns the time of a push to `topic` that arrives now.
+    pub(crate) fn push_time(&self, topic: TopicId) -> PushTime {
+        let wall_ms = self.node.process.wall_clock_ms();
+        // A push must not depend on the voters (I7).
+        let commit_ms = self.topics.client().estimated_commit_time(topic).unwrap_or(wall_ms);
+        PushTime { wall_ms, commit_ms }
     }
 }

@@ -66,7 +66,7 @@ pub(crate) struct MessageProgress {
 }
 
 impl MessageProgress {
-    /// Starts tracking a message. `level` must not be `UNSPECIFIED`.
+    /// Starts tracking a message that is appended to `topic`, which can be a delay log. `level` must not be `UNSPECIFIED`.
     pub(crate) fn new(cluster: ClusterId, topic: TopicId, checksum: u64, level: AckLevel) -> Self {
         Self { cluster, topic, checksum, level, so_far: MessageResult::default() }
     }
@@ -84,7 +84,8 @@ impl MessageProgress {
             }
             AppendOutcome::Ordered(MessageId(0)) => Step::Done(self.failed(PushError::TopicDeleted)),
             AppendOutcome::Ordered(id) => {
-                so_far.message_id = Some(id);
+                // An ID in a delay log is not the message's ID.
+                so_far.message_id = (!self.topic.is_delay_log()).then_some(id);
                 self.reach(AckLevel::Ordered)
             }
             AppendOutcome::Duplicate(Some(original)) => {

@@ -60,11 +60,11 @@ pub(crate) async fn get(
     if u32::from(receipt.log.bucket.max(receipt.topic.bucket()).0) >= map.buckets {
         return Err(ReceiptError::Invalid("names a bucket that does not exist".to_owned()));
     }
-    authorize(ctx, caller, receipt.topic, deadline).await?;
+    authorize(ctx, caller, receipt.topic.base(), deadline).await?;
     let check_deadline = deadline.min(Instant::now() + DELETION_CHECK_TIMEOUT);
     let (mut status, is_deleted) = futures::join!(
         ctx.replicas.query(&receipt, deadline),
-        ctx.topics.client().is_deleted(receipt.topic, Reach::Datacenter, check_deadline)
+        ctx.topics.client().is_deleted(receipt.topic.base(), Reach::Datacenter, check_deadline)
     );
     // Stores keep reporting a record's old status until they have purged its deleted topic.
     if is_deleted && !status.never_stored {
@@ -93,10 +93,14 @@ async fn authorize(
 /// Converts the replicas' combined reports to a response. Fails if the record was not found and some replicas
 /// did not respond.
 fn to_response(receipt: &Receipt, status: &RecordStatus) -> Result<GetReceiptResponse, ReceiptError> {
+    let is_delayed = receipt.topic.is_delay_log();
     let state = match status.sequenced {
         _ if status.duplicate => ReceiptState::Duplicate,
+        // A delay log is trimmed only after its messages have got their IDs in the topic.
+        _ if status.expired && is_delayed => ReceiptState::Released,
         _ if status.expired => ReceiptState::Expired,
         Some(id) if id.0 == 0 => ReceiptState::TopicDeleted,
+        Some(_) if is_delayed => ReceiptState::Scheduled,
         Some(_) => ReceiptState::Ordered,
         None if status.never_stored => ReceiptState::NeverStored,
         // A replica that did not respond may know the ID. A record that is on any disk will get one in any
@@ -108,8 +112,8 @@ fn to_response(receipt: &Receipt, status: &RecordStatus) -> Result<GetReceiptRes
     };
     Ok(GetReceiptResponse {
         state: state.into(),
-        topic_id: receipt.topic.0,
-        message_id: status.sequenced.map_or(0, |id| id.0),
+        topic_id: receipt.topic.base().0,
+        message_id: status.sequenced.filter(|_| !is_delayed || status.duplicate).map_or(0, |id| id.0),
         datacenters: status.datacenters(),
     })
 }
@@ -132,6 +136,19 @@ mod tests {
             ordinal: Ordinal(1),
         };
         Receipt { cluster: ClusterId(1), topic, log, sequence: Sequence(1), checksum: 0 }
+    }
+
+    #[test]
+    fn delayed_message_shows_no_id() {
+        let delayed = Receipt { topic: receipt().topic.delay_log(), ..receipt() };
+        for (expired, state) in [(false, ReceiptState::Scheduled), (true, ReceiptState::Released)] {
+            let status = RecordStatus { sequenced: Some(MessageId(7)), expired, ..RecordStatus::default() };
+            let response = to_response(&delayed, &status).unwrap();
+            assert_eq!(
+                (response.state(), response.message_id, response.topic_id),
+                (state, 0, receipt().topic.0)
+            );
+        }
     }
 
     #[test]

@@ -29,7 +29,7 @@ const POLLS_MAX: usize = 256;
 pub(crate) struct RecordStatus {
     /// Set once the record is sequenced: its ID or, for a duplicate, the ID of the original. 0 means that the
     /// topic was deleted, in which case the replica may have forgotten an earlier ID. For a duplicate, 0 means that
-    /// the original has expired.
+    /// the original has expired or is delayed.
     pub(crate) sequenced: Option<MessageId>,
     pub(crate) duplicate: bool,
     /// The record's log was closed before the record's sequence.
@@ -55,7 +55,8 @@ impl RecordStatus {
             datacenters.insert(datacenter);
         }
         // Ignore a duplicate if this replica knows neither the ID of the original message nor that it has expired.
-        if response.sequenced && (!response.duplicate || response.message_id > 0 || response.expired) {
+        let knows_original = response.message_id > 0 || response.expired || response.original_is_delayed;
+        if response.sequenced && (!response.duplicate || knows_original) {
             self.sequenced = self.sequenced.max(Some(MessageId(response.message_id)));
         }
         self.never_stored |= response.beyond_end;

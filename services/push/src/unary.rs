@@ -73,16 +73,19 @@ async fn push_messages(
 ) -> Result<(AckLevel, Vec<MessageResult>), PushError> {
     let mut topic = ctx.topics.for_push(name, caller, deadline).await?;
     let level = topic.effective_level(level);
+    let now = ctx.push_time(topic.id);
+    for (index, message) in messages.iter().enumerate().filter(|(_, message)| message.is_delayed()) {
+        validate::delay_of_topic(format_args!("messages[{index}]"), message, now.commit_ms, &topic)
+            .map_err(PushError::Invalid)?;
+    }
     let permit = ctx.admission.try_acquire(topic.id, level, &messages)?;
     ctx.metrics.record_bytes(messages.iter().map(validate::size).sum());
     let largest = largest(&messages);
-    let now = ctx.node.process.wall_clock_ms();
     let mut producers = ProducerScope::new(caller);
-    let encode = |message| {
-        let expire_time_ms = ctx.expire_time_ms(&topic, &message);
-        EncodedRecord::new(message, None, now, expire_time_ms, &mut producers)
-    };
-    let records: Vec<_> = messages.into_iter().map(encode).collect();
+    let records: Vec<_> = messages
+        .into_iter()
+        .map(|message| EncodedRecord::new(message, None, &topic, now, &mut producers))
+        .collect();
 
     let push = UnaryPush { ctx, level, permit, deadline };
     let mut attempts = Attempts::default();
@@ -173,8 +176,9 @@ impl UnaryPush<'_> {
             return Ok(vec![MessageResult::failed(error); records.len()]);
         }
         let cluster = ctx.node.map().cluster;
-        let start =
-            |record: &EncodedRecord| (MessageProgress::new(cluster, topic, record.checksum, level), None);
+        let start = |record: &EncodedRecord| {
+            (MessageProgress::new(cluster, record.destination(topic), record.checksum, level), None)
+        };
         let mut waiting =
             InFlightMessages { remaining: records.len(), entries: records.iter().map(start).collect() };
         let mut polls = FuturesUnordered::new();
@@ -284,7 +288,12 @@ mod tests {
 
     fn record(has_producer: bool) -> EncodedRecord {
         let producer_seq = ProducerSeq { producer: ProducerId([1; 16]), sequence: 1 };
-        EncodedRecord { checksum: 0, body: Bytes::new(), producer_seq: has_producer.then_some(producer_seq) }
+        EncodedRecord {
+            checksum: 0,
+            body: Bytes::new(),
+            producer_seq: has_producer.then_some(producer_seq),
+            is_delayed: false,
+        }
     }
 
     fn ok() -> MessageResult {

@@ -1,5 +1,9 @@
 //! Request validation. Every error names the field and its limit, and is marked "not stored".
 
+use std::fmt::Display;
+use std::time::Duration;
+
+use trunkline_cluster::topics::TopicInfo;
 use trunkline_types::TopicName;
 use trunkline_types::limits::{NAME_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_wire::Status;
@@ -27,6 +31,31 @@ pub(crate) fn payload_of_topic(index: usize, message: &Message, bytes_max: u64) 
 /// Checks the announced size of a large payload against the topic's size limit.
 pub(crate) fn large_of_topic(bytes: u64, bytes_max: u64) -> Result<(), Status> {
     check::payload_bytes(bytes, bytes_max, "are allowed in this topic")
+}
+
+/// Checks that a validated message is due within the topic's retention age and before its TTL ends, if it is pushed at
+/// the commit time `now_ms`. `path` names the message in the error.
+pub(crate) fn delay_of_topic(
+    path: impl Display,
+    message: &Message,
+    now_ms: u64,
+    topic: &TopicInfo,
+) -> Result<(), Status> {
+    let Some(due_ms) = message.due_ms(now_ms) else { return Ok(()) };
+    let delay = Duration::from_millis(due_ms - now_ms);
+    let limit = match topic.ttl_of(message) {
+        _ if delay > topic.retention_age => {
+            format!("at most the topic's retention age of {} s is allowed", topic.retention_age.as_secs_f64())
+        }
+        Some(ttl) if delay >= ttl => {
+            let name = if message.ttl.is_some() { "the message's ttl" } else { "the topic's default_ttl" };
+            format!("but must be less than {name} of {} s, which counts from the push", ttl.as_secs_f64())
+        }
+        _ => return Ok(()),
+    };
+    let field = if message.delay.is_some() { "delay" } else { "deliver_at" };
+    let problem = format!("is {} s from now, {limit}", delay.as_secs_f64());
+    Err(invalid(format!("{path}.{field}"), problem))
 }
 
 /// Checks a page size. 0 selects the maximum.

@@ -9,8 +9,8 @@ use trunkline_delivery::position::{
 };
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, ACKNOWLEDGED_RANGES_MAX,
-    DEAD_LETTER_ATTEMPTS_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, DELIVERY_COUNTS_MAX, FILTER_BYTES_MAX,
-    NAME_BYTES_MAX, PROCESSING_TIME_DEFAULT, PROCESSING_TIME_MAX, RETRY_DELAY_MAX,
+    DEAD_LETTER_ATTEMPTS_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, DELIVERY_COUNTS_MAX,
+    FILTER_BYTES_MAX, NAME_BYTES_MAX, PROCESSING_TIME_DEFAULT, PROCESSING_TIME_MAX, RETRY_DELAY_MAX,
 };
 use trunkline_types::{ConsumerName, IntervalSet, MessageId, NodeId, TopicName};
 use trunkline_wire::convert::{Malformed, duration, from_dead_letter_keys, timestamp};
@@ -318,7 +318,7 @@ mod tests {
                     dead_letter,
                     processing_time_max_ms: 5_000,
                     delete_after_idle_ms: Some(1 << 34),
- filter,
+                    filter,
                 };
                 assert_eq!(options(Some(encode_options(&all)), "alice"), Ok(all));
             }

@@ -198,6 +198,7 @@ class Target:
             "OrderService/RestoreProducers": {"topic_id": self.topic_id},
             "OrderService/FinishRestore": {"topic_id": self.topic_id},
             "OrderService/ListProducers": {"topic_id": self.topic_id},
+            **dict.fromkeys(["OrderService/GetReleases", "OrderService/Release"], {"topic_id": self.topic_id | 1 << 63}),
             "OrderService/FindTopic": {"name": self.topic},
             "OrderService/ListTopics": {"group": ORDERING_GROUP, "limit": 10},
             "OrderService/DeclareDatacenter": {"datacenter": "sea", "lost": True},

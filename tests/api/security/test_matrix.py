@@ -40,6 +40,8 @@ INTERNAL = {
         ("UpdateTopic DeleteTopic", {PUSH}),
         ("BeginRestore RestoreProducers FinishRestore ListProducers", {POP}),
         ("FindTopic", {PUSH, POP, POSITION}),
+        ("GetReleases", {POP, STORE}),
+        ("Release", {STORE}),
     ),
     **rows(
         "PositionService",

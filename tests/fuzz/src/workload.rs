@@ -43,6 +43,7 @@ fn mask(path: &str) -> FieldMask {
 /// Uses every public method through the datacenter of `near`, and a few through that of `far`.
 pub(crate) async fn populate(near: &Client, far: &Client) -> Result<(), Status> {
     publish(near, far).await?;
+    publish_delayed(near).await?;
     consume(near, far).await?;
     back_up(near).await?;
     administer(near, far).await
@@ -84,6 +85,18 @@ async fn publish(near: &Client, far: &Client) -> Result<(), Status> {
     near.read(TOPIC, 1).await?;
     let from_time = Timestamp { seconds: 1, nanos: 0 };
     far.call(pop_service::READ, &message!(ReadRequest { topic: TOPIC, from_time: from_time })).await.map(drop)
+}
+
+/// Leaves a topic with one released message and one that is waiting.
+async fn publish_delayed(near: &Client) -> Result<(), Status> {
+    let topic = "delayed";
+    near.create_topic(topic).await?;
+    let messages = [
+        message!(Message { payload: "later", delay: seconds(3_600) }),
+        message!(Message { payload: "now", deliver_at: Timestamp { seconds: 1, nanos: 0 } }),
+    ];
+    near.call(push_service::PUSH, &message!(PushRequest { topic: topic, messages: messages })).await?;
+    near.call(pop_service::READ, &message!(ReadRequest { topic: topic, wait: seconds(10) })).await.map(drop)
 }
 
 async fn consume(near: &Client, far: &Client) -> Result<(), Status> {

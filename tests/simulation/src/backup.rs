@@ -150,7 +150,7 @@ impl Load {
             attributes: [("number".to_owned(), sequence.to_string())].into(),
             producer_id: PRODUCER.to_vec().into(),
             producer_sequence: sequence,
-            ttl: None,
+            ..v1::Message::default()
         };
         (last + 1..=last + count).map(message).collect()
     }
@@ -219,7 +219,7 @@ impl Load {
         let (mut messages, mut payloads) = (Vec::new(), BTreeMap::new());
         while (messages.len() as u64) < range.last_id {
             let (from, last_id) = (messages.len() as u64 + 1, range.last_id);
-            let read = v1::ReadSavedMessagesRequest { topic: topic.clone(), from, last_id };
+            let read = v1::ReadSavedMessagesRequest { topic: topic.clone(), from, last_id, waiting: false };
             let page = self.retry(async |client| {
                 let page = client.call_with_timeout(CALL_TIMEOUT, backup_service::READ_SAVED_MESSAGES, &read);
                 Some(page.await?.messages).filter(|page| !page.is_empty()).ok_or_else(not_readable_yet)

@@ -24,7 +24,8 @@
 //! [`slow_clients`] is a separate scenario, because it needs the real transport. So are [`replaced_dispatcher`] and
 //! [`job_queue`], because they need a large backlog, [`redrive`], because it gives one message several IDs, [`bit_rot`],
 //! because its messages must not be read, and [`backup`], because it gives two topics the same messages.
-//! [`skips`] is separate because its subscriptions do not receive every message.
+//! [`skips`] is separate because its subscriptions do not receive every message, and [`delays`] because it does not
+//! keep the order of pushes.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -37,6 +38,7 @@ pub mod backup;
 pub mod bit_rot;
 pub mod check;
 pub mod cluster;
+pub mod delays;
 pub mod faults;
 pub mod history;
 pub mod job_queue;

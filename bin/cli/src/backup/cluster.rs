@@ -151,8 +151,8 @@ impl Cluster for RemoteCluster {
         Ok(())
     }
 
-    async fn fetch(&self, topic: &str, message_id: u64) -> Result<Vec<u8>, Status> {
-        let (mut fetch, mut payload) = (self.client.fetch(topic, message_id), Vec::new());
+    async fn fetch(&self, topic: &str, message_id: u64, waiting: bool) -> Result<Vec<u8>, Status> {
+        let (mut fetch, mut payload) = (self.client.fetch(topic, message_id).waiting(waiting), Vec::new());
         while let Some(chunk) = fetch.next().await? {
             payload.extend_from_slice(&chunk);
         }

@@ -36,6 +36,20 @@ async fn push_reports_duplicates() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn push_sends_a_delay_or_a_due_time() {
+    let fixture = Fixture::new();
+    fixture.server.script_results(vec![PushResult { message_id: 0, ..result(6) }; 2]);
+    let (_, out, _) = fixture.run("push orders hello --delay 10m").await;
+    assert_eq!(out, "pushed to orders; the message gets its ID when it is due\nreceipt r6\n");
+    assert_eq!(fixture.run("push orders hello --at 1970-01-02").await.0, Exit::Done);
+    for wrong in ["--at 10m", "--at 7", "--delay soon", "--delay 1s --at 1970-01-02"] {
+        assert_eq!(fixture.run(&format!("push orders hello {wrong}")).await.0, Exit::Usage, "{wrong}");
+    }
+    let due_times: Vec<_> = fixture.server.messages().iter().map(|message| message.due_ms(5)).collect();
+    assert_eq!(due_times, [Some(600_005), Some(86_400_000)]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn standard_input_is_one_message() {
     let fixture = Fixture::new();
     let input = |bytes: &'static [u8]| move |context: &mut Context| context.stdin = Some(Box::new(bytes));

@@ -119,6 +119,8 @@ pub(super) struct MessageLine {
     commit_time: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expire_time: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    due_time: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     key: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -159,6 +161,7 @@ impl MessageLine {
             push_time: received.push_time.map(|time| time.to_string()),
             commit_time: saved.commit_time.map(|time| time.to_string()),
             expire_time: received.expire_time.map(|time| time.to_string()),
+            due_time: received.due_time.map(|time| time.to_string()),
             key: message.key,
             attributes: message.attributes,
             producer_id: producer_id.map(|id| format!("{id:032x}")),
@@ -196,17 +199,21 @@ impl MessageLine {
             attributes: self.attributes,
             producer_id: producer_id.map(|id| Bytes::copy_from_slice(&id.to_be_bytes())).unwrap_or_default(),
             producer_sequence: parse("producer_sequence", self.producer_sequence)?.unwrap_or(0),
-            ttl: None,
+            ..v1::Message::default()
         };
         let received = v1::ReceivedMessage {
             message_id: self.message_id,
             message: Some(message),
             push_time: parse("push_time", self.push_time)?,
+            due_time: parse("due_time", self.due_time)?,
             large: large_payload.as_deref().map(describe_payload),
             provenance: self.provenance.map(Provenance::into_message).transpose()?.map(Box::new),
             expire_time: parse("expire_time", self.expire_time)?,
         };
-        Ok((v1::SavedMessage { received: Some(received), commit_time, lost: false }, large_payload))
+        Ok((
+            v1::SavedMessage { received: Some(received), commit_time, lost: false, waiting: false },
+            large_payload,
+        ))
     }
 }
 

@@ -23,6 +23,8 @@ pub(super) struct Content {
     pub(super) payloads: BTreeMap<u64, Bytes>,
     pub(super) subscriptions: Vec<v1::SavedSubscription>,
     pub(super) producers: Vec<v1::SavedProducer>,
+    /// The delay log, with the large payloads. A message that has got its ID is `None`.
+    pub(super) waiting: Vec<Option<(v1::SavedMessage, Option<Bytes>)>>,
 }
 
 #[derive(Clone, Debug)]
@@ -42,22 +44,44 @@ impl Topic {
             attributes: [("topic".to_owned(), self.id.to_string())].into(),
             producer_id: vec![7; 16].into(),
             producer_sequence: id,
-            ttl: None,
+            ..Default::default()
         };
         let received = v1::ReceivedMessage {
             message_id: id,
             message: Some(message),
             push_time: Some(timestamp::from_ms(1_700_000_000_000 + id)),
             large: is_large.then(|| describe_payload(payload)),
-            provenance: None,
             expire_time: (id % 2 == 1).then(|| timestamp::from_ms(1_700_000_030_000 + id)),
+            ..Default::default()
         };
         let commit_time = Some(timestamp::from_ms(1_700_000_000_500 + id));
-        self.append(v1::SavedMessage { received: Some(received), commit_time, lost: false });
+        self.append(v1::SavedMessage { received: Some(received), commit_time, ..Default::default() });
         self.content.payloads.extend(is_large.then(|| (id, Bytes::copy_from_slice(payload))));
         let sequences = vec![v1::SequenceRange { from: id, to: id + 1 }];
         self.add_producers(vec![v1::SavedProducer { producer_id: vec![7; 16].into(), sequences }]);
         self.content.messages.get_mut(&id).unwrap().received.as_mut().unwrap()
+    }
+
+    /// Appends a message to the delay log.
+    pub(super) fn push_delayed(&mut self, payload: &'static [u8], is_large: bool) {
+        let message =
+            v1::Message { payload: if is_large { &[] } else { payload }.into(), ..Default::default() };
+        let received = v1::ReceivedMessage {
+            message_id: self.content.waiting.len() as u64 + 1,
+            message: Some(message),
+            large: is_large.then(|| describe_payload(payload)),
+            due_time: Some(timestamp::from_ms(1_800_000_000_000)),
+            ..Default::default()
+        };
+        let saved = v1::SavedMessage { received: Some(received), waiting: true, ..Default::default() };
+        self.content.waiting.push(Some((saved, is_large.then(|| payload.into()))));
+    }
+
+    /// Gives the message at `index` of the delay log its ID.
+    pub(super) fn release(&mut self, index: usize) {
+        let (saved, large) = self.content.waiting[index].take().unwrap();
+        let small = saved.received.unwrap().message.unwrap().payload;
+        self.push(large.as_ref().unwrap_or(&small), large.is_some());
     }
 
     pub(super) fn subscribe(&mut self, consumer: &str, position: u64) {
@@ -84,6 +108,19 @@ impl Topic {
             self.content.messages.insert(self.content.next_id, message);
             self.content.next_id += 1;
         }
+    }
+
+    /// Appends a restored message if it has the next number, and returns the next number.
+    fn restore(&mut self, message: v1::SavedMessage, payload: Option<Bytes>) -> u64 {
+        if !message.waiting {
+            self.content.payloads.extend(payload.map(|payload| (id_of(&message), payload)));
+            self.append(message);
+            return self.content.next_id;
+        }
+        if id_of(&message) == self.content.waiting.len() as u64 + 1 {
+            self.content.waiting.push(Some((message, payload)));
+        }
+        self.content.waiting.len() as u64 + 1
     }
 
     fn add_producers(&mut self, added: Vec<v1::SavedProducer>) {
@@ -197,8 +234,14 @@ impl Cluster for FakeCluster {
         Ok(())
     }
 
-    async fn fetch(&self, topic: &str, message_id: u64) -> Result<Vec<u8>, Status> {
+    async fn fetch(&self, topic: &str, message_id: u64, waiting: bool) -> Result<Vec<u8>, Status> {
         let topic = self.find("fetch", Some(&v1::TopicReference { name: topic.into(), topic_id: 0 }))?;
+        if waiting {
+            let found = topic.content.waiting.iter().flatten().find(|(saved, _)| id_of(saved) == message_id);
+            return found
+                .and_then(|(_, large)| Some(large.clone()?.into()))
+                .ok_or_else(|| Status::not_found("trimmed"));
+        }
         topic
             .content
             .payloads
@@ -242,11 +285,19 @@ impl Cluster for FakeCluster {
         &self,
         request: v1::ReadSavedMessagesRequest,
     ) -> Result<v1::ReadSavedMessagesResponse, Status> {
+        if request.waiting {
+            let topic = self.find("waiting", request.topic.as_ref())?;
+            let waiting_end = topic.content.waiting.len() as u64 + 1;
+            let waiting_next = waiting_end.min(request.from + 2).min(request.last_id + 1);
+            let all = topic.content.waiting.iter().flatten().map(|(saved, _)| saved.clone());
+            let messages = all.filter(|saved| (request.from..waiting_next).contains(&id_of(saved))).collect();
+            return Ok(v1::ReadSavedMessagesResponse { messages, earliest: 0, waiting_next, waiting_end });
+        }
         let topic = self.find("read", request.topic.as_ref())?;
         let messages = topic.content.messages.range(request.from..=request.last_id).take(PAGE_MESSAGES);
         let messages: Vec<_> = messages.map(|(_, message)| message.clone()).collect();
         self.messages_read.set(self.messages_read.get() + messages.len());
-        Ok(v1::ReadSavedMessagesResponse { messages, earliest: topic.earliest() })
+        Ok(v1::ReadSavedMessagesResponse { messages, earliest: topic.earliest(), ..Default::default() })
     }
 
     async fn begin_restore(
@@ -297,8 +348,9 @@ impl Cluster for FakeCluster {
         assert!(request.messages.len() <= 1_000 && request.encoded_len() <= 3 << 20);
         let mut topic = self.find_incomplete(request.topic.as_ref())?;
         let accepted = request.messages.len().div_ceil(2);
-        request.messages.into_iter().take(accepted).for_each(|message| topic.append(message));
-        Ok(v1::RestoreMessagesResponse { next_id: topic.content.next_id })
+        let next_id =
+            request.messages.into_iter().take(accepted).fold(0, |_, message| topic.restore(message, None));
+        Ok(v1::RestoreMessagesResponse { next_id })
     }
 
     async fn restore_large_message(
@@ -307,10 +359,7 @@ impl Cluster for FakeCluster {
         message: v1::SavedMessage,
         payload: Bytes,
     ) -> Result<u64, Status> {
-        let mut topic = self.find_incomplete(Some(&topic))?;
-        topic.content.payloads.insert(id_of(&message), payload);
-        topic.append(message);
-        Ok(topic.content.next_id)
+        Ok(self.find_incomplete(Some(&topic))?.restore(message, Some(payload)))
     }
 
     async fn finish_restore(

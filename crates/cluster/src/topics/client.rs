@@ -9,18 +9,19 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_ports::{NodeContext, trace};
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAGE_SIZE_MAX};
-use trunkline_types::{GroupId, ProducerId, TopicId, TopicName};
+use trunkline_types::releases::Releases;
+use trunkline_types::{GroupId, MessageId, ProducerId, TopicId, TopicName};
 use trunkline_wire::Status;
 use trunkline_wire::internal::order_service::{
-    BEGIN_RESTORE, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, LIST_PRODUCERS, LIST_TOPICS,
-    RESTORE_PRODUCERS, UPDATE_TOPIC,
+    BEGIN_RESTORE, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, GET_RELEASES, LIST_PRODUCERS,
+    LIST_TOPICS, RESTORE_PRODUCERS, UPDATE_TOPIC,
 };
 use trunkline_wire::internal::{
-    OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest,
-    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
-    OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse, TopicDescription,
-    TopicQuery,
+    GetReleasesRequest, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
+    OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse,
+    OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest,
+    OrderListTopicsResponse, OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse,
+    TopicDescription, TopicQuery,
 };
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::{AckLevel, SavedProducer, Topic, TopicOptions};
@@ -173,6 +174,18 @@ impl TopicClient {
         let producer_id = producer.0.to_vec().into();
         let request = OrderFindTopicRequest { topic_id: topic.0, producer_id, ..Default::default() };
         self.query(self.group_of_id(topic), request, Reach::Cluster, deadline).await
+    }
+
+    /// Returns which messages of the topic's delay log have been released, and that log's next ID. The read is
+    /// linearizable.
+    ///
+    /// # Errors
+    /// See [`TopicClient`].
+    pub async fn releases(&self, topic: TopicId, deadline: Instant) -> Result<(Releases, MessageId), Status> {
+        let (envelope, topic_id) = (Some(self.ctx().envelope()), topic.delay_log().0);
+        let request = GetReleasesRequest { envelope, topic_id, confirmed: true };
+        let found = self.peers.call_voters(self.group_of_id(topic), GET_RELEASES, &request, deadline).await?;
+        Ok((found.releases.unwrap_or_default().try_into()?, MessageId(found.next_id)))
     }
 
     /// Asks the stores for the range of IDs, the size and the rates of topics, and for the commit times of messages.

@@ -16,13 +16,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_ports::{Authentication, Caller, trace};
 use trunkline_types::access::Permission;
-use trunkline_types::limits::{DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX};
+use trunkline_types::limits::{
+    DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, RETENTION_AGE_DEFAULT, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX,
+};
 use trunkline_types::{Bucket, TopicId, TopicName};
-use trunkline_wire::convert::duration;
+use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::{
     MetadataChange, StoreFindTopicRequest, StoreFindTopicResponse, store_service,
 };
-use trunkline_wire::v1::{AckLevel, Topic, TopicOptions};
+use trunkline_wire::v1::{AckLevel, Message, Topic, TopicOptions};
 use trunkline_wire::{Message as _, Status, status};
 
 use super::client::{Reach, TopicClient};
@@ -54,6 +56,8 @@ pub struct TopicInfo {
     pub message_bytes_max: u64,
     /// The time to live of messages that do not specify one.
     pub default_ttl: Option<Duration>,
+    /// The age at which messages expire, which is also the longest delay.
+    pub retention_age: Duration,
 }
 
 impl TopicInfo {
@@ -66,12 +70,14 @@ impl TopicInfo {
             0 => PAYLOAD_BYTES_MAX,
             bytes => bytes.min(PAYLOAD_BYTES_MAX),
         };
-        Self {
-            id,
-            default_level,
-            message_bytes_max,
-            default_ttl: options.default_ttl.and_then(duration::to_std),
-        }
+        let retention_age = options.retention_age.and_then(to_std).unwrap_or(RETENTION_AGE_DEFAULT);
+        let default_ttl = options.default_ttl.and_then(to_std);
+        Self { id, default_level, message_bytes_max, default_ttl, retention_age }
+    }
+
+    /// Returns the TTL that applies to a validated message: its own, or else the topic's default.
+    pub fn ttl_of(&self, message: &Message) -> Option<Duration> {
+        message.ttl.and_then(to_std).or(self.default_ttl)
     }
 
     /// Returns the ack level that applies to a push to this topic: `level`, or the topic's default if `level` is
@@ -129,12 +135,24 @@ impl CachedTopic {
     fn updated(self, log: &ChangeLog) -> Self {
         let update =
             log.latest(self.topic.id, "").filter(|change| change.index > self.index && !change.topic_deleted);
-        let Some(&MetadataChange { index, default_ack_level, message_bytes_max, default_ttl, .. }) = update
+        let Some(&MetadataChange {
+            index,
+            default_ack_level,
+            message_bytes_max,
+            default_ttl,
+            retention_age,
+            ..
+        }) = update
         else {
             return self;
         };
-        let options =
-            TopicOptions { default_ack_level, message_bytes_max, default_ttl, ..TopicOptions::default() };
+        let options = TopicOptions {
+            default_ack_level,
+            message_bytes_max,
+            default_ttl,
+            retention_age,
+            ..TopicOptions::default()
+        };
         Self { topic: TopicInfo::new(self.topic.id, &options), index }
     }
 }

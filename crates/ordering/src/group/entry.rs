@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use trunkline_types::releases::Round;
 use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::assignment::{self, Assignment};
@@ -94,6 +95,15 @@ pub enum Entry {
         topic: TopicId,
         /// Each producer with its ranges of sequence numbers, as pairs of a start and an exclusive end.
         producers: Vec<(ProducerId, Vec<(u64, u64)>)>,
+    },
+    /// Releases due messages of a delay log, so that their copies can get IDs. Also advances the group's time.
+    Release {
+        /// The delay log.
+        log: TopicId,
+        /// The leader's time when it proposed the round.
+        time: EntryTime,
+        /// The messages to release. See [`Releases::apply`](trunkline_types::releases::Releases::apply).
+        round: Round,
     },
 }
 
@@ -207,8 +217,8 @@ pub enum ApplyResult {
         /// The number of records that were sequenced, whether they got an ID or were discarded.
         records: u64,
     },
-    /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim`, `Fence` and `RestoreProducers`: the
-    /// number of changes that took effect.
+    /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim`, `Fence`, `RestoreProducers` and
+    /// `Release`: the number of changes that took effect.
     Changed(u64),
     /// The result of `ConfigureTopic`.
     Configured {

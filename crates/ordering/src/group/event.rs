@@ -110,14 +110,15 @@ pub enum OrderEvent {
 }
 
 /// The result of ordering consecutive records of one origin log and one topic. Either they got consecutive message
-/// IDs, or all were discarded (as duplicates, because the topic is deleted, or as restored records out of turn).
+/// IDs, or all were discarded (as duplicates, because the topic is deleted, or as restored or released records
+/// out of turn).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedRun {
     /// The topic of the records.
     pub topic: TopicId,
     /// The first record's message ID, or [`Self::DISCARDED`]. Discarded records with a producer
-    /// are duplicates. Those without one belong to a deleted topic, or are restored records that did not have the
-    /// topic's next ID.
+    /// are duplicates. Those without one belong to a deleted topic, or are restored or released records that did not
+    /// have the next number.
     pub first_id: MessageId,
     /// The number of records.
     pub count: u64,

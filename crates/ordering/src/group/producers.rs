@@ -60,7 +60,7 @@ pub(super) struct TopicProducers {
     numbers: BTreeMap<ProducerId, u32>,
 }
 
-/// The deduplication state of all producers in a group's live topics.
+/// The deduplication state of all producers in a group's live topics. A delay log shares the producers of its topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerTable {
     topics: BTreeMap<TopicId, TopicProducers>,
@@ -70,13 +70,13 @@ impl ProducerTable {
     /// Returns the short number that stands for `producer` in Raft entries about `topic`, or `None` if the group
     /// has no state for that producer.
     pub fn number(&self, topic: TopicId, producer: &ProducerId) -> Option<u32> {
-        self.topics.get(&topic)?.numbers.get(producer).copied()
+        self.topics.get(&topic.base())?.numbers.get(producer).copied()
     }
 
     /// Returns the deduplication state of the producer to which the group gave this number in `topic`, or `None` if
     /// there is no such producer.
     pub fn get(&self, topic: TopicId, number: u32) -> Option<&Producer> {
-        self.topics.get(&topic)?.by_number.get(&number)
+        self.topics.get(&topic.base())?.by_number.get(&number)
     }
 
     /// Returns a topic's producers, each with the short number that stands for it in Raft entries, in ascending
@@ -157,7 +157,7 @@ impl ProducerTable {
     /// Returns a producer's state with its last push set to `now`. Adds the producer if it is new, or returns `None`
     /// if the topic has run out of producer numbers.
     fn touch(&mut self, topic: TopicId, id: ProducerId, now: LastPush) -> Option<&mut Producer> {
-        let table = self.topics.entry(topic).or_default();
+        let table = self.topics.entry(topic.base()).or_default();
         if table.last_number == u32::MAX && !table.numbers.contains_key(&id) {
             return None;
         }

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use trunkline_types::limits::{PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX};
+use trunkline_types::releases::Releases;
 use trunkline_types::{
     Bucket, IntervalSet, Lane, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId,
 };
@@ -24,12 +25,16 @@ use crate::closed_logs::ClosedLogs;
 
 /// The format version, which is the first byte of every snapshot.
 const FORMAT: u8 = 5;
+/// The format version of a group that has delay logs. Their [`Releases`] follow the data of [`FORMAT`].
+const FORMAT_WITH_DELAY_LOGS: u8 = 6;
 
 /// The reason why a snapshot cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidSnapshot {
     /// The snapshot has this unsupported format version.
-    #[error("the snapshot has format {0}, but this version supports only format {FORMAT}")]
+    #[error(
+        "the snapshot has format {0}, but this version supports only formats {FORMAT} and {FORMAT_WITH_DELAY_LOGS}"
+    )]
     Format(u8),
     /// The bytes are corrupt. The field holds the decoder's error.
     #[error("malformed snapshot: {0}")]
@@ -56,14 +61,24 @@ pub(super) struct Snapshot {
 
 impl Snapshot {
     pub(super) fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![FORMAT]).expect("writing to memory cannot fail")
+        let releases = &self.topics.releases;
+        let encoded = if releases.is_empty() {
+            postcard::to_extend(self, vec![FORMAT])
+        } else {
+            postcard::to_extend(&(self, releases), vec![FORMAT_WITH_DELAY_LOGS])
+        };
+        encoded.expect("writing to memory cannot fail")
     }
 
     /// Decodes and validates a snapshot of the group with this layout.
     pub(super) fn decode(layout: GroupLayout, bytes: &[u8]) -> Result<Self, InvalidSnapshot> {
+        let malformed = |error: postcard::Error| InvalidSnapshot::Malformed(error.to_string());
         let snapshot: Self = match bytes.split_first() {
-            Some((&FORMAT, stored)) => {
-                postcard::from_bytes(stored).map_err(|error| InvalidSnapshot::Malformed(error.to_string()))?
+            Some((&FORMAT, stored)) => postcard::from_bytes(stored).map_err(malformed)?,
+            Some((&FORMAT_WITH_DELAY_LOGS, stored)) => {
+                let (mut snapshot, releases): (Self, _) = postcard::from_bytes(stored).map_err(malformed)?;
+                snapshot.topics.releases = releases;
+                snapshot
             }
             Some((&format, _)) => return Err(InvalidSnapshot::Format(format)),
             None => return Err(InvalidSnapshot::Malformed("empty".to_owned())),
@@ -81,7 +96,10 @@ impl Snapshot {
     fn field_out_of_range(&self) -> Option<&'static str> {
         let StoredLogs { last_number, open, .. } = &self.logs;
         let mut producer_seq = open.iter().filter_map(|log| log.last?.1);
+        let is_in_range =
+            |(_, releases): &(TopicId, Releases)| releases.round.max(releases.copied) <= PEER_NUMBER_MAX;
         let checks = [
+            ("releases", self.topics.releases.iter().all(is_in_range)),
             ("history.index", self.history.entries.iter().all(|(index, ..)| *index <= PEER_NUMBER_MAX)),
             ("logs.number", open.iter().all(|log| log.number <= *last_number)),
             ("logs.last", producer_seq.all(|last| last.sequence <= PRODUCER_SEQUENCE_MAX)),
@@ -94,6 +112,9 @@ impl Snapshot {
 pub(super) struct StoredTopics {
     counter: u64,
     topics: Vec<StoredTopic>,
+    /// Encoded at the end of the snapshot.
+    #[serde(skip)]
+    releases: Vec<(TopicId, Releases)>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -167,13 +188,24 @@ struct StoredClosed {
 
 impl From<&TopicTable> for StoredTopics {
     fn from(table: &TopicTable) -> Self {
-        Self { counter: table.counter(), topics: table.iter().map(store_topic).collect() }
+        let releases = table.iter().filter_map(|log| Some((log.id, log.releases.as_deref()?.clone())));
+        Self {
+            counter: table.counter(),
+            topics: table.iter().map(store_topic).collect(),
+            releases: releases.collect(),
+        }
     }
 }
 
 impl From<StoredTopics> for TopicTable {
     fn from(stored: StoredTopics) -> Self {
-        Self::from_parts(stored.counter, stored.topics.into_iter().map(restore_topic))
+        let mut table = Self::from_parts(stored.counter, stored.topics.into_iter().map(restore_topic));
+        for (id, releases) in stored.releases {
+            if let Some(log) = table.get_mut(id) {
+                log.releases = Some(Box::new(releases));
+            }
+        }
+        table
     }
 }
 
@@ -242,8 +274,18 @@ impl From<StoredProducers> for ProducerTable {
 }
 
 fn store_topic(topic: &Topic) -> StoredTopic {
-    let Topic { id, name, options, next_id, retention, config_index, earliest_id, last_assigned_ms, ages } =
-        topic.clone();
+    let Topic {
+        id,
+        name,
+        options,
+        next_id,
+        retention,
+        config_index,
+        earliest_id,
+        last_assigned_ms,
+        ages,
+        ..
+    } = topic.clone();
     let (name, options) = (name.to_string(), options.to_vec());
     StoredTopic { id, name, options, next_id, retention, config_index, earliest_id, last_assigned_ms, ages }
 }
@@ -261,7 +303,18 @@ fn restore_topic(stored: StoredTopic) -> Topic {
         ages,
     } = stored;
     let (name, options) = (name.into(), options.into());
-    Topic { id, name, options, next_id, retention, config_index, earliest_id, last_assigned_ms, ages }
+    Topic {
+        id,
+        name,
+        options,
+        next_id,
+        retention,
+        config_index,
+        earliest_id,
+        last_assigned_ms,
+        ages,
+        releases: None,
+    }
 }
 
 fn store_log(number: u32, log: &OpenLog) -> StoredLog {

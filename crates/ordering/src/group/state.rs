@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use trunkline_types::limits::{ENTRY_EVENT_RUNS_MAX, PEER_NUMBER_MAX};
+use trunkline_types::releases::Round;
 use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName, hash64};
 
 use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
@@ -216,6 +217,9 @@ impl GroupState {
                 let deleted = self.topics.delete(*topic);
                 self.producers.delete(*topic);
                 events.extend(deleted.then_some(OrderEvent::TopicDeleted { topic: *topic }));
+                if self.topics.delete(topic.delay_log()) {
+                    events.push(OrderEvent::TopicDeleted { topic: topic.delay_log() });
+                }
                 self.discards.record_discard(index, deleted);
                 ApplyResult::Deleted(deleted)
             }
@@ -247,6 +251,7 @@ impl GroupState {
                 self.create_topic(index, name, options, Retention::default(), start, &mut events)
             }
             Entry::RestoreProducers { topic, producers } => self.restore_producers(index, *topic, producers),
+            Entry::Release { log, time, round } => self.release(*log, *time, round),
         };
         self.history.push(index, self.time.commit_ms, events);
         result
@@ -338,7 +343,7 @@ impl GroupState {
             return 0;
         }
         let runs_max = ENTRY_EVENT_RUNS_MAX.saturating_sub(events.iter().map(OrderEvent::run_count).sum());
-        let (runs, last) = self.sequence_part(index, &log, part, runs_max);
+        let (runs, last) = self.sequence_part(index, &log, part, runs_max, events);
         self.discards.record_discard(index, runs.iter().any(OrderedRun::is_discarded));
         let records = runs.iter().map(|run| run.count).sum();
         if records > 0 {
@@ -350,13 +355,15 @@ impl GroupState {
     }
 
     /// Sequences the part's unordered records. It stops at an unknown topic or producer, or after producing
-    /// `runs_max` runs. Returns the runs and the log's last record that got an ID or was discarded.
+    /// `runs_max` runs. Returns the runs and the log's last record that got an ID or was discarded. Appends the
+    /// creation of delay logs to `events`.
     fn sequence_part(
         &mut self,
         index: u64,
         log: &OpenLog,
         part: &LogPart,
         runs_max: usize,
+        events: &mut Vec<OrderEvent>,
     ) -> (Vec<OrderedRun>, Option<Run>) {
         let now = LastPush { index, retention_ms: self.time.retention_ms };
         let mut sequenced = SequencedRuns { runs: Vec::new(), max: runs_max };
@@ -373,6 +380,14 @@ impl GroupState {
                 break;
             }
             let Some(run) = self.expand_run(log.log_id.bucket, previous, run, skipped) else { break };
+            if self.topics.create_delay_log(index, run.topic) {
+                let (name, options, retention) = Default::default();
+                events.push(OrderEvent::TopicCreated { topic: run.topic, name, options, retention });
+                sequenced.max -= 1;
+                if sequenced.remaining() == 0 {
+                    break;
+                }
+            }
             // Stores reject larger sequences and IDs, and sums of them could overflow.
             let next_id = self.topics.get(run.topic).map_or(0, |topic| topic.next_id.0);
             if run.count > PEER_NUMBER_MAX.saturating_sub(ordered.0.max(next_id)) {
@@ -392,6 +407,9 @@ impl GroupState {
                 }
                 (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::RESTORE, sequence })) => {
                     self.sequence_restored_run(run, sequence, MessageId(next_id), &mut sequenced)
+                }
+                (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::RELEASE, sequence })) => {
+                    self.sequence_released_run(run, sequence, &mut sequenced)
                 }
                 (TopicStatus::Live, Some(producer_seq)) => {
                     self.sequence_producer_run(run, producer_seq, now, &mut sequenced)
@@ -475,6 +493,42 @@ impl GroupState {
             self.topics.assign_ids(run.topic, count, self.time.retention_ms).expect("the topic is live");
         assert_eq!(first_id.0, original + discarded, "a restored record must get its original ID");
         discarded + sequenced.push(run.topic, first_id, count, None)
+    }
+
+    /// Sequences copies of delayed messages, whose release numbers start at `number`. Returns the number of records
+    /// processed.
+    ///
+    /// **Invariant** (I4): a copy is discarded unless it has the number of the first pending message, so each released
+    /// message gets one ID.
+    fn sequence_released_run(&mut self, run: Run, number: u64, sequenced: &mut SequencedRuns) -> u64 {
+        let releases = self.topics.releases_mut(run.topic.delay_log()).filter(|_| !run.topic.is_delay_log());
+        let last = number + (run.count - 1);
+        // A store copies only released messages, so a higher number is never valid.
+        let Some(releases) = releases.filter(|releases| {
+            (number..=last).contains(&(releases.copied + 1)) && last <= releases.released()
+        }) else {
+            return sequenced.push(run.topic, OrderedRun::DISCARDED, run.count, None);
+        };
+        let repeated = releases.copied + 1 - number;
+        if repeated > 0 {
+            sequenced.push(run.topic, OrderedRun::DISCARDED, repeated, None);
+        }
+        if sequenced.remaining() == 0 {
+            return repeated;
+        }
+        releases.mark_copied(last);
+        let count = run.count - repeated;
+        let first_id =
+            self.topics.assign_ids(run.topic, count, self.time.retention_ms).expect("the topic is live");
+        repeated + sequenced.push(run.topic, first_id, count, None)
+    }
+
+    fn release(&mut self, log: TopicId, time: EntryTime, round: &Round) -> ApplyResult {
+        self.time = self.time.advanced_to(time);
+        let next_id = self.topics.get(log).map_or(MessageId::FIRST, |log| log.next_id);
+        let releases = self.topics.releases_mut(log);
+        let is_applied = releases.is_some_and(|releases| releases.apply(round, next_id, self.time.commit_ms));
+        ApplyResult::Changed(is_applied.into())
     }
 
     /// Adds restored producer sequence numbers. Stores need no event, because only the group decides on duplicates.

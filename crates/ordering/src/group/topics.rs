@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use trunkline_types::limits::{PEER_NUMBER_MAX, TOPICS_PER_GROUP_MAX};
+use trunkline_types::releases::Releases;
 use trunkline_types::{Bucket, MessageId, TopicId};
 
 use super::entry::TrimPart;
@@ -15,7 +16,7 @@ use super::retention::{AgeIndex, Retention};
 pub struct Topic {
     /// The topic's ID.
     pub id: TopicId,
-    /// The topic's name.
+    /// The topic's name. It is empty for a delay log.
     pub name: Arc<str>,
     /// The encoded topic options. This crate only compares them bytewise.
     pub options: Arc<[u8]>,
@@ -32,9 +33,26 @@ pub struct Topic {
     pub(super) last_assigned_ms: u64,
     /// The approximate ages of the retained messages.
     pub(super) ages: AgeIndex,
+    /// Set if this is a [delay log](TopicId::delay_log).
+    pub releases: Option<Box<Releases>>,
 }
 
 impl Topic {
+    fn new(id: TopicId, name: Arc<str>, index: u64, first_id: MessageId) -> Self {
+        Self {
+            id,
+            name,
+            options: Arc::default(),
+            next_id: first_id,
+            retention: Retention::default(),
+            config_index: index,
+            earliest_id: first_id,
+            last_assigned_ms: 0,
+            ages: AgeIndex::default(),
+            releases: None,
+        }
+    }
+
     /// Returns an ID below which all messages are at least `age_ms` milliseconds old. `retention_ms` is the current
     /// time on the group's clock for message ages, [`EntryTime::retention_ms`](super::EntryTime::retention_ms).
     pub fn older_than(&self, age_ms: u64, retention_ms: u64) -> MessageId {
@@ -48,8 +66,11 @@ impl Topic {
     /// Returns the ID below which messages may be trimmed by age at retention time `retention_ms`.
     ///
     /// `acknowledged` is the ID below which every subscription has acknowledged all messages, or `None` if
-    /// that is unknown.
+    /// that is unknown. The messages of a delay log expire when their copies have IDs.
     pub(super) fn expired_below(&self, retention_ms: u64, acknowledged: Option<MessageId>) -> MessageId {
+        if let Some(releases) = &self.releases {
+            return releases.copied_below();
+        }
         let by_age = self.older_than(self.retention.age_ms, retention_ms);
         self.retain_unacknowledged(by_age, retention_ms, acknowledged)
     }
@@ -72,8 +93,11 @@ impl Topic {
 
     /// Returns `true` if a trim below this ID is consistent with the topic's state and options.
     fn may_trim(&self, below: MessageId, retention_ms: u64) -> bool {
-        let by_age = || below <= self.older_than(self.retention.age_ms, retention_ms);
-        below > self.earliest_id && below <= self.next_id && (self.retention.bytes > 0 || by_age())
+        let is_expired = match &self.releases {
+            Some(releases) => below <= releases.copied_below(),
+            None => self.retention.bytes > 0 || below <= self.older_than(self.retention.age_ms, retention_ms),
+        };
+        below > self.earliest_id && below <= self.next_id && is_expired
     }
 }
 
@@ -125,9 +149,9 @@ impl TopicTable {
         self.counter
     }
 
-    /// Returns the number of existing topics.
+    /// Returns the number of existing topics, without delay logs.
     pub fn len(&self) -> usize {
-        self.by_id.len()
+        self.by_name.len()
     }
 
     /// Returns `true` if no topic exists.
@@ -145,13 +169,15 @@ impl TopicTable {
         self.by_name.get(name).and_then(|id| self.by_id.get(id))
     }
 
-    /// Returns all topics in ID order.
+    /// Returns all topics and delay logs in ID order.
     pub fn iter(&self) -> impl Iterator<Item = &Topic> + '_ {
         self.by_id.values()
     }
 
-    /// Returns whether the topic exists, was deleted or has not been created yet.
+    /// Returns whether the topic exists, was deleted or has not been created yet. A delay log has the status of its
+    /// topic.
     pub fn status(&self, id: TopicId) -> TopicStatus {
+        let id = id.base();
         if id.counter() > self.counter {
             TopicStatus::Unknown
         } else if self.by_id.contains_key(&id) {
@@ -194,7 +220,7 @@ impl TopicTable {
         start: TopicStart,
     ) -> Result<&Topic, TooManyTopics> {
         let counter = self.counter.saturating_add(1).max(start.counter_min);
-        if self.by_id.len() >= TOPICS_PER_GROUP_MAX || counter > TopicId(u64::MAX).counter() {
+        if self.len() >= TOPICS_PER_GROUP_MAX || counter > TopicId::COUNTER_MAX {
             return Err(TooManyTopics);
         }
         self.counter = counter;
@@ -202,18 +228,24 @@ impl TopicTable {
         let id = TopicId::new(self.counter, bucket);
         let name: Arc<str> = name.into();
         self.by_name.insert(name.clone(), id);
-        let topic = Topic {
-            id,
-            name,
-            options: options.into(),
-            next_id: first_id,
-            retention,
-            config_index: index,
-            earliest_id: first_id,
-            last_assigned_ms: 0,
-            ages: AgeIndex::default(),
-        };
+        let topic = Topic { options: options.into(), retention, ..Topic::new(id, name, index, first_id) };
         Ok(self.by_id.entry(id).or_insert(topic))
+    }
+
+    /// Creates the delay log `id` if its topic exists and has none yet. Returns `false` otherwise, and for the ID of a
+    /// topic.
+    pub(super) fn create_delay_log(&mut self, index: u64, id: TopicId) -> bool {
+        let is_new = id.is_delay_log() && self.get(id).is_none() && self.get(id.base()).is_some();
+        if is_new {
+            let log = Topic::new(id, Arc::default(), index, MessageId::FIRST);
+            self.by_id.insert(id, Topic { releases: Some(Box::default()), ..log });
+        }
+        is_new
+    }
+
+    /// Returns the state of the delay log `id`, or `None` if there is no such delay log.
+    pub(super) fn releases_mut(&mut self, id: TopicId) -> Option<&mut Releases> {
+        self.by_id.get_mut(&id)?.releases.as_deref_mut()
     }
 
     pub(super) fn get_mut(&mut self, id: TopicId) -> Option<&mut Topic> {
@@ -268,7 +300,8 @@ impl TopicTable {
     /// Rebuilds the table from a snapshot.
     pub(super) fn from_parts(counter: u64, topics: impl IntoIterator<Item = Topic>) -> Self {
         let by_id: BTreeMap<TopicId, Topic> = topics.into_iter().map(|topic| (topic.id, topic)).collect();
-        let by_name = by_id.values().map(|topic| (topic.name.clone(), topic.id)).collect();
+        let named = by_id.values().filter(|topic| !topic.id.is_delay_log());
+        let by_name = named.map(|topic| (topic.name.clone(), topic.id)).collect();
         Self { counter, by_id, by_name }
     }
 }

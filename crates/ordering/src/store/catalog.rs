@@ -357,7 +357,7 @@ impl Catalog {
         }
         // A store learns the sequence numbers of restored messages only from their duplicates.
         if is_new || !run.is_duplicate() {
-            rows.push(RowWrite::Producer { topic, producer });
+            rows.push(RowWrite::Producer { topic: topic.base(), producer });
         }
     }
 

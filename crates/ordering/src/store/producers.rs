@@ -22,6 +22,8 @@ struct ProducerSequences {
 /// A store's view of the producer sequence numbers that each producer has used in each topic. The store uses it to
 /// enforce the limits on producers and to recognize duplicates early. The ordering group makes the final decision on
 /// duplicates.
+///
+/// The records of a delay log count for its topic, so a delay log has no producers to list or forget.
 #[derive(Clone, Debug, Default)]
 pub struct ProducerTracker {
     topics: BTreeMap<TopicId, BTreeMap<ProducerId, ProducerSequences>>,
@@ -48,11 +50,11 @@ pub enum ProducerLimitError {
 
 impl ProducerTracker {
     fn get(&self, topic: TopicId, producer: &ProducerId) -> Option<&ProducerSequences> {
-        self.topics.get(&topic)?.get(producer)
+        self.topics.get(&topic.base())?.get(producer)
     }
 
     fn get_or_insert(&mut self, topic: TopicId, producer: ProducerId) -> &mut ProducerSequences {
-        let producers = self.topics.entry(topic).or_default();
+        let producers = self.topics.entry(topic.base()).or_default();
         let before = producers.len();
         producers.entry(producer).or_default();
         self.count += producers.len() - before;
@@ -72,7 +74,7 @@ impl ProducerTracker {
     /// Returns the [`ProducerLimitError`] for the limit that the record would exceed.
     pub fn check(&self, topic: TopicId, key: &ProducerSeq) -> Result<(), ProducerLimitError> {
         let Some(state) = self.get(topic, &key.producer) else {
-            let topic_count = self.topics.get(&topic).map_or(0, BTreeMap::len);
+            let topic_count = self.topics.get(&topic.base()).map_or(0, BTreeMap::len);
             // Generated producer IDs get half of each limit, so that they cannot crowd out explicitly
             // configured producers.
             let divisor = if key.producer.is_generated() { 2 } else { 1 };

@@ -43,7 +43,7 @@ impl UnknownTopics {
             }
             let (runs, _) = log.runs().slice(log.ordered_end(), log.durable_end(), 1);
             let is_unknown = |topic| catalog.topic(topic).is_none() && !catalog.topics().is_deleted(topic);
-            let Some(first) = runs.first().filter(|first| is_unknown(first.topic)) else {
+            let Some(first) = runs.first().filter(|first| is_unknown(first.topic.base())) else {
                 continue;
             };
             records += first.count;

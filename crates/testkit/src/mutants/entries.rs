@@ -17,6 +17,7 @@ use trunkline_ports::{
 };
 use trunkline_types::{GroupId, NodeId};
 
+use super::delay::renumber_round;
 use super::duplicates::Dedupe;
 use super::tamper::lock;
 
@@ -43,6 +44,10 @@ pub(super) enum OrderingBug {
     FenceClosesNoLogs,
     /// The last fence of a change ends all incarnations of the leavers.
     FenceRetiresLeavers,
+    /// A round takes effect even if its messages are not due by the leader's time.
+    TrustsDueTimes,
+    /// A round takes effect even if it does not have the next number.
+    AcceptsStaleRounds,
     /// Duplicates are detected incorrectly.
     Duplicates(Dedupe),
 }
@@ -166,6 +171,11 @@ impl StateMachine for BrokenMachine {
             self.state.apply(index, &changed);
             return self.inner.apply(index, &changed.encode());
         }
+        if self.bug == OrderingBug::AcceptsStaleRounds {
+            let changed = renumber_round(written, &self.state);
+            self.state.apply(index, &changed);
+            return self.inner.apply(index, &changed.encode());
+        }
         if self.bug != OrderingBug::AppliesAsWritten {
             return self.inner.apply(index, entry);
         }
@@ -248,6 +258,10 @@ impl Group for BrokenGroup {
             (_, Ok(Entry::Trim(mut trim))) => {
                 self.break_time(&mut trim.time);
                 Entry::Trim(trim).encode().into()
+            }
+            (OrderingBug::TrustsDueTimes, Ok(Entry::Release { log, mut time, round })) => {
+                time.commit_ms = time.commit_ms.max(round.cutoff.map_or(0, |cutoff| cutoff.last.due_ms));
+                Entry::Release { log, time, round }.encode().into()
             }
             (OrderingBug::FenceClosesNoLogs, Ok(Entry::Fence(mut fence))) => {
                 fence.drained.clear();

@@ -82,6 +82,9 @@ pub(super) async fn browse(
             @for (label, value) in labels.into_iter().zip(topics::values(described.stats)) {
                 (figure(label, value, Tone::Neutral))
             }
+            @if let Some(stats) = described.stats.filter(|stats| stats.delayed_messages > 0) {
+                (figure("Delayed", format::count(stats.delayed_messages), Tone::Neutral))
+            }
             @if options.retention_age.is_some() { (figure("Retention", format::period(options.retention_age), Tone::Neutral)) }
             @if options.default_ttl.is_some() { (figure("Default TTL", format::period(options.default_ttl), Tone::Neutral)) }
         }
@@ -174,6 +177,7 @@ pub(super) async fn show(
         dl.card.facts {
             dt { "Pushed" } dd { (format::time(received.push_time)) " UTC" }
             @if received.expire_time.is_some() { dt { "TTL until" } dd { (format::time(received.expire_time)) " UTC" } }
+            @if received.due_time.is_some() { dt { "Delayed until" } dd { (format::time(received.due_time)) " UTC" } }
             dt { "Size" } dd { (format::bytes(size)) }
             dt { "Key" } dd { (format::or_none(&message.key)) }
             (provenance(&received))

@@ -39,7 +39,7 @@ impl GroupClock {
         self.clock.propose(self.clocks.agreed_ms(), self.clocks.elapsed())
     }
 
-    /// Returns the current times and updates the gauge. The leader calls it once a second.
+    /// Returns the current times and updates the gauge. The leader calls it at least once a second.
     pub(super) fn now(&mut self) -> EntryTime {
         let now = self.clock.now(self.clocks.agreed_ms(), self.clocks.elapsed());
         self.report();

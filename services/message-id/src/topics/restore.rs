@@ -197,7 +197,7 @@ fn counter_min(restore: &TopicRestore, cluster: ClusterId) -> u64 {
 }
 
 fn producer_ranges(saved: &SavedProducer) -> Result<(ProducerId, Vec<(u64, u64)>), InvalidField> {
-    let id = saved.producer_id[..].try_into().map(ProducerId).ok().filter(|id| *id != ProducerId::RESTORE);
+    let id = saved.producer_id[..].try_into().map(ProducerId).ok().filter(|id| !id.is_reserved());
     let id =
         id.ok_or_else(|| InvalidField::new("producers.producer_id", "must be 16 bytes and not reserved"))?;
     let range = |&SequenceRange { from, to }: &SequenceRange| {

@@ -25,9 +25,9 @@ use crate::replication::input::ReplicationInput;
 use crate::rpc_context::{RpcContext, first_request};
 
 /// A payload that is being served.
-struct PayloadReader {
+pub(super) struct PayloadReader {
     at: (LogNo, Sequence),
-    payload_ref: PayloadRef,
+    pub(super) payload_ref: PayloadRef,
     /// The number of durable chunks, or `None` if the payload is complete.
     durable_chunks: Option<watch::Receiver<u32>>,
     /// Whether to repair a corrupt chunk before responding. True for reads by message ID, which come from pop
@@ -113,7 +113,10 @@ async fn find_closed_log(rpc: &RpcContext, log: &LogId, seq: Sequence) -> Result
 }
 
 /// Looks up a payload in the index. Returns `NOT_FOUND` if the message is not readable here.
-async fn open_by_message(rpc: &RpcContext, address: MessageAddress) -> Result<PayloadReader, StoreError> {
+pub(super) async fn open_by_message(
+    rpc: &RpcContext,
+    address: MessageAddress,
+) -> Result<PayloadReader, StoreError> {
     let (topic_id, id) = (address.topic_id, MessageId(number(address.message_id, "message_id")?));
     let not_here = || StoreError::MessageNotFound(id);
     let topic = TopicId(topic_id);
@@ -156,7 +159,7 @@ impl PayloadReader {
         Ok(())
     }
 
-    async fn read(&self, rpc: &RpcContext, next: u32) -> Result<Bytes, StoreError> {
+    pub(super) async fn read(&self, rpc: &RpcContext, next: u32) -> Result<Bytes, StoreError> {
         if let Some(bytes) = payloads::read_chunk(&*rpc.storage, &self.payload_ref, next).await {
             return Ok(bytes);
         }

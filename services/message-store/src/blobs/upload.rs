@@ -9,11 +9,12 @@ use trunkline_ports::{Process, Receiver, Responder};
 use trunkline_types::limits::{DEADLINE_MAX, PAYLOAD_IDLE_MAX};
 use trunkline_types::{TopicId, checksum};
 use trunkline_wire::convert::chunked_payload::{check_sizes, count, length};
-use trunkline_wire::internal::{UploadRequest, UploadResponse};
+use trunkline_wire::internal::{MessageAddress, UploadRequest, UploadResponse};
 
 use crate::append::input::AppendInput;
 use crate::blobs::chunks::ChunkWriter;
 use crate::blobs::input::{BlobInput, UploadHeader};
+use crate::blobs::serve::open_by_message;
 use crate::disk::keys::PayloadNo;
 use crate::error::StoreError;
 use crate::handle::WorkerHandle;
@@ -24,10 +25,10 @@ const RECORD_TIMEOUT: Duration = DEADLINE_MAX;
 
 /// Notifies the worker when the upload stream ends for any reason, so that a payload without a record is
 /// deleted.
-struct UploadGuard {
+pub(crate) struct UploadGuard {
     handle: WorkerHandle,
     process: Process,
-    upload: PayloadNo,
+    pub(crate) upload: PayloadNo,
 }
 
 impl Drop for UploadGuard {
@@ -67,6 +68,27 @@ pub(crate) async fn serve(
     // The caller closes the stream once it has the record's result or gives up.
     let _ = timeout(RECORD_TIMEOUT, requests.next()).await;
     Ok(())
+}
+
+/// Copies the payload of a message on this store into a new upload for `topic`. The caller must queue the record
+/// before it drops the result.
+pub(crate) async fn copy_local(
+    rpc: &RpcContext,
+    from: MessageAddress,
+    topic: TopicId,
+) -> Result<UploadGuard, StoreError> {
+    let reader = open_by_message(rpc, from).await?;
+    let payload = &reader.payload_ref.descriptor;
+    let header = UploadHeader { topic, bytes: payload.bytes, chunk_bytes: payload.chunk_bytes };
+    let upload = rpc.handle.request(|reply| AppendInput::BeginUpload { header, reply }).await??;
+    let guard = UploadGuard { handle: rpc.handle.clone(), process: rpc.ctx.process.clone(), upload };
+    let mut chunks = ChunkWriter::new(rpc.chunk_disk.clone(), upload, 0);
+    for index in 0..payload.count() {
+        chunks.push(reader.read(rpc, index).await?);
+        chunks.next_written().await.map_err(|error| rpc.on_write_error(error))?;
+    }
+    rpc.handle.send(BlobInput::UploadDone { upload, chunks: payload.chunks.clone() }).await?;
+    Ok(guard)
 }
 
 /// Receives and writes all chunks. Returns their checksums once they are durable.

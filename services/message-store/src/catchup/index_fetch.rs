@@ -345,7 +345,8 @@ impl CopyValidator {
         }
         // A known number gets a new ID only after its producer was forgotten. The local rows are outdated then.
         let numbers = first.sequence..first.sequence + count;
-        let known = self.local.producers.get(&(topic, first.producer)).filter(|_| first_id > ids.known);
+        let known =
+            self.local.producers.get(&(topic.base(), first.producer)).filter(|_| first_id > ids.known);
         if known.is_some_and(|known| known.missing(numbers.clone()) != [numbers]) {
             return Err(Malformed("sequences.producer_sequence"));
         }

@@ -70,6 +70,8 @@ pub(crate) const TRIMS: ColumnFamily = ColumnFamily::new("trims");
 pub(crate) const DISCARDED: ColumnFamily = ColumnFamily::new("voids");
 /// (topic, first ID) → (end ID, bytes), and one more byte if the size is approximate.
 pub(crate) const SIZES: ColumnFamily = ColumnFamily::new("sizes");
+/// (delay log, kind of row, …) → the index of the log's waiting messages. See `delay::index`.
+pub(crate) const DELAYS: ColumnFamily = ColumnFamily::new("delays");
 /// The format version and other small state. [`Meta`] lists the kinds of rows.
 pub(crate) const META: ColumnFamily = ColumnFamily::new("meta");
 
@@ -98,6 +100,7 @@ pub const COLUMN_FAMILIES: &[ColumnFamily] = &[
     CHUNKS,
     SEQUENCE_IDS,
     MERGES,
+    DELAYS,
 ];
 
 /// Returns the key of a sequence in a log, for the column families that are keyed by both.

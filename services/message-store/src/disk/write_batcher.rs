@@ -327,8 +327,13 @@ impl WriteBatcher {
             }
             RowWrite::Producer { topic, producer } => drop(self.open.producers.insert((topic, producer))),
             RowWrite::ForgetProducer { topic, producer } => {
-                let sequence = |sequence| keys::sequence_key(topic, &ProducerSeq { producer, sequence });
-                batch.delete_range(keys::SEQUENCES, sequence(0), sequence(u64::MAX));
+                for topic in [topic, topic.delay_log()]
+                    .into_iter()
+                    .filter(|id| *id == topic || catalog.topic(*id).is_some())
+                {
+                    let sequence = |sequence| keys::sequence_key(topic, &ProducerSeq { producer, sequence });
+                    batch.delete_range(keys::SEQUENCES, sequence(0), sequence(u64::MAX));
+                }
                 batch.delete(keys::PRODUCERS, keys::producer_key(topic, &producer));
             }
             RowWrite::ForgetProducers(topic) => {

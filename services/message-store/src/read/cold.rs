@@ -159,10 +159,14 @@ pub(crate) async fn resolve(
                     handle.request(|reply| ReadInput::IsSequenced { topic: run.topic, key, reply }).await?;
                 original = find_original(storage, run.topic, key).await?;
             }
-            (response.duplicate, response.on_disk) = (true, original.is_some_and(|(_, on_disk)| on_disk));
-            response.message_id = original.map_or(0, |(id, _)| id.0);
-            response.expired =
-                original.map_or(has_id, |(id, _)| earliest.is_some_and(|earliest| id < earliest));
+            (response.duplicate, response.on_disk, response.expired) = (true, false, has_id);
+            if let Some(Original { topic, id, on_disk }) = original {
+                let earliest = handle.request(|reply| ReadInput::Earliest { topic, reply }).await?;
+                (response.on_disk, response.expired) =
+                    (on_disk, earliest.is_some_and(|earliest| id < earliest));
+                response.original_is_delayed = topic.is_delay_log();
+                response.message_id = if topic.is_delay_log() { 0 } else { id.0 };
+            }
         }
     }
     // A purged record stays readable for a while.
@@ -170,13 +174,32 @@ pub(crate) async fn resolve(
     Ok(response)
 }
 
-/// Returns the ID of the message with this deduplication key, and whether that message is on this disk.
-/// Returns `None` if the message has been purged, or if the producer was forgotten.
+/// The message of which a record is a duplicate.
+struct Original {
+    /// The topic or the delay log in which the message has the ID `id`.
+    topic: TopicId,
+    id: MessageId,
+    on_disk: bool,
+}
+
+/// Looks up a deduplication key in a topic and in its delay log, which share their producers. Returns `None` if the
+/// message has been purged, or if the producer was forgotten.
 async fn find_original(
     storage: &dyn Storage,
     topic: TopicId,
     of: ProducerSeq,
-) -> Result<Option<(MessageId, bool)>, StorageError> {
+) -> Result<Option<Original>, StorageError> {
+    match find_key(storage, topic.base(), of).await? {
+        None => find_key(storage, topic.delay_log(), of).await,
+        found => Ok(found),
+    }
+}
+
+async fn find_key(
+    storage: &dyn Storage,
+    topic: TopicId,
+    of: ProducerSeq,
+) -> Result<Option<Original>, StorageError> {
     let from = keys::sequence_key(topic, &ProducerSeq { sequence: 0, ..of });
     let to = keys::sequence_key(topic, &of.plus(1));
     let rows = storage.scan_reverse(keys::SEQUENCES, from, to, ScanLimit::rows(1)).await?;
@@ -193,7 +216,7 @@ async fn find_original(
         Some(run) => storage.get(keys::RECORDS, keys::record_key(run.log, run.seq_of(id))).await?.is_some(),
         None => false,
     };
-    Ok(Some((id, on_disk)))
+    Ok(Some(Original { topic, id, on_disk }))
 }
 
 /// Returns the sequencing result of one record, as a run of length 1.

@@ -4,7 +4,9 @@ use tokio::sync::oneshot;
 use trunkline_types::limits::TOPIC_QUERIES_MAX;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{DescribeTopicsResponse, TopicDescription, TopicQuery};
+use trunkline_wire::v1::TopicStats;
 
+use crate::delay::Schedulers;
 use crate::error::{StoreError, WorkerStopped};
 use crate::read::input::{DescribeInput, DescribedTopic};
 use crate::read::lookup::last_restored;
@@ -44,6 +46,7 @@ pub(crate) async fn serve(
 pub(crate) fn on_input(
     store: &mut StoreState,
     sizes: &mut TopicSizes,
+    schedulers: &Schedulers,
     is_copying: impl Fn(u16) -> bool,
     DescribeInput { queries, reply }: DescribeInput,
 ) {
@@ -63,7 +66,9 @@ pub(crate) fn on_input(
             commit_time_ms: topic.recent_commit_time(MessageId(query.message_id)).unwrap_or(0),
             ..Default::default()
         };
-        TopicDescription { stats: sizes.stats(store, id), ..found }
+        let delayed_messages = schedulers.waiting(store, id.delay_log());
+        let stats = sizes.stats(store, id).map(|stats| TopicStats { delayed_messages, ..stats });
+        TopicDescription { stats, ..found }
     };
     let mut topics = Vec::with_capacity(queries.len());
     for query in &queries {

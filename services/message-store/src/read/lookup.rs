@@ -77,8 +77,14 @@ pub(super) fn is_sequenced(
     if is_sequenced { store.batcher.run_when_durable(send) } else { send() }
 }
 
-/// Returns the topic's `declared_lost_below` option, or 0 if the topic is unknown.
+/// Returns the topic's `declared_lost_below` option, or 0 if the topic is unknown. The messages of a delay log count as
+/// declared lost while the option covers the ID that its topic assigns next.
 pub(super) fn declared_lost_below(store: &StoreState, topic: TopicId) -> MessageId {
+    if topic.is_delay_log() {
+        let below = declared_lost_below(store, topic.base());
+        let is_declared = store.catalog.topic(topic.base()).is_some_and(|base| base.next_id() < below);
+        return if is_declared { MessageId::MAX } else { MessageId(0) };
+    }
     let options = store.catalog.topic(topic).and_then(|topic| TopicOptions::decode(&topic.options[..]).ok());
     MessageId(options.map_or(0, |options| options.declared_lost_below))
 }

@@ -25,7 +25,8 @@ use crate::state::StoreState;
 const BATCH_CHANGES_MAX: usize = 1_024;
 
 /// The column families whose keys start with a topic ID.
-const BY_TOPIC: [ColumnFamily; 10] = [
+const BY_TOPIC: [ColumnFamily; 11] = [
+    keys::DELAYS,
     keys::INDEX,
     keys::TIMES,
     keys::SEQUENCES,

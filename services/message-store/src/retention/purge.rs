@@ -252,6 +252,9 @@ fn delete_topic(batch: &mut Batch, topic: TopicId) {
         batch.delete(family, keys::topic_key(topic));
     }
     batch.delete_range(keys::SIZES, keys::id_key(topic, MessageId(0)), keys::id_key(topic, MessageId::MAX));
+    if topic.is_delay_log() {
+        batch.delete_range(keys::DELAYS, keys::topic_key(topic), keys::topic_end_key(topic));
+    }
     let row = TopicRow { name: String::new(), options: Vec::new(), deleted_at: Some(0), purged: true };
     batch.put(keys::TOPICS, keys::topic_key(topic), keys::encode(&row));
 }

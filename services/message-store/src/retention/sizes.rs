@@ -164,7 +164,7 @@ impl TopicSizes {
             if state.retained_bytes > size.largest_topic_bytes {
                 size.largest_topic_bytes = state.retained_bytes;
                 size.largest_topic =
-                    store.catalog.topic(*id).map(|topic| topic.name.clone()).unwrap_or_default();
+                    store.catalog.topic(id.base()).map(|topic| topic.name.clone()).unwrap_or_default();
             }
         }
         buckets

@@ -18,6 +18,8 @@ impl Worker {
         // The pending effects may refer to logs that are about to be dropped.
         self.route_effects();
         self.route_catalog_effects();
+        // A scheduler must stop before the rows of its bucket are deleted.
+        self.schedulers.update(&mut self.store);
         let store = &mut self.store;
         let (mut rows, mut dropped, mut reduced_groups) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
         for (bucket, state) in Vec::from_iter(store.catalog.buckets().iter()) {

@@ -1,7 +1,7 @@
 //! Converts records to saved messages, and back.
 
-use trunkline_types::MessageId;
 use trunkline_types::limits::{ATTRIBUTES_BYTES_MAX, KEY_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
+use trunkline_types::{MessageId, ProducerId};
 use trunkline_wire::convert::{producer_seq, timestamp};
 use trunkline_wire::internal::{Record, RecordBody, RestoredRecord};
 use trunkline_wire::{Message as _, v1};
@@ -25,23 +25,27 @@ pub(super) fn save(id: MessageId, record: &Record) -> Option<v1::SavedMessage> {
     let key = match restored {
         Some(restored) if restored.lost => return Some(v1::SavedMessage { commit_time, ..placeholder(id) }),
         Some(restored) => (restored.producer_id, restored.producer_sequence),
+        // The key of a delayed message stays in its delay log. The topic's producer state has it.
+        None if record.producer_id[..] == ProducerId::RELEASE.0 => Default::default(),
         None => (record.producer_id.clone(), record.producer_sequence),
     };
     let mut received = to_received(id, body);
     let message = received.message.get_or_insert_default();
     (message.producer_id, message.producer_sequence) = key;
-    Some(v1::SavedMessage { received: Some(received), commit_time, lost: false })
+    Some(v1::SavedMessage { received: Some(received), commit_time, lost: false, waiting: false })
 }
 
 /// Returns the saved form of a lost message, without a commit time.
 pub(super) fn placeholder(id: MessageId) -> v1::SavedMessage {
     let received = v1::ReceivedMessage { message_id: id.0, ..v1::ReceivedMessage::default() };
-    v1::SavedMessage { received: Some(received), commit_time: None, lost: true }
+    v1::SavedMessage { received: Some(received), commit_time: None, lost: true, waiting: false }
 }
 
 /// A validated message of a restore.
 pub(super) struct RestoredMessage {
     pub(super) id: MessageId,
+    /// Whether the message and its ID belong to the topic's delay log.
+    pub(super) waiting: bool,
     /// The body of its record, without the description of a large payload.
     pub(super) body: RecordBody,
     pub(super) large: Option<v1::LargePayload>,
@@ -60,10 +64,16 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
     }
     let mut received = saved.received.unwrap_or_default();
     let id = validate::message_id(&format!("{field}.received.message_id"), received.message_id)?;
+    if saved.waiting && (saved.lost || received.due_time.is_none()) {
+        return Err(invalid(
+            format!("{field}.waiting"),
+            "needs a due_time, and cannot be combined with lost",
+        ));
+    }
     if saved.lost {
         received = v1::ReceivedMessage::default();
     }
-    let v1::Message { payload, key, attributes, producer_id, producer_sequence, ttl } =
+    let v1::Message { payload, key, attributes, producer_id, producer_sequence, ttl, .. } =
         received.message.unwrap_or_default();
     let part = |name: &str| format!("{field}.received.message{name}");
     if ttl.is_some() {
@@ -86,10 +96,11 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
         provenance: received.provenance,
         restored: Some(restored),
         expire_time_ms: time_ms("received.expire_time", received.expire_time.unwrap_or_default())?,
+        due_ms: time_ms("received.due_time", received.due_time.unwrap_or_default())?,
     };
     let metadata_bytes = body.encoded_len() - body.payload.len();
     validate::at_most(&part(".attributes"), metadata_bytes, METADATA_BYTES_MAX, "bytes")?;
-    Ok(RestoredMessage { id, body, large: received.large })
+    Ok(RestoredMessage { id, waiting: saved.waiting, body, large: received.large })
 }
 
 #[cfg(test)]

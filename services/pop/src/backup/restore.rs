@@ -4,7 +4,8 @@
 //! group discards it unless that number is the topic's next ID. Retries and concurrent restores are therefore harmless.
 //!
 //! Only the ID range in the topic's `restore` option keeps such records out of a topic that is in use: once the restore
-//! is complete, the next ID is above that range.
+//! is complete, the next ID is above that range. Waiting messages go to the topic's delay log by the same rule. A late
+//! retry of one is discarded too, because the log's next ID is above its number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -103,20 +104,21 @@ impl Restorer {
         deadline: Instant,
     ) -> Result<v1::RestoreMessagesResponse, PopError> {
         let reference = with_id(request.topic.as_ref())?;
-        let bodies = batch(request.messages)?;
+        let waiting = request.messages.first().is_some_and(|saved| saved.waiting);
+        let bodies = batch(request.messages, waiting)?;
         let (Some(&first), Some(&last)) = (bodies.keys().next(), bodies.keys().next_back()) else {
             return Err(invalid("messages", "must not be empty"));
         };
         let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
-        check_ids(&found, "messages", first, last)?;
+        let to = destination(&found, "messages", waiting, first, last)?;
         let mut appended = Appended::Failed(PopError::NoReplicaReachable);
         for store in self.peers.stores(found.id.bucket()).iter() {
-            appended = self.append(store, found.id, &bodies, None, deadline).await;
+            appended = self.append(store, to, &bodies, None, deadline).await;
             if !matches!(appended, Appended::Failed(_)) || Instant::now() >= deadline {
                 break;
             }
         }
-        let next_id = self.next_id(appended, reference, last, deadline).await?;
+        let next_id = self.next_id(appended, reference, to, last, deadline).await?;
         Ok(v1::RestoreMessagesResponse { next_id: next_id.0 })
     }
 
@@ -130,14 +132,15 @@ impl Restorer {
     ) -> Result<MessageId, PopError> {
         let first = next_request(&mut requests).await?;
         let reference = with_id(first.topic.as_ref())?;
-        let RestoredMessage { id, body, large } =
+        let RestoredMessage { id, waiting, body, large } =
             record::restore("message", first.message.unwrap_or_default())?;
         let payload = chunked_payload(large, first.chunk_checksums)?;
         let found =
             FoundTopic::confirmed(self.topics.client(), reference, validate::deadline(context)).await?;
-        check_ids(&found, "message", id, id)?;
-        if found.next_id != id {
-            return Ok(found.next_id);
+        let to = destination(&found, "message", waiting, id, id)?;
+        let next_id = self.current_next_id(&found, to, validate::deadline(context)).await?;
+        if next_id != id {
+            return Ok(next_id);
         }
         let (store, mut upload) = self.open_upload(found.id, &payload).await?;
         let (mut chunk, mut whole) = (first.chunk, Checksum::default());
@@ -158,8 +161,8 @@ impl Restorer {
         // The upload may have taken longer than a call is allowed to.
         let deadline = validate::deadline(context);
         let (bodies, uploaded) = (BTreeMap::from([(id, body)]), Some(upload.reference()));
-        let appended = self.append(&store, found.id, &bodies, uploaded, deadline).await;
-        self.next_id(appended, reference, id, deadline).await
+        let appended = self.append(&store, to, &bodies, uploaded, deadline).await;
+        self.next_id(appended, reference, to, id, deadline).await
     }
 
     pub(super) async fn finish(
@@ -217,21 +220,37 @@ impl Restorer {
         }
     }
 
-    /// Returns the ID at which the caller continues after it has sent the messages up to ID `last`.
+    /// Returns the ID at which the caller continues after it has sent the messages up to ID `last` to the topic or
+    /// delay log `to`.
     async fn next_id(
         &self,
         appended: Appended,
         reference: &v1::TopicReference,
+        to: TopicId,
         last: MessageId,
         deadline: Instant,
     ) -> Result<MessageId, PopError> {
         match appended {
             Appended::All => Ok(last + 1),
             Appended::Discarded => {
-                Ok(FoundTopic::confirmed(self.topics.client(), reference, deadline).await?.next_id)
+                let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
+                self.current_next_id(&found, to, deadline).await
             }
             Appended::Failed(error) => Err(status::maybe_stored(&error.to_status()).into()),
         }
+    }
+
+    /// Returns the next ID of `to`, which is the topic `found` or its delay log.
+    async fn current_next_id(
+        &self,
+        found: &FoundTopic,
+        to: TopicId,
+        deadline: Instant,
+    ) -> Result<MessageId, PopError> {
+        if !to.is_delay_log() {
+            return Ok(found.next_id);
+        }
+        Ok(self.topics.client().releases(found.id, deadline).await?.1)
     }
 }
 
@@ -241,26 +260,42 @@ fn incomplete_restore(found: &FoundTopic) -> Result<&v1::TopicRestore, PopError>
     restore.ok_or_else(|| PopError::NotRestoring(found.name.clone()))
 }
 
-/// Checks that the topic's restore is incomplete, and includes the IDs from `first` to `last`.
-fn check_ids(found: &FoundTopic, field: &str, first: MessageId, last: MessageId) -> Result<(), PopError> {
+/// Checks that the topic's restore is incomplete, and includes the IDs from `first` to `last`. Returns the topic,
+/// or its delay log for `waiting` messages.
+fn destination(
+    found: &FoundTopic,
+    field: &str,
+    waiting: bool,
+    first: MessageId,
+    last: MessageId,
+) -> Result<TopicId, PopError> {
     let &v1::TopicRestore { first_id, last_id, .. } = incomplete_restore(found)?;
+    if waiting && first >= MessageId::FIRST {
+        return Ok(found.id.delay_log());
+    }
     if first.0 < first_id || last.0 > last_id {
         let problem =
             format!("has the IDs {first} to {last}, but the restore covers {first_id} to {last_id}");
         return Err(invalid(field, problem));
     }
-    Ok(())
+    Ok(found.id)
 }
 
 /// Validates the messages of a `RestoreMessages` call, and returns the bodies of their records.
-fn batch(messages: Vec<v1::SavedMessage>) -> Result<BTreeMap<MessageId, RecordBody>, PopError> {
+fn batch(
+    messages: Vec<v1::SavedMessage>,
+    waiting: bool,
+) -> Result<BTreeMap<MessageId, RecordBody>, PopError> {
     validate::at_most("messages", messages.len(), BATCH_MESSAGES_MAX, "messages")?;
     let bytes = messages.iter().map(v1::SavedMessage::encoded_len).sum();
     validate::at_most("messages", bytes, BATCH_BYTES_MAX, "bytes")?;
     let mut bodies = BTreeMap::<MessageId, RecordBody>::new();
     for (index, saved) in messages.into_iter().enumerate() {
         let field = format!("messages[{index}]");
-        let RestoredMessage { id, body, large } = record::restore(&field, saved)?;
+        if saved.waiting != waiting {
+            return Err(invalid(format!("{field}.waiting"), "must be the same in all messages of a request"));
+        }
+        let RestoredMessage { id, body, large, .. } = record::restore(&field, saved)?;
         if large.is_some() {
             return Err(invalid(field, "has a large payload; use RestoreLargeMessage"));
         }

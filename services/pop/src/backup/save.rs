@@ -1,5 +1,6 @@
 //! The calls that read a topic for a backup.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::{PAGE_SIZE_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
+use trunkline_types::releases::DueKey;
 use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::v1;
@@ -123,6 +125,9 @@ impl Saver {
             return Err(invalid("last_id", format!("is {last}, must be at least {from}")));
         }
         let topic = FoundTopic::nearby(self.topics.client(), reference, deadline).await?.id;
+        if request.waiting {
+            return self.waiting_messages(topic, from, last, deadline).await;
+        }
         let mut range = ReadRange {
             topic,
             from,
@@ -145,7 +150,46 @@ impl Saver {
         };
         let mut messages = saved_messages(&batch, last)?;
         self.add_commit_times(topic, batch.first_id, &mut messages, deadline).await?;
-        Ok(v1::ReadSavedMessagesResponse { messages, earliest: batch.earliest.0 })
+        Ok(v1::ReadSavedMessagesResponse { messages, earliest: batch.earliest.0, ..Default::default() })
+    }
+
+    /// Returns the first messages from `from` to `last` of the topic's delay log, without those that have an ID in the
+    /// topic.
+    async fn waiting_messages(
+        &self,
+        topic: TopicId,
+        from: MessageId,
+        last: MessageId,
+        deadline: Instant,
+    ) -> Result<v1::ReadSavedMessagesResponse, PopError> {
+        let (releases, end) = self.topics.client().releases(topic, deadline).await?;
+        let (from, until) = (from.max(releases.copied_below()), end.min(last + 1));
+        let mut response =
+            v1::ReadSavedMessagesResponse { waiting_next: from.0, waiting_end: end.0, ..Default::default() };
+        if from >= until {
+            return Ok(response);
+        }
+        let range = ReadRange {
+            topic: topic.delay_log(),
+            from,
+            messages_max: (until - from).min(READ_MESSAGES_MAX as u64),
+            bytes_max: RESPONSE_CONTENT_BYTES_MAX,
+            wait: READ_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2),
+        };
+        let batch =
+            timeout_at(deadline, self.stores.read(range)).await.map_err(|_| PopError::StoresUnreadable)??;
+        let pending: BTreeSet<MessageId> = releases.pending.iter().copied().collect();
+        response.waiting_next = batch.first_retained(from).0;
+        for saved in saved_messages(&batch, until - 1)? {
+            let Some(received) = saved.received.as_ref().filter(|_| !saved.lost) else { continue };
+            let (id, commit_time) = (MessageId(received.message_id), received.push_time);
+            let due_ms = received.due_time.as_ref().and_then(timestamp::to_ms).unwrap_or(0);
+            response.waiting_next = id.0 + 1;
+            if pending.contains(&id) || !releases.is_released(DueKey { due_ms, id }) {
+                response.messages.push(v1::SavedMessage { commit_time, waiting: true, ..saved });
+            }
+        }
+        Ok(response)
     }
 
     /// Sets the commit times that `messages` lack. They are consecutive, and start at ID `first`.

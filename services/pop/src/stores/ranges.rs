@@ -25,10 +25,7 @@ impl StoreClient {
         mut further: &[Range<MessageId>],
     ) -> Result<ReadBatch, ReadError> {
         let mut batch = self.read(first).await?;
-        if further.is_empty()
-            || batch.first_id != first.from
-            || batch.read_count() != first.messages_max
-        {
+        if further.is_empty() || batch.first_id != first.from || batch.read_count() != first.messages_max {
             return Ok(batch);
         }
         let mut bytes: u64 = batch.messages.iter().map(response_bytes).sum();

@@ -145,7 +145,10 @@ async fn revoke_ends_fetch() {
     let to = Peer::new(node(Role::Pop, &"nyc".into(), 1).address.as_str(), TrafficClass::Payloads);
     let (sender, mut receiver) =
         cluster.caller.open(&to, pop_service::FETCH, CallOptions::default()).await.unwrap();
-    sender.send(&v1::FetchRequest { topic: "t".to_owned(), message_id: 1, first_chunk: 0 }).await.unwrap();
+    sender
+        .send(&v1::FetchRequest { topic: "t".to_owned(), message_id: 1, ..Default::default() })
+        .await
+        .unwrap();
     receiver.next().await.unwrap();
     cluster.set_policy(&policy(&[]));
     let mut last = receiver.next().await;

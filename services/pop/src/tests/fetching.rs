@@ -21,7 +21,7 @@ pub(super) async fn fetch(
     let server = node(Role::Pop, &"nyc".into(), 1);
     let to = Peer::new(server.address.as_str(), TrafficClass::Payloads);
     let (sender, mut receiver) = cluster.caller.open(&to, FETCH, CallOptions::default()).await?;
-    let request = FetchRequest { topic: "t".to_owned(), message_id: id, first_chunk };
+    let request = FetchRequest { topic: "t".to_owned(), message_id: id, first_chunk, waiting: false };
     sender.send(&request).await.expect("the stream is open");
     let head = receiver.next().await?.expect("the first response arrives");
     assert_eq!(head.chunk_bytes as usize, CHUNK_BYTES);

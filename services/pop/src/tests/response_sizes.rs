@@ -24,6 +24,7 @@ fn framing_fits_beside_the_content() {
         message_id: u64::MAX,
         message: Some(message),
         push_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),
+        due_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),
         large: Some(v1::LargePayload { bytes: u64::MAX, checksum: u64::MAX }),
         provenance: Some(Box::default()),
         expire_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),

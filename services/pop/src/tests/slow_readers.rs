@@ -75,7 +75,7 @@ async fn consume_waits_for_its_reader() {
 async fn fetch_counts_its_read_ahead() {
     let cluster = TestCluster::new().await;
     cluster.topics.push_large("t", &[7; 20 * CHUNK_BYTES]);
-    let request = v1::FetchRequest { topic: "t".to_owned(), message_id: 1, first_chunk: 0 };
+    let request = v1::FetchRequest { topic: "t".to_owned(), message_id: 1, ..Default::default() };
     let (meter, mut responses) = open(&cluster, pop_service::FETCH.path(), request.encode_to_vec());
     responses.recv().await.unwrap();
     assert_eq!(meter.responses().await.len(), 5, "the description and four chunks");

@@ -96,7 +96,9 @@ impl PendingAppends {
         };
         match batch.content {
             BatchContent::Records { topic, records, upload } => {
-                for EncodedRecord { checksum, body, producer_seq } in records {
+                for record in records {
+                    let topic = record.destination(topic);
+                    let EncodedRecord { checksum, body, producer_seq, .. } = record;
                     bytes += body.len();
                     let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
                     let record = Record { topic_id: topic.0, checksum, body, producer_id, producer_sequence };

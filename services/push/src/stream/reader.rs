@@ -225,10 +225,10 @@ impl<'a> Reader<'a> {
         messages: Vec<Message>,
         new_batch: impl Fn(u64) -> StreamBatch<'a>,
     ) -> Result<Option<QuotaExceeded>, PushError> {
-        let now = self.ctx.node.process.wall_clock_ms();
         let (mut batch, mut exceeded) = (new_batch(self.next), None);
+        let now = self.ctx.push_time(batch.topic.id);
         for (index, message) in messages.into_iter().enumerate() {
-            if let Err(status) = check(index, &message, batch.topic) {
+            if let Err(status) = check(index, &message, &batch.topic, now.commit_ms) {
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next + 1))).await?;
                 self.reject_next(1, &PushError::Invalid(status)).await;
                 continue;
@@ -245,8 +245,7 @@ impl<'a> Reader<'a> {
                 break;
             }
             batch.charged_bytes.push(bytes as u64);
-            let expire_time_ms = self.ctx.expire_time_ms(&batch.topic, &message);
-            batch.records.push(EncodedRecord::new(message, None, now, expire_time_ms, &mut self.producers));
+            batch.records.push(EncodedRecord::new(message, None, &batch.topic, now, &mut self.producers));
             batch.bytes += bytes;
             self.next += 1;
         }
@@ -266,6 +265,9 @@ impl<'a> Reader<'a> {
             .map_err(PushError::Invalid)?;
         let (quotas, caller) = (&self.ctx.quotas, self.access.caller());
         let message = large.message.unwrap_or_default();
+        let commit_ms = self.ctx.push_time(batch.topic.id).commit_ms;
+        validate::delay_of_topic("large.message", &message, commit_ms, &batch.topic)
+            .map_err(PushError::Invalid)?;
         let charged_bytes = validate::size(&message) as u64 + large.payload_bytes;
         quotas.admit(caller, [charged_bytes])?;
         // Only a few chunks are in memory at a time, so only their size is reserved.
@@ -317,13 +319,12 @@ impl<'a> Reader<'a> {
         };
         batch.since = Instant::now();
         batch.deadline = self.deadline.min(batch.since + LARGE_ACK_TIMEOUT);
-        let now = self.ctx.node.process.wall_clock_ms();
-        let expire_time_ms = self.ctx.expire_time_ms(&batch.topic, &message);
+        let now = self.ctx.push_time(batch.topic.id);
         batch.records.push(EncodedRecord::new(
             message,
             Some(payload),
+            &batch.topic,
             now,
-            expire_time_ms,
             &mut self.producers,
         ));
         self.submitter.send(batch, &coordinator, Some(Box::new(upload))).await
@@ -345,7 +346,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn check(index: usize, message: &Message, topic: TopicInfo) -> Result<(), Status> {
+fn check(index: usize, message: &Message, topic: &TopicInfo, commit_ms: u64) -> Result<(), Status> {
     validate::message(index, message)?;
+    validate::delay_of_topic(format_args!("messages[{index}]"), message, commit_ms, topic)?;
     validate::payload_of_topic(index, message, topic.message_bytes_max)
 }

@@ -249,8 +249,9 @@ impl<'a> Submitter<'a> {
         self.ctx.metrics.record_bytes(bytes);
         let span = coordinator.link.append_span(&self.ctx.node, level, records.len());
         let cluster = self.ctx.node.map().cluster;
-        let start =
-            |record: &EncodedRecord| Some(MessageProgress::new(cluster, topic, record.checksum, level));
+        let start = |record: &EncodedRecord| {
+            Some(MessageProgress::new(cluster, record.destination(topic), record.checksum, level))
+        };
         let in_flight = InFlightBatch {
             topic: (name, topic),
             coordinator: coordinator.stream.node,

@@ -15,7 +15,8 @@ use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
-    Simulation, World, backup, bit_rot, check, job_queue, redrive, replaced_dispatcher, run, skips, slow_clients,
+    Simulation, World, backup, bit_rot, check, delays, job_queue, redrive, replaced_dispatcher, run, skips,
+    slow_clients,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -57,6 +58,7 @@ enum Scenario {
     Skips,
     BitRot,
     Backup,
+    Delays,
 }
 
 impl Scenario {
@@ -76,6 +78,9 @@ impl Scenario {
             Mutant::RestoreIgnoresOriginalIds
             | Mutant::RestoreLosesCommitTimes
             | Mutant::RestoreLosesProducers => Self::Backup,
+            Mutant::ReleaseTimeUnchecked | Mutant::StaleRoundAccepted | Mutant::WaitingMessagesTrimmed => {
+                Self::Delays
+            }
             Mutant::NewVotersGetSomeGroups => case(Case::VotersGrowAndShrink),
             Mutant::GainedBucketHasNoIndex
             | Mutant::LeaverLogsStayOpen
@@ -104,6 +109,7 @@ impl Scenario {
             Self::JobQueue => Box::pin(job_queue::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
             Self::Backup => Box::pin(backup::explore_with(world, hooks)).await,
+            Self::Delays => Box::pin(delays::explore_with(world, hooks)).await,
             Self::Redrive => Box::pin(redrive::explore_with(world, hooks)).await,
             Self::Skips => Box::pin(skips::explore_with(world, hooks)).await,
         }

@@ -33,7 +33,7 @@ fn saved(id: u64) -> v1::SavedMessage {
     let message = Some(v1::Message { payload: format!("order {id}").into(), ..Default::default() });
     let time = Some(timestamp::from_ms(1_000 * id));
     let received = v1::ReceivedMessage { message_id: id, message, push_time: time, ..Default::default() };
-    v1::SavedMessage { received: Some(received), commit_time: time, lost: false }
+    v1::SavedMessage { received: Some(received), commit_time: time, lost: false, waiting: false }
 }
 
 fn placeholder(id: u64) -> v1::SavedMessage {
@@ -142,7 +142,12 @@ fn placeholder_is_reported_as_expired() {
 
         let mut again = Vec::new();
         for from in [1, 4, 5, 6] {
-            let read = v1::ReadSavedMessagesRequest { topic: restore.topic.clone(), from, last_id: 6 };
+            let read = v1::ReadSavedMessagesRequest {
+                topic: restore.topic.clone(),
+                from,
+                last_id: 6,
+                waiting: false,
+            };
             again.extend(client.call(backup_service::READ_SAVED_MESSAGES, &read).await.unwrap().messages);
         }
         assert_eq!(again, messages, "a second backup keeps the placeholders and the original times");

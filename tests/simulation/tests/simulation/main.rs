@@ -3,6 +3,7 @@
 mod backup;
 mod bit_rot;
 mod dead_letters;
+mod delays;
 mod drain;
 mod frames;
 mod growth;

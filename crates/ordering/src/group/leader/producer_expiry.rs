@@ -73,7 +73,7 @@ fn has_no_unsequenced_records(
         return false;
     }
     let is_from_producer = |run: &Run| {
-        run.topic == topic
+        run.topic.base() == topic
             && run.producer_seq.is_some_and(|producer_seq| producer_seq.producer == producer.id)
     };
     let logs = sessions.logs(store).filter(|(log, _)| log.bucket == topic.bucket());

@@ -103,7 +103,9 @@ impl TopicCatalog {
         if self.topics.contains_key(&id) || self.is_purged(id) {
             return;
         }
-        self.topic_names.insert(name.clone(), id);
+        if !id.is_delay_log() {
+            self.topic_names.insert(name.clone(), id);
+        }
         let topic = self.topics.entry(id).or_insert(TopicIndex::new(name, options));
         rows.extend([RowWrite::Topic(id), RowWrite::Watermark(id)]);
         if first_id > MessageId::FIRST {

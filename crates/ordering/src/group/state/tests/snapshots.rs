@@ -30,8 +30,8 @@ fn restore_rejects_foreign_snapshots() {
     let mut snapshot = GroupState::new(LAYOUT).snapshot();
     let other = GroupLayout { groups: 2, ..LAYOUT };
     assert_eq!(GroupState::restore(other, &snapshot), Err(InvalidSnapshot::OtherGroup(LAYOUT, other)));
-    snapshot[0] = FORMAT + 1;
-    assert_eq!(GroupState::restore(LAYOUT, &snapshot), Err(InvalidSnapshot::Format(FORMAT + 1)));
+    snapshot[0] = FORMAT + 2;
+    assert_eq!(GroupState::restore(LAYOUT, &snapshot), Err(InvalidSnapshot::Format(FORMAT + 2)));
     assert!(matches!(GroupState::restore(LAYOUT, &[FORMAT, 7]), Err(InvalidSnapshot::Malformed(_))));
 }
 

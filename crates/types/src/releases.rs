@@ -1,0 +1,137 @@
+//! The state of a [delay log](crate::TopicId::delay_log) that its ordering group replicates: which messages have been
+//! released, and which of those have been copied to the topic. All message IDs here are those of the delay log.
+//!
+//! **Invariant** (I4): a message is released by one round, which gives it one release number. The group gives an ID
+//! to one copy per number.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{MessageId, NodeId};
+use crate::limits::{RELEASE_CUTOFFS_MAX, RELEASES_PENDING_MAX};
+
+/// A delayed message's place in the order of release.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct DueKey {
+    /// The commit time at which the message is due, in milliseconds since the Unix epoch.
+    pub due_ms: u64,
+    /// The message's ID in the delay log.
+    pub id: MessageId,
+}
+
+/// The set of messages that have an ID below `end` and a key up to `last`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cutoff {
+    /// The exclusive end of the IDs.
+    pub end: MessageId,
+    /// The highest key.
+    pub last: DueKey,
+}
+
+impl Cutoff {
+    /// Returns `true` if the set contains the message with this key.
+    pub fn covers(&self, key: DueKey) -> bool {
+        key.id < self.end && key <= self.last
+    }
+}
+
+/// A store's proposal to release messages. Its proposer may copy all pending messages, so a round without messages
+/// serves to take over from another store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Round {
+    /// One more than the [`Releases::round`] from which the round was computed.
+    pub number: u64,
+    /// The store that proposes the round.
+    pub proposer: NodeId,
+    /// The messages that are released after this round, in addition to the earlier ones. `None` adds none.
+    pub cutoff: Option<Cutoff>,
+    /// The messages that `cutoff` covers and no earlier one did, in key order.
+    pub ids: Vec<MessageId>,
+    /// After this round, all messages below this ID are released.
+    pub waiting_from: MessageId,
+}
+
+/// Which messages of a delay log have been released and copied. Its size does not depend on the number of waiting
+/// messages.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Releases {
+    /// The number of the last round, or 0.
+    pub round: u64,
+    /// The proposer of the last round, or 0. It is only a hint for the other stores.
+    pub owner: NodeId,
+    /// Together they cover the released messages. `end` ascends, and `last` descends.
+    pub cutoffs: Vec<Cutoff>,
+    /// The released messages whose copies have no ID yet. The first has the release number `copied + 1`.
+    pub pending: VecDeque<MessageId>,
+    /// The number of messages whose copies have IDs.
+    pub copied: u64,
+    /// All messages below this ID are released.
+    pub waiting_from: MessageId,
+}
+
+impl Releases {
+    /// Returns `true` if a round has released the message with this key. It may still be pending.
+    pub fn is_released(&self, key: DueKey) -> bool {
+        self.cutoffs.iter().any(|cutoff| cutoff.covers(key))
+    }
+
+    /// Returns the number of released messages, which is also the last release number.
+    pub fn released(&self) -> u64 {
+        self.copied + self.pending.len() as u64
+    }
+
+    /// Returns an ID above those of all released messages. No later cutoff may end below it.
+    pub fn end(&self) -> MessageId {
+        self.cutoffs.last().map_or(MessageId::FIRST, |cutoff| cutoff.end)
+    }
+
+    /// Returns the ID below which the copies of all messages have IDs, so that the delay log may be trimmed (I10).
+    pub fn copied_below(&self) -> MessageId {
+        self.pending.iter().copied().fold(self.waiting_from, Ord::min)
+    }
+
+    /// Applies a round at the commit time `commit_ms`, in milliseconds since the Unix epoch. `next_id` is the delay
+    /// log's next ID.
+    ///
+    /// Returns `false`, and changes nothing, if the round is not the next one, would release a message early, exceeds
+    /// a limit or is inconsistent.
+    pub fn apply(&mut self, round: &Round, next_id: MessageId, commit_ms: u64) -> bool {
+        let is_valid = |cutoff: Cutoff| {
+            cutoff.last.due_ms <= commit_ms
+                && (self.end()..=next_id).contains(&cutoff.end)
+                && round.ids.iter().all(|id| (MessageId::FIRST..cutoff.end).contains(id))
+        };
+        if round.number != self.round + 1
+            || round.waiting_from > next_id
+            || self.pending.len() + round.ids.len() > RELEASES_PENDING_MAX
+            || !round.cutoff.map_or(round.ids.is_empty(), is_valid)
+        {
+            return false;
+        }
+        if let Some(new) = round.cutoff
+            && !self.cutoffs.last().is_some_and(|old| old.end == new.end && old.last >= new.last)
+        {
+            let kept = self.cutoffs.partition_point(|old| old.last > new.last);
+            if kept >= RELEASE_CUTOFFS_MAX {
+                return false;
+            }
+            self.cutoffs.truncate(kept);
+            self.cutoffs.push(new);
+        }
+        (self.round, self.owner) = (round.number, round.proposer);
+        self.pending.extend(&round.ids);
+        self.waiting_from = self.waiting_from.max(round.waiting_from);
+        true
+    }
+
+    /// Records that the copies with release numbers up to `number` have IDs. Ignores numbers that are not pending.
+    pub fn mark_copied(&mut self, number: u64) {
+        while self.copied < number && self.pending.pop_front().is_some() {
+            self.copied += 1;
+        }
+        if self.pending.is_empty() {
+            self.pending = VecDeque::new(); // Frees the memory of a backlog.
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! The state that all schedulers of a store share, and the state that the parts of one scheduler share.
+
+use std::sync::Arc;
+
+use prometheus_client::registry::Registry;
+use thiserror::Error;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
+use trunkline_ports::StorageError;
+use trunkline_types::releases::{Releases, Round};
+use trunkline_types::{MessageId, TopicId};
+use trunkline_wire::internal::{ReadRequest, ReadResponse, Record, RecordBody};
+use trunkline_wire::{Message as _, Status};
+
+use crate::delay::metrics::DelayMetrics;
+use crate::delay::pacer::Pacer;
+use crate::delay::voters::Voters;
+use crate::error::{StoreError, WorkerStopped};
+use crate::read::input::ReadInput;
+use crate::rpc_context::RpcContext;
+
+/// The number of schedulers that may read a delay log at a time, for each purpose. It bounds their memory.
+const READERS_MAX: usize = 4;
+/// The number of large payloads that are copied at a time.
+const LARGE_COPIES_MAX: usize = 2;
+
+/// The reason why a step of a scheduler has failed. The scheduler tries again.
+#[derive(Debug, Error)]
+pub(super) enum DelayError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error(transparent)]
+    Stopped(#[from] WorkerStopped),
+    /// A call to a voter has failed, or the coordinator has rejected a copy.
+    #[error(transparent)]
+    Rejected(#[from] Status),
+    #[error("the leader of the ordering group is not known")]
+    NoLeader,
+    #[error("the copy with release number {0} got no ID")]
+    NotOrdered(u64),
+}
+
+/// The resources and limits that all schedulers share. The semaphores are fair, so topics take turns.
+pub(super) struct DelayContext {
+    pub(super) rpc: RpcContext,
+    pub(super) voters: Voters,
+    pub(super) metrics: DelayMetrics,
+    pub(super) index_turns: Semaphore,
+    pub(super) copy_turns: Semaphore,
+    pub(super) large_turns: Semaphore,
+    pub(super) copy_rate: Pacer,
+}
+
+impl DelayContext {
+    pub(super) fn new(rpc: RpcContext, registry: &mut Registry) -> Self {
+        Self {
+            voters: Voters::new(rpc.ctx.clone()),
+            rpc,
+            metrics: DelayMetrics::register(registry),
+            index_turns: Semaphore::new(READERS_MAX),
+            copy_turns: Semaphore::new(READERS_MAX),
+            large_turns: Semaphore::new(LARGE_COPIES_MAX),
+            copy_rate: Pacer::new(),
+        }
+    }
+}
+
+/// A scheduler's view of the releases of its delay log.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// Whether `releases` has been read from the ordering group.
+    pub(super) is_loaded: bool,
+    /// The latest known state. The group may be further.
+    pub(super) releases: Releases,
+    /// The last release number that this store may copy. An accepted round raises it, and a failed copy resets it.
+    pub(super) copy_until: u64,
+    /// When a copy of this store failed, unless a later one has succeeded.
+    pub(super) failed_at: Option<Instant>,
+    /// The commit time since which a message has been due without an ID, or at which the next one is due.
+    pub(super) due_ms: Option<u64>,
+}
+
+/// One delay log, as its scheduler accesses it.
+pub(super) struct DelayLog {
+    pub(super) context: Arc<DelayContext>,
+    pub(super) id: TopicId,
+    /// The number of the scheduler.
+    pub(super) scheduler: u64,
+    pub(super) progress: watch::Sender<Progress>,
+}
+
+impl DelayLog {
+    pub(super) fn new(context: Arc<DelayContext>, id: TopicId, scheduler: u64) -> Self {
+        Self { context, id, scheduler, progress: watch::Sender::default() }
+    }
+
+    /// Returns a copy of the latest known state.
+    pub(super) fn releases(&self) -> Releases {
+        self.progress.borrow().releases.clone()
+    }
+
+    /// Reads the state from the nearest voter. The first read is linearizable, because the index may no longer have
+    /// the pending messages that an older state omits.
+    pub(super) async fn refresh(&self) -> Result<(), DelayError> {
+        let confirmed = !self.progress.borrow().is_loaded;
+        self.merge(self.context.voters.releases(self.id, confirmed).await?);
+        Ok(())
+    }
+
+    /// Proposes a round. If it is accepted, this store may copy all pending messages.
+    pub(super) async fn propose(&self, round: &Round) -> Result<(), DelayError> {
+        let (accepted, releases) = self.context.voters.propose(self.id, round).await?;
+        let released = releases.released();
+        self.merge(releases);
+        if accepted {
+            self.progress.send_modify(|progress| progress.copy_until = released);
+        }
+        Ok(())
+    }
+
+    /// Records that this store's copy with the release number `number` has got an ID, and so have all earlier ones.
+    pub(super) fn mark_copied(&self, number: u64) {
+        self.progress.send_modify(|progress| {
+            progress.releases.mark_copied(number);
+            progress.failed_at = None;
+        });
+    }
+
+    /// Combines the known state with that of a voter, which may be behind in either its rounds or its copies.
+    fn merge(&self, mut other: Releases) {
+        self.progress.send_modify(|progress| {
+            let known = &mut progress.releases;
+            let is_own = other.owner == self.context.rpc.ctx.identity.node;
+            if progress.is_loaded && other.copied > known.copied && !is_own {
+                self.context.voters.record_release(other.owner);
+            }
+            if other.round > known.round {
+                std::mem::swap(known, &mut other);
+            }
+            known.mark_copied(other.copied);
+            progress.is_loaded = true;
+        });
+    }
+
+    /// Reads up to `count` messages and about `max_bytes` from this store, starting at `from` or at the first message
+    /// that is not trimmed. Returns at least one message, unless the response is `lost` or no message is readable.
+    pub(super) async fn read(
+        &self,
+        from: MessageId,
+        count: usize,
+        max_bytes: usize,
+    ) -> Result<ReadResponse, StoreError> {
+        let request = ReadRequest {
+            envelope: None,
+            topic_id: self.id.0,
+            from: from.0,
+            max_messages: u32::try_from(count).unwrap_or(u32::MAX),
+            max_bytes: max_bytes as u64,
+        };
+        let rpc = &self.context.rpc;
+        let lookup = rpc.handle.request(|reply| ReadInput::Read { request, reply }).await??;
+        rpc.complete_read(&request, lookup).await
+    }
+}
+
+/// Decodes the body of a record. A body that cannot be decoded counts as empty and due, so that it blocks nothing.
+pub(super) fn body_of(record: &Record) -> RecordBody {
+    RecordBody::decode(record.body.clone()).unwrap_or_default()
+}

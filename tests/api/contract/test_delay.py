@@ -1,0 +1,111 @@
+"""Delayed delivery, as docs/concepts/delayed-delivery.md describes it."""
+
+import json
+import os
+import time
+
+import pytest
+from client import MIB, ApiError, ids, messages, payloads, seconds, stays, wait_until
+from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_ORDERED
+from trunkline.v1.push_pb2 import RECEIPT_STATE_SCHEDULED
+
+HOUR = 3600
+
+
+def delayed(payload, delay, **fields):
+    return {"payload": payload, "delay": seconds(delay), **fields}
+
+
+def numbered(sequence):
+    return {"producer_id": b"p" * 16, "producer_sequence": sequence}
+
+
+def push(client, *contents, level=ACK_LEVEL_ORDERED):
+    results = wait_until(lambda: client.Push(messages=messages(*contents), ack_level=level)).results
+    for result in results:
+        if result.HasField("error"):
+            raise ApiError(result.error)
+    return results
+
+
+def test_message_is_hidden_until_it_is_due(client):
+    client.subscribe()
+    began = time.time()
+    assert client.push(delayed(b"later", 2, key="k", attributes={"a": "b"}), b"now", delayed(b"never", HOUR)) == [0, 1, 0]
+    _, later = (delivery.message for delivery in client.pop(2))
+    assert began + 2 <= time.time()
+    assert (later.message_id, later.message) == (2, type(later.message)(payload=b"later", key="k", attributes={"a": "b"}))
+    assert abs(later.due_time.ToMilliseconds() - later.push_time.ToMilliseconds() - 2000) < 1000
+    stays(lambda: not client.poll(), 0.5)
+    assert ids(client.Read().messages) == [1, 2]
+    wait_until(lambda: client.GetTopic().stats.delayed_messages == 1)
+    assert [one.name for one in client.ListTopics(prefix=client.topic).topics] == [client.topic]
+
+
+def test_messages_get_ids_in_due_order(nyc, sea):
+    due = int(time.time()) + 3
+    nyc.push(*({"payload": b"%d" % n, "deliver_at": seconds(due + offset)} for n, offset in enumerate([1, 0, 0.5, 0, 1])))
+    received = sea.read(5)
+    assert payloads(received) == [b"1", b"3", b"2", b"0", b"4"]
+    assert received[0].due_time.seconds == due and time.time() >= due + 1
+
+
+def test_past_time_means_now(client):
+    assert client.push({"payload": b"past", "deliver_at": seconds(1)}, delayed(b"zero", 0)) == [0, 0]
+    assert payloads(client.read(2)) == [b"past", b"zero"]
+
+
+def test_receipt_shows_no_id(client):
+    [result] = push(client, delayed(b"x", HOUR), level=ACK_LEVEL_EVERYWHERE)
+    found = client.GetReceipt(receipt=result.receipt)
+    assert (result.reached, result.message_id, found.state, found.message_id) == (ACK_LEVEL_EVERYWHERE, 0, RECEIPT_STATE_SCHEDULED, 0)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"delay": seconds(-1)},
+        {"delay": seconds(HOUR + 1)},
+        {"deliver_at": seconds(time.time() + 24 * HOUR)},
+        {"delay": seconds(1), "deliver_at": seconds(1)},
+    ],
+    ids=["negative", "delay beyond retention", "time beyond retention", "both"],
+)
+def test_invalid_delay_is_rejected(nyc, fields):
+    nyc.CreateTopic(options={"retention_age": seconds(HOUR)})
+    with pytest.raises(ApiError) as raised:
+        push(nyc, fields)
+    assert (raised.value.code, raised.value.not_stored) == ("INVALID_ARGUMENT", True)
+
+
+def test_shorter_retention_keeps_waiting_messages(nyc):
+    nyc.push(delayed(b"x", 5))
+    nyc.update_topic(retention_age=seconds(3))
+    wait_until(lambda: nyc.GetTopic().watermark == 1)
+
+
+def test_retry_is_a_duplicate_after_the_release_and_a_restart(processes):
+    client = processes.launch(["nyc"]).client()
+    sent = [delayed(b"fired", 0, **numbered(1)), delayed(b"waiting", 8, **numbered(2))]
+    push(client, *sent)
+    client.read(1)
+    processes.restart(*processes.listen)
+    assert [(result.duplicate, result.message_id) for result in push(client, *sent, numbered(1))] == [(True, 0)] * 3
+    assert payloads(client.read(2)) == [b"fired", b"waiting"]
+    assert client.push(b"next") == [3]
+
+
+def test_backup_keeps_waiting_messages(dev, tmp_path):
+    client, location, large = dev.client(), tmp_path / "backups", os.urandom(MIB + 1)
+    (tmp_path / "large").write_bytes(large)
+    push(client, delayed(b"released", 0), delayed(b"never", HOUR, **numbered(1)))
+    client.read(1)
+    dev.cli("push", "t", "--file", tmp_path / "large", "--delay", "6s", "--ack", "everywhere")
+    dev.cli("push", "t", "small", "--delay", "6s", "--ack", "everywhere")
+    dev.cli("backup", "create", "--to", location)
+    dev.cli("backup", "restore", "--from", location, "--topic", "t", "--as", "copy")
+    copy = client.using(topic="copy")
+    assert payloads(copy.read(3)) == [b"released", b"", b"small"]
+    assert b"".join(chunk.data for chunk in wait_until(lambda: copy.Fetch(message_id=2))) == large
+    assert push(copy, numbered(1))[0].duplicate
+    wait_until(lambda: json.loads(dev.cli("topics", "describe", "copy", "--json").stdout).get("delayed_messages") == 1)

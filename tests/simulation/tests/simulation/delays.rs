@@ -1,0 +1,275 @@
+//! Delayed delivery in a whole cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+use trunkline_message_store::COLUMN_FAMILIES;
+use trunkline_simulation::cluster::{Cluster, desired_cluster};
+use trunkline_simulation::delays::{self, Load, TOPIC};
+use trunkline_simulation::services::NoHooks;
+use trunkline_simulation::{Simulation, World};
+use trunkline_testkit::{Client, MapBuilder, eventually};
+use trunkline_types::Role;
+use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
+use trunkline_wire::internal::DrainStores;
+use trunkline_wire::internal::change_cluster_request::Operation;
+use trunkline_wire::v1::{
+    self, AckLevel, Message, ReceiptState, backup_service, push_service, topic_service,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Starts a cluster with round trips of 150 ms, and returns it with a client in each datacenter.
+async fn start(world: &World) -> (Cluster, Vec<Client>) {
+    let cluster =
+        Cluster::start(world, &MapBuilder::three_datacenters().round_trips(150).groups(2, 2).build()).await;
+    let clients = cluster.clients_everywhere();
+    clients[0].create_topic(TOPIC).await.expect("there are no faults");
+    (cluster, clients)
+}
+
+/// Returns a message whose payload and sequence number are `number`.
+fn message(number: u64) -> Message {
+    let (payload, producer_id) = (number.to_string().into(), vec![1; 16].into());
+    Message { payload, producer_id, producer_sequence: number, ..Message::default() }
+}
+
+async fn push(client: &Client, topic: &str, level: AckLevel, messages: Vec<Message>) -> Vec<v1::PushResult> {
+    let request = v1::PushRequest { topic: topic.to_owned(), messages, ack_level: level.into() };
+    let results = client.call(push_service::PUSH, &request).await.expect("the push succeeds").results;
+    assert_eq!(results.iter().find_map(|result| result.error.as_ref()), None);
+    results
+}
+
+/// Waits until the topic has `count` messages, and returns the numbers in their payloads.
+async fn read(client: &Client, topic: &str, count: usize) -> Vec<u64> {
+    let mut numbers = Vec::new();
+    while numbers.len() < count {
+        let from = numbers.len() as u64 + 1;
+        let page =
+            async || Some(client.read(topic, from).await.ok()?.messages).filter(|page| !page.is_empty());
+        for received in eventually(2 * MINUTE, "the next message", page).await {
+            let payload = received.message.unwrap_or_default().payload;
+            numbers.push(String::from_utf8_lossy(&payload).parse().unwrap_or(0));
+        }
+    }
+    numbers
+}
+
+async fn wait_for_stats(client: &Client, what: &str, holds: impl Fn(&v1::TopicStats) -> bool) {
+    let request = v1::GetTopicRequest { topic: TOPIC.to_owned() };
+    let stats = async || client.call(topic_service::GET_TOPIC, &request).await.ok()?.stats.filter(&holds);
+    eventually(5 * MINUTE, what, stats).await;
+}
+
+fn stores(cluster: &Cluster) -> Vec<String> {
+    cluster.names().filter(|name| cluster.node(name).role == Role::MessageStore).map(str::to_owned).collect()
+}
+
+#[test]
+fn delayed_messages_get_one_id_and_never_early() {
+    Simulation::check(3, |world| async {
+        assert_eq!(delays::explore_with(world, Arc::new(NoHooks)).await, Vec::<String>::new());
+    });
+}
+
+#[test]
+fn delayed_messages_are_at_most_a_second_late() {
+    Simulation::check(1, |world| async move {
+        let (cluster, _) = start(&world).await;
+        let load = Load::new(&world, &cluster).await;
+        assert_eq!(load.run_during(sleep(30 * SECOND)).await, Vec::<String>::new());
+        let lateness = load.lateness();
+        let [median, p99, worst] =
+            [50, 99, 100].map(|percent| lateness[(lateness.len() - 1) * percent / 100]);
+        world.log(format_args!("lateness: median {median:?}, p99 {p99:?}, worst {worst:?}"));
+        assert!(
+            lateness.len() > 1_000 && p99 <= SECOND,
+            "{} samples: {median:?}, {p99:?}, {worst:?}",
+            lateness.len()
+        );
+    });
+}
+
+#[test]
+fn waiting_messages_move_to_new_stores() {
+    Simulation::check(1, |world| async move {
+        let (mut cluster, clients) = start(&world).await;
+        let (old, load) = (stores(&cluster), Load::new(&world, &cluster).await);
+        clients[0].create_topic("slow").await.expect("there are no faults");
+        push(&clients[0], "slow", AckLevel::Local, vec![message(1).delayed_by(2 * MINUTE)]).await;
+        let resize = async {
+            sleep(5 * SECOND).await;
+            let builder = MapBuilder::three_datacenters().round_trips(150).groups(2, 2);
+            let wanted = builder.nodes(Role::MessageStore, 4).build();
+            cluster.start_new_nodes(&wanted);
+            cluster.admin().complete(Operation::Apply(desired_cluster(&wanted, wanted.placement()))).await;
+            cluster.admin().complete(Operation::DrainStores(DrainStores { stores: old.clone() })).await;
+            old.iter().for_each(|name| cluster.crash(name));
+        };
+        assert_eq!(load.run_during(Box::pin(resize)).await, Vec::<String>::new());
+        assert_eq!(read(&clients[1], "slow", 1).await, [1]);
+    });
+}
+
+#[test]
+fn first_delayed_push_works_in_a_partition_and_survives_restarts() {
+    Simulation::check(1, |world| async move {
+        let (mut cluster, clients) = start(&world).await;
+        push(&clients[0], TOPIC, AckLevel::Ordered, vec![message(1)]).await;
+        cluster.cut_off("nyc");
+        let delayed = vec![message(2).delayed_by(MINUTE), message(3).delayed_by(SECOND)];
+        let receipt = push(&clients[0], TOPIC, AckLevel::Local, delayed.clone()).await.remove(0).receipt;
+        sleep(5 * SECOND).await;
+        cluster.heal();
+        assert_eq!(read(&clients[1], TOPIC, 2).await, [1, 3]);
+        let state =
+            async || clients[1].receipt(&receipt).await.ok().map(|found| (found.state(), found.message_id));
+        assert_eq!(state().await, Some((ReceiptState::Scheduled, 0)));
+        wait_for_stats(&clients[2], "one waiting message", |stats| stats.delayed_messages == 1).await;
+
+        let names: Vec<String> = cluster.names().map(str::to_owned).collect();
+        names.iter().for_each(|name| cluster.crash(name));
+        cluster.start_all().await;
+        assert_eq!(read(&clients[2], TOPIC, 3).await, [1, 3, 2]);
+        wait_for_stats(&clients[2], "an empty delay log", |stats| stats.delayed_bytes == 0).await;
+        let is_released = async || state().await.filter(|state| *state == (ReceiptState::Released, 0));
+        eventually(MINUTE, "the receipt's last state", is_released).await;
+
+        let retries = [delayed, vec![message(2), message(1).delayed_by(SECOND), message(4)]].concat();
+        let results = push(&clients[1], TOPIC, AckLevel::Ordered, retries).await;
+        let results: Vec<_> = results.iter().map(|result| (result.duplicate, result.message_id)).collect();
+        assert_eq!(results, [(true, 0), (true, 0), (true, 0), (true, 1), (false, 4)]);
+        cluster.assert_alive();
+    });
+}
+
+#[test]
+fn backlog_keeps_its_order_and_lets_other_topics_pass() {
+    const BACKLOG: u64 = 12_000;
+    Simulation::check(1, |world| async move {
+        let (cluster, clients) = start(&world).await;
+        clients[0].create_topic("other").await.expect("there are no faults");
+        let due_ms = cluster.clients().process().wall_clock_ms() + 20_000;
+        let due = std::time::UNIX_EPOCH + Duration::from_millis(due_ms);
+        let due_at = Instant::now() + 20 * SECOND;
+        for first in (1..BACKLOG).step_by(1_000) {
+            let batch = (first..first + 1_000).map(|number| message(number).delayed_until(due));
+            push(&clients[0], TOPIC, AckLevel::Local, batch.collect()).await;
+        }
+        push(&clients[0], "other", AckLevel::Local, vec![message(1).delayed_until(due + SECOND / 2)]).await;
+        wait_for_stats(&clients[1], "the backlog", |stats| stats.delayed_messages == BACKLOG).await;
+        read(&clients[1], "other", 1).await;
+        assert!(due_at.elapsed() < 2 * SECOND, "{:?}", due_at.elapsed());
+        assert!(read(&clients[1], TOPIC, 12_000).await.into_iter().eq(1..=BACKLOG));
+        assert!(due_at.elapsed() < 5 * SECOND, "{:?}", due_at.elapsed());
+    });
+}
+
+#[test]
+fn large_payload_is_delayed() {
+    Simulation::check(1, |world| async move {
+        let (_cluster, clients) = start(&world).await;
+        let payload: Bytes = (0..=250_u8).cycle().take(2 * PAYLOAD_INLINE_BYTES_MAX).collect();
+        let header = Some(Message::default().delayed_by(10 * SECOND));
+        let large = Some(v1::LargeMessage { message: header, payload_bytes: payload.len() as u64 });
+        let (topic, ack_level, start) = (TOPIC.to_owned(), AckLevel::Ordered.into(), Instant::now());
+        let (requests, mut responses) = clients[0].push_stream().await.expect("the stream opens");
+        let first = v1::PushStreamRequest { topic, ack_level, large, ..Default::default() };
+        requests.send(&first).await.expect("the stream is open");
+        for data in payload.chunks(PAYLOAD_CHUNK_BYTES as usize).map(|chunk| payload.slice_ref(chunk)) {
+            let chunk = Some(v1::PayloadChunk { data, ..Default::default() });
+            requests
+                .send(&v1::PushStreamRequest { chunk, ..Default::default() })
+                .await
+                .expect("the stream is open");
+        }
+        drop(requests);
+        while responses.next().await.expect("the push succeeds").is_some() {}
+        push(&clients[0], TOPIC, AckLevel::Local, vec![message(2).delayed_by(10 * SECOND)]).await;
+
+        assert_eq!(read(&clients[1], TOPIC, 2).await, [0, 2]);
+        assert!(start.elapsed() > 10 * SECOND);
+        wait_for_stats(&clients[1], "an empty delay log", |stats| stats.delayed_bytes == 0).await;
+        for client in &clients {
+            assert!(client.fetch(TOPIC, 1).await.expect("the payload was copied") == payload);
+        }
+    });
+}
+
+#[test]
+fn deleting_a_topic_deletes_its_waiting_messages() {
+    Simulation::check(1, |world| async move {
+        let (cluster, clients) = start(&world).await;
+        push(&clients[0], TOPIC, AckLevel::Everywhere, vec![message(1).delayed_by(30 * SECOND)]).await;
+        let family =
+            *COLUMN_FAMILIES.iter().find(|family| family.name == "delays").expect("stores have an index");
+        let rows = || stores(&cluster).iter().map(|name| cluster.disk(name).len(family)).sum::<usize>();
+        eventually(MINUTE, "the index", async || (rows() > 0).then_some(())).await;
+        let request = v1::DeleteTopicRequest { topic: TOPIC.to_owned() };
+        clients[0].call(topic_service::DELETE_TOPIC, &request).await.expect("there are no faults");
+        eventually(MINUTE, "the deletion of the index", async || (rows() == 0).then_some(())).await;
+        clients[0].create_topic(TOPIC).await.expect("there are no faults");
+        push(&clients[0], TOPIC, AckLevel::Local, vec![message(2).delayed_by(40 * SECOND)]).await;
+        assert_eq!(read(&clients[1], TOPIC, 1).await, [2]);
+    });
+}
+
+#[test]
+fn waiting_messages_are_saved_and_restored() {
+    Simulation::check(1, |world| async move {
+        let (_cluster, clients) = start(&world).await;
+        let (client, start) = (&clients[1], Instant::now());
+        let delayed = [(1, MINUTE), (2, SECOND), (3, MINUTE / 2)]
+            .map(|(number, delay)| message(number).delayed_by(delay));
+        push(client, TOPIC, AckLevel::Everywhere, delayed.to_vec()).await;
+        assert_eq!(read(client, TOPIC, 1).await, [2]);
+
+        let topic = Some(v1::TopicReference { name: TOPIC.to_owned(), topic_id: 0 });
+        let range = client
+            .call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic })
+            .await
+            .expect("a range");
+        let source = range.topic.expect("a topic");
+        let reference = |topic: &v1::Topic| {
+            Some(v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id })
+        };
+        let save = async |waiting, last_id| {
+            let request =
+                v1::ReadSavedMessagesRequest { topic: reference(&source), from: 1, last_id, waiting };
+            client.call(backup_service::READ_SAVED_MESSAGES, &request).await.expect("a page").messages
+        };
+        let (mut waiting, released) = (save(true, 3).await, save(false, 1).await);
+        assert_eq!((waiting.len(), released.len()), (2, 1));
+        waiting[1].received.get_or_insert_default().message_id = 2;
+
+        let restore = Some(v1::TopicRestore {
+            restore_id: 1,
+            source_cluster_id: range.cluster_id,
+            source_topic_id: source.topic_id,
+            first_id: 1,
+            last_id: 1,
+            complete: false,
+        });
+        let request =
+            v1::BeginRestoreRequest { topic: "copy".to_owned(), options: source.options.clone(), restore };
+        let begun = client.call(backup_service::BEGIN_RESTORE, &request).await.expect("the restore begins");
+        let topic = begun.topic.as_ref().and_then(reference);
+        for (messages, next_id) in [(released, 2), (waiting.clone(), 3), (waiting, 3)] {
+            let request = v1::RestoreMessagesRequest { topic: topic.clone(), messages };
+            assert_eq!(
+                client.call(backup_service::RESTORE_MESSAGES, &request).await.expect("an ID").next_id,
+                next_id
+            );
+        }
+        client
+            .call(backup_service::FINISH_RESTORE, &v1::FinishRestoreRequest { topic })
+            .await
+            .expect("the restore ends");
+        assert_eq!(read(client, "copy", 3).await, [2, 3, 1]);
+        assert!(start.elapsed() > MINUTE);
+    });
+}
