@@ -5,7 +5,10 @@
 //! `TRUNKLINE_CERT_KEY`.
 
 use std::env;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
 
+use anyhow::{Context as _, bail};
 use trunkline_client::api::Message;
 use trunkline_client::{Client, ConnectError, Credentials, Delivery, Endpoints, Status};
 
@@ -48,4 +51,28 @@ pub async fn message_with_payload(
         message.payload = client.fetch(topic, delivery.id()).all().await?;
     }
     Ok(message)
+}
+
+/// Runs `command` with the message's payload on standard input, and its key in the environment variable `KEY`.
+///
+/// # Errors
+/// Fails if the command cannot be started, or exits with a status other than 0.
+#[allow(clippy::disallowed_methods, reason = "the rule is for services: this program may block a thread")]
+pub async fn run_command(command: Vec<String>, message: Message) -> anyhow::Result<()> {
+    let run = move || {
+        let mut child = Command::new(&command[0])
+            .args(&command[1..])
+            .env("KEY", message.key)
+            .stdin(Stdio::piped())
+            .spawn()
+            .with_context(|| format!("{} cannot be run", command[0]))?;
+        // Ignore write errors, because the command may exit without reading its input.
+        let _ = child.stdin.take().context("stdin is not piped")?.write_all(&message.payload);
+        let status = child.wait()?;
+        if !status.success() {
+            bail!("{} failed with {status}", command[0]);
+        }
+        Ok(())
+    };
+    tokio::task::spawn_blocking(run).await?
 }

@@ -12,7 +12,7 @@ import pytest
 from client import TIMEOUT
 from cluster import BINARY, ROOT, Dev
 
-PAGES = ["README.md", "docs/tutorial.md", "docs/guides/work-queues.md", "docs/guides/exactly-once.md"]
+PAGES = ["README.md", "docs/tutorial.md", "docs/guides/work-queues.md", "docs/guides/exactly-once.md", "docs/guides/scheduling-jobs.md"]
 
 
 def transcript(page):

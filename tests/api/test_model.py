@@ -19,7 +19,7 @@ if "TRUNKLINE_SEED" in os.environ:
     SEEDS = [int(os.environ["TRUNKLINE_SEED"])]
 STEPS = 60
 CONSUMERS = ("a", "b")
-# Each filter, and whether it matches the message with a given sequence number. See `attributes`.
+# Each filter, and whether it matches the message with a given sequence number. See `numbered`.
 FILTERS = {
     "": lambda sequence: True,
     "attributes:odd": lambda sequence: sequence % 2 == 1,
@@ -29,8 +29,11 @@ FILTERS = {
 TTLS = {7: 1, 14: 1, 21: 3600, 28: 3600}
 
 
-def attributes(sequence):
-    return {"sequence": str(sequence)} | ({"odd": "yes"} if sequence % 2 else {})
+def numbered(sequence, payload):
+    """Returns a message whose attributes and TTL follow from its sequence number."""
+    attributes = {"sequence": str(sequence)} | ({"odd": "yes"} if sequence % 2 else {})
+    ttl = seconds(TTLS[sequence]) if sequence in TTLS else None
+    return {"payload": payload, "producer_id": b"p" * 16, "producer_sequence": sequence, "attributes": attributes, "ttl": ttl}
 
 
 @dataclass
@@ -54,10 +57,20 @@ class Topic:
     id: int
     labels: dict = field(default_factory=dict)
     payloads: list = field(default_factory=list)
+    # The sequence number of each message, in ID order.
+    sequences: list = field(default_factory=list)
     id_by_sequence: dict = field(default_factory=dict)
     # The time at which all short TTLs have certainly ended.
     expired_at: float = 0
     subscriptions: dict = field(default_factory=dict)
+
+    def append(self, sequence, payload):
+        """Adds a message, and returns its ID."""
+        self.payloads.append(payload)
+        self.sequences.append(sequence)
+        if TTLS.get(sequence) == 1:
+            self.expired_at = time.monotonic() + 1.5
+        return len(self.payloads)
 
 
 class Walk:
@@ -139,19 +152,14 @@ class Walk:
         level = self.random.choice([ACK_LEVEL_LOCAL, ACK_LEVEL_ORDERED, ACK_LEVEL_EVERYWHERE])
         # The small range of sequences causes duplicates.
         batch = {sequence: b"%d.%d" % (len(self.history), sequence) for sequence in self.random.sample(range(1, 30), 3)}
-        sent = [{"payload": payload, "producer_id": b"p" * 16, "producer_sequence": n} for n, payload in batch.items()]
-        for message, sequence in zip(sent, batch):
-            message.update(attributes=attributes(sequence), ttl=seconds(TTLS[sequence]) if sequence in TTLS else None)
+        sent = [numbered(sequence, payload) for sequence, payload in batch.items()]
         results = client.Push(messages=sent, ack_level=level).results
         self.ensure_topic(client)
         for (sequence, payload), result in zip(batch.items(), results, strict=True):
             assert not result.HasField("error")
             is_duplicate = sequence in self.topic.id_by_sequence
             if not is_duplicate:
-                self.topic.payloads.append(payload)
-                self.topic.id_by_sequence[sequence] = len(self.topic.payloads)
-                if TTLS.get(sequence) == 1:
-                    self.topic.expired_at = time.monotonic() + 1.5
+                self.topic.id_by_sequence[sequence] = self.topic.append(sequence, payload)
             if level == ACK_LEVEL_LOCAL:
                 result = wait_until(lambda: (now := client.GetReceipt(receipt=result.receipt)).state != RECEIPT_STATE_PENDING and now)
             else:
@@ -161,7 +169,7 @@ class Walk:
     def push_delayed(self, client, _):
         """Pushes one message with a short delay, and waits until it has its ID."""
         sequence, payload, delay = self.random.randrange(1, 30), b"%d.delayed" % len(self.history), self.random.random() / 2
-        sent, began = {"payload": payload, "producer_id": b"p" * 16, "producer_sequence": sequence, "delay": seconds(delay)}, time.time()
+        sent, began = numbered(sequence, payload) | {"delay": seconds(delay)}, time.time()
         [result] = client.Push(messages=[sent], ack_level=ACK_LEVEL_ORDERED).results
         self.ensure_topic(client)
         assert not result.HasField("error")
@@ -169,8 +177,7 @@ class Walk:
         # A duplicate of a delayed message reports the ID 0.
         assert result.message_id == self.topic.id_by_sequence.setdefault(sequence, 0)
         if not result.duplicate:
-            self.topic.payloads.append(payload)
-            assert payloads(client.read(1, first=len(self.topic.payloads))) == [payload]
+            assert payloads(client.read(1, first=self.topic.append(sequence, payload))) == [payload]
             assert time.time() >= began + delay
 
     def read(self, client, _):
@@ -183,7 +190,7 @@ class Walk:
         assert (beyond.topic_id, ids(beyond.messages)) == (self.topic.id, [])
         received = client.read(count)
         assert payloads(received) == self.topic.payloads
-        assert [one.HasField("expire_time") for one in received] == [n in TTLS for n in self.topic.id_by_sequence]
+        assert [one.HasField("expire_time") for one in received] == [n in TTLS for n in self.topic.sequences]
 
     def subscribe(self, client, subscription):
         if subscription:
@@ -236,7 +243,7 @@ class Walk:
             return
         time.sleep(max(0, self.topic.expired_at - time.monotonic()))
         matches = FILTERS[subscription.filter]
-        for sequence, message_id in self.topic.id_by_sequence.items():
+        for message_id, sequence in enumerate(self.topic.sequences, 1):
             if not matches(sequence) or TTLS.get(sequence) == 1:
                 subscription.acked.add(message_id)
         unavailable = subscription.acked | subscription.delayed

@@ -10,18 +10,15 @@
 //! cargo run -p trunkline-examples --bin worker-pool -- photos 4 sh -c 'convert "$(cat)" -resize 200 "small/$KEY.jpg"'
 //! ```
 
-use std::io::Write as _;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use tokio::task::JoinSet;
 use trunkline_client::api::{
-    AckMode, DeadLetterPolicy, Earliest, Message, RetryPolicy, StartPosition, SubscriptionOptions,
-    start_position,
+    AckMode, DeadLetterPolicy, Earliest, RetryPolicy, StartPosition, SubscriptionOptions, start_position,
 };
 use trunkline_client::{Client, ConsumeOptions, Event};
-use trunkline_examples::{connect, message_with_payload, parse_arguments};
+use trunkline_examples::{connect, message_with_payload, parse_arguments, run_command};
 
 /// The consumer name. Pools with the same name share the work.
 const CONSUMER: &str = "worker-pool";
@@ -77,8 +74,9 @@ async fn work(client: Client, topic: String, command: Vec<String>) -> anyhow::Re
             }
         };
         let id = delivery.id();
-        let outcome =
-            async { run(command.clone(), message_with_payload(&client, &topic, &delivery).await?).await };
+        let outcome = async {
+            run_command(command.clone(), message_with_payload(&client, &topic, &delivery).await?).await
+        };
         match outcome.await {
             Ok(()) => {
                 if let Err(error) = delivery.ack().await {
@@ -92,24 +90,4 @@ async fn work(client: Client, topic: String, command: Vec<String>) -> anyhow::Re
         }
     }
     Ok(())
-}
-
-#[allow(clippy::disallowed_methods, reason = "the rule is for services: this program may block a thread")]
-async fn run(command: Vec<String>, message: Message) -> anyhow::Result<()> {
-    let run = move || {
-        let mut child = Command::new(&command[0])
-            .args(&command[1..])
-            .env("KEY", message.key)
-            .stdin(Stdio::piped())
-            .spawn()
-            .with_context(|| format!("{} cannot be run", command[0]))?;
-        // Ignore write errors, because the command may exit without reading its input.
-        let _ = child.stdin.take().context("stdin is not piped")?.write_all(&message.payload);
-        let status = child.wait()?;
-        if !status.success() {
-            bail!("{} failed with {status}", command[0]);
-        }
-        Ok(())
-    };
-    tokio::task::spawn_blocking(run).await?
 }

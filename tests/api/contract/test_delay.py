@@ -68,14 +68,25 @@ def test_receipt_shows_no_id(client):
         {"delay": seconds(HOUR + 1)},
         {"deliver_at": seconds(time.time() + 24 * HOUR)},
         {"delay": seconds(1), "deliver_at": seconds(1)},
+        {"delay": seconds(10), "ttl": seconds(10)},
+        {"deliver_at": seconds(time.time() + HOUR), "ttl": seconds(10)},
     ],
-    ids=["negative", "delay beyond retention", "time beyond retention", "both"],
+    ids=["negative", "delay beyond retention", "time beyond retention", "both", "delay reaches TTL", "time beyond TTL"],
 )
 def test_invalid_delay_is_rejected(nyc, fields):
     nyc.CreateTopic(options={"retention_age": seconds(HOUR)})
     with pytest.raises(ApiError) as raised:
         push(nyc, fields)
     assert (raised.value.code, raised.value.not_stored) == ("INVALID_ARGUMENT", True)
+
+
+def test_default_ttl_limits_the_delay(nyc):
+    nyc.CreateTopic(options={"default_ttl": seconds(60)})
+    with pytest.raises(ApiError, match="default_ttl of 60 s"):
+        push(nyc, delayed(b"x", 61))
+    push(nyc, delayed(b"own TTL", 61, ttl=seconds(62)), delayed(b"default TTL", 1))
+    [received] = nyc.read(1)
+    assert received.expire_time.ToMilliseconds() - received.due_time.ToMilliseconds() == 59_000
 
 
 def test_shorter_retention_keeps_waiting_messages(nyc):
