@@ -306,7 +306,8 @@ fn print_restored(
     backup: Option<u64>,
     topic: &RestoredTopic,
 ) -> std::io::Result<()> {
-    let RestoredTopic { name, topic_id, source_topic_id, first_id, last_id, subscriptions } = topic;
+    let RestoredTopic { name, topic_id, source_topic_id, first_id, last_id, subscriptions, has_delayed } =
+        topic;
     let topic_id = Some(*topic_id).filter(|&id| id > 0);
     if json {
         let line = json!({
@@ -322,6 +323,11 @@ fn print_restored(
     }
     let identity = topic_id.map(|id| format!(", new topic ID {id}")).unwrap_or_default();
     let (messages, subscriptions) = (id_range(*first_id, *last_id), count(*subscriptions, "subscription"));
+    let messages = match (has_delayed, last_id < first_id) {
+        (true, true) => "only delayed messages".to_owned(),
+        (true, false) => messages + " and delayed messages",
+        (false, _) => messages,
+    };
     writeln!(context.stdout, "{}: {messages}, {subscriptions}{identity}", output::escape(name))
 }
 

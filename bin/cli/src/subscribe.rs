@@ -20,7 +20,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline subscribe orders preview --delete-after-idle 1d
   trunkline subscribe orders billing --ack-mode explicit --retry 1s..5m
   trunkline subscribe orders billing --dead-letter orders-dead --attempts 10
-  trunkline subscribe orders europe --filter 'attributes.region = \"eu\" AND NOT attributes:test'";
+  trunkline subscribe orders europe --filter 'attributes.region = \"eu\"'";
 
 /// The arguments of `trunkline subscribe`.
 #[derive(Clone, Debug, clap::Args)]

@@ -78,8 +78,11 @@ fn fields(message: &Message, path: impl std::fmt::Display) -> Result<(), Status>
 fn delay(message: &Message, path: &impl std::fmt::Display) -> Result<(), Status> {
     match (message.delay, message.deliver_at) {
         (Some(_), Some(_)) => Err(invalid(format!("{path}.delay"), "cannot be combined with deliver_at")),
+        (Some(delay), None) if to_std(delay).is_none() => {
+            Err(invalid(format!("{path}.delay"), "must not be negative"))
+        }
         (Some(delay), None) => {
-            within(&format!("{path}.delay"), delay, Duration::ZERO, RETENTION_AGE_MAX).map(drop)
+            within(format_args!("{path}.delay"), delay, Duration::ZERO, RETENTION_AGE_MAX).map(drop)
         }
         (None, Some(at)) if timestamp::to_ms(&at).is_none() => {
             Err(invalid(format!("{path}.deliver_at"), "must be a valid time between 1970 and the year 10000"))

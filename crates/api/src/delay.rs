@@ -70,8 +70,8 @@ mod tests {
     #[test]
     fn invalid_delays_are_rejected() {
         for (message, start) in [
-            (after(-1, 0), "messages[3].delay is negative"),
-            (after(i64::MIN, i32::MIN), "messages[3].delay is negative"),
+            (after(-1, 0), "messages[3].delay must not be negative"),
+            (after(i64::MIN, i32::MIN), "messages[3].delay must not be negative"),
             (after(i64::MAX, 0), "messages[3].delay is "),
             (at(-1, 0), "messages[3].deliver_at must be"),
             (at(i64::MAX, 0), "messages[3].deliver_at must be"),

@@ -76,11 +76,7 @@ pub async fn restore(
     if options.dry_run {
         for entry in &topics {
             let index: TopicIndex = location.decode(&entry.index).await?;
-            report.topics.push(RestoredTopic::new(
-                &entry.name,
-                &describe(entry, cluster_id),
-                index.subscriptions.len(),
-            ));
+            report.topics.push(summary(entry, &index));
         }
         return Ok(report);
     }
@@ -158,6 +154,12 @@ fn describe(entry: &TopicEntry, source_cluster_id: u64) -> v1::TopicRestore {
     }
 }
 
+fn summary(entry: &TopicEntry, index: &TopicIndex) -> RestoredTopic {
+    let topic =
+        RestoredTopic::new(&entry.name, &describe(entry, index.cluster_id), index.subscriptions.len());
+    RestoredTopic { has_delayed: !index.waiting.is_empty(), ..topic }
+}
+
 async fn fill<C: Cluster>(
     location: &Location,
     transfer: &Transfer<'_>,
@@ -165,13 +167,14 @@ async fn fill<C: Cluster>(
     mut writer: Writer<'_, C>,
 ) -> Result<RestoredTopic, Error> {
     let index: TopicIndex = location.decode(&entry.index).await?;
-    let restored =
-        RestoredTopic::new(&entry.name, &describe(entry, index.cluster_id), index.subscriptions.len());
-    writer.add_subscriptions(index.subscriptions).await?;
+    let restored = summary(entry, &index);
+    writer.add_subscriptions(index.subscriptions.clone()).await?;
     writer.add_producers(&index.producers).await?;
     append(location, transfer, &index.ranges, &mut writer).await?;
     writer.begin_waiting(index.waiting.last().map_or(0, |range| range.last_id)).await?;
     append(location, transfer, &index.waiting, &mut writer).await?;
+    // Repeating a creation counts as use, so that `delete_after_idle` starts when clients can reach the topic.
+    writer.add_subscriptions(index.subscriptions).await?;
     Ok(RestoredTopic { topic_id: writer.finish().await?, ..restored })
 }
 

@@ -36,6 +36,8 @@ pub struct RestoredTopic {
     pub last_id: u64,
     /// The number of subscriptions.
     pub subscriptions: u64,
+    /// Whether the topic also has delayed messages, which have no IDs yet.
+    pub has_delayed: bool,
 }
 
 impl RestoredTopic {
@@ -47,6 +49,7 @@ impl RestoredTopic {
             first_id: restore.first_id,
             last_id: restore.last_id,
             subscriptions: subscriptions as u64,
+            has_delayed: false,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Positions in a topic as people write them, and the effect that a seek would have.
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
@@ -89,20 +90,29 @@ pub struct SeekPreview {
     pub from: u64,
     /// The ID of the first message that would be delivered after the seek.
     pub to: u64,
+    /// The number of messages from `from` on that are already acknowledged.
+    pub acknowledged: u64,
 }
 
 impl fmt::Display for SeekPreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (low, high) = (self.from.min(self.to), self.from.max(self.to));
         let messages = match high - low {
-            0 => return write!(f, "The subscription is already at message {low}."),
+            0 => String::new(),
             1 => format!("1 message (ID {low})"),
             count => format!("{count} messages (IDs {low} to {})", high - 1),
         };
-        match self.to > self.from {
-            true => write!(f, "The subscription will skip {messages}."),
-            false => write!(f, "The subscription will receive {messages} again."),
+        match self.to.cmp(&self.from) {
+            Ordering::Equal => write!(f, "The subscription is already at message {low}.")?,
+            Ordering::Greater => write!(f, "The subscription will skip {messages}.")?,
+            Ordering::Less => write!(f, "The subscription will receive {messages} again.")?,
         }
+        if self.acknowledged > 0 {
+            let Self { from, to, acknowledged } = self;
+            write!(f, " It has acknowledged {acknowledged} of the messages after ID {from}.")?;
+            write!(f, " Those from ID {to} on will be delivered again.")?;
+        }
+        Ok(())
     }
 }
 
@@ -118,11 +128,12 @@ impl Client {
         consumer: &str,
         to: StartPosition,
     ) -> Result<SeekPreview, Status> {
-        let position = self.subscription(topic, consumer).await?.subscription.unwrap_or_default().position;
         let is_id = matches!(to.at, Some(At::MessageId(_)));
         let to = self.message_id_at(topic, to).await?;
         let retained = self.topic(topic).await?;
-        let from = retained.earliest.max(position + 1);
+        // The lag is read after the watermark, so that new messages do not appear to be acknowledged.
+        let found = self.subscription(topic, consumer).await?;
+        let from = retained.earliest.max(found.subscription.unwrap_or_default().position + 1);
         // The position can be above the watermark if this datacenter is behind.
         let end = from.max(retained.watermark + 1);
         if is_id && to > end {
@@ -131,7 +142,8 @@ impl Client {
                 end - 1
             )));
         }
-        Ok(SeekPreview { from, to: to.clamp(retained.earliest, end) })
+        let acknowledged = found.status.map_or(0, |status| (end - from).saturating_sub(status.lag_messages));
+        Ok(SeekPreview { from, to: to.clamp(retained.earliest, end), acknowledged })
     }
 
     /// Returns the ID of the message at `position`. For the end of the topic, this is the next message's ID.
@@ -176,7 +188,9 @@ mod tests {
             (7, "The subscription will receive 1 message (ID 7) again."),
             (8, "The subscription is already at message 8."),
         ] {
-            assert_eq!(SeekPreview { from: 8, to }.to_string(), expected);
+            assert_eq!(SeekPreview { from: 8, to, acknowledged: 0 }.to_string(), expected);
         }
+        let behind_stuck_message = SeekPreview { from: 8, to: 8, acknowledged: 90 }.to_string();
+        assert!(behind_stuck_message.contains("has acknowledged 90 of the messages after ID 8"));
     }
 }

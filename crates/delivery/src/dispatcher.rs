@@ -311,6 +311,7 @@ impl<M: Payload> Dispatcher<M> {
             self.acks.next_ack_deadline(),
             self.reads.wake_at(),
             self.linger_until_ms,
+            self.next_ttl_sweep(),
             self.waiting.next_timeout(&self.reads, self.releasing),
         ]
         .into_iter()
@@ -706,7 +707,7 @@ impl<M: Payload> Dispatcher<M> {
         if self.acks.is_window_full() {
             return Err(Some(Blocked::Uncommitted));
         }
-        let Some(message) = self.buffer.get(id).cloned() else { return Err(Some(Blocked::Evicted(id))) };
+        let Some(message) = self.buffer.get(id).cloned() else { return self.offer_evicted(id, now_ms) };
         if self.is_out_of_attempts(id) {
             self.dead_letter(id, message, now_ms);
             return Ok(());
@@ -727,6 +728,15 @@ impl<M: Payload> Dispatcher<M> {
         let (attempt, nacks) = (attempt.reported, attempt.nacks);
         response.deliveries.push(DeliveredMessage { token, attempt, nacks, message });
         self.acks.record_delivery();
+        Ok(())
+    }
+
+    /// Asks for an evicted message to be read again, unless it is a dead letter that would only be postponed.
+    fn offer_evicted(&mut self, id: MessageId, now_ms: u64) -> Result<(), Option<Blocked>> {
+        let must_wait = !self.dead_letter_window.has_room()
+            && (self.is_out_of_attempts(id) || self.is_dead_lettered_for_ttl(id));
+        let history = self.outstanding.history(id).filter(|_| must_wait).ok_or(Some(Blocked::Evicted(id)))?;
+        self.outstanding.postpone(id, history.clone(), now_ms + DEAD_LETTER_DELAY_MS);
         Ok(())
     }
 
@@ -1199,6 +1209,7 @@ impl<M: Payload> Dispatcher<M> {
                 break;
             }
         }
+        self.buffer.detach_sparse();
         if skipped.is_empty() {
             return self.reads.prefetched(number, count == 0, has_more);
         }
@@ -1260,7 +1271,7 @@ impl<M: Payload> Dispatcher<M> {
             self.counts.remove(&id);
             skipped.insert(id.0..id.0 + 1);
         } else if id == expected {
-            self.ttl.record_prefetched(&message);
+            self.ttl.record_prefetched(id, &message);
             self.buffer.add_prefetched(id, message);
         }
         true

@@ -558,7 +558,8 @@ const _: () = assert!(
 const _: () = assert!(POP_BYTES_MAX + PAYLOAD_INLINE_BYTES_MAX < FRAME_BYTES_MAX);
 const _: () = assert!(ACKNOWLEDGED_RANGES_MAX as u64 == UNACKNOWLEDGED_MAX + 1);
 const _: () = assert!(DELIVERY_COUNTS_MAX as u64 == UNACKNOWLEDGED_MAX);
-// A new dispatcher must accept the tokens of its predecessor's held messages and unconfirmed deliveries.
+// A new dispatcher must accept the tokens of its predecessor's held messages and unconfirmed deliveries. Only
+// skips that were not committed can put them beyond its window, in which case the messages are delivered again.
 const _: () = assert!(HELD_MESSAGES_MAX + UNCOMMITTED_DELIVERIES_MAX < UNACKNOWLEDGED_MAX);
 const _: () = assert!(READ_RESPONSE_BYTES_MAX * DISK_READS_MAX as u64 * 2 <= READS_IN_FLIGHT_BYTES_MAX);
 // A slow reader must reach this limit before the HTTP/2 window, so that its responses do not block those of

@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use trunkline_integration::{Dev, eventually};
 
 const DELAY_SECONDS: u64 = 3;

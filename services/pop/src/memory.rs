@@ -59,6 +59,12 @@ impl Payload for CachedMessage {
     fn expire_time_ms(&self) -> Option<u64> {
         timestamp::to_ms(self.message.expire_time.as_ref()?)
     }
+
+    fn detach(&mut self) {
+        if let Some(message) = &mut Arc::make_mut(&mut self.message).message {
+            message.payload = Bytes::copy_from_slice(&message.payload);
+        }
+    }
 }
 
 impl CachedMessage {

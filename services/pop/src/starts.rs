@@ -117,7 +117,9 @@ impl StartResolver {
             Err(_) => return Err(PopError::StoresUnreadable),
         };
         let message = batch.messages.first().filter(|message| message.message_id == id.0);
-        Ok(message.and_then(|message| timestamp::to_ms(message.push_time.as_ref()?)) >= Some(at_ms))
+        // A delayed message joins the topic when it is due, which can be long after its push.
+        let time = message.and_then(|message| message.due_time.or(message.push_time));
+        Ok(time.as_ref().and_then(timestamp::to_ms) >= Some(at_ms))
     }
 
     /// Returns the first ID to deliver in a topic that was just created, and so is empty.

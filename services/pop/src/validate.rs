@@ -225,7 +225,13 @@ fn processing_time_max(
     let time = value.map_or(Ok(PROCESSING_TIME_DEFAULT), |value| duration(FIELD, value))?;
     if !(ack_deadline..=PROCESSING_TIME_MAX).contains(&time) {
         let (min, max) = (ack_deadline.as_secs_f64(), PROCESSING_TIME_MAX.as_secs());
-        return Err(invalid(FIELD, format!("must be from options.ack_deadline, {min} s, to {max} s")));
+        return Err(invalid(
+            FIELD,
+            format!(
+                "is {} s, but must be at least the ack deadline of {min} s and at most {max} s",
+                time.as_secs_f64()
+            ),
+        ));
     }
     Ok(whole_ms(time))
 }

@@ -7,7 +7,7 @@ import time
 import pytest
 from client import MIB, ApiError, ids, messages, payloads, seconds, stays, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_ORDERED
-from trunkline.v1.push_pb2 import RECEIPT_STATE_SCHEDULED
+from trunkline.v1.push_pb2 import RECEIPT_STATE_PENDING, RECEIPT_STATE_SCHEDULED
 
 HOUR = 3600
 
@@ -57,7 +57,7 @@ def test_past_time_means_now(client):
 
 def test_receipt_shows_no_id(client):
     [result] = push(client, delayed(b"x", HOUR), level=ACK_LEVEL_EVERYWHERE)
-    found = client.GetReceipt(receipt=result.receipt)
+    found = wait_until(lambda: (now := client.GetReceipt(receipt=result.receipt)).state != RECEIPT_STATE_PENDING and now)
     assert (result.reached, result.message_id, found.state, found.message_id) == (ACK_LEVEL_EVERYWHERE, 0, RECEIPT_STATE_SCHEDULED, 0)
 
 
@@ -114,7 +114,8 @@ def test_backup_keeps_waiting_messages(dev, tmp_path):
     dev.cli("push", "t", "--file", tmp_path / "large", "--delay", "6s", "--ack", "everywhere")
     dev.cli("push", "t", "small", "--delay", "6s", "--ack", "everywhere")
     dev.cli("backup", "create", "--to", location)
-    dev.cli("backup", "restore", "--from", location, "--topic", "t", "--as", "copy")
+    assert "and delayed messages" in dev.cli("backup", "restore", "--from", location, "--topic", "t", "--as", "copy").stdout
+    assert "does not include" in dev.cli("export", "t", "--to", tmp_path / "t.jsonl").stderr
     copy = client.using(topic="copy")
     assert payloads(copy.read(3)) == [b"released", b"", b"small"]
     assert b"".join(chunk.data for chunk in wait_until(lambda: copy.Fetch(message_id=2))) == large

@@ -60,7 +60,7 @@ def test_filter_is_immutable(nyc):
     for other in ("", "attributes:region"):
         with fails("INVALID_ARGUMENT", field="options.filter"):
             nyc.UpdateSubscription(options={"filter": other}, update_mask=mask)
-        with fails("ALREADY_EXISTS"):
+        with fails("FAILED_PRECONDITION"):
             nyc.subscribe(filter=other)
 
 

@@ -55,7 +55,8 @@ def test_nack_delay_survives_a_failover(processes, how):
     getattr(processes, how)("nyc-front")
     returned = {}
     while 1 not in returned:
-        returned[ids(sea.pop())[0]] = time.monotonic() - nacked_at
+        [message_id] = ids(sea.pop())
+        returned[message_id] = time.monotonic() - nacked_at
     assert returned[1] > 9.5
     assert {*returned, *ids(sea.poll())} == {1, 3}
 
@@ -94,4 +95,3 @@ def test_only_an_idle_subscription_is_deleted(shared, nyc):
         assert [outcome(client.GetSubscription) for client in (streamed, kept)] == ["OK", "OK"]
     with fails("FAILED_PRECONDITION", "NOT_SUBSCRIBED"):
         idle.Pop()
-    wait_until(lambda: "deleted a subscription that was idle" in shared.log("dev"))

@@ -51,6 +51,11 @@ pub struct ImportArgs {
 pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<(), Failure> {
     let cluster = RemoteCluster::new(context, &args.connection)?;
     let (topic, last_id) = (args.topic.as_str(), args.last_id);
+    // If the topic cannot be read, the export reports that.
+    let stats = cluster.client().topic(topic).await.ok().and_then(|found| found.stats);
+    if stats.is_some_and(|stats| stats.delayed_messages > 0) {
+        context.note("warning: an export does not include waiting delayed messages; a backup does");
+    }
     let Some(path) = &args.to else {
         // A progress bar would mix with the lines on a terminal.
         trunkline_backup::export(&cluster, topic, last_id, &mut context.stdout, &|_| {}).await?;

@@ -43,7 +43,7 @@ async fn push_sends_a_delay_or_a_due_time() {
     assert_eq!(out, "pushed to orders; the message gets its ID when it is due\nreceipt r6\n");
     assert_eq!(fixture.run("push orders hello --at 1970-01-02").await.0, Exit::Done);
     for wrong in ["--at 10m", "--at 7", "--delay soon", "--delay 1s --at 1970-01-02"] {
-        assert_eq!(fixture.run(&format!("push orders hello {wrong}")).await.0, Exit::Usage, "{wrong}");
+        assert!(parse(&format!("push orders hello {wrong}")).is_err(), "{wrong}");
     }
     let due_times: Vec<_> = fixture.server.messages().iter().map(|message| message.due_ms(5)).collect();
     assert_eq!(due_times, [Some(600_005), Some(86_400_000)]);

@@ -37,10 +37,14 @@ impl DeadLetterWindow {
         self.bytes_max = bytes_max;
     }
 
+    pub(super) fn has_room(&self) -> bool {
+        self.in_flight.len() < self.messages_max && self.bytes < self.bytes_max
+    }
+
     /// Adds a message unless the window is full, and returns whether it did. The last message may exceed the byte
     /// limit, because small messages could otherwise keep a big one out forever.
     pub(super) fn try_add(&mut self, id: MessageId, bytes: u64) -> bool {
-        let has_room = self.in_flight.len() < self.messages_max && self.bytes < self.bytes_max;
+        let has_room = self.has_room();
         if has_room {
             self.remove(id);
             self.in_flight.insert(id, bytes);

@@ -49,6 +49,10 @@ pub trait Payload: Clone {
     fn expire_time_ms(&self) -> Option<u64> {
         None
     }
+
+    /// Copies the parts of the message that share a buffer with other messages, so that it does not keep their memory
+    /// in use.
+    fn detach(&mut self) {}
 }
 
 /// Identifies one subscription, in the same way as its ack tokens do.
@@ -72,11 +76,13 @@ pub(super) struct PrefetchBuffer<M> {
     next: MessageId,
     /// The end of the prefetched IDs, exclusive. Every unacknowledged message in `next..ahead` is cached.
     ahead: MessageId,
+    /// All messages below this ID are [detached](Payload::detach).
+    detached_below: MessageId,
 }
 
 impl<M: Payload> PrefetchBuffer<M> {
     pub(super) fn new(next: MessageId) -> Self {
-        Self { messages: VecDeque::new(), bytes: 0, ahead_bytes: 0, next, ahead: next }
+        Self { messages: VecDeque::new(), bytes: 0, ahead_bytes: 0, next, ahead: next, detached_below: next }
     }
 
     pub(super) fn next(&self) -> MessageId {
@@ -113,11 +119,12 @@ impl<M: Payload> PrefetchBuffer<M> {
 
     /// Adds an evicted message that a read starting at `from` has fetched again. This may evict others, but
     /// not those of the same read, because a Pop is waiting for them.
-    pub(super) fn add_refetched(&mut self, from: MessageId, id: MessageId, message: M) {
+    pub(super) fn add_refetched(&mut self, from: MessageId, id: MessageId, mut message: M) {
         if id >= self.next {
             return;
         }
         self.remove(id);
+        message.detach();
         self.bytes += cost(&message);
         self.messages.insert(self.index_of(id), (id, message));
         while self.bytes > CACHED_BYTES_MAX {
@@ -138,6 +145,19 @@ impl<M: Payload> PrefetchBuffer<M> {
         while self.bytes > CACHED_BYTES_MAX {
             let Some(delivered) = self.index_of(self.next).checked_sub(1) else { return };
             self.remove_at(delivered);
+        }
+    }
+
+    /// Detaches each message after which less than half of the IDs are cached. The messages of a read share its
+    /// response, whose other bytes [`cost`] does not count.
+    pub(super) fn detach_sparse(&mut self) {
+        let (first, count) = (self.index_of(self.detached_below), self.messages.len());
+        for (index, (id, message)) in (first..).zip(self.messages.range_mut(first..)) {
+            if self.ahead - *id <= 2 * (count - index) as u64 {
+                break;
+            }
+            message.detach();
+            self.detached_below = *id + 1;
         }
     }
 
@@ -248,6 +268,32 @@ mod tests {
             assert!(from.up_to(from + 3).all(|id| buffer.get(id).is_some()), "all of the last read: {from}");
             assert!(buffer.get(MessageId(101)).is_some(), "prefetched messages are not evicted");
         }
+    }
+
+    #[test]
+    fn only_sparse_messages_are_detached() {
+        #[derive(Clone)]
+        struct Detached(bool);
+        impl Payload for Detached {
+            fn bytes(&self) -> u64 {
+                0
+            }
+
+            fn key(&self) -> Option<Key> {
+                None
+            }
+
+            fn detach(&mut self) {
+                self.0 = true;
+            }
+        }
+        let mut buffer = PrefetchBuffer::new(MessageId::FIRST);
+        for id in [1, 1_000].into_iter().chain(2_000..2_100) {
+            buffer.add_prefetched(MessageId(id), Detached(false));
+        }
+        buffer.detach_sparse();
+        let detached = buffer.messages.iter().filter(|(_, message)| message.0).map(|(id, _)| id.0);
+        assert_eq!(Vec::from_iter(detached), [1, 1_000]);
     }
 
     #[test]

@@ -56,7 +56,7 @@ pub(super) async fn list(
     let rows: Vec<_> = shown.iter().map(|policy| policy_cells(&client, policy)).collect();
     let rows: Vec<Markup> = futures::stream::iter(rows).buffered(CONCURRENT_LISTINGS).collect().await;
     let body = html! {
-        (heading("Dead letters", "Messages that have used up their delivery attempts, by subscription", ""))
+        (heading("Dead letters", "Messages that have used up their delivery attempts or their TTL, by subscription", ""))
         section.card {
             @if rows.is_empty() {
                 (empty(

@@ -30,6 +30,8 @@ const BATCH_MESSAGES_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of a topic's batches that wait for their IDs.
 const BATCHES_IN_FLIGHT_MAX: usize = 16;
+/// The maximum number of concurrent reads for one batch. Messages with different delays are far apart in the log.
+const CONCURRENT_READS_MAX: usize = 16;
 
 /// The content of the record that gives a delayed message its ID.
 struct MessageCopy {
@@ -127,10 +129,12 @@ fn uncopied(progress: &Progress, next: u64) -> (u64, Vec<MessageId>) {
 /// Returns the copies of the first of `ids`: either one large message, or at least one small one.
 async fn read_batch(log: &DelayLog, ids: &[MessageId]) -> Result<Vec<MessageCopy>, StoreError> {
     let (mut copies, mut bytes) = (Vec::new(), 0);
-    while copies.len() < ids.len() && bytes < BATCH_BYTES_MAX {
-        let (from, rest) = (ids[copies.len()], &ids[copies.len()..]);
-        let consecutive = rest.iter().zip(from.0..).take_while(|(id, expected)| id.0 == *expected).count();
-        let response = log.read(from, consecutive, BATCH_BYTES_MAX - bytes).await?;
+    let runs = Vec::from_iter(ids.chunk_by(|id, next| *id + 1 == *next).map(|run| (run[0], run.len())));
+    let mut reads = futures::stream::iter(runs)
+        .map(|(from, count)| async move { (from, count, log.read(from, count, BATCH_BYTES_MAX).await) })
+        .buffered(CONCURRENT_READS_MAX);
+    while let Some((from, count, response)) = reads.next().await {
+        let (response, end) = (response?, copies.len() + count);
         if response.lost {
             copies.push(MessageCopy::placeholder(log.context.voters.now_ms(log.id)));
         } else if response.first_id != from.0 || response.records.is_empty() {
@@ -142,6 +146,12 @@ async fn read_batch(log: &DelayLog, ids: &[MessageId]) -> Result<Vec<MessageCopy
             }
             bytes += copy.record.body.len();
             copies.push(copy);
+            if bytes >= BATCH_BYTES_MAX {
+                return Ok(copies);
+            }
+        }
+        if copies.len() < end {
+            break;
         }
     }
     Ok(copies)

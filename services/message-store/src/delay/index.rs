@@ -15,6 +15,7 @@ use trunkline_ports::{Batch, ScanLimit};
 use trunkline_types::limits::{READ_MESSAGES_MAX, READ_RESPONSE_BYTES_MAX};
 use trunkline_types::releases::{DueKey, Releases, Round};
 use trunkline_types::{MessageId, TopicId};
+use trunkline_wire::internal::Record;
 
 use crate::delay::context::{DelayError, DelayLog, body_of};
 use crate::delay::input::IndexWrite;
@@ -63,7 +64,11 @@ impl<'a> DelayIndex<'a> {
         while self.end < end {
             let _turn = self.log.context.index_turns.acquire().await.expect("the semaphore is never closed");
             let bytes = usize::try_from(READ_RESPONSE_BYTES_MAX).unwrap_or(usize::MAX);
-            let response = self.log.read(self.end, READ_MESSAGES_MAX, bytes).await?;
+            let mut response = self.log.read(self.end, READ_MESSAGES_MAX, bytes).await?;
+            if response.lost {
+                // The due time is lost too, so the message's placeholder is released at once.
+                response.records = vec![Record::default()];
+            }
             // The read skips trimmed messages, which are released.
             let next = MessageId(response.first_id) + response.records.len() as u64;
             if next <= self.end {
@@ -96,7 +101,7 @@ impl<'a> DelayIndex<'a> {
     /// Returns the first message that `releases` has not released, and deletes the rows before it.
     pub(super) async fn first_waiting(&mut self, releases: &Releases) -> Result<Option<DueKey>, DelayError> {
         while let Some(from) = self.first {
-            let page = self.page(Kind::ByDue, from).await?;
+            let page = self.page(Kind::ByDue, from, PAGE_ROWS).await?;
             let count = page.iter().take_while(|key| releases.is_released(**key)).count();
             let mut rows = Batch::new();
             for &key in &page[..count] {
@@ -142,20 +147,23 @@ impl<'a> DelayIndex<'a> {
         mut from: DueKey,
         mut is_match: impl FnMut(DueKey) -> bool,
     ) -> Result<Option<DueKey>, DelayError> {
+        // The first row often matches, and many deleted rows may follow it.
+        let mut rows = 1;
         loop {
-            let page = self.page(kind, from).await?;
+            let page = self.page(kind, from, rows).await?;
             match (page.iter().copied().find(|key| is_match(*key)), page.last()) {
-                (None, Some(&last)) if page.len() == PAGE_ROWS => from = successor(last),
+                (None, Some(&last)) if page.len() == rows => {
+                    (from, rows) = (successor(last), (rows * 16).min(PAGE_ROWS));
+                }
                 (found, _) => return Ok(found),
             }
         }
     }
 
-    async fn page(&self, kind: Kind, from: DueKey) -> Result<Vec<DueKey>, DelayError> {
+    async fn page(&self, kind: Kind, from: DueKey, rows: usize) -> Result<Vec<DueKey>, DelayError> {
         let from = row_key(self.log.id, kind, from);
         let to = [&keys::topic_key(self.log.id)[..], &[kind as u8 + 1]].concat().into();
-        let page =
-            self.log.context.rpc.storage.scan(keys::DELAYS, from, to, ScanLimit::rows(PAGE_ROWS)).await?;
+        let page = self.log.context.rpc.storage.scan(keys::DELAYS, from, to, ScanLimit::rows(rows)).await?;
         let decode = |(key, value): &(Bytes, Bytes)| {
             let (due_ms, id) = keys::decode_pair(key.get(9..)?)?;
             let due_ms = if value.is_empty() { due_ms } else { keys::decode_time(value)? };

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_ordering::store::Standby;
 use trunkline_types::limits::RELEASES_PENDING_MAX;
-use trunkline_types::releases::Releases;
+use trunkline_types::releases::{DueKey, Releases};
 use trunkline_types::{MessageId, NodeId};
 
 use crate::delay::context::{DelayError, DelayLog, body_of};
@@ -49,14 +49,23 @@ async fn load(log: &DelayLog) -> Result<DelayIndex<'_>, DelayError> {
     DelayIndex::load(log).await
 }
 
-/// A period in which messages are due and none gets an ID.
+/// A period in which messages are due and none gets an ID, or in which the rounds overlook a due message.
 #[derive(Clone, Copy)]
 struct Stall {
-    /// The value of [`Releases::copied`] throughout the period.
+    /// The value of [`Releases::copied`] at `since`.
     copied: u64,
+    /// The first message that was due at `since`.
+    first_due: Option<MessageId>,
     since: Instant,
     /// The commit time at `since`.
     since_ms: u64,
+}
+
+impl Stall {
+    fn continues(&self, releases: &Releases) -> bool {
+        // An owner that cannot index new messages may still be releasing older ones.
+        releases.copied == self.copied || self.first_due.is_some_and(|id| id >= releases.end())
+    }
 }
 
 struct Planner<'a> {
@@ -80,10 +89,11 @@ impl Planner<'_> {
         }
         let mut progress = log.progress.subscribe();
         let releases = log.releases();
-        let next_due_ms = self.index.first_waiting(&releases).await?.map(|key| key.due_ms);
+        let next = self.index.first_waiting(&releases).await?;
+        let next_due_ms = next.map(|key| key.due_ms);
         let now_ms = log.context.voters.now_ms(log.id);
         let is_due = next_due_ms.is_some_and(|due_ms| due_ms <= now_ms);
-        let Some(stall) = self.track_stall(&releases, next_due_ms, now_ms) else {
+        let Some(stall) = self.track_stall(&releases, next, now_ms) else {
             self.wait(next_due_ms).await;
             return Ok(());
         };
@@ -109,11 +119,13 @@ impl Planner<'_> {
     }
 
     /// Updates and returns the current stall, and publishes since when a message has been due.
-    fn track_stall(&mut self, releases: &Releases, next_due_ms: Option<u64>, now_ms: u64) -> Option<Stall> {
-        let is_busy = !releases.pending.is_empty() || next_due_ms.is_some_and(|due_ms| due_ms <= now_ms);
-        let new = Stall { copied: releases.copied, since: Instant::now(), since_ms: now_ms };
-        self.stall = is_busy.then(|| self.stall.filter(|stall| stall.copied == new.copied).unwrap_or(new));
-        let due_ms = next_due_ms.into_iter().chain(self.stall.map(|stall| stall.since_ms)).min();
+    fn track_stall(&mut self, releases: &Releases, next: Option<DueKey>, now_ms: u64) -> Option<Stall> {
+        let first_due = next.filter(|key| key.due_ms <= now_ms).map(|key| key.id);
+        let is_busy = !releases.pending.is_empty() || first_due.is_some();
+        let new = Stall { copied: releases.copied, first_due, since: Instant::now(), since_ms: now_ms };
+        self.stall = is_busy.then(|| self.stall.filter(|stall| stall.continues(releases)).unwrap_or(new));
+        let due_ms =
+            next.map(|key| key.due_ms).into_iter().chain(self.stall.map(|stall| stall.since_ms)).min();
         // Only the gauge reads this field, so no task is woken.
         self.log.progress.send_if_modified(|progress| {
             progress.due_ms = due_ms;
@@ -142,7 +154,7 @@ impl Planner<'_> {
         sleep(standby.patience()).await;
         log.refresh().await?;
         let releases = log.releases();
-        if releases.copied > stall.copied {
+        if !stall.continues(&releases) {
             return Ok(());
         }
         let owner_idle = log.context.voters.idle_time(releases.owner);

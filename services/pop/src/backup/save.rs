@@ -175,6 +175,7 @@ impl Saver {
             messages_max: (until - from).min(READ_MESSAGES_MAX as u64),
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
             wait: READ_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2),
+            filter: None,
         };
         let batch =
             timeout_at(deadline, self.stores.read(range)).await.map_err(|_| PopError::StoresUnreadable)??;

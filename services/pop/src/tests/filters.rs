@@ -59,7 +59,7 @@ async fn filter_is_validated_and_immutable() {
 
     cluster.subscribe_with("nyc", "t", "c", with_filter(FILTER)).await.unwrap();
     let error = cluster.subscribe_with("nyc", "t", "c", with_filter("")).await.unwrap_err();
-    assert!(error.code() == Code::AlreadyExists && error.message().contains(FILTER), "{error}");
+    assert!(error.code() == Code::FailedPrecondition && error.message().contains(FILTER), "{error}");
 
     for (filter, paths, is_accepted) in [
         (FILTER, &[][..], true),

@@ -28,7 +28,7 @@ fn expired(harness: &Harness) -> u64 {
 }
 
 fn nack(harness: &mut Harness, token: DeliveryToken, delay_ms: u64) {
-    harness.step(Event::Nack { ack: 0, tokens: vec![(token.into(), Some(delay_ms))] });
+    harness.step(Event::Nack { ack: 0, tokens: vec![(token.into(), Some(delay_ms))], commit_by_ms: None });
 }
 
 fn ack(harness: &mut Harness, tokens: &[DeliveryToken]) -> Result<(), AckRejection> {
@@ -105,6 +105,7 @@ fn delayed_message_frees_its_key_when_it_expires() {
     let held = harness.pop(named("a"), &[], 1);
     nack(&mut harness, held[0].token, 3_600_000);
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
+    harness.dispatcher.buffer.evict_delivered();
     harness.dispatcher.set_commit_time(Some(END));
     harness.advance(1_000);
     assert_eq!((ids(&harness.pop(named("a"), &[], 9)), expired(&harness)), (vec![(3, 1)], 2));
@@ -145,4 +146,15 @@ fn message_that_is_out_of_attempts_is_dead_lettered_after_its_ttl() {
     harness.dispatcher.set_commit_time(Some(END));
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
     assert_eq!((dead_letters(&mut harness), expired(&harness)), (vec![(1, false)], 1));
+}
+
+#[test]
+fn retry_delay_does_not_postpone_the_dead_letter() {
+    let mut harness = harness(with_dead_letters(true), 1, &[1]);
+    let held = harness.pop(named("a"), &[], 1);
+    nack(&mut harness, held[0].token, 3_600_000);
+    harness.dispatcher.set_commit_time(Some(END));
+    harness.advance(1_000);
+    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
+    assert_eq!(dead_letters(&mut harness), [(1, true)]);
 }
