@@ -130,6 +130,11 @@ EXAMPLES = [
         history(*FAILING_PUSHES, state(10, down=["nyc-store1"], cut=NYC_CUT_OFF)),
     ),
     (
+        checker.local_pushes_stay_available,
+        history(*FAILING_PUSHES, state(5, down=["nyc-front"]), state(10, down=["nyc-id", "mci-id"])),
+        history(*FAILING_PUSHES, state(5, down=["nyc-front"]), state(10, down=["nyc-id", "mci-id", "sea-id"])),
+    ),
+    (
         checker.streams_keep_their_order,
         history(push(1, "AA", stream=1), state(10, down=stores("sea")), final=[2, 1]),
         history(push(1, "AA", stream=1), state(10, cut=NYC_CUT_OFF), final=[2, 1]),
