@@ -385,13 +385,14 @@ impl Run {
     }
 }
 
-/// Returns whether a logged error is the correct reaction of a store whose directory was restored.
+/// Returns whether a logged error is not a fault of its node.
 fn is_expected(error: &LogEvent, oracle: &Oracle) -> bool {
-    // Its saved roles may be those of an old map, under which it must keep a bucket (I10). When it detects the
-    // rollback, it exits, and its other tasks can still see their disk fail in the same instant.
-    let is_reaction = error.message.ends_with("it was never drained")
-        || error.fields.get("error").is_some_and(|cause| cause.ends_with("the process has crashed"));
-    is_reaction && oracle.with(|record| record.was_restored(&error.node))
+    // The tasks of a node that has just exited, for example because it is retired, can still see their disk fail.
+    let has_exited =
+        error.fields.get("error").is_some_and(|cause| cause.ends_with("the process has crashed"));
+    // A restored store may have the roles of an old map, under which it must keep a bucket (I10).
+    let keeps_bucket = error.message.ends_with("it was never drained");
+    has_exited || (keeps_bucket && oracle.with(|record| record.was_restored(&error.node)))
 }
 
 fn faults(record: &RunRecord) -> BTreeMap<FaultKind, u64> {
