@@ -412,7 +412,9 @@ impl MutantHooks {
             Mutant::RedriveSkippedByRecipient => Some(Arc::new(delivery::EditsRedrives(|provenance| {
                 Some(Provenance { subscription_instance: provenance.subscription_instance + 1, ..provenance })
             }))),
-            Mutant::FilterLostAtTakeover => Some(Arc::new(skips::LosesFilterAtTakeover)),
+            Mutant::FilterLostAtTakeover => {
+                Some(Arc::new(delivery::EditsAcquired(skips::lose_filter_at_takeover)))
+            }
             Mutant::IndexCopiedFromTheStart => Some(Arc::new(streams::IgnoresIndexCursors)),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             Mutant::RestoreIgnoresOriginalIds => {

@@ -3,29 +3,14 @@
 use bytes::Bytes;
 use trunkline_ports::Process;
 use trunkline_wire::Status;
-use trunkline_wire::internal::{AcquireResponse, WatchChangesResponse, metadata_service, position_service};
+use trunkline_wire::internal::{StoredSubscription, WatchChangesResponse, metadata_service};
 
 use super::tamper::{Tamper, edit};
 
 /// Removes the filter from the state that every dispatcher except the first receives.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct LosesFilterAtTakeover;
-
-impl Tamper for LosesFilterAtTakeover {
-    fn response(
-        &self,
-        path: &'static str,
-        _request: &Bytes,
-        body: Result<Bytes, Status>,
-    ) -> Result<Bytes, Status> {
-        if path != position_service::ACQUIRE.path() {
-            return body;
-        }
-        Ok(edit(body?, |response: &mut AcquireResponse| {
-            if let Some(stored) = response.subscription.as_mut().filter(|stored| stored.fencing_token > 1) {
-                stored.options.get_or_insert_default().filter.clear();
-            }
-        }))
+pub(super) fn lose_filter_at_takeover(stored: &mut StoredSubscription) {
+    if stored.fencing_token > 1 {
+        stored.options.get_or_insert_default().filter.clear();
     }
 }
 

@@ -35,10 +35,11 @@ pub async fn leftovers(
         let topics = rows.iter().filter_map(|(key, _)| key.first_chunk().copied().map(u64::from_be_bytes));
         counts.push((family, topics.filter(|topic| is_foreign(*topic)).count()));
     }
-    let records = all_rows(disk, RECORDS).await.into_iter().filter_map(|(_, row)| Record::decode(row).ok());
+    let records = all_rows(disk, RECORDS).await;
+    let decoded = records.iter().filter_map(|(_, row)| Record::decode(row.clone()).ok());
     counts.push((
         RECORDS,
-        records.filter(|record| record.topic_id != 0 && is_foreign(record.topic_id)).count(),
+        decoded.filter(|record| record.topic_id != 0 && is_foreign(record.topic_id)).count(),
     ));
     let logs = all_rows(disk, LOGS).await;
     // A dropped log leaves a row without a value.
@@ -58,7 +59,6 @@ pub async fn leftovers(
             format!("{name} has {rows} rows of `{family}` for buckets that it does not hold")
         })
         .collect();
-    let records = all_rows(disk, RECORDS).await;
     for (log, (bucket, origin)) in logs.iter().filter_map(|(key, row)| Some((key, unfinished_log(row)?))) {
         // If a store is lost before it has sent a log's first record, the group never learns of that log.
         let is_empty = map.member(origin).is_none() && !records.iter().any(|(key, _)| key.starts_with(log));
