@@ -144,7 +144,14 @@ async fn stores_are_added_and_drained_under_load() {
     cluster.launch(&["nyc-3", "nyc-4"]).await;
     let new = ["nyc-3", "nyc-4"].map(|name| cluster.address(name, STORE));
     let add = ["stores", "add", &new[0], &new[1]];
-    let dry_run = cluster.json(&[&add[..], &["--dry-run"]].concat()).await.remove(0);
+    // Stores measure their topics once a second, so a plan can lack the latest messages.
+    let dry_run = eventually(WAIT, "the plan to include both copies of all messages", async || {
+        let report = cluster.json(&[&add[..], &["--dry-run"]].concat()).await.remove(0);
+        let stores = report["plan"]["stores"].as_array()?;
+        let measured: u64 = stores.iter().map(|store| number(&store["bytes_before"])).sum();
+        (measured >= 2 * BYTES).then_some(report)
+    })
+    .await;
     assert_eq!((dry_run["result"].as_str(), number(&dry_run["map_version"])), (Some("planned"), 1));
     assert_eq!(change_status(&cluster).await["map_version"], 1);
     let report = cluster.change(&add).await;
