@@ -128,13 +128,16 @@ verify: format lint clippy doc tidy manifests deny alerts ## Run all static chec
 format:
 	cargo fmt --all --check
 	cargo fmt --check --manifest-path tools/compare/Cargo.toml
+	tests/lint/run ruff format --no-cache --check clients/python
 
-lint: ## Check spelling, proto/ and the GitHub workflows with typos, buf and actionlint
+lint: ## Check spelling, proto/, the GitHub workflows and the Python package with typos, buf, actionlint, ruff and mypy
 	@tests/lint/run typos
 	@tests/lint/run buf lint
 	@tests/lint/run buf breaking --against $(PROTO_BASELINE) || \
 		{ echo "This breaks upgrades from the baseline. If that is intended, run 'make proto-baseline'." >&2; exit 1; }
 	@tests/lint/run actionlint .github/workflows/*.yml
+	@tests/lint/run ruff check --no-cache clients/python
+	@tests/lint/run mypy --strict --cache-dir "$(CARGO_TARGET_DIR)/mypy" clients/python/src
 
 clippy: setup
 	cargo clippy --locked --workspace --all-targets -- -D warnings

@@ -1,13 +1,12 @@
 """gRPC clients work with their default settings, directly and through the edge proxy."""
 
 import os
-import subprocess
-import sys
 
 import grpc
 import pytest
 from client import MIB, TIMEOUT, Stream, fails, ids, messages, payloads, stays, tokens, wait_until
-from cluster import ROOT
+from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 from trunkline.v1.pop_pb2 import ACK_MODE_IMMEDIATE
@@ -121,12 +120,9 @@ def test_reflection_describes_error_details(nyc, name):
     assert name in [message.name for message in file.message_type]
 
 
-def test_example_worker_handles_5_kb_messages(nyc):
-    # The example stops after its own five orders, so a backlog is given to its `work` function.
-    orders = nyc.using(consumer="python")
-    orders.subscribe()
-    orders.push(*[b"x" * 5000] * 400)
-    script = "import grpc, sys, worker; worker.TOPIC, worker.ORDERS = sys.argv[2], 400; worker.work(grpc.insecure_channel(sys.argv[1]))"
-    command = [sys.executable, "-c", script, nyc.address, nyc.topic]
-    subprocess.run(command, cwd=ROOT / "examples", stdout=subprocess.DEVNULL, timeout=TIMEOUT, check=True)
-    assert orders.position() == 400
+def test_reflection_suffices_to_push(nyc):
+    pool = DescriptorPool(ProtoReflectionDescriptorDatabase(nyc.channel))
+    method = pool.FindServiceByName("trunkline.v1.PushService").FindMethodByName("Push")
+    request = GetMessageClass(method.input_type)(topic=nyc.topic, messages=messages(b"hello"))
+    nyc.channel.unary_unary("/trunkline.v1.PushService/Push")(request.SerializeToString(), TIMEOUT)
+    assert payloads(nyc.read(1)) == [b"hello"]

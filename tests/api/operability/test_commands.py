@@ -5,12 +5,11 @@ import json
 import os
 import pty
 import subprocess
-import sys
 import time
 
 import pytest
 from client import MIB, TIMEOUT, outcome, payloads, wait_until
-from cluster import BINARY, ROOT
+from cluster import BINARY
 
 
 def on_terminal(cluster, answer, *arguments):
@@ -134,19 +133,3 @@ def test_wrong_port_is_named_without_the_admin_permission(secured):
 
 def test_refusing_endpoint_does_not_prevent_failover(shared, nyc):
     shared.cli("push", nyc.topic, "x", env={"TRUNKLINE_ENDPOINTS": f"127.0.0.1:1,{nyc.address}"})
-
-
-def test_python_worker_handles_many_and_large_messages(nyc):
-    nyc.subscribe()
-    nyc.push(*[b"x" * 5000] * 400)
-    nyc.push_large(b"y" * 2 * MIB)
-    script = "import grpc, sys, worker; worker.TOPIC, worker.CONSUMER, worker.ORDERS = sys.argv[2], 'c', 401; worker.work(grpc.insecure_channel(sys.argv[1]))"
-    done = subprocess.run([sys.executable, "-c", script, nyc.address, nyc.topic], cwd=ROOT / "examples", capture_output=True, timeout=2 * TIMEOUT)
-    assert done.returncode == 0 and b"y" * 2 * MIB in done.stdout, done.stderr
-    assert nyc.position() == 401
-
-
-def test_reflection_example_acknowledges_its_message(shared):
-    command = [sys.executable, ROOT / "examples/reflection_client.py", shared.endpoints["nyc"]]
-    subprocess.run(command, check=True, capture_output=True, timeout=TIMEOUT)
-    assert shared.client(topic="greetings").using(consumer="python").position() == 1

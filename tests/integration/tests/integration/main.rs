@@ -12,7 +12,6 @@ mod positions;
 mod probe;
 mod processes;
 mod producers;
-mod python;
 mod replace;
 mod resize;
 mod restart;

@@ -1,0 +1,149 @@
+"""Channels to all datacenters, with retries and failover."""
+
+import logging
+import os
+import random
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import grpc
+
+from ._errors import TrunklineError, from_rpc, should_fail_over
+from ._proto import message_class, methods
+
+T = TypeVar("T")
+log = logging.getLogger("trunkline")
+
+# Seconds that one attempt may take, so that a call has time left for another datacenter.
+ATTEMPT_TIMEOUT = 10.0
+# Seconds between the health checks of an endpoint that has failed.
+PROBE_INTERVAL = 30.0
+# An encoded grpc.health.v1.HealthCheckResponse with the status SERVING.
+SERVING = b"\x08\x01"
+CHANNEL_OPTIONS = [
+    # Detects a silent server within 5 s. Depending on its version, grpcio applies one timeout or the other.
+    ("grpc.keepalive_time_ms", 2_000),
+    ("grpc.keepalive_timeout_ms", 3_000),
+    ("grpc.http2.ping_timeout_ms", 3_000),
+    ("grpc.http2.max_pings_without_data", 0),
+    # Despite its name, this is the timeout for connecting.
+    ("grpc.min_reconnect_backoff_ms", 3_000),
+    ("grpc.max_reconnect_backoff_ms", 3_000),
+]
+
+
+class Endpoint:
+    """The channel to one datacenter, and its health."""
+
+    def __init__(self, address: str, tls: grpc.ChannelCredentials | None) -> None:
+        self.address = address
+        self.channel = (
+            grpc.secure_channel(address, tls, CHANNEL_OPTIONS)
+            if tls
+            else grpc.insecure_channel(address, CHANNEL_OPTIONS)
+        )
+        self.methods = methods(self.channel)
+        # The time of the last failure, or 0 if the endpoint is healthy.
+        self.failed_at = 0.0
+        self._probe: Any = None
+
+    def check_health(self) -> None:
+        """Probes a failed endpoint in the background, so that no call has to wait for it."""
+        if self._probe is None:
+            if self.failed_at and time.monotonic() > self.failed_at + PROBE_INTERVAL:
+                check: Any = self.channel.unary_unary("/grpc.health.v1.Health/Check")
+                self._probe = check.future(b"", ATTEMPT_TIMEOUT, wait_for_ready=True)
+        elif self._probe.done():
+            is_healthy = self._probe.code() == grpc.StatusCode.OK and self._probe.result() == SERVING
+            self.failed_at, self._probe = 0.0 if is_healthy else time.monotonic(), None
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """One attempt of a call, at one endpoint."""
+
+    endpoint: Endpoint
+    token: str | None
+    timeout: float | None
+
+    def invoke(self, method: str, request: Any) -> Any:
+        metadata = [("authorization", f"Bearer {self.token}")] if self.token else []
+        return self.endpoint.methods[method](request, self.timeout, metadata)
+
+
+class Connection:
+    """Sends each call to the first healthy endpoint, and retries it at the others."""
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        tls: grpc.ChannelCredentials | None,
+        token: Callable[[], str | None],
+        timeout: float,
+    ) -> None:
+        self.timeout = timeout
+        self._endpoints = [Endpoint(address, tls) for address in addresses]
+        self._token = token
+        self._lock, self._closed, self._pid = threading.Lock(), threading.Event(), os.getpid()
+
+    def call(self, method: str, **fields: Any) -> Any:
+        """Makes a unary call that is safe to repeat."""
+        request = message_class(f"{method}Request")(**fields)
+        return self.retry(lambda attempt: attempt.invoke(method, request))
+
+    def retry(
+        self,
+        run: Callable[[Attempt], T],
+        extra_time: float = 0,
+        may_retry: Callable[[TrunklineError], bool] = lambda _: True,
+    ) -> T:
+        """Repeats `run` until it succeeds, its error is final, or the timeout has passed.
+
+        `extra_time` is added to the timeouts. `may_retry` is called with every error, and can make it final.
+        """
+        deadline = time.monotonic() + self.timeout + extra_time
+        failures = dict.fromkeys(self._endpoints, 0)
+        is_token_replaced = False
+        while True:
+            endpoint, token = self._select(failures), self._token()
+            try:
+                result = run(Attempt(endpoint, token, min(ATTEMPT_TIMEOUT + extra_time, deadline - time.monotonic())))
+                endpoint.failed_at = 0.0
+                return result
+            except grpc.RpcError as rpc_error:
+                error = from_rpc(rpc_error)
+            except TrunklineError as raised:
+                error = raised
+            log.debug("a call to %s failed: %s", endpoint.address, error)
+            if should_fail_over(error):
+                endpoint.failed_at = time.monotonic()
+                failures[endpoint] += 1
+                # The backoff starts when every endpoint has been tried.
+                rounds = min(failures.values())
+                delay = min(0.05 * 2 ** min(rounds, 5), 1) * random.uniform(0.5, 1) if rounds else 0
+            elif error.code == grpc.StatusCode.UNAUTHENTICATED and not is_token_replaced and self._token() != token:
+                is_token_replaced, delay = True, 0
+            else:
+                delay = float("inf") if error.retry_delay is None else error.retry_delay
+            if not may_retry(error) or time.monotonic() + delay >= deadline or self._closed.wait(delay):
+                raise error
+
+    def _select(self, failures: dict[Endpoint, int]) -> Endpoint:
+        if os.getpid() != self._pid:
+            # Two processes would use the same sequence numbers, and their messages would be dropped as duplicates.
+            raise RuntimeError("a client cannot be used after a fork; call connect() in the child process")
+        with self._lock:
+            if self._closed.is_set():
+                raise ValueError("the client is closed")
+            for endpoint in self._endpoints:
+                endpoint.check_health()
+            return min(self._endpoints, key=lambda endpoint: (failures[endpoint], endpoint.failed_at))
+
+    def close(self) -> None:
+        with self._lock:
+            self._closed.set()
+        for endpoint in self._endpoints:
+            endpoint.channel.close()
