@@ -41,15 +41,15 @@ pub(crate) fn proto_files(packages: &[&str]) -> io::Result<Vec<PathBuf>> {
 /// Writes the following files to `OUT_DIR`:
 ///
 /// - `PACKAGE.rs`, such as `trunkline.v1.rs`: the messages of `package`.
-/// - `methods.rs`: a module for each service of `package`, with a typed constant for each method.
-/// - `descriptors.bin`: the encoded `descriptors`.
+/// - `PACKAGE.methods.rs`: a module for each service of `package`, with a typed constant for each method.
+/// - `PACKAGE.bin`: the encoded `descriptors`.
 pub(crate) fn generate(
     builder: tonic_prost_build::Builder,
     descriptors: FileDescriptorSet,
     package: &str,
 ) -> Result<(), Box<dyn Error>> {
-    write("descriptors.bin", descriptors.encode_to_vec())?;
-    write("methods.rs", method_constants(package, &services(&descriptors, package))?)?;
+    write(&format!("{package}.bin"), descriptors.encode_to_vec())?;
+    write(&format!("{package}.methods.rs"), method_constants(package, &services(&descriptors, package))?)?;
     builder
         .build_client(false)
         .build_server(false)

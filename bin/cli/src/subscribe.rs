@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use trunkline_client::api::{AckMode, DeadLetterPolicy, RetryPolicy, Subscription, SubscriptionOptions};
+use trunkline_client::api::{
+    AckMode, DeadLetterPolicy, KeyDelivery, RetryPolicy, Subscription, SubscriptionOptions,
+};
 use trunkline_delivery::filter::{Filter, FilterError};
 
-use crate::args::{Connection, StartAt, duration};
+use crate::args::{Connection, StartAt, duration, pair};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output;
@@ -27,7 +29,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 pub struct Args {
     /// The topic's name
     topic: String,
-    /// The consumer's name
+    /// The consumer's name. One that starts with @ is global, and also names a Google Cloud Pub/Sub subscription
     consumer: String,
     /// The start position: earliest, latest, a message ID, a timestamp, or an age such as 2h
     #[arg(long, value_name = "ID|TIME", default_value = "latest")]
@@ -59,6 +61,12 @@ pub struct Args {
     /// Deliver only the messages whose attributes match this filter, and skip the others. It cannot be changed later
     #[arg(long, value_name = "FILTER", value_parser = filter, allow_hyphen_values = true)]
     filter: Option<String>,
+    /// How messages with the same key are delivered. It cannot be changed later
+    #[arg(long, value_enum, value_name = "MODE", default_value = "in-order")]
+    key_delivery: KeyDeliveryArg,
+    /// Add a label; can be repeated
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
+    labels: Vec<(String, String)>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -79,6 +87,26 @@ impl From<AckModeArg> for AckMode {
             AckModeArg::OnNextPop => Self::OnNextPop,
             AckModeArg::Explicit => Self::Explicit,
             AckModeArg::Immediate => Self::Immediate,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum KeyDeliveryArg {
+    /// In order, to one client at a time
+    InOrder,
+    /// In order, and each only after the previous one is acknowledged
+    OneAtATime,
+    /// Like messages without a key
+    Unordered,
+}
+
+impl From<KeyDeliveryArg> for KeyDelivery {
+    fn from(mode: KeyDeliveryArg) -> Self {
+        match mode {
+            KeyDeliveryArg::InOrder => Self::InOrder,
+            KeyDeliveryArg::OneAtATime => Self::OneAtATime,
+            KeyDeliveryArg::Unordered => Self::Unordered,
         }
     }
 }
@@ -139,6 +167,8 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         processing_time_max: args.processing_time_max,
         delete_after_idle: args.delete_after_idle,
         filter: args.filter.unwrap_or_default(),
+        key_delivery: KeyDelivery::from(args.key_delivery).into(),
+        labels: args.labels.into_iter().collect(),
     };
     let subscription = client.subscribe(&args.topic, &args.consumer, options).await?;
     if args.connection.json {

@@ -111,6 +111,9 @@ pub struct Changes {
     /// Keep the subscription however long it is idle
     #[arg(long, conflicts_with = "delete_after_idle")]
     keep_when_idle: bool,
+    /// Set a label, replacing all existing labels; can be repeated
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = crate::args::pair)]
+    labels: Vec<(String, String)>,
 }
 
 impl Changes {
@@ -123,6 +126,7 @@ impl Changes {
             ("dead_letter", self.dead_letter.is_some()),
             ("processing_time_max", self.processing_time_max.is_some()),
             ("delete_after_idle", self.delete_after_idle.is_some() || self.keep_when_idle),
+            ("labels", !self.labels.is_empty()),
         ];
         options.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned()).collect()
     }
@@ -131,7 +135,6 @@ impl Changes {
         let ack_deadline = self.ack_deadline.map(prost_types::Duration::try_from).transpose();
         let ack_mode = self.ack_mode.map_or(AckMode::Unspecified, AckMode::from);
         Ok(SubscriptionOptions {
-            start: None,
             ack_deadline: ack_deadline.map_err(|error| Failure::Usage(error.to_string()))?,
             ack_mode: ack_mode.into(),
             retry: self.retry,
@@ -140,9 +143,10 @@ impl Changes {
                 attempts,
                 ttl_expired: self.dead_letter_ttl_expired,
             }),
-            filter: String::new(),
             processing_time_max: self.processing_time_max,
             delete_after_idle: self.delete_after_idle,
+            labels: self.labels.into_iter().collect(),
+            ..SubscriptionOptions::default()
         })
     }
 }
@@ -255,6 +259,12 @@ fn format_options(options: &SubscriptionOptions) -> String {
     }
     if options.delete_after_idle.is_some() {
         text += &format!(", deleted after {} without use", time(options.delete_after_idle));
+    }
+    if let Some(label) = options.key_delivery().label() {
+        text += &format!(", keys {label}");
+    }
+    for (name, value) in &options.labels {
+        text += &format!(", label {name}={value}");
     }
     text
 }

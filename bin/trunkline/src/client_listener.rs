@@ -55,7 +55,7 @@ impl ClientListener {
     ) -> Result<Self, BindError> {
         let bound = BoundSocket::bind(address).await?;
         let protection = env.protection(roles[0], Audience::Principals);
-        let routes = Routes::starting(Router::new());
+        let routes = Routes::starting(Router::new()).with_rest(trunkline_pubsub::Rest);
         let client_routes = Arc::new(ClientRoutes {
             routes: routes.clone(),
             roles,

@@ -33,6 +33,8 @@ pub struct Options {
     pub consensus: trunkline_consensus::Options,
     /// The `[clients]` section.
     pub clients: Clients,
+    /// The `[pubsub]` section.
+    pub pubsub: trunkline_pubsub::Options,
 }
 
 impl Options {
@@ -53,6 +55,7 @@ impl Options {
         self.batching.validate().map_err(in_section("batching"))?;
         self.storage.validate().map_err(in_section("storage"))?;
         self.consensus.validate().map_err(in_section("consensus"))?;
+        self.pubsub.validate().map_err(in_section("pubsub"))?;
         self.clients.validate().map_err(in_section("clients"))
     }
 }

@@ -15,6 +15,7 @@ use crate::certs::{DISTRIBUTE, Location, StepArgument, parse_ttl, report_no_rota
 #[command(after_help = "Examples:\n  \
     trunkline token create --subject billing > billing.token\n  \
     trunkline token create --subject admin --ttl 1h --dir /etc/trunkline/certs\n  \
+    trunkline token create --subject billing --google-key-file > key.json\n  \
     trunkline token rotate-key start")]
 pub(crate) struct Token {
     #[command(flatten)]
@@ -33,6 +34,9 @@ enum Command {
         /// How long the token is valid
         #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_ttl)]
         ttl: Duration,
+        /// Print a service account key file for Google's Pub/Sub client libraries instead of a token
+        #[arg(long)]
+        google_key_file: bool,
     },
     /// Replace the signing key in three steps, without downtime. Distribute the files after each step
     RotateKey {
@@ -45,8 +49,12 @@ impl Token {
     pub(crate) fn run(self) -> Result<()> {
         let directory = self.location.open()?;
         match self.command {
-            Command::Create { subject, ttl } => {
-                let token = directory.create_token(&subject, ttl)?;
+            Command::Create { subject, ttl, google_key_file } => {
+                let token = if google_key_file {
+                    directory.create_key_file(&subject, trunkline_pubsub::DEFAULT_PROJECT, ttl)?
+                } else {
+                    directory.create_token(&subject, ttl)?
+                };
                 writeln!(io::stdout(), "{token}").context("cannot write to standard output")
             }
             Command::RotateKey { step } => rotate_key(&directory, step.into()),

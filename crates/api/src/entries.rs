@@ -14,6 +14,7 @@ use tonic::Status;
 use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 use crate::descriptors::DESCRIPTORS;
+use crate::pubsub;
 use crate::status::invalid;
 
 // Upper estimates of the decoded size of one entry, in bytes. They allow for the spare capacity of the collection.
@@ -60,9 +61,9 @@ pub fn check(path: &str, request: &[u8]) -> Result<usize, Status> {
 
 impl Schema {
     fn load() -> Self {
-        let files = FileDescriptorSet::decode(DESCRIPTORS).expect("the build script encoded them");
+        let decode = |set| FileDescriptorSet::decode(set).expect("the build script encoded them").file;
         let mut schema = Self::default();
-        for file in &files.file {
+        for file in [DESCRIPTORS, pubsub::DESCRIPTORS].into_iter().flat_map(decode) {
             let package = file.package();
             for message in &file.message_type {
                 schema.messages.insert(format!(".{package}.{}", message.name()), message.clone());

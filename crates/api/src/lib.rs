@@ -2,6 +2,7 @@
 //! nodes, which is in `trunkline-wire`.
 //!
 //! - [`v1`]: the messages and methods, generated from `proto/trunkline/v1`.
+//! - [`pubsub`]: the same for the Google Cloud Pub/Sub API.
 //! - [`method`]: the type of method constants such as [`v1::push_service::PUSH`].
 //! - [`status`]: gRPC errors with `google.rpc` details.
 //! - [`retry`]: the classes of errors that decide about retries.
@@ -16,6 +17,7 @@ mod descriptors;
 pub mod entries;
 mod labels;
 pub mod method;
+pub mod pubsub;
 mod restore;
 pub mod retry;
 pub mod status;

@@ -9,4 +9,4 @@
 )]
 
 include!(concat!(env!("OUT_DIR"), "/trunkline.v1.rs"));
-include!(concat!(env!("OUT_DIR"), "/methods.rs"));
+include!(concat!(env!("OUT_DIR"), "/trunkline.v1.methods.rs"));

@@ -1,4 +1,5 @@
-//! Issues the certificates and tokens of a cluster. All keys are ECDSA P-256.
+//! Issues the certificates and tokens of a cluster. All keys are ECDSA P-256, except the RSA keys that Google's
+//! clients need in their key files.
 //!
 //! - [`Authority`] and [`TokenKey`] sign in memory.
 //! - [`Directory`] keeps them on disk together with the files of each role, and renews and rotates them.

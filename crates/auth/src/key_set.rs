@@ -43,7 +43,7 @@ pub(crate) fn parse_jwks(json: &[u8]) -> Result<Vec<Jwk>, String> {
 }
 
 impl Key {
-    fn new(jwk: Jwk) -> Option<Self> {
+    pub(crate) fn new(jwk: Jwk) -> Option<Self> {
         use Algorithm::{ES256, ES384, EdDSA, PS256, PS384, PS512, RS256, RS384, RS512};
         let mut algorithms = match &jwk.algorithm {
             AlgorithmParameters::RSA(_) => vec![RS256, RS384, RS512, PS256, PS384, PS512],

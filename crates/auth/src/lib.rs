@@ -8,6 +8,7 @@ mod atomic_file;
 mod clock;
 mod error;
 pub mod issue;
+mod key_file;
 mod key_set;
 mod key_source;
 mod options;

@@ -15,7 +15,7 @@ use crate::error::{Quoted, TokenError};
 use crate::key_set::{Key, KeySet};
 use crate::key_source::KeySource;
 use crate::options::{IssuerOptions, Options, default_subject_claim};
-use crate::{OWN_ISSUER_NAME, clock, own_issuer};
+use crate::{OWN_ISSUER_NAME, clock, key_file, own_issuer};
 
 /// The size of the largest token that is accepted.
 pub const TOKEN_BYTES_MAX: usize = 8 * 1024;
@@ -180,12 +180,54 @@ impl TokenVerifier {
 
     fn verify_uncached(&self, token: &str) -> Result<VerifiedToken, TokenError> {
         let (header, claims) = parse(token)?;
-        let issuer = self.issuer_of(&claims)?;
+        match header.kid.as_deref().and_then(|id| id.strip_prefix(key_file::KEY_ID_PREFIX)) {
+            Some(inner) => self.verify_self_signed(token, &header, &claims, inner),
+            None => self.verify_issued(self.issuer_of(&claims)?, token, &header, &claims, None),
+        }
+    }
+
+    /// Verifies a token of `issuer`. `audience` replaces the issuer's usual one.
+    fn verify_issued(
+        &self,
+        issuer: &Issuer,
+        token: &str,
+        header: &Header,
+        claims: &Claims,
+        audience: Option<&str>,
+    ) -> Result<VerifiedToken, TokenError> {
         let key =
-            issuer.signing_key(token, &header).inspect_err(|_| issuer.keys.refresh_wanted.notify_one())?;
-        issuer.check_audience(&claims)?;
-        let expires_at = check_times(&claims)?;
-        Ok(VerifiedToken { principal: self.principal_of(&issuer.options, &claims)?, expires_at, key })
+            issuer.signing_key(token, header).inspect_err(|_| issuer.keys.refresh_wanted.notify_one())?;
+        check_audience(claims, audience.unwrap_or(&issuer.options.audience))?;
+        let expires_at = check_times(claims)?;
+        Ok(VerifiedToken { principal: self.principal_of(&issuer.options, claims)?, expires_at, key })
+    }
+
+    /// Verifies a token that a client has signed with a [key file](key_file). Only `inner` determines the principal.
+    fn verify_self_signed(
+        &self,
+        token: &str,
+        header: &Header,
+        claims: &Claims,
+        inner: &str,
+    ) -> Result<VerifiedToken, TokenError> {
+        let (inner_header, inner_claims) = parse(inner)?;
+        let issuer = self.issuer_of(&inner_claims)?;
+        if issuer.options.issuer != self.0.own_issuer {
+            return Err(TokenError::Malformed("its key file was not issued by this cluster"));
+        }
+        let audience = key_file::audience(&self.0.own_issuer);
+        let verified = self.verify_issued(issuer, inner, &inner_header, &inner_claims, Some(&audience))?;
+        let jwk =
+            inner_claims.get("cnf").and_then(|claim| serde_json::from_value(claim.get("jwk")?.clone()).ok());
+        let key = jwk.and_then(Key::new).ok_or(TokenError::Malformed("its key file has no public key"))?;
+        let (message, signature) = token.rsplit_once('.').ok_or(TokenError::BadSignature)?;
+        if !key.fits(header) || !key.verifies(message, signature, header.alg) {
+            return Err(TokenError::BadSignature);
+        }
+        if !key_file::is_for_pubsub(claims) {
+            return Err(TokenError::Audience { expected: Quoted::new(key_file::PUBSUB_AUDIENCE) });
+        }
+        Ok(VerifiedToken { expires_at: verified.expires_at.min(check_times(claims)?), ..verified })
     }
 
     fn issuer_of(&self, claims: &Claims) -> Result<&Issuer, TokenError> {
@@ -249,14 +291,13 @@ impl Issuer {
             .cloned()
             .ok_or(TokenError::BadSignature)
     }
+}
 
-    fn check_audience(&self, claims: &Claims) -> Result<(), TokenError> {
-        let expected = self.options.audience.as_str();
-        match claims.get("aud") {
-            Some(Value::String(audience)) if audience == expected => Ok(()),
-            Some(Value::Array(audiences)) if audiences.iter().any(|audience| audience == expected) => Ok(()),
-            _ => Err(TokenError::Audience { expected: Quoted::new(expected) }),
-        }
+fn check_audience(claims: &Claims, expected: &str) -> Result<(), TokenError> {
+    match claims.get("aud") {
+        Some(Value::String(audience)) if audience == expected => Ok(()),
+        Some(Value::Array(audiences)) if audiences.iter().any(|audience| audience == expected) => Ok(()),
+        _ => Err(TokenError::Audience { expected: Quoted::new(expected) }),
     }
 }
 

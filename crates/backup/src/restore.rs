@@ -75,8 +75,7 @@ pub async fn restore(
         RestoreReport { backup: root.summary.number, topics: Vec::new(), policy: policy.is_some() };
     if options.dry_run {
         for entry in &topics {
-            let index: TopicIndex = location.decode(&entry.index).await?;
-            report.topics.push(summary(entry, &index));
+            report.topics.push(summary(entry, &read_index(location, entry, options).await?));
         }
         return Ok(report);
     }
@@ -95,7 +94,7 @@ pub async fn restore(
     if let Some(policy) = &policy {
         cluster.add_policy(policy).await?;
     }
-    let fills = stream::iter(writers).map(|(entry, writer)| fill(location, transfer, entry, writer));
+    let fills = stream::iter(writers).map(|(entry, writer)| fill(location, transfer, entry, options, writer));
     report.topics = fills.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
     report.topics.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(report)
@@ -160,13 +159,30 @@ fn summary(entry: &TopicEntry, index: &TopicIndex) -> RestoredTopic {
     RestoredTopic { has_delayed: !index.waiting.is_empty(), ..topic }
 }
 
+/// Reads the index of a topic. A copy under another name gets no subscriptions with global consumer names, because those
+/// belong to the original.
+async fn read_index(
+    location: &Location,
+    entry: &TopicEntry,
+    options: &RestoreOptions,
+) -> Result<TopicIndex, Error> {
+    let mut index: TopicIndex = location.decode(&entry.index).await?;
+    if options.rename.is_some() && options.rename != options.topic {
+        index
+            .subscriptions
+            .retain(|saved| !saved.consumer.starts_with(trunkline_types::ConsumerName::GLOBAL_MARKER));
+    }
+    Ok(index)
+}
+
 async fn fill<C: Cluster>(
     location: &Location,
     transfer: &Transfer<'_>,
     entry: &TopicEntry,
+    options: &RestoreOptions,
     mut writer: Writer<'_, C>,
 ) -> Result<RestoredTopic, Error> {
-    let index: TopicIndex = location.decode(&entry.index).await?;
+    let index = read_index(location, entry, options).await?;
     let restored = summary(entry, &index);
     writer.add_subscriptions(index.subscriptions.clone()).await?;
     writer.add_producers(&index.producers).await?;

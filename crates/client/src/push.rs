@@ -85,7 +85,8 @@ impl Client {
             self.producer().assign_keys(&self.inner.process, topic, &mut messages);
         }
         let kind = RetrySafety::for_push(&messages);
-        let mut request = PushRequest { topic: topic.to_owned(), messages, ack_level: level.into() };
+        let mut request =
+            PushRequest { topic: topic.to_owned(), messages, ack_level: level.into(), ..Default::default() };
         let params = CallParams {
             class: TrafficClass::Records,
             kind,

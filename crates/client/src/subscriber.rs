@@ -93,6 +93,7 @@ impl Subscriber {
             max_bytes: 0,
             wait: wait_to_proto(wait),
             key_shard: None,
+            ..Default::default()
         };
         let deadline = self.client.deadline(wait);
         let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };

@@ -29,7 +29,7 @@ impl Client {
         options: SubscriptionOptions,
     ) -> Result<Subscription, Status> {
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
-        let request = SubscribeRequest { topic, consumer, options: Some(options) };
+        let request = SubscribeRequest { topic, consumer, options: Some(options), ..Default::default() };
         let response = self.call_idempotent(pop_service::SUBSCRIBE, &request).await?;
         response.subscription.ok_or_else(missing_subscription)
     }
@@ -86,7 +86,12 @@ impl Client {
     /// Returns the status of the failed call: `DELIVERY_EXPIRED` if the caller no longer holds some of the
     /// deliveries.
     pub async fn ack(&self, topic: &str, consumer: &str, tokens: Vec<bytes::Bytes>) -> Result<(), Status> {
-        let request = AckRequest { topic: topic.to_owned(), consumer: consumer.to_owned(), tokens };
+        let request = AckRequest {
+            topic: topic.to_owned(),
+            consumer: consumer.to_owned(),
+            tokens,
+            ..Default::default()
+        };
         self.call_idempotent(pop_service::ACK, &request).await.map(drop)
     }
 
@@ -150,7 +155,11 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn subscription(&self, topic: &str, consumer: &str) -> Result<GetSubscriptionResponse, Status> {
-        let request = GetSubscriptionRequest { topic: topic.to_owned(), consumer: consumer.to_owned() };
+        let request = GetSubscriptionRequest {
+            topic: topic.to_owned(),
+            consumer: consumer.to_owned(),
+            ..Default::default()
+        };
         self.call_idempotent(pop_service::GET_SUBSCRIPTION, &request).await
     }
 

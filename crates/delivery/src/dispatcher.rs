@@ -81,8 +81,8 @@ pub use client::{Client, Key, KeyShard};
 pub use clients::{ClientOrigin, ClientReport, Pause, StreamCredit};
 pub use diagnosis::{ClientStatus, Diagnosis, MessageAttempts, STALL_AFTER_MS, Stall};
 pub use effect::{
-    AckRejection, DeliveredMessage, Effect, Event, ExhaustedMessage, ExpiredTokens, Pop, PopRejection,
-    SkipCounts, StoreRead,
+    AckRejection, DeliveredMessage, DeliveryOptions, Effect, Event, ExhaustedMessage, ExpiredTokens, Pop,
+    PopRejection, SkipCounts, StoreRead,
 };
 pub use locality::Locality;
 pub use policy::Policy;
@@ -190,7 +190,7 @@ impl<M: Payload> Dispatcher<M> {
             },
             policy: ownership.policy,
             acks,
-            outstanding: Outstanding::default(),
+            outstanding: Outstanding::new(ownership.policy.key_delivery),
             redelivery: Redelivery::default(),
             counts: ownership.counts,
             buffer,
@@ -224,6 +224,7 @@ impl<M: Payload> Dispatcher<M> {
         match event {
             Event::Pop(pop) => self.pop(now_ms, pop, effects),
             Event::Ack { ack, tokens, deadline_ms } => self.ack(now_ms, ack, &tokens, deadline_ms, effects),
+            Event::AckUnconfirmed { tokens } => self.accept(&tokens, now_ms),
             Event::Nack { ack, tokens, commit_by_ms } => {
                 self.nack(now_ms, ack, &tokens, commit_by_ms, effects)
             }
@@ -360,6 +361,12 @@ impl<M: Payload> Dispatcher<M> {
     /// Returns the number of messages that clients hold and have not acknowledged.
     pub fn outstanding(&self) -> usize {
         self.outstanding.len()
+    }
+
+    /// Returns the time in milliseconds that a client with `options` has to acknowledge a delivery.
+    pub fn ack_deadline_ms(&self, options: &DeliveryOptions) -> u64 {
+        let own = options.ack_deadline_ms.map(|ms| ms.min(self.policy.processing_time_max_ms));
+        own.unwrap_or(self.policy.ack_deadline_ms)
     }
 
     /// Returns this dispatcher's fencing token.
@@ -522,6 +529,14 @@ struct Response<M> {
     owner: KeyOwner,
     deliveries: Vec<DeliveredMessage<M>>,
     bytes: u64,
+    /// The limits of the Pop, lowered to the room that its client has left.
+    messages_max: u64,
+    bytes_max: u64,
+}
+
+/// Returns the size that `message` counts toward the limits of `pop`.
+fn counted_bytes(message: &impl Payload, pop: &Pop) -> u64 {
+    message.bytes() + if pop.options.counts_large_payloads { message.large_bytes() } else { 0 }
 }
 
 /// Building responses.
@@ -549,7 +564,7 @@ impl<M: Payload> Dispatcher<M> {
                 if let Blocked::Evicted(id) = blocked {
                     missing.get_or_insert(id);
                 }
-                if is_ordinary && blocked != Blocked::Isolation {
+                if is_ordinary && !matches!(blocked, Blocked::Isolation | Blocked::ClientFull) {
                     exhausted = Some(blocked);
                 }
             })?;
@@ -567,16 +582,35 @@ impl<M: Payload> Dispatcher<M> {
         has_redeliveries: bool,
         now_ms: u64,
     ) -> Result<Effect<M>, Blocked> {
-        let mut response = Response { owner: pop.into(), deliveries: Vec::new(), bytes: 0 };
+        let mut response = self.start_response(pop).ok_or(Blocked::ClientFull)?;
         let stopped = self
             .add_held(pop, has_redeliveries, now_ms, &mut response)
             .and_then(|()| self.add_pending(pop, now_ms, &mut response))
             .and_then(|()| self.add_new(pop, now_ms, &mut response));
+        if pop.options.held_bytes_max.is_some() {
+            self.outstanding.add_held_bytes(&pop.client, response.bytes);
+        }
         let expired = self.report_expired_ranges(&pop.client, now_ms);
         match stopped {
             Err(Some(blocked)) if response.deliveries.is_empty() && expired.is_empty() => Err(blocked),
             _ => Ok(Effect::Deliver { pop: pop.number, deliveries: response.deliveries, expired }),
         }
+    }
+
+    /// Returns an empty response to `pop`, or `None` if its client may hold no further message.
+    fn start_response(&self, pop: &Pop) -> Option<Response<M>> {
+        let Pop { client, options, .. } = pop;
+        let limit = |limit: Option<u64>| limit.filter(|_| self.policy.batches_by_client(client));
+        let (mut messages_max, mut bytes_max) = (pop.messages_max, pop.bytes_max);
+        if let Some(max) = limit(options.held_messages_max) {
+            messages_max = messages_max.min(max.saturating_sub(self.outstanding.held_count(client) as u64));
+        }
+        if let Some(max) = limit(options.held_bytes_max) {
+            let room = max.checked_sub(self.outstanding.held_bytes(client)).filter(|room| *room > 0)?;
+            bytes_max = bytes_max.min(room);
+        }
+        let (owner, deliveries) = (pop.into(), Vec::new());
+        (messages_max > 0).then_some(Response { owner, deliveries, bytes: 0, messages_max, bytes_max })
     }
 
     fn report_expired_ranges(&mut self, client: &Client, now_ms: u64) -> Vec<ExpiredRangeToken> {
@@ -639,7 +673,7 @@ impl<M: Payload> Dispatcher<M> {
                 return Err(Some(Blocked::NoMessages));
             }
             let Some(message) = self.buffer.get(id) else { return Err(Some(Blocked::Evicted(id))) };
-            let key = message.key();
+            let key = self.policy.key_of(message);
             let is_other_shard = pop.shard.is_some_and(|shard| !shard.contains(key));
             if let Some(delay) = self.inherited_delay(id, now_ms) {
                 self.outstanding.delay(id, self.initial_history(id, key), delay.ends_at_ms);
@@ -671,21 +705,22 @@ impl<M: Payload> Dispatcher<M> {
             return end;
         }
         while end < limit
-            && (response.deliveries.len() as u64) < pop.messages_max
+            && (response.deliveries.len() as u64) < response.messages_max
             && !self.acks.is_window_full()
             && !self.acks.is_acknowledged(end)
             && !self.counts.contains_key(&end)
-            && let Some(message) = self.buffer.get(end).filter(|message| message.key().is_none())
-            && response.bytes + message.bytes() <= pop.bytes_max
+            && let Some(message) =
+                self.buffer.get(end).filter(|message| self.policy.key_of(*message).is_none())
+            && response.bytes + counted_bytes(message, pop) <= response.bytes_max
             && !self.is_past_ttl(end, message)
         {
-            response.bytes += message.bytes();
+            response.bytes += counted_bytes(message, pop);
             let (token, message) = (self.signer.delivery(end, 1), message.clone());
             response.deliveries.push(DeliveredMessage { token, attempt: 1, nacks: 0, message });
             self.acks.record_delivery();
             end += 1;
         }
-        self.outstanding.deliver_run(id + 1..end, pop, now_ms..now_ms + self.policy.ack_deadline_ms);
+        self.outstanding.deliver_run(id + 1..end, pop, now_ms..now_ms + self.ack_deadline_ms(&pop.options));
         end
     }
 
@@ -701,7 +736,7 @@ impl<M: Payload> Dispatcher<M> {
             self.report_expired(id);
             return Ok(());
         }
-        if response.deliveries.len() as u64 >= pop.messages_max {
+        if response.deliveries.len() as u64 >= response.messages_max {
             return Err(None);
         }
         if self.acks.is_window_full() {
@@ -719,11 +754,12 @@ impl<M: Payload> Dispatcher<M> {
         if self.breaks_isolation(id, pop, response) {
             return Err(Some(Blocked::Isolation));
         }
-        if !response.deliveries.is_empty() && response.bytes + message.bytes() > pop.bytes_max {
+        let bytes = counted_bytes(&message, pop);
+        if !response.deliveries.is_empty() && response.bytes + bytes > response.bytes_max {
             return Err(None);
         }
-        response.bytes += message.bytes();
-        let attempt = self.record_delivery(id, message.key(), pop, now_ms);
+        response.bytes += bytes;
+        let attempt = self.record_delivery(id, self.policy.key_of(&message), pop, now_ms);
         let token = self.signer.delivery(id, attempt.number);
         let (attempt, nacks) = (attempt.reported, attempt.nacks);
         response.deliveries.push(DeliveredMessage { token, attempt, nacks, message });
@@ -757,7 +793,7 @@ impl<M: Payload> Dispatcher<M> {
             self.outstanding.remove(id);
             return Attempt { number: 1, reported: 1, nacks: 0 };
         }
-        let due_ms = now_ms + self.policy.ack_deadline_ms;
+        let due_ms = now_ms + self.ack_deadline_ms(&pop.options);
         self.outstanding.deliver(id, self.initial_history(id, key), pop, now_ms..due_ms)
     }
 
@@ -778,7 +814,7 @@ impl<M: Payload> Dispatcher<M> {
 
     /// Starts to push a message that is out of attempts or past its TTL to the dead-letter topic.
     fn dead_letter(&mut self, id: MessageId, message: M, now_ms: u64) {
-        let history = self.initial_history(id, message.key());
+        let history = self.initial_history(id, self.policy.key_of(&message));
         if !self.dead_letter_window.try_add(id, prefetch::cost(&message) + message.copy_bytes()) {
             self.outstanding.postpone(id, history, now_ms + DEAD_LETTER_DELAY_MS);
         } else {
@@ -810,6 +846,7 @@ impl<M: Payload> Dispatcher<M> {
             self.reservations.reserve(
                 now_ms,
                 demand,
+                &self.policy,
                 &mut self.buffer,
                 &mut self.outstanding,
                 &mut self.acks,
@@ -1018,7 +1055,7 @@ impl<M: Payload> Dispatcher<M> {
         invalid.0.map_or(Ok(()), |expired| Err(AckRejection::Expired(expired)))
     }
 
-    /// Acknowledges the tokens of a Pop. Invalid tokens are ignored.
+    /// Acknowledges tokens without a response. Invalid tokens are ignored.
     fn accept(&mut self, tokens: &[Token], now_ms: u64) {
         for token in tokens {
             let _ = self.accept_one(token, now_ms);
@@ -1127,7 +1164,7 @@ impl<M: Payload> Dispatcher<M> {
     fn undo_deliveries(&mut self, deliveries: &[DeliveryToken], expired: &[ExpiredRangeToken]) {
         for token in deliveries.iter().filter(|token| token.fencing_token == self.signer.fencing_token) {
             if self.policy.ack_mode == AckMode::Immediate {
-                let key = self.buffer.get(token.id).and_then(Payload::key);
+                let key = self.buffer.get(token.id).and_then(|message| self.policy.key_of(message));
                 self.outstanding.defer(token.id, DeliveryHistory::new(key, AttemptCounts::default()), false);
             } else {
                 self.outstanding.undo_delivery(token.id, token.attempt);

@@ -31,8 +31,8 @@ pub use apply_result::ApplyResult;
 pub use entry::{Acquire, Commit, Create, Delete, DeleteIdle, Entry, Seek, Update};
 pub use format::DecodeError;
 pub use subscription::{
-    AckMode, AckSummary, AttemptCounts, DeadLetter, DeadLetterDedupKeys, DispatcherNode, Options, Retry,
-    RetryDelay, Start, Subscription,
+    AckMode, AckSummary, AttemptCounts, DeadLetter, DeadLetterDedupKeys, DispatcherNode, KeyDelivery,
+    Options, Retry, RetryDelay, Start, Subscription,
 };
 
 /// Identifies a subscription by its topic ID and consumer name. The key uses the topic's ID and not its name, so
@@ -50,6 +50,8 @@ pub struct Positions {
     subscriptions: BTreeMap<SubscriptionKey, Subscription>,
     /// An index of `subscriptions` in listing order.
     by_name: BTreeSet<(TopicName, ConsumerName, TopicId)>,
+    /// The topic of each global consumer name. All subscriptions with one such name belong to the same group.
+    global_names: BTreeMap<ConsumerName, TopicId>,
     /// The subscriptions that are deleted when they are idle.
     with_idle_limit: BTreeSet<SubscriptionKey>,
     subscriptions_max: usize,
@@ -77,6 +79,7 @@ impl Positions {
         Self {
             subscriptions: BTreeMap::new(),
             by_name: BTreeSet::new(),
+            global_names: BTreeMap::new(),
             with_idle_limit: BTreeSet::new(),
             subscriptions_max,
         }
@@ -95,6 +98,11 @@ impl Positions {
     /// Returns the subscription of `consumer` to `topic`, if it exists.
     pub fn find(&self, topic: TopicId, consumer: &ConsumerName) -> Option<&Subscription> {
         self.subscriptions.get(&(topic, consumer.clone()))
+    }
+
+    /// Returns the subscription that has the global name `consumer`, if there is one.
+    pub fn find_global(&self, consumer: &ConsumerName) -> Option<&Subscription> {
+        self.find(*self.global_names.get(consumer)?, consumer)
     }
 
     /// Lists up to `limit` subscriptions that come after `after`, sorted bytewise by topic name and then by
@@ -185,6 +193,9 @@ impl Positions {
                 ApplyResult::OptionsDiffer(Box::new(existing.clone()))
             };
         }
+        if let Some(&topic) = self.global_names.get(&create.consumer) {
+            return ApplyResult::NameTaken(topic);
+        }
         if self.subscriptions.len() >= self.subscriptions_max {
             return ApplyResult::Full;
         }
@@ -251,6 +262,7 @@ impl Positions {
         let mut options = update.options;
         options.start = subscription.options.start;
         options.filter.clone_from(&subscription.options.filter);
+        options.key_delivery = subscription.options.key_delivery;
         let is_same = subscription.instance == update.instance;
         if is_same && subscription.options == options {
             return ApplyResult::Updated(Box::new(subscription.clone()));
@@ -273,10 +285,7 @@ impl Positions {
         if self.subscriptions.get(&key).is_none_or(|current| current.instance != delete.instance) {
             return ApplyResult::NotFound;
         }
-        let Some(removed) = self.subscriptions.remove(&key) else { return ApplyResult::NotFound };
-        self.by_name.remove(&(removed.topic, removed.consumer, removed.topic_id));
-        self.with_idle_limit.remove(&key);
-        ApplyResult::Deleted { previous_dispatcher: removed.dispatcher }
+        ApplyResult::Deleted { previous_dispatcher: self.remove(&key).and_then(|removed| removed.dispatcher) }
     }
 
     fn delete_idle(&mut self, DeleteIdle { delete, activity_seen }: DeleteIdle) -> ApplyResult {
@@ -293,10 +302,7 @@ impl Positions {
     fn topic_deleted(&mut self, topic: TopicId) -> ApplyResult {
         let removed: Vec<SubscriptionKey> = self.of_topic(topic).map(|(key, _)| key.clone()).collect();
         for key in &removed {
-            self.with_idle_limit.remove(key);
-            if let Some(subscription) = self.subscriptions.remove(key) {
-                self.by_name.remove(&(subscription.topic, subscription.consumer, topic));
-            }
+            self.remove(key);
         }
         ApplyResult::TopicDeleted(removed.len())
     }
@@ -323,7 +329,18 @@ impl Positions {
         if subscription.options.delete_after_idle_ms.is_some() {
             self.with_idle_limit.insert((id, consumer.clone()));
         }
+        if consumer.is_global() {
+            self.global_names.insert(consumer.clone(), id);
+        }
         self.subscriptions.insert((id, consumer), subscription);
+    }
+
+    fn remove(&mut self, key: &SubscriptionKey) -> Option<Subscription> {
+        let removed = self.subscriptions.remove(key)?;
+        self.by_name.remove(&(removed.topic.clone(), removed.consumer.clone(), removed.topic_id));
+        self.global_names.remove(&removed.consumer);
+        self.with_idle_limit.remove(key);
+        Some(removed)
     }
 }
 

@@ -138,6 +138,8 @@ impl World {
             processing_time_max_ms: u32::MAX,
             delete_after_idle_ms: None,
             filter: String::new(),
+            key_delivery: Default::default(),
+            labels: Default::default(),
         };
         let topic = TopicName::new("t").unwrap();
         let create = Create {

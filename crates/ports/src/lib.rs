@@ -26,6 +26,6 @@ pub use storage::{Batch, ColumnFamily, DiskFill, KeyRange, ScanLimit, Storage, S
 pub use traces::{Span, Traces};
 pub use trunkline_rpc::{
     Authentication, Backoff, Budget, CallContext, CallOptions, Caller, Handler, Network, Peer, Process,
-    ProcessPort, RawStream, Receiver, Reservation, Responder, ResponseMeter, Router, Sender, StreamClosed,
-    Task, TrafficClass, Transport, budget, network, process, router, trace,
+    ProcessPort, RawStream, Receiver, Reservation, Responder, ResponseMeter, RestTarget, Router, Sender,
+    StreamClosed, Task, TrafficClass, Transcoder, Transport, budget, network, process, router, trace,
 };

@@ -3,6 +3,7 @@
 //!
 //! - [`network`]: outgoing calls and streams, on top of a [`Transport`] that carries bytes.
 //! - [`router`]: the handlers for incoming calls.
+//! - [`transcoder`]: the translation of REST requests to calls.
 //! - [`caller`]: the identity of the party that makes an incoming call.
 //! - [`trace`]: the trace context of the call that is being handled.
 //! - [`budget`]: limits on the memory that callers can make a server hold.
@@ -16,6 +17,7 @@ pub mod network;
 pub mod process;
 pub mod router;
 pub mod trace;
+pub mod transcoder;
 
 pub use backoff::Backoff;
 pub use budget::{Budget, Reservation, ResponseMeter};
@@ -25,3 +27,4 @@ pub use network::{
 };
 pub use process::{Process, ProcessPort, Task};
 pub use router::{CallContext, Handler, Responder, Router};
+pub use transcoder::{RestTarget, Transcoder};

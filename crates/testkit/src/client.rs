@@ -109,8 +109,12 @@ impl Client {
         timeout: Duration,
     ) -> Result<PushResult, Status> {
         let message = Message { payload: payload.to_owned().into(), ..Message::default() };
-        let request =
-            PushRequest { topic: topic.to_owned(), messages: vec![message], ack_level: level.into() };
+        let request = PushRequest {
+            topic: topic.to_owned(),
+            messages: vec![message],
+            ack_level: level.into(),
+            ..Default::default()
+        };
         let mut response = self.call_with_timeout(timeout, push_service::PUSH, &request).await?;
         let result = response.results.pop().ok_or_else(|| Status::internal("a push without a result"))?;
         match &result.error {
@@ -164,7 +168,7 @@ impl Client {
             StartPosition { at: Some(start_position::At::Earliest(trunkline_wire::v1::Earliest {})) };
         let options = SubscriptionOptions { start: Some(earliest), ..SubscriptionOptions::default() };
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
-        let request = SubscribeRequest { topic, consumer, options: Some(options) };
+        let request = SubscribeRequest { topic, consumer, options: Some(options), ..Default::default() };
         self.call(pop_service::SUBSCRIBE, &request).await.map(drop)
     }
 
@@ -188,6 +192,7 @@ impl Client {
             max_bytes: 0,
             wait: Some(WireDuration { seconds: 1, nanos: 0 }),
             key_shard: None,
+            ..Default::default()
         };
         self.call(pop_service::POP, &request).await
     }

@@ -188,7 +188,7 @@ impl Parser {
             ca_not_after,
             connector,
             internal: server_config(&client_verifier, node, &["h2"]),
-            client: server_config(&client_verifier, public.clone(), &["h2"]),
+            client: server_config(&client_verifier, public.clone(), &["h2", "http/1.1"]),
             admin: server_config(&client_verifier, public, &["h2", "http/1.1"]),
             client_verifier,
         })

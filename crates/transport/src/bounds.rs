@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use trunkline_types::limits::FRAME_BYTES_MAX;
-
 /// The timeout of a stream that has no deadline. It is long enough to never matter.
 pub(crate) const NO_DEADLINE_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// Returns the end of the error message for a request or response above [`FRAME_BYTES_MAX`].
-pub(crate) fn too_large() -> String {
-    format!("is too large: one message of a call has at most {FRAME_BYTES_MAX} bytes")
+/// Returns the end of the error message for a request or response above `bytes_max`.
+pub(crate) fn too_large(bytes_max: usize) -> String {
+    format!("is too large: one message of a call has at most {bytes_max} bytes")
 }

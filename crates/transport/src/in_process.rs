@@ -182,7 +182,11 @@ impl LocalNode {
 
 /// Enforces the same size limit as gRPC.
 fn check_size(frame: Bytes) -> Result<Bytes, Status> {
-    if frame.len() <= FRAME_BYTES_MAX { Ok(frame) } else { Err(Status::out_of_range(too_large())) }
+    if frame.len() <= FRAME_BYTES_MAX {
+        Ok(frame)
+    } else {
+        Err(Status::out_of_range(too_large(FRAME_BYTES_MAX)))
+    }
 }
 
 fn wrong_method_kind(path: &str) -> Status {

@@ -33,6 +33,7 @@ mod preface_timeout;
 mod protection;
 mod read_ahead;
 mod request;
+mod rest;
 mod serving;
 mod visitor;
 

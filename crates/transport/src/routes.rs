@@ -4,12 +4,15 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
-use trunkline_rpc::{Handler, Router};
+use trunkline_rpc::{Handler, Router, Transcoder};
 
 /// The table of gRPC methods that a listener serves. It can be replaced while the listener runs, for example when
 /// the node has finished starting. Clones share the table.
 #[derive(Clone, Debug, Default)]
-pub struct Routes(Arc<RwLock<RouteTable>>);
+pub struct Routes {
+    table: Arc<RwLock<RouteTable>>,
+    pub(crate) transcoder: Option<Arc<dyn Transcoder>>,
+}
 
 #[derive(Debug, Default)]
 struct RouteTable {
@@ -23,7 +26,14 @@ impl Routes {
     /// Creates the method table of a node that is still starting. It serves the gRPC methods in `router`. Calls to
     /// other methods fail with `UNAVAILABLE`, so that callers retry.
     pub fn starting(router: Router) -> Self {
-        Self(Arc::new(RwLock::new(RouteTable { router: Arc::new(router), complete: false })))
+        let table = Arc::new(RwLock::new(RouteTable { router: Arc::new(router), complete: false }));
+        Self { table, transcoder: None }
+    }
+
+    /// Also serves the REST requests that `transcoder` translates to unary methods, over HTTP/1.1 and HTTP/2.
+    #[must_use]
+    pub fn with_rest(self, transcoder: impl Transcoder + 'static) -> Self {
+        Self { transcoder: Some(Arc::new(transcoder)), ..self }
     }
 
     /// Replaces the served gRPC methods with `router`, once the node has fully started. Calls to other methods then
@@ -39,11 +49,11 @@ impl Routes {
     }
 
     fn set(&self, table: RouteTable) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = table;
+        *self.table.write().unwrap_or_else(PoisonError::into_inner) = table;
     }
 
     pub(crate) fn find(&self, path: &str) -> Result<Handler, Status> {
-        let table = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
         match table.router.handler(path) {
             Some(handler) => Ok(handler.clone()),
             None if table.complete => Err(Status::unimplemented(format!("{path} is not served here"))),
@@ -56,7 +66,7 @@ impl Routes {
 
     /// Returns whether any method of `service` is served.
     pub(crate) fn has_service(&self, service: &str) -> bool {
-        let table = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
         table.router.paths().any(|path| path.split('/').nth(1) == Some(service))
     }
 }

@@ -36,8 +36,10 @@ pub const FILTER_BYTES_MAX: usize = 256;
 pub const FILTER_DEPTH_MAX: usize = 16;
 /// Maximum number of labels of a topic or subscription.
 pub const LABELS_MAX: usize = 64;
-/// Maximum total size of the labels of a topic or subscription.
+/// Maximum total size of the labels of a topic.
 pub const LABELS_BYTES_MAX: usize = 16 * KIB;
+/// Maximum total size of the labels of a subscription. A full page of subscriptions then stays below 4 MiB.
+pub const SUBSCRIPTION_LABELS_BYTES_MAX: usize = 2 * KIB;
 /// Maximum number of messages in a pushed batch.
 pub const BATCH_MESSAGES_MAX: usize = 1_000;
 /// Maximum size of a pushed batch.
@@ -100,6 +102,12 @@ pub const DELETE_AFTER_IDLE_MAX: Duration = Duration::from_secs(365 * 86_400);
 /// Maximum size of a gRPC message, sent or received. It leaves room for the largest batch of pushed messages and
 /// its metadata.
 pub const FRAME_BYTES_MAX: usize = 8 * MIB;
+/// Maximum size of the data of one message in the Google Cloud Pub/Sub API.
+pub const PUBSUB_DATA_BYTES_MAX: u64 = 10_000_000;
+/// Maximum size of a gRPC message of the Google Cloud Pub/Sub API. It leaves room for the largest data and attributes.
+pub const PUBSUB_FRAME_BYTES_MAX: usize = 10 * MIB;
+/// Maximum size of the JSON body of a REST request. It leaves room for the largest gRPC message in base64.
+pub const REST_BODY_BYTES_MAX: usize = 14 * MIB;
 /// HTTP/2 flow control window of one stream.
 pub const STREAM_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// HTTP/2 flow control window of one connection.

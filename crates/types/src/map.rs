@@ -352,9 +352,12 @@ impl ClusterMap {
     }
 
     /// Returns the group that stores the position of the subscription (`topic`, `consumer`).
+    ///
+    /// The group of a global consumer name does not depend on the topic, so one group can keep that name unique.
     #[allow(clippy::cast_possible_truncation, reason = "below position_groups, a u16")]
     pub fn position_group(&self, topic: crate::TopicId, consumer: &str) -> GroupId {
-        let mut key = topic.0.to_be_bytes().to_vec();
+        let topic = if consumer.starts_with(crate::ConsumerName::GLOBAL_MARKER) { 0 } else { topic.0 };
+        let mut key = topic.to_be_bytes().to_vec();
         key.extend_from_slice(consumer.as_bytes());
         GroupId::position((crate::hash64(&key) % u64::from(self.position_groups)) as u16)
     }

@@ -23,21 +23,23 @@ pub enum InvalidName {
     Character(char),
 }
 
-fn check(name: &str) -> Result<(), InvalidName> {
-    if name.is_empty() {
+/// Checks `name`, which may start with `marker`.
+fn check(name: &str, marker: Option<char>) -> Result<(), InvalidName> {
+    let unmarked = marker.and_then(|marker| name.strip_prefix(marker)).unwrap_or(name);
+    if unmarked.is_empty() {
         return Err(InvalidName::Empty);
     }
     if name.len() > NAME_BYTES_MAX {
         return Err(InvalidName::TooLong(name.len()));
     }
-    match name.chars().find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))) {
+    match unmarked.chars().find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))) {
         Some(c) => Err(InvalidName::Character(c)),
         None => Ok(()),
     }
 }
 
 macro_rules! name {
-    ($(#[$doc:meta])* $name:ident) => {
+    ($(#[$doc:meta])* $name:ident, $marker:expr) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(into = "String", try_from = "String")]
@@ -47,10 +49,11 @@ macro_rules! name {
             /// Creates a topic or consumer name from a string, after validating it.
             ///
             /// # Errors
-            /// Returns [`InvalidName`] unless `name` matches `[A-Za-z0-9._-]{1,255}`.
+            /// Returns [`InvalidName`] unless `name` matches `[A-Za-z0-9._-]{1,255}`. The first character of a
+            /// consumer name may also be `@`.
             pub fn new(name: impl Into<String>) -> Result<Self, InvalidName> {
                 let name = name.into();
-                check(&name).map(|()| Self(name))
+                check(&name, $marker).map(|()| Self(name))
             }
 
             /// Returns the name as a string slice.
@@ -83,11 +86,21 @@ macro_rules! name {
 
 name! {
     /// A topic's name.
-    TopicName
+    TopicName, None
 }
 name! {
     /// A consumer's name. A topic and a consumer name together identify a subscription.
-    ConsumerName
+    ConsumerName, Some(ConsumerName::GLOBAL_MARKER)
+}
+
+impl ConsumerName {
+    /// The first character of a *global* name, which at most one subscription in the cluster has.
+    pub const GLOBAL_MARKER: char = '@';
+
+    /// Returns whether the name starts with [`Self::GLOBAL_MARKER`].
+    pub fn is_global(&self) -> bool {
+        self.0.starts_with(Self::GLOBAL_MARKER)
+    }
 }
 
 impl TopicName {

@@ -10,4 +10,4 @@
 )]
 
 include!(concat!(env!("OUT_DIR"), "/trunkline.internal.v1.rs"));
-include!(concat!(env!("OUT_DIR"), "/methods.rs"));
+include!(concat!(env!("OUT_DIR"), "/trunkline.internal.v1.methods.rs"));

@@ -11,7 +11,7 @@ pub mod internal;
 
 pub use trunkline_api::{Code, DESCRIPTORS, Message, Status, check, entries, method, retry, status, v1};
 
-/// The encoded `FileDescriptorSet` of every file in proto/, for tests and tools.
-pub const ALL_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+/// The encoded `FileDescriptorSet` of every file in proto/trunkline/, for tests and tools.
+pub const ALL_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/trunkline.internal.v1.bin"));
 
 include!(concat!(env!("OUT_DIR"), "/service_traits.rs"));

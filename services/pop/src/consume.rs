@@ -119,6 +119,7 @@ struct ConsumeStream<'a> {
     pending_acks: PendingAcks,
     source: MessageSource,
     credit: Credit,
+    delivery: Option<v1::DeliveryOptions>,
     /// Whether the client has sent `stop`, and no credit since.
     is_stopped: bool,
     /// The pop in flight, if any.
@@ -148,6 +149,7 @@ impl<'a> ConsumeStream<'a> {
             caller,
             meter,
             credit: Credit::default(),
+            delivery: None,
             is_stopped: false,
             pending_pop: None,
             pop_bytes: POP_BYTES_FIRST,
@@ -243,6 +245,8 @@ impl<'a> ConsumeStream<'a> {
         if request.start.is_some() {
             return Err(invalid("start", "must be in the first request only"));
         }
+        validate::delivery_options(request.delivery)?;
+        self.delivery = request.delivery.or(self.delivery);
         self.credit.add(request.credit_messages, request.credit_bytes)?;
         self.is_stopped =
             request.stop || (self.is_stopped && request.credit_messages == 0 && request.credit_bytes == 0);
@@ -261,7 +265,8 @@ impl<'a> ConsumeStream<'a> {
         let mut max_bytes = bytes.min(self.pop_bytes.min(POP_BYTES_MAX) as u64);
         let (access, caller) = (self.handler.access.clone(), self.caller.clone());
         access.limit_batch(&caller, &mut max_messages, &mut max_bytes);
-        let fetch = self.source.pop(self.meter.clone(), max_messages, max_bytes, self.credit.unused());
+        let fetch =
+            self.source.pop(self.meter.clone(), max_messages, max_bytes, self.delivery, self.credit.unused());
         Some(Box::pin(async move {
             // Even a sleep of zero lasts until the timer's next millisecond.
             if !pause.is_zero() {

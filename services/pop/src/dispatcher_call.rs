@@ -161,10 +161,13 @@ fn encode_ack_op(op: &AckOp) -> forward_ack_request::Kind {
         await_commit: matches!(op, AckOp::NackAndCommit(_)),
     };
     match op {
-        AckOp::Ack(tokens) => forward_ack_request::Kind::Ack(v1::AckRequest {
-            tokens: tokens.iter().map(encode_token).collect(),
-            ..v1::AckRequest::default()
-        }),
+        AckOp::Ack(tokens) | AckOp::AckUnconfirmed(tokens) => {
+            forward_ack_request::Kind::Ack(v1::AckRequest {
+                tokens: tokens.iter().map(encode_token).collect(),
+                commit_later: matches!(op, AckOp::AckUnconfirmed(_)),
+                ..v1::AckRequest::default()
+            })
+        }
         AckOp::Nack(tokens) | AckOp::NackAndCommit(tokens) => forward_ack_request::Kind::Nack(timed(tokens)),
         AckOp::Extend(tokens) => forward_ack_request::Kind::Extend(timed(tokens)),
         AckOp::Release(tokens) => forward_ack_request::Kind::Release(v1::ReleaseRequest {
@@ -196,6 +199,9 @@ pub(crate) fn decode_ack_op(
         tokens(last_acks).map(|last_acks| AckOp::EndStream { name: name.into(), is_clean, last_acks })
     };
     Ok(match forwarded.ok_or(Malformed("kind"))? {
+        forward_ack_request::Kind::Ack(ack) if ack.commit_later => {
+            AckOp::AckUnconfirmed(tokens(&ack.tokens)?)
+        }
         forward_ack_request::Kind::Ack(ack) => AckOp::Ack(tokens(&ack.tokens)?),
         forward_ack_request::Kind::Nack(tokens) if tokens.await_commit => {
             AckOp::NackAndCommit(timed(tokens)?)

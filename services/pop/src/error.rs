@@ -43,6 +43,11 @@ pub(crate) enum PopError {
 
     #[error(transparent)]
     Denied(Box<PermissionDenied>),
+    /// The message does not name the topic, because the caller did not.
+    #[error(
+        "{0} does not have the consume or manage permission on the topic of {1}; see `trunkline acl grant`"
+    )]
+    GlobalNameDenied(Authentication, ConsumerName),
     /// The permission was revoked during the call, which may have had an effect.
     #[error(transparent)]
     Revoked(Box<PermissionDenied>),
@@ -72,6 +77,8 @@ pub(crate) enum PopError {
     /// A call that describes or changes a subscription did not find it.
     #[error("consumer {1} is not subscribed to topic {0}")]
     NoSubscription(TopicName, ConsumerName),
+    #[error("no subscription has the global consumer name {0}")]
+    NoGlobalName(ConsumerName),
     /// A call that receives or settles messages needs a subscription first.
     #[error(
         "consumer {1} is not subscribed to topic {0}: call Subscribe(topic = \"{0}\", consumer = \"{1}\") first, \
@@ -253,7 +260,9 @@ impl PopError {
             Self::Invalid { field, problem } => status::invalid(field, problem),
             Self::OutOfRange { .. } => Status::out_of_range(message),
             Self::Denied(denied) => topic_denial(&denied.topic, message),
-            Self::NoGrants(_) | Self::NotAdmin(_) => status::permission_denied(message),
+            Self::NoGrants(_) | Self::NotAdmin(_) | Self::GlobalNameDenied(..) => {
+                status::permission_denied(message)
+            }
             Self::Revoked(denied) => status::maybe_stored(&topic_denial(&denied.topic, message)),
             Self::QuotaExceeded(exceeded) => status::quota_exceeded(message, exceeded.retry_after),
             Self::SubscriptionQuota { .. } => status::quota_exceeded(message, SUBSCRIPTION_QUOTA_DELAY),
@@ -261,6 +270,7 @@ impl PopError {
             | Self::TopicDeleted
             | Self::TopicRecreated(..)
             | Self::NoMessage(_)
+            | Self::NoGlobalName(_)
             | Self::NoSubscription(..) => status::not_found(message),
             Self::NotSubscribed(..) => status::failed_precondition(reason::NOT_SUBSCRIBED, message),
             Self::NotRestoring(_) => status::failed_precondition(reason::REFUSED, message),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::{Client, ClientReport, KeyShard};
+use trunkline_delivery::dispatcher::{Client, ClientReport, DeliveryOptions, KeyShard};
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::trace;
 use trunkline_wire::internal::{DispatchStatus, PausedStream};
@@ -33,6 +33,7 @@ pub(crate) struct PopCall {
     pub(crate) round: u64,
     pub(crate) messages_max: u64,
     pub(crate) bytes_max: u64,
+    pub(crate) options: DeliveryOptions,
     /// The time at which the Pop returns an empty response if there is still no message.
     pub(crate) wait_until: Instant,
     /// The time by which the Pop must return a response or an error.
@@ -52,6 +53,8 @@ pub(crate) struct AckCall {
 #[derive(Clone, Debug)]
 pub(crate) enum AckOp {
     Ack(Vec<Token>),
+    /// Like [`Self::Ack`], but the reply does not wait for the commit, and reports no invalid tokens.
+    AckUnconfirmed(Vec<Token>),
     /// Nacks each token with a redelivery delay in milliseconds. `None` uses the subscription's retry policy.
     Nack(Vec<(Token, Option<u32>)>),
     /// Like [`Self::Nack`], but the reply waits until the delays are committed.
@@ -77,7 +80,10 @@ impl AckOp {
     /// Calls `change` for each token of the operation.
     pub(crate) fn for_each_token(&mut self, mut change: impl FnMut(&mut Token)) {
         match self {
-            Self::Ack(tokens) | Self::Release(tokens) | Self::EndStream { last_acks: tokens, .. } => {
+            Self::Ack(tokens)
+            | Self::AckUnconfirmed(tokens)
+            | Self::Release(tokens)
+            | Self::EndStream { last_acks: tokens, .. } => {
                 tokens.iter_mut().for_each(change);
             }
             Self::Nack(tokens) | Self::NackAndCommit(tokens) | Self::Extend(tokens) => {

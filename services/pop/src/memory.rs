@@ -29,6 +29,10 @@ impl Payload for CachedMessage {
         self.bytes
     }
 
+    fn large_bytes(&self) -> u64 {
+        self.message.large.map_or(0, |large| large.bytes)
+    }
+
     fn overhead(&self) -> u64 {
         self.message.message.as_ref().map_or(0, |message| message.attributes.len() as u64) * ATTRIBUTE_BYTES
     }

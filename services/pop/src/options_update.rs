@@ -10,6 +10,8 @@ use crate::validate;
 
 /// The path of the filter in an update mask.
 const FILTER: &str = "filter";
+const KEY_DELIVERY: &str = "key_delivery";
+const IMMUTABLE: &str = "cannot be changed; create another subscription instead";
 
 /// The validated changes of an UpdateSubscription request.
 #[derive(Clone, Debug)]
@@ -19,6 +21,8 @@ pub(crate) struct OptionsUpdate {
     fields: Vec<OptionField>,
     /// Whether the request states the filter, which must then equal the current one.
     states_filter: bool,
+    /// Like `states_filter`, for `key_delivery`.
+    states_key_delivery: bool,
 }
 
 /// A subscription option that can be updated.
@@ -30,16 +34,18 @@ enum OptionField {
     DeadLetter,
     ProcessingTimeMax,
     DeleteAfterIdle,
+    Labels,
 }
 
 impl OptionField {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::AckDeadline,
         Self::AckMode,
         Self::Retry,
         Self::DeadLetter,
         Self::ProcessingTimeMax,
         Self::DeleteAfterIdle,
+        Self::Labels,
     ];
 
     fn name(self) -> &'static str {
@@ -50,6 +56,7 @@ impl OptionField {
             Self::DeadLetter => "dead_letter",
             Self::ProcessingTimeMax => "processing_time_max",
             Self::DeleteAfterIdle => "delete_after_idle",
+            Self::Labels => "labels",
         }
     }
 
@@ -61,6 +68,7 @@ impl OptionField {
             Self::DeadLetter => options.dead_letter.is_some(),
             Self::ProcessingTimeMax => options.processing_time_max.is_some(),
             Self::DeleteAfterIdle => options.delete_after_idle.is_some(),
+            Self::Labels => !options.labels.is_empty(),
         }
     }
 
@@ -72,6 +80,7 @@ impl OptionField {
             Self::DeadLetter => to.dead_letter.clone_from(&from.dead_letter),
             Self::ProcessingTimeMax => to.processing_time_max = from.processing_time_max,
             Self::DeleteAfterIdle => to.delete_after_idle = from.delete_after_idle,
+            Self::Labels => to.labels.clone_from(&from.labels),
         }
     }
 }
@@ -90,21 +99,22 @@ impl OptionsUpdate {
         } else {
             paths
                 .iter()
-                .filter(|path| *path != FILTER)
+                .filter(|path| ![FILTER, KEY_DELIVERY].contains(&path.as_str()))
                 .map(|path| parse_field(path))
                 .collect::<Result<_, _>>()?
         };
-        let states_filter = if paths.is_empty() {
-            !options.filter.is_empty()
-        } else {
-            paths.iter().any(|path| path == FILTER)
-        };
+        let states =
+            |name, is_set| if paths.is_empty() { is_set } else { paths.iter().any(|path| path == name) };
+        let states_filter = states(FILTER, !options.filter.is_empty());
+        let states_key_delivery = states(KEY_DELIVERY, options.key_delivery != 0);
         // Validate the new values now, before any lookup. The shortest ack deadline is valid with any other option.
-        let changes = Self { options, fields, states_filter: false };
+        let changes = Self { options, fields, states_filter: false, states_key_delivery: false };
         let ack_deadline = ACK_DEADLINE_MIN.try_into().ok();
-        changes
-            .apply_to(&v1::SubscriptionOptions { ack_deadline, ..Default::default() })
-            .map(|_| Self { states_filter, ..changes })
+        changes.apply_to(&v1::SubscriptionOptions { ack_deadline, ..Default::default() }).map(|_| Self {
+            states_filter,
+            states_key_delivery,
+            ..changes
+        })
     }
 
     /// Returns the dead-letter topic, if the update sets a dead-letter policy.
@@ -118,7 +128,12 @@ impl OptionsUpdate {
         current: &v1::SubscriptionOptions,
     ) -> Result<v1::SubscriptionOptions, PopError> {
         if self.states_filter && self.options.filter != current.filter {
-            return Err(invalid("options.filter", "cannot be changed; create another subscription instead"));
+            return Err(invalid("options.filter", IMMUTABLE));
+        }
+        let key_delivery =
+            |options: &v1::SubscriptionOptions| options.key_delivery.max(v1::KeyDelivery::InOrder.into());
+        if self.states_key_delivery && key_delivery(&self.options) != key_delivery(current) {
+            return Err(invalid("options.key_delivery", IMMUTABLE));
         }
         let mut updated = current.clone();
         self.fields.iter().for_each(|field| field.copy(&self.options, &mut updated));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use trunkline_delivery::dispatcher::{Ownership, Policy};
 use trunkline_delivery::filter::Filter;
-use trunkline_delivery::position::{AckMode, AttemptCounts, Retry, RetryDelay};
+use trunkline_delivery::position::{AckMode, AttemptCounts, KeyDelivery, Retry, RetryDelay};
 use trunkline_delivery::token::{TokenKey, subscription_check};
 use trunkline_ports::{Authentication, Caller};
 use trunkline_types::access::Principal;
@@ -99,5 +99,10 @@ pub(crate) fn policy(options: &v1::SubscriptionOptions) -> Policy {
         }),
         attempts_max: options.dead_letter.as_ref().map(|to| to.attempts),
         dead_letters_ttl_expired: options.dead_letter.as_ref().is_some_and(|to| to.ttl_expired),
+        key_delivery: match options.key_delivery() {
+            v1::KeyDelivery::Unspecified | v1::KeyDelivery::InOrder => KeyDelivery::InOrder,
+            v1::KeyDelivery::OneAtATime => KeyDelivery::OneAtATime,
+            v1::KeyDelivery::Unordered => KeyDelivery::Unordered,
+        },
     }
 }

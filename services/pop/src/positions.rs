@@ -35,6 +35,9 @@ use commits::CommitBatcher;
 /// voter.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The topic of the key that finds a subscription by its global consumer name.
+pub(crate) const ANY_TOPIC: TopicId = TopicId(0);
+
 /// Identifies a subscription. It uses the topic ID, so a re-created topic has different keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SubscriptionKey {
@@ -204,13 +207,17 @@ impl PositionClient {
             topic_id: key.topic.0,
             consumer: key.consumer.as_str().to_owned(),
             confirmed,
-            min_index: if confirmed { 0 } else { self.required_index(key) },
+            min_index: match key.topic {
+                _ if confirmed => 0,
+                ANY_TOPIC => self.changes.listing_index(self.group(key)),
+                _ => self.required_index(key),
+            },
         };
         let response = self.peers.call(&self.voters(key), FIND_SUBSCRIPTION, &request, deadline).await?;
         Ok(response.subscription.filter(|_| response.found))
     }
 
-    /// Creates the subscription, or returns the existing one if it has the same options.
+    /// Creates the subscription, or returns the existing one if it has the same options. Also returns whether it is new.
     pub(crate) async fn create(
         &self,
         key: &SubscriptionKey,
@@ -219,7 +226,7 @@ impl PositionClient {
         dead_letter_owner: &str,
         start_id: MessageId,
         deadline: Instant,
-    ) -> Result<StoredSubscription, PopError> {
+    ) -> Result<(StoredSubscription, bool), PopError> {
         let request = CreateSubscriptionRequest {
             envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
@@ -231,7 +238,7 @@ impl PositionClient {
         };
         let response = self.peers.call(&self.voters(key), CREATE_SUBSCRIPTION, &request, deadline).await?;
         self.await_visible(key, response.index, deadline).await?;
-        response.subscription.ok_or(PopError::MalformedResponse("subscription"))
+        Ok((response.subscription.ok_or(PopError::MalformedResponse("subscription"))?, response.created))
     }
 
     /// Starts a new generation at `start_id`. On success, returns the new state and the previous dispatcher.

@@ -15,7 +15,7 @@ use trunkline_ports::services::{PopPeerService, PopService};
 use trunkline_ports::{CallContext, NodeContext, Receiver, Responder};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{ConsumerName, TopicId};
+use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
     DescribeDispatchRequest, DescribeDispatchResponse, DispatchTarget, ForwardAckRequest, ForwardAckResponse,
@@ -40,7 +40,7 @@ use crate::metrics::Metrics;
 use crate::options_update::OptionsUpdate;
 use crate::positions::SubscriptionKey;
 use crate::reading::ReadHandler;
-use crate::subscriptions::{ListQuery, SubscriptionHandler};
+use crate::subscriptions::{ListQuery, SubscriptionHandler, to_public};
 use crate::validate;
 
 /// Serves the calls of clients.
@@ -86,9 +86,9 @@ impl PopService for PopServer {
         validate::distinct_dead_letter_topic(&topic, &options)?;
         self.access.check(&context.caller, Permission::Consume, &topic)?;
         let deadline = validate::deadline(&context);
-        let subscription =
-            self.subscriptions.subscribe(&context.caller, &topic, &consumer, options, deadline).await?;
-        Ok(v1::SubscribeResponse { subscription: Some(subscription) })
+        self.subscriptions
+            .subscribe(&context.caller, &topic, &consumer, options, request.require_topic, deadline)
+            .await
     }
 
     async fn pop(
@@ -104,7 +104,7 @@ impl PopService for PopServer {
                 return Err(exceeded);
             }
             self.access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
-            if request.client_id.is_empty() && request.ack_tokens.is_empty() {
+            if validate::is_anonymous(&request) {
                 self.metrics.anonymous_pops.inc();
             }
             let origin = Some(origin_of(caller, &self.deliveries.datacenter.0));
@@ -119,11 +119,9 @@ impl PopService for PopServer {
     async fn ack(&self, context: CallContext, request: v1::AckRequest) -> Result<v1::AckResponse, PopError> {
         let subscriber = self.subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
         let deadline = validate::deadline(&context);
-        self.deliveries
-            .run_ack_op(&subscriber, deadline, |key| {
-                Ok(AckOp::Ack(validate::tokens("tokens", &request.tokens, key)?))
-            })
-            .await
+        let op = if request.commit_later { AckOp::AckUnconfirmed } else { AckOp::Ack };
+        let ack = |key: &SubscriptionKey| Ok(op(validate::tokens("tokens", &request.tokens, key)?));
+        self.deliveries.run_ack_op(&subscriber, deadline, ack).await
     }
 
     async fn nack(
@@ -184,10 +182,28 @@ impl PopService for PopServer {
         context: CallContext,
         request: v1::GetSubscriptionRequest,
     ) -> Result<v1::GetSubscriptionResponse, PopError> {
-        let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
-        let check = |permission| self.access.check(&context.caller, permission, &topic);
-        check(Permission::Manage).or_else(|_| check(Permission::Consume))?;
-        self.subscriptions.get(&topic, &consumer, validate::deadline(&context)).await
+        let (caller, deadline) = (&context.caller, validate::deadline(&context));
+        let check = |topic: &TopicName| {
+            let check = |permission| self.access.check(caller, permission, topic);
+            check(Permission::Manage).or_else(|_| check(Permission::Consume))
+        };
+        if !request.topic.is_empty() || !request.consumer.starts_with(ConsumerName::GLOBAL_MARKER) {
+            let (topic, consumer) =
+                (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
+            check(&topic)?;
+            return self.subscriptions.get(&topic, &consumer, request.without_status, deadline).await;
+        }
+        let consumer = validate::consumer(&request.consumer)?;
+        // A caller without any grant must not learn which names exist.
+        self.access.listable_prefixes(caller)?;
+        let stored = self.subscriptions.find_global(&consumer, deadline).await?;
+        let topic = validate::topic(&stored.topic)?;
+        check(&topic)
+            .map_err(|_| PopError::GlobalNameDenied(caller.authentication.clone(), consumer.clone()))?;
+        if request.without_status {
+            return Ok(v1::GetSubscriptionResponse { subscription: Some(to_public(&stored)), status: None });
+        }
+        self.subscriptions.get(&topic, &consumer, false, deadline).await
     }
 
     async fn list_subscriptions(

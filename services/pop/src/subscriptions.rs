@@ -24,7 +24,7 @@ use crate::error::PopError;
 use crate::lag_scan::{LagScans, SubscriptionLag};
 use crate::metrics::Metrics;
 use crate::ownership::{dead_letter_owner_name, dead_letter_topic};
-use crate::positions::{ChangeOutcome, ListFilter, PositionClient, SubscriptionKey, position};
+use crate::positions::{ANY_TOPIC, ChangeOutcome, ListFilter, PositionClient, SubscriptionKey, position};
 use crate::starts::StartResolver;
 use crate::stores::StoreClient;
 
@@ -81,14 +81,15 @@ impl SubscriptionHandler {
         name: &TopicName,
         consumer: &ConsumerName,
         options: v1::SubscriptionOptions,
+        require_topic: bool,
         deadline: Instant,
-    ) -> Result<v1::Subscription, PopError> {
+    ) -> Result<v1::SubscribeResponse, PopError> {
         let dead_letter_topic = dead_letter_topic(&options);
         let may_push =
             dead_letter_topic.as_ref().map_or(Ok(()), |to| self.access.check(caller, Permission::Push, to));
         let quotas = self.quotas(name);
         // A call that is rejected below must not have created the topic.
-        let found = if may_push.is_ok() && quotas.is_empty() {
+        let found = if may_push.is_ok() && quotas.is_empty() && !require_topic {
             Some(self.topics.find_or_create(name, caller, deadline).await?)
         } else {
             self.topics.find(name, deadline).await?.map(|topic| (topic, false))
@@ -111,7 +112,7 @@ impl SubscriptionHandler {
             && let Some(existing) = self.positions.find_confirmed(key, deadline).await?
         {
             if is_same(&existing) && self.record_use(key, &existing, deadline).await? {
-                return Ok(to_public(&existing));
+                return Ok(subscribed((existing, false)));
             }
             // The position group rejects the creation, with an error that describes the current options.
             topic_to_create = topic_to_create.filter(|_| is_same(&existing));
@@ -121,6 +122,7 @@ impl SubscriptionHandler {
             let lock = self.check_quotas(&quotas, name, consumer, deadline).await?;
             let (topic, is_new) = match found {
                 Some(found) => found,
+                None if require_topic => return Err(PopError::NoTopic(name.clone())),
                 None => self.topics.find_or_create(name, caller, deadline).await?,
             };
             let at = requested_start(&options);
@@ -138,15 +140,18 @@ impl SubscriptionHandler {
             // The error does not matter if the subscription exists, and the nearest voter lags.
             (Err(error), Some(key)) if Instant::now() < deadline => {
                 let existing = self.positions.find_confirmed(&key, deadline).await.ok().flatten();
-                return existing.filter(is_same).as_ref().map(to_public).ok_or(error);
+                return existing.filter(is_same).map(|existing| subscribed((existing, false))).ok_or(error);
             }
             (prepared, _) => prepared?,
         };
         let (key, owner) =
             (SubscriptionKey { topic, consumer: consumer.clone() }, dead_letter_owner_name(caller));
         if lock.is_none() {
-            let stored = self.positions.create(&key, name, options, owner, start_id, deadline).await?;
-            return Ok(to_public(&stored));
+            return self
+                .positions
+                .create(&key, name, options, owner, start_id, deadline)
+                .await
+                .map(subscribed);
         }
         // A task holds the lock until the outcome is known. Otherwise a caller could exceed the quota by cancelling
         // its calls.
@@ -164,7 +169,7 @@ impl SubscriptionHandler {
             let message = "the subscription was not created before the deadline; it may still be created, and a retry is safe";
             return Err(status::unavailable(status::reason::NO_QUORUM, message).into());
         };
-        Ok(to_public(&created?))
+        created.map(subscribed)
     }
 
     /// Restarts the idle time of a subscription with the option `delete_after_idle`, by an update that changes nothing.
@@ -243,19 +248,40 @@ impl SubscriptionHandler {
         futures::stream::iter(pages).buffered(CONCURRENCY_MAX).try_concat().await
     }
 
+    /// Returns the subscription that has the global name `consumer`, normally from the nearest voter.
+    pub(crate) async fn find_global(
+        &self,
+        consumer: &ConsumerName,
+        deadline: Instant,
+    ) -> Result<StoredSubscription, PopError> {
+        let key = SubscriptionKey { topic: ANY_TOPIC, consumer: consumer.clone() };
+        let missing = || PopError::NoGlobalName(consumer.clone());
+        let nearby = self.positions.find(&key, deadline).await?.ok_or_else(missing)?;
+        if self.deleted_topics(std::slice::from_ref(&nearby), deadline).await.is_empty() {
+            return Ok(nearby);
+        }
+        // A subscription to another topic may have taken the name since.
+        let latest = self.positions.find_confirmed(&key, deadline).await?;
+        latest.filter(|latest| latest.topic_id != nearby.topic_id).ok_or_else(missing)
+    }
+
     pub(crate) async fn get(
         &self,
         name: &TopicName,
         consumer: &ConsumerName,
+        without_status: bool,
         deadline: Instant,
     ) -> Result<v1::GetSubscriptionResponse, PopError> {
         let Some(topic) = self.topics.find(name, deadline).await? else {
             return Err(PopError::NoTopic(name.clone()));
         };
         let key = SubscriptionKey { topic, consumer: consumer.clone() };
-        let Some(stored) = self.positions.find_latest(&key, deadline).await? else {
-            return Err(PopError::NoSubscription(name.clone(), consumer.clone()));
-        };
+        let missing = || PopError::NoSubscription(name.clone(), consumer.clone());
+        if without_status {
+            let stored = self.positions.find(&key, deadline).await?.ok_or_else(missing)?;
+            return Ok(v1::GetSubscriptionResponse { subscription: Some(to_public(&stored)), status: None });
+        }
+        let stored = self.positions.find_latest(&key, deadline).await?.ok_or_else(missing)?;
         let (subscription, status) = self.status(&key, &stored, true, deadline).await?;
         Ok(v1::GetSubscriptionResponse { subscription: Some(subscription), status: Some(status) })
     }
@@ -442,6 +468,10 @@ impl SubscriptionHandler {
 fn requested_start(options: &v1::SubscriptionOptions) -> v1::start_position::At {
     let at = options.start.as_ref().and_then(|start| start.at);
     at.unwrap_or(v1::start_position::At::Latest(v1::Latest {}))
+}
+
+fn subscribed((stored, created): (StoredSubscription, bool)) -> v1::SubscribeResponse {
+    v1::SubscribeResponse { subscription: Some(to_public(&stored)), created }
 }
 
 /// Converts the committed state to the public API's message.

@@ -5,21 +5,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::{Client, ClientReport, KeyShard};
+use trunkline_delivery::dispatcher::{Client, ClientReport, DeliveryOptions, KeyShard};
 use trunkline_delivery::filter::Filter;
 use trunkline_delivery::token::{PrincipalTag, Token, subscription_check};
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEAD_LETTER_ATTEMPTS_MAX,
-    DEADLINE_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, KEY_SHARDS_MAX, PAGE_SIZE_MAX,
+    DEADLINE_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, KEY_SHARDS_MAX, LABELS_MAX, PAGE_SIZE_MAX,
     PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX, POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX,
     PROCESSING_TIME_DEFAULT, PROCESSING_TIME_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
-    RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, TOKENS_MAX,
+    RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, SUBSCRIPTION_LABELS_BYTES_MAX,
+    TOKENS_MAX,
 };
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::v1;
+use trunkline_wire::{check, v1};
 
 use crate::error::{PopError, invalid};
 use crate::handle::PopCall;
@@ -50,7 +51,24 @@ pub(crate) fn pop(request: &v1::PopRequest) -> Result<(TopicName, ConsumerName),
     at_most("max_bytes", usize::try_from(request.max_bytes).unwrap_or(usize::MAX), POP_BYTES_MAX, "bytes")?;
     wait(request.wait)?;
     key_shard("key_shard", request.key_shard)?;
+    delivery_options(request.delivery)?;
     Ok(names)
+}
+
+/// Validates the field `delivery` of a Pop or of a Consume request.
+pub(crate) fn delivery_options(options: Option<v1::DeliveryOptions>) -> Result<DeliveryOptions, PopError> {
+    let (options, limit) = (options.unwrap_or_default(), |max| (max > 0).then_some(max));
+    Ok(DeliveryOptions {
+        ack_deadline_ms: extension_ms("delivery.ack_deadline", options.ack_deadline)?.map(u64::from),
+        held_messages_max: limit(options.outstanding_messages_max),
+        held_bytes_max: limit(options.outstanding_bytes_max),
+        counts_large_payloads: options.count_large_payloads,
+    })
+}
+
+/// Returns whether a Pop acknowledges the deliveries of the previous anonymous one.
+pub(crate) fn is_anonymous(request: &v1::PopRequest) -> bool {
+    request.client_id.is_empty() && request.ack_tokens.is_empty() && request.delivery.is_none()
 }
 
 /// Validates the names and the token count of an Ack, Nack, Release or ExtendDeadline.
@@ -109,11 +127,11 @@ pub(crate) fn pop_call(
     key: &SubscriptionKey,
     deadline: Instant,
 ) -> Result<PopCall, PopError> {
-    let client = match (request.client_id.as_str(), request.ack_tokens.is_empty()) {
-        (name, _) if round > 0 => Client::Stream(name.into()),
-        ("", true) => Client::Anonymous(principal),
-        ("", false) => Client::TokensOnly,
-        (name, _) => Client::Named(principal, name.into()),
+    let client = match request.client_id.as_str() {
+        name if round > 0 => Client::Stream(name.into()),
+        _ if is_anonymous(request) => Client::Anonymous(principal),
+        "" => Client::TokensOnly,
+        name => Client::Named(principal, name.into()),
     };
     let now = Instant::now();
     let wait = wait(request.wait)?.min(DEADLINE_MAX);
@@ -126,6 +144,7 @@ pub(crate) fn pop_call(
         round,
         messages_max: u64::from(request.max_messages.max(1)),
         bytes_max: content_bytes_max(request.max_bytes),
+        options: delivery_options(request.delivery)?,
         wait_until: (now + wait).min(deadline),
         deadline,
     })
@@ -202,6 +221,12 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::Su
     if ack_mode == v1::AckMode::Immediate && options.dead_letter.is_some() {
         return Err(invalid("options.dead_letter", "has no meaning in IMMEDIATE, which delivers once"));
     }
+    let key_delivery = match v1::KeyDelivery::try_from(options.key_delivery) {
+        Ok(v1::KeyDelivery::Unspecified) => v1::KeyDelivery::InOrder,
+        Ok(key_delivery) => key_delivery,
+        Err(_) => return Err(invalid("options.key_delivery", "is not a known value")),
+    };
+    check::pairs(|| "options.labels".to_owned(), &options.labels, LABELS_MAX, SUBSCRIPTION_LABELS_BYTES_MAX)?;
     if !options.filter.is_empty() {
         options.filter.parse::<Filter>().map_err(|problem| invalid("options.filter", problem.to_string()))?;
     }
@@ -214,6 +239,8 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::Su
         processing_time_max: processing_time_max(options.processing_time_max, ack_deadline)?,
         delete_after_idle: options.delete_after_idle.map(delete_after_idle).transpose()?.flatten(),
         filter: options.filter,
+        key_delivery: key_delivery.into(),
+        labels: options.labels,
     })
 }
 

@@ -288,6 +288,10 @@ impl Worker {
                 let deadline_ms = self.at_ms(deadline);
                 self.step(Event::Ack { ack, tokens, deadline_ms });
             }
+            AckOp::AckUnconfirmed(tokens) => {
+                self.callers.reply_to_ack(ack, Reply::Response(v1::AckResponse {}));
+                self.step(Event::AckUnconfirmed { tokens });
+            }
             AckOp::Nack(tokens) | AckOp::NackAndCommit(tokens) => {
                 self.context.metrics.nacks.inc_by(tokens.len() as u64);
                 let tokens = tokens.into_iter().map(|(token, ms)| (token, ms.map(u64::from))).collect();
@@ -338,7 +342,7 @@ impl Worker {
         }
         self.dispatcher.record_client(self.at_ms(self.last_call), &call.client, call.report);
         let pop = Pop {
-            number: self.callers.register_pop(call.principal, reply),
+            number: self.callers.register_pop(call.principal, call.options, reply),
             client: call.client,
             acked_tokens: call.ack_tokens,
             shard: call.key_shard,
@@ -348,6 +352,7 @@ impl Worker {
             wait_until_ms: self.at_ms(call.wait_until),
             deadline_ms: self.at_ms(call.deadline),
             requests_handover: self.locality.record_pop(is_local),
+            options: call.options,
         };
         self.step(Event::Pop(pop));
     }
@@ -442,7 +447,7 @@ impl Worker {
             Effect::Deliver { pop, deliveries, expired } => return self.deliver(pop, &deliveries, expired),
             Effect::PopRejected { pop, reason } => {
                 let reply = self.rejection(PopError::from_pop_rejection(reason));
-                self.callers.reply_to_pop(pop, |_| reply);
+                self.callers.reply_to_pop(pop, |_, _| reply);
             }
             Effect::Acked { ack } => self.callers.reply_to_ack(ack, Reply::Response(v1::AckResponse {})),
             Effect::AckRejected { ack, reason } => {
@@ -491,12 +496,13 @@ impl Worker {
             None => token,
             Some(_) => key.sign_delivery_for(token, principal),
         };
-        let response = |principal| v1::PopResponse {
+        let response = |principal, options| v1::PopResponse {
             deliveries: encode_deliveries(deliveries, |token| bind(token, principal)),
             expired: expired.iter().map(|&token| range(key.sign_range_for(token, principal))).collect(),
-            ack_deadline: self.ack_deadline.try_into().ok(),
+            ack_deadline: Duration::from_millis(self.dispatcher.ack_deadline_ms(&options)).try_into().ok(),
         };
-        if !self.callers.reply_to_pop(pop, |principal| Reply::Response(response(principal))) {
+        if !self.callers.reply_to_pop(pop, |principal, options| Reply::Response(response(principal, options)))
+        {
             let deliveries = deliveries.iter().map(|delivered| delivered.token).collect();
             return Some(Event::Undelivered { deliveries, expired });
         }
@@ -638,7 +644,9 @@ impl Worker {
         self.inbox.commands.close();
         while let Ok(command) = self.inbox.commands.try_recv() {
             match *command {
-                Command::Pop { call, reply, .. } => drop(self.callers.register_pop(call.principal, reply)),
+                Command::Pop { call, reply, .. } => {
+                    drop(self.callers.register_pop(call.principal, call.options, reply))
+                }
                 Command::Ack { reply, .. } => drop(self.callers.register_ack(reply)),
                 Command::Describe { .. } | Command::Changed { .. } | Command::Release => {}
             }

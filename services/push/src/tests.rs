@@ -112,7 +112,8 @@ impl Cluster {
         level: AckLevel,
         timeout: Duration,
     ) -> Result<PushResponse, Status> {
-        let request = PushRequest { topic: topic.to_owned(), messages, ack_level: level.into() };
+        let request =
+            PushRequest { topic: topic.to_owned(), messages, ack_level: level.into(), ..Default::default() };
         let options = CallOptions::until(Instant::now() + timeout);
         self.client.call(&self.peer(), push_service::PUSH, &request, options).await
     }
@@ -167,7 +168,11 @@ impl Session {
     /// Pushes one message for each payload size.
     async fn push(&self, topic: &str, payloads: &[usize]) -> Result<PushResponse, Status> {
         let messages = streaming::request(topic, AckLevel::Local, payloads).messages;
-        self.call(push_service::PUSH, PushRequest { topic: topic.to_owned(), messages, ack_level: 0 }).await
+        self.call(
+            push_service::PUSH,
+            PushRequest { topic: topic.to_owned(), messages, ack_level: 0, ..Default::default() },
+        )
+        .await
     }
 
     async fn open(&self) -> streaming::Stream {

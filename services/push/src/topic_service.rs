@@ -116,7 +116,7 @@ impl TopicService for TopicHandlers {
         let topic = created.topic.ok_or_else(missing_topic)?;
         self.0.topics.remember(&name, &topic, created.index);
         self.0.topics.client().await_visible(&name, created.index, until).await?;
-        Ok(CreateTopicResponse { topic: Some(topic) })
+        Ok(CreateTopicResponse { topic: Some(topic), created: created.created })
     }
 
     /// Returns a topic with its watermark, its earliest retained message ID, its size and its rates.

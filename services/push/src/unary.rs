@@ -53,7 +53,8 @@ async fn admit_and_push(
     let counted = caller.principal().map_or(&[][..], |_| &request.messages);
     let sizes: Vec<u64> = counted.iter().map(|message| validate::size(message) as u64).collect();
     ctx.quotas.admit(caller, sizes.iter().copied())?;
-    let pushed = push_messages(ctx, caller, &name, level, request.messages, deadline).await;
+    let pushed =
+        push_messages(ctx, caller, &name, level, request.messages, request.require_topic, deadline).await;
     for (index, bytes) in sizes.into_iter().enumerate() {
         if pushed.as_ref().map_or(true, |(_, results)| results[index].is_not_stored()) {
             ctx.quotas.refund(caller, [bytes]);
@@ -69,9 +70,11 @@ async fn push_messages(
     name: &TopicName,
     level: AckLevel,
     messages: Vec<Message>,
+    require_topic: bool,
     deadline: Instant,
 ) -> Result<(AckLevel, Vec<MessageResult>), PushError> {
-    let mut topic = ctx.topics.for_push(name, caller, deadline).await?;
+    let creator = (!require_topic).then_some(caller);
+    let mut topic = ctx.topics.for_push(name, creator, deadline).await?;
     let level = topic.effective_level(level);
     let now = ctx.push_time(topic.id);
     for (index, message) in messages.iter().enumerate().filter(|(_, message)| message.is_delayed()) {
@@ -122,7 +125,7 @@ async fn push_messages(
                     );
                 }
             }
-            topic = ctx.topics.for_push(name, caller, deadline).await?;
+            topic = ctx.topics.for_push(name, creator, deadline).await?;
         }
     };
     match attempting.await {

@@ -5,16 +5,18 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use trunkline_delivery::position::{
-    AckMode, AttemptCounts, DeadLetter, DispatcherNode, Options, Retry, RetryDelay, Start, Subscription,
+    AckMode, AttemptCounts, DeadLetter, DispatcherNode, KeyDelivery, Options, Retry, RetryDelay, Start,
+    Subscription,
 };
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, ACKNOWLEDGED_RANGES_MAX,
     DEAD_LETTER_ATTEMPTS_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, DELIVERY_COUNTS_MAX,
-    FILTER_BYTES_MAX, NAME_BYTES_MAX, PROCESSING_TIME_DEFAULT, PROCESSING_TIME_MAX, RETRY_DELAY_MAX,
+    FILTER_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX, PROCESSING_TIME_DEFAULT, PROCESSING_TIME_MAX,
+    RETRY_DELAY_MAX, SUBSCRIPTION_LABELS_BYTES_MAX,
 };
 use trunkline_types::{ConsumerName, IntervalSet, MessageId, NodeId, TopicName};
 use trunkline_wire::convert::{Malformed, duration, from_dead_letter_keys, timestamp};
-use trunkline_wire::{internal, v1};
+use trunkline_wire::{check, internal, v1};
 
 /// Maximum length of a `HOST:PORT` address: a DNS name and a port.
 const ADDRESS_BYTES_MAX: usize = 262;
@@ -56,6 +58,13 @@ pub(crate) fn options(
         v1::AckMode::Explicit => AckMode::Explicit,
         v1::AckMode::Immediate => AckMode::Immediate,
     };
+    let key_delivery = match options.key_delivery() {
+        v1::KeyDelivery::Unspecified | v1::KeyDelivery::InOrder => KeyDelivery::InOrder,
+        v1::KeyDelivery::OneAtATime => KeyDelivery::OneAtATime,
+        v1::KeyDelivery::Unordered => KeyDelivery::Unordered,
+    };
+    check::pairs(String::new, &options.labels, LABELS_MAX, SUBSCRIPTION_LABELS_BYTES_MAX)
+        .map_err(|_| Malformed("options.labels"))?;
     let retry = options.retry.map(retry).transpose()?.unwrap_or_default();
     let dead_letter = options.dead_letter.map(|policy| dead_letter(policy, dead_letter_owner)).transpose()?;
     // Pop servers parse the filter. A voter stores any text, so that it need not know the same syntax.
@@ -83,6 +92,8 @@ pub(crate) fn options(
         processing_time_max_ms,
         delete_after_idle_ms,
         filter,
+        key_delivery,
+        labels: options.labels,
     })
 }
 
@@ -150,6 +161,14 @@ pub(crate) fn describe_options(options: &Options) -> String {
     }
     if let Some(ms) = options.delete_after_idle_ms {
         text += &format!(", deleted after {} s without use", Duration::from_millis(ms).as_secs_f64());
+    }
+    text += match options.key_delivery {
+        KeyDelivery::InOrder => "",
+        KeyDelivery::OneAtATime => ", key delivery ONE_AT_A_TIME",
+        KeyDelivery::Unordered => ", key delivery UNORDERED",
+    };
+    if !options.labels.is_empty() {
+        text += &format!(", {} labels", options.labels.len());
     }
     text
 }
@@ -270,6 +289,11 @@ fn encode_options(options: &Options) -> v1::SubscriptionOptions {
         AckMode::Explicit => v1::AckMode::Explicit,
         AckMode::Immediate => v1::AckMode::Immediate,
     };
+    let key_delivery = match options.key_delivery {
+        KeyDelivery::InOrder => v1::KeyDelivery::InOrder,
+        KeyDelivery::OneAtATime => v1::KeyDelivery::OneAtATime,
+        KeyDelivery::Unordered => v1::KeyDelivery::Unordered,
+    };
     let Retry { min_ms, max_ms } = options.retry;
     let dead_letter = options.dead_letter.as_ref();
     v1::SubscriptionOptions {
@@ -288,6 +312,8 @@ fn encode_options(options: &Options) -> v1::SubscriptionOptions {
             .delete_after_idle_ms
             .and_then(|ms| Duration::from_millis(ms).try_into().ok()),
         filter: options.filter.clone(),
+        key_delivery: key_delivery.into(),
+        labels: options.labels.clone(),
     }
 }
 
@@ -319,6 +345,8 @@ mod tests {
                     processing_time_max_ms: 5_000,
                     delete_after_idle_ms: Some(1 << 34),
                     filter,
+                    key_delivery: KeyDelivery::OneAtATime,
+                    labels: [("team".to_owned(), "billing".to_owned())].into(),
                 };
                 assert_eq!(options(Some(encode_options(&all)), "alice"), Ok(all));
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use thiserror::Error;
 use trunkline_delivery::position::{ApplyResult, DecodeError, Subscription};
 use trunkline_ports::{ConsensusError, ProposeError};
-use trunkline_types::GroupId;
+use trunkline_types::{ConsumerName, GroupId};
 use trunkline_wire::Status;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::status::{self, reason};
@@ -64,6 +64,13 @@ pub(crate) enum PositionError {
         describe_options(&.0.options)
     )]
     OptionsDiffer(Box<Subscription>),
+    /// The message does not name the other topic, because the caller may have no permission on it.
+    #[error("a subscription to another topic already has the global consumer name {0}")]
+    NameTaken(ConsumerName),
+    #[error(
+        "cannot check whether the global consumer name is free, because an ordering group has no quorum; retry"
+    )]
+    HolderUnknown,
     #[error("{0} has reached its limit of subscriptions; delete unused ones")]
     Full(GroupId),
     #[error("the subscription has too many ranges of acknowledged messages")]
@@ -102,10 +109,13 @@ impl From<PositionError> for Status {
                 status::not_stored(&status::failed_precondition(reason::STALE, message))
             }
             PositionError::Diverged(group) => status::diverged(group),
-            PositionError::Lagging(_) => status::not_stored(&status::unavailable(reason::NO_QUORUM, message)),
+            PositionError::Lagging(_) | PositionError::HolderUnknown => {
+                status::not_stored(&status::unavailable(reason::NO_QUORUM, message))
+            }
             PositionError::Consensus(error) => proposal_status(&error),
             PositionError::NotFound => status::not_found(message),
             PositionError::OptionsDiffer(_) => status::failed_precondition(reason::OPTIONS_DIFFER, message),
+            PositionError::NameTaken(_) => status::already_exists(message),
             PositionError::Full(_) => status::overloaded(message, FULL_DELAY),
             PositionError::TooManyRanges => Self::out_of_range(message),
             PositionError::Decode(_) | PositionError::Unexpected(_) => Self::internal(message),

@@ -56,7 +56,7 @@ async fn delete(
     member: &GroupMember,
     idle: DeleteIdle,
 ) -> Option<u64> {
-    let topic = find_topic(ctx, idle.delete.topic_id).await?.topic.unwrap_or_default();
+    let topic = find_topic(ctx, idle.delete.topic_id, false).await?.topic.unwrap_or_default();
     if topic.restore().is_some_and(|restore| !restore.complete) {
         return Some(idle.delete.instance);
     }

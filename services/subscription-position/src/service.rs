@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use trunkline_delivery::position::{Acquire, ApplyResult, Commit, Create, Delete, Entry, Seek, Update};
 use trunkline_delivery::token::TokenKey;
 use trunkline_ports::services::PositionService;
 use trunkline_ports::{CallContext, NodeContext};
 use trunkline_types::limits::{COMMITS_PER_CALL_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX};
-use trunkline_types::{FencingToken, Generation, GroupId, MessageId, TopicId};
+use trunkline_types::{ConsumerName, FencingToken, Generation, GroupId, MessageId, TopicId};
 use trunkline_wire::convert::{Malformed, dead_letter_keys};
 use trunkline_wire::internal::commit_outcome::Outcome;
 use trunkline_wire::internal::{
@@ -24,7 +24,8 @@ use trunkline_wire::status;
 
 use crate::convert;
 use crate::error::PositionError;
-use crate::groups::PositionGroups;
+use crate::groups::{GroupMember, PositionGroups};
+use crate::sweep::find_topic;
 
 /// How long before the caller's deadline a handler gives up, so that its specific error arrives in time.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
@@ -50,12 +51,19 @@ impl PositionService for PositionServer {
         let entry = Entry::Create(Create {
             topic_id,
             topic: convert::topic(request.topic)?,
-            consumer,
+            consumer: consumer.clone(),
             options: convert::options(request.options, &request.dead_letter_owner)?,
             start_id: MessageId(request.start_id),
             token_key: TokenKey(self.ctx.process.random(), self.ctx.process.random()),
         });
-        let (index, result) = self.groups.propose_indexed(member, "create", &entry, until).await?;
+        let (index, result) = loop {
+            match self.groups.propose_indexed(member, "create", &entry, until).await? {
+                (_, ApplyResult::NameTaken(holder)) => {
+                    self.free_name(member, &consumer, holder, until).await?
+                }
+                outcome => break outcome,
+            }
+        };
         let (subscription, created) = match result {
             ApplyResult::Created(subscription) => (subscription, true),
             ApplyResult::Existing(subscription) => (subscription, false),
@@ -85,7 +93,10 @@ impl PositionService for PositionServer {
         if request.confirmed {
             member.group.confirm(until).await?;
         }
-        let subscription = member.state.read().find(topic, &consumer).map(convert::encode_full);
+        let positions = member.state.read();
+        let found =
+            if topic.0 == 0 { positions.find_global(&consumer) } else { positions.find(topic, &consumer) };
+        let subscription = found.map(convert::encode_full);
         Ok(FindSubscriptionResponse { found: subscription.is_some(), subscription })
     }
 
@@ -283,6 +294,22 @@ impl PositionServer {
     fn admit(&self, context: &CallContext, envelope: Option<&Envelope>) -> Result<Instant, PositionError> {
         self.ctx.check_sender(envelope).map(drop).map_err(PositionError::Envelope)?;
         Ok(context.deadline - RESPONSE_MARGIN)
+    }
+
+    /// Frees the global name `consumer` if the topic `holder` is deleted, because the sweep can take minutes to remove
+    /// that topic's subscriptions. Fails if the topic exists.
+    async fn free_name(
+        &self,
+        member: &GroupMember,
+        consumer: &ConsumerName,
+        holder: TopicId,
+        until: Instant,
+    ) -> Result<(), PositionError> {
+        let found = timeout_at(until, find_topic(&self.ctx, holder, true)).await.ok().flatten();
+        if !found.ok_or(PositionError::HolderUnknown)?.deleted {
+            return Err(self.reject("create", PositionError::NameTaken(consumer.clone())));
+        }
+        self.groups.propose(member, "topic_deleted", &Entry::TopicDeleted(holder), until).await.map(drop)
     }
 
     async fn commit(&self, request: CommitRequest, until: Instant) -> Result<CommitResponse, PositionError> {

@@ -35,7 +35,7 @@ pub(crate) async fn run(ctx: NodeContext, groups: Arc<PositionGroups>) {
             let topics: Vec<TopicId> = member.state.read().topics(*last).take(TOPICS_PER_ROUND).collect();
             *last = topics.last().copied().filter(|_| topics.len() == TOPICS_PER_ROUND).unwrap_or_default();
             for topic in topics {
-                if find_topic(&ctx, topic).await.is_some_and(|found| found.deleted) {
+                if find_topic(&ctx, topic, false).await.is_some_and(|found| found.deleted) {
                     remove_subscriptions(&groups, member, topic).await;
                 }
             }
@@ -43,13 +43,19 @@ pub(crate) async fn run(ctx: NodeContext, groups: Arc<PositionGroups>) {
     }
 }
 
-/// Looks up a topic at the nearest responding voter. Returns `None` if none responds.
-pub(crate) async fn find_topic(ctx: &NodeContext, topic: TopicId) -> Option<OrderFindTopicResponse> {
+/// Looks up a topic at the nearest responding voter, with a linearizable read if `confirmed` is set. Returns `None` if
+/// no voter responds.
+pub(crate) async fn find_topic(
+    ctx: &NodeContext,
+    topic: TopicId,
+    confirmed: bool,
+) -> Option<OrderFindTopicResponse> {
     let map = ctx.map();
     let group = map.ordering_group(topic.bucket());
     let request = OrderFindTopicRequest {
         envelope: Some(ctx.envelope()),
         topic_id: topic.0,
+        confirmed,
         ..OrderFindTopicRequest::default()
     };
     for voter in voters_by_distance(&map, group, &ctx.identity.datacenter) {

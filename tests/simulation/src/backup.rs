@@ -162,7 +162,12 @@ impl Load {
         messages: Vec<v1::Message>,
         level: AckLevel,
     ) -> Result<Vec<v1::PushResult>, Status> {
-        let request = v1::PushRequest { topic: topic.to_owned(), messages, ack_level: level.into() };
+        let request = v1::PushRequest {
+            topic: topic.to_owned(),
+            messages,
+            ack_level: level.into(),
+            ..Default::default()
+        };
         Ok(client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await?.results)
     }
 
@@ -362,7 +367,11 @@ impl Load {
         let is_same = !saved.payloads.is_empty() && second.payloads == saved.payloads;
         self.expect(is_same, || "the large payload is missing or differs".to_owned());
 
-        let get = v1::GetSubscriptionRequest { topic: COPY.to_owned(), consumer: CONSUMER.to_owned() };
+        let get = v1::GetSubscriptionRequest {
+            topic: COPY.to_owned(),
+            consumer: CONSUMER.to_owned(),
+            ..Default::default()
+        };
         let position =
             self.call(pop_service::GET_SUBSCRIPTION, &get).await?.subscription.map(|one| one.position);
         let expected = saved.subscriptions.first().map(|one| one.position);

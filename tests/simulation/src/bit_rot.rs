@@ -49,6 +49,7 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
         topic: TOPIC.to_owned(),
         messages: (0..MESSAGES).map(message).collect(),
         ack_level: AckLevel::Everywhere.into(),
+        ..Default::default()
     };
     client.call(push_service::PUSH, &request).await.expect("there are no faults");
 

@@ -208,7 +208,12 @@ impl Load {
     async fn push(&self, first: usize) -> bool {
         let batch = first..first + BATCH_MESSAGES;
         let messages = self.sent.borrow()[batch.clone()].iter().map(|sent| sent.message.clone()).collect();
-        let request = PushRequest { topic: TOPIC.to_owned(), messages, ack_level: AckLevel::Local.into() };
+        let request = PushRequest {
+            topic: TOPIC.to_owned(),
+            messages,
+            ack_level: AckLevel::Local.into(),
+            ..Default::default()
+        };
         let client = &self.clients[index(&self.random, self.clients.len())];
         let Ok(response) = client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await else {
             return false;

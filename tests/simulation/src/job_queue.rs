@@ -136,7 +136,12 @@ impl Load {
             delete_after_idle: IDLE_LIMIT.try_into().ok().filter(|_| [POLLED, STREAMED].contains(&name)),
             ..SubscriptionOptions::default()
         });
-        let request = SubscribeRequest { topic: name.to_owned(), consumer: name.to_owned(), options };
+        let request = SubscribeRequest {
+            topic: name.to_owned(),
+            consumer: name.to_owned(),
+            options,
+            ..Default::default()
+        };
         self.clients[0].call(pop_service::SUBSCRIBE, &request).await.expect("there are no faults");
     }
 
@@ -145,8 +150,12 @@ impl Load {
             self.subscribe(topic).await;
             let messages =
                 vec![Message { payload: Bytes::from_static(b"x"), ..Message::default() }; batch as usize];
-            let request =
-                PushRequest { topic: topic.to_owned(), messages, ack_level: AckLevel::Ordered.into() };
+            let request = PushRequest {
+                topic: topic.to_owned(),
+                messages,
+                ack_level: AckLevel::Ordered.into(),
+                ..Default::default()
+            };
             for _ in 0..batches {
                 self.clients[0].call(push_service::PUSH, &request).await.expect("there are no faults");
             }
@@ -256,7 +265,11 @@ impl Load {
         for (wait, should_exist) in [(IDLE_LIMIT - PAUSE, true), (DELETION_LATE_MAX, false)] {
             sleep(wait).await;
             for name in [POLLED, STREAMED] {
-                let request = GetSubscriptionRequest { topic: name.to_owned(), consumer: name.to_owned() };
+                let request = GetSubscriptionRequest {
+                    topic: name.to_owned(),
+                    consumer: name.to_owned(),
+                    ..Default::default()
+                };
                 let found = self.clients[0].call(pop_service::GET_SUBSCRIPTION, &request).await;
                 if found.is_err_and(|error| error.code() == Code::NotFound) == should_exist {
                     let problem = if should_exist { "was deleted early" } else { "was not deleted" };
@@ -279,7 +292,12 @@ async fn ack(client: &Client, jobs: Vec<(u64, Bytes)>) -> Result<(), Status> {
     if jobs.is_empty() {
         return Ok(());
     }
-    let request = AckRequest { topic: JOBS.to_owned(), consumer: JOBS.to_owned(), tokens: tokens(jobs) };
+    let request = AckRequest {
+        topic: JOBS.to_owned(),
+        consumer: JOBS.to_owned(),
+        tokens: tokens(jobs),
+        ..Default::default()
+    };
     client.call_with_timeout(CALL_TIMEOUT, pop_service::ACK, &request).await.map(drop)
 }
 

@@ -149,8 +149,12 @@ impl Load {
                 dead_letter: FAILING.contains(&consumer).then_some(policy),
                 ..SubscriptionOptions::default()
             });
-            let request =
-                SubscribeRequest { topic: TOPIC.to_owned(), consumer: consumer.to_owned(), options };
+            let request = SubscribeRequest {
+                topic: TOPIC.to_owned(),
+                consumer: consumer.to_owned(),
+                options,
+                ..Default::default()
+            };
             self.clients[0].call(pop_service::SUBSCRIBE, &request).await.expect("there are no faults");
         }
     }
@@ -165,8 +169,12 @@ impl Load {
                 ..Message::default()
             };
             let messages = numbers.by_ref().take(5).map(message).collect();
-            let request =
-                PushRequest { topic: TOPIC.to_owned(), messages, ack_level: AckLevel::Local.into() };
+            let request = PushRequest {
+                topic: TOPIC.to_owned(),
+                messages,
+                ack_level: AckLevel::Local.into(),
+                ..Default::default()
+            };
             let _ = self.any_client().call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await;
             sleep(PAUSE).await;
         }
@@ -198,7 +206,7 @@ impl Load {
             deliveries.into_iter().filter_map(|one| Some((one.message?.message_id, one.token))).collect();
         self.observe(name, |observed| observed.delivered.extend(deliveries.iter().map(|(id, _)| *id)));
 
-        let get = GetSubscriptionRequest { topic: topic(), consumer: consumer() };
+        let get = GetSubscriptionRequest { topic: topic(), consumer: consumer(), ..Default::default() };
         let found = client.call_with_timeout(CALL_TIMEOUT, pop_service::GET_SUBSCRIPTION, &get).await?;
         let position = found.subscription.map_or(0, |subscription| subscription.position);
         self.observe(name, |observed| observed.positions.push((Instant::now(), position)));
@@ -219,7 +227,7 @@ impl Load {
             client.call_with_timeout(CALL_TIMEOUT, pop_service::NACK, &nack).await?;
         }
         if !acks.is_empty() {
-            let ack = AckRequest { topic: topic(), consumer: consumer(), tokens: acks };
+            let ack = AckRequest { topic: topic(), consumer: consumer(), tokens: acks, ..Default::default() };
             client.call_with_timeout(CALL_TIMEOUT, pop_service::ACK, &ack).await?;
         }
         Ok(())

@@ -74,7 +74,12 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
 async fn push_backlog(clients: &[Client]) {
     clients[0].create_topic(TOPIC).await.expect("there are no faults");
     let messages = vec![Message { payload: Bytes::from_static(b"x"), ..Message::default() }; BATCH as usize];
-    let request = PushRequest { topic: TOPIC.to_owned(), messages, ack_level: AckLevel::Ordered.into() };
+    let request = PushRequest {
+        topic: TOPIC.to_owned(),
+        messages,
+        ack_level: AckLevel::Ordered.into(),
+        ..Default::default()
+    };
     for _ in 0..BACKLOG / BATCH {
         clients[0].call(push_service::PUSH, &request).await.expect("there are no faults");
     }

@@ -168,8 +168,12 @@ impl Load {
                 filter: if consumer == UNFILTERED { "" } else { FILTER }.to_owned(),
                 ..SubscriptionOptions::default()
             });
-            let request =
-                SubscribeRequest { topic: TOPIC.to_owned(), consumer: consumer.to_owned(), options };
+            let request = SubscribeRequest {
+                topic: TOPIC.to_owned(),
+                consumer: consumer.to_owned(),
+                options,
+                ..Default::default()
+            };
             self.clients[0].call(pop_service::SUBSCRIBE, &request).await.expect("there are no faults");
         }
     }
@@ -178,8 +182,12 @@ impl Load {
     async fn publish(&self) {
         while self.is_failing.get() {
             let messages = std::iter::repeat_with(|| self.next_message()).take(8).collect();
-            let request =
-                PushRequest { topic: TOPIC.to_owned(), messages, ack_level: AckLevel::Local.into() };
+            let request = PushRequest {
+                topic: TOPIC.to_owned(),
+                messages,
+                ack_level: AckLevel::Local.into(),
+                ..Default::default()
+            };
             let _ = self.any_client().call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await;
             sleep(PAUSE).await;
         }
@@ -234,10 +242,10 @@ impl Load {
             client.call_with_timeout(CALL_TIMEOUT, pop_service::NACK, &nack).await?;
         }
         if !acks.is_empty() && name != IMMEDIATE {
-            let ack = AckRequest { topic: topic(), consumer: consumer(), tokens: acks };
+            let ack = AckRequest { topic: topic(), consumer: consumer(), tokens: acks, ..Default::default() };
             client.call_with_timeout(CALL_TIMEOUT, pop_service::ACK, &ack).await?;
         }
-        let get = GetSubscriptionRequest { topic: topic(), consumer: consumer() };
+        let get = GetSubscriptionRequest { topic: topic(), consumer: consumer(), ..Default::default() };
         let found = client.call_with_timeout(CALL_TIMEOUT, pop_service::GET_SUBSCRIPTION, &get).await?;
         let position = found.subscription.map_or(0, |subscription| subscription.position);
         self.observe(name, |observed| observed.positions.push((self.clock.wall_clock_ms(), position)));

@@ -80,6 +80,8 @@ pub struct Config {
     pub consensus: trunkline_consensus::Options,
     /// Limits of the client listener, for the roles push and pop.
     pub clients: Clients,
+    /// The Google Cloud Pub/Sub API on the client listener, for the roles push and pop.
+    pub pubsub: trunkline_pubsub::Options,
 }
 
 /// The section `[cluster]`: the cluster to join.
@@ -454,6 +456,7 @@ impl Config {
             storage: self.storage.clone(),
             consensus: self.consensus.clone(),
             clients: self.clients.clone(),
+            pubsub: self.pubsub.clone(),
         }
     }
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{Result, Validity, generate_key};
 use crate::clock::{self, unix_seconds};
-use crate::own_issuer;
+use crate::{key_file, own_issuer};
 
 /// A private key that signs tokens with ES256. Its key ID is its thumbprint (RFC 7638).
 pub struct TokenKey {
@@ -59,14 +59,37 @@ impl TokenKey {
     /// # Errors
     /// Fails if the system provides no random numbers.
     pub fn token(&self, cluster: &str, subject: &str, validity: Validity) -> Result<String> {
-        self.sign(&json!({
-            "iss": own_issuer(cluster),
-            "aud": own_issuer(cluster),
-            "sub": subject,
-            "iat": unix_seconds(clock::now().min(validity.not_after)),
-            "nbf": unix_seconds(validity.not_before),
-            "exp": unix_seconds(validity.not_after),
-        }))
+        self.sign(&claims(cluster, subject, validity))
+    }
+
+    /// Returns a key file for `subject`, in the JSON format of a Google service account. `project` is only the default
+    /// project of the clients that use it.
+    ///
+    /// # Errors
+    /// Fails if the system provides no random numbers.
+    pub fn key_file(
+        &self,
+        cluster: &str,
+        subject: &str,
+        project: &str,
+        validity: Validity,
+    ) -> Result<String> {
+        let private_key = KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256)?.serialize_pem();
+        let public_key =
+            Jwk::from_encoding_key(&EncodingKey::from_rsa_pem(private_key.as_bytes())?, Algorithm::RS256)?;
+        let mut claims = claims(cluster, subject, validity);
+        claims["aud"] = key_file::audience(&own_issuer(cluster)).into();
+        claims["cnf"] = json!({ "jwk": public_key });
+        // Clients require the last two fields. The domain `invalid` never resolves, so no credential is sent there.
+        let file = json!({
+            "type": "service_account",
+            "project_id": project,
+            "private_key_id": format!("{}{}", key_file::KEY_ID_PREFIX, self.sign(&claims)?),
+            "private_key": private_key,
+            "client_email": format!("{subject}@trunkline.invalid"),
+            "token_uri": "https://trunkline.invalid/token",
+        });
+        Ok(format!("{file:#}"))
     }
 
     /// Returns a token with exactly these claims.
@@ -77,6 +100,17 @@ impl TokenKey {
         let header = Header { kid: self.public.common.key_id.clone(), ..Header::new(Algorithm::ES256) };
         Ok(jsonwebtoken::encode(&header, claims, &self.key)?)
     }
+}
+
+fn claims(cluster: &str, subject: &str, validity: Validity) -> Value {
+    json!({
+        "iss": own_issuer(cluster),
+        "aud": own_issuer(cluster),
+        "sub": subject,
+        "iat": unix_seconds(clock::now().min(validity.not_after)),
+        "nbf": unix_seconds(validity.not_before),
+        "exp": unix_seconds(validity.not_after),
+    })
 }
 
 pub(super) fn format_jwks(keys: Vec<Jwk>) -> String {

@@ -90,7 +90,7 @@ impl TopicInfo {
 /// The reason why [`TopicResolver::for_push`] could not find or create a topic.
 #[derive(Clone, Debug, Error)]
 pub enum LookupError {
-    /// The topic does not exist, and automatic creation is off.
+    /// The topic does not exist, and automatic creation is off or was not requested.
     #[error("there is no topic {0}")]
     NotFound(TopicName),
     /// The topic does not exist, and the caller may not create it.
@@ -323,7 +323,8 @@ impl TopicResolver {
     }
 
     /// Returns the ID and options of the topic `name` for a push. Creates the topic if it is missing, automatic
-    /// creation is on, and `caller` has the manage permission on it. Concurrent calls for one name share a lookup.
+    /// creation is on, and `caller` has the manage permission on it. Without a `caller`, the topic must exist.
+    /// Concurrent calls for one name share a lookup.
     ///
     /// Pushes to existing topics must work during a partition (invariant I7). This method therefore calls no other
     /// datacenter for a topic that this datacenter knows. If a cache entry is stale and cannot be refreshed in
@@ -334,7 +335,7 @@ impl TopicResolver {
     pub async fn for_push(
         self: &Arc<Self>,
         name: &TopicName,
-        caller: &Caller,
+        caller: Option<&Caller>,
         deadline: Instant,
     ) -> Result<TopicInfo, LookupError> {
         let mut is_retry = false;
@@ -434,13 +435,15 @@ impl TopicResolver {
     async fn join_lookup(
         self: &Arc<Self>,
         name: &TopicName,
-        caller: &Caller,
+        caller: Option<&Caller>,
         deadline: Instant,
     ) -> Result<TopicInfo, LookupError> {
         let mut lookup = self.start_lookup(name, caller)?;
         let result = timeout_at(deadline, lookup.wait_for(Option::is_some)).await;
         match result.ok().and_then(|result| result.ok()?.clone()) {
-            Some(Err(LookupError::NotFound(_))) => Err(self.not_created(name, caller)),
+            Some(Err(LookupError::NotFound(_))) if let Some(caller) = caller => {
+                Err(self.not_created(name, caller))
+            }
             Some(result) => result,
             None => Err(LookupError::TimedOut(name.clone())),
         }
@@ -449,9 +452,9 @@ impl TopicResolver {
     fn start_lookup(
         self: &Arc<Self>,
         name: &TopicName,
-        caller: &Caller,
+        caller: Option<&Caller>,
     ) -> Result<SharedLookup, LookupError> {
-        let creator = self.may_create(name, caller).then(|| caller.clone());
+        let creator = caller.filter(|caller| self.may_create(name, caller)).cloned();
         let key = (name.clone(), creator.is_some());
         let mut state = self.state();
         if let Some(lookup) = state.lookups.get(&key) {

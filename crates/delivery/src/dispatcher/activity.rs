@@ -72,7 +72,9 @@ impl Activity {
             }
         };
         match event {
-            Event::Ack { tokens, .. } | Event::ReleaseDeliveries { tokens, .. } => {
+            Event::Ack { tokens, .. }
+            | Event::AckUnconfirmed { tokens }
+            | Event::ReleaseDeliveries { tokens, .. } => {
                 record_call(tokens.iter().find_map(|token| recipient(token, outstanding)), true);
             }
             Event::Nack { tokens, .. } => {

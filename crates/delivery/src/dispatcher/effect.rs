@@ -36,6 +36,23 @@ pub struct Pop {
     /// Asks the dispatcher to hand the subscription over to the calling server. It does so once no client
     /// holds a message and every retry delay is committed.
     pub requests_handover: bool,
+    /// The client's own settings.
+    pub options: DeliveryOptions,
+}
+
+/// The settings that one client chooses for its deliveries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeliveryOptions {
+    /// Replaces the subscription's ack deadline.
+    pub ack_deadline_ms: Option<u64>,
+    /// The client receives nothing while it holds this many messages. Applies only to a client that keeps its deliveries
+    /// from one Pop to the next: a stream, or a named client with explicit acks.
+    pub held_messages_max: Option<u64>,
+    /// Like `held_messages_max`, for the estimated size of the messages.
+    pub held_bytes_max: Option<u64>,
+    /// Whether [`Payload::large_bytes`](super::Payload::large_bytes) counts toward `held_bytes_max` and
+    /// [`Pop::bytes_max`].
+    pub counts_large_payloads: bool,
 }
 
 /// An input of [`Dispatcher::step`](super::Dispatcher::step). `M` is the message type.
@@ -52,6 +69,11 @@ pub enum Event<M> {
         tokens: Vec<Token>,
         /// The time at which to stop waiting for the commit.
         deadline_ms: u64,
+    },
+    /// A client acknowledges deliveries, and does not wait for the commit. Invalid tokens are ignored. Not answered.
+    AckUnconfirmed {
+        /// The tokens to acknowledge.
+        tokens: Vec<Token>,
     },
     /// A client has failed to process deliveries. Answered like [`Event::Ack`], but normally without waiting for a
     /// commit.

@@ -44,11 +44,20 @@ pub(super) struct ClientDeliveries {
     /// The last ID of each run.
     runs: BTreeSet<MessageId>,
     count: usize,
+    /// The estimated size of the messages. Runs do not record sizes, so each removal subtracts the mean.
+    pub(super) bytes: u64,
     /// For a stream, the round of its last response. `last` has the IDs in that response.
     pub(super) round: u64,
     pub(super) last: Vec<MessageId>,
     /// Whether a delivery has failed without a nack since the client last held nothing.
     pub(super) has_failed: bool,
+}
+
+impl ClientDeliveries {
+    fn remove_one(&mut self) {
+        self.bytes -= self.bytes / self.count as u64;
+        self.count -= 1;
+    }
 }
 
 /// The messages that clients hold. See the [module documentation](self).
@@ -107,6 +116,11 @@ impl HeldMessages {
         self.by_client.get(client).map_or(0, |held| held.count)
     }
 
+    /// Returns the estimated size of the messages that `client` holds.
+    pub(super) fn bytes_of(&self, client: &Client) -> u64 {
+        self.by_client.get(client).map_or(0, |held| held.bytes)
+    }
+
     pub(super) fn client_mut(&mut self, client: &Client) -> Option<&mut ClientDeliveries> {
         self.by_client.get_mut(client)
     }
@@ -149,7 +163,7 @@ impl HeldMessages {
         self.due.remove(&(*due_ms, id));
         if let Some(held) = self.by_client.get_mut(client) {
             held.runs.remove(&id);
-            held.count -= 1;
+            held.remove_one();
             if held.count == 0 {
                 self.by_client.remove(client);
             }
@@ -164,7 +178,7 @@ impl HeldMessages {
         run.first += 1;
         self.count -= 1;
         if let Some(held) = self.by_client.get_mut(&run.state.assignment.client) {
-            held.count -= 1;
+            held.remove_one();
         }
         Some(&run.state.history)
     }

@@ -36,7 +36,7 @@ pub(super) struct KeyQueue {
     /// The IDs that the owner holds. Each stays with the owner until its own ack deadline, even if a lower ID
     /// has failed.
     pub(super) delivered: BTreeSet<MessageId>,
-    /// The recipient of `delivered`.
+    /// The recipient of `delivered`, if it may receive further messages of the key.
     pub(super) owner: Option<KeyOwner>,
     /// The IDs that wait for delivery.
     pub(super) waiting: BTreeSet<MessageId>,
@@ -95,9 +95,9 @@ impl KeyQueues {
             return Head::Blocked;
         };
         match (queue.waiting.first(), &queue.owner) {
-            (Some(&id), None) => Head::Anyone(id),
+            (Some(&id), _) if queue.delivered.is_empty() => Head::Anyone(id),
             (Some(&id), Some(owner)) => Head::Only(owner.clone(), id),
-            (None, _) => Head::Blocked,
+            _ => Head::Blocked,
         }
     }
 

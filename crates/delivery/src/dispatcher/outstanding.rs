@@ -15,7 +15,7 @@ use super::held::{Assignment, Delivered, HeldMessages};
 use super::history::{Attempt, DeliveryHistory};
 use super::keys::{Head, KeyOwner, KeyQueues};
 use super::ready::Ready;
-use crate::position::AttemptCounts;
+use crate::position::{AttemptCounts, KeyDelivery};
 
 /// A message that waits for delivery.
 #[derive(Clone, Debug)]
@@ -56,9 +56,15 @@ pub(super) struct Outstanding {
     dead_lettering: BTreeMap<MessageId, DeliveryHistory>,
     keys: KeyQueues,
     ready: Ready,
+    /// Whether a client may hold only one message of a key.
+    is_one_per_key: bool,
 }
 
 impl Outstanding {
+    pub(super) fn new(key_delivery: KeyDelivery) -> Self {
+        Self { is_one_per_key: key_delivery == KeyDelivery::OneAtATime, ..Self::default() }
+    }
+
     /// Returns the number of messages that clients hold.
     pub(super) fn len(&self) -> usize {
         self.delivered.len()
@@ -94,6 +100,18 @@ impl Outstanding {
     /// Returns the number of messages that `client` holds.
     pub(super) fn held_count(&self, client: &Client) -> usize {
         self.delivered.count_of(client)
+    }
+
+    /// Returns the estimated size of the messages that `client` holds.
+    pub(super) fn held_bytes(&self, client: &Client) -> u64 {
+        self.delivered.bytes_of(client)
+    }
+
+    /// Records the size of a response whose deliveries `client` now holds.
+    pub(super) fn add_held_bytes(&mut self, client: &Client, bytes: u64) {
+        if let Some(held) = self.delivered.client_mut(client) {
+            held.bytes += bytes;
+        }
     }
 
     /// Returns the client that holds a message, and the recipient that holds its key.
@@ -262,7 +280,7 @@ impl Outstanding {
             assert_eq!(ids.end - ids.start, 1, "a message with a key has a run of its own");
             self.keys.update(key, |queue| {
                 queue.delivered.insert(ids.start);
-                queue.owner = Some(delivered.assignment.owner.clone());
+                queue.owner = (!self.is_one_per_key).then(|| delivered.assignment.owner.clone());
             });
             self.refresh(key);
         }

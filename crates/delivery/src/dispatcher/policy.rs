@@ -1,7 +1,8 @@
 //! The subscription options that affect delivery.
 
-use super::client::Client;
-use crate::position::{AckMode, AttemptCounts, DeadLetter, Options, Retry};
+use super::client::{Client, Key};
+use super::prefetch::Payload;
+use crate::position::{AckMode, AttemptCounts, DeadLetter, KeyDelivery, Options, Retry};
 
 /// The maximum number of times that the retry delay doubles.
 const DOUBLINGS_MAX: u32 = 31;
@@ -23,6 +24,8 @@ pub struct Policy {
     pub attempts_max: Option<u32>,
     /// Whether a message whose TTL has passed is dead-lettered, instead of being skipped.
     pub dead_letters_ttl_expired: bool,
+    /// Determines how messages with the same key are delivered. It never changes.
+    pub key_delivery: KeyDelivery,
 }
 
 impl From<&Options> for Policy {
@@ -34,11 +37,17 @@ impl From<&Options> for Policy {
             retry: options.retry,
             attempts_max: options.dead_letter.as_ref().map(|DeadLetter { attempts_max, .. }| *attempts_max),
             dead_letters_ttl_expired: options.dead_letter.as_ref().is_some_and(|policy| policy.ttl_expired),
+            key_delivery: options.key_delivery,
         }
     }
 }
 
 impl Policy {
+    /// Returns the key by which `message` is ordered, if it has one.
+    pub(super) fn key_of(&self, message: &impl Payload) -> Option<Key> {
+        message.key().filter(|_| self.key_delivery != KeyDelivery::Unordered)
+    }
+
     /// Returns whether a message with these counts must be dead-lettered.
     pub(super) fn is_out_of_attempts(&self, counts: AttemptCounts) -> bool {
         self.attempts_max.is_some_and(|max| counts.deliveries >= max)
@@ -82,6 +91,7 @@ mod tests {
             retry,
             attempts_max: Some(9),
             dead_letters_ttl_expired: false,
+            key_delivery: KeyDelivery::InOrder,
         };
         let delay = |deliveries| policy.retry_delay_ms(AttemptCounts { deliveries, nacks: 0, delay: None });
         assert_eq!([1, 2, 3, 4, 5, 8, 9].map(delay), [100, 200, 400, 800, 1_000, 1_000, 0]);

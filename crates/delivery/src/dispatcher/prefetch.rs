@@ -17,6 +17,11 @@ pub trait Payload: Clone {
     /// Returns the size that counts against a Pop's `bytes_max` and against the dispatcher's memory.
     fn bytes(&self) -> u64;
 
+    /// Returns the size of a payload that is stored separately, and is therefore not part of [`Payload::bytes`].
+    fn large_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns the bytes of memory that the message needs in addition to [`Payload::bytes`], for example for its
     /// attributes.
     fn overhead(&self) -> u64 {

@@ -10,6 +10,7 @@ use trunkline_types::{IntervalSet, MessageId};
 use super::ack_tracker::AckTracker;
 use super::history::DeliveryHistory;
 use super::outstanding::Outstanding;
+use super::policy::Policy;
 use super::prefetch::{Payload, PrefetchBuffer};
 use super::waiting::Blocked;
 use crate::position::AttemptCounts;
@@ -46,6 +47,7 @@ impl Reservations {
         &mut self,
         now_ms: u64,
         demand: u64,
+        policy: &Policy,
         buffer: &mut PrefetchBuffer<M>,
         outstanding: &mut Outstanding,
         acks: &mut AckTracker,
@@ -62,7 +64,7 @@ impl Reservations {
         while count < batch.min(RESERVED_MAX.saturating_sub(reserved)) {
             let id = acks.first_missing(buffer.next());
             let Some(message) = buffer.get(id).filter(|_| id < buffer.ahead()) else { break };
-            let history = DeliveryHistory::new(message.key(), AttemptCounts::default());
+            let history = DeliveryHistory::new(policy.key_of(message), AttemptCounts::default());
             outstanding.defer(id, history, true);
             acks.acknowledge(id..id + 1, now_ms);
             buffer.advance(id + 1);

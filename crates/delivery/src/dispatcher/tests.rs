@@ -18,7 +18,7 @@ mod waiting;
 mod window;
 
 use super::*;
-use crate::position::Retry;
+use crate::position::{KeyDelivery, Retry};
 
 /// A message that contains its own ID, its key, its recipient, whether it is filtered out, and the end of its TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,6 +99,7 @@ fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
             retry: Retry::default(),
             attempts_max: None,
             dead_letters_ttl_expired: false,
+            key_delivery: KeyDelivery::InOrder,
         },
     }
 }
@@ -262,6 +263,7 @@ impl Harness {
             wait_until_ms: self.now_ms + wait_ms,
             deadline_ms: self.now_ms + wait_ms.max(9_900),
             requests_handover: false,
+            options: DeliveryOptions::default(),
         }));
         self.pops
     }

@@ -21,6 +21,8 @@ pub(super) enum Blocked {
     WindowFull,
     /// The client holds a message that must be delivered alone, or must finish its messages before it receives one.
     Isolation,
+    /// The client holds as many messages or bytes as its [`DeliveryOptions`](super::DeliveryOptions) allow.
+    ClientFull,
     /// The message with this ID was evicted and must be read again.
     Evicted(MessageId),
     /// Further deliveries need a successful commit.
@@ -120,7 +122,7 @@ impl WaitingPops {
                 // Skipping a long series of messages can outlast a Pop. That is not a failure of the stores.
                 Blocked::NoMessages if is_late && reads.skipped_since(waiting.reads_started) => true,
                 Blocked::NoMessages => reads.found_nothing_since(waiting.reads_started),
-                Blocked::WindowFull | Blocked::Isolation => true,
+                Blocked::WindowFull | Blocked::Isolation | Blocked::ClientFull => true,
                 Blocked::Evicted(_) | Blocked::Uncommitted | Blocked::Unreserved => false,
             };
             let rejection = match (waiting.blocked, reads.found_corrupt_since(waiting.reads_started)) {
@@ -146,7 +148,9 @@ impl WaitingPops {
             Blocked::NoMessages if !reads.found_nothing_since(waiting.reads_started) => {
                 waiting.pop.deadline_ms
             }
-            Blocked::NoMessages | Blocked::WindowFull | Blocked::Isolation => waiting.pop.wait_until_ms,
+            Blocked::NoMessages | Blocked::WindowFull | Blocked::Isolation | Blocked::ClientFull => {
+                waiting.pop.wait_until_ms
+            }
             Blocked::Evicted(_) | Blocked::Uncommitted | Blocked::Unreserved => waiting.pop.deadline_ms,
         };
         self.pops.iter().map(until).min()

@@ -1,6 +1,7 @@
 //! The results of applying entries.
 
 use serde::{Deserialize, Serialize};
+use trunkline_types::TopicId;
 
 use super::format::{self, DecodeError};
 use super::subscription::{DispatcherNode, Subscription};
@@ -48,6 +49,8 @@ pub enum ApplyResult {
     },
     /// This many subscriptions were deleted with their topic.
     TopicDeleted(usize),
+    /// The consumer name is global, and a subscription to this other topic has it. Nothing has changed.
+    NameTaken(TopicId),
 }
 
 impl ApplyResult {

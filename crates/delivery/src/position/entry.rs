@@ -150,7 +150,7 @@ pub struct Update {
     pub instance: u64,
     /// The options that the proposer read.
     pub options_seen: Options,
-    /// The new options. Their `start` and `filter` are ignored.
+    /// The new options. Their `start`, `filter` and `key_delivery` are ignored.
     pub options: Options,
 }
 

@@ -36,6 +36,19 @@ pub enum AckMode {
     Immediate,
 }
 
+/// Determines how messages with the same key are delivered. New variants must be added at the end, because the
+/// encoding uses their index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyDelivery {
+    /// In order, to one client at a time.
+    #[default]
+    InOrder,
+    /// In order, and each only after the previous one is acknowledged.
+    OneAtATime,
+    /// Like messages without a key.
+    Unordered,
+}
+
 /// The exponential backoff before a message is redelivered after a nack or a missed ack deadline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retry {
@@ -174,6 +187,10 @@ pub struct Options {
     pub delete_after_idle_ms: Option<u64>,
     /// The text of the [filter](crate::filter), or empty if there is none. It never changes.
     pub filter: String,
+    /// Determines how messages with the same key are delivered. It never changes.
+    pub key_delivery: KeyDelivery,
+    /// Application-defined metadata.
+    pub labels: BTreeMap<String, String>,
 }
 
 impl Options {

@@ -24,6 +24,8 @@ fn options(start: Start) -> Options {
         processing_time_max_ms: 3_600_000,
         delete_after_idle_ms: None,
         filter: String::new(),
+        key_delivery: Default::default(),
+        labels: Default::default(),
     }
 }
 

@@ -11,7 +11,7 @@ use trunkline_types::{ConsumerName, FencingToken, Generation, IntervalSet, Messa
 use super::subscription::EncodedDeadLetter;
 use super::{
     AckMode, Acquire, AttemptCounts, Commit, Create, DeadLetter, DeadLetterDedupKeys, Delete, DispatcherNode,
-    Retry, Seek, Start, Update,
+    KeyDelivery, Retry, Seek, Start, Update,
 };
 use crate::token::TokenKey;
 
@@ -36,6 +36,8 @@ impl Options {
             processing_time_max_ms: u32::try_from(PROCESSING_TIME_DEFAULT.as_millis()).expect("one hour"),
             delete_after_idle_ms: None,
             filter: String::new(),
+            key_delivery: KeyDelivery::InOrder,
+            labels: BTreeMap::new(),
         }
     }
 }

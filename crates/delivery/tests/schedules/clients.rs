@@ -38,6 +38,7 @@ impl World {
             wait_until_ms: self.now_ms + wait_ms,
             deadline_ms: self.now_ms + 1_000,
             requests_handover: false,
+            options: Default::default(),
         };
         self.step(server, Event::Pop(pop));
     }

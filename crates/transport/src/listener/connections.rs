@@ -10,9 +10,11 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::{sleep, timeout};
-use trunkline_api::{Status, status};
+use trunkline_api::{Status, pubsub, status};
 use trunkline_rpc::{Budget, Process, Reservation, ResponseMeter};
-use trunkline_types::limits::{CONNECTIONS_PER_LISTENER_MAX, OVERLOAD_RETRY};
+use trunkline_types::limits::{
+    CONNECTIONS_PER_LISTENER_MAX, FRAME_BYTES_MAX, OVERLOAD_RETRY, PUBSUB_FRAME_BYTES_MAX,
+};
 
 use super::health::{WATCH, is_health_method};
 use super::limits::{CallClass, ClientLimits};
@@ -211,6 +213,8 @@ pub(crate) struct Call {
     class: CallClass,
     /// Whether this is a health check or watch on a connection whose other calls need a credential.
     is_anonymous: bool,
+    /// The size limit of one request or response message.
+    pub(crate) message_bytes_max: usize,
 }
 
 /// Counts a call as in flight. The response body owns it.
@@ -228,7 +232,10 @@ impl InFlight {
         connection.calls_started.fetch_add(1, Ordering::Relaxed);
         connection.calls_in_flight.fetch_add(1, Ordering::Relaxed);
         let (_finished, finished) = oneshot::channel();
-        let mut call = Call { connection, class: CallClass::of(path), is_anonymous: false };
+        let message_bytes_max =
+            if path.starts_with(pubsub::PATH_PREFIX) { PUBSUB_FRAME_BYTES_MAX } else { FRAME_BYTES_MAX };
+        let mut call =
+            Call { connection, class: CallClass::of(path), is_anonymous: false, message_bytes_max };
         if call.peer().is_checked() && is_health_method(path) {
             // Anonymous watches must not use the budgets of the polls.
             (call.class, call.is_anonymous) = (CallClass::HealthCheck, true);

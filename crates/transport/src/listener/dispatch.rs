@@ -15,7 +15,8 @@ use tonic::body::Body;
 use tonic_reflection::server::Builder;
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceExt as _, service_fn};
-use trunkline_api::{Code, Status, status};
+use trunkline_api::status::{self, reason};
+use trunkline_api::{Code, Status, pubsub};
 use trunkline_rpc::{CallContext, Handler, Process};
 use trunkline_types::limits::STREAM_QUEUE_MAX;
 
@@ -29,6 +30,7 @@ use crate::listener::layers;
 use crate::listener::limits::CallClass;
 use crate::listener::peer::{Peer, TLS_REQUIRED};
 use crate::listener::request::Request;
+use crate::listener::rest::{RestCall, json_response};
 use crate::listener::visitor::Visitor;
 use crate::response_stream::ResponseStream;
 use crate::routes::Routes;
@@ -87,8 +89,12 @@ impl RequestDispatcher {
         self.reflection.is_some()
     }
 
-    pub(super) fn serves_http1(&self) -> bool {
+    pub(super) fn serves_pages(&self) -> bool {
         self.pages.is_some()
+    }
+
+    pub(super) fn serves_http1(&self) -> bool {
+        self.serves_pages() || self.routes.transcoder.is_some()
     }
 
     /// Handles one request. Dropping the future cancels the handler, which happens when the caller has gone.
@@ -97,7 +103,13 @@ impl RequestDispatcher {
         connection: Arc<AcceptedConnection>,
         request: http::Request<Incoming>,
     ) -> impl Future<Output = Response> + Send + use<> {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        let rest = self.routes.transcoder.as_ref().and_then(|transcoder| RestCall::new(transcoder, &head));
+        if let Some(rest) = &rest
+            && let Err(error) = rest.route(connection.peer(), &mut head)
+        {
+            return Either::Left(Either::Left(ready(rest.error_response(&error))));
+        }
         let path = head.uri.path();
         let (in_flight, finished) = InFlight::start(connection, path);
         let peer = in_flight.call.peer();
@@ -121,7 +133,7 @@ impl RequestDispatcher {
             };
             return respond(page);
         }
-        if peer.lacks_tls() && head.version < http::Version::HTTP_2 {
+        if peer.lacks_tls() && head.version < http::Version::HTTP_2 && rest.is_none() {
             return respond(text_page(400, TLS_REQUIRED));
         }
         // Without authentication, any web page could otherwise make an operator's browser call the admin methods.
@@ -131,9 +143,12 @@ impl RequestDispatcher {
         let reader = RequestReader::new(in_flight.call.clone(), &head, body, finished);
         let target = self.target(path);
         let is_unary = matches!(target, Target::Handler(Handler::Unary(_)));
-        let request = Request::new(head, in_flight, is_unary, (target, reader));
+        let request = Request::new(head, in_flight, is_unary, (target, reader, rest.clone()));
         let response = layers::stack(service_fn(call_target)).oneshot(request);
-        Either::Right(response.unwrap_or_else(framing::error_response))
+        Either::Right(response.unwrap_or_else(|error| match rest {
+            Some(rest) => rest.error_response(&error),
+            None => framing::error_response(error),
+        }))
     }
 
     fn target(&self, path: &str) -> Target {
@@ -170,9 +185,19 @@ impl RequestDispatcher {
 }
 
 /// The innermost service: reads the messages of a call that all layers have accepted, and runs its handler.
-async fn call_target(request: Request<(Target, RequestReader)>) -> Result<Response, Status> {
+async fn call_target(
+    request: Request<(Target, RequestReader, Option<Arc<RestCall>>)>,
+) -> Result<Response, Status> {
     let Request {
-        head, in_flight, record, caller, credential, deadline, trace, body: (target, reader), ..
+        head,
+        in_flight,
+        record,
+        caller,
+        credential,
+        deadline,
+        trace,
+        body: (target, reader, rest),
+        ..
     } = request;
     let handler = match target {
         Target::Handler(handler) => handler,
@@ -185,6 +210,7 @@ async fn call_target(request: Request<(Target, RequestReader)>) -> Result<Respon
         }
         Target::Missing(error) => return Err(error),
     };
+    let is_streaming_pull = head.uri.path() == pubsub::subscriber::STREAMING_PULL.path();
     // A long poll must not keep its headers in memory.
     drop(head);
     let call = &in_flight.call;
@@ -196,7 +222,10 @@ async fn call_target(request: Request<(Target, RequestReader)>) -> Result<Respon
     };
     let messages = match handler {
         Handler::Unary(handler) => {
-            let (request, _reservation) = reader.unary().await?;
+            let (request, _reservation) = match &rest {
+                Some(rest) => Box::pin(reader.rest(|body| rest.request(body))).await?,
+                None => reader.unary().await?,
+            };
             if let Some(record) = &record {
                 record.set_request(&request);
             }
@@ -206,6 +235,9 @@ async fn call_target(request: Request<(Target, RequestReader)>) -> Result<Respon
             let may_wait = call.class() == CallClass::Poll || !call.is_from_client();
             let response =
                 while_valid(credential.as_ref().filter(|_| may_wait), handler(context, request)).await?;
+            if let Some(rest) = rest {
+                return Ok(json_response(call.count_response(rest.response(response)?)));
+            }
             futures::stream::iter([Ok(response)]).boxed()
         }
         Handler::Streaming(handler) => {
@@ -215,7 +247,13 @@ async fn call_target(request: Request<(Target, RequestReader)>) -> Result<Respon
                 Box::pin(async move {
                     let outcome = while_valid(Some(&credential), stream).await;
                     record.inspect(|record| record.finish(outcome.as_ref().copied()));
-                    outcome
+                    // Google's clients never reopen a stream after UNAUTHENTICATED, although they have a new token.
+                    outcome.map_err(|error| match error.code() {
+                        Code::Unauthenticated if is_streaming_pull => {
+                            status::unavailable(reason::UNAUTHENTICATED, error.message())
+                        }
+                        _ => error,
+                    })
                 })
             };
             let queue_max = if call.is_from_client() { CLIENT_STREAM_QUEUE_MAX } else { STREAM_QUEUE_MAX };
@@ -313,6 +351,7 @@ fn reflection() -> (TonicService, TonicService) {
     let builder = || {
         Builder::configure()
             .register_encoded_file_descriptor_set(trunkline_api::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(pubsub::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .register_file_descriptor_set(status::detail_descriptors())
     };

@@ -21,7 +21,7 @@ use tonic::Status;
 use tonic::body::Body;
 use trunkline_api::{entries, status};
 use trunkline_rpc::Reservation;
-use trunkline_types::limits::{DEADLINE_MAX, FRAME_BYTES_MAX};
+use trunkline_types::limits::{DEADLINE_MAX, REST_BODY_BYTES_MAX};
 
 use crate::bounds::too_large;
 use crate::listener::connections::{AcceptedConnection, Call, InFlight, counted};
@@ -67,7 +67,9 @@ impl RequestReader {
         body: Incoming,
         finished: oneshot::Receiver<()>,
     ) -> Self {
-        let is_gzip = head.headers.get("grpc-encoding").is_some_and(|encoding| encoding == "gzip");
+        let is_gzip = ["grpc-encoding", "content-encoding"]
+            .iter()
+            .any(|name| head.headers.get(*name).is_some_and(|value| value == "gzip"));
         let (path, source) = (head.uri.path().into(), Source::Body(body, finished));
         Self { call, path, is_gzip, source, unread: Bytes::new(), latest: None }
     }
@@ -79,6 +81,43 @@ impl RequestReader {
             return Err(status::invalid("request", "has more than one message, but the method is unary"));
         }
         Ok((message, self.latest.take()))
+    }
+
+    /// Like [`Self::unary`], for a REST request. `transcode` converts its body to the message.
+    pub(crate) async fn rest(
+        mut self,
+        transcode: impl FnOnce(&[u8]) -> Result<Bytes, Status>,
+    ) -> Result<(Bytes, Option<Reserved>), Status> {
+        let (mut body, mut reservation) = (Vec::new(), None);
+        while let Source::Body(frames, _) = &mut self.source
+            && let Some(frame) = frames.frame().await
+        {
+            let data = frame
+                .map_err(|_| Status::cancelled("the body is incomplete"))?
+                .into_data()
+                .unwrap_or_default();
+            let length = body.len() + data.len();
+            if length > REST_BODY_BYTES_MAX {
+                return Err(status::invalid("body", too_large(REST_BODY_BYTES_MAX)));
+            }
+            if length > body.capacity() {
+                body.reserve(data.len());
+                drop(reservation);
+                reservation = Some(self.call.reserve_request(body.capacity(), false).await?);
+            }
+            body.extend_from_slice(&data);
+        }
+        self.source = Source::Ended;
+        if self.is_gzip && !body.is_empty() {
+            body = self.decompress(&body, REST_BODY_BYTES_MAX)?;
+        }
+        let message = transcode(&body)?;
+        drop((body, reservation));
+        if message.len() > self.call.message_bytes_max {
+            return Err(status::invalid("request", too_large(self.call.message_bytes_max)));
+        }
+        let reservation = self.call.reserve_request(message.len(), false).await?;
+        Ok((self.count_decoded(message, reservation, false).await?, self.latest.take()))
     }
 
     /// Returns the messages of a streaming call. Errors do not claim that nothing was stored, because the handler has
@@ -104,8 +143,8 @@ impl RequestReader {
         }
         let prefix = self.read(PREFIX_BYTES).await?;
         let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
-        if length > FRAME_BYTES_MAX {
-            return Err(status::invalid("request", too_large()));
+        if length > self.call.message_bytes_max {
+            return Err(status::invalid("request", too_large(self.call.message_bytes_max)));
         }
         if self.call.is_anonymous() && (length > ANONYMOUS_REQUEST_BYTES_MAX || prefix[0] != 0) {
             let problem =
@@ -121,7 +160,7 @@ impl RequestReader {
             self.read(length).await?
         };
         if prefix[0] != 0 {
-            message = self.decompress(&message)?;
+            message = self.decompress(&message, self.call.message_bytes_max)?;
             drop(reservation);
             // Waiting here would hold the decompressed message without counting it.
             reservation = self.call.reserve_request(message.len(), false).await?;
@@ -130,22 +169,32 @@ impl RequestReader {
             // Services limit the messages that they keep from other nodes, so only the transfer is counted here.
             return Ok(Some(message.into()));
         }
+        self.count_decoded(message.into(), reservation, is_stream).await.map(Some)
+    }
+
+    /// Adds the memory that decoding a client's message needs to its `reservation`, and attaches both to the message.
+    async fn count_decoded(
+        &mut self,
+        message: Bytes,
+        reservation: Reservation,
+        is_stream: bool,
+    ) -> Result<Bytes, Status> {
         let decoded_bytes = entries::check(&self.path, &message)?;
         let reserved = Arc::new([reservation, self.call.reserve_request(decoded_bytes, is_stream).await?]);
         self.latest = Some(reserved.clone());
-        Ok(Some(counted(message.into(), reserved)))
+        Ok(counted(message, reserved))
     }
 
-    fn decompress(&self, compressed: &[u8]) -> Result<Vec<u8>, Status> {
+    fn decompress(&self, compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Status> {
         if !self.is_gzip {
             let problem = "grpc-encoding is not supported: compress requests with gzip, or not at all";
             return Err(status::not_stored(&Status::unimplemented(problem)));
         }
         let mut message = Vec::new();
-        let read = MultiGzDecoder::new(compressed).take(FRAME_BYTES_MAX as u64 + 1).read_to_end(&mut message);
+        let read = MultiGzDecoder::new(compressed).take(bytes_max as u64 + 1).read_to_end(&mut message);
         read.map_err(|error| status::invalid("request", format!("is not valid gzip: {error}")))?;
-        if message.len() > FRAME_BYTES_MAX {
-            return Err(status::invalid("request", too_large()));
+        if message.len() > bytes_max {
+            return Err(status::invalid("request", too_large(bytes_max)));
         }
         message.shrink_to_fit();
         Ok(message)
@@ -197,7 +246,7 @@ impl Drop for RequestReader {
 pub(crate) fn put_message(buffer: &mut Vec<u8>, message: &[u8]) {
     buffer.reserve(PREFIX_BYTES + message.len());
     buffer.put_u8(0);
-    buffer.put_u32(u32::try_from(message.len()).expect("messages are limited to FRAME_BYTES_MAX"));
+    buffer.put_u32(u32::try_from(message.len()).expect("messages are limited to a few MiB"));
     buffer.put_slice(message);
 }
 
@@ -261,17 +310,17 @@ impl hyper::body::Body for ResponseBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let mut batch = Vec::new();
+        let (mut batch, bytes_max) = (Vec::new(), self.in_flight.call.message_bytes_max);
         while batch.len() < BATCH_BYTES
             && let Some(messages) = &mut self.messages
             && let Poll::Ready(next) = messages.poll_next_unpin(context)
         {
             self.status = Some(match next {
-                Some(Ok(message)) if message.len() <= FRAME_BYTES_MAX => {
+                Some(Ok(message)) if message.len() <= bytes_max => {
                     put_message(&mut batch, &message);
                     continue;
                 }
-                Some(Ok(_)) => Status::out_of_range(format!("response {}", too_large())),
+                Some(Ok(_)) => Status::out_of_range(format!("response {}", too_large(bytes_max))),
                 Some(Err(error)) => error,
                 None => Status::ok(""),
             });

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
+use trunkline_api::pubsub;
 
 use super::limits::ClientLimits;
 use super::visitor::Visitor;
@@ -27,7 +28,9 @@ pub enum ListenerKind {
 pub(super) fn port_of(path: &str) -> Option<(&'static str, u16)> {
     match path.split('/').nth(1)? {
         "trunkline.internal.v1.AdminService" | "trunkline.internal.v1.AccessService" => Some(("admin", 7120)),
-        service if service.starts_with("trunkline.v1.") => Some(("client", 7101)),
+        service if service.starts_with("trunkline.v1.") || path.starts_with(pubsub::PATH_PREFIX) => {
+            Some(("client", 7101))
+        }
         _ => None,
     }
 }

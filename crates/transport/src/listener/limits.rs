@@ -6,6 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use trunkline_api::pubsub::{publisher, subscriber};
 use trunkline_api::v1::{pop_service, push_service};
 use trunkline_api::{Status, status};
 use trunkline_rpc::{Budget, Reservation};
@@ -59,15 +60,17 @@ impl CallClass {
     pub(crate) const COUNT: usize = Self::Other as usize + 1;
 
     pub(crate) fn of(path: &str) -> Self {
-        const POLLS: [&str; 5] = [
+        const POLLS: [&str; 7] = [
             pop_service::POP.path(),
             pop_service::READ.path(),
             pop_service::CONSUME.path(),
             pop_service::FETCH.path(),
+            subscriber::PULL.path(),
+            subscriber::STREAMING_PULL.path(),
             super::health::WATCH,
         ];
         match path {
-            _ if path == push_service::PUSH.path() => Self::Push,
+            _ if path == push_service::PUSH.path() || path == publisher::PUBLISH.path() => Self::Push,
             _ if path == push_service::PUSH_STREAM.path() => Self::PushStream,
             _ if POLLS.contains(&path) => Self::Poll,
             _ if path.starts_with("/grpc.health.") => Self::HealthCheck,

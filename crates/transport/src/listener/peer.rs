@@ -157,7 +157,7 @@ impl Peer {
         let is_grpc = header(CONTENT_TYPE).is_some_and(|value| value.starts_with(b"application/grpc"));
         if !is_grpc && matches!(credential, Credential::Certificate(_)) {
             return Err(status::unauthenticated(
-                "a certificate authenticates only calls with the content type application/grpc",
+                "a certificate authenticates only calls with the content type application/grpc; send a token instead",
             ));
         }
         Ok(Some(credential))

@@ -48,7 +48,7 @@ pub(super) async fn serve(
     let Some((peer, socket)) = Box::pin(Peer::accept(socket, address, protection)).await else { return };
     let (peer, process) = (accepted.set_peer(peer), dispatcher.process());
     let builder = http_settings(&dispatcher, peer);
-    let first_bytes = if dispatcher.serves_http1() && !peer.is_checked() { 1 } else { PREFACE_BYTES };
+    let first_bytes = if dispatcher.serves_pages() && !peer.is_checked() { 1 } else { PREFACE_BYTES };
     let socket = PrefaceTimeout::new(socket, first_bytes);
     let service = service_fn({
         let (dispatcher, accepted) = (dispatcher.clone(), accepted.clone());
@@ -113,7 +113,7 @@ fn http_settings(dispatcher: &RequestDispatcher, peer: &Peer) -> auto::Builder<P
             STREAMS_PER_CONNECTION_MAX,
             STREAM_RESETS_MAX,
         )
-    } else if dispatcher.serves_http1() && peer.is_checked() {
+    } else if dispatcher.serves_pages() && peer.is_checked() {
         (STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES, ADMIN_STREAMS_MAX, STREAM_RESETS_MAX)
     } else {
         (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX, STREAM_RESETS_MAX)

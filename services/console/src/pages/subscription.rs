@@ -147,6 +147,8 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
             @if options.ack_deadline.is_some() { dt { "Ack deadline" } dd { (format::period(options.ack_deadline)) } }
             @if options.processing_time_max.is_some() { dt { "Longest processing time" } dd { (format::period(options.processing_time_max)) } }
             @if options.delete_after_idle.is_some() { dt { "Deleted when idle for" } dd { (format::period(options.delete_after_idle)) } }
+            @if let Some(label) = options.key_delivery().label() { dt { "Delivery of each key" } dd { (label) } }
+            @for (name, value) in &options.labels { dt { "Label" } dd { code { (name) "=" (value) } } }
             dt { "Dead-letter topic" }
             dd {
                 @match &options.dead_letter {

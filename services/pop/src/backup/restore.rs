@@ -82,7 +82,8 @@ impl Restorer {
             return Err(invalid("subscription.position", problem));
         }
         let (key, start_id) = (validate::key(found.id, &consumer), MessageId(saved.position + 1));
-        let stored = self.positions.create(&key, &found.name, options, &owner, start_id, deadline).await?;
+        let (stored, _) =
+            self.positions.create(&key, &found.name, options, &owner, start_id, deadline).await?;
         Ok(v1::RestoreSubscriptionResponse { instance: stored.instance })
     }
 

@@ -84,7 +84,7 @@ impl MessageSource {
             deliveries: deliveries.clone(),
             subscriber: subscriber.clone(),
             name,
-            keep_deliveries: false,
+            keep_deliveries: start.keep_deliveries,
             release_deliveries: false,
             last_acks: Vec::new(),
         };
@@ -110,7 +110,7 @@ impl MessageSource {
     /// Releases the stream's deliveries when it ends, instead of counting them as failed.
     pub(super) fn release_at_end(&mut self) {
         if let Self::Subscription { close_guard, .. } = self {
-            close_guard.release_deliveries = true;
+            (close_guard.keep_deliveries, close_guard.release_deliveries) = (false, true);
         }
     }
 
@@ -148,6 +148,7 @@ impl MessageSource {
         meter: Option<Arc<dyn ResponseMeter>>,
         max_messages: u32,
         max_bytes: u64,
+        delivery: Option<v1::DeliveryOptions>,
         credit: StreamCredit,
     ) -> BoxFuture<'static, Result<SourceBatch, PopError>> {
         let wait = prost_types::Duration::try_from(WAIT).ok();
@@ -164,6 +165,7 @@ impl MessageSource {
                     max_bytes,
                     wait,
                     key_shard: *key_shard,
+                    delivery,
                     ..v1::PopRequest::default()
                 };
                 let (deliveries, subscriber, round) =

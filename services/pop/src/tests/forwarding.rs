@@ -80,7 +80,12 @@ async fn ack_is_forwarded_and_idempotent() {
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     cluster.topics.push("t", 3);
     let deliveries = cluster.pop("nyc", "n", Vec::new(), 2, 0).await.unwrap();
-    let ack = v1::AckRequest { topic: "t".to_owned(), consumer: "c".to_owned(), tokens: tokens(&deliveries) };
+    let ack = v1::AckRequest {
+        topic: "t".to_owned(),
+        consumer: "c".to_owned(),
+        tokens: tokens(&deliveries),
+        ..Default::default()
+    };
     for datacenter in ["mci", "nyc", "mci"] {
         cluster.call(datacenter, pop_service::ACK, &ack, Duration::from_secs(5)).await.unwrap();
         let (subscription, status) = cluster.describe(datacenter).await.unwrap();

@@ -11,7 +11,7 @@ pub(super) fn options(mode: v1::AckMode) -> v1::SubscriptionOptions {
 
 pub(super) async fn ack(cluster: &TestCluster, at: &str, tokens: &[bytes::Bytes]) -> Result<(), Status> {
     let (topic, consumer) = ("t".to_owned(), "c".to_owned());
-    let request = v1::AckRequest { topic, consumer, tokens: tokens.to_vec() };
+    let request = v1::AckRequest { topic, consumer, tokens: tokens.to_vec(), ..Default::default() };
     cluster.call(at, pop_service::ACK, &request, TIMEOUT).await.map(drop)
 }
 

@@ -141,7 +141,12 @@ async fn recreated_topic_rejects_old_tokens() {
     for datacenter in ["nyc", "sea"] {
         let error = cluster.pop(datacenter, "a", old.clone(), 1, 0).await.unwrap_err();
         assert_eq!(reason_of(&error), expired, "{datacenter}");
-        let ack = v1::AckRequest { topic: "t".to_owned(), consumer: "c".to_owned(), tokens: old.clone() };
+        let ack = v1::AckRequest {
+            topic: "t".to_owned(),
+            consumer: "c".to_owned(),
+            tokens: old.clone(),
+            ..Default::default()
+        };
         let error =
             cluster.call(datacenter, pop_service::ACK, &ack, Duration::from_secs(5)).await.unwrap_err();
         assert_eq!(reason_of(&error), expired, "{datacenter}");

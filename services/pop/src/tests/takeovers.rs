@@ -12,6 +12,7 @@ async fn takeover_redelivers_unacknowledged_messages() {
         topic: "t".to_owned(),
         consumer: "c".to_owned(),
         tokens: tokens(&lost)[..1].to_vec(),
+        ..Default::default()
     };
     cluster.call("nyc", pop_service::ACK, &ack, Duration::from_secs(5)).await.unwrap();
     cluster.pops["nyc"].node.process.crash();

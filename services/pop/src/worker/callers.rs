@@ -2,6 +2,7 @@
 
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
+use trunkline_delivery::dispatcher::DeliveryOptions;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_wire::v1;
 
@@ -19,6 +20,7 @@ pub(super) struct PendingCalls {
 #[derive(Debug)]
 struct PendingPop {
     principal: Option<PrincipalTag>,
+    options: DeliveryOptions,
     reply: oneshot::Sender<Reply<v1::PopResponse>>,
 }
 
@@ -27,10 +29,11 @@ impl PendingCalls {
     pub(super) fn register_pop(
         &mut self,
         principal: Option<PrincipalTag>,
+        options: DeliveryOptions,
         reply: oneshot::Sender<Reply<v1::PopResponse>>,
     ) -> u64 {
         self.last_number += 1;
-        self.pops.insert(self.last_number, PendingPop { principal, reply });
+        self.pops.insert(self.last_number, PendingPop { principal, options, reply });
         self.last_number
     }
 
@@ -47,14 +50,14 @@ impl PendingCalls {
     }
 
     /// Sends the reply to a Pop. Returns `false` if the caller has cancelled; `reply` is then usually not
-    /// evaluated. `reply` receives the principal of the Pop.
+    /// evaluated. `reply` receives the principal and the options of the Pop.
     pub(super) fn reply_to_pop(
         &mut self,
         pop: u64,
-        reply: impl FnOnce(Option<PrincipalTag>) -> Reply<v1::PopResponse>,
+        reply: impl FnOnce(Option<PrincipalTag>, DeliveryOptions) -> Reply<v1::PopResponse>,
     ) -> bool {
         let caller = self.pops.remove(&pop).filter(|caller| !caller.reply.is_closed());
-        caller.is_some_and(|caller| caller.reply.send(reply(caller.principal)).is_ok())
+        caller.is_some_and(|caller| caller.reply.send(reply(caller.principal, caller.options)).is_ok())
     }
 
     pub(super) fn reply_to_ack(&mut self, ack: u64, reply: Reply<v1::AckResponse>) {

@@ -133,7 +133,8 @@ impl FakeCluster {
                     create.state().topics.entry(request.topic.clone()).or_default();
                 }
                 async move {
-                    let created = CreateTopicResponse { topic: Some(topic(request.topic)) };
+                    let created =
+                        CreateTopicResponse { topic: Some(topic(request.topic)), ..Default::default() };
                     if is_rejected {
                         Err(Status::resource_exhausted("there are enough"))
                     } else {
@@ -191,7 +192,7 @@ impl FakeCluster {
             })
             .unary(pop_service::SUBSCRIBE, move |_, request| {
                 let subscription = subscribe.subscribe(at, request);
-                async { Ok(SubscribeResponse { subscription: Some(subscription) }) }
+                async { Ok(SubscribeResponse { subscription: Some(subscription), ..Default::default() }) }
             })
             .unary(pop_service::DELETE_SUBSCRIPTION, |_, _| async {
                 Ok(DeleteSubscriptionResponse { deleted: true })

@@ -165,7 +165,7 @@ impl<'a> Reader<'a> {
         let topic = match self
             .ctx
             .topics
-            .for_push(&name, self.access.caller(), deadline)
+            .for_push(&name, (!request.require_topic).then_some(self.access.caller()), deadline)
             .await
             .map_err(PushError::from)
         {

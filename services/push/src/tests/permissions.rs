@@ -291,6 +291,7 @@ async fn producer_ids_belong_to_their_principal() {
         topic: "a".to_owned(),
         messages: messages.clone(),
         ack_level: AckLevel::Ordered.into(),
+        ..Default::default()
     };
     let (alice, bob) = (cluster.login("alice"), cluster.login("bob"));
     for session in [&alice, &bob] {

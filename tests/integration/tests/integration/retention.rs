@@ -43,7 +43,12 @@ async fn fill(dev: &Dev, topic: &str, count: u64) {
     for (numbers, client) in numbers.chunks(BATCH_SIZE).zip(dev.clients().iter().cycle()) {
         let message = |&n: &u64| Message { payload: payload(n).into(), ..Message::default() };
         let messages = numbers.iter().map(message).collect();
-        let request = PushRequest { topic: topic.to_owned(), messages, ack_level: AckLevel::Local.into() };
+        let request = PushRequest {
+            topic: topic.to_owned(),
+            messages,
+            ack_level: AckLevel::Local.into(),
+            ..Default::default()
+        };
         let response =
             client.call_with_timeout(PUSH_TIMEOUT, push_service::PUSH, &request).await.expect("stored");
         assert!(response.results.iter().all(|result| result.error.is_none()), "{:?}", response.results);

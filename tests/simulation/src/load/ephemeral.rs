@@ -80,7 +80,7 @@ async fn push(shared: &LoadContext, datacenter: usize, topic: &str, level: AckLe
     let sent: Vec<MessageNumber> = std::iter::repeat_with(start_push).take(count).collect();
     let body = |&message| v1::Message { payload: payload(message, BYTES).into(), ..v1::Message::default() };
     let (topic, messages) = (topic.to_owned(), sent.iter().map(body).collect());
-    let request = PushRequest { topic, messages, ack_level: level.into() };
+    let request = PushRequest { topic, messages, ack_level: level.into(), ..Default::default() };
     let Ok(response) = client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await else {
         return tokio::time::sleep(ERROR_BACKOFF).await;
     };
@@ -140,7 +140,7 @@ async fn push_with_key(
     let message = shared.oracle.with(|record| record.ephemeral.start_push(SHORT_RETENTION_TOPIC, sent));
     let body = v1::Message { payload: payload(message, BYTES).into(), ..v1::Message::default() };
     let (topic, messages) = (SHORT_RETENTION_TOPIC.to_owned(), vec![with_producer_seq(body, Some(key))]);
-    let request = PushRequest { topic, messages, ack_level: level.into() };
+    let request = PushRequest { topic, messages, ack_level: level.into(), ..Default::default() };
     let client = &shared.clients[datacenter][datacenter];
     let response = client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await.ok()?;
     response.results.into_iter().next().filter(|result| result.error.is_none())

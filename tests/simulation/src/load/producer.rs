@@ -99,6 +99,7 @@ impl Producer {
             topic: self.shared.plan.topic(topic),
             messages: vec![with_producer_seq(body, producer_seq)],
             ack_level: level.into(),
+            ..Default::default()
         };
         let client = &self.shared.clients[self.plan.datacenter][datacenter];
         match client.call_with_timeout(PUSH_TIMEOUT, push_service::PUSH, &request).await {

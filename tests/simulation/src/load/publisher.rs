@@ -54,7 +54,8 @@ pub(super) async fn run(shared: Arc<LoadContext>, publisher: Publisher) {
             sent.push(message);
         }
         let topic = shared.plan.topic(publisher.topic);
-        let request = PushRequest { topic, messages, ack_level: publisher.level.into() };
+        let request =
+            PushRequest { topic, messages, ack_level: publisher.level.into(), ..Default::default() };
         match client.call_with_timeout(PUSH_TIMEOUT, push_service::PUSH, &request).await {
             Ok(response) => {
                 for (message, result) in sent.iter().zip(&response.results) {

@@ -100,6 +100,7 @@ pub(super) async fn pop(shared: Arc<LoadContext>, plan: plan::Replayer) {
             max_bytes: 0,
             wait: WAIT.try_into().ok(),
             key_shard: None,
+            ..Default::default()
         };
         if let Ok(response) = replayer.call(pop_service::POP, &request).await {
             previous = response
@@ -144,7 +145,8 @@ impl ReplayClient {
         self.record_acks(previous);
         let (topic, consumer) = self.names();
         let tokens = previous.iter().map(|(_, _, token)| token.clone()).collect();
-        let response = self.call(pop_service::ACK, &AckRequest { topic, consumer, tokens }).await;
+        let response =
+            self.call(pop_service::ACK, &AckRequest { topic, consumer, tokens, ..Default::default() }).await;
         // Otherwise the same tokens are sent again in the next pop's `ack_tokens`.
         if response.is_ok_and(|_| self.random.one_in(2)) {
             previous.clear();
@@ -181,7 +183,7 @@ impl ReplayClient {
         let start = Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) });
         let ack_mode = if self.plan.explicit { AckMode::Explicit } else { AckMode::OnNextPop }.into();
         let options = SubscriptionOptions { start, ack_deadline, ack_mode, ..SubscriptionOptions::default() };
-        let request = SubscribeRequest { topic, consumer, options: Some(options) };
+        let request = SubscribeRequest { topic, consumer, options: Some(options), ..Default::default() };
         // The subscription may exist from any moment during this call.
         let started_at = self.shared.oracle.now();
         self.call_until_ok(pop_service::SUBSCRIBE, &request).await;
@@ -224,8 +226,12 @@ impl ReplayClient {
     /// Records and returns the position if the response is for the current generation.
     async fn check_position(&mut self) -> Option<u64> {
         let (topic, consumer) = self.names();
-        let response =
-            self.call(pop_service::GET_SUBSCRIPTION, &GetSubscriptionRequest { topic, consumer }).await;
+        let response = self
+            .call(
+                pop_service::GET_SUBSCRIPTION,
+                &GetSubscriptionRequest { topic, consumer, ..Default::default() },
+            )
+            .await;
         let subscription = match response {
             Ok(response) => response.subscription?,
             Err(status) => {

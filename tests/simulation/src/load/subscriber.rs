@@ -113,7 +113,7 @@ impl Subscriber {
             ..SubscriptionOptions::default()
         };
         let (topic, consumer) = (self.topic(), self.plan.consumer.clone());
-        let request = SubscribeRequest { topic, consumer, options: Some(options) };
+        let request = SubscribeRequest { topic, consumer, options: Some(options), ..Default::default() };
         match self.client().call_with_timeout(2 * CALL_TIMEOUT, pop_service::SUBSCRIBE, &request).await {
             Ok(response) => {
                 let base = response.subscription.map_or(0, |subscription| subscription.position);
@@ -155,6 +155,7 @@ impl Subscriber {
             max_bytes: 0,
             wait: WAIT.try_into().ok(),
             key_shard: None,
+            ..Default::default()
         };
         let requested_at = self.shared.oracle.now();
         self.record_acks(&self.previous.clone());
@@ -292,7 +293,7 @@ impl Subscriber {
             }
             _ => {
                 self.record_acks(&deliveries);
-                let request = AckRequest { topic, consumer, tokens };
+                let request = AckRequest { topic, consumer, tokens, ..Default::default() };
                 client.call_with_timeout(timeout, pop_service::ACK, &request).await.map(drop)
             }
         };
@@ -305,7 +306,11 @@ impl Subscriber {
     }
 
     pub(super) async fn check_position(&self) {
-        let request = GetSubscriptionRequest { topic: self.topic(), consumer: self.plan.consumer.clone() };
+        let request = GetSubscriptionRequest {
+            topic: self.topic(),
+            consumer: self.plan.consumer.clone(),
+            ..Default::default()
+        };
         let response =
             self.client().call_with_timeout(CALL_TIMEOUT, pop_service::GET_SUBSCRIPTION, &request).await;
         if let Some(position) =

@@ -173,8 +173,12 @@ fn old_token_is_rejected() {
         restore.messages(&[saved(1)]).await.unwrap();
         restore.finish().await.unwrap();
         eventually(TIMEOUT, "a delivery from the restored topic", &pop).await;
-        let ack =
-            v1::AckRequest { topic: TOPIC.to_owned(), consumer: CONSUMER.to_owned(), tokens: vec![token] };
+        let ack = v1::AckRequest {
+            topic: TOPIC.to_owned(),
+            consumer: CONSUMER.to_owned(),
+            tokens: vec![token],
+            ..Default::default()
+        };
         let error = client.call(pop_service::ACK, &ack).await.unwrap_err();
         assert_eq!(reason_of(&error).as_deref(), Some(reason::DELIVERY_EXPIRED));
     });

@@ -38,11 +38,20 @@ async fn start(world: &World) -> Cluster {
         dead_letter: Some(DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ttl_expired: false }),
         ..SubscriptionOptions::default()
     };
-    let subscribe =
-        SubscribeRequest { topic: TOPIC.to_owned(), consumer: CONSUMER.to_owned(), options: Some(options) };
+    let subscribe = SubscribeRequest {
+        topic: TOPIC.to_owned(),
+        consumer: CONSUMER.to_owned(),
+        options: Some(options),
+        ..Default::default()
+    };
     client.call(pop_service::SUBSCRIBE, &subscribe).await.expect("no fault is active");
     let messages = vec![Message { payload: vec![7; 100].into(), ..Message::default() }; BATCH as usize];
-    let push = PushRequest { topic: TOPIC.to_owned(), messages, ack_level: AckLevel::Ordered.into() };
+    let push = PushRequest {
+        topic: TOPIC.to_owned(),
+        messages,
+        ack_level: AckLevel::Ordered.into(),
+        ..Default::default()
+    };
     for _ in 0..BACKLOG / push.messages.len() {
         client.call(push_service::PUSH, &push).await.expect("no fault is active");
     }

@@ -38,7 +38,8 @@ fn message(number: u64) -> Message {
 }
 
 async fn push(client: &Client, topic: &str, level: AckLevel, messages: Vec<Message>) -> Vec<v1::PushResult> {
-    let request = v1::PushRequest { topic: topic.to_owned(), messages, ack_level: level.into() };
+    let request =
+        v1::PushRequest { topic: topic.to_owned(), messages, ack_level: level.into(), ..Default::default() };
     let results = client.call(push_service::PUSH, &request).await.expect("the push succeeds").results;
     assert_eq!(results.iter().find_map(|result| result.error.as_ref()), None);
     results

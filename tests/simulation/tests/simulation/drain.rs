@@ -29,7 +29,7 @@ async fn cluster_with_backlog(world: &World, count: usize) -> Cluster {
     clients[0].create_topic(TOPIC).await.expect("no fault is active");
     let message = Message { payload: vec![7; 100].into(), ..Message::default() };
     let (messages, ack_level) = (vec![message; BATCH], AckLevel::Ordered.into());
-    let request = PushRequest { topic: TOPIC.to_owned(), messages, ack_level };
+    let request = PushRequest { topic: TOPIC.to_owned(), messages, ack_level, ..Default::default() };
     for _ in 0..count / BATCH {
         let response = clients[0].call(push_service::PUSH, &request).await.expect("no fault is active");
         assert!(response.results.iter().all(|result| result.error.is_none()));
@@ -109,7 +109,7 @@ async fn overlapping_acks(world: World) {
         let ack_after = async |delay_ms, token: &Bytes| {
             sleep(Duration::from_millis(delay_ms)).await;
             let (topic, consumer, start) = (TOPIC.to_owned(), consumer.clone(), Instant::now());
-            let request = AckRequest { topic, consumer, tokens: vec![token.clone()] };
+            let request = AckRequest { topic, consumer, tokens: vec![token.clone()], ..Default::default() };
             client.call(pop_service::ACK, &request).await.expect("no fault is active");
             start.elapsed()
         };

@@ -238,7 +238,11 @@ fn lowered_retention_is_visible_at_once() {
         let options = Some(v1::TopicOptions { retention_age, ..Default::default() });
         let request = v1::UpdateTopicRequest { topic: "t".to_owned(), options, update_mask: None };
         first.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
-        let get = v1::GetSubscriptionRequest { topic: "t".to_owned(), consumer: "c".to_owned() };
+        let get = v1::GetSubscriptionRequest {
+            topic: "t".to_owned(),
+            consumer: "c".to_owned(),
+            ..Default::default()
+        };
         let (popped, read, got) = futures::join!(
             pop(&second, "t", "b"),
             second.read("t", 1),
@@ -273,7 +277,9 @@ fn repeated_seek_returns_the_current_position() {
         };
         let popped = nyc.call(pop_service::POP, &request).await.unwrap();
         let tokens = vec![popped.deliveries[0].token.clone()];
-        nyc.call(pop_service::ACK, &v1::AckRequest { topic, consumer, tokens }).await.unwrap();
+        nyc.call(pop_service::ACK, &v1::AckRequest { topic, consumer, tokens, ..Default::default() })
+            .await
+            .unwrap();
         let repeated = sea.call(pop_service::SEEK, &seek).await.unwrap().subscription.unwrap();
         assert_eq!((repeated.generation, repeated.position), (1, 1));
     });

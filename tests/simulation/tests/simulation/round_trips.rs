@@ -73,7 +73,7 @@ fn topic_in_group(map: &ClusterMap, prefix: &str, group: u16) -> String {
 /// Subscribes with the default options, which start at the end of the topic.
 async fn subscribe(client: &Client, topic: &str, consumer: &str) -> Result<(), Status> {
     let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
-    let request = v1::SubscribeRequest { topic, consumer, options: None };
+    let request = v1::SubscribeRequest { topic, consumer, options: None, ..Default::default() };
     client.call(pop_service::SUBSCRIBE, &request).await.map(drop)
 }
 
@@ -91,8 +91,12 @@ async fn pop(client: &Client, topic: &str, consumer: &str) -> Result<Bytes, Stat
 }
 
 async fn ack(client: &Client, topic: &str, consumer: &str, token: Bytes) -> Result<(), Status> {
-    let request =
-        v1::AckRequest { topic: topic.to_owned(), consumer: consumer.to_owned(), tokens: vec![token] };
+    let request = v1::AckRequest {
+        topic: topic.to_owned(),
+        consumer: consumer.to_owned(),
+        tokens: vec![token],
+        ..Default::default()
+    };
     client.call(pop_service::ACK, &request).await.map(drop)
 }
 
@@ -141,7 +145,7 @@ async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, t
 
     let names = || (topic.to_owned(), consumer.to_owned());
     let (topic, consumer) = names();
-    let get = v1::GetSubscriptionRequest { topic, consumer };
+    let get = v1::GetSubscriptionRequest { topic, consumer, ..Default::default() };
     timings.time("GetSubscription", 3, near.call(pop_service::GET_SUBSCRIPTION, &get)).await;
     timings
         .time("GetSubscription, remote dispatcher", 4, far.call(pop_service::GET_SUBSCRIPTION, &get))

@@ -85,6 +85,7 @@ fn first_message_ignores_byte_limit() {
             wait_until_ms: now_ms,
             deadline_ms: now_ms + 1_000,
             requests_handover: false,
+            options: DeliveryOptions::default(),
         }));
         assert_eq!(harness.outcome(number).unwrap().unwrap().len(), expected);
     }

@@ -48,6 +48,7 @@ impl Harness {
             wait_until_ms: self.now_ms,
             deadline_ms: self.now_ms + 9_900,
             requests_handover: false,
+            options: DeliveryOptions::default(),
         }));
         self.commit_all();
         self.outcome(self.pops).map_or_else(Vec::new, Result::unwrap)

@@ -29,6 +29,7 @@ fn pop_shard(
         wait_until_ms: now_ms,
         deadline_ms: now_ms + 9_900,
         requests_handover: false,
+        options: DeliveryOptions::default(),
     }));
     harness.outcome(number).expect("answered at once").expect("not refused")
 }

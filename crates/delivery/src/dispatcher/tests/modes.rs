@@ -208,6 +208,7 @@ fn repeated_round_undoes_lost_response() {
             wait_until_ms: now_ms,
             deadline_ms: now_ms + 9_900,
             requests_handover: false,
+            options: DeliveryOptions::default(),
         }));
         ids(&harness.outcome(number).unwrap().unwrap())
     };

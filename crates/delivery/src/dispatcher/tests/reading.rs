@@ -19,6 +19,7 @@ fn pop_fails_without_readable_store() {
         wait_until_ms,
         deadline_ms: 1_000,
         requests_handover: false,
+        options: DeliveryOptions::default(),
     };
     dispatcher.step(0, Event::Pop(pop(1, 0)), &mut effects);
     let [Effect::Read(request)] = effects[..] else { panic!("{effects:?}") };
@@ -78,6 +79,7 @@ fn refetches_only_on_demand() {
         wait_until_ms: 1_000,
         deadline_ms: 9_000,
         requests_handover: false,
+        options: DeliveryOptions::default(),
     };
     harness.dispatcher.step(1_000, Event::Pop(pop(90, &tokens(&first))), &mut effects);
     let Some(Effect::Read(beyond)) = effects.iter().find(|effect| matches!(effect, Effect::Read(_))) else {

@@ -90,6 +90,7 @@ fn pop_with_handover(harness: &mut Harness, number: u64, acked_tokens: &[Deliver
         wait_until_ms: harness.now_ms,
         deadline_ms: harness.now_ms + 900,
         requests_handover: true,
+        options: DeliveryOptions::default(),
     }));
 }
 

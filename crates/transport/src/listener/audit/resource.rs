@@ -4,6 +4,7 @@ use std::fmt::Debug;
 
 use trunkline_api::Message;
 use trunkline_api::method::Unary;
+use trunkline_api::pubsub::{publisher, subscriber};
 use trunkline_api::v1::{TopicReference, backup_service, pop_service, topic_service};
 use trunkline_types::limits::NAME_BYTES_MAX;
 use trunkline_wire::internal::{access_service, admin_service, node_service};
@@ -18,7 +19,7 @@ const ADMIN_SERVICES: [&str; 2] =
 /// Monitoring and the console call these methods every few seconds, and they change nothing.
 const POLLED_METHODS: [&str; 3] =
     [admin_service::STATUS.path(), admin_service::GET_SLOS.path(), admin_service::GET_CHANGE.path()];
-const OTHER_METHODS: [&str; 13] = [
+const OTHER_METHODS: [&str; 20] = [
     topic_service::CREATE_TOPIC.path(),
     topic_service::UPDATE_TOPIC.path(),
     topic_service::DELETE_TOPIC.path(),
@@ -32,6 +33,13 @@ const OTHER_METHODS: [&str; 13] = [
     backup_service::RESTORE_SUBSCRIPTION.path(),
     backup_service::FINISH_RESTORE.path(),
     node_service::BOOTSTRAP.path(),
+    publisher::CREATE_TOPIC.path(),
+    publisher::UPDATE_TOPIC.path(),
+    publisher::DELETE_TOPIC.path(),
+    subscriber::CREATE_SUBSCRIPTION.path(),
+    subscriber::UPDATE_SUBSCRIPTION.path(),
+    subscriber::DELETE_SUBSCRIPTION.path(),
+    subscriber::SEEK.path(),
 ];
 
 /// Returns whether every call of the method at `path` gets an audit record.
@@ -91,6 +99,18 @@ pub(super) fn describe(path: &str, request: &[u8]) -> Option<String> {
         .or_else(|| call.all_fields(admin_service::CANCEL_CHANGE))
         .or_else(|| call.all_fields(admin_service::SET_CHANGE_RATE))
         .or_else(|| call.all_fields(admin_service::SCRUB))
+        .or_else(|| describe_pubsub(&call).map(|name| field("name", &name)))
+}
+
+/// Returns the resource name that a call of the Google Cloud Pub/Sub API changes.
+fn describe_pubsub(call: &EncodedCall<'_>) -> Option<String> {
+    None.or_else(|| call.decode(publisher::CREATE_TOPIC).map(|r| r.name))
+        .or_else(|| call.decode(publisher::UPDATE_TOPIC).and_then(|r| Some(r.topic?.name)))
+        .or_else(|| call.decode(publisher::DELETE_TOPIC).map(|r| r.topic))
+        .or_else(|| call.decode(subscriber::CREATE_SUBSCRIPTION).map(|r| r.name))
+        .or_else(|| call.decode(subscriber::UPDATE_SUBSCRIPTION).and_then(|r| Some(r.subscription?.name)))
+        .or_else(|| call.decode(subscriber::DELETE_SUBSCRIPTION).map(|r| r.subscription))
+        .or_else(|| call.decode(subscriber::SEEK).map(|r| r.subscription))
 }
 
 struct EncodedCall<'a> {
@@ -142,7 +162,12 @@ mod tests {
 
     #[test]
     fn names_the_target() {
-        let request = SubscribeRequest { topic: "orders".into(), consumer: "billing".into(), options: None };
+        let request = SubscribeRequest {
+            topic: "orders".into(),
+            consumer: "billing".into(),
+            options: None,
+            ..Default::default()
+        };
         assert_eq!(describe_call(pop_service::SUBSCRIBE, &request), "topic=orders consumer=billing");
         let permissions = vec![Permission::Push.into(), Permission::Manage.into()];
         let request = GrantRequest { principal: "alice".into(), permissions, prefix: "a.".into() };

@@ -8,6 +8,7 @@ use futures::future::Either;
 use pin_project_lite::pin_project;
 use tower::Service;
 use trunkline_api::Status;
+use trunkline_api::pubsub::{publisher, subscriber};
 use trunkline_api::v1::{backup_service, pop_service, topic_service};
 
 use crate::listener::connections::Call;
@@ -73,6 +74,8 @@ fn is_bulk_read(path: &str) -> bool {
         pop_service::READ.path(),
         pop_service::LIST_SUBSCRIPTIONS.path(),
         topic_service::LIST_TOPICS.path(),
+        publisher::LIST_TOPICS.path(),
+        subscriber::LIST_SUBSCRIPTIONS.path(),
         backup_service::LIST_SAVED_SUBSCRIPTIONS.path(),
         backup_service::LIST_SAVED_PRODUCERS.path(),
         backup_service::READ_SAVED_MESSAGES.path(),

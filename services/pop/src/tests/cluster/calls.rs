@@ -35,6 +35,7 @@ impl TestCluster {
             topic: topic.to_owned(),
             consumer: consumer.to_owned(),
             options: Some(options),
+            ..Default::default()
         };
         let response = self.call(at, pop_service::SUBSCRIBE, &request, Duration::from_secs(10)).await?;
         Ok(response.subscription.unwrap())
@@ -72,6 +73,7 @@ impl TestCluster {
             max_bytes: 0,
             wait: prost_types::Duration::try_from(Duration::from_millis(wait_ms)).ok(),
             key_shard: None,
+            ..Default::default()
         };
         let response = self.call(at, pop_service::POP, &request, Duration::from_secs(10)).await?;
         assert!(response.expired.is_empty());
@@ -82,7 +84,11 @@ impl TestCluster {
         &self,
         at: &str,
     ) -> Result<(v1::Subscription, v1::SubscriptionStatus), Status> {
-        let request = v1::GetSubscriptionRequest { topic: "t".to_owned(), consumer: "c".to_owned() };
+        let request = v1::GetSubscriptionRequest {
+            topic: "t".to_owned(),
+            consumer: "c".to_owned(),
+            ..Default::default()
+        };
         let response =
             self.call(at, pop_service::GET_SUBSCRIPTION, &request, Duration::from_secs(10)).await?;
         Ok((response.subscription.unwrap(), response.status.unwrap()))

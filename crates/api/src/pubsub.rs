@@ -1,0 +1,13 @@
+//! The messages and methods of the Google Cloud Pub/Sub API, generated from `proto/google/pubsub/v1`.
+
+#![allow(missing_docs, missing_debug_implementations, unused_qualifications, reason = "generated")]
+#![allow(clippy::all, clippy::allow_attributes_without_reason, reason = "generated")]
+
+include!(concat!(env!("OUT_DIR"), "/google.pubsub.v1.rs"));
+include!(concat!(env!("OUT_DIR"), "/google.pubsub.v1.methods.rs"));
+
+/// The encoded `FileDescriptorSet` of this API and its imports.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/google.pubsub.v1.bin"));
+
+/// The start of the path of every method of this API.
+pub const PATH_PREFIX: &str = "/google.pubsub.v1.";

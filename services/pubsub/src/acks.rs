@@ -1,0 +1,323 @@
+//! `Acknowledge` and `ModifyAckDeadline`. An ack ID is a native delivery token in base64.
+//!
+//! Google's clients need different results in the two kinds of subscriptions:
+//!
+//! - Without exactly-once delivery, acks are best effort. The call must be fast, and must not fail with `UNAVAILABLE`
+//!   for long, because the Python client then shuts its subscriber down.
+//! - With it, the call waits for the commit, and an error names each ack ID that has failed. The Python client reports
+//!   an error without these details as a success.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+use tokio::time::Instant;
+use tonic_types::{ErrorInfo, StatusExt as _};
+use trunkline_api::status::{self, invalid, reason};
+use trunkline_api::v1::{self, pop_service};
+use trunkline_api::{Code, Status, pubsub};
+use trunkline_delivery::token::{self, Token};
+use trunkline_ports::CallContext;
+use trunkline_types::limits::{ACK_DEADLINE_MAX, DEADLINE_DEFAULT, STATUS_BYTES_MAX, TOKENS_MAX};
+
+use crate::native::{has_reason, is_permanent, seconds, within};
+use crate::subscriptions::{Binding, Subscriptions, not_found};
+
+/// The time after which a best-effort call gives up.
+const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The space for ack IDs in an error. Base64 adds a third, and the rest of the trailers needs up to 1 KiB.
+const NAMED_BYTES_MAX: usize = (STATUS_BYTES_MAX - 1_024) * 3 / 4;
+/// The bytes that protobuf adds to a map entry.
+const ENTRY_OVERHEAD_BYTES: usize = 6;
+
+/// The operation on deliveries that a client requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Action {
+    Ack,
+    Nack,
+    /// Sets the ack deadline to this many seconds from now.
+    Extend(i32),
+}
+
+impl Action {
+    /// Returns the action for a new ack deadline, which is the value of `field`.
+    pub(crate) fn of_deadline(field: &str, seconds: i32) -> Result<Self, Status> {
+        check_deadline(field, seconds).map(|()| if seconds == 0 { Self::Nack } else { Self::Extend(seconds) })
+    }
+}
+
+pub(crate) fn check_deadline(field: &str, seconds: i32) -> Result<(), Status> {
+    let max = ACK_DEADLINE_MAX.as_secs();
+    if u64::try_from(seconds).is_ok_and(|seconds| seconds <= max) {
+        return Ok(());
+    }
+    Err(invalid(field, format!("is {seconds}, 0 to {max} are allowed")))
+}
+
+/// The result of an action for one ack ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Done,
+    /// The ack ID is malformed or has expired.
+    Invalid,
+    /// The action may not have taken effect, and can be repeated.
+    Transient,
+}
+
+pub(crate) fn ack_id(token: &[u8]) -> String {
+    URL_SAFE_NO_PAD.encode(token)
+}
+
+/// A decoded ack ID.
+struct Parsed {
+    /// Its position in the request.
+    index: usize,
+    /// Identifies its subscription. A native call has no effect if one of its tokens belongs to another subscription.
+    check: u32,
+    token: Bytes,
+}
+
+/// Returns the well-formed ack IDs, grouped by subscription.
+fn parse(ack_ids: &[String]) -> Vec<Parsed> {
+    // All tokens share one allocation.
+    let (mut tokens, mut found) = (Vec::with_capacity(ack_ids.iter().map(String::len).sum()), Vec::new());
+    for (index, ack_id) in ack_ids.iter().enumerate().filter(|(_, id)| id.len() <= 2 * token::BYTES_MAX) {
+        let start = tokens.len();
+        if URL_SAFE_NO_PAD.decode_vec(ack_id, &mut tokens).is_ok()
+            && let Ok(token) = Token::decode(&tokens[start..])
+        {
+            found.push((index, token.check(), start..tokens.len()));
+        }
+    }
+    found.sort_by_key(|(_, check, _)| *check);
+    let tokens = Bytes::from(tokens);
+    found
+        .into_iter()
+        .map(|(index, check, range)| Parsed { index, check, token: tokens.slice(range) })
+        .collect()
+}
+
+/// Applies acks, nacks and extensions.
+#[derive(Debug)]
+pub(crate) struct Acks {
+    subscriptions: Arc<Subscriptions>,
+    dropped: Counter,
+}
+
+impl Acks {
+    pub(crate) fn new(subscriptions: Arc<Subscriptions>, registry: &mut Registry) -> Self {
+        let dropped = Counter::default();
+        let help = "Acks and ack deadline changes of the Google Cloud Pub/Sub API that were answered with OK but may \
+                    not have reached the dispatcher. Their messages are delivered again";
+        registry.register("pubsub_dropped_acks", help, dropped.clone());
+        Self { subscriptions, dropped }
+    }
+
+    pub(crate) async fn acknowledge(
+        &self,
+        context: CallContext,
+        request: pubsub::AcknowledgeRequest,
+    ) -> Result<pubsub::Empty, Status> {
+        self.call(&context, &request.subscription, Action::Ack, &request.ack_ids).await
+    }
+
+    pub(crate) async fn modify_ack_deadline(
+        &self,
+        context: CallContext,
+        request: pubsub::ModifyAckDeadlineRequest,
+    ) -> Result<pubsub::Empty, Status> {
+        let action = Action::of_deadline("ack_deadline_seconds", request.ack_deadline_seconds)?;
+        self.call(&context, &request.subscription, action, &request.ack_ids).await
+    }
+
+    async fn call(
+        &self,
+        context: &CallContext,
+        name: &str,
+        action: Action,
+        ack_ids: &[String],
+    ) -> Result<pubsub::Empty, Status> {
+        if ack_ids.is_empty() {
+            return Err(invalid("ack_ids", "must not be empty"));
+        }
+        match self.apply(context, name, action, ack_ids).await? {
+            Some(outcomes) if outcomes.iter().any(|outcome| *outcome != Outcome::Done) => {
+                Err(failure(ack_ids, &outcomes))
+            }
+            _ => Ok(pubsub::Empty {}),
+        }
+    }
+
+    /// Applies `action` in the subscription `name`. Returns the outcome for each ack ID, or `None` if the subscription's
+    /// acks are best effort.
+    ///
+    /// # Errors
+    /// An error that a retry cannot fix, or `UNAVAILABLE` if this server is shutting down.
+    pub(crate) async fn apply(
+        &self,
+        context: &CallContext,
+        name: &str,
+        action: Action,
+        ack_ids: &[String],
+    ) -> Result<Option<Vec<Outcome>>, Status> {
+        // The listener's own error at the deadline would have no details.
+        let time_left = context.deadline.saturating_duration_since(Instant::now());
+        let context = &within(context, (time_left - time_left / 10).min(DEADLINE_DEFAULT));
+        let mut binding = match self.subscriptions.bind(context, name).await {
+            Ok(binding) => binding,
+            Err(error) if is_permanent(&error) || has_reason(&error, reason::DRAINING) => return Err(error),
+            Err(_) => return Ok(Some(vec![Outcome::Transient; ack_ids.len()])),
+        };
+        let is_exactly_once = binding.properties.exactly_once_delivery_enabled;
+        let context = &within(context, if is_exactly_once { DEADLINE_DEFAULT } else { BEST_EFFORT_TIMEOUT });
+        let (parsed, mut outcomes) = (parse(ack_ids), vec![Outcome::Invalid; ack_ids.len()]);
+        if parsed.len() < ack_ids.len() && !is_exactly_once {
+            return Err(invalid("ack_ids", "has an entry that is not an ack ID"));
+        }
+        let batches: Vec<_> =
+            parsed.chunk_by(|a, b| a.check == b.check).flat_map(|same| same.chunks(TOKENS_MAX)).collect();
+        let mut may_rebind = true;
+        for batch in batches {
+            let mut result = self.send(context, &binding, action, batch).await;
+            if may_rebind && result.as_ref().is_err_and(suggests_other_topic) {
+                (binding, may_rebind) = (self.subscriptions.bind_again(context, name).await?, false);
+                result = self.send(context, &binding, action, batch).await;
+            }
+            let (outcome, expired) = match result {
+                Ok(()) => (Outcome::Done, String::new()),
+                Err(error) => classify(error, name)?,
+            };
+            batch.iter().for_each(|parsed| outcomes[parsed.index] = outcome);
+            for parsed in expired.split(',').filter_map(|index| batch.get(index.parse::<usize>().ok()?)) {
+                outcomes[parsed.index] = Outcome::Invalid;
+            }
+        }
+        if !is_exactly_once {
+            self.dropped
+                .inc_by(outcomes.iter().filter(|outcome| **outcome == Outcome::Transient).count() as u64);
+        }
+        Ok(is_exactly_once.then_some(outcomes))
+    }
+
+    async fn send(
+        &self,
+        context: &CallContext,
+        binding: &Binding,
+        action: Action,
+        batch: &[Parsed],
+    ) -> Result<(), Status> {
+        if Instant::now() >= context.deadline {
+            return Err(status::deadline_exceeded());
+        }
+        let (native, topic, consumer) =
+            (&self.subscriptions.native, binding.topic.clone(), binding.consumer.clone());
+        let tokens = batch.iter().map(|parsed| parsed.token.clone()).collect();
+        match action {
+            Action::Ack => {
+                let commit_later = !binding.properties.exactly_once_delivery_enabled;
+                native
+                    .call(context, pop_service::ACK, v1::AckRequest { topic, consumer, tokens, commit_later })
+                    .await
+                    .map(drop)
+            }
+            Action::Nack => native
+                .call(context, pop_service::NACK, v1::NackRequest { topic, consumer, tokens, delay: None })
+                .await
+                .map(drop),
+            Action::Extend(time) => {
+                let request = v1::ExtendDeadlineRequest {
+                    topic,
+                    consumer,
+                    tokens,
+                    deadline: Some(seconds(time.into())),
+                };
+                native.call(context, pop_service::EXTEND_DEADLINE, request).await.map(drop)
+            }
+        }
+    }
+}
+
+/// Returns the indexes of the expired tokens that a native error lists, separated by commas.
+fn expired_indexes(error: &Status) -> Option<String> {
+    status::metadata_of(error, "expired")
+}
+
+/// Returns whether `error` would also occur if the subscription's name now belonged to another topic.
+fn suggests_other_topic(error: &Status) -> bool {
+    has_reason(error, reason::NOT_SUBSCRIBED)
+        || (has_reason(error, reason::DELIVERY_EXPIRED) && expired_indexes(error).is_none())
+}
+
+/// Returns the outcome for the tokens of a failed native call, and the indexes of those that have expired instead.
+fn classify(error: Status, name: &str) -> Result<(Outcome, String), Status> {
+    match (status::reason_of(&error).as_deref(), expired_indexes(&error)) {
+        (Some(reason::DELIVERY_EXPIRED), None) => Ok((Outcome::Invalid, String::new())),
+        // A message whose ack deadline has reached its limit can still be acknowledged.
+        (Some(reason::DELIVERY_EXPIRED | reason::PROCESSING_TIME_EXCEEDED), expired) => {
+            Ok((Outcome::Done, expired.unwrap_or_default()))
+        }
+        (Some(reason::NOT_SUBSCRIBED), _) => Err(not_found(name)),
+        (Some(reason::DRAINING), _) => Err(error),
+        _ if is_permanent(&error) => Err(error),
+        _ => Ok((Outcome::Transient, String::new())),
+    }
+}
+
+/// Returns the error of a call in which some ack IDs have failed.
+///
+/// Clients apply the error's code to each ack ID that it does not name: those that have succeeded, and those that do not
+/// fit into the trailers. The code is therefore one that they retry, unless all ack IDs are named as invalid.
+fn failure(ack_ids: &[String], outcomes: &[Outcome]) -> Status {
+    let mut info = ErrorInfo::new("EXACTLY_ONCE_ACKID_FAILURE", "pubsub.googleapis.com", []);
+    let (mut bytes, mut is_complete) = (0, true);
+    for (ack_id, outcome) in ack_ids.iter().zip(outcomes) {
+        let text = match outcome {
+            Outcome::Done => "",
+            Outcome::Invalid => "PERMANENT_FAILURE_INVALID_ACK_ID",
+            Outcome::Transient => "TRANSIENT_FAILURE",
+        };
+        let size = ack_id.len() + text.len() + ENTRY_OVERHEAD_BYTES;
+        if *outcome != Outcome::Done && bytes + size <= NAMED_BYTES_MAX {
+            bytes += size;
+            info.metadata.insert(ack_id.clone(), text.to_owned());
+        } else {
+            // A retry cannot help an ack ID that never fits.
+            is_complete &= size > NAMED_BYTES_MAX;
+        }
+    }
+    let (code, message) = match (outcomes.contains(&Outcome::Transient), is_complete) {
+        (true, _) => {
+            (Code::Internal, "the request was not committed in time and may have had no effect; retry")
+        }
+        (false, true) => (Code::InvalidArgument, "the ack IDs are malformed or have expired"),
+        (false, false) => {
+            (Code::Aborted, "the ack IDs in the details are malformed or have expired; retry the others")
+        }
+    };
+    Status::with_error_details_vec(code, message, [info.into()])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_fits_into_trailers_and_retries_unnamed_ids() {
+        let ack_ids: Vec<String> = (0..2_500).map(|number| format!("{number:040}")).collect();
+        for (outcomes, code, named) in [
+            (vec![Outcome::Invalid; 2], Code::InvalidArgument, 2..=2),
+            (vec![Outcome::Invalid, Outcome::Done], Code::Aborted, 1..=1),
+            (vec![Outcome::Invalid, Outcome::Transient], Code::Internal, 2..=2),
+            (vec![Outcome::Invalid; 2_500], Code::Aborted, 50..=100),
+        ] {
+            let error = failure(&ack_ids, &outcomes);
+            assert_eq!(error.code(), code);
+            assert!(named.contains(&error.get_details_error_info().unwrap().metadata.len()));
+            assert_eq!(status::fit_in_trailers(error.clone()).details(), error.details());
+        }
+    }
+}

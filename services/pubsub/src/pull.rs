@@ -1,0 +1,448 @@
+//! `Pull` and `StreamingPull`.
+//!
+//! A `StreamingPull` runs on a native `Consume` stream whose deliveries outlive it. The dispatcher enforces the client's
+//! limits on outstanding messages, so an ack through any server makes room.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use trunkline_api::status::{self, invalid, reason};
+use trunkline_api::v1::{self, pop_service};
+use trunkline_api::{Code, Status, check, pubsub};
+use trunkline_ports::{Backoff, Budget, CallContext, Receiver, Reservation, Responder};
+use trunkline_types::ConsumerName;
+use trunkline_types::limits::{
+    CLIENT_ID_BYTES_MAX, CREDIT_BYTES_MAX, DEADLINE_DEFAULT, DEADLINE_MAX, POP_MESSAGES_MAX,
+    PUBSUB_DATA_BYTES_MAX,
+};
+
+use crate::acks::{Acks, Action, Outcome, ack_id, check_deadline};
+use crate::native::{has_reason, is_permanent, seconds, within};
+use crate::subscriptions::{Binding, Subscriptions, not_found};
+
+/// The longest time for which a `Pull` waits for a message.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+/// The delays before a stream's next `Consume`.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+/// The message credit of a `Consume` stream. It limits nothing, because it is renewed when half is used.
+const CREDIT_MESSAGES: u32 = 100_000;
+/// The memory for large payloads that are being fetched.
+const FETCHED_BYTES_MAX: usize = 256 << 20;
+/// The attribute that has the size of a payload which is too large for this API, and is therefore left out.
+const OMITTED_ATTRIBUTE: &str = "trunkline-omitted-payload-bytes";
+
+/// Serves `Pull` and `StreamingPull`.
+#[derive(Debug)]
+pub(crate) struct Puller {
+    subscriptions: Arc<Subscriptions>,
+    acks: Arc<Acks>,
+    /// Its owners are principals.
+    fetched: Budget,
+    expired: Counter,
+}
+
+/// The messages of one response, and the memory of their large payloads.
+type Received = (Vec<pubsub::ReceivedMessage>, Option<Reservation>);
+
+impl Puller {
+    pub(crate) fn new(subscriptions: Arc<Subscriptions>, acks: Arc<Acks>, registry: &mut Registry) -> Self {
+        let expired = Counter::default();
+        let help = "Messages that clients of the Google Cloud Pub/Sub API never received, because retention had removed \
+                    them. That API cannot report this";
+        registry.register("pubsub_expired_messages", help, expired.clone());
+        Self { subscriptions, acks, fetched: Budget::new(FETCHED_BYTES_MAX), expired }
+    }
+
+    pub(crate) async fn pull(
+        &self,
+        context: CallContext,
+        request: pubsub::PullRequest,
+    ) -> Result<pubsub::PullResponse, Status> {
+        let max_messages = u32::try_from(request.max_messages).ok().filter(|max| *max > 0);
+        let max_messages = max_messages.ok_or_else(|| invalid("max_messages", "must be at least 1"))?;
+        let name = &request.subscription;
+        let mut binding = self.subscriptions.bind(&context, name).await?;
+        let pop = |binding: &Binding| {
+            // Some frameworks fail after a few calls that reach their deadlines.
+            let wait = (context.deadline.saturating_duration_since(Instant::now()) * 3 / 4).min(WAIT_MAX);
+            let pop = v1::PopRequest {
+                topic: binding.topic.clone(),
+                consumer: binding.consumer.clone(),
+                max_messages: max_messages.min(POP_MESSAGES_MAX.try_into().unwrap_or(u32::MAX)),
+                wait: wait.try_into().ok().filter(|_| !request.return_immediately),
+                delivery: Some(v1::DeliveryOptions { count_large_payloads: true, ..Default::default() }),
+                ..Default::default()
+            };
+            self.subscriptions.native.call(&context, pop_service::POP, pop)
+        };
+        let is_unsubscribed = |error: &Status| has_reason(error, reason::NOT_SUBSCRIBED);
+        let mut result = pop(&binding).await;
+        if result.as_ref().is_err_and(is_unsubscribed) {
+            binding = self.subscriptions.bind_again(&context, name).await?;
+            result = pop(&binding).await;
+        }
+        let response =
+            result.map_err(|error| if is_unsubscribed(&error) { not_found(name) } else { error })?;
+        let (received_messages, _) =
+            self.receive(&context, &binding, response.deliveries, response.expired).await?;
+        Ok(pubsub::PullResponse { received_messages })
+    }
+
+    /// Serves a stream. Google's clients open a new stream only after `UNAVAILABLE`, and stop for good after most other
+    /// codes and after `OK`. The stream therefore ends in another way only if a new one would fail too.
+    pub(crate) async fn streaming_pull(
+        &self,
+        context: CallContext,
+        mut requests: Receiver<pubsub::StreamingPullRequest>,
+        responses: Responder<pubsub::StreamingPullResponse>,
+    ) -> Result<(), Status> {
+        let serve = async {
+            let first = timeout(DEADLINE_DEFAULT, requests.next())
+                .await
+                .map_err(|_| status::deadline_exceeded())??;
+            let first = first.ok_or_else(|| invalid("subscription", "must be in the first request"))?;
+            check_deadline("stream_ack_deadline_seconds", first.stream_ack_deadline_seconds)?;
+            self.subscriptions.bind_again(&context, &first.subscription).await?;
+            let stream = Stream {
+                puller: self,
+                context: &context,
+                name: first.subscription.clone(),
+                client_id: first.client_id[..first.client_id.floor_char_boundary(CLIENT_ID_BYTES_MAX)]
+                    .to_owned(),
+                options: watch::Sender::new(v1::DeliveryOptions {
+                    ack_deadline: None,
+                    outstanding_messages_max: first.max_outstanding_messages.try_into().unwrap_or(0),
+                    outstanding_bytes_max: first.max_outstanding_bytes.try_into().unwrap_or(0),
+                    count_large_payloads: true,
+                }),
+                responses,
+            };
+            stream.apply(first).await?;
+            tokio::select! {
+                biased;
+                ended = stream.read(requests) => ended,
+                ended = stream.deliver() => ended,
+            }
+        };
+        let Err::<Infallible, Status>(error) = serve.await;
+        if is_permanent(&error) {
+            return Err(error);
+        }
+        Err(status::unavailable(
+            status::reason_of(&error).as_deref().unwrap_or(reason::REFUSED),
+            error.message(),
+        ))
+    }
+
+    /// Converts the content of a native response. If a large payload cannot be fetched, all deliveries are released.
+    async fn receive(
+        &self,
+        context: &CallContext,
+        binding: &Binding,
+        mut deliveries: Vec<v1::Delivery>,
+        expired: Vec<v1::ExpiredRange>,
+    ) -> Result<Received, Status> {
+        let (native, topic, consumer) = (&self.subscriptions.native, &binding.topic, &binding.consumer);
+        // A failure of either call below only causes a redelivery.
+        if !expired.is_empty() {
+            let messages = expired.iter().map(|range| range.to - range.from).sum();
+            tracing::warn!(
+                topic,
+                consumer,
+                messages,
+                "retention removed messages before a Pub/Sub client received them"
+            );
+            self.expired.inc_by(messages);
+            let tokens = expired.into_iter().map(|range| range.token).collect();
+            let ack = v1::AckRequest {
+                topic: topic.clone(),
+                consumer: consumer.clone(),
+                tokens,
+                commit_later: true,
+            };
+            let _ = native.call(&within(context, DEADLINE_DEFAULT), pop_service::ACK, ack).await;
+        }
+        match self.fetch_all(context, topic, &mut deliveries).await {
+            Ok(reservation) => Ok((
+                deliveries.into_iter().map(|delivery| self.to_received(binding, delivery)).collect(),
+                reservation,
+            )),
+            Err(error) => {
+                let tokens = deliveries.into_iter().map(|delivery| delivery.token).collect();
+                let release = v1::ReleaseRequest { topic: topic.clone(), consumer: consumer.clone(), tokens };
+                let _ = native.call(&within(context, DEADLINE_DEFAULT), pop_service::RELEASE, release).await;
+                Err(status::unavailable(
+                    reason::UNREACHABLE,
+                    format!("cannot read a large payload: {}", error.message()),
+                ))
+            }
+        }
+    }
+
+    /// Replaces each reference to a large payload by that payload, unless it is too large for this API.
+    async fn fetch_all(
+        &self,
+        context: &CallContext,
+        topic: &str,
+        deliveries: &mut [v1::Delivery],
+    ) -> Result<Option<Reservation>, Status> {
+        let mut large = Vec::new();
+        for received in deliveries.iter_mut().filter_map(|delivery| delivery.message.as_mut()) {
+            let bytes =
+                received.large.map(|large| large.bytes).filter(|bytes| *bytes <= PUBSUB_DATA_BYTES_MAX);
+            large.extend(bytes.and_then(|bytes| usize::try_from(bytes).ok()).map(|bytes| (bytes, received)));
+        }
+        if large.is_empty() {
+            return Ok(None);
+        }
+        // The rest of the call's time is for releasing the deliveries.
+        let time_left = context.deadline.saturating_duration_since(Instant::now());
+        let context = &within(context, (time_left * 9 / 10).min(DEADLINE_MAX));
+        let fetch_all = async {
+            let owner = context.caller.principal().map_or(0, |principal| principal.tag().get());
+            let reservation = self.fetched.reserve(owner, large.iter().map(|(bytes, _)| bytes).sum()).await;
+            for (bytes, received) in large {
+                let payload = loop {
+                    match self.fetch(context, topic, received.message_id, bytes).await {
+                        Err(error) if let Some(delay) = status::retry_after(&error) => sleep(delay).await,
+                        result => break result?,
+                    }
+                };
+                (received.message.get_or_insert_default().payload, received.large) = (payload, None);
+            }
+            Ok(Some(reservation))
+        };
+        timeout_at(context.deadline, fetch_all).await.unwrap_or_else(|_| Err(status::deadline_exceeded()))
+    }
+
+    async fn fetch(
+        &self,
+        context: &CallContext,
+        topic: &str,
+        message_id: u64,
+        bytes: usize,
+    ) -> Result<Bytes, Status> {
+        let (sender, mut receiver) = self.subscriptions.native.open(context, pop_service::FETCH);
+        // If the stream is closed, the receiver has the reason.
+        let _ = sender
+            .send(&v1::FetchRequest { topic: topic.to_owned(), message_id, ..Default::default() })
+            .await;
+        let mut payload = Vec::with_capacity(bytes);
+        while let Some(chunk) = receiver.next().await? {
+            payload.extend_from_slice(&chunk.data);
+        }
+        if payload.len() == bytes {
+            Ok(payload.into())
+        } else {
+            Err(Status::unavailable("the download is incomplete"))
+        }
+    }
+
+    fn to_received(&self, binding: &Binding, delivery: v1::Delivery) -> pubsub::ReceivedMessage {
+        let received = delivery.message.unwrap_or_default();
+        let v1::Message { payload, key, mut attributes, .. } = received.message.unwrap_or_default();
+        if let Some(large) = received.large {
+            attributes.insert(OMITTED_ATTRIBUTE.to_owned(), large.bytes.to_string());
+        }
+        if let Some(source) =
+            received.provenance.filter(|source| source.kind() == v1::ProvenanceKind::DeadLetter)
+        {
+            self.add_dead_letter_source(&source.consumer, &mut attributes);
+        }
+        let attempt = Some(delivery.attempt).filter(|_| binding.has_dead_letter_policy);
+        pubsub::ReceivedMessage {
+            ack_id: ack_id(&delivery.token),
+            message: Some(pubsub::PubsubMessage {
+                data: payload,
+                attributes,
+                message_id: received.message_id.to_string(),
+                publish_time: received.due_time.or(received.push_time),
+                ordering_key: key,
+            }),
+            delivery_attempt: attempt.map_or(0, |attempt| attempt.try_into().unwrap_or(i32::MAX)),
+        }
+    }
+
+    /// Adds the attributes with which Google describes a message that has failed in the subscription of `consumer`.
+    fn add_dead_letter_source(&self, consumer: &str, attributes: &mut BTreeMap<String, String>) {
+        let name = consumer.strip_prefix(ConsumerName::GLOBAL_MARKER).unwrap_or(consumer);
+        let Some((project, id)) = self.subscriptions.names.split(name) else { return };
+        let attempts = attributes.get("trunkline-dead-letter-attempts").cloned().unwrap_or_default();
+        let source =
+            [("DeliveryCount", attempts), ("Subscription", id), ("SubscriptionProject", project.to_owned())];
+        attributes.extend(source.map(|(name, value)| (format!("CloudPubSubDeadLetterSource{name}"), value)));
+    }
+}
+
+/// One `StreamingPull`.
+struct Stream<'a> {
+    puller: &'a Puller,
+    context: &'a CallContext,
+    /// The resource name of the subscription.
+    name: String,
+    client_id: String,
+    options: watch::Sender<v1::DeliveryOptions>,
+    responses: Responder<pubsub::StreamingPullResponse>,
+}
+
+impl Stream<'_> {
+    async fn bind(&self) -> Result<Arc<Binding>, Status> {
+        self.puller.subscriptions.bind(self.context, &self.name).await
+    }
+
+    /// Encodes a response. Every response has the subscription's properties, because clients take their absence to mean
+    /// that exactly-once delivery and ordering are off.
+    fn encode(&self, binding: &Binding, response: pubsub::StreamingPullResponse) -> Bytes {
+        let subscription_properties = Some(binding.properties);
+        self.responses.encode(&pubsub::StreamingPullResponse { subscription_properties, ..response })
+    }
+
+    async fn send(&self, encoded: Bytes) -> Result<(), Status> {
+        self.responses
+            .send_encoded(encoded)
+            .await
+            .map_err(|_| Status::cancelled("the client has disconnected"))
+    }
+
+    /// Applies the requests after the first.
+    async fn read(&self, mut requests: Receiver<pubsub::StreamingPullRequest>) -> Result<Infallible, Status> {
+        while let Some(request) = requests.next().await? {
+            let is_empty = request.ack_ids.is_empty() && request.modify_deadline_ack_ids.is_empty();
+            self.apply(request).await?;
+            if is_empty {
+                // Some clients close a stream that does not answer their keepalive.
+                self.send(self.encode(&*self.bind().await?, Default::default())).await?;
+            }
+        }
+        Err(Status::unavailable("the client has closed its side of the stream"))
+    }
+
+    /// Applies the stream ack deadline, the acks and the deadline changes of a request.
+    async fn apply(&self, request: pubsub::StreamingPullRequest) -> Result<(), Status> {
+        check_deadline("stream_ack_deadline_seconds", request.stream_ack_deadline_seconds)?;
+        if request.modify_deadline_seconds.len() != request.modify_deadline_ack_ids.len() {
+            return Err(invalid(
+                "modify_deadline_seconds",
+                "must have one entry for each of modify_deadline_ack_ids",
+            ));
+        }
+        let mut actions = BTreeMap::from([(Action::Ack, request.ack_ids)]);
+        for (time, ack_id) in request.modify_deadline_seconds.into_iter().zip(request.modify_deadline_ack_ids)
+        {
+            actions.entry(Action::of_deadline("modify_deadline_seconds", time)?).or_default().push(ack_id);
+        }
+        if request.stream_ack_deadline_seconds > 0 {
+            let ack_deadline = Some(seconds(request.stream_ack_deadline_seconds.into()));
+            self.options.send_if_modified(|options| {
+                std::mem::replace(&mut options.ack_deadline, ack_deadline) != ack_deadline
+            });
+        }
+        for (action, ack_ids) in actions.into_iter().filter(|(_, ack_ids)| !ack_ids.is_empty()) {
+            if let Some(outcomes) = self.puller.acks.apply(self.context, &self.name, action, &ack_ids).await?
+            {
+                self.send(self.encode(&*self.bind().await?, confirmation(action, &ack_ids, &outcomes)))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Delivers messages. The stream stays open while the cluster cannot deliver, for example in a partition.
+    async fn deliver(&self) -> Result<Infallible, Status> {
+        let (subscriptions, mut backoff) = (&self.puller.subscriptions, RETRY);
+        loop {
+            let (started, Err(error)) = (Instant::now(), self.consume().await);
+            if has_reason(&error, reason::NOT_SUBSCRIBED) {
+                subscriptions.bind_again(self.context, &self.name).await?;
+            } else if is_permanent(&error)
+                || error.code() == Code::Cancelled
+                || [reason::DRAINING, reason::QUOTA_EXCEEDED].iter().any(|reason| has_reason(&error, reason))
+            {
+                return Err(error);
+            }
+            tracing::debug!(subscription = self.name, %error, "a streaming pull cannot deliver; retrying");
+            backoff.reset_if_stable(started.elapsed());
+            backoff.wait(&subscriptions.native.process).await;
+        }
+    }
+
+    /// Delivers the messages of one `Consume` stream, until it fails.
+    async fn consume(&self) -> Result<Infallible, Status> {
+        let (mut options, mut binding) = (self.options.subscribe(), self.bind().await?);
+        let (sender, mut receiver) =
+            self.puller.subscriptions.native.open(self.context, pop_service::CONSUME);
+        let start = v1::ConsumeStart {
+            topic: binding.topic.clone(),
+            consumer: binding.consumer.clone(),
+            client_id: self.client_id.clone(),
+            keep_deliveries: true,
+            ..Default::default()
+        };
+        let (credit_messages, credit_bytes) = (CREDIT_MESSAGES, CREDIT_BYTES_MAX);
+        let mut next =
+            v1::ConsumeRequest { start: Some(start), credit_messages, credit_bytes, ..Default::default() };
+        options.mark_changed();
+        loop {
+            let response = tokio::select! {
+                biased;
+                _ = options.changed() => {
+                    next.delivery = Some(*options.borrow_and_update());
+                    // If the stream is closed, the receiver has the reason.
+                    let _ = sender.send(&std::mem::take(&mut next)).await;
+                    continue;
+                }
+                response = receiver.next() => response?.ok_or_else(|| Status::unavailable("the stream has ended"))?,
+            };
+            for message in
+                response.deliveries.iter().filter_map(|delivery| delivery.message.as_ref()?.message.as_ref())
+            {
+                next.credit_messages += 1;
+                next.credit_bytes += check::size(message) as u64;
+            }
+            if next.credit_messages > CREDIT_MESSAGES / 2 || next.credit_bytes > CREDIT_BYTES_MAX / 2 {
+                options.mark_changed();
+            }
+            // The options may have changed. So may the topic, but then these messages are from the old one.
+            let current = Some(self.bind().await?).filter(|current| current.topic == binding.topic);
+            binding = current.unwrap_or(binding);
+            let (received_messages, reservation) =
+                self.puller.receive(self.context, &binding, response.deliveries, response.expired).await?;
+            let encoded = self
+                .encode(&binding, pubsub::StreamingPullResponse { received_messages, ..Default::default() });
+            // The listener counts the encoded response.
+            drop(reservation);
+            self.send(encoded).await?;
+        }
+    }
+}
+
+/// Returns the response that reports the outcomes of `action`.
+fn confirmation(action: Action, all: &[String], outcomes: &[Outcome]) -> pubsub::StreamingPullResponse {
+    let [ack_ids, invalid_ack_ids, temporary_failed_ack_ids] =
+        [Outcome::Done, Outcome::Invalid, Outcome::Transient].map(|wanted| {
+            all.iter()
+                .zip(outcomes)
+                .filter(|(_, outcome)| **outcome == wanted)
+                .map(|(id, _)| id.clone())
+                .collect()
+        });
+    let mut response = pubsub::StreamingPullResponse::default();
+    if action == Action::Ack {
+        response.acknowledge_confirmation =
+            Some(pubsub::AcknowledgeConfirmation { ack_ids, invalid_ack_ids, temporary_failed_ack_ids });
+    } else {
+        response.modify_ack_deadline_confirmation = Some(pubsub::ModifyAckDeadlineConfirmation {
+            ack_ids,
+            invalid_ack_ids,
+            temporary_failed_ack_ids,
+        });
+    }
+    response
+}

@@ -1,0 +1,213 @@
+//! The calls that create, get, list, update and delete topics.
+
+use trunkline_api::convert::duration::to_std;
+use trunkline_api::status::{self, invalid};
+use trunkline_api::v1::{self, AckLevel, topic_service};
+use trunkline_api::{Code, Status, pubsub};
+use trunkline_ports::CallContext;
+use trunkline_types::limits::{
+    PUBSUB_DATA_BYTES_MAX, RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT,
+};
+
+use crate::cache::{Cache, REFRESH_TIMEOUT};
+use crate::names::{self, Names};
+use crate::native::{Native, mask_paths, not_updatable, page_size, reject_unsupported, seconds, within};
+
+/// The label that selects the ack level of `Publish`.
+const ACK_LEVEL_LABEL: &str = "trunkline-ack-level";
+/// The longest time for which a subscription at Google keeps an unacknowledged message: 31 days.
+const BACKLOG_SECONDS_MAX: i64 = 31 * 86_400;
+
+/// The settings of a topic that `Publish` needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PublishSettings {
+    pub(crate) ack_level: AckLevel,
+    pub(crate) data_bytes_max: u64,
+}
+
+impl PublishSettings {
+    fn new(options: &v1::TopicOptions) -> Self {
+        let label = options.labels.get(ACK_LEVEL_LABEL).and_then(|value| ack_level(value));
+        let own_max = Some(options.message_bytes_max).filter(|max| *max > 0);
+        Self {
+            ack_level: label.unwrap_or(options.default_ack_level().max(AckLevel::Ordered)),
+            data_bytes_max: own_max.unwrap_or(u64::MAX).min(PUBSUB_DATA_BYTES_MAX),
+        }
+    }
+}
+
+/// The topics of one push server's gateway.
+#[derive(Debug)]
+pub(crate) struct Topics {
+    pub(crate) names: Names,
+    pub(crate) native: Native,
+    settings: Cache<PublishSettings>,
+}
+
+impl Topics {
+    pub(crate) fn new(names: Names, native: Native) -> Self {
+        Self { names, native, settings: Cache::new() }
+    }
+
+    /// Returns the settings of `topic`, or the defaults if it cannot be found. The push then reports the reason.
+    pub(crate) async fn publish_settings(&self, context: &CallContext, topic: &str) -> PublishSettings {
+        // Unlike `GetTopic`, a listing does not wait for the stores.
+        let lookup = async {
+            let request =
+                v1::ListTopicsRequest { prefix: topic.to_owned(), page_size: 1, ..Default::default() };
+            let context = within(context, REFRESH_TIMEOUT);
+            let first = self.native.call(&context, topic_service::LIST_TOPICS, request).await?.topics.pop();
+            let found = first.filter(|first| first.name == topic).ok_or_else(|| status::not_found(topic))?;
+            Ok(PublishSettings::new(&found.options.unwrap_or_default()))
+        };
+        let found = self.settings.get(&context.caller, topic, lookup).await;
+        found.unwrap_or_else(|_| PublishSettings::new(&v1::TopicOptions::default()))
+    }
+
+    pub(crate) async fn create(
+        &self,
+        context: CallContext,
+        topic: pubsub::Topic,
+    ) -> Result<pubsub::Topic, Status> {
+        let exists = || status::already_exists(format!("{} already exists", topic.name));
+        let request = v1::CreateTopicRequest {
+            topic: self.names.topic("name", &topic.name)?,
+            options: Some(to_options(&topic)?),
+        };
+        let result = self.native.call(&context, topic_service::CREATE_TOPIC, request).await;
+        self.settings.expire_all();
+        match result {
+            Ok(response) if response.created => Ok(self.to_resource(response.topic.unwrap_or_default())),
+            Err(error) if error.code() != Code::AlreadyExists => Err(error),
+            _ => Err(exists()),
+        }
+    }
+
+    pub(crate) async fn get(
+        &self,
+        context: CallContext,
+        request: pubsub::GetTopicRequest,
+    ) -> Result<pubsub::Topic, Status> {
+        let request = v1::GetTopicRequest { topic: self.names.topic("topic", &request.topic)? };
+        let response = self.native.call(&context, topic_service::GET_TOPIC, request).await?;
+        Ok(self.to_resource(response.topic.unwrap_or_default()))
+    }
+
+    pub(crate) async fn list(
+        &self,
+        context: CallContext,
+        request: pubsub::ListTopicsRequest,
+    ) -> Result<pubsub::ListTopicsResponse, Status> {
+        let project = names::project(&request.project)?;
+        let list = v1::ListTopicsRequest {
+            prefix: self.names.topic_prefix(project),
+            page_size: page_size(request.page_size)?,
+            page_token: request.page_token,
+            ..Default::default()
+        };
+        let mut page = self.native.call(&context, topic_service::LIST_TOPICS, list).await?;
+        page.topics.retain(|topic| self.names.split(&topic.name).is_some_and(|(found, _)| found == project));
+        let topics = page.topics.into_iter().map(|topic| self.to_resource(topic)).collect();
+        Ok(pubsub::ListTopicsResponse { topics, next_page_token: page.next_page_token })
+    }
+
+    pub(crate) async fn update(
+        &self,
+        context: CallContext,
+        request: pubsub::UpdateTopicRequest,
+    ) -> Result<pubsub::Topic, Status> {
+        let (new, mut changes) = (request.topic.unwrap_or_default(), pubsub::Topic::default());
+        let topic = self.names.topic("topic.name", &new.name)?;
+        let mut paths = Vec::new();
+        for path in mask_paths(request.update_mask)? {
+            match path.split_once('.').map_or(path.as_str(), |(field, _)| field) {
+                "labels" if path == "labels" => {
+                    changes.labels.clone_from(&new.labels);
+                    paths.push(path);
+                }
+                "message_retention_duration" => {
+                    changes.message_retention_duration = new.message_retention_duration;
+                    paths.extend(["retention_age", "retain_until_acknowledged"].map(String::from));
+                }
+                "kms_key_name" => changes.kms_key_name.clone_from(&new.kms_key_name),
+                "schema_settings" => changes.schema_settings = new.schema_settings,
+                "ingestion_data_source_settings" => {
+                    changes.ingestion_data_source_settings = new.ingestion_data_source_settings;
+                }
+                "message_transforms" => changes.message_transforms.clone_from(&new.message_transforms),
+                "message_storage_policy" | "tags" => {}
+                _ => return Err(not_updatable(&path)),
+            }
+        }
+        let options = Some(to_options(&changes)?);
+        if paths.is_empty() {
+            // An empty mask would reset all options.
+            return self.get(context, pubsub::GetTopicRequest { topic: new.name }).await;
+        }
+        let request =
+            v1::UpdateTopicRequest { topic, options, update_mask: Some(prost_types::FieldMask { paths }) };
+        let result = self.native.call(&context, topic_service::UPDATE_TOPIC, request).await;
+        self.settings.expire_all();
+        Ok(self.to_resource(result?.topic.unwrap_or_default()))
+    }
+
+    pub(crate) async fn delete(
+        &self,
+        context: CallContext,
+        request: pubsub::DeleteTopicRequest,
+    ) -> Result<pubsub::Empty, Status> {
+        let delete = v1::DeleteTopicRequest { topic: self.names.topic("topic", &request.topic)? };
+        if !self.native.call(&context, topic_service::DELETE_TOPIC, delete).await?.deleted {
+            return Err(status::not_found(format!("there is no topic {}", request.topic)));
+        }
+        self.settings.expire_all();
+        Ok(pubsub::Empty {})
+    }
+
+    fn to_resource(&self, topic: v1::Topic) -> pubsub::Topic {
+        let options = topic.options.unwrap_or_default();
+        pubsub::Topic {
+            name: self.names.topic_resource(&topic.name).unwrap_or(topic.name),
+            labels: options.labels,
+            message_retention_duration: options
+                .retention_age
+                .filter(|age| to_std(*age) != Some(RETENTION_AGE_DEFAULT)),
+            ..pubsub::Topic::default()
+        }
+    }
+}
+
+fn to_options(topic: &pubsub::Topic) -> Result<v1::TopicOptions, Status> {
+    reject_unsupported(&[
+        ("kms_key_name", !topic.kms_key_name.is_empty()),
+        ("schema_settings", topic.schema_settings.is_some()),
+        ("ingestion_data_source_settings", topic.ingestion_data_source_settings.is_some()),
+        ("message_transforms", !topic.message_transforms.is_empty()),
+    ])?;
+    if topic.labels.get(ACK_LEVEL_LABEL).is_some_and(|value| ack_level(value).is_none()) {
+        return Err(invalid(format!("labels[{ACK_LEVEL_LABEL}]"), "must be local, ordered or everywhere"));
+    }
+    // At Google, the retention of a topic does not limit the backlog of its subscriptions.
+    let short_age = topic.message_retention_duration.filter(|age| age.seconds < BACKLOG_SECONDS_MAX);
+    let backlog = |age: prost_types::Duration| {
+        seconds(
+            age.seconds.saturating_mul(RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX.into()).min(BACKLOG_SECONDS_MAX),
+        )
+    };
+    Ok(v1::TopicOptions {
+        labels: topic.labels.clone(),
+        message_bytes_max: PUBSUB_DATA_BYTES_MAX,
+        retention_age: topic.message_retention_duration,
+        retain_until_acknowledged: short_age.map(backlog),
+        ..v1::TopicOptions::default()
+    })
+}
+
+fn ack_level(label: &str) -> Option<AckLevel> {
+    match label {
+        "local" => Some(AckLevel::Local),
+        "ordered" => Some(AckLevel::Ordered),
+        "everywhere" => Some(AckLevel::Everywhere),
+        _ => None,
+    }
+}

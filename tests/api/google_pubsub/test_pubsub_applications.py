@@ -1,0 +1,35 @@
+"""Whole programs on the Google Cloud Pub/Sub API: a Celery worker, and the Python examples of the README."""
+
+import re
+import sys
+from pathlib import Path
+
+from client import TIMEOUT, wait_until
+from cluster import ROOT
+from pubsub import run_python, unique
+
+
+def test_celery_worker_runs_the_tasks_of_its_queue(dev, tmp_path):
+    results = tmp_path / "results"
+    results.mkdir()
+    env = {"PUBSUB_EMULATOR_HOST": dev.endpoints["nyc"], "PROJECT": unique("p"), "RESULTS": results, "PYTHONPATH": Path(__file__).parent}
+    # Both queues are bound to one exchange, so only their filters keep the tasks apart.
+    run_python(
+        "from celery_app import add, app\n"
+        "for queue in 'fast', 'slow':\n"
+        "    for number in range(5): add.apply_async((number, 10), queue=queue)\n"
+        "with app.connection() as connection: connection.default_channel.publisher.stop()",
+        env=env,
+    )
+    dev.spawn("worker", [sys.executable, "-m", "celery", "-A", "celery_app", "worker", "--pool=threads", "--queues=fast", "--without-mingle"], env)
+    expected = {f"fast-{number + 10}" for number in range(5)}
+    wait_until(lambda: {path.name for path in results.iterdir()} >= expected or dev.exit_code("worker"), 3 * TIMEOUT)
+    assert {path.name for path in results.iterdir()} == expected, dev.log("worker")
+
+
+def test_readme_examples_print_their_message(dev):
+    programs = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+    assert len(programs) == 2
+    for program in programs:
+        address = dev.endpoints["nyc"]
+        assert "hello" in run_python(program.replace("127.0.0.1:7101", address), env={"PUBSUB_EMULATOR_HOST": address})

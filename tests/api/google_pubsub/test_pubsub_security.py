@@ -1,0 +1,158 @@
+"""TLS, key files, permissions and quotas in the Google Cloud Pub/Sub API."""
+
+import json
+import time
+
+import grpc
+import jwt
+import pytest
+from client import outcome, wait_until
+from credentials import PLAINTEXT, Credential, TokenKey
+from google.api_core import exceptions
+from google.pubsub_v1.services.publisher.transports import PublisherGrpcTransport
+from google.pubsub_v1.services.subscriber.transports import SubscriberGrpcTransport
+from pubsub import PubSub, Rest, run_python, unique
+
+# A program that knows nothing about Trunkline except its address.
+APPLICATION = """
+import os, queue, sys
+from google.cloud import pubsub_v1
+
+options, name, content, received = {"api_endpoint": sys.argv[1]}, sys.argv[2], os.urandom(9_000_000), queue.Queue()
+publisher, subscriber = pubsub_v1.PublisherClient(client_options=options), pubsub_v1.SubscriberClient(client_options=options)
+topic = publisher.create_topic(name=publisher.topic_path("trunkline", name)).name
+subscription = subscriber.create_subscription(name=subscriber.subscription_path("trunkline", name), topic=topic).name
+assert list(publisher.list_topic_subscriptions(topic=topic)) == [subscription]
+future = subscriber.subscribe(subscription, received.put)
+publisher.publish(topic, content).result()
+assert received.get().data == content
+future.cancel()
+"""
+
+
+def key_file(cluster, subject, *flags):
+    return cluster.cli("token", "create", "--subject", subject, "--google-key-file", "--dir", cluster.certs.path, *flags).stdout
+
+
+def connect(cluster, credential):
+    """Google's client with a bearer token."""
+    pubsub, channel = PubSub(cluster.endpoints["nyc"]), credential.channel(cluster.endpoints["nyc"])
+    cluster.channels.append(channel)
+    pubsub.publisher = type(pubsub.publisher)(transport=PublisherGrpcTransport(channel=channel))
+    pubsub.subscriber = type(pubsub.subscriber)(transport=SubscriberGrpcTransport(channel=channel))
+    return pubsub
+
+
+def test_key_file_works_through_the_edge(secured, tmp_path, topic):
+    secured.change_policy(f"acl grant {topic} push,consume,manage --prefix {topic}")
+    (tmp_path / "key.json").write_text(key_file(secured, topic))
+    env = {"GOOGLE_APPLICATION_CREDENTIALS": tmp_path / "key.json", "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH": secured.ca}
+    run_python(APPLICATION, secured.edge, topic, env=env)
+    assert any(f'principal="{topic}" action="Subscriber/CreateSubscription"' in line and f"subscriptions/{topic}" in line for line in secured.log("dev").splitlines())
+
+
+def test_key_file_proves_only_its_own_principal(secured, topic):
+    file = json.loads(key_file(secured, topic))
+
+    def status(key=file["private_key"], key_id=file["private_key_id"], **claims):
+        claims = {"iss": "admin", "sub": "admin", "aud": "https://pubsub.googleapis.com/", "exp": time.time() + 600} | claims
+        return code(jwt.encode(claims, key, "RS256", {"kid": key_id}))
+
+    def code(token):
+        return outcome(secured.client(credential=Credential(secured.ca, token)).ListTopics)
+
+    assert status() == status(aud="", scope="https://www.googleapis.com/auth/cloud-platform") == "PERMISSION_DENIED"
+    prefix, inner = file["private_key_id"].split(".", 1)
+    assert {
+        status(key=TokenKey.rsa().key),
+        status(aud="https://storage.googleapis.com/"),
+        status(exp=time.time() - 1),
+        status(key_id=f"{prefix}.{secured.admin().token}"),
+        code(inner),
+    } == {"UNAUTHENTICATED"}
+    short = json.loads(key_file(secured, topic, "--ttl", "1s"))
+    wait_until(lambda: status(short["private_key"], short["private_key_id"]) == "UNAUTHENTICATED")
+
+
+def test_permissions_apply_to_every_method(secured, topic):
+    secured.change_policy(*[f"acl grant {topic}-{permission} {permission} --prefix {topic}" for permission in ("push", "consume", "manage")], f"acl grant {topic}-other push,consume,manage --prefix other")
+    admin = connect(secured, secured.admin())
+    name = admin.topic(topic)
+    subscription = admin.subscription(name)
+    admin.publish(name, b"m")
+    received, labels = admin.pull(subscription), {"paths": ["labels"]}
+
+    def stream(client):
+        with client.stream(subscription) as stream:
+            if client is clients["consume"]:
+                stream.requests.put(None)
+            if (code := stream.final_code()) != "UNAVAILABLE":
+                raise exceptions.from_grpc_status(grpc.StatusCode[code], "")
+
+    clients = {role: connect(secured, secured.principal(f"{topic}-{role}")) for role in ("other", "push", "consume", "manage")}
+    for allowed, call in [
+        ("manage", lambda client: client.topic(unique(topic))),
+        ("push consume manage", lambda client: client.publisher.get_topic(topic=name)),
+        ("manage", lambda client: client.publisher.update_topic(topic={"name": name}, update_mask=labels)),
+        ("push", lambda client: client.publish(name, b"m")),
+        ("push", lambda client: client.publish(name, *[b"m"] * 1_001)),
+        ("consume", lambda client: client.subscription(name)),
+        ("consume manage", lambda client: client.subscriber.get_subscription(subscription=subscription)),
+        ("manage", lambda client: client.subscriber.update_subscription(subscription={"name": subscription}, update_mask=labels)),
+        ("consume", lambda client: client.poll(subscription)),
+        ("consume", stream),
+        ("consume", lambda client: client.ack(subscription, received)),
+        ("consume", lambda client: client.modack(subscription, received, 10)),
+        ("manage", lambda client: client.subscriber.seek({"subscription": subscription, "time": {"seconds": 0}})),
+        ("manage", lambda client: client.subscriber.delete_subscription(subscription=subscription)),
+        ("manage", lambda client: client.publisher.delete_topic(topic=name)),
+    ]:
+        for role, client in clients.items():
+            if role in allowed:
+                call(client)
+            else:
+                with pytest.raises(exceptions.PermissionDenied):
+                    call(client)
+
+
+def test_other_principals_learn_no_topic_names(secured, topic):
+    secured.change_policy(f"acl grant {topic} consume --prefix other")
+    admin, other = connect(secured, secured.admin()), connect(secured, secured.principal(topic))
+    subscription = admin.subscription(admin.topic(secret := unique("secret")))
+    admin.poll(subscription)
+    with pytest.raises(exceptions.PermissionDenied) as raised:
+        other.poll(subscription)
+    listed = [*other.publisher.list_topics(project="projects/trunkline"), *other.subscriber.list_subscriptions(project="projects/trunkline")]
+    assert secret not in f"{raised.value} {listed}"
+
+
+def test_rest_needs_tls_and_a_token(secured):
+    address = secured.endpoints["nyc"]
+    credentials = [PLAINTEXT, Credential(secured.ca), secured.principal("nobody"), secured.admin()]
+    assert [Rest(address, credential).call("GET", "topics")[0] for credential in credentials] == [401, 401, 403, 200]
+
+
+def test_quotas_apply(secured, topic):
+    secured.change_policy(f"acl grant {topic} push,consume --prefix {topic}", f"quota set --principal {topic} --streams 1 --messages-per-second 10")
+    admin, limited = connect(secured, secured.admin()), connect(secured, secured.principal(topic))
+    name = admin.topic(topic)
+    subscription = admin.subscription(name)
+    with limited.stream(subscription) as first:
+        admin.publish(name, b"m")
+        first.take(1)
+        with limited.stream(subscription) as second:
+            # Go's client would stop for good after RESOURCE_EXHAUSTED.
+            assert second.final_code() == "UNAVAILABLE" and "quota" in second.call.details()
+    with pytest.raises(exceptions.ResourceExhausted):
+        for _ in range(100):
+            limited.publish(name, *[b"m"] * 10)
+
+
+def test_expired_token_ends_a_stream_with_unavailable(secured):
+    admin = connect(secured, secured.admin())
+    _, subscription = admin.pair()
+    expiring = connect(secured, secured.principal("admin", ttl=4))
+    with expiring.stream(subscription) as stream:
+        assert stream.final_code() == "UNAVAILABLE" and "expired" in stream.call.details()
+    with expiring.stream(subscription) as stream:
+        assert stream.final_code() == "UNAUTHENTICATED"
