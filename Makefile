@@ -14,9 +14,10 @@ BENCH := "$(CARGO_TARGET_DIR)/dist/trunkline-bench" --binary "$(OPTIMIZED)"
 # A run with another duration or rate is a trial, and its results are not saved.
 BENCH_ARGS = $(if $(CASES),--cases $(CASES)) $(if $(RATE),--rate $(RATE)) $(if $(DURATION),--duration $(DURATION)) \
 	$(if $(DURATION)$(RATE),,--save docs/benchmarks)
-# tools/compare is a Cargo workspace of its own. Usage: $(call COMPARE_CARGO,SUBCOMMAND).
-COMPARE_CARGO = CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)/compare" CARGO_BUILD_BUILD_DIR="$(CARGO_TARGET_DIR)/compare/build" \
-	cargo $(1) --locked --manifest-path tools/compare/Cargo.toml
+# Runs Cargo in one of the separate workspaces. Usage: $(call OTHER_CARGO,SUBCOMMAND,DIRECTORY).
+OTHER_CARGO = CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)/compare" CARGO_BUILD_BUILD_DIR="$(CARGO_TARGET_DIR)/compare/build" \
+	cargo $(1) --locked --manifest-path $(2)/Cargo.toml
+COMPARE_CARGO = $(call OTHER_CARGO,$(1),tools/compare)
 COMPARE = "$(CARGO_TARGET_DIR)/compare/release/trunkline-compare" --binary "$(or $(BIN),$(OPTIMIZED))"
 # A run with other binaries or another schedule is a trial, and its results are not saved.
 COMPARE_ARGS = $(if $(CASES),--cases $(CASES)) $(if $(RUNS),--runs $(RUNS)) $(if $(DURATION),--duration $(DURATION)) \
@@ -33,11 +34,11 @@ SEEDS ?= 200
 .DEFAULT_GOAL := help
 .PHONY: help setup build build-optimized run install dist clean image up smoke drill three-machines down test test-api test-slow \
 	test-all chaos soak test-kubernetes sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts build-bench \
-	build-compare test-compare compare bench-baseline bench bench-full-load bench-security bench-storage bench-delays \
-	profile plan verify-plan reference proto-baseline faults picture
+	build-compare build-google-rust test-compare compare bench-baseline bench bench-full-load bench-security bench-storage \
+	bench-delays bench-google-pubsub profile plan verify-plan reference proto-baseline faults picture
 
 help:
-	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-19s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 ##@ Build and run
 
@@ -93,10 +94,14 @@ test: build ## Run the unit, conformance, simulator and integration tests
 test-api: build ## Test the binary from outside with stock grpcio, in plaintext and with TLS through HAProxy (ARGS="-k seek")
 	TRUNKLINE_BIN="$(BINARY)" tests/api/run $(ARGS)
 
-test-slow: build ## Install Prometheus, Chromium and SeaweedFS, and run the tests that need them
+build-google-rust:
+	$(call OTHER_CARGO,build,tests/google-rust)
+
+test-slow: build build-google-rust ## Install Prometheus, Chromium, SeaweedFS and Google's Rust client, and run the tests that need them
 	@deploy/setup prometheus chromium curl
 	$(TEST) -p trunkline-integration --test integration slow::
-	TRUNKLINE_BIN="$(BINARY)" tests/api/run operability/in_chromium.py operability/on_s3.py
+	TRUNKLINE_BIN="$(BINARY)" TRUNKLINE_GOOGLE_RUST="$(CARGO_TARGET_DIR)/compare/debug/trunkline-google-rust" \
+		tests/api/run operability/in_chromium.py operability/on_s3.py google_pubsub/with_rust.py
 
 test-compare: ## Run the unit tests of tools/compare
 	$(call COMPARE_CARGO,test)
@@ -128,6 +133,7 @@ verify: format lint clippy doc tidy manifests deny alerts ## Run all static chec
 format:
 	cargo fmt --all --check
 	cargo fmt --check --manifest-path tools/compare/Cargo.toml
+	cargo fmt --check --manifest-path tests/google-rust/Cargo.toml
 	tests/lint/run ruff format --no-cache --check clients/python
 
 lint: ## Check spelling, proto/, the GitHub workflows and the Python package with typos, buf, actionlint, ruff and mypy
@@ -199,6 +205,9 @@ bench-storage: $(if $(BIN),,build-optimized) ## Measure a store of 20 GB: start,
 
 bench-delays: $(if $(BIN),,build-optimized) ## Measure delayed delivery: lateness, and a million waiting messages (BIN=path)
 	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run delays $(ARGS)
+
+bench-google-pubsub: $(if $(BIN),,build-optimized) ## Compare the CPU time per message of the Google and the native API (BIN=path)
+	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run google_pubsub $(ARGS)
 
 profile: build-bench ## Profile the full load with perf, as root, and draw target/profile.svg
 	@deploy/setup perf flamegraph pgrep python3

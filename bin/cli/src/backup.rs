@@ -306,8 +306,21 @@ fn print_restored(
     backup: Option<u64>,
     topic: &RestoredTopic,
 ) -> std::io::Result<()> {
-    let RestoredTopic { name, topic_id, source_topic_id, first_id, last_id, subscriptions, has_delayed } =
-        topic;
+    let RestoredTopic {
+        name,
+        topic_id,
+        source_topic_id,
+        first_id,
+        last_id,
+        subscriptions,
+        has_delayed,
+        skipped_consumers,
+    } = topic;
+    for consumer in skipped_consumers {
+        context.note(&format!(
+            "{name}: skipped the subscription {consumer}, because another topic has that global name"
+        ));
+    }
     let topic_id = Some(*topic_id).filter(|&id| id > 0);
     if json {
         let line = json!({

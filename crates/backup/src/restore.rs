@@ -75,7 +75,8 @@ pub async fn restore(
         RestoreReport { backup: root.summary.number, topics: Vec::new(), policy: policy.is_some() };
     if options.dry_run {
         for entry in &topics {
-            report.topics.push(summary(entry, &read_index(location, entry, options).await?));
+            let index: TopicIndex = location.decode(&entry.index).await?;
+            report.topics.push(summary(entry, &index));
         }
         return Ok(report);
     }
@@ -94,7 +95,7 @@ pub async fn restore(
     if let Some(policy) = &policy {
         cluster.add_policy(policy).await?;
     }
-    let fills = stream::iter(writers).map(|(entry, writer)| fill(location, transfer, entry, options, writer));
+    let fills = stream::iter(writers).map(|(entry, writer)| fill(location, transfer, entry, writer));
     report.topics = fills.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
     report.topics.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(report)
@@ -159,30 +160,13 @@ fn summary(entry: &TopicEntry, index: &TopicIndex) -> RestoredTopic {
     RestoredTopic { has_delayed: !index.waiting.is_empty(), ..topic }
 }
 
-/// Reads the index of a topic. A copy under another name gets no subscriptions with global consumer names, because those
-/// belong to the original.
-async fn read_index(
-    location: &Location,
-    entry: &TopicEntry,
-    options: &RestoreOptions,
-) -> Result<TopicIndex, Error> {
-    let mut index: TopicIndex = location.decode(&entry.index).await?;
-    if options.rename.is_some() && options.rename != options.topic {
-        index
-            .subscriptions
-            .retain(|saved| !saved.consumer.starts_with(trunkline_types::ConsumerName::GLOBAL_MARKER));
-    }
-    Ok(index)
-}
-
 async fn fill<C: Cluster>(
     location: &Location,
     transfer: &Transfer<'_>,
     entry: &TopicEntry,
-    options: &RestoreOptions,
     mut writer: Writer<'_, C>,
 ) -> Result<RestoredTopic, Error> {
-    let index = read_index(location, entry, options).await?;
+    let index: TopicIndex = location.decode(&entry.index).await?;
     let restored = summary(entry, &index);
     writer.add_subscriptions(index.subscriptions.clone()).await?;
     writer.add_producers(&index.producers).await?;
@@ -190,8 +174,9 @@ async fn fill<C: Cluster>(
     writer.begin_waiting(index.waiting.last().map_or(0, |range| range.last_id)).await?;
     append(location, transfer, &index.waiting, &mut writer).await?;
     // Repeating a creation counts as use, so that `delete_after_idle` starts when clients can reach the topic.
-    writer.add_subscriptions(index.subscriptions).await?;
-    Ok(RestoredTopic { topic_id: writer.finish().await?, ..restored })
+    let skipped_consumers = writer.add_subscriptions(index.subscriptions).await?;
+    let subscriptions = restored.subscriptions - skipped_consumers.len() as u64;
+    Ok(RestoredTopic { topic_id: writer.finish().await?, subscriptions, skipped_consumers, ..restored })
 }
 
 async fn append<C: Cluster>(

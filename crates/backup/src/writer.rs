@@ -38,6 +38,8 @@ pub struct RestoredTopic {
     pub subscriptions: u64,
     /// Whether the topic also has delayed messages, which have no IDs yet.
     pub has_delayed: bool,
+    /// Subscriptions that were not restored because another topic has taken their global name.
+    pub skipped_consumers: Vec<String>,
 }
 
 impl RestoredTopic {
@@ -50,6 +52,7 @@ impl RestoredTopic {
             last_id: restore.last_id,
             subscriptions: subscriptions as u64,
             has_delayed: false,
+            skipped_consumers: Vec::new(),
         }
     }
 }
@@ -108,12 +111,15 @@ impl<'a, C: Cluster> Writer<'a, C> {
     }
 
     /// Creates the subscriptions. Call this before [`Self::append`], which refers to them.
+    ///
+    /// Returns the global consumer names that were skipped because subscriptions to other topics have them.
     pub(crate) async fn add_subscriptions(
         &mut self,
         subscriptions: Vec<v1::SavedSubscription>,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<String>, Error> {
+        let mut skipped = Vec::new();
         if self.is_complete {
-            return Ok(());
+            return Ok(skipped);
         }
         for subscription in subscriptions {
             let key = (subscription.consumer.clone(), subscription.instance);
@@ -121,9 +127,12 @@ impl<'a, C: Cluster> Writer<'a, C> {
                 topic: Some(self.topic.clone()),
                 subscription: Some(subscription),
             };
-            self.instances.insert(key, self.cluster.restore_subscription(request).await?.instance);
+            match self.cluster.restore_subscription(request).await {
+                Err(error) if error.code() == Code::AlreadyExists => skipped.push(key.0),
+                restored => _ = self.instances.insert(key, restored?.instance),
+            }
         }
-        Ok(())
+        Ok(skipped)
     }
 
     /// Adds sequence numbers to the deduplication state.

@@ -23,6 +23,7 @@ mod destroyed_disks;
 mod duplicates;
 mod entries;
 mod full_disk;
+mod leases;
 mod lying_disk;
 mod resize;
 mod restore;
@@ -195,11 +196,19 @@ pub enum Mutant {
     TimeNeedsThreeDatacenters,
     /// An EVERYWHERE push does not wait for a datacenter that was added.
     EverywhereOmitsAddedDatacenter,
+    /// `Subscribe` succeeds although a subscription to another topic has the global name.
+    TakenNameAccepted,
+    /// A stream that breaks releases its deliveries, although its client has asked to keep them.
+    LeasesEndWithStream,
+    /// A stream is limited only by its credit, and not by the number of messages that it holds.
+    OutstandingLimitIgnored,
+    /// A dispatcher gives a client several messages of a key, although the subscription allows one at a time.
+    KeyDeliveryIgnored,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 68] = [
+    pub const ALL: [Self; 72] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -268,6 +277,10 @@ impl Mutant {
         Self::TwoDatacentersNeedOne,
         Self::TimeNeedsThreeDatacenters,
         Self::EverywhereOmitsAddedDatacenter,
+        Self::TakenNameAccepted,
+        Self::LeasesEndWithStream,
+        Self::OutstandingLimitIgnored,
+        Self::KeyDeliveryIgnored,
     ];
 
     /// Returns the human-readable name that `docs/internals/mutants.md` uses.
@@ -341,6 +354,10 @@ impl Mutant {
             Self::TwoDatacentersNeedOne => "order in one datacenter after shrinking to two",
             Self::TimeNeedsThreeDatacenters => "stop commit time with fewer than three clocks",
             Self::EverywhereOmitsAddedDatacenter => "leave an added datacenter out of EVERYWHERE",
+            Self::TakenNameAccepted => "leases: accept a global name that another topic has",
+            Self::LeasesEndWithStream => "leases: release deliveries when their stream breaks",
+            Self::OutstandingLimitIgnored => "leases: ignore the limit of outstanding messages",
+            Self::KeyDeliveryIgnored => "leases: deliver several messages of a key at once",
         }
     }
 }
@@ -427,6 +444,16 @@ impl MutantHooks {
             Mutant::ReleaseTimeUnchecked => Some(Arc::new(delay::ReportsLaterTime)),
             Mutant::WaitingMessagesTrimmed => Some(Arc::new(delay::ForgetsWaitingMessages)),
             Mutant::LeaverDrainedAtOnce => Some(Arc::new(resize::ReportsDrained)),
+            Mutant::TakenNameAccepted => Some(Arc::new(leases::AcceptsTakenNames)),
+            Mutant::LeasesEndWithStream => Some(Arc::new(leases::EditsConsumeRequests(|request| {
+                request.start.iter_mut().for_each(|start| start.keep_deliveries = false);
+            }))),
+            Mutant::OutstandingLimitIgnored => Some(Arc::new(leases::EditsConsumeRequests(|request| {
+                request.delivery.iter_mut().for_each(|options| options.outstanding_messages_max = 0);
+            }))),
+            Mutant::KeyDeliveryIgnored => Some(Arc::new(delivery::EditsAcquired(|stored| {
+                stored.options.get_or_insert_default().key_delivery = 0;
+            }))),
             // The other mutants either need one interceptor per node or change a different port.
             _ => None,
         };

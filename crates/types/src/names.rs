@@ -124,6 +124,13 @@ mod tests {
     }
 
     #[test]
+    fn only_consumer_names_start_with_the_global_marker() {
+        assert!(ConsumerName::new("@billing").is_ok_and(|name| name.is_global()));
+        assert_eq!(ConsumerName::new("bill@ing"), Err(InvalidName::Character('@')));
+        assert_eq!(TopicName::new("@orders"), Err(InvalidName::Character('@')));
+    }
+
+    #[test]
     fn bucket_hash_is_stable() {
         let bucket = TopicName::new("orders").expect("a valid name").bucket(256);
         assert_eq!(bucket, Bucket(u16::try_from(crate::hash64(b"orders") % 256).expect("below 256")));

@@ -63,6 +63,7 @@ pub(crate) fn delivery_options(options: Option<v1::DeliveryOptions>) -> Result<D
         held_messages_max: limit(options.outstanding_messages_max),
         held_bytes_max: limit(options.outstanding_bytes_max),
         counts_large_payloads: options.count_large_payloads,
+        latest_token_only: options.latest_token_only,
     })
 }
 

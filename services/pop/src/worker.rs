@@ -645,7 +645,7 @@ impl Worker {
         while let Ok(command) = self.inbox.commands.try_recv() {
             match *command {
                 Command::Pop { call, reply, .. } => {
-                    drop(self.callers.register_pop(call.principal, call.options, reply))
+                    self.callers.register_pop(call.principal, call.options, reply);
                 }
                 Command::Ack { reply, .. } => drop(self.callers.register_ack(reply)),
                 Command::Describe { .. } | Command::Changed { .. } | Command::Release => {}

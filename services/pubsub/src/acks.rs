@@ -269,54 +269,48 @@ fn classify(error: Status, name: &str) -> Result<(Outcome, String), Status> {
 
 /// Returns the error of a call in which some ack IDs have failed.
 ///
-/// Clients apply the error's code to each ack ID that it does not name: those that have succeeded, and those that do not
-/// fit into the trailers. The code is therefore one that they retry, unless all ack IDs are named as invalid.
+/// Clients disagree about the ack IDs that such an error does not name. The Rust client takes them for successful, so the
+/// error names all failures or none. The Python client applies the error's code to them, so if some have succeeded, the
+/// code is one that it retries.
 fn failure(ack_ids: &[String], outcomes: &[Outcome]) -> Status {
+    let failed = ack_ids.iter().zip(outcomes).filter_map(|(ack_id, outcome)| match outcome {
+        Outcome::Done => None,
+        Outcome::Invalid => Some((ack_id, "PERMANENT_FAILURE_INVALID_ACK_ID")),
+        Outcome::Transient => Some((ack_id, "TRANSIENT_FAILURE_OTHER")),
+    });
+    let bytes: usize =
+        failed.clone().map(|(ack_id, text)| ack_id.len() + text.len() + ENTRY_OVERHEAD_BYTES).sum();
     let mut info = ErrorInfo::new("EXACTLY_ONCE_ACKID_FAILURE", "pubsub.googleapis.com", []);
-    let (mut bytes, mut is_complete) = (0, true);
-    for (ack_id, outcome) in ack_ids.iter().zip(outcomes) {
-        let text = match outcome {
-            Outcome::Done => "",
-            Outcome::Invalid => "PERMANENT_FAILURE_INVALID_ACK_ID",
-            Outcome::Transient => "TRANSIENT_FAILURE",
-        };
-        let size = ack_id.len() + text.len() + ENTRY_OVERHEAD_BYTES;
-        if *outcome != Outcome::Done && bytes + size <= NAMED_BYTES_MAX {
-            bytes += size;
-            info.metadata.insert(ack_id.clone(), text.to_owned());
-        } else {
-            // A retry cannot help an ack ID that never fits.
-            is_complete &= size > NAMED_BYTES_MAX;
-        }
+    if bytes <= NAMED_BYTES_MAX {
+        info.metadata.extend(failed.map(|(ack_id, text)| (ack_id.clone(), text.to_owned())));
     }
-    let (code, message) = match (outcomes.contains(&Outcome::Transient), is_complete) {
-        (true, _) => {
-            (Code::Internal, "the request was not committed in time and may have had no effect; retry")
-        }
-        (false, true) => (Code::InvalidArgument, "the ack IDs are malformed or have expired"),
-        (false, false) => {
-            (Code::Aborted, "the ack IDs in the details are malformed or have expired; retry the others")
-        }
+    let (code, message) = if outcomes.contains(&Outcome::Transient) {
+        (Code::Internal, "the request was not committed in time and may have had no effect; retry")
+    } else if outcomes.contains(&Outcome::Done) && !info.metadata.is_empty() {
+        (Code::Aborted, "the ack IDs in the details are malformed or have expired; the others have succeeded")
+    } else {
+        (Code::InvalidArgument, "some or all ack IDs are malformed or have expired")
     };
     Status::with_error_details_vec(code, message, [info.into()])
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Outcome::{Done, Invalid, Transient};
     use super::*;
 
     #[test]
-    fn failure_fits_into_trailers_and_retries_unnamed_ids() {
+    fn failure_names_all_failed_ids_or_none() {
         let ack_ids: Vec<String> = (0..2_500).map(|number| format!("{number:040}")).collect();
         for (outcomes, code, named) in [
-            (vec![Outcome::Invalid; 2], Code::InvalidArgument, 2..=2),
-            (vec![Outcome::Invalid, Outcome::Done], Code::Aborted, 1..=1),
-            (vec![Outcome::Invalid, Outcome::Transient], Code::Internal, 2..=2),
-            (vec![Outcome::Invalid; 2_500], Code::Aborted, 50..=100),
+            (vec![Invalid; 59], Code::InvalidArgument, 59),
+            (vec![Invalid, Done], Code::Aborted, 1),
+            (vec![Invalid, Transient], Code::Internal, 2),
+            ([[Invalid, Done]; 60].concat(), Code::InvalidArgument, 0),
+            (vec![Transient; 2_500], Code::Internal, 0),
         ] {
             let error = failure(&ack_ids, &outcomes);
-            assert_eq!(error.code(), code);
-            assert!(named.contains(&error.get_details_error_info().unwrap().metadata.len()));
+            assert_eq!((error.code(), error.get_details_error_info().unwrap().metadata.len()), (code, named));
             assert_eq!(status::fit_in_trailers(error.clone()).details(), error.details());
         }
     }

@@ -14,7 +14,7 @@ use crate::native::is_permanent;
 /// How long a change through another server can go unnoticed, while lookups succeed.
 const TIME_TO_LIVE: Duration = Duration::from_secs(5);
 /// How long a call waits for a lookup before it uses the expired entry.
-pub(crate) const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// An entry takes less than 1 KiB.
 const ENTRIES_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
 

@@ -3,9 +3,10 @@
 use std::mem;
 use std::sync::Arc;
 
+use tokio::time::{Instant, sleep};
 use trunkline_api::v1::{self, AckLevel, push_service};
 use trunkline_api::{Status, check, pubsub, status};
-use trunkline_ports::{CallContext, Sender, StreamClosed};
+use trunkline_ports::CallContext;
 use trunkline_types::limits::{
     BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX,
 };
@@ -24,32 +25,65 @@ impl Publisher {
         Self { topics }
     }
 
-    /// Pushes the messages in order. If one is invalid, none is stored. After other errors, some may be stored.
+    /// Pushes the messages in order. If one is invalid, none is stored. After other errors, the first ones may be stored.
     pub(crate) async fn publish(
         &self,
         context: CallContext,
         request: pubsub::PublishRequest,
     ) -> Result<pubsub::PublishResponse, Status> {
         let topic = self.topics.names.topic("topic", &request.topic)?;
-        let settings = self.topics.publish_settings(&context, &topic).await;
+        let settings = self.topics.publish_settings(&context, &topic).await?;
         let to_native = |message: pubsub::PubsubMessage| v1::Message {
             payload: message.data,
             key: message.ordering_key,
             attributes: message.attributes,
             ..v1::Message::default()
         };
-        let mut messages: Vec<_> = request.messages.into_iter().map(to_native).collect();
-        let results = if messages.iter().any(is_large) || check::batch(&messages).is_err() {
-            validate(&mut messages, settings.data_bytes_max).map_err(translate)?;
-            self.push_stream(&context, topic, settings.ack_level, messages).await?
-        } else {
-            let request = v1::PushRequest {
-                topic,
-                messages,
-                ack_level: settings.ack_level.into(),
-                require_topic: true,
-            };
-            self.topics.native.call(&context, push_service::PUSH, request).await?.results
+        let messages = request.messages.into_iter().map(to_native).collect();
+        let mut parts = split(messages, settings.data_bytes_max).map_err(translate)?.into_iter();
+        // Separate pushes keep their order only from ORDERED on.
+        let level =
+            if parts.len() > 1 { settings.ack_level.max(AckLevel::Ordered) } else { settings.ack_level };
+        let request = |messages| v1::PushRequest {
+            topic: topic.clone(),
+            messages,
+            ack_level: level.into(),
+            require_topic: true,
+        };
+        let mut message_ids = self.push(&context, request(parts.next().unwrap_or_default())).await?;
+        for part in parts {
+            let pushed = self.push_patiently(&context, request(part)).await;
+            message_ids.extend(pushed.map_err(|error| status::maybe_stored(&error))?);
+        }
+        Ok(pubsub::PublishResponse { message_ids })
+    }
+
+    /// Like [`Self::push`], but waits while a quota or an overload rejects the request. The client's own retry would
+    /// repeat the earlier parts, and might never get further.
+    async fn push_patiently(
+        &self,
+        context: &CallContext,
+        request: v1::PushRequest,
+    ) -> Result<Vec<String>, Status> {
+        loop {
+            let result = self.push(context, request.clone()).await;
+            match result
+                .as_ref()
+                .err()
+                .filter(|error| status::is_not_stored(error))
+                .and_then(status::retry_after)
+            {
+                Some(delay) if Instant::now() + delay < context.deadline => sleep(delay).await,
+                _ => return result,
+            }
+        }
+    }
+
+    /// Pushes one part, and returns the IDs of its messages.
+    async fn push(&self, context: &CallContext, request: v1::PushRequest) -> Result<Vec<String>, Status> {
+        let results = match &request.messages[..] {
+            [message] if is_large(message) => vec![self.push_large(context, request).await?],
+            _ => self.topics.native.call(context, push_service::PUSH, request).await?.results,
         };
         let errors = || results.iter().map(|result| result.error.as_ref().map(status::from_message));
         if let Some(error) = errors().flatten().next().map(translate) {
@@ -60,35 +94,44 @@ impl Publisher {
         let id = |result: v1::PushResult| {
             if result.message_id > 0 { result.message_id.to_string() } else { result.receipt }
         };
-        Ok(pubsub::PublishResponse { message_ids: results.into_iter().map(id).collect() })
+        Ok(results.into_iter().map(id).collect())
     }
 
-    /// Pushes messages that do not fit into one `Push`, and returns their results in order.
-    async fn push_stream(
+    /// Pushes the only message of `request` in chunks.
+    async fn push_large(
         &self,
         context: &CallContext,
-        topic: String,
-        ack_level: AckLevel,
-        messages: Vec<v1::Message>,
-    ) -> Result<Vec<v1::PushResult>, Status> {
+        request: v1::PushRequest,
+    ) -> Result<v1::PushResult, Status> {
+        let v1::PushRequest { topic, mut messages, ack_level, require_topic } = request;
+        let payload = mem::take(&mut messages[0].payload);
+        let large = Some(v1::LargeMessage { message: messages.pop(), payload_bytes: payload.len() as u64 });
+        let header = v1::PushStreamRequest { topic, ack_level, require_topic, large, ..Default::default() };
+        let chunks = payload.chunks(PAYLOAD_CHUNK_BYTES as usize).map(|data| {
+            let chunk = Some(v1::PayloadChunk { data: payload.slice_ref(data), ..Default::default() });
+            v1::PushStreamRequest { chunk, ..Default::default() }
+        });
         let (sender, mut receiver) = self.topics.native.open(context, push_service::PUSH_STREAM);
-        let (count, ack_level) = (messages.len(), ack_level.into());
-        let empty = v1::PushStreamRequest { topic, ack_level, require_topic: true, ..Default::default() };
-        let receive = async {
-            let mut results = Vec::with_capacity(count);
-            while let Some(response) = receiver.next().await? {
-                results.extend(response.results);
-            }
-            Ok(results)
-        };
-        // If the stream closes early, the receiver has the reason.
-        let (_, results) = futures::join!(send_all(sender, empty, messages), receive);
-        let mut results = results.map_err(|error| status::maybe_stored(&error))?;
-        if results.len() != count {
-            return Err(Status::unavailable("the push has ended before all messages had a result"));
+        for request in Vec::from_iter([header].into_iter().chain(chunks)) {
+            // If the stream is closed, the receiver has the reason.
+            let _ = sender.send(&request).await;
         }
-        results.sort_unstable_by_key(|result| result.index);
-        Ok(results.into_iter().map(|result| result.result.unwrap_or_default()).collect())
+        drop(sender);
+        let mut result = None;
+        loop {
+            match receiver.next().await {
+                Ok(Some(mut response)) => {
+                    result = result.or(response.results.pop().and_then(|last| last.result))
+                }
+                Ok(None) => {
+                    return result.ok_or_else(|| Status::unavailable("the push has ended without a result"));
+                }
+                Err(error) if status::metadata_of(&error, "accepted").as_deref() == Some("0") => {
+                    return Err(status::not_stored(&error));
+                }
+                Err(error) => return result.ok_or(error),
+            }
+        }
     }
 }
 
@@ -96,43 +139,28 @@ fn is_large(message: &v1::Message) -> bool {
     message.payload.len() > PAYLOAD_INLINE_BYTES_MAX
 }
 
-/// Checks all messages before the first is pushed, because a stream would reject only the invalid ones.
-fn validate(messages: &mut [v1::Message], data_bytes_max: u64) -> Result<(), Status> {
+/// Checks all messages, and splits them into the parts that one native call can push: a batch, or one large message.
+fn split(mut messages: Vec<v1::Message>, data_bytes_max: u64) -> Result<Vec<Vec<v1::Message>>, Status> {
+    if !messages.iter().any(is_large) && check::batch(&messages).is_ok() {
+        // `Push` checks these itself.
+        return Ok(vec![messages]);
+    }
     for (index, message) in messages.iter_mut().enumerate() {
         check::payload(index, message, data_bytes_max, "are allowed in this topic")?;
         let payload = mem::take(&mut message.payload);
         check::message(index, message)?;
         message.payload = payload;
     }
-    Ok(())
-}
-
-/// Sends `messages` in full batches and in chunks, and closes the stream. `empty` has the fields that all batches share.
-async fn send_all(
-    sender: Sender<v1::PushStreamRequest>,
-    empty: v1::PushStreamRequest,
-    messages: Vec<v1::Message>,
-) -> Result<(), StreamClosed> {
-    let (mut batch, mut bytes) = (empty.clone(), 0);
-    for mut message in messages {
-        if is_large(&message) {
-            let payload = mem::take(&mut message.payload);
-            batch.large =
-                Some(v1::LargeMessage { message: Some(message), payload_bytes: payload.len() as u64 });
-            sender.send(&mem::replace(&mut batch, empty.clone())).await?;
-            bytes = 0;
-            for data in payload.chunks(PAYLOAD_CHUNK_BYTES as usize) {
-                let chunk = Some(v1::PayloadChunk { data: payload.slice_ref(data), ..Default::default() });
-                sender.send(&v1::PushStreamRequest { chunk, ..Default::default() }).await?;
-            }
-            continue;
-        }
-        if batch.messages.len() == BATCH_MESSAGES_MAX || bytes + check::size(&message) > BATCH_BYTES_MAX {
-            sender.send(&mem::replace(&mut batch, empty.clone())).await?;
-            bytes = 0;
-        }
+    let (mut parts, mut bytes): (Vec<Vec<v1::Message>>, _) = (Vec::new(), 0);
+    for message in messages {
         bytes += check::size(&message);
-        batch.messages.push(message);
+        match parts.last_mut().filter(|part| !is_large(&part[0]) && !is_large(&message)) {
+            Some(part) if part.len() < BATCH_MESSAGES_MAX && bytes <= BATCH_BYTES_MAX => part.push(message),
+            _ => {
+                bytes = check::size(&message);
+                parts.push(vec![message]);
+            }
+        }
     }
-    if batch.messages.is_empty() { Ok(()) } else { sender.send(&batch).await }
+    Ok(parts)
 }

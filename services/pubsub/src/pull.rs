@@ -31,6 +31,8 @@ use crate::subscriptions::{Binding, Subscriptions, not_found};
 const WAIT_MAX: Duration = Duration::from_secs(20);
 /// The delays before a stream's next `Consume`.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+/// The pause of a stream after it has failed to fetch a large payload.
+const FETCH_RETRY: Duration = Duration::from_secs(2);
 /// The message credit of a `Consume` stream. It limits nothing, because it is renewed when half is used.
 const CREDIT_MESSAGES: u32 = 100_000;
 /// The memory for large payloads that are being fetched.
@@ -121,6 +123,7 @@ impl Puller {
                     outstanding_messages_max: first.max_outstanding_messages.try_into().unwrap_or(0),
                     outstanding_bytes_max: first.max_outstanding_bytes.try_into().unwrap_or(0),
                     count_large_payloads: true,
+                    latest_token_only: false,
                 }),
                 responses,
             };
@@ -175,6 +178,12 @@ impl Puller {
                 reservation,
             )),
             Err(error) => {
+                tracing::warn!(
+                    topic,
+                    consumer,
+                    error = error.message(),
+                    "cannot fetch a large payload for a Pub/Sub client"
+                );
                 let tokens = deliveries.into_iter().map(|delivery| delivery.token).collect();
                 let release = v1::ReleaseRequest { topic: topic.clone(), consumer: consumer.clone(), tokens };
                 let _ = native.call(&within(context, DEADLINE_DEFAULT), pop_service::RELEASE, release).await;
@@ -211,7 +220,12 @@ impl Puller {
             for (bytes, received) in large {
                 let payload = loop {
                     match self.fetch(context, topic, received.message_id, bytes).await {
-                        Err(error) if let Some(delay) = status::retry_after(&error) => sleep(delay).await,
+                        Err(error)
+                            if let Some(delay) = status::retry_after(&error)
+                                && Instant::now() + delay < context.deadline =>
+                        {
+                            sleep(delay).await
+                        }
                         result => break result?,
                     }
                 };
@@ -393,7 +407,8 @@ impl Stream<'_> {
             let response = tokio::select! {
                 biased;
                 _ = options.changed() => {
-                    next.delivery = Some(*options.borrow_and_update());
+                    let latest_token_only = binding.properties.exactly_once_delivery_enabled;
+                    next.delivery = Some(v1::DeliveryOptions { latest_token_only, ..*options.borrow_and_update() });
                     // If the stream is closed, the receiver has the reason.
                     let _ = sender.send(&std::mem::take(&mut next)).await;
                     continue;
@@ -411,9 +426,17 @@ impl Stream<'_> {
             }
             // The options may have changed. So may the topic, but then these messages are from the old one.
             let current = Some(self.bind().await?).filter(|current| current.topic == binding.topic);
+            if current.as_ref().is_some_and(|current| current.properties != binding.properties) {
+                options.mark_changed();
+            }
             binding = current.unwrap_or(binding);
-            let (received_messages, reservation) =
-                self.puller.receive(self.context, &binding, response.deliveries, response.expired).await?;
+            // Closing the stream after an error would strand the deliveries that it has already queued.
+            let received =
+                self.puller.receive(self.context, &binding, response.deliveries, response.expired).await;
+            let Ok((received_messages, reservation)) = received else {
+                sleep(FETCH_RETRY).await;
+                continue;
+            };
             let encoded = self
                 .encode(&binding, pubsub::StreamingPullResponse { received_messages, ..Default::default() });
             // The listener counts the encoded response.

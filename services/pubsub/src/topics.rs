@@ -9,9 +9,11 @@ use trunkline_types::limits::{
     PUBSUB_DATA_BYTES_MAX, RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT,
 };
 
-use crate::cache::{Cache, REFRESH_TIMEOUT};
+use crate::cache::Cache;
 use crate::names::{self, Names};
-use crate::native::{Native, mask_paths, not_updatable, page_size, reject_unsupported, seconds, within};
+use crate::native::{
+    Native, is_permanent, mask_paths, not_updatable, page_size, reject_unsupported, seconds,
+};
 
 /// The label that selects the ack level of `Publish`.
 const ACK_LEVEL_LABEL: &str = "trunkline-ack-level";
@@ -49,19 +51,24 @@ impl Topics {
         Self { names, native, settings: Cache::new() }
     }
 
-    /// Returns the settings of `topic`, or the defaults if it cannot be found. The push then reports the reason.
-    pub(crate) async fn publish_settings(&self, context: &CallContext, topic: &str) -> PublishSettings {
+    /// Returns the settings of `topic`, or the defaults if the caller cannot see it. The push then reports the reason.
+    pub(crate) async fn publish_settings(
+        &self,
+        context: &CallContext,
+        topic: &str,
+    ) -> Result<PublishSettings, Status> {
         // Unlike `GetTopic`, a listing does not wait for the stores.
         let lookup = async {
             let request =
                 v1::ListTopicsRequest { prefix: topic.to_owned(), page_size: 1, ..Default::default() };
-            let context = within(context, REFRESH_TIMEOUT);
-            let first = self.native.call(&context, topic_service::LIST_TOPICS, request).await?.topics.pop();
+            let first = self.native.call(context, topic_service::LIST_TOPICS, request).await?.topics.pop();
             let found = first.filter(|first| first.name == topic).ok_or_else(|| status::not_found(topic))?;
             Ok(PublishSettings::new(&found.options.unwrap_or_default()))
         };
-        let found = self.settings.get(&context.caller, topic, lookup).await;
-        found.unwrap_or_else(|_| PublishSettings::new(&v1::TopicOptions::default()))
+        match self.settings.get(&context.caller, topic, lookup).await {
+            Err(error) if is_permanent(&error) => Ok(PublishSettings::new(&v1::TopicOptions::default())),
+            found => found,
+        }
     }
 
     pub(crate) async fn create(

@@ -110,7 +110,7 @@ def test_health_service_reports_serving(client):
 def test_reflection_lists_public_services(client):
     services = set(ProtoReflectionDescriptorDatabase(client.channel).get_services())
     expected = {"trunkline.v1.PushService", "trunkline.v1.PopService", "trunkline.v1.TopicService", "grpc.health.v1.Health"}
-    expected.add("trunkline.v1.BackupService")
+    expected |= {"trunkline.v1.BackupService", "google.pubsub.v1.Publisher", "google.pubsub.v1.Subscriber"}
     assert {name for name in services if not name.startswith("grpc.reflection.")} == expected
 
 

@@ -16,6 +16,7 @@ import grpc
 from client import TIMEOUT, wait_until
 from credentials import PLAINTEXT
 from google.cloud import pubsub_v1
+from google.pubsub_v1 import PublisherClient as GeneratedPublisher
 from google.pubsub_v1 import types
 
 PROJECT = "trunkline"
@@ -69,8 +70,8 @@ class PubSub:
     def publish(self, topic, *contents):
         """Makes one Publish call for data or message dicts, without the client's batching and retries."""
         messages = [content if isinstance(content, dict) else {"data": content} for content in contents]
-        publish = super(pubsub_v1.PublisherClient, self.publisher).publish
-        return list(publish({"topic": topic, "messages": messages}, retry=None, timeout=TIMEOUT).message_ids)
+        request = {"topic": topic, "messages": messages}
+        return list(GeneratedPublisher.publish(self.publisher, request, retry=None, timeout=TIMEOUT).message_ids)
 
     def poll(self, subscription, count=1000):
         request = {"subscription": subscription, "max_messages": count, "return_immediately": True}

@@ -163,11 +163,24 @@ def test_exactly_once_errors_name_the_failed_ack_ids(pubsub):
     with pytest.raises(exceptions.InvalidArgument) as raised:
         pubsub.ack(subscription, failing := [stale[0], foreign, "malformed"])
     assert dict(raised.value.metadata) == dict.fromkeys(ack_ids(failing), INVALID)
-    # Clients retry the ack IDs that such an error does not name.
-    with pytest.raises(exceptions.Aborted) as raised:
+    # These are too many for the trailers, and some clients would take the rest of a partial list for successful.
+    with pytest.raises(exceptions.InvalidArgument) as raised:
         pubsub.ack(subscription, stale)
-    assert 50 <= len(raised.value.metadata) and set(raised.value.metadata.values()) == {INVALID}
+    assert (raised.value.reason, dict(raised.value.metadata)) == ("EXACTLY_ONCE_ACKID_FAILURE", {})
     pubsub.ack(subscription, current)
+
+
+def test_exactly_once_accepts_only_the_latest_delivery(pubsub):
+    topic, subscription = pubsub.pair(enable_exactly_once_delivery=True)
+    pubsub.publish(topic, b"m")
+    with pubsub.stream(subscription) as stream:
+        pubsub.modack(subscription, first := stream.take(1), 1)
+        second = stream.take(1)
+        with pytest.raises(exceptions.InvalidArgument):
+            pubsub.ack(subscription, first)
+        pubsub.ack(subscription, second)
+        with pytest.raises(exceptions.InvalidArgument):
+            pubsub.ack(subscription, first)
 
 
 def test_ordinary_acks_hide_expiry_but_not_bad_input(pubsub):

@@ -70,7 +70,7 @@ def test_subscriber_survives_a_partition(dev):
         assert sea.publish(local, b"accepted without a quorum")
         with pytest.raises(exceptions.InternalServerError) as raised:
             sea.subscriber.acknowledge(subscription=pulled, ack_ids=ack_ids(held), timeout=3)
-        assert dict(raised.value.metadata) == {held[0].ack_id: "TRANSIENT_FAILURE"}
+        assert dict(raised.value.metadata) == {held[0].ack_id: "TRANSIENT_FAILURE_OTHER"}
         stays(lambda: not first.done() and not second.done(), PARTITION_SECONDS)
         dev.cli("heal", "sea")
         nyc.publisher.publish(topic, b"after").result(3 * TIMEOUT)

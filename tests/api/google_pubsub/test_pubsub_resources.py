@@ -101,6 +101,19 @@ def test_name_moves_to_another_topic(pubsub, remote, deleted):
     assert data(remote.pull(subscription)) == [b"second"]
 
 
+def test_restore_keeps_a_subscription_unless_its_name_is_taken(dev):
+    pubsub, backup = PubSub(dev.endpoints["nyc"]), ["--from", dev.directory / "backup", "--topic", "orders"]
+    topic = pubsub.topic("orders")
+    subscription = pubsub.subscription(topic, "billing", enable_exactly_once_delivery=True, enable_message_ordering=True)
+    before = pubsub.subscriber.get_subscription(subscription=subscription)
+    pubsub.publish(topic, b"m")
+    dev.cli("backup", "create", "--to", dev.directory / "backup")
+    assert "skipped the subscription @billing" in dev.cli("backup", "restore", *backup, "--as", "copy").stderr
+    pubsub.publisher.delete_topic(topic=topic)
+    dev.cli("backup", "restore", *backup)
+    assert pubsub.subscriber.get_subscription(subscription=subscription) == before and data(pubsub.pull(subscription)) == [b"m"]
+
+
 def test_subscription_fields_round_trip(pubsub):
     topic = pubsub.topic()
     defaults = pubsub.subscriber.create_subscription(name=pubsub.subscription_path(), topic=topic)

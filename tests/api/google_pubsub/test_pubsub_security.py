@@ -48,7 +48,9 @@ def test_key_file_works_through_the_edge(secured, tmp_path, topic):
     (tmp_path / "key.json").write_text(key_file(secured, topic))
     env = {"GOOGLE_APPLICATION_CREDENTIALS": tmp_path / "key.json", "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH": secured.ca}
     run_python(APPLICATION, secured.edge, topic, env=env)
-    assert any(f'principal="{topic}" action="Subscriber/CreateSubscription"' in line and f"subscriptions/{topic}" in line for line in secured.log("dev").splitlines())
+    records = map(json.loads, (secured.directory / "data/audit.log").read_text().splitlines())
+    audited = [(record["action"], record["resource"]) for record in records if record.get("principal") == topic]
+    assert audited == [("Publisher/CreateTopic", f"name=projects/trunkline/topics/{topic}"), ("Subscriber/CreateSubscription", f"name=projects/trunkline/subscriptions/{topic}")]
 
 
 def test_key_file_proves_only_its_own_principal(secured, topic):
@@ -146,6 +148,12 @@ def test_quotas_apply(secured, topic):
     with pytest.raises(exceptions.ResourceExhausted):
         for _ in range(100):
             limited.publish(name, *[b"m"] * 10)
+
+
+def test_batch_above_the_rate_quota_is_stored_once(secured, topic):
+    secured.change_policy(f"acl grant {topic} push,manage --prefix {topic}", f"quota set --principal {topic} --bytes-per-second 2MB")
+    limited = connect(secured, secured.principal(topic))
+    assert limited.publish(limited.topic(topic), *[bytes(2_000_000)] * 2, b"small") == ["1", "2", "3"]
 
 
 def test_expired_token_ends_a_stream_with_unavailable(secured):

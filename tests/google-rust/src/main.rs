@@ -12,7 +12,9 @@ const MESSAGES: usize = 20;
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    rustls::crypto::ring::default_provider().install_default().expect("no other provider is installed");
+    #[allow(deprecated, reason = "a test needs no post-quantum algorithms")]
+    let provider = rustls::crypto::ring::default_provider();
+    provider.install_default().expect("no other provider is installed");
     let [_, url, name] = &Vec::from_iter(std::env::args())[..] else { bail!("usage: URL NAME") };
     let topic = format!("projects/trunkline/topics/{name}");
     let subscription = format!("projects/trunkline/subscriptions/{name}");

@@ -85,6 +85,18 @@ pub(crate) const SUBSCRIPTION_TIMERS_HOLD: Invariant = Invariant {
     name: "subscription timers hold",
     description: "A delayed message stops no other, and returns on time. Extensions end at their limit. Only an idle subscription is deleted.",
 };
+/// Checked by [`crate::leases`].
+pub(crate) const GLOBAL_NAMES_ARE_UNIQUE: Invariant = Invariant {
+    id: "G13",
+    name: "global names are unique",
+    description: "At most one subscription has a global consumer name, and a lookup by that name finds it.",
+};
+/// Checked by [`crate::leases`].
+pub(crate) const LEASES_HOLD: Invariant = Invariant {
+    id: "G14",
+    name: "leases hold",
+    description: "On request, a delivery outlives its stream, a stream holds a limited number of messages, and a key has one delivery at a time.",
+};
 /// Checked by [`crate::bit_rot`], because a read would repair the data too.
 pub(crate) const CORRUPTION_IS_REPAIRED: Invariant = Invariant {
     id: "G8",

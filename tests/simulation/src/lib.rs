@@ -25,7 +25,7 @@
 //! [`job_queue`], because they need a large backlog, [`redrive`], because it gives one message several IDs, [`bit_rot`],
 //! because its messages must not be read, and [`backup`], because it gives two topics the same messages.
 //! [`skips`] is separate because its subscriptions do not receive every message, and [`delays`] because it does not
-//! keep the order of pushes.
+//! keep the order of pushes. [`leases`] uses subscriptions as Google's client libraries do.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -42,6 +42,7 @@ pub mod delays;
 pub mod faults;
 pub mod history;
 pub mod job_queue;
+pub mod leases;
 pub mod load;
 pub mod log_capture;
 pub mod oracle;

@@ -70,8 +70,13 @@ fn server_contains_no_tools() {
 #[test]
 fn members_inherit_from_workspace() {
     let members = files(&["Cargo.toml"]).into_iter();
-    // tools/compare is a workspace of its own.
-    let exempt = ["Cargo.toml", "crates/workspace-hack/Cargo.toml", "tools/compare/Cargo.toml"];
+    // tools/compare and tests/google-rust are workspaces of their own.
+    let exempt = [
+        "Cargo.toml",
+        "crates/workspace-hack/Cargo.toml",
+        "tools/compare/Cargo.toml",
+        "tests/google-rust/Cargo.toml",
+    ];
     let members = members.filter(|file| !exempt.contains(&file.path.as_str()));
     assert_none(members.flat_map(|file| manifests::member(&file.path, &file.text).unwrap()).collect());
 }

@@ -53,6 +53,8 @@ pub struct DeliveryOptions {
     /// Whether [`Payload::large_bytes`](super::Payload::large_bytes) counts toward `held_bytes_max` and
     /// [`Pop::bytes_max`].
     pub counts_large_payloads: bool,
+    /// Whether a redelivery makes the client's own earlier tokens invalid, as it does those of other clients.
+    pub latest_token_only: bool,
 }
 
 /// An input of [`Dispatcher::step`](super::Dispatcher::step). `M` is the message type.

@@ -131,7 +131,7 @@ impl DeliveryHistory {
         self.attempt += 1;
         (self.delivered_at_ms, self.nack_delay_ms) = (now_ms, None);
         let has_identity = matches!(client, Client::Named(..) | Client::Stream(_));
-        if !has_identity || self.last.as_ref() != Some(client) {
+        if !has_identity || pop.options.latest_token_only || self.last.as_ref() != Some(client) {
             self.since = self.attempt;
         }
         self.last = Some(client.clone());

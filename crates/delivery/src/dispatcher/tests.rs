@@ -4,6 +4,7 @@ mod acks;
 mod bounds;
 mod dead_letters;
 mod delays;
+mod delivery_options;
 mod diagnosis;
 mod expired_ranges;
 mod keys;
@@ -75,6 +76,8 @@ struct Harness {
     is_filtered: fn(u64) -> bool,
     /// The ends of TTLs, by ID.
     expire_times: BTreeMap<u64, u64>,
+    /// The settings of every Pop.
+    options: DeliveryOptions,
     effects: Vec<Effect<Message>>,
     ended: bool,
 }
@@ -143,6 +146,7 @@ impl Harness {
             recipients: BTreeMap::new(),
             is_filtered: |_| false,
             expire_times: BTreeMap::new(),
+            options: DeliveryOptions::default(),
             effects: Vec::new(),
             ended: false,
         }
@@ -263,7 +267,7 @@ impl Harness {
             wait_until_ms: self.now_ms + wait_ms,
             deadline_ms: self.now_ms + wait_ms.max(9_900),
             requests_handover: false,
-            options: DeliveryOptions::default(),
+            options: self.options,
         }));
         self.pops
     }

@@ -417,6 +417,25 @@ fn topic_deletion_removes_its_subscriptions() {
 }
 
 #[test]
+fn global_name_belongs_to_one_topic_until_deleted() {
+    let another = TopicId(TOPIC.0 + (1 << 16));
+    let Entry::Create(first) = create("@g", Start::Latest, 1) else { panic!("a creation") };
+    let second = Entry::Create(Create { topic_id: another, ..first.clone() });
+    let delete = Entry::Delete(Delete { topic_id: TOPIC, consumer: consumer("@g"), instance: 1 });
+    for deletion in [delete, Entry::TopicDeleted(TOPIC)] {
+        let (mut original, mut positions) = (Positions::default(), Positions::default());
+        original.apply(1, Entry::Create(first.clone()));
+        positions.restore(&original.snapshot()).unwrap();
+        assert_eq!(positions.apply(2, second.clone()), ApplyResult::NameTaken(TOPIC));
+        assert!(matches!(positions.apply(3, Entry::Create(first.clone())), ApplyResult::Existing(_)));
+        positions.apply(4, deletion);
+        assert_eq!(positions.find_global(&consumer("@g")), None);
+        positions.apply(5, second.clone());
+        assert_eq!(positions.find_global(&consumer("@g")).map(|found| found.topic_id), Some(another));
+    }
+}
+
+#[test]
 fn extreme_stored_counters_do_not_overflow() {
     let mut positions = Positions::default();
     positions.apply(1, create("c", Start::Earliest, 1));

@@ -15,8 +15,8 @@ use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
-    Simulation, World, backup, bit_rot, check, delays, job_queue, redrive, replaced_dispatcher, run, skips,
-    slow_clients,
+    Simulation, World, backup, bit_rot, check, delays, job_queue, leases, redrive, replaced_dispatcher, run,
+    skips, slow_clients,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -56,6 +56,7 @@ enum Scenario {
     JobQueue,
     Redrive,
     Skips,
+    Leases,
     BitRot,
     Backup,
     Delays,
@@ -74,6 +75,10 @@ impl Scenario {
             | Mutant::RenewalIgnored => Self::JobQueue,
             Mutant::RedriveReachesEveryone | Mutant::RedriveSkippedByRecipient => Self::Redrive,
             Mutant::FilterLostAtTakeover | Mutant::TtlByOneVotersClock => Self::Skips,
+            Mutant::TakenNameAccepted
+            | Mutant::LeasesEndWithStream
+            | Mutant::OutstandingLimitIgnored
+            | Mutant::KeyDeliveryIgnored => Self::Leases,
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::RestoreIgnoresOriginalIds
             | Mutant::RestoreLosesCommitTimes
@@ -111,6 +116,7 @@ impl Scenario {
             Self::Backup => Box::pin(backup::explore_with(world, hooks)).await,
             Self::Delays => Box::pin(delays::explore_with(world, hooks)).await,
             Self::Redrive => Box::pin(redrive::explore_with(world, hooks)).await,
+            Self::Leases => Box::pin(leases::explore_with(world, hooks)).await,
             Self::Skips => Box::pin(skips::explore_with(world, hooks)).await,
         }
     }

@@ -9,6 +9,7 @@ mod frames;
 mod growth;
 mod job_queue;
 mod latency;
+mod leases;
 mod metadata;
 mod over_http2;
 mod recovery;

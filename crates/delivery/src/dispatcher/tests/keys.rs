@@ -167,3 +167,30 @@ fn unacknowledged_keyed_message_comes_first() {
     assert_eq!(ids(&harness.pop(named("a"), &a[1..], 9)), [(1, 2)]);
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(3, 2)]);
 }
+
+/// Returns a harness with explicit acks whose messages 1, 2 and 3 have the same key.
+fn with_one_key(key_delivery: KeyDelivery) -> Harness {
+    let policy = Policy { ack_mode: AckMode::Explicit, key_delivery, ..ownership(1, &[]).policy };
+    let keys = (1..=3).map(|id| (id, 7)).collect();
+    Harness { keys, ..Harness::with(Ownership { policy, ..ownership(1, &[]) }, 3) }
+}
+
+#[test]
+fn one_at_a_time_waits_for_each_ack() {
+    let (mut harness, stream) = (with_one_key(KeyDelivery::OneAtATime), Client::Stream("s".into()));
+    let first = harness.pop(stream.clone(), &[], 9);
+    assert_eq!(ids(&first), [(1, 1)]);
+    assert_eq!(ids(&harness.pop(stream.clone(), &[], 9)), []);
+    harness.nack(&[(first[0].token, Some(0))]).unwrap();
+    let again = harness.pop(stream.clone(), &[], 9);
+    assert_eq!(ids(&again), [(1, 2)]);
+    harness.ack(&tokens(&again));
+    assert_eq!(ids(&harness.pop(stream, &[], 9)), [(2, 1)]);
+}
+
+#[test]
+fn unordered_ignores_keys() {
+    let mut harness = with_one_key(KeyDelivery::Unordered);
+    assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(1, 1)]);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(2, 1), (3, 1)]);
+}
