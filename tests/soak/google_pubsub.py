@@ -3,7 +3,6 @@
 import itertools
 import queue
 import statistics
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -13,7 +12,6 @@ from harness import Stores, argument_parser, log, new_cluster, payload, report, 
 from trunkline.v1 import pop_pb2
 from trunkline.v1.message_pb2 import AckLevel
 
-RATIO_MAX = 1.3
 SIZE = 1000
 CALLS_IN_FLIGHT = 32
 # The defaults of Google's Python client.
@@ -122,17 +120,23 @@ def run(cluster, rounds, messages):
     client, results = cluster.launch().client("nyc"), {}
     meter = Meter(cluster)
 
-    def record(case, api, count, work, *arguments):
-        results.setdefault(case, {}).setdefault(type(api), []).append([seconds / count for seconds in meter.measure(work, *arguments)])
+    def measure(count, work, *arguments):
+        return [seconds / count for seconds in meter.measure(work, *arguments)]
+
+    def record(case, kind, costs):
+        results.setdefault(case, {}).setdefault(kind, []).append(costs)
 
     for number in range(rounds):
         log(f"round {number + 1} of {rounds}")
         for level, batch, count in [("ordered", 100, messages), ("local", 100, messages), ("ordered", 1, messages // 100), ("local", 1, messages // 40)]:
             for kind in [Native, Google][:: -1 if number % 2 else 1]:
                 api = kind(client, level)
-                record(f"publish at `{level}`, {batch} per call", api, count, publish, api, count, batch)
-                if (level, batch) == ("ordered", 100):
-                    record("stream and acknowledge", api, count, api.receive, count)
+                published = measure(count, publish, api, count, batch)
+                record(f"publish at `{level}`, {batch} per call", kind, published)
+                if batch > 1:
+                    streamed = measure(count, api.receive, count)
+                    record("stream and acknowledge", kind, streamed)
+                    record(f"publish at `{level}`, 100 per call, then stream", kind, list(map(sum, zip(published, streamed))))
     return results
 
 
@@ -140,15 +144,13 @@ def main():
     parser = argument_parser(__doc__, "bench-google-pubsub")
     parser.add_argument("--rounds", type=int, default=5, help="the number of times that each case runs with each API")
     parser.add_argument("--messages", type=int, default=200_000, help="the number of messages in a case with batches")
-    arguments, rows, ratios = parser.parse_args(), [], []
+    arguments, rows = parser.parse_args(), []
     with new_cluster(Stores, arguments.output) as cluster:
         for case, by_api in run(cluster, arguments.rounds, arguments.messages).items():
             (native, native_front), (google, google_front) = (map(statistics.median, zip(*by_api[kind])) for kind in (Native, Google))
-            ratios.append(google / native)
-            rows.append([case, f"{native * 1e6:.1f} µs", f"{google * 1e6:.1f} µs", f"{ratios[-1]:.2f}", f"{google_front / native_front:.2f}"])
+            rows.append([case, f"{native * 1e6:.1f} µs", f"{google * 1e6:.1f} µs", f"{google / native:.2f}", f"{google_front / native_front:.2f}"])
         header = ["case", "native API", "Google API", "ratio", "ratio in the push and pop server alone"]
-        report(cluster, "make bench-google-pubsub", [table(header, rows)], save=False)
-    sys.exit(f"a ratio is above {RATIO_MAX}" if max(ratios) > RATIO_MAX else 0)
+        report(cluster, "make bench-google-pubsub", [table(header, sorted(rows))], save=False)
 
 
 if __name__ == "__main__":

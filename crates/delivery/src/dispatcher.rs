@@ -1006,9 +1006,9 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// Sets a new ack deadline for each token, up to the limit on its processing time. See `Outstanding::extend`.
+    /// Sets a new ack deadline for each token, up to the limit on its processing time. See `Outstanding::reclaim`.
     fn extend(&mut self, now_ms: u64, ack: u64, tokens: &[(Token, u64)], effects: &mut Vec<Effect<M>>) {
-        let (mut exceeded, mut indexes) = (Vec::new(), 0..);
+        let (mut deadlines, mut exceeded, mut indexes) = (Vec::new(), Vec::new(), 0..);
         let result = self.apply_each(tokens, |this, token, &due_ms| match (token, indexes.next()) {
             (Token::ExpiredRange(range_token), _) if this.signer.verify_range(range_token) => Ok(()),
             (Token::ExpiredRange(range_token), _) => Err(range_token.from),
@@ -1017,15 +1017,17 @@ impl<M: Payload> Dispatcher<M> {
                     && !matches!(this.check_token(token), TokenCheck::Invalid);
                 let history = this.outstanding.history(token.id).filter(|_| is_own).ok_or(token.id)?;
                 let limit_ms = history.delivered_at_ms + this.policy.processing_time_max_ms;
-                if limit_ms > now_ms
-                    && !this.outstanding.extend(token.id, token.attempt, due_ms.min(limit_ms))
-                {
-                    return Err(token.id);
+                if limit_ms > now_ms {
+                    if !this.outstanding.reclaim(token.id, token.attempt, due_ms.min(limit_ms)) {
+                        return Err(token.id);
+                    }
+                    deadlines.push((token.id, due_ms.min(limit_ms)));
                 }
                 exceeded.extend(index.filter(|_| due_ms > limit_ms));
                 Ok(())
             }
         });
+        self.outstanding.set_deadlines(&deadlines);
         let result = match result {
             result if exceeded.is_empty() => result,
             Err(AckRejection::Expired(ExpiredTokens { indexes: expired, .. })) => {

@@ -7,5 +7,5 @@ pub(crate) const NO_DEADLINE_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 
 
 /// Returns the end of the error message for a request or response above `bytes_max`.
 pub(crate) fn too_large(bytes_max: usize) -> String {
-    format!("is too large: one message of a call has at most {bytes_max} bytes")
+    format!("is too large: at most {bytes_max} bytes are allowed")
 }

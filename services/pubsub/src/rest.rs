@@ -57,7 +57,8 @@ struct Route {
 
 fn find_route(target: RestTarget<'_>) -> Result<Route, Status> {
     let decoded = percent_decode_str(target.path).decode_utf8_lossy();
-    let (name, verb) = decoded.split_at(decoded.rfind(':').unwrap_or(decoded.len()));
+    let colon = decoded.rfind(':').filter(|at| !decoded[*at..].contains('/'));
+    let (name, verb) = decoded.split_at(colon.unwrap_or(decoded.len()));
     let (pattern, resource) = match name.splitn(7, '/').collect::<Vec<_>>()[..] {
         ["", "v1", "projects", project, collection] => {
             (format!("{collection}{verb}"), format!("projects/{project}"))
@@ -97,13 +98,13 @@ fn parse_body(body: &[u8]) -> Result<Map<String, Value>, Status> {
         return Ok(Map::new());
     }
     let object: Result<Option<_>, _> = serde_json::from_slice(body);
-    object.map(Option::unwrap_or_default).map_err(|error| malformed(&error))
+    object.map(Option::unwrap_or_default).map_err(|error| malformed("body", &error))
 }
 
-fn malformed(error: &serde_json::Error) -> Status {
-    // The error can quote any part of the body.
-    let text = error.to_string();
-    invalid("body", format!("is not valid for this method: {}", &text[..text.floor_char_boundary(300)]))
+fn malformed(field: &str, error: &serde_json::Error) -> Status {
+    // The field and the error can quote any part of the body.
+    let shorten = |text: &str| text[..text.floor_char_boundary(300)].to_owned();
+    invalid(shorten(field), format!("is not valid for this method: {}", shorten(&error.to_string())))
 }
 
 /// Empties every object of the type `Opaque`, whose fields are not declared. Other unknown fields are errors.
@@ -148,10 +149,14 @@ impl Transcoder for Rest {
         }
         let mut value = Value::Object(object);
         clear_opaque(&mut value, &input);
-        Ok(DynamicMessage::deserialize(input, value)
-            .map_err(|error| malformed(&error))?
-            .encode_to_vec()
-            .into())
+        let mut track = serde_path_to_error::Track::new();
+        match DynamicMessage::deserialize(input, serde_path_to_error::Deserializer::new(value, &mut track)) {
+            Ok(message) => Ok(message.encode_to_vec().into()),
+            Err(error) => {
+                let field = track.path().to_string();
+                Err(malformed(if field == "." { "body" } else { &field }, &error))
+            }
+        }
     }
 
     fn response(&self, path: &str, response: Bytes) -> Result<Bytes, Status> {

@@ -14,13 +14,15 @@ def test_celery_worker_runs_the_tasks_of_its_queue(dev, tmp_path):
     results.mkdir()
     env = {"PUBSUB_EMULATOR_HOST": dev.endpoints["nyc"], "PROJECT": unique("p"), "RESULTS": results, "PYTHONPATH": Path(__file__).parent}
     # Both queues are bound to one exchange, so only their filters keep the tasks apart.
-    run_python(
-        "from celery_app import add, app\n"
-        "for queue in 'fast', 'slow':\n"
+    caller = (
+        "import signal; from celery_app import add\n"
+        "for queue in 'slow', 'fast':\n"
         "    for number in range(5): add.apply_async((number, 10), queue=queue)\n"
-        "with app.connection() as connection: connection.default_channel.publisher.stop()",
-        env=env,
+        # kombu does not wait for its publishes, so the caller must keep running.
+        "print('called', flush=True); signal.pause()"
     )
+    dev.spawn("caller", [sys.executable, "-c", caller], env)
+    wait_until(lambda: "called" in dev.log("caller") or dev.exit_code("caller"), 3 * TIMEOUT)
     dev.spawn("worker", [sys.executable, "-m", "celery", "-A", "celery_app", "worker", "--pool=threads", "--queues=fast", "--without-mingle"], env)
     expected = {f"fast-{number + 10}" for number in range(5)}
     wait_until(lambda: {path.name for path in results.iterdir()} >= expected or dev.exit_code("worker"), 3 * TIMEOUT)

@@ -154,6 +154,8 @@ pub fn is_violation(finding: &str) -> bool {
         &SLOW_CLIENTS_ARE_BOUNDED,
         &DUPLICATES_ARE_BOUNDED,
         &SUBSCRIPTION_TIMERS_HOLD,
+        &GLOBAL_NAMES_ARE_UNIQUE,
+        &LEASES_HOLD,
         &CORRUPTION_IS_REPAIRED,
         &RESTORE_MATCHES_BACKUP,
     ]);

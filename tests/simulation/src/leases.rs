@@ -169,7 +169,8 @@ impl Load {
             ..Default::default()
         };
         let (sender, mut receiver) = self.any_client().open(pop_service::CONSUME).await?;
-        sender.send(&first).await?;
+        // If the stream is closed, the receiver has the reason.
+        let _ = sender.send(&first).await;
         while let Some(response) = receiver.next().await? {
             response.deliveries.iter().for_each(|delivery| self.check_delivery(id_of(delivery)));
             deliveries.extend(response.deliveries);

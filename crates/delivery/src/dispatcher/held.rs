@@ -1,8 +1,9 @@
 //! The messages that clients hold, indexed by ID, by client and by ack deadline.
 //!
 //! Consecutive messages with the same state form a *run*, which has one entry in each index. A response of new
-//! messages without keys is a single run, and acknowledging them in order only shortens it. Any other change to a
-//! message first splits it off into a run of its own.
+//! messages without keys is a single run, and acknowledging them in order only shortens it. Consecutive messages
+//! that get the same new ack deadline stay together. Any other change to a message first splits it off into a run of its
+//! own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -136,12 +137,14 @@ impl HeldMessages {
         self.due.first().map(|&(due_ms, _)| due_ms)
     }
 
-    /// Sets the ack deadline of a message. Returns `false` if no client holds it.
-    pub(super) fn set_due(&mut self, id: MessageId, due_ms: u64) -> bool {
-        self.isolate(id);
-        let Some(run) = self.runs.get_mut(&id) else { return false };
-        self.due.remove(&(std::mem::replace(&mut run.state.assignment.due_ms, due_ms), id));
-        self.due.insert((due_ms, id))
+    /// Sets the ack deadline of the held messages among `ids`.
+    pub(super) fn set_due(&mut self, ids: Range<MessageId>, due_ms: u64) {
+        self.split_before(ids.end);
+        self.split_before(ids.start);
+        for (&last, run) in self.runs.range_mut(ids) {
+            self.due.remove(&(std::mem::replace(&mut run.state.assignment.due_ms, due_ms), last));
+            self.due.insert((due_ms, last));
+        }
     }
 
     /// Adds the messages `ids`, which no client holds, all with the same state. `ids` must not be empty.
@@ -237,7 +240,10 @@ mod tests {
                     }
                     1 => prop_assert_eq!(held.take(id).is_some(), model.remove(&id).is_some()),
                     2 if held.shorten_run(id).is_some() => prop_assert!(model.remove(&id).is_some()),
-                    3 if held.set_due(id, number) => model.get_mut(&id).unwrap().1 = number,
+                    3 => {
+                        held.set_due(id..id + number, number);
+                        model.range_mut(id..id + number).for_each(|(_, message)| message.1 = number);
+                    }
                     4 => {
                         held.history_mut(id).into_iter().for_each(|history| history.nacks += 1);
                         model.entry(id).and_modify(|message| message.2 += 1);

@@ -369,15 +369,23 @@ impl Outstanding {
             .is_some_and(|deliveries| std::mem::replace(&mut deliveries.has_failed, true))
     }
 
-    /// Sets a new ack deadline, and returns whether that was possible.
+    /// Sets the ack deadlines of held messages.
+    pub(super) fn set_deadlines(&mut self, deadlines: &[(MessageId, u64)]) {
+        for same in deadlines.chunk_by(|&(id, due_ms), &next| next == (id + 1, due_ms)) {
+            let (first, due_ms) = same[0];
+            self.delivered.set_due(first..first + same.len() as u64, due_ms);
+        }
+    }
+
+    /// Returns whether the client that received `attempt` holds the message.
     ///
-    /// After its deadline has passed, the last client can still get the message back. That fails if it has
+    /// If its deadline has passed, the last client gets the message back until `due_ms`. That fails if it has
     /// nacked the message, or if another client has received the message or another one of its key.
-    pub(super) fn extend(&mut self, id: MessageId, attempt: u32, due_ms: u64) -> bool {
+    pub(super) fn reclaim(&mut self, id: MessageId, attempt: u32, due_ms: u64) -> bool {
         let Some(history) = self.history(id) else { return false };
         let key = history.key;
         let Some((client, owner)) = history.last_recipient(attempt) else { return false };
-        if self.delivered.set_due(id, due_ms) {
+        if self.delivered.get(id).is_some() {
             return true;
         }
         if !self.keys.is_open_to(key, &owner) {

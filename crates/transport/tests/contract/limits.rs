@@ -341,7 +341,7 @@ async fn gzip_is_accepted_up_to_the_size_limit() {
     assert!(client.call(CHAT.path(), gzip(&message)).await.unwrap().starts_with(&message));
     assert_eq!(client.call("/grpc.health.v1.Health/Check", gzip(&[])).await.unwrap(), [8, 1][..]);
     let bomb = client.call(ECHO.path(), gzip(&vec![0; 9 * MIB])).await.unwrap_err();
-    assert_eq!(bomb.message(), "request is too large: one message of a call has at most 8388608 bytes");
+    assert_eq!(bomb.message(), "request is too large: at most 8388608 bytes are allowed");
     let garbage = client.call(ECHO.path(), prefixed(1, b"garbage")).await.unwrap_err();
     assert!(garbage.message().starts_with("request is not valid gzip"), "{garbage}");
 }

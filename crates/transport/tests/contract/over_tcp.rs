@@ -47,7 +47,7 @@ async fn oversized_request_error_names_limit() {
     let fixture = Fixture::with(clients(10)).await;
     let error = call_status(&fixture.address, "/test.Service/Echo", frames(&[(20_000_000, b"...")])).await;
     assert_eq!(error.code(), Code::InvalidArgument);
-    assert_eq!(error.message(), "request is too large: one message of a call has at most 8388608 bytes");
+    assert_eq!(error.message(), "request is too large: at most 8388608 bytes are allowed");
     assert!(status::is_not_stored(&error), "no handler has seen it");
     let first = frame("first").encode_to_vec();
     let length = u32::try_from(first.len()).expect("short");
