@@ -211,7 +211,7 @@ def test_dead_letters_have_attempts_and_source(pubsub):
 def test_filter_and_retry_policy_apply(pubsub):
     delay = datetime.timedelta(seconds=1)
     topic, subscription = pubsub.pair(filter='attributes.queue="a"', retry_policy={"minimum_backoff": delay})
-    pubsub.publish(topic, *[{"data": name.encode(), "attributes": {"queue": name}} for name in "ba"])
+    pubsub.publish(topic, *[{"data": name.encode(), "attributes": {"queue": name}} for name in ("b", "a")])
     received, nacked_at = pubsub.pull(subscription), time.monotonic()
     pubsub.modack(subscription, received, 0)
     assert data(received + pubsub.pull(subscription)) == [b"a", b"a"] and time.monotonic() - nacked_at > 0.9

@@ -62,7 +62,7 @@ def test_largest_message(rest):
         ("GET", "topics/t:getIamPolicy", None, (501, "UNIMPLEMENTED"), "support"),
         ("PUT", "schemas/s", {}, (501, "UNIMPLEMENTED"), "support"),
         ("PUT", "topics/never", {"schemaSettings": {"schema": "s"}}, (501, "UNIMPLEMENTED"), "schema_settings"),
-        ("PUT", "topics/never", {"lables": {}}, (400, "INVALID_ARGUMENT"), "lables"),
+        ("PUT", "topics/never", {"colors": {}}, (400, "INVALID_ARGUMENT"), "colors"),
         ("PUT", "topics/never", b"{", (400, "INVALID_ARGUMENT"), "body"),
         ("PUT", "topics/never", {"messageRetentionDuration": "1d"}, (400, "INVALID_ARGUMENT"), "messageRetentionDuration"),
         ("POST", "topics/never:publish", {"messages": [{}, {"data": "?"}]}, (400, "INVALID_ARGUMENT"), "messages[1].data"),
