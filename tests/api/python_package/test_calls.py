@@ -193,6 +193,29 @@ def test_invalid_endpoints_are_rejected(endpoints):
         trunkline.connect(endpoints)
 
 
+def test_only_push_raises_not_stored(package, topic):
+    with pytest.raises(trunkline.TrunklineError, match="^INVALID") as raised:
+        package.subscribe(topic, "c", start=0)
+    assert type(raised.value) is trunkline.TrunklineError
+
+
+def test_errors_name_the_invalid_argument(package, topic, tmp_path):
+    key = tmp_path / "key.json"
+    key.write_text('{"private_key":"secret"}')
+    for error, name, call in [
+        (TypeError, "attributes", lambda: package.push(topic, b"", attributes={"a": 1})),
+        (ValueError, "start", lambda: package.subscribe(topic, "c", start="first")),
+        (TypeError, "retry_delay", lambda: package.subscribe(topic, "c", retry_delay=5)),
+        (TypeError, "wait", lambda: package.pop(topic, "c", wait=None)),
+        (TypeError, "timeout", lambda: trunkline.connect(timeout=None)),
+        (ValueError, "token", lambda: trunkline.connect(token="secret.tokn")),
+        (ValueError, "token", lambda: trunkline.connect(token=str(key))),
+    ]:
+        with pytest.raises(error, match=f"^{name} ") as raised:
+            call()
+        assert "secret" not in str(raised.value)
+
+
 def test_forked_client_is_rejected(package, topic, monkeypatch):
     with monkeypatch.context() as patch, pytest.raises(RuntimeError, match="fork"):
         patch.setattr(os, "getpid", lambda: 0)

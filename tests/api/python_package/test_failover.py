@@ -106,6 +106,31 @@ def test_consumer_outlives_its_token(secured, topic, tmp_path, caplog):
         assert next(messages).payload == b"after"
 
 
+def test_reads_leave_a_cut_off_datacenter(dev, monkeypatch, caplog):
+    monkeypatch.setattr("trunkline._connection.QUORUM_CHECK_INTERVAL", 0.5)
+    monkeypatch.setattr("trunkline._client.POP_WAIT_MAX", 0.5)
+    endpoints, mci = list(dev.endpoints.values()), dev.client("mci")
+    # Separate clients, so that each has to detect the cut. The last one cannot reach another datacenter.
+    with trunkline.connect(endpoints) as popper, trunkline.connect(endpoints) as streamer, trunkline.connect([endpoints[0], "127.0.0.1:1"]) as local:
+        for consumer in ("pop", "c", "local"):
+            popper.subscribe("t", consumer)
+        mci.push(b"before")
+        with ThreadPoolExecutor(1) as pool, streamer.consume("t", "c") as messages:
+            next(messages).ack()
+            for client, consumer in [(popper, "pop"), (local, "local")]:
+                client.pop("t", consumer, ack=True)
+            wait_until(lambda: mci.position() == 1)
+            dev.cli("cut", "nyc")
+            streamed = pool.submit(next, messages)
+            wait_until(lambda: local.pop("t", "local", wait=0.1) or local._connection._endpoints[0].is_cut_off)
+            with trunkline.connect(endpoints[1]) as producer:
+                producer.push("t", b"during", ack_level="ordered")
+            assert popper.pop("t", "pop", wait=2 * TIMEOUT, ack=True).payload == b"during"
+            assert streamed.result(2 * TIMEOUT).payload == b"during"
+        assert local.pop("t", "local", wait=0) is None
+    assert f"{endpoints[0]} is cut off" in caplog.text
+
+
 def test_frozen_and_killed_datacenters(processes):
     cluster = processes.launch()
     sea = cluster.client("sea")

@@ -20,8 +20,10 @@ from ._producer import Producer, PushResult
 from ._proto import duration, message_class
 
 DEV_ENDPOINTS = "127.0.0.1:7101,127.0.0.1:7201,127.0.0.1:7301"
-# Seconds that one Pop call waits at most. A longer wait takes several calls.
-POP_WAIT_MAX = 10.0
+# Seconds that one Pop call waits at most. A longer wait takes several calls, each of which selects an endpoint.
+POP_WAIT_MAX = 5.0
+# Three Base64 parts, of which the first encodes a JSON object.
+JWT = re.compile(rb"e[wy][\w=-]+\.[\w=-]+\.[\w=-]*")
 
 FilePath = str | os.PathLike[str]
 
@@ -50,6 +52,7 @@ def connect(
         cert_key: A PEM file with the private key of `cert`.
         timeout: The seconds that a call may take, including its retries. Each MB of payload adds one second.
     """
+    _check_seconds("timeout", timeout)
     if endpoints is None:
         endpoints = os.environ.get("TRUNKLINE_ENDPOINTS") or DEV_ENDPOINTS
     ca = ca or os.environ.get("TRUNKLINE_CA")
@@ -61,6 +64,11 @@ def connect(
     files = [Path(file).read_bytes() if file else None for file in (ca, cert_key, cert)]
     tls = grpc.ssl_channel_credentials(*files) if ca or token or cert else None
     return Client(Connection(_addresses(endpoints), tls, _token_source(token), timeout))
+
+
+def _check_seconds(name: str, value: object) -> None:
+    if not isinstance(value, int | float):
+        raise TypeError(f"{name} must be a number of seconds, not {value!r}")
 
 
 def _addresses(endpoints: str | Sequence[str]) -> list[str]:
@@ -80,9 +88,14 @@ def _token_source(token: FilePath | Callable[[], str] | None) -> Callable[[], st
         return lambda: None
     if callable(token):
         return lambda: token().strip()
-    if isinstance(token, str) and not os.path.exists(token):
+    if isinstance(token, str) and JWT.fullmatch(token.strip().encode()):
         return token.strip
+    if not os.path.exists(token):
+        # The error does not quote the value, because it may be secret.
+        raise ValueError("token (TRUNKLINE_TOKEN) is neither a JSON Web Token nor the name of an existing file")
     path = Path(token).absolute()
+    if path.is_dir() or not JWT.fullmatch(path.read_bytes().strip()):
+        raise ValueError(f"token (TRUNKLINE_TOKEN) names {path}, which must contain only a JSON Web Token")
     return lambda: path.read_text().strip()
 
 
@@ -138,9 +151,13 @@ class Client:
             NotStoredError: The message will never be delivered.
             MaybeStoredError: The message may still be delivered.
         """
+        attributes = dict(attributes or {})
+        for name, value in attributes.items():
+            if not (isinstance(name, str) and isinstance(value, str)):
+                raise TypeError(f"attributes must map str to str, but {name!r} maps to {type(value).__name__}")
         message = {
             "key": key,
-            "attributes": dict(attributes or {}),
+            "attributes": attributes,
             "ttl": duration(ttl),
             "delay": duration(delay),
             "producer_id": producer_id,
@@ -176,14 +193,21 @@ class Client:
             retry_delay: The first and the longest delay before a redelivery. It doubles with each attempt.
             dead_letter_topic: Receives the messages that have failed `max_attempts` times, by default 5.
         """
+        if not isinstance(start, int) and start not in ("latest", "earliest"):
+            raise ValueError(f'start must be "latest", "earliest" or a message ID, not {start!r}')
         options: dict[str, Any] = {
             "start": {"message_id": start} if isinstance(start, int) else {start: {}},
             "ack_mode": f"ACK_MODE_{ack_mode.upper()}",
             "ack_deadline": duration(ack_deadline),
             "filter": filter,
         }
-        if retry_delay:
-            options["retry"] = {"min": duration(retry_delay[0]), "max": duration(retry_delay[1])}
+        match retry_delay:
+            case None:
+                pass
+            case (int() | float() as first, int() | float() as longest):
+                options["retry"] = {"min": duration(first), "max": duration(longest)}
+            case _:
+                raise TypeError(f"retry_delay must be a pair of seconds, (first, longest), not {retry_delay!r}")
         if dead_letter_topic or max_attempts:
             options["dead_letter"] = {"topic": dead_letter_topic, "attempts": max_attempts}
         self._connection.call("Subscribe", topic=topic, consumer=consumer, options=options)
@@ -203,6 +227,7 @@ class Client:
             ack: Acknowledges the message before returning it. A crash while processing it then loses it.
             on_expired: Called with the IDs of messages that expired before delivery. By default, they are logged.
         """
+        _check_seconds("wait", wait)
         subscription = Subscription(self._connection, topic, consumer, on_expired)
         # The server allows one Pop in flight per client ID.
         client_id = f"{self._id}-{threading.get_ident()}"
@@ -212,6 +237,7 @@ class Client:
             return min(max(deadline - time.monotonic(), 0), POP_WAIT_MAX)
 
         def run(attempt: Attempt) -> Any:
+            self._connection.check_quorum(attempt, topic)
             fields = {"topic": topic, "consumer": consumer, "client_id": client_id, "wait": duration(remaining())}
             return attempt.invoke("Pop", message_class("PopRequest")(**fields))
 

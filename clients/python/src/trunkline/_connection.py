@@ -21,6 +21,8 @@ log = logging.getLogger("trunkline")
 ATTEMPT_TIMEOUT = 10.0
 # Seconds between the health checks of an endpoint that has failed.
 PROBE_INTERVAL = 30.0
+# Seconds between the checks of whether a datacenter that serves reads is cut off from the others.
+QUORUM_CHECK_INTERVAL = 5.0
 # An encoded grpc.health.v1.HealthCheckResponse with the status SERVING.
 SERVING = b"\x08\x01"
 CHANNEL_OPTIONS = [
@@ -49,6 +51,34 @@ class Endpoint:
         # The time of the last failure, or 0 if the endpoint is healthy.
         self.failed_at = 0.0
         self._probe: Any = None
+        self._cut_off_until = self._next_quorum_check = 0.0
+        self._quorum_check: Any = None
+
+    @property
+    def is_cut_off(self) -> bool:
+        return time.monotonic() < self._cut_off_until
+
+    def check_quorum(self, topic: str, token: str | None) -> None:
+        """Updates `is_cut_off` in the background, at most once per QUORUM_CHECK_INTERVAL.
+
+        A datacenter that is cut off passes health checks, and its reads wait without an error. This check looks up a
+        subscription that does not exist, because the server needs a quorum to report that.
+        """
+        if time.monotonic() < self._next_quorum_check or (self._quorum_check and not self._quorum_check.done()):
+            return
+        self._next_quorum_check = time.monotonic() + QUORUM_CHECK_INTERVAL
+        request = message_class("GetSubscriptionRequest")(topic=topic, consumer="quorum-check", without_status=True)
+        self._quorum_check = self.methods["GetSubscription"].future(request, ATTEMPT_TIMEOUT, _metadata(token))
+        self._quorum_check.add_done_callback(self._record_quorum)
+
+    def _record_quorum(self, call: Any) -> None:
+        if call.code() == grpc.StatusCode.NOT_FOUND:
+            self._cut_off_until = 0.0
+        elif call.code() == grpc.StatusCode.UNAVAILABLE and from_rpc(call).reason == "NO_QUORUM":
+            if not self.is_cut_off:
+                log.warning("%s is cut off from the other datacenters; preferring other endpoints", self.address)
+            # The result expires, because the checks end when the client stops reading.
+            self._cut_off_until = time.monotonic() + PROBE_INTERVAL
 
     def check_health(self) -> None:
         """Probes a failed endpoint in the background, so that no call has to wait for it."""
@@ -70,8 +100,11 @@ class Attempt:
     timeout: float | None
 
     def invoke(self, method: str, request: Any) -> Any:
-        metadata = [("authorization", f"Bearer {self.token}")] if self.token else []
-        return self.endpoint.methods[method](request, self.timeout, metadata)
+        return self.endpoint.methods[method](request, self.timeout, _metadata(self.token))
+
+
+def _metadata(token: str | None) -> list[tuple[str, str]]:
+    return [("authorization", f"Bearer {token}")] if token else []
 
 
 class Connection:
@@ -131,6 +164,19 @@ class Connection:
             if not may_retry(error) or time.monotonic() + delay >= deadline or self._closed.wait(delay):
                 raise error
 
+    def check_quorum(self, attempt: Attempt, topic: str) -> None:
+        """Checks in the background whether the endpoint of a read is cut off, and whether others have reconnected."""
+        with self._lock:
+            if len(self._endpoints) > 1 and not self._closed.is_set():
+                for endpoint in self._endpoints:
+                    endpoint.check_health()
+                    if endpoint is attempt.endpoint or endpoint.is_cut_off:
+                        endpoint.check_quorum(topic, attempt.token)
+
+    def should_leave(self, endpoint: Endpoint) -> bool:
+        """Returns whether `endpoint` is cut off while another one is healthy."""
+        return endpoint.is_cut_off and any(not (other.failed_at or other.is_cut_off) for other in self._endpoints)
+
     def _select(self, failures: dict[Endpoint, int]) -> Endpoint:
         if os.getpid() != self._pid:
             # Two processes would use the same sequence numbers, and their messages would be dropped as duplicates.
@@ -140,7 +186,8 @@ class Connection:
                 raise ValueError("the client is closed")
             for endpoint in self._endpoints:
                 endpoint.check_health()
-            return min(self._endpoints, key=lambda endpoint: (failures[endpoint], endpoint.failed_at))
+            # An endpoint that is cut off ranks before those that have failed, because it still serves some calls.
+            return min(self._endpoints, key=lambda one: (failures[one], one.failed_at, one.is_cut_off))
 
     def close(self) -> None:
         with self._lock:

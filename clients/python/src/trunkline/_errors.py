@@ -17,6 +17,9 @@ class TrunklineError(Exception):
     `retry_delay` is the number of seconds after which the server suggests a retry, if it does.
     """
 
+    # Whether the server has reported that this attempt stored nothing. Only a push uses it.
+    _is_not_stored = False
+
     def __init__(self, code: StatusCode, message: str, reason: str = "", retry_delay: float | None = None) -> None:
         super().__init__(code, message)
         self.code, self.message, self.reason, self.retry_delay = code, message, reason, retry_delay
@@ -49,9 +52,10 @@ def from_status(status: Any) -> TrunklineError:
         detail.Unpack(info)
         detail.Unpack(retry)
     code = _CODES.get(status.code, StatusCode.UNKNOWN)
-    is_not_stored = info.metadata.get("stored") == "no" and code not in (StatusCode.INTERNAL, *_NO_RESPONSE)
     delay = retry.retry_delay.ToNanoseconds() / 1e9 if retry.HasField("retry_delay") else None
-    return (NotStoredError if is_not_stored else TrunklineError)(code, status.message, info.reason, delay)
+    error = TrunklineError(code, status.message, info.reason, delay)
+    error._is_not_stored = info.metadata.get("stored") == "no" and code not in (StatusCode.INTERNAL, *_NO_RESPONSE)
+    return error
 
 
 def from_rpc(error: Any) -> TrunklineError:

@@ -79,15 +79,14 @@ class Producer:
 
         def may_retry(error: TrunklineError) -> bool:
             nonlocal is_maybe_stored
-            is_maybe_stored |= not isinstance(error, NotStoredError)
+            is_maybe_stored |= not error._is_not_stored
             return bool(message.producer_id) or not is_maybe_stored
 
         try:
             return self._connection.retry(run, len(payload) / SLOW_BYTES_PER_SECOND, may_retry)
         except TrunklineError as error:
-            if is_maybe_stored:
-                raise MaybeStoredError(error.code, error.message, error.reason, error.retry_delay) from None
-            raise
+            outcome = MaybeStoredError if is_maybe_stored else NotStoredError
+            raise outcome(error.code, error.message, error.reason, error.retry_delay) from None
 
 
 def _push_large(attempt: Attempt, request: Any, payload: bytes) -> Any:
