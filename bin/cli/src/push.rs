@@ -18,6 +18,7 @@ use crate::args::{AckArgs, Connection, StartAt, duration, pair, producer};
 use crate::context::Context;
 use crate::failure::{Failure, code_name, describe_push};
 use crate::files::FileSource;
+use crate::subscribe::api_duration;
 use crate::{input, output};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -60,8 +61,8 @@ pub struct Args {
     #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
     /// The time to live: subscriptions skip the message once this time has passed [default: the topic's default TTL]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    ttl: Option<Duration>,
+    #[arg(long, value_name = "TIME", value_parser = api_duration)]
+    ttl: Option<prost_types::Duration>,
     /// The producer ID, for deduplication: messages with the same producer ID and sequence number are
     /// delivered once, however often and wherever they are pushed. A UUID, 32 hexadecimal digits, or a name
     /// of at most 16 bytes [default: random]
@@ -174,7 +175,7 @@ impl Args {
     /// Builds a message. `number` is its zero-based index, which is added to `--sequence`.
     fn build_message(&self, payload: Vec<u8>, number: u64) -> Message {
         let attributes: BTreeMap<_, _> = self.attributes.iter().cloned().collect();
-        let ttl = self.ttl.and_then(|ttl| ttl.try_into().ok());
+        let ttl = self.ttl;
         let message =
             Message { payload: payload.into(), key: self.key.clone(), attributes, ttl, ..Message::default() };
         let message = match (self.delay, self.at) {

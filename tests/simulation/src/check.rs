@@ -95,7 +95,7 @@ pub(crate) const GLOBAL_NAMES_ARE_UNIQUE: Invariant = Invariant {
 pub(crate) const LEASES_HOLD: Invariant = Invariant {
     id: "G14",
     name: "leases hold",
-    description: "On request, a delivery outlives its stream, a stream holds a limited number of messages, and a key has one delivery at a time.",
+    description: "On request, a key has one delivery at a time. Between takeovers, a delivery outlives its stream, and a stream holds a limited number of messages.",
 };
 /// Checked by [`crate::bit_rot`], because a read would repair the data too.
 pub(crate) const CORRUPTION_IS_REPAIRED: Invariant = Invariant {

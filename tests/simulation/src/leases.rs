@@ -5,8 +5,8 @@
 //! After a while without faults, nodes crash and datacenters are cut off. The checks are:
 //!
 //! - At most one subscription has a global name, and a `Subscribe` that succeeded was for its topic.
-//! - A stream never holds more messages than its limit.
-//! - Until the first fault, a message is not redelivered before its ack deadline, although its stream has broken.
+//! - Until the first fault, a stream holds no more messages than its limit, and a message is not redelivered before its
+//!   ack deadline, although its stream has broken. A new dispatcher knows none of the earlier deliveries.
 //! - A message is delivered only after the client has acknowledged the previous message of its key.
 //! - Every message is delivered.
 
@@ -136,7 +136,7 @@ impl Load {
             let receive =
                 async { tokio::join!(biased; self.receive(&mut deliveries), sleep(STREAM_LIFETIME)) };
             let _ = timeout(STREAM_LIFETIME, receive).await;
-            if deliveries.len() as u64 > OUTSTANDING_MAX {
+            if !self.has_had_faults.get() && deliveries.len() as u64 > OUTSTANDING_MAX {
                 self.report(LEASES_HOLD, format!("a stream held {} messages", deliveries.len()));
             }
             deliveries.retain(|_| !self.random.one_in(5));

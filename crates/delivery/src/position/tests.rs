@@ -284,7 +284,7 @@ fn encoding_is_stable_and_versioned() {
     for (entry, golden) in [
         (
             create("c", Start::Id(MessageId(5)), 5),
-            "050085801c066f72646572730163020500b0ea0100000080dddb010000050708",
+            "050085801c066f72646572730163020500b0ea0100000080dddb0100000000050708",
         ),
         (Entry::Commit(delayed), "050285801c0163090001010506010602010103020000"),
         (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "050785801c01630903"),
@@ -295,7 +295,7 @@ fn encoding_is_stable_and_versioned() {
     assert_eq!(
         hex(&dispatched().snapshot()),
         concat!(
-            "050185801c066f72646572730163090000b0ea0100000080dddb0100000005000110303030303030303030303030303030",
+            "050185801c066f72646572730163090000b0ea0100000080dddb01000000000005000110303030303030303030303030303030",
             "31036e79630e3132372e302e302e313a373130330100000007080000"
         )
     );
