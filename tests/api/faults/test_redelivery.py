@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from client import TIMEOUT, ids, seconds, tokens, wait_until
-from cluster import BINARY, ROOT
+from cluster import BINARY
 from trunkline.v1.pop_pb2 import ACK_MODE_ON_NEXT_POP
 
 
@@ -32,8 +32,16 @@ def test_clean_restarts_cause_no_dead_letters(shared, nyc):
     assert dead.GetTopic().watermark == 0
 
 
-EXAMPLE = "import grpc, sys, worker; worker.TOPIC, worker.CONSUMER, worker.ORDERS = sys.argv[2], 'c', 60; worker.work(grpc.insecure_channel(sys.argv[1]))"
-STOPS = [(worker, how) for worker in ("consume", "pop", "example") for how in ("SIGINT", "SIGTERM", "closed-pipe")]
+PYTHON_WORKER = """
+import signal, sys, trunkline
+with trunkline.connect(sys.argv[1]) as client, client.consume(sys.argv[2], "c") as messages:
+    for number in signal.SIGINT, signal.SIGTERM:
+        signal.signal(number, lambda *_: messages.stop())
+    for message in messages:
+        message.ack()
+        print(message.payload, flush=True)
+"""
+STOPS = [(worker, how) for worker in ("consume", "pop", "python") for how in ("SIGINT", "SIGTERM", "closed-pipe")]
 
 
 @pytest.mark.parametrize("worker, how", STOPS)
@@ -44,9 +52,9 @@ def test_stopped_client_leaves_no_failed_attempts(shared, nyc, worker, how):
     command = {
         "consume": [BINARY, "consume", nyc.topic, "c"],
         "pop": [BINARY, "pop", nyc.topic, "c", "--max", "10", "--wait", "30s"],
-        "example": [sys.executable, "-c", EXAMPLE, nyc.address, nyc.topic],
+        "python": [sys.executable, "-c", PYTHON_WORKER, nyc.address, nyc.topic],
     }[worker]
-    with subprocess.Popen(command, env=shared.cli_env(), cwd=ROOT / "examples", stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(command, env=shared.cli_env(), stdout=subprocess.PIPE) as process:
         process.stdout.readline()
         wait_until(lambda: nyc.GetSubscription().status.outstanding > 1)
         if how == "closed-pipe":
