@@ -130,6 +130,7 @@ impl Subscription {
             topic: topic.clone(),
             consumer: consumer.clone(),
             options: Some(options),
+            ..Default::default()
         };
         client.subscribe(request).await?;
         Ok(Self { client, topic, consumer })
@@ -172,8 +173,11 @@ impl Subscription {
 
     /// Returns the ID up to which every message is acknowledged.
     pub async fn position(&mut self) -> Result<u64> {
-        let request =
-            api::GetSubscriptionRequest { topic: self.topic.clone(), consumer: self.consumer.clone() };
+        let request = api::GetSubscriptionRequest {
+            topic: self.topic.clone(),
+            consumer: self.consumer.clone(),
+            ..Default::default()
+        };
         let response = self.client.get_subscription(request).await?.into_inner();
         Ok(response.subscription.unwrap_or_default().position)
     }
