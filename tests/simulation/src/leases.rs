@@ -133,9 +133,10 @@ impl Load {
     async fn consume(&self) {
         loop {
             let mut deliveries = Vec::new();
-            let receive =
-                async { tokio::join!(biased; self.receive(&mut deliveries), sleep(STREAM_LIFETIME)) };
-            let _ = timeout(STREAM_LIFETIME, receive).await;
+            // With a fixed lifetime, every redelivery of a message could go to a stream that has just broken.
+            let lifetime = STREAM_LIFETIME + Duration::from_millis(self.random.below(500));
+            let receive = async { tokio::join!(biased; self.receive(&mut deliveries), sleep(lifetime)) };
+            let _ = timeout(lifetime, receive).await;
             if !self.has_had_faults.get() && deliveries.len() as u64 > OUTSTANDING_MAX {
                 self.report(LEASES_HOLD, format!("a stream held {} messages", deliveries.len()));
             }
