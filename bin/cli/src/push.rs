@@ -175,9 +175,13 @@ impl Args {
     /// Builds a message. `number` is its zero-based index, which is added to `--sequence`.
     fn build_message(&self, payload: Vec<u8>, number: u64) -> Message {
         let attributes: BTreeMap<_, _> = self.attributes.iter().cloned().collect();
-        let ttl = self.ttl;
-        let message =
-            Message { payload: payload.into(), key: self.key.clone(), attributes, ttl, ..Message::default() };
+        let message = Message {
+            payload: payload.into(),
+            key: self.key.clone(),
+            attributes,
+            ttl: self.ttl,
+            ..Message::default()
+        };
         let message = match (self.delay, self.at) {
             (Some(delay), _) => message.delayed_by(delay),
             (None, Some(at)) => message.delayed_until(at),

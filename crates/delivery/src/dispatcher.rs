@@ -1018,10 +1018,11 @@ impl<M: Payload> Dispatcher<M> {
                 let history = this.outstanding.history(token.id).filter(|_| is_own).ok_or(token.id)?;
                 let limit_ms = history.delivered_at_ms + this.policy.processing_time_max_ms;
                 if limit_ms > now_ms {
-                    if !this.outstanding.reclaim(token.id, token.attempt, due_ms.min(limit_ms)) {
+                    let granted_ms = due_ms.min(limit_ms);
+                    if !this.outstanding.reclaim(token.id, token.attempt, granted_ms) {
                         return Err(token.id);
                     }
-                    deadlines.push((token.id, due_ms.min(limit_ms)));
+                    deadlines.push((token.id, granted_ms));
                 }
                 exceeded.extend(index.filter(|_| due_ms > limit_ms));
                 Ok(())

@@ -5,10 +5,13 @@
 //! After a while without faults, nodes crash and datacenters are cut off. The checks are:
 //!
 //! - At most one subscription has a global name, and a `Subscribe` that succeeded was for its topic.
-//! - Until the first fault, a stream holds no more messages than its limit, and a message is not redelivered before its
-//!   ack deadline, although its stream has broken. A new dispatcher knows none of the earlier deliveries.
 //! - A message is delivered only after the client has acknowledged the previous message of its key.
 //! - Every message is delivered.
+//!
+//! Two more checks run only before the first fault, because a takeover loses the record of earlier deliveries:
+//!
+//! - A stream stays within its limit of outstanding messages.
+//! - A message whose stream has broken is redelivered only after its ack deadline.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
