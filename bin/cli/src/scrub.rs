@@ -22,7 +22,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline scrub nyc-store-1 --rate 200MiB
   trunkline scrub --status --json
 
-Stores also scrub in the background (docs/operations/scrubbing.md). This command replaces a running pass with a new one. The pass continues if you interrupt the command, and after a restart of the store.
+Stores also scrub in the background (docs/operations/disks.md). This command replaces a running pass with a new one. The pass continues if you interrupt the command, and after a restart of the store.
 
 Exit codes: 0 if no damage remains, 1 if damage remains or a store cannot be reached.";
 

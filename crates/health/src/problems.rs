@@ -434,7 +434,7 @@ fn damage(status: &GetStatusResponse) -> Option<Problem> {
         let items = if scrub.unrepaired == 1 { "record or chunk" } else { "records or chunks" };
         let summary = format!("{name} cannot repair {} corrupt {items}", scrub.unrepaired);
         let next_step = "Start the stores that are down, because they may have intact copies. If all are running, see \
-                         docs/operations/scrubbing.md.";
+                         docs/operations/disks.md.";
         problem(Warning, "data_corrupt", summary, next_step)
     };
     Some(located(&status.datacenter, found))

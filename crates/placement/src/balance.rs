@@ -1,8 +1,8 @@
 //! Assigns the buckets of one datacenter to its stores, so that the disks fill evenly and few bytes move.
 //!
 //! Stores and buckets are indexes here. A store's *share* is the datacenter's bytes divided in proportion to capacity,
-//! but at most one copy of every bucket. The steps are those of ADR 20. They run twice: first for the nearly empty
-//! buckets, which count equally so that future topics spread too, and then for the others, by bytes.
+//! but at most one copy of every bucket. The steps are in `docs/internals/resizing.md`. They run twice: first for the
+//! nearly empty buckets, which count equally so that future topics spread too, and then for the others, by bytes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Scripts for the cases that shaped the design of resizing (ADR 20). They run under the usual load and checks.
+//! Scripts for the difficult cases of resizing. They run under the usual load and checks.
 
 use std::time::Duration;
 
