@@ -24,10 +24,10 @@ use trunkline_wire::v1;
 
 use self::restore::Restorer;
 use self::save::Saver;
-use crate::access::AccessControl;
+use crate::calls::access::AccessControl;
+use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::validate;
-use crate::worker_context::WorkerContext;
+use crate::worker::context::WorkerContext;
 
 /// Serves the calls of `BackupService`.
 pub(crate) struct BackupServer {

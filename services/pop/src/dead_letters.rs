@@ -13,7 +13,7 @@
 //! (docs/internals/adr/0016-dead-letter-deduplication-key-is-committed.md).
 //!
 //! `redrive` lists dead letters and returns them to their subscription. Both directions use `content` to build the copy
-//! of a message, and [`crate::append`] to append it.
+//! of a message, and [`crate::stores::append`] to append it.
 
 mod content;
 mod dedup_keys;
@@ -36,10 +36,10 @@ pub(crate) use self::content::FailedSubscription;
 pub(crate) use self::redrive::RedriveHandler;
 
 use self::dedup_keys::DedupKeyAllocator;
-use crate::access::AccessControl;
-use crate::append::{Push, PushOutcome};
+use crate::calls::access::AccessControl;
 use crate::error::PopError;
-use crate::memory::{CachedMessage, MemoryBudget, MemoryReservation};
+use crate::stores::append::{Push, PushOutcome};
+use crate::stores::memory::{CachedMessage, MemoryBudget, MemoryReservation};
 
 /// Messages of one subscription that are pushed to its dead letter topic together.
 pub(crate) struct DeadLetterBatch {

@@ -6,69 +6,46 @@
 //!
 //! # The path of a Pop
 //!
-//! `service` receives the request, `validate` and `access` check it, and `deliveries` resolves the topic ID.
-//! `dispatch` then passes it to the local `worker`, forwards it to another server, or acquires the subscription through
-//! `positions`. The worker drives the state machine [`trunkline_delivery::dispatcher`], which assigns
-//! messages to clients, and prefetches messages through `stores`. A Pop that finds prefetched messages
-//! usually needs no further RPC. A store is always checked before an empty response is returned.
+//! `service` receives the request, `calls` checks it, and `consuming` resolves the topic ID. `routing` then passes it to
+//! the local `worker`, forwards it to another server, or acquires the subscription through `positions`. The worker
+//! drives the state machine [`trunkline_delivery::dispatcher`], which assigns messages to clients, and prefetches
+//! messages through `stores`. A Pop that finds prefetched messages usually needs no further RPC. A store is always
+//! checked before an empty response is returned.
 //!
 //! # Modules
 //!
-//! - Handlers: `deliveries` (Pop, Ack, Nack, Release, ExtendDeadline), `subscriptions` (Subscribe,
-//!   GetSubscription, ListSubscriptions), `administration` (Seek, UpdateSubscription, DeleteSubscription),
-//!   `consume`, `reading`, `fetching` and `dead_letters::redrive`. `starts` resolves start positions to message IDs.
-//! - `backup` serves `BackupService`.
-//! - Permissions and quotas: `access`.
-//! - Clients and stall reasons in the API: `diagnosis`.
-//! - Routing: `table` and `handle` (local dispatchers), `routes` and `peers` (remote dispatchers),
-//!   `dispatcher_call` and `reply` (the calls and their results).
-//! - Worker state: `ownership`, `memory` and `worker_context`. `filtering` applies a subscription's filter.
-//! - Lag and metrics: `backlog` defines lag, `lag_scan` measures it for all subscriptions, and `delivery_counts`
-//!   counts redeliveries, dead letters and skipped messages.
-//! - Metadata changes: `invalidation` notifies the workers, and `change` determines the effect on them.
-//! - Clients of other services: `read_link` (the read stream to a store), `append` and `dead_letters`.
+//! A module uses only those below it.
+//!
+//! | module | job |
+//! |---|---|
+//! | `service` | Implements the gRPC services for clients and for other pop servers. |
+//! | `backup` | Reads topics for a backup, and restores them. |
+//! | `subscriptions` | Creates, describes, lists, changes and deletes subscriptions, and measures their lag. |
+//! | `consuming` | Serves Pop, Ack, Nack, Release, ExtendDeadline and the Consume stream. |
+//! | `routing` | Finds or acquires a subscription's dispatcher, and forwards calls to it. |
+//! | `worker` | Runs one task per dispatched subscription. |
+//! | `dead_letters` | Pushes, lists and redrives dead letters. |
+//! | `reading` | Serves Read and Fetch, which need no subscription. |
+//! | `calls` | Validates requests, checks permissions and quotas, and queues responses. |
+//! | `stores` | The client of the message stores. |
+//! | `positions` | The client of the position groups. |
 
-mod access;
-mod administration;
-mod append;
-mod backlog;
 mod backup;
-mod change;
-mod consume;
+mod calls;
+mod consuming;
 mod dead_letters;
-mod deliveries;
-mod delivery_counts;
-mod diagnosis;
-mod dispatch;
-mod dispatcher_call;
 mod error;
-mod fetching;
-mod filtering;
-mod handle;
-mod invalidation;
-mod lag_scan;
-mod memory;
 mod metrics;
 mod options;
-mod options_update;
-mod outbox;
-mod ownership;
-mod peers;
 mod positions;
-mod read_link;
 mod reading;
-mod reply;
-mod routes;
+mod routing;
 mod service;
-mod starts;
 mod stores;
 mod subscriptions;
-mod table;
 #[cfg(test)]
 mod tests;
-mod validate;
 mod worker;
-mod worker_context;
 
 use std::sync::Arc;
 
@@ -85,26 +62,26 @@ use trunkline_wire::internal::GetStatusResponse;
 pub use error::StartError;
 pub use options::Options;
 
-use access::AccessControl;
-use administration::SubscriptionAdmin;
 use backup::BackupServer;
-use consume::ConsumeHandler;
+use calls::access::AccessControl;
+use consuming::DeliveryHandler;
+use consuming::stream::ConsumeHandler;
 use dead_letters::{DeadLetterPublisher, RedriveHandler};
-use deliveries::DeliveryHandler;
-use delivery_counts::DeliveryCountTable;
-use dispatch::DispatchRouter;
-use fetching::FetchHandler;
-use lag_scan::{LagScanner, LagScans};
-use memory::MemoryBudget;
 use metrics::Metrics;
 use positions::PositionClient;
 use reading::ReadHandler;
+use reading::fetching::FetchHandler;
+use reading::starts::StartResolver;
+use routing::DispatchRouter;
 use service::{PeerServer, PopServer};
-use starts::StartResolver;
 use stores::StoreClient;
+use stores::memory::MemoryBudget;
 use subscriptions::SubscriptionHandler;
-use table::DispatcherTable;
-use worker_context::WorkerContext;
+use subscriptions::administration::SubscriptionAdmin;
+use subscriptions::lag_scan::{LagScanner, LagScans};
+use worker::context::WorkerContext;
+use worker::registry::DispatcherTable;
+use worker::subscription_metrics::DeliveryCountTable;
 
 /// Maximum number of topics whose ID is cached.
 const TOPICS_CACHED_MAX: usize = 131_072;
@@ -194,7 +171,7 @@ fn worker_context(
 ) -> WorkerContext {
     let ctx = peers.ctx();
     let table = DispatcherTable::new(options.subscriptions_max, metrics.dispatched.clone());
-    let (topic_changes, subscription_changes) = invalidation::watch(ctx, &table);
+    let (topic_changes, subscription_changes) = worker::invalidation::watch(ctx, &table);
     let topic_client = TopicClient::new(peers.clone(), topic_changes);
     let topics = TopicResolver::new(topic_client, TOPICS_CACHED_MAX, options.auto_create_topics);
     let positions = PositionClient::new(peers.clone(), subscription_changes);

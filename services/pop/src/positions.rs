@@ -3,7 +3,9 @@
 //! Seeks, updates and deletions are conditional on the state that the caller last saw. `commits` batches the
 //! commits of acknowledgements.
 
+pub(crate) mod change;
 mod commits;
+pub(crate) mod ownership;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,5 +1,8 @@
 //! The Read call: reads a topic from a message ID or a time, without a subscription.
 
+pub(crate) mod fetching;
+pub(crate) mod starts;
+
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
@@ -8,12 +11,12 @@ use trunkline_ports::Caller;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::v1;
 
-use crate::access::AccessControl;
+use crate::calls::access::AccessControl;
+use crate::calls::validate::{self, ReadStart};
 use crate::error::PopError;
-use crate::memory::response_bytes;
-use crate::starts::StartResolver;
+use crate::reading::starts::StartResolver;
+use crate::stores::memory::response_bytes;
 use crate::stores::{ReadBatch, ReadError, ReadRange, StoreClient};
-use crate::validate::{self, ReadStart};
 
 /// Stores limit a read by stored bytes, which include the framing and the push time of each message. A read asks for this
 /// many more bytes per message, and the result is cut by its content.

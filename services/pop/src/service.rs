@@ -24,24 +24,24 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::v1;
 
-use crate::access::AccessControl;
-use crate::administration::{SubscriptionAdmin, numeric_seek_id};
-use crate::change::SubscriptionChange;
-use crate::consume::ConsumeHandler;
+use crate::calls::access::AccessControl;
+use crate::calls::validate;
+use crate::consuming::stream::ConsumeHandler;
+use crate::consuming::{DeliveryHandler, Subscriber};
 use crate::dead_letters::RedriveHandler;
-use crate::deliveries::{DeliveryHandler, Subscriber};
-use crate::diagnosis::{DescribeQuery, decode_report, origin_of};
-use crate::dispatch::DispatchRouter;
-use crate::dispatcher_call;
 use crate::error::PopError;
-use crate::fetching::FetchHandler;
-use crate::handle::{AckCall, AckOp, PopCall};
 use crate::metrics::Metrics;
-use crate::options_update::OptionsUpdate;
 use crate::positions::SubscriptionKey;
+use crate::positions::change::SubscriptionChange;
 use crate::reading::ReadHandler;
+use crate::reading::fetching::FetchHandler;
+use crate::routing::DispatchRouter;
+use crate::routing::forwarding;
+use crate::subscriptions::administration::{SubscriptionAdmin, numeric_seek_id};
+use crate::subscriptions::options_update::OptionsUpdate;
 use crate::subscriptions::{ListQuery, SubscriptionHandler, to_public};
-use crate::validate;
+use crate::worker::commands::{AckCall, AckOp, PopCall};
+use crate::worker::diagnosis::{DescribeQuery, decode_report, origin_of};
 
 /// Serves the calls of clients.
 pub(crate) struct PopServer {
@@ -340,7 +340,7 @@ impl PopPeerService for PeerServer {
         self.ctx.check_sender(request.envelope.as_ref())?;
         let deadline = forwarded_deadline(&context, request.timeout_ms);
         let target = request.target.ok_or(Malformed("target"))?;
-        let (key, op) = (key(&target)?, dispatcher_call::decode_ack_op(request.kind, &request.last_acks)?);
+        let (key, op) = (key(&target)?, forwarding::decode_ack_op(request.kind, &request.last_acks)?);
         let outcome = match self.dispatch.local_dispatcher(&target, &key, deadline).await {
             Err(newer) => forward_ack_response::Outcome::NotDispatcher(newer),
             Ok(handle) => handle

@@ -4,8 +4,12 @@
 //! can serve it, or if an ordered message stays unreadable locally. `lag` tracks such lagging stores. Other local
 //! stores are tried too, in case they have become replicas in a cluster map that this server lacks.
 
+pub(crate) mod append;
+mod filtering;
 mod lag;
+pub(crate) mod memory;
 mod ranges;
+mod read_link;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,9 +33,8 @@ use trunkline_wire::retry;
 use trunkline_wire::{Code, Message, Status, v1};
 
 use crate::error::PopError;
-use crate::filtering;
 use crate::metrics::Metrics;
-use crate::read_link::{ReadLinks, ReadParams, SharedReadResult};
+use crate::stores::read_link::{ReadLinks, ReadParams, SharedReadResult};
 use lag::LagTracker;
 
 /// A message ID above all real ones, and far from overflowing. A read from it returns only the topic's

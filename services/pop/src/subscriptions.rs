@@ -1,5 +1,10 @@
 //! Subscribe, GetSubscription and ListSubscriptions.
 
+pub(crate) mod administration;
+mod backlog;
+pub(crate) mod lag_scan;
+pub(crate) mod options_update;
+
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,17 +21,17 @@ use trunkline_types::{ConsumerName, GroupId, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::{status, v1};
 
-use crate::access::AccessControl;
-use crate::backlog::{Backlog, age};
-use crate::diagnosis::{DescribeQuery, Described};
-use crate::dispatch::DispatchRouter;
+use crate::calls::access::AccessControl;
 use crate::error::PopError;
-use crate::lag_scan::{LagScans, SubscriptionLag};
 use crate::metrics::Metrics;
-use crate::ownership::{dead_letter_owner_name, dead_letter_topic};
+use crate::positions::ownership::{dead_letter_owner_name, dead_letter_topic};
 use crate::positions::{ANY_TOPIC, ChangeOutcome, ListFilter, PositionClient, SubscriptionKey, position};
-use crate::starts::StartResolver;
+use crate::reading::starts::StartResolver;
+use crate::routing::DispatchRouter;
 use crate::stores::StoreClient;
+use crate::subscriptions::backlog::{Backlog, age};
+use crate::subscriptions::lag_scan::{LagScans, SubscriptionLag};
+use crate::worker::diagnosis::{DescribeQuery, Described};
 
 /// Maximum number of concurrent requests of one listing.
 const CONCURRENCY_MAX: usize = 16;

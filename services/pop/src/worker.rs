@@ -18,14 +18,21 @@
 //! - `stall_warning`: the log line about a stalled subscription.
 
 mod callers;
+pub(crate) mod commands;
+pub(crate) mod context;
 mod dead_lettering;
 mod deletion_check;
+pub(crate) mod diagnosis;
 mod expiry;
 mod in_flight;
+pub(crate) mod invalidation;
 mod ownership_check;
 mod reads;
+pub(crate) mod registry;
 mod renewal;
+pub(crate) mod reply;
 mod stall_warning;
+pub(crate) mod subscription_metrics;
 
 use std::pin::pin;
 use std::time::Duration;
@@ -43,19 +50,19 @@ use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::{AckSummary, DispatchStatus, StoredSubscription};
 use trunkline_wire::v1;
 
-use crate::change::{ChangeEffect, SubscriptionChange};
-use crate::delivery_counts::DeliveryCounts;
-use crate::diagnosis::{DescribeQuery, Wording, decode_pause};
 use crate::error::PopError;
-use crate::handle::{AckCall, AckOp, Command, Inbox, PopCall};
-use crate::memory::{CachedMessage, MemoryReservation, encode_deliveries};
-use crate::ownership::{filter, ownership, policy};
+use crate::positions::change::{ChangeEffect, SubscriptionChange};
+use crate::positions::ownership::{filter, ownership, policy};
 use crate::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
-use crate::reply::Reply;
-use crate::routes::Route;
+use crate::routing::route_cache::Route;
+use crate::stores::memory::{CachedMessage, MemoryReservation, encode_deliveries};
 use crate::stores::{ReadBatch, ReadError};
-use crate::table::Registration;
-use crate::worker_context::WorkerContext;
+use crate::worker::commands::{AckCall, AckOp, Command, Inbox, PopCall};
+use crate::worker::context::WorkerContext;
+use crate::worker::diagnosis::{DescribeQuery, Wording, decode_pause};
+use crate::worker::registry::Registration;
+use crate::worker::reply::Reply;
+use crate::worker::subscription_metrics::DeliveryCounts;
 use callers::PendingCalls;
 use dead_lettering::DeadLetters;
 use deletion_check::DeletionCheck;

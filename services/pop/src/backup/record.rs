@@ -6,9 +6,9 @@ use trunkline_wire::convert::{producer_seq, timestamp};
 use trunkline_wire::internal::{Record, RecordBody, RestoredRecord};
 use trunkline_wire::{Message as _, v1};
 
+use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::stores::{decode_body, to_received};
-use crate::validate;
 
 /// The size limit of a restored record without its payload, in bytes. It is above the limits of a push, because the
 /// server adds attributes and provenance to a dead letter.

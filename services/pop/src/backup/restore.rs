@@ -24,10 +24,10 @@ use trunkline_wire::{Message as _, status, v1};
 
 use super::record::{self, RestoredMessage};
 use super::{FoundTopic, with_id};
-use crate::append::{PayloadUpload, Push};
+use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::positions::PositionClient;
-use crate::validate;
+use crate::stores::append::{PayloadUpload, Push};
 
 /// Handler of the calls that restore a topic.
 pub(super) struct Restorer {

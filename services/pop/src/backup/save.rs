@@ -15,10 +15,10 @@ use trunkline_wire::convert::timestamp;
 use trunkline_wire::v1;
 
 use super::{FoundTopic, record, with_id};
+use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::positions::{ListFilter, PositionClient, position};
 use crate::stores::{ReadBatch, ReadRange, StoreClient};
-use crate::validate;
 
 /// How long a read waits for a message that has an ID but has not reached the store.
 const READ_WAIT: Duration = Duration::from_secs(1);

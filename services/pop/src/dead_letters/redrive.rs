@@ -28,14 +28,14 @@ use trunkline_wire::{status, v1};
 
 use super::content::FailedSubscription;
 use super::dedup_keys::redrive_key;
-use crate::access::AccessControl;
-use crate::append::{Push, PushOutcome};
+use crate::calls::access::AccessControl;
+use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
-use crate::ownership::dead_letter_topic;
+use crate::positions::ownership::dead_letter_topic;
 use crate::positions::{PositionClient, SubscriptionKey};
 use crate::reading::ReadHandler;
-use crate::validate;
+use crate::stores::append::{Push, PushOutcome};
 
 /// Handler of the calls that list and redrive dead letters.
 pub(crate) struct RedriveHandler {

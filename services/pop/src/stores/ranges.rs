@@ -9,7 +9,7 @@ use futures::future::join_all;
 use trunkline_types::MessageId;
 
 use super::{ReadBatch, ReadError, ReadRange, StoreClient};
-use crate::memory::response_bytes;
+use crate::stores::memory::response_bytes;
 
 /// The maximum number of ranges that are read at the same time.
 const CONCURRENCY_MAX: usize = 64;

@@ -19,7 +19,7 @@ fn framing_fits_beside_the_content() {
     let attributes = (0..ATTRIBUTES_MAX + 5).map(|n| (format!("{n:0128}"), "v".repeat(128))).collect();
     let (payload, key) = (vec![0; 1 << 20].into(), "k".repeat(1 << 10));
     let message = v1::Message { payload, key, attributes, ..Default::default() };
-    let content = usize::try_from(crate::memory::content_bytes(&message)).unwrap();
+    let content = usize::try_from(crate::stores::memory::content_bytes(&message)).unwrap();
     let received = v1::ReceivedMessage {
         message_id: u64::MAX,
         message: Some(message),

@@ -6,7 +6,7 @@ use trunkline_delivery::dispatcher::DeliveryOptions;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_wire::v1;
 
-use crate::reply::Reply;
+use crate::worker::reply::Reply;
 
 /// Reply channels of a worker's pending calls, by call number. A caller may cancel at any time.
 #[derive(Debug, Default)]

@@ -23,12 +23,12 @@ use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::status::reason;
 
 use super::in_flight::RetryDelay;
-use crate::append::PushOutcome;
 use crate::dead_letters::{DeadLetterBatch, DeadLetterMessage, FailedSubscription};
-use crate::memory::{CachedMessage, MemoryReservation};
-use crate::ownership::{dead_letter_owner, dead_letter_topic};
 use crate::positions::SubscriptionKey;
-use crate::worker_context::WorkerContext;
+use crate::positions::ownership::{dead_letter_owner, dead_letter_topic};
+use crate::stores::append::PushOutcome;
+use crate::stores::memory::{CachedMessage, MemoryReservation};
+use crate::worker::context::WorkerContext;
 
 /// Timeout of one push of dead letters without a large payload. After it, the push is retried.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);

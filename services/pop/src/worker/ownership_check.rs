@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::in_flight::{InFlight, finished};
-use crate::change::SubscriptionChange;
+use crate::positions::change::SubscriptionChange;
 use crate::positions::{PositionClient, SubscriptionKey};
 
 /// A worker that receives calls checks its ownership if no commit has confirmed it for this long.

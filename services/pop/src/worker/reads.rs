@@ -11,7 +11,7 @@ use trunkline_types::{MessageId, TopicId};
 
 use super::in_flight::{InFlight, RetryDelay, finished};
 use crate::stores::{ReadBatch, ReadError, ReadRange};
-use crate::worker_context::WorkerContext;
+use crate::worker::context::WorkerContext;
 
 /// How long one long poll waits at a store.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(10);

@@ -10,10 +10,10 @@ use trunkline_ports::trace;
 use trunkline_wire::internal::{DispatchStatus, PausedStream};
 use trunkline_wire::v1;
 
-use crate::change::SubscriptionChange;
-use crate::diagnosis::DescribeQuery;
 use crate::error::PopError;
-use crate::reply::Reply;
+use crate::positions::change::SubscriptionChange;
+use crate::worker::diagnosis::DescribeQuery;
+use crate::worker::reply::Reply;
 
 /// Capacity of a worker's command queue.
 const COMMANDS_MAX: usize = 2_048;

@@ -28,10 +28,10 @@ use trunkline_runtime::metrics::collector;
 use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::internal::TopicQuery;
 
-use crate::backlog::{Backlog, age};
 use crate::error::PopError;
 use crate::options::Options;
 use crate::positions::{ListFilter, PositionClient, position};
+use crate::subscriptions::backlog::{Backlog, age};
 pub(crate) use snapshot::{LagSnapshot, SubscriptionLag};
 
 /// Timeout for listing a position group.

@@ -5,7 +5,7 @@ use trunkline_types::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
 use trunkline_wire::status::invalid;
 use trunkline_wire::{Status, v1};
 
-use crate::memory::content_bytes;
+use crate::stores::memory::content_bytes;
 
 /// The number of messages and bytes that the client is ready to receive.
 #[derive(Debug, Default)]

@@ -1,6 +1,8 @@
 //! Runs Pops and operations on deliveries at a subscription's dispatcher, for unary calls and for Consume
 //! streams.
 
+pub(crate) mod stream;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,12 +15,12 @@ use trunkline_runtime::Shutdown;
 use trunkline_types::{ConsumerName, DatacenterName, TopicName};
 use trunkline_wire::v1;
 
-use crate::dispatch::DispatchRouter;
-use crate::dispatcher_call::{DispatcherCall, RoutedAck, RoutedPop};
+use crate::calls::validate;
 use crate::error::PopError;
-use crate::handle::{AckCall, AckOp, PopCall};
 use crate::positions::SubscriptionKey;
-use crate::validate;
+use crate::routing::DispatchRouter;
+use crate::routing::forwarding::{DispatcherCall, RoutedAck, RoutedPop};
+use crate::worker::commands::{AckCall, AckOp, PopCall};
 
 /// The names of a subscription, and the principal that receives and settles its deliveries.
 pub(crate) struct Subscriber {

@@ -9,7 +9,7 @@ use trunkline_runtime::metrics::MetricWriter;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::AckSummary;
 
-use crate::backlog::Backlog;
+use crate::subscriptions::backlog::Backlog;
 
 /// The lag of one subscription.
 #[derive(Debug, Default)]

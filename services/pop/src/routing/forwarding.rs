@@ -16,10 +16,10 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::{Status, retry, v1};
 
-use crate::diagnosis::{DescribeQuery, Described, encode_credit, encode_origin};
-use crate::handle::{AckCall, AckOp, PopCall, WorkerHandle};
-use crate::peers::LivenessWatch;
-use crate::reply::Reply;
+use crate::routing::liveness::LivenessWatch;
+use crate::worker::commands::{AckCall, AckOp, PopCall, WorkerHandle};
+use crate::worker::diagnosis::{DescribeQuery, Described, encode_credit, encode_origin};
+use crate::worker::reply::Reply;
 
 /// A call to a subscription's dispatcher.
 pub(crate) trait DispatcherCall: Send + Sync {

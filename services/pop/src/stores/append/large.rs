@@ -10,7 +10,7 @@ use trunkline_wire::internal::store_service::UPLOAD;
 use trunkline_wire::internal::{ChunkedPayload, MessageAddress, UploadRequest, UploadResponse};
 
 use crate::error::PopError;
-use crate::fetching::PayloadReader;
+use crate::reading::fetching::PayloadReader;
 
 /// A payload upload to a store. The store keeps the payload for its record until this value is dropped.
 pub(crate) struct PayloadUpload {

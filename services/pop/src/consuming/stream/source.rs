@@ -13,12 +13,12 @@ use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::PausedStream;
 use trunkline_wire::v1;
 
-use crate::deliveries::{DeliveryHandler, Subscriber, is_full};
-use crate::diagnosis::{encode_credit, encode_origin, origin_of};
+use crate::calls::validate;
+use crate::consuming::{DeliveryHandler, Subscriber, is_full};
 use crate::error::{PopError, invalid};
-use crate::handle::AckOp;
 use crate::reading::ReadHandler;
-use crate::validate;
+use crate::worker::commands::AckOp;
+use crate::worker::diagnosis::{encode_credit, encode_origin, origin_of};
 
 /// How long one pop or read waits for a message.
 const WAIT: Duration = Duration::from_secs(20);

@@ -5,7 +5,7 @@ use trunkline_wire::status::{from_message, to_message};
 use trunkline_wire::v1;
 
 use crate::error::PopError;
-use crate::routes::Route;
+use crate::routing::route_cache::Route;
 
 /// A dispatcher's reply to a call.
 #[derive(Debug)]

@@ -4,9 +4,9 @@ use trunkline_types::TopicName;
 use trunkline_types::limits::ACK_DEADLINE_MIN;
 use trunkline_wire::v1;
 
+use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::ownership::dead_letter_topic;
-use crate::validate;
+use crate::positions::ownership::dead_letter_topic;
 
 /// The path of the filter in an update mask.
 const FILTER: &str = "filter";

@@ -15,14 +15,14 @@ use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::internal::{Dispatcher, StoredSubscription};
 use trunkline_wire::v1;
 
-use crate::access::AccessControl;
-use crate::change::SubscriptionChange;
-use crate::dispatch::DispatchRouter;
+use crate::calls::access::AccessControl;
 use crate::error::PopError;
-use crate::options_update::OptionsUpdate;
-use crate::ownership::{dead_letter_owner_name, dead_letter_topic};
+use crate::positions::change::SubscriptionChange;
+use crate::positions::ownership::{dead_letter_owner_name, dead_letter_topic};
 use crate::positions::{ChangeOutcome, PositionClient, SubscriptionKey};
-use crate::starts::StartResolver;
+use crate::reading::starts::StartResolver;
+use crate::routing::DispatchRouter;
+use crate::subscriptions::options_update::OptionsUpdate;
 use crate::subscriptions::to_public;
 
 /// Timeout for notifying the dispatcher. A dispatcher that misses the notification learns of the change from

@@ -7,7 +7,7 @@ use trunkline_ports::NodeContext;
 use trunkline_types::{ConsumerName, GroupId, TopicId};
 
 use crate::positions::SubscriptionKey;
-use crate::table::{DispatcherTable, Lookup};
+use crate::worker::registry::{DispatcherTable, Lookup};
 
 /// Starts the watchers of the ordering groups (topics) and of the position groups (subscriptions), in that order.
 pub(crate) fn watch(ctx: &NodeContext, table: &Arc<DispatcherTable>) -> (Watcher, Watcher) {

@@ -18,10 +18,10 @@ use trunkline_wire::internal::{
 use trunkline_wire::status::{reason, reason_of};
 use trunkline_wire::{Code, Status, v1};
 
-use crate::access::AccessControl;
+use crate::calls::access::AccessControl;
+use crate::calls::outbox::Outbox;
+use crate::calls::validate;
 use crate::error::PopError;
-use crate::outbox::Outbox;
-use crate::validate;
 
 /// Handler of the Fetch call.
 pub(crate) struct FetchHandler {

@@ -6,8 +6,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 
-use crate::handle::WorkerHandle;
 use crate::positions::SubscriptionKey;
+use crate::worker::commands::WorkerHandle;
 
 #[derive(Debug)]
 enum Slot {

@@ -3,6 +3,10 @@
 //! The call runs locally if this server is the dispatcher, and is forwarded if another live server is.
 //! Otherwise this server acquires the subscription.
 
+pub(crate) mod forwarding;
+mod liveness;
+pub(crate) mod route_cache;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,18 +22,18 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::retry;
 
-use crate::change::SubscriptionChange;
-use crate::diagnosis::{DescribeQuery, Described};
-use crate::dispatcher_call::{DispatcherCall, describe_remote};
 use crate::error::PopError;
-use crate::handle::WorkerHandle;
-use crate::peers::{Liveness, LivenessWatch, PeerMonitor};
+use crate::positions::change::SubscriptionChange;
 use crate::positions::{AcquireResult, SubscriptionKey};
-use crate::reply::Reply;
-use crate::routes::{Route, RouteCache};
-use crate::table::{ClaimError, Lookup};
+use crate::routing::forwarding::{DispatcherCall, describe_remote};
+use crate::routing::liveness::{Liveness, LivenessWatch, PeerMonitor};
+use crate::routing::route_cache::{Route, RouteCache};
 use crate::worker::Worker;
-use crate::worker_context::WorkerContext;
+use crate::worker::commands::WorkerHandle;
+use crate::worker::context::WorkerContext;
+use crate::worker::diagnosis::{DescribeQuery, Described};
+use crate::worker::registry::{ClaimError, Lookup};
+use crate::worker::reply::Reply;
 
 const RETRY_FIRST: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(500);

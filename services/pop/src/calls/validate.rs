@@ -23,8 +23,8 @@ use trunkline_wire::convert::timestamp;
 use trunkline_wire::{check, v1};
 
 use crate::error::{PopError, invalid};
-use crate::handle::PopCall;
 use crate::positions::SubscriptionKey;
+use crate::worker::commands::PopCall;
 
 const DEAD_LETTER_ATTEMPTS_DEFAULT: u32 = 5;
 

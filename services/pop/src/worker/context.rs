@@ -9,12 +9,12 @@ use trunkline_ports::NodeContext;
 use trunkline_runtime::Shutdown;
 
 use crate::dead_letters::DeadLetterPublisher;
-use crate::delivery_counts::DeliveryCountTable;
-use crate::memory::MemoryBudget;
 use crate::metrics::Metrics;
 use crate::positions::PositionClient;
 use crate::stores::StoreClient;
-use crate::table::DispatcherTable;
+use crate::stores::memory::MemoryBudget;
+use crate::worker::registry::DispatcherTable;
+use crate::worker::subscription_metrics::DeliveryCountTable;
 
 /// The clients, limits and metrics that every worker uses. Cheap to clone.
 #[derive(Clone)]

@@ -10,9 +10,9 @@ use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::v1::start_position::At;
 
+use crate::calls::validate::invalid_time;
 use crate::error::PopError;
 use crate::stores::{ReadError, ReadRange, StoreClient};
-use crate::validate::invalid_time;
 
 /// Push times do not ascend exactly, because messages take different times to be ordered. A search by push time allows
 /// for this much difference, which is the freshness objective.

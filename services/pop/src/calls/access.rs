@@ -13,7 +13,7 @@ use trunkline_types::limits::POP_BYTES_MAX;
 use trunkline_wire::v1;
 
 use crate::error::PopError;
-use crate::memory::content_bytes;
+use crate::stores::memory::content_bytes;
 
 /// How often a paused stream checks whether its quota has been raised.
 const QUOTA_POLL: Duration = Duration::from_secs(1);

@@ -23,12 +23,12 @@ use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX};
 use trunkline_wire::{Code, v1};
 
-use crate::access::AccessControl;
-use crate::deliveries::DeliveryHandler;
+use crate::calls::access::AccessControl;
+use crate::calls::validate;
+use crate::consuming::DeliveryHandler;
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
 use crate::reading::ReadHandler;
-use crate::validate;
 use acks::{AckResults, PendingAcks};
 use credit::Credit;
 use source::{MessageSource, SourceBatch, prefix_with_start};
@@ -54,7 +54,7 @@ const PAUSE_REPORT_AFTER: Duration = Duration::from_secs(2);
 /// How often the report is repeated. An idle stream renews its pop at the same rate.
 const PAUSE_REPORT_INTERVAL: Duration = Duration::from_secs(20);
 
-type Outbox = crate::outbox::Outbox<v1::ConsumeResponse>;
+type Outbox = crate::calls::outbox::Outbox<v1::ConsumeResponse>;
 type PopFuture = BoxFuture<'static, Result<SourceBatch, PopError>>;
 
 /// Handler of the Consume call.

@@ -1,0 +1,5 @@
+//! The parts that the handlers of all client calls share.
+
+pub(crate) mod access;
+pub(crate) mod outbox;
+pub(crate) mod validate;
