@@ -8,14 +8,14 @@ use rusqlite::{Connection, OpenFlags};
 use trunkline_client::api::{AckLevel, Message};
 use trunkline_client::{Options, StreamOptions};
 use trunkline_integration::connect::rust_client;
-use trunkline_integration::{Dev, eventually};
+use trunkline_integration::{TestCluster, eventually};
 
 const TOPIC: &str = "payments";
 const MESSAGES: i64 = 4_000;
 const ACCOUNTS: i64 = 7;
 const KILLS: i64 = 8;
 
-fn start(dev: &Dev, database: &Path) -> Child {
+fn start(dev: &TestCluster, database: &Path) -> Child {
     Command::new(env!("CARGO_BIN_EXE_exactly-once-sqlite"))
         .arg(TOPIC)
         .arg(database)
@@ -34,7 +34,7 @@ fn query_number(database: &Path, query: &str) -> Option<i64> {
 
 #[tokio::test]
 async fn balances_are_exact_despite_kills() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     push(&dev).await;
     let database = dev.directory().join("balances.db");
     let mut killed_at = Vec::new();
@@ -66,7 +66,7 @@ async fn balances_are_exact_despite_kills() {
 }
 
 /// Pushes the payments. Message `n` pays `n` to account `n % 7`.
-async fn push(dev: &Dev) {
+async fn push(dev: &TestCluster) {
     let options = StreamOptions { level: AckLevel::Ordered, ..StreamOptions::default() };
     let stream = rust_client(dev.clients(), Options::default()).push_stream(TOPIC, options);
     let mut pending = Vec::new();

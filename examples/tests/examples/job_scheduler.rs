@@ -5,13 +5,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_integration::{Dev, eventually};
+use trunkline_integration::{TestCluster, eventually};
 
 const DELAY_SECONDS: u64 = 3;
 /// A script that records the job. It fails at the first attempt of each job.
 const WORK: &str = r#"job=$(cat); mkdir "$WORK/$job" 2>/dev/null && exit 1; echo "$job" >> "$WORK/done""#;
 
-fn scheduler(dev: &Dev, arguments: &[&str]) -> Command {
+fn scheduler(dev: &TestCluster, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_job-scheduler"));
     command.args(arguments).env("TRUNKLINE_ENDPOINTS", dev.endpoints()).env("WORK", dev.directory());
     command
@@ -19,7 +19,7 @@ fn scheduler(dev: &Dev, arguments: &[&str]) -> Command {
 
 #[tokio::test]
 async fn jobs_of_one_kind_run_when_due_with_retries() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let mut worker =
         scheduler(&dev, &["work", "mail", "sh", "-c", WORK]).spawn().expect("the example can be run");
     let (began, delay) = (Instant::now(), DELAY_SECONDS.to_string());

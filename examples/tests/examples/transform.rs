@@ -7,13 +7,13 @@ use std::time::Duration;
 use trunkline_client::api::{AckLevel, Message};
 use trunkline_client::{Client, Options, StreamOptions};
 use trunkline_integration::connect::rust_client;
-use trunkline_integration::{Dev, eventually};
+use trunkline_integration::{TestCluster, eventually};
 
 const MESSAGES: u64 = 3_000;
 const KILLS: u64 = 6;
 const WAIT: Duration = Duration::from_millis(100);
 
-fn start(dev: &Dev, from: &str) -> Child {
+fn start(dev: &TestCluster, from: &str) -> Child {
     Command::new(env!("CARGO_BIN_EXE_transform"))
         .args([from, "headlines"])
         .env("TRUNKLINE_ENDPOINTS", dev.endpoints())
@@ -52,7 +52,7 @@ async fn headlines(client: &Client, wanted: u64) -> Vec<String> {
 
 #[tokio::test]
 async fn output_is_exact_despite_kills() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let client = rust_client(dev.clients(), Options::default());
     push(&client).await;
     let mut killed_at = Vec::new();
@@ -78,7 +78,7 @@ async fn output_is_exact_despite_kills() {
 #[tokio::test]
 async fn large_inputs_from_two_topics_survive() {
     const BYTES: usize = 2 << 20;
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let client = rust_client(dev.clients(), Options::default());
     for (id, from) in [(1, "a"), (2, "b")] {
         let message = Message { payload: from.repeat(BYTES).into(), ..Message::default() };

@@ -9,7 +9,7 @@ use std::time::Duration;
 use trunkline_client::api::{AckLevel, Message};
 use trunkline_client::{Client, Options};
 use trunkline_integration::connect::rust_client;
-use trunkline_integration::{Dev, eventually};
+use trunkline_integration::{TestCluster, eventually};
 
 const MESSAGES: usize = 60;
 const KEYS: usize = 5;
@@ -23,7 +23,7 @@ echo "$KEY $message" >> "$WORK/done"
 rmdir "$WORK/$KEY"
 "#;
 
-fn start(dev: &Dev) -> Child {
+fn start(dev: &TestCluster) -> Child {
     Command::new(env!("CARGO_BIN_EXE_worker-pool"))
         .args(["jobs", "3", "sh", "-c", WORK])
         .env("TRUNKLINE_ENDPOINTS", dev.endpoints())
@@ -41,7 +41,7 @@ async fn push(client: &Client, text: String, key: String) {
 
 #[tokio::test]
 async fn pools_keep_key_order_and_dead_letter() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let client = rust_client(dev.clients(), Options::default());
     let mut pools = [start(&dev), start(&dev)];
     push(&client, "impossible\n".to_owned(), "nobody".to_owned()).await;

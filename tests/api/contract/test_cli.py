@@ -1,6 +1,31 @@
 """The behavior of the command-line client."""
 
+import json
 import os
+import signal
+import subprocess
+import time
+from datetime import datetime, timezone
+
+import pytest
+from client import MIB, TIMEOUT, ids, stays, wait_until
+from cluster import BINARY
+from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
+
+
+@pytest.fixture
+def run(shared, topic):
+    """Runs a command with `--json`, in which T stands for the test's topic. Returns the objects that it prints."""
+
+    def run(command):
+        printed = shared.cli(*[topic if word == "T" else word for word in command.split()], "--json").stdout
+        return [json.loads(line) for line in printed.splitlines()]
+
+    return run
+
+
+def message_ids(rows):
+    return [row["message_id"] for row in rows]
 
 
 def test_output_is_written_to_a_pipe(shared, nyc, tmp_path):
@@ -11,3 +36,145 @@ def test_output_is_written_to_a_pipe(shared, nyc, tmp_path):
     with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
         shared.cli("pop", nyc.topic, "c", "--wait", "30s", "--output", pipe)
         assert reader.read() == b"payload"
+
+
+def test_messages_are_printed_as_json(run, topic, tmp_path):
+    run("subscribe T c --from earliest")
+    [pushed] = run("push T hello --dc nyc --ack ordered --key k --attribute a=b")
+    assert pushed.pop("receipt") and pushed == {"topic": topic, "message_id": 1}
+    [popped] = run("pop T c --wait 30s --no-ack --dc sea")
+    assert popped.pop("push_time")
+    assert popped == {"topic": topic, "message_id": 1, "attempt": 1, "payload": "hello", "key": "k", "attributes": {"a": "b"}}
+
+    (tmp_path / "binary").write_bytes(b"\xff\x00\xfe")
+    run(f"push T --file {tmp_path / 'binary'} --ack everywhere")
+    _, binary = run("tail T --from earliest --max 2")
+    assert binary["payload_base64"] == "/wD+" and "payload" not in binary
+
+
+def test_raw_output_has_only_payloads(shared, nyc, run, tmp_path):
+    run("subscribe T c")
+    nyc.push({"payload": b"a\ttab", "key": "k"})
+    (tmp_path / "large").write_text("x" * 2 * MIB)
+    run(f"push T --file {tmp_path / 'large'} --ack ordered")
+    for expected in ("a\ttab", "x" * 2 * MIB):
+        assert shared.cli("pop", nyc.topic, "c", "--raw", "--wait", "30s").stdout == expected + "\n"
+
+
+def test_files_of_any_size_are_transferred(shared, run, topic, tmp_path):
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    run("subscribe T c")
+    for size in (10, MIB, MIB + 1, 7_000_001):
+        source.write_bytes(os.urandom(size))
+        run(f"push T --file {source} --ack everywhere")
+        shared.cli("pop", topic, "c", "--wait", "30s", "--output", copy)
+        assert copy.read_bytes() == source.read_bytes(), size
+    assert shared.cli("fetch", topic, "4", "--output", copy, "--dc", "sea").stdout == f"7000001 bytes written to {copy}\n"
+    os.truncate(source, 100_000_001)
+    error = shared.cli("push", topic, "--file", source, check=False).stderr
+    assert "large.payload_bytes is 100000001, at most 100000000 are allowed" in error
+
+
+def test_consume_acknowledges_the_printed_messages(nyc, run):
+    run("subscribe T c --ack-mode explicit --from earliest")
+    nyc.push(*[b"x"] * 5)
+    assert message_ids(run("consume T c --max 3")) == [1, 2, 3]
+    assert run("subscriptions describe T c")[0]["position"] == 3
+    assert message_ids(run("pop T c --max 2 --wait 30s")) == [4, 5]
+
+
+def test_interrupted_pop_exits_with_130(shared, run, topic):
+    run("subscribe T c")
+    assert not run("lag T c")[0].get("dispatching_datacenter")
+    with subprocess.Popen([BINARY, "pop", topic, "c", "--wait", "50s"], env=shared.cli_env()) as pop:
+        # Once the subscription has a dispatcher, the pop is waiting and its Ctrl-C handler is installed.
+        wait_until(lambda: run("lag T c")[0].get("dispatching_datacenter"))
+        pop.send_signal(signal.SIGINT)
+        assert pop.wait(TIMEOUT) == 130
+
+
+def test_invalid_commands_name_the_cause(shared, nyc):
+    nyc.CreateTopic()
+    for command, cause in [
+        (f"pop {nyc.topic} nobody", "subscribe"),
+        ("push or/ders x", "topic"),
+        ("topics describe missing", "missing"),
+        ("cut nowhere", "nowhere"),
+        (f"push {nyc.topic} x --ack twice", "twice"),
+        (f"topics create {nyc.topic} --retention-age 1d", "ALREADY_EXISTS"),
+        (f"topics update {nyc.topic} --yes --retention-age 1ms", "options.retention_age"),
+    ]:
+        done = shared.cli(*command.split(), check=False)
+        assert done.returncode != 0 and cause in done.stderr, command
+
+
+def test_status_lists_the_free_space_of_each_store(shared):
+    # The exit code depends on how full this machine's disk is.
+    rows = map(json.loads, shared.cli("status", "--json", check=False).stdout.splitlines())
+    assert [row["stats"]["storage_free_bytes"] > 0 for row in rows if row.get("role") == "message-store"] == [True] * 6
+
+
+def test_topic_is_updated_deleted_and_recreated(shared, nyc, sea, run, topic):
+    for _ in range(2):
+        run("topics create T --label team=billing")
+    assert topic in [row["topic"] for row in run("topics list")] and topic in shared.cli("topics", "list").stdout
+    [changed] = run("topics update T --yes --retention-bytes 1MiB")
+    assert (changed["retention_bytes"], changed["labels"]) == (MIB, {"team": "billing"})
+    wait_until(lambda: all(text in shared.cli("topics", "describe", topic, "--dc", "sea").stdout for text in ("1048576 bytes", "100days")))
+
+    # Retention by size keeps the newest 16 messages and few more.
+    nyc.push(*[os.urandom(MIB // 16) for _ in range(100)], batch=20)
+    wait_until(lambda: sea.GetTopic().earliest > 80, 90)
+    stays(lambda: sea.GetTopic().earliest <= 85, 0.5)
+
+    run("subscribe T c")
+    shared.cli("topics", "delete", topic, "--yes")
+    again = shared.cli("topics", "delete", topic, "--yes", check=False)
+    assert (again.returncode, again.stdout) == (1, "") and topic not in shared.cli("topics", "list").stdout
+    assert shared.cli("pop", topic, "c", check=False).returncode != 0
+    assert sea.push(b"first") == [1]
+    for client in shared.clients(topic):
+        wait_until(lambda: (read := client.Read(from_=1)) and (ids(read.messages), list(read.expired)) == ([1], []))
+
+
+def test_seek_affects_only_one_subscription(shared, nyc, run, topic):
+    nyc.push(*[b"x"] * 6, level=ACK_LEVEL_EVERYWHERE)
+    for consumer, datacenter in (("audit", "nyc"), ("billing", "sea")):
+        run(f"subscribe T {consumer} --from earliest")
+        assert message_ids(run(f"pop T {consumer} --max 6 --wait 30s --dc {datacenter}")) == [1, 2, 3, 4, 5, 6]
+    assert run("seek T audit --yes --to 3 --dc mci")[0]["position"] == 2
+    [audit] = run("subscriptions describe T audit")
+    assert (audit["position"], audit["lag_messages"], audit["generation"]) == (2, 4, 1) and 0 < audit["lag_seconds"] < 300
+    assert message_ids(run("oldest T audit")) == [3]
+    assert message_ids(run("pop T audit --max 4 --wait 30s --dc sea")) == [3, 4, 5, 6]
+    assert run("pop T billing --wait 200ms") == []
+    assert [row["consumer"] for row in run("subscriptions list") if row["topic"] == topic] == ["audit", "billing"]
+    for command in (["lag"], ["subscriptions", "describe", topic, "audit"]):
+        assert "audit" in shared.cli(*command).stdout
+
+
+def test_seek_and_tail_accept_a_time(nyc, run):
+    run("subscribe T c")
+    nyc.push(b"before", level=ACK_LEVEL_EVERYWHERE)
+    # Commit time advances in steps, so leave a gap around the target time.
+    between = datetime.fromtimestamp(time.time() + 0.75, timezone.utc).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    time.sleep(1.5)
+    nyc.push(b"after", level=ACK_LEVEL_EVERYWHERE)
+    assert [message_ids(run(f"tail T --from {between} --max 1 --dc {datacenter}")) for datacenter in ("nyc", "sea")] == [[2], [2]]
+    for target, position in ((between, 1), ("2000-01-01", 0), ("2999-01-01", 2)):
+        run(f"seek T c --yes --to {target}")
+        assert run("subscriptions describe T c")[0]["position"] == position, target
+
+
+def test_subscription_is_updated_deleted_and_recreated(shared, nyc, run, topic):
+    run("subscribe T c")
+    run("subscriptions update T c --ack-deadline 1s")
+    nyc.push(b"a")
+    assert message_ids(run("pop T c --no-ack --wait 30s")) == [1]
+    # The default deadline is 30 s.
+    assert message_ids(run("pop T c --wait 20s")) == [1]
+    assert [shared.cli("subscriptions", "delete", topic, "c", "--yes", check=False).returncode for _ in range(2)] == [0, 1]
+    assert "is not subscribed" in shared.cli("pop", topic, "c", check=False).stderr
+    nyc.push(b"b", level=ACK_LEVEL_EVERYWHERE)
+    run("subscribe T c --from 2")
+    assert message_ids(run("pop T c --wait 30s --dc mci")) == [2]

@@ -5,10 +5,11 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 
-from client import payloads, wait_until
+from client import messages, payloads, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_LOCAL
 
-TOPICS = [f"t{number}" for number in range(16)]
+TOPICS = [f"t{number}" for number in range(64)]
+BYTES = len(TOPICS) * 4 * 100_000
 
 
 def run(cluster, command):
@@ -16,8 +17,8 @@ def run(cluster, command):
 
 
 def fill(client):
-    """Pushes 250 kB to each topic. Returns the payloads by topic."""
-    contents = {topic: [os.urandom(5000) for _ in range(50)] for topic in TOPICS}
+    """Pushes 400 kB to each topic. Returns the payloads by topic."""
+    contents = {topic: [os.urandom(100_000) for _ in range(4)] for topic in TOPICS}
     for topic in TOPICS:
         client.using(topic=topic).push(*contents[topic])
     return contents
@@ -27,24 +28,40 @@ def push_until(stop, client, contents):
     while not stop.is_set():
         for topic in TOPICS:
             contents[topic].append(os.urandom(8))
-            client.using(topic=topic).push(contents[topic][-1], level=ACK_LEVEL_LOCAL)
+            # Not `push`, which retries: no push may fail during a change.
+            [result] = client.Push(topic=topic, messages=messages(contents[topic][-1]), ack_level=ACK_LEVEL_LOCAL).results
+            assert not result.HasField("error"), result
 
 
 def test_new_stores_take_over_under_load(processes):
-    client = processes.launch(["nyc"], secure=True).client()
+    client = processes.launch(["nyc"], secure=True, buckets=64).client()
     contents, stop = fill(client), Event()
     new = " ".join(processes.start_new_store(name) for name in ("nyc-store3", "nyc-store4"))
-    wait_until(lambda: processes.metric("nyc-store1", "storage_segment_bytes") > 4e6)
+    add, drain = f"stores add {new}", "stores drain nyc-store1 nyc-store2 --yes"
+
+    def stored(number):
+        return processes.metric(f"nyc-store{number}", "storage_segment_bytes") / BYTES
+
+    wait_until(lambda: stored(1) >= 1)
+    # Stores measure their topics once a second, so a plan can lack the latest messages.
+    wait_until(lambda: sum(store["bytes_before"] for store in run(processes, f"{add} --dry-run")["plan"]["stores"]) >= 2 * BYTES)
+    planned = run(processes, f"{add} --dry-run")
+    assert (planned["result"], planned["map_version"]) == ("planned", 1)
+    assert sorted(planned["plan"]["added_nodes"]) == ["nyc-store3", "nyc-store4"]
+    assert run(processes, "cluster change status")["map_version"] == 1
 
     with ThreadPoolExecutor() as pool:
         pushing = pool.submit(push_until, stop, client, contents)
         try:
-            added = run(processes, f"stores add {new} --yes")
+            added = run(processes, f"{add} --yes")
             assert added["result"] == "finished"
-            assert 3e6 < added["plan"]["bytes"] <= 1.1 * added["plan"]["minimum_bytes"]
-            assert run(processes, f"stores add {new} --yes")["result"] == "unchanged"
-            wait_until(lambda: processes.metric("nyc-store1", "storage_segment_bytes") < 3e6, 90)
-            assert run(processes, "stores drain nyc-store1 nyc-store2 --yes")["result"] == "finished"
+            # Half of each of the two copies must move.
+            minimum = added["plan"]["minimum_bytes"]
+            assert 0.75 * BYTES < added["plan"]["bytes"] <= 1.1 * minimum and 0.7 * BYTES <= minimum < 1.1 * BYTES
+            assert 0.8 * minimum <= added["copied_bytes"] <= 1.1 * minimum
+            assert run(processes, f"{add} --yes")["result"] == "unchanged"
+            wait_until(lambda: all(0.4 < stored(number) < 0.6 for number in (1, 2, 3, 4)), 120)
+            assert [run(processes, drain)["result"] for _ in range(2)] == ["finished", "unchanged"]
         finally:
             stop.set()
         pushing.result()
@@ -53,28 +70,3 @@ def test_new_stores_take_over_under_load(processes):
     for topic in TOPICS:
         assert sorted(payloads(client.using(topic=topic).read(len(contents[topic])))) == sorted(contents[topic])
     assert [line for name in processes.listen for line in processes.log(name).splitlines() if " ERROR " in line] == []
-
-
-def test_change_is_planned_rejected_and_cancelled(processes):
-    client = processes.launch(["nyc"]).client()
-    contents = fill(client)
-    add = f"stores add {processes.start_new_store('nyc-store3')}"
-
-    assert run(processes, f"{add} --dry-run")["plan"]["added_nodes"] == ["nyc-store3"]
-    assert processes.cli(*add.split(), check=False).returncode == 2
-    rejected = processes.cli("stores", "drain", "nyc-store1", "--yes", check=False)
-    assert rejected.returncode == 1 and "replicas" in rejected.stderr, rejected.stderr
-    assert run(processes, "cluster change status")["map_version"] == 1
-
-    started = run(processes, f"{add} --yes --no-wait --rate-limit 1kB")
-    processes.restart("nyc-id")
-    status = run(processes, "cluster change status")
-    assert (status["change_id"], status["phase"], status["rate_limit"]) == (started["change_id"], "copy", 1000)
-    wait_until(lambda: processes.metric("nyc-id", "message_id_change_stalled_seconds") > 0)
-
-    assert run(processes, "cluster change cancel --yes")["result"] == "cancelled"
-    assert run(processes, "cluster change status")["last_cancelled_id"] == started["change_id"]
-    assert processes.cli(*add.split(), "--yes", check=False).returncode == 1
-    processes.kill("nyc-store3")
-    for topic in TOPICS:
-        assert payloads(client.using(topic=topic).read(50)) == contents[topic]

@@ -19,6 +19,11 @@ pub fn trunkline() -> &'static Path {
     })
 }
 
+/// Returns a command for the binary, without the test's `TRUNKLINE_*` and `RUST_LOG` variables.
+pub fn command() -> Command {
+    trunkline_launcher::clean_command(trunkline())
+}
+
 fn build() -> PathBuf {
     let output = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(["build", "--quiet", "--message-format=json-render-diagnostics"])

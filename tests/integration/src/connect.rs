@@ -22,13 +22,13 @@ pub fn client(name: &str, push: &str, pop: &str) -> Client {
     Client::new(name, network, push, pop)
 }
 
-/// Returns a test client that connects to `address` with TLS and `credentials`.
+/// Returns a test client that connects with TLS and `credentials`.
 ///
 /// # Panics
 /// Panics if the files of `credentials` cannot be read.
-pub fn secure_client(name: &str, address: &str, credentials: &Credentials) -> Client {
+pub fn secure_client(name: &str, push: &str, pop: &str, credentials: &Credentials) -> Client {
     let transport = GrpcTransport::new(process().process()).with_credentials(credentials);
-    Client::new(name, Network::new(transport.expect("valid credentials")), address, address)
+    Client::new(name, Network::new(transport.expect("valid credentials")), push, pop)
 }
 
 /// Returns an SDK client that connects to the push addresses of `clients`.

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
+use trunkline_launcher::{Ports, http_get};
 use trunkline_testkit::eventually;
-
-use crate::{http, ports};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -20,6 +19,7 @@ pub struct Prometheus {
     process: Child,
     address: String,
     _directory: TempDir,
+    _ports: Ports,
 }
 
 impl Prometheus {
@@ -55,7 +55,8 @@ impl Prometheus {
         );
         fs::write(&config, text).expect("a configuration can be written");
         fs::write(directory.path().join("rules.yml"), rules).expect("rules can be written");
-        let address = format!("127.0.0.1:{}", ports::free(1));
+        let ports = Ports::reserve().expect("ports are free");
+        let address = ports.address(1);
         let process = Command::new("prometheus")
             .arg(format!("--config.file={}", config.display()))
             .arg(format!("--storage.tsdb.path={}", directory.path().join("data").display()))
@@ -63,11 +64,11 @@ impl Prometheus {
             .arg("--log.level=error")
             .stdin(Stdio::null())
             .spawn();
-        let mut prometheus = Self { process: process.ok()?, address, _directory: directory };
+        let mut prometheus = Self { process: process.ok()?, address, _directory: directory, _ports: ports };
         eventually(START_TIMEOUT, "Prometheus to be ready", async || {
             let ended = prometheus.process.try_wait().expect("it can be asked");
             assert_eq!(ended, None, "Prometheus has ended");
-            http::get(&prometheus.address, "/-/ready").filter(|response| response.contains(" 200 "))
+            http_get(&prometheus.address, "/-/ready").filter(|response| response.contains(" 200 "))
         })
         .await;
         Some(prometheus)
@@ -78,8 +79,8 @@ impl Prometheus {
     /// # Panics
     /// Panics if Prometheus rejects the query.
     pub fn query(&self, expression: &str) -> Vec<f64> {
-        let path = format!("/api/v1/query?query={}", http::percent_encode(expression));
-        let response = http::get(&self.address, &path).expect("Prometheus answers");
+        let path = format!("/api/v1/query?query={}", percent_encode(expression));
+        let response = http_get(&self.address, &path).expect("Prometheus answers");
         let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
         let json: Value = serde_json::from_str(body).expect("it answers with JSON");
         assert_eq!(json["status"], "success", "{expression}: {body}");
@@ -143,6 +144,15 @@ fn divide_by_60(time: &str) -> String {
         "d" => format!("{}m", number * 24),
         other => panic!("{other:?} is no unit of the rules"),
     }
+}
+
+/// Percent-encodes `text` for use in a query string.
+fn percent_encode(text: &str) -> String {
+    let byte = |byte: u8| match byte {
+        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' => char::from(byte).to_string(),
+        other => format!("%{other:02X}"),
+    };
+    text.bytes().map(byte).collect()
 }
 
 #[cfg(test)]

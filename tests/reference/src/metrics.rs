@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use trunkline_integration::child::{Child, command};
-use trunkline_integration::{Dev, eventually, http, ports};
+use trunkline_integration::binary::command;
+use trunkline_integration::{TestCluster, eventually};
+use trunkline_launcher::{Child, Ports, http_get};
 
 use crate::markdown::{Markdown, code};
 use crate::page::{self, description};
@@ -88,8 +89,8 @@ async fn secured_metrics() -> String {
     let [certs, config, log] = ["certs", "config.toml", "log"].map(|name| directory.path().join(name));
     let init = command().args(["certs", "init", "--dir"]).arg(&certs).output().expect("trunkline can be run");
     assert!(init.status.success(), "{init:?}");
-    let (certs, port) = (certs.display(), ports::free(2));
-    let (internal, admin) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+    let (certs, ports) = (certs.display(), Ports::reserve().expect("ports are free"));
+    let (internal, admin) = (ports.address(1), ports.address(2));
     let text = format!(
         r#"
         cluster.seeds = ["{internal}"]
@@ -106,15 +107,15 @@ async fn secured_metrics() -> String {
         "#
     );
     std::fs::write(&config, text).expect("the directory is writable");
-    let _child =
-        Child::start("trunkline serve", ["serve", "probe", "--config", &config.to_string_lossy()], &log);
-    eventually(Duration::from_secs(60), "the admin listener to open", async || http::get(&admin, "/metrics"))
+    let _child = Child::start(command().args(["serve", "probe", "--config"]).arg(config), &log)
+        .expect("trunkline can be run");
+    eventually(Duration::from_secs(60), "the admin listener to open", async || http_get(&admin, "/metrics"))
         .await
 }
 
 #[tokio::test]
 async fn page_is_current() {
-    let dev = Dev::start_with("none", &["--probe"]).await;
+    let dev = TestCluster::dev_with("none", &["--probe"]).await;
     // These series are the last to appear, because their labels come from the cluster map and from the probes.
     let last = [
         "trunkline_probe_operations_total{",

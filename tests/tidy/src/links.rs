@@ -9,7 +9,7 @@ const SOURCE_DIRECTORIES: [&str; 9] =
 
 /// Checks the relative links of `page`, and the repository paths in its inline code.
 ///
-/// A link's anchor must match a heading of its target. A link to a Rust file whose text is a `snake_case` name
+/// A link's anchor must match a heading of its target. A link to a Rust or Python file whose text is a `snake_case` name
 /// must name a function of that file. `read` takes a path from the repository root, and returns `None` if it
 /// does not exist and an empty text for a directory.
 pub fn check(page: &File, read: impl Fn(&str) -> Option<String>) -> Vec<Violation> {
@@ -40,9 +40,13 @@ fn check_link(
         return Some(format!("{target} matches no heading"));
     }
     let name = text.strip_prefix('`')?.strip_suffix('`')?;
-    let is_function = relative.rsplit('.').next() == Some("rs")
-        && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
-    (is_function && !content.contains(&format!("fn {name}(")))
+    let keyword = match relative.rsplit('.').next()? {
+        "rs" => "fn",
+        "py" => "def",
+        _ => return None,
+    };
+    let is_function = name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
+    (is_function && !content.contains(&format!("{keyword} {name}(")))
         .then(|| format!("{relative} has no function {name}"))
 }
 
@@ -96,6 +100,7 @@ mod tests {
             "docs/a.md" => "# Top",
             "docs/b.md" => "## Was it `stored`?\n```sh\n# comment\n```",
             "crates/c.rs" => "fn it_holds() {}",
+            "tests/e.py" => "def test_it():",
             _ => return None,
         };
         Some(text.to_owned())
@@ -111,6 +116,7 @@ mod tests {
             ("[outside](../../docs/b.md)", 1),
             ("[b](b.md#comment)", 1),
             ("[`it`](../crates/c.rs)", 1),
+            ("[`test_it`](../tests/e.py) and [`test_gone`](../tests/e.py)", 1),
             ("see `crates/d.rs`", 1),
         ] {
             let page = File { path: "docs/a.md".into(), text: text.into() };

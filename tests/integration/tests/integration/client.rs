@@ -4,13 +4,19 @@ use std::time::Duration;
 
 use trunkline_client::{Client, Options, StreamOptions};
 use trunkline_integration::connect::rust_client;
-use trunkline_integration::{DATACENTERS, Dev, eventually};
+use trunkline_integration::{DATACENTERS, TestCluster, eventually};
+use trunkline_wire::status::{reason, reason_of};
 use trunkline_wire::v1::{AckLevel, Earliest, Message, StartPosition, SubscriptionOptions, start_position};
 
 const TOPIC: &str = "roaming";
 
 fn message(text: &str) -> Message {
     Message { payload: text.to_owned().into(), ..Message::default() }
+}
+
+fn earliest() -> SubscriptionOptions {
+    let start = Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) });
+    SubscriptionOptions { start, ..SubscriptionOptions::default() }
 }
 
 /// Pushes until an attempt is stored, and returns its payload. The client does not itself retry a push whose
@@ -27,11 +33,9 @@ async fn push(client: &Client, text: &str) -> String {
 
 #[tokio::test]
 async fn client_fails_over_between_datacenters() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let client = rust_client(dev.clients(), Options::default());
-    let earliest = StartPosition { at: Some(start_position::At::Earliest(Earliest {})) };
-    let options = SubscriptionOptions { start: Some(earliest), ..SubscriptionOptions::default() };
-    client.subscribe(TOPIC, "reader", options).await.expect("subscribed");
+    client.subscribe(TOPIC, "reader", earliest()).await.expect("subscribed");
     let mut subscriber = client.subscriber(TOPIC, "reader");
     let mut pushed = Vec::new();
     let mut popped = Vec::new();
@@ -64,7 +68,7 @@ async fn client_fails_over_between_datacenters() {
 
 #[tokio::test]
 async fn push_stream_preserves_order() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let client = rust_client(dev.clients(), Options::default()).only("sea").expect("an endpoint");
     let options = StreamOptions { level: AckLevel::Ordered, ..StreamOptions::default() };
     let stream = client.push_stream(TOPIC, options);
@@ -76,5 +80,34 @@ async fn push_stream_preserves_order() {
         let pushed = pending.outcome().await.unwrap_or_else(|failure| panic!("{}", failure.status));
         assert_eq!(pushed.message_id, Some(number));
     }
+    dev.stop().await;
+}
+
+#[tokio::test]
+async fn subscriber_resumes_on_recreated_topic() {
+    let mut dev = TestCluster::dev("none").await;
+    let client = rust_client(dev.clients(), Options::default());
+    client.subscribe(TOPIC, "reader", earliest()).await.expect("subscribed");
+    client.push_one(TOPIC, message("old"), AckLevel::Ordered).await.expect("pushed");
+    let mut subscriber = client.subscriber(TOPIC, "reader");
+    let old = subscriber.pop(1, Duration::from_secs(10)).await.expect("popped");
+    assert_eq!(old.deliveries.len(), 1);
+    client.delete_topic(TOPIC).await.expect("deleted");
+    client.create_topic(TOPIC, Default::default()).await.expect("created");
+    let error = eventually(Duration::from_secs(20), "the subscription to be gone", async || {
+        subscriber.pop(1, Duration::ZERO).await.err()
+    })
+    .await;
+    assert_eq!(reason_of(&error).as_deref(), Some(reason::NOT_SUBSCRIBED), "{error}");
+    client.subscribe(TOPIC, "reader", earliest()).await.expect("subscribed to the new one");
+    client.push_one(TOPIC, message("new"), AckLevel::Ordered).await.expect("pushed");
+    let new = eventually(Duration::from_secs(20), "the new topic's message", async || {
+        let popped = subscriber.pop(1, Duration::from_secs(1)).await.ok()?;
+        popped.deliveries.into_iter().next()
+    })
+    .await;
+    let received = new.message.unwrap_or_default();
+    assert_eq!((received.message_id, &received.message.unwrap_or_default().payload[..]), (1, &b"new"[..]));
+    subscriber.ack().await.expect("acknowledged");
     dev.stop().await;
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use trunkline_integration::child::command;
+use trunkline_integration::binary::command;
 
 const FILE: &str = r#"
     [cluster]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use trunkline_client::{ConsumeOptions, Consumer, Delivery, Event, Options};
-use trunkline_integration::Dev;
+use trunkline_integration::TestCluster;
 use trunkline_integration::connect::rust_client;
 use trunkline_wire::v1::{
     AckLevel, AckMode, DeadLetterPolicy, Earliest, Message, StartPosition, SubscriptionOptions,
@@ -43,7 +43,7 @@ async fn next(consumer: &mut Consumer) -> Option<Delivery> {
     }
 }
 
-async fn poison_is_dead_lettered(dev: &Dev) -> bool {
+async fn poison_is_dead_lettered(dev: &TestCluster) -> bool {
     dev.at("nyc").read("orders-dead", 1).await.is_ok_and(|read| !read.messages.is_empty())
 }
 
@@ -51,7 +51,7 @@ async fn poison_is_dead_lettered(dev: &Dev) -> bool {
 /// and the number of nacks.
 async fn work(
     mut consumers: [Consumer; 2],
-    dev: &Dev,
+    dev: &TestCluster,
     mut done: BTreeSet<String>,
 ) -> (Vec<(usize, String, u64)>, u64) {
     let (mut acked, mut nacks) = (Vec::new(), 0);
@@ -84,7 +84,7 @@ async fn work(
 
 #[tokio::test]
 async fn consumers_share_keys_through_server_loss() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let client = rust_client(dev.clients(), Options::default());
     // All datacenters are equally near on one machine, so configure this client to prefer Seattle.
     let sea_first = ["sea", "mci", "nyc"].map(|datacenter| dev.at(datacenter).clone());
@@ -121,22 +121,5 @@ async fn consumers_share_keys_through_server_loss() {
         (&POISON.into(), "nack".into(), "3".into())
     );
     dev.cli(&["start", "sea-pop"]);
-    dev.stop().await;
-}
-
-#[tokio::test]
-async fn cli_consume_acks_printed_messages() {
-    let mut dev = Dev::start("none").await;
-    dev.cli(&["subscribe", "lines", "reader", "--ack-mode", "explicit", "--from", "earliest"]);
-    for number in 0..5 {
-        dev.cli(&["push", "lines", &number.to_string(), "--ack", "ordered"]);
-    }
-    let printed = dev.cli(&["consume", "lines", "reader", "--max", "3", "--json"]);
-    assert_eq!(printed.lines().count(), 3);
-    let described = dev.cli(&["subscriptions", "describe", "lines", "reader", "--json"]);
-    let described: serde_json::Value = serde_json::from_str(described.trim()).expect("one object");
-    assert_eq!(described["position"], 3);
-    let rest = dev.cli(&["pop", "lines", "reader", "--max", "5", "--wait", "10s", "--json"]);
-    assert_eq!(rest.lines().count(), 2, "{rest}");
     dev.stop().await;
 }

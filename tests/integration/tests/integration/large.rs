@@ -1,26 +1,19 @@
 //! Large payloads arrive intact in every datacenter and use little memory. An interrupted upload leaves no
 //! message.
 
-use std::fs;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use trunkline_client::{Client, Options, PayloadSource};
-use trunkline_integration::connect::{rust_client, rust_pop_client};
-use trunkline_integration::{DATACENTERS, Dev, Processes, eventually};
-use trunkline_types::checksum;
-use trunkline_wire::v1::{AckLevel, Message, ReceiptState};
+use trunkline_integration::connect::rust_client;
+use trunkline_integration::{DATACENTERS, TestCluster};
+use trunkline_wire::v1::{AckLevel, Message};
 
 const TOPIC: &str = "films";
-const LARGEST: usize = 100_000_000;
-/// Limit on the memory growth of any process while four maximum-size payloads are in flight.
-const MEMORY_GROWTH_MIB_MAX: u64 = 64;
-const REPLICATION_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Returns incompressible bytes.
 fn payload(seed: u64, bytes: usize) -> Bytes {
@@ -39,60 +32,6 @@ fn payload(seed: u64, bytes: usize) -> Bytes {
 async fn push(client: &Client, payload: Bytes, level: AckLevel) -> trunkline_client::Pushed {
     let outcome = client.push_one(TOPIC, Message { payload, ..Message::default() }, level).await;
     outcome.unwrap_or_else(|failure| panic!("not stored: {}", failure.status))
-}
-
-/// Waits until the message is durable in every datacenter, and returns its ID.
-async fn wait_until_everywhere(client: &Client, receipt: &str) -> u64 {
-    eventually(REPLICATION_TIMEOUT, "a payload in three datacenters", async || {
-        let response = client.receipt(receipt).await.ok()?;
-        let done =
-            response.state() == ReceiptState::Ordered && response.datacenters.len() == DATACENTERS.len();
-        done.then_some(response.message_id)
-    })
-    .await
-}
-
-/// Returns a memory `field` of `/proc/PID/status` in bytes: `VmRSS` for current use, `VmHWM` for the peak.
-fn memory(pid: u32, field: &str) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("a line of it");
-    let kib: u64 = line.trim_start_matches(':').trim().trim_end_matches(" kB").parse().expect("a number");
-    kib << 10
-}
-
-#[tokio::test]
-async fn largest_payloads_replicate_in_bounded_memory() {
-    let mut cluster = Processes::start().await;
-    let client = rust_client(cluster.clients(), Options::default());
-    let pops = rust_pop_client(cluster.clients(), Options::default());
-    push(&client, payload(9, 100), AckLevel::Everywhere).await;
-    let mut before = Vec::new();
-    for (name, pid) in cluster.pids() {
-        // Reset the peak memory counter.
-        fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("it is ours");
-        before.push((name.to_owned(), pid, memory(pid, "VmRSS")));
-    }
-    let payloads: Vec<Bytes> = (1..=4).map(|seed| payload(seed, LARGEST)).collect();
-    let sent = payloads.iter().map(|payload| push(&client, payload.clone(), AckLevel::Local));
-    let pushed = join_all(sent).await;
-    let mut ids = Vec::new();
-    for pushed in &pushed {
-        ids.push(wait_until_everywhere(&client, &pushed.receipt).await);
-    }
-    for datacenter in DATACENTERS {
-        let here = pops.only(datacenter).expect("an endpoint");
-        let fetched = ids.iter().map(|&id| here.fetch(TOPIC, id).all());
-        for (payload, fetched) in payloads.iter().zip(join_all(fetched).await) {
-            let fetched = fetched.unwrap_or_else(|status| panic!("{datacenter}: {status}"));
-            assert_eq!((fetched.len(), checksum(&fetched)), (LARGEST, checksum(payload)), "{datacenter}");
-            assert!(fetched == *payload, "other bytes in {datacenter}");
-        }
-    }
-    let growth = |(name, pid, before)| (memory(pid, "VmHWM").saturating_sub(before) >> 20, name);
-    let mut growth: Vec<(u64, String)> = before.into_iter().map(growth).collect();
-    growth.sort_unstable_by(|a, b| b.cmp(a));
-    assert!(growth[0].0 <= MEMORY_GROWTH_MIB_MAX, "MiB more: {growth:?}");
-    cluster.stop().await;
 }
 
 /// A payload source that returns its first half at once, and the rest when the gate opens.
@@ -137,7 +76,7 @@ impl PayloadSource for GatedSource {
 
 #[tokio::test]
 async fn abandoned_upload_leaves_no_message() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let (source, _gate, reached) = GatedSource::new(payload(1, 20_000_000));
     // Use a separate client, so that dropping it closes all of its connections.
     {
@@ -157,7 +96,7 @@ async fn abandoned_upload_leaves_no_message() {
 
 #[tokio::test]
 async fn upload_survives_coordinator_failure() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let client = rust_client(dev.clients(), Options::default()).only("nyc").expect("an endpoint");
     let large = payload(3, 20_000_000);
     let (source, gate, reached) = GatedSource::new(large.clone());
@@ -184,25 +123,72 @@ async fn upload_survives_coordinator_failure() {
     dev.stop().await;
 }
 
-#[tokio::test]
-async fn cli_transfers_files_of_any_size() {
-    let mut dev = Dev::start("none").await;
-    let (file, out) = (dev.directory().join("film"), dev.directory().join("out"));
-    let paths = [&file, &out].map(|path| path.to_str().expect("text").to_owned());
-    for bytes in [10, 1 << 20, (1 << 20) + 1, 7_000_001] {
-        let payload = payload(bytes as u64, bytes);
-        fs::write(&file, &payload).expect("written");
-        dev.cli(&["subscribe", TOPIC, "archive"]);
-        dev.cli(&["push", TOPIC, "--file", &paths[0], "--ack", "everywhere"]);
-        dev.cli(&["pop", TOPIC, "archive", "--wait", "10s", "--output", &paths[1]]);
-        assert!(fs::read(&out).expect("written") == payload, "{bytes} bytes");
+mod slow {
+    use std::fs;
+    use std::time::Duration;
+
+    use futures::future::join_all;
+    use trunkline_integration::connect::rust_pop_client;
+    use trunkline_integration::eventually;
+    use trunkline_launcher::host::memory_bytes;
+    use trunkline_types::checksum;
+    use trunkline_wire::v1::ReceiptState;
+
+    use super::*;
+
+    const LARGEST: usize = 100_000_000;
+    /// Limit on the memory growth of any process while four maximum-size payloads are in flight.
+    const MEMORY_GROWTH_MIB_MAX: u64 = 64;
+    const REPLICATION_TIMEOUT: Duration = Duration::from_secs(180);
+
+    /// Waits until the message is durable in every datacenter, and returns its ID.
+    async fn wait_until_everywhere(client: &Client, receipt: &str) -> u64 {
+        eventually(REPLICATION_TIMEOUT, "a payload in three datacenters", async || {
+            let response = client.receipt(receipt).await.ok()?;
+            let done =
+                response.state() == ReceiptState::Ordered && response.datacenters.len() == DATACENTERS.len();
+            done.then_some(response.message_id)
+        })
+        .await
     }
-    let fetched = dev.cli(&["fetch", TOPIC, "4", "--output", &paths[1], "--dc", "sea"]);
-    assert_eq!(fetched, format!("7000001 bytes written to {}\n", paths[1]));
-    let too_large = fs::File::create(&file).expect("created");
-    too_large.set_len(100_000_001).expect("sparse");
-    let output = dev.run(&["push", TOPIC, "--file", &paths[0]]);
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(stderr.contains("large.payload_bytes is 100000001, at most 100000000 are allowed"), "{stderr}");
-    dev.stop().await;
+
+    /// Returns a memory size of a process in bytes.
+    fn memory(pid: u32, name: &str) -> u64 {
+        memory_bytes(pid, name).expect("the process is running")
+    }
+
+    #[tokio::test]
+    async fn largest_payloads_replicate_in_bounded_memory() {
+        let mut cluster = TestCluster::processes().await;
+        let client = rust_client(cluster.clients(), Options::default());
+        let pops = rust_pop_client(cluster.clients(), Options::default());
+        push(&client, payload(9, 100), AckLevel::Everywhere).await;
+        let mut before = Vec::new();
+        for (name, pid) in cluster.pids() {
+            // Reset the peak memory counter.
+            fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("it is ours");
+            before.push((name, pid, memory(pid, "VmRSS")));
+        }
+        let payloads: Vec<Bytes> = (1..=4).map(|seed| payload(seed, LARGEST)).collect();
+        let sent = payloads.iter().map(|payload| push(&client, payload.clone(), AckLevel::Local));
+        let pushed = join_all(sent).await;
+        let mut ids = Vec::new();
+        for pushed in &pushed {
+            ids.push(wait_until_everywhere(&client, &pushed.receipt).await);
+        }
+        for datacenter in DATACENTERS {
+            let here = pops.only(datacenter).expect("an endpoint");
+            let fetched = ids.iter().map(|&id| here.fetch(TOPIC, id).all());
+            for (payload, fetched) in payloads.iter().zip(join_all(fetched).await) {
+                let fetched = fetched.unwrap_or_else(|status| panic!("{datacenter}: {status}"));
+                assert_eq!((fetched.len(), checksum(&fetched)), (LARGEST, checksum(payload)), "{datacenter}");
+                assert!(fetched == *payload, "other bytes in {datacenter}");
+            }
+        }
+        let growth = |(name, pid, before)| (memory(pid, "VmHWM").saturating_sub(before) >> 20, name);
+        let mut growth: Vec<(u64, String)> = before.into_iter().map(growth).collect();
+        growth.sort_unstable_by(|a, b| b.cmp(a));
+        assert!(growth[0].0 <= MEMORY_GROWTH_MIB_MAX, "MiB more: {growth:?}");
+        cluster.stop().await;
+    }
 }

@@ -1,14 +1,12 @@
 //! Tests of the real binary. They share one test binary because each further one costs a compilation and a link.
 
-mod changelogs;
-mod cli;
+mod bench;
 mod client;
 mod configuration;
 mod consume;
 mod large;
 mod one_machine;
 mod packaging;
-mod positions;
 mod probe;
 mod processes;
 mod producers;

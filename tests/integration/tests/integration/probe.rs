@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
-use trunkline_integration::{DATACENTERS, Dev, eventually};
+use trunkline_integration::{DATACENTERS, TestCluster, eventually};
 
 /// Sized for a machine with two busy cores.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -19,7 +19,7 @@ fn sum(metrics: &str, name: &str, labels: &[String]) -> u64 {
 }
 
 /// Returns the number of probe messages from `from` to `to` with this outcome, summed over all probes.
-fn messages(dev: &Dev, from: &str, to: &str, outcome: &str) -> u64 {
+fn messages(dev: &TestCluster, from: &str, to: &str, outcome: &str) -> u64 {
     let labels = [("from", from), ("to", to), ("outcome", outcome)];
     let labels = labels.map(|(label, value)| format!("{label}=\"{value}\""));
     sum(&dev.page("/metrics"), "trunkline_probe_messages_total", &labels)
@@ -36,7 +36,7 @@ fn metrics_used_by(file: &str) -> BTreeSet<String> {
 
 #[tokio::test]
 async fn partition_delays_only_affected_pairs() {
-    let mut dev = Dev::start_with("none", &["--probe"]).await;
+    let mut dev = TestCluster::dev_with("none", &["--probe"]).await;
     for (from, to) in DATACENTERS.iter().flat_map(|from| DATACENTERS.map(|to| (from, to))) {
         eventually(TIMEOUT, &format!("messages from {from} to {to}"), async || {
             (messages(&dev, from, to, "good") >= 5).then_some(())
@@ -81,7 +81,7 @@ async fn partition_delays_only_affected_pairs() {
 
 #[tokio::test]
 async fn probe_covers_all_pairs_and_cleans_up() {
-    let mut dev = Dev::start("real").await;
+    let mut dev = TestCluster::dev("real").await;
     let output = dev.run(&["probe", "--duration", "20s", "--large", "--json"]);
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let report: Value = serde_json::from_str(&stdout).expect("one object");

@@ -5,16 +5,23 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_client::Options;
 use trunkline_integration::connect::{load, rust_client};
-use trunkline_integration::{Client, DATACENTERS, Processes, eventually};
+use trunkline_integration::{Client, DATACENTERS, TestCluster, eventually};
 use trunkline_wire::Code;
 use trunkline_wire::status::is_not_stored;
 use trunkline_wire::v1::{AckLevel, Message, ReceiptState};
 
 const WAIT: Duration = Duration::from_secs(60);
 
+/// Starts the stopped processes `names`, and waits until all started processes are healthy.
+async fn restart(cluster: &mut TestCluster, names: &[impl AsRef<str>]) {
+    cluster.start(names).await.expect("the processes start");
+    let started: Vec<String> = cluster.pids().into_iter().map(|(name, _)| name).collect();
+    cluster.wait_until_healthy(&started).await.expect("the cluster recovers");
+}
+
 #[tokio::test]
 async fn acked_messages_survive_process_kills() {
-    let mut cluster = Processes::start().await;
+    let mut cluster = TestCluster::processes().await;
     let load = load("kills", cluster.clients()).await;
     load.wait_for_acks(100).await;
     let victims = [
@@ -29,11 +36,10 @@ async fn acked_messages_survive_process_kills() {
     ];
     for victim in victims {
         eprintln!("kill -9 {victim}");
-        cluster.kill(victim);
+        cluster.kill(&[victim]);
         load.wait_for_acks(100).await;
         load.wait_for_pops(100).await;
-        cluster.launch(victim);
-        cluster.wait_until_healthy().await;
+        restart(&mut cluster, &[victim]).await;
         load.wait_for_acks(50).await;
     }
     load.stop_and_verify().await;
@@ -42,13 +48,13 @@ async fn acked_messages_survive_process_kills() {
 
 #[tokio::test]
 async fn acked_messages_survive_killing_all_processes() {
-    let mut cluster = Processes::start().await;
+    let mut cluster = TestCluster::processes().await;
     let load = load("power", cluster.clients()).await;
     for _ in 0..2 {
         load.wait_for_acks(300).await;
-        cluster.kill_all();
-        cluster.start_all().await;
-        cluster.wait_until_healthy().await;
+        let all = cluster.names();
+        cluster.kill(&all);
+        restart(&mut cluster, &all).await;
     }
     load.wait_for_acks(100).await;
     load.stop_and_verify().await;
@@ -71,7 +77,7 @@ async fn push_without_quorum(at: &Client, topic: &str) -> String {
 
 #[tokio::test]
 async fn quorum_loss_fails_only_ordered_pushes() {
-    let mut cluster = Processes::start().await;
+    let mut cluster = TestCluster::processes().await;
     let nyc = cluster.at("nyc").clone();
     nyc.create_topic("quorum").await.expect("created");
     let timeout = Duration::from_secs(10);
@@ -81,8 +87,7 @@ async fn quorum_loss_fails_only_ordered_pushes() {
     for client in cluster.clients() {
         client.push("quorum", "warm", AckLevel::Local, timeout).await.expect("stored");
     }
-    cluster.kill("mci-message-id");
-    cluster.kill("sea-message-id");
+    cluster.kill(&["mci-message-id", "sea-message-id"]);
     let mut receipts = Vec::new();
     for (index, datacenter) in DATACENTERS.iter().enumerate() {
         let payload = format!("local at {datacenter}");
@@ -90,8 +95,7 @@ async fn quorum_loss_fails_only_ordered_pushes() {
         receipts.push(stored.unwrap_or_else(|error| panic!("{index}: {payload}: {error}")).receipt);
     }
     receipts.push(push_without_quorum(&nyc, "quorum").await);
-    cluster.launch("mci-message-id");
-    cluster.wait_until_healthy().await;
+    restart(&mut cluster, &["mci-message-id"]).await;
     let mut highest = 0;
     for receipt in &receipts {
         let id = eventually(WAIT, "an ID", async || {
@@ -102,15 +106,12 @@ async fn quorum_loss_fails_only_ordered_pushes() {
     }
     // One first message, three warm-up messages, three LOCAL messages and the failed ORDERED push.
     assert_eq!(highest, 8, "IDs have no holes");
-    cluster.launch("sea-message-id");
-    cluster.wait_until_healthy().await;
-    for datacenter in DATACENTERS {
-        cluster.terminate(&format!("{datacenter}-message-id")).await;
+    restart(&mut cluster, &["sea-message-id"]).await;
+    let voters = DATACENTERS.map(|datacenter| format!("{datacenter}-message-id"));
+    for voter in &voters {
+        cluster.terminate(voter).await.unwrap();
     }
-    for datacenter in DATACENTERS {
-        cluster.launch(&format!("{datacenter}-message-id"));
-    }
-    cluster.wait_until_healthy().await;
+    restart(&mut cluster, &voters).await;
     let last = eventually(WAIT, "ORDERED to succeed", async || {
         nyc.push("quorum", "last", AckLevel::Ordered, timeout).await.ok()
     });

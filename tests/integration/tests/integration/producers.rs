@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use trunkline_integration::{Client, DATACENTERS, Dev, eventually};
+use trunkline_integration::{Client, DATACENTERS, TestCluster, eventually};
 use trunkline_wire::v1::{AckLevel, GetReceiptResponse, ReceiptState};
 
 const TOPIC: &str = "payments";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Pushes with the CLI and returns its JSON output.
-fn push(dev: &Dev, datacenter: &str, ack: &str, sequence: u64, text: &str) -> Value {
+fn push(dev: &TestCluster, datacenter: &str, ack: &str, sequence: u64, text: &str) -> Value {
     let (sequence, dc) = (sequence.to_string(), ["--dc", datacenter]);
     let args = ["push", TOPIC, text, "--producer", "p", "--sequence", &sequence, "--ack", ack, "--json"];
     let printed = dev.cli(&[&args[..], &dc].concat());
@@ -46,7 +46,7 @@ async fn popped(client: &Client, consumer: &str, last: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn retry_during_partition_is_deduplicated() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     eventually(TIMEOUT, "a first message", async || {
         dev.at("nyc").push(TOPIC, "first", AckLevel::Everywhere, TIMEOUT).await.ok()
     })

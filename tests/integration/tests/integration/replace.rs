@@ -5,14 +5,13 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_integration::{Dev, eventually};
+use trunkline_integration::{DATACENTERS, TestCluster, eventually};
 use trunkline_runtime::OsProcess;
 use trunkline_testkit::Load;
 use trunkline_wire::v1::AckLevel;
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT: Duration = Duration::from_secs(90);
-const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 const TOPICS: usize = 8;
 const MESSAGES: usize = 25;
 
@@ -21,7 +20,7 @@ fn topic(number: usize) -> String {
 }
 
 /// Reads the topic in `datacenter` and returns the payloads by message ID.
-async fn read_all(dev: &Dev, datacenter: &str, topic: &str) -> BTreeMap<u64, String> {
+async fn read_all(dev: &TestCluster, datacenter: &str, topic: &str) -> BTreeMap<u64, String> {
     eventually(WAIT, &format!("{MESSAGES} messages of {topic} at {datacenter}"), async || {
         let response = dev.at(datacenter).read(topic, 1).await.ok()?;
         let rows = response.messages.into_iter().map(|received| {
@@ -35,7 +34,7 @@ async fn read_all(dev: &Dev, datacenter: &str, topic: &str) -> BTreeMap<u64, Str
 }
 
 /// Fills the topics before any fault. Returns the payloads by topic and message ID.
-async fn fill_topics(dev: &Dev) -> BTreeMap<String, BTreeMap<u64, String>> {
+async fn fill_topics(dev: &TestCluster) -> BTreeMap<String, BTreeMap<u64, String>> {
     let mut before = BTreeMap::new();
     for topic in (0..TOPICS).map(topic) {
         for number in 0..MESSAGES {
@@ -50,7 +49,7 @@ async fn fill_topics(dev: &Dev) -> BTreeMap<String, BTreeMap<u64, String>> {
 }
 
 /// Returns the node's row in `trunkline status`.
-fn node(dev: &Dev, name: &str) -> serde_json::Value {
+fn node(dev: &TestCluster, name: &str) -> serde_json::Value {
     // The command fails while a node is missing, but still prints all rows.
     let output = dev.run(&["status", "--json"]);
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -58,21 +57,20 @@ fn node(dev: &Dev, name: &str) -> serde_json::Value {
     lines.find(|line| line["kind"] == "node" && line["name"] == name).expect("a node of the map")
 }
 
-fn lose_disk(dev: &Dev, name: &str) {
+fn lose_disk(dev: &TestCluster, name: &str) {
     dev.cli(&["stop", name]);
-    let directory = dev.data().join(&name[..3]).join(name);
-    fs::remove_dir_all(directory).expect("it can be removed");
+    fs::remove_dir_all(dev.node_data(name)).expect("it can be removed");
     dev.cli(&["start", name]);
 }
 
-async fn start_load(dev: &Dev, process: &OsProcess) -> Load {
+async fn start_load(dev: &TestCluster, process: &OsProcess) -> Load {
     let interval = Duration::from_millis(20);
     Load::start(&process.process(), "load", dev.clients(), interval, Arc::new(|_| ())).await
 }
 
 #[tokio::test]
 async fn replacement_store_recovers_all_messages() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let before = fill_topics(&dev).await;
     // The restart closes this incarnation's logs, once all replicas have reported their progress.
     dev.cli(&["stop", "nyc-store-1"]);
@@ -109,7 +107,7 @@ async fn replacement_store_recovers_all_messages() {
     process.kill().await;
     dev.stop().await;
 
-    dev.launch().await;
+    dev.start_dev().await.unwrap();
     for datacenter in DATACENTERS {
         for (topic, rows) in &before {
             assert_eq!(&read_all(&dev, datacenter, topic).await, rows, "{topic} at {datacenter}");
@@ -120,7 +118,7 @@ async fn replacement_store_recovers_all_messages() {
 
 #[tokio::test]
 async fn replacement_voters_form_quorums() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let process = OsProcess::new(|_| ());
     let load = start_load(&dev, &process).await;
     load.wait_for_acks(50).await;
@@ -144,15 +142,15 @@ async fn replacement_voters_form_quorums() {
     load.stop_and_verify().await;
     process.kill().await;
     dev.stop().await;
-    dev.launch().await;
+    dev.start_dev().await.unwrap();
     dev.at("nyc").push("load-2", "later", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     dev.stop().await;
 }
 
 #[tokio::test]
 async fn replaced_node_cannot_rejoin() {
-    let mut dev = Dev::start("none").await;
-    let (directory, kept) = (dev.data().join("sea/sea-store-2"), dev.directory().join("kept"));
+    let mut dev = TestCluster::dev("none").await;
+    let (directory, kept) = (dev.node_data("sea-store-2"), dev.directory().join("kept"));
     dev.cli(&["stop", "sea-store-2"]);
     fs::rename(&directory, &kept).expect("it can be moved");
     dev.cli(&["start", "sea-store-2"]);

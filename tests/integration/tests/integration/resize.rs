@@ -1,18 +1,21 @@
 //! Changes the stores, voters and datacenters of a running cluster. No push fails, and no message is lost.
 
 use std::fs;
-use std::path::Path;
+use std::process::Output;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::join_all;
 use rand::distr::{Alphanumeric, SampleString as _};
 use serde_json::Value;
-use trunkline_integration::resizable::{ALL_ROLES, STORE, VOTERS};
-use trunkline_integration::{Client, Load, Resizable, eventually};
+use tokio::time::Instant;
+use trunkline_integration::{Client, Load, TestCluster, eventually};
+use trunkline_launcher::ALL_ROLES;
 use trunkline_runtime::OsProcess;
 use trunkline_wire::v1::AckLevel;
 
+const VOTERS: &str = "message-id,subscription-position";
+const STORE: &str = "message-store";
 const WAIT: Duration = Duration::from_secs(120);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Enough topics to put data into most of the 64 buckets.
@@ -97,29 +100,87 @@ impl Traffic {
     }
 }
 
-fn number(value: &Value) -> u64 {
-    value.as_u64().unwrap_or_else(|| panic!("{value} is not a number"))
+/// Returns a map file of `servers`, with these numbers of replicas and voters per datacenter.
+fn map_file(cluster: &TestCluster, servers: &[&str], replicas: u16, voters: u16) -> String {
+    let settings =
+        format!("buckets = 64\nreplicas-per-datacenter = {replicas}\nvoters-per-datacenter = {voters}");
+    cluster.write_map(servers, &settings, [30; 3]).expect("the map can be written")
 }
 
-/// Returns the size of the segment files in `directory` and below.
-fn segment_bytes(directory: &Path) -> u64 {
-    let entries = fs::read_dir(directory).expect("a directory").flatten();
-    let size = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => segment_bytes(&entry.path()),
-        Ok(metadata) if directory.ends_with("segments") => metadata.len(),
-        _ => 0,
-    };
-    entries.map(size).sum()
+/// Defines `all` servers, and forms a cluster with one voter per datacenter from the `first` ones.
+async fn start(all: &[(&str, &str)], first: &[&str], replicas: u16) -> TestCluster {
+    let mut cluster = TestCluster::serve(all);
+    let map = map_file(&cluster, first, replicas, 1);
+    cluster.init(first, &map).await.expect("the cluster starts");
+    cluster
 }
 
-async fn change_status(cluster: &Resizable) -> Value {
-    cluster.json(&["cluster", "change", "status"]).await.remove(0)
+/// Starts a stopped server with empty data directories.
+async fn start_empty(cluster: &mut TestCluster, server: &str) {
+    fs::remove_dir_all(cluster.data(server)).expect("the data can be removed");
+    cluster.start(&[server]).await.expect("the server starts");
+}
+
+async fn wait_until_retired(cluster: &mut TestCluster, server: &str, nodes: usize) {
+    cluster.child(server).wait_for_output("the node is retired", nodes).await.expect("the nodes are retired");
+}
+
+/// Runs an admin command. The test's traffic continues meanwhile.
+#[allow(clippy::disallowed_methods, reason = "the test waits for a real process")]
+async fn run(cluster: &TestCluster, args: &[&str]) -> Output {
+    let mut command = cluster.client_command();
+    command.args(args);
+    tokio::task::spawn_blocking(move || command.output())
+        .await
+        .expect("no panic")
+        .expect("trunkline can be run")
+}
+
+/// Runs an admin command that must succeed, and returns the object that it prints with `--json`.
+async fn json(cluster: &TestCluster, args: &[&str]) -> Value {
+    let output = run(cluster, &[args, &["--json"]].concat()).await;
+    assert!(output.status.success(), "{args:?}: {output:?}");
+    serde_json::from_slice(&output.stdout).expect("one object")
+}
+
+/// Confirms a change, waits until it has finished, and returns the command's report.
+async fn change(cluster: &TestCluster, args: &[&str]) -> Value {
+    let report = json(cluster, &[args, &["--yes", "--timeout", &WAIT.as_secs().to_string()]].concat()).await;
+    assert_eq!(report["result"], "finished", "{args:?}");
+    report
+}
+
+/// Waits until `trunkline status` reports a healthy cluster, and returns the names of its nodes.
+async fn healthy_nodes(cluster: &TestCluster) -> Vec<String> {
+    let deadline = Instant::now() + WAIT;
+    let stdout = eventually(2 * WAIT, "a healthy cluster", async || {
+        let stdout = String::from_utf8_lossy(&run(cluster, &["status", "--json"]).await.stdout).into_owned();
+        // The disk is shared with other programs, which may fill it.
+        let is_problem = |line: &&str| {
+            line.contains(r#""kind":"problem""#)
+                && !line.contains("notice")
+                && !line.contains(r#""reason":"disk_"#)
+        };
+        let problems: Vec<&str> = stdout.lines().filter(is_problem).collect();
+        assert!(Instant::now() < deadline, "the cluster is not healthy: {problems:#?}");
+        (problems.is_empty() && !stdout.is_empty()).then(|| stdout.clone())
+    })
+    .await;
+    let lines = stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+    lines
+        .filter(|line| line["kind"] == "node")
+        .map(|node| node["name"].as_str().expect("a name").to_owned())
+        .collect()
+}
+
+async fn change_status(cluster: &TestCluster) -> Value {
+    json(cluster, &["cluster", "change", "status"]).await
 }
 
 /// Asserts that a command is rejected with `reason`, and leaves the cluster map as it is.
-async fn assert_rejected(cluster: &Resizable, args: &[&str], reason: &str) {
+async fn assert_rejected(cluster: &TestCluster, args: &[&str], reason: &str) {
     let version = change_status(cluster).await["map_version"].clone();
-    let output = cluster.run(&[args, &["--yes", "--no-wait"]].concat()).await;
+    let output = run(cluster, &[args, &["--yes", "--no-wait"]].concat()).await;
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.code() == Some(1) && stderr.contains(reason),
@@ -127,61 +188,6 @@ async fn assert_rejected(cluster: &Resizable, args: &[&str], reason: &str) {
         output.status
     );
     assert_eq!(change_status(cluster).await["map_version"], version, "{args:?}");
-}
-
-#[tokio::test]
-async fn stores_are_added_and_drained_under_load() {
-    const BYTES: u64 = 24 << 20;
-    let mut cluster =
-        Resizable::new(&[("nyc", ALL_ROLES), ("nyc-2", STORE), ("nyc-3", STORE), ("nyc-4", STORE)]);
-    cluster.init(&["nyc", "nyc-2"], 2).await;
-    let nyc = cluster.client("nyc");
-    let old = OldMessages::push(&nyc, usize::try_from(BYTES).unwrap()).await;
-    let traffic = Traffic::start("load", std::slice::from_ref(&nyc)).await;
-    let before = segment_bytes(&cluster.data("nyc-2"));
-    assert!(before >= BYTES * 7 / 10, "{before}");
-
-    cluster.launch(&["nyc-3", "nyc-4"]).await;
-    let new = ["nyc-3", "nyc-4"].map(|name| cluster.address(name, STORE));
-    let add = ["stores", "add", &new[0], &new[1]];
-    // Stores measure their topics once a second, so a plan can lack the latest messages.
-    let dry_run = eventually(WAIT, "the plan to include both copies of all messages", async || {
-        let report = cluster.json(&[&add[..], &["--dry-run"]].concat()).await.remove(0);
-        let stores = report["plan"]["stores"].as_array()?;
-        let measured: u64 = stores.iter().map(|store| number(&store["bytes_before"])).sum();
-        (measured >= 2 * BYTES).then_some(report)
-    })
-    .await;
-    assert_eq!((dry_run["result"].as_str(), number(&dry_run["map_version"])), (Some("planned"), 1));
-    assert_eq!(change_status(&cluster).await["map_version"], 1);
-    let report = cluster.change(&add).await;
-    // Half of each of the two copies must move.
-    let minimum = number(&report["plan"]["minimum_bytes"]);
-    assert!((BYTES * 7 / 10..BYTES * 11 / 10).contains(&minimum), "{report}");
-    assert!((minimum * 8 / 10..=minimum * 11 / 10).contains(&number(&report["copied_bytes"])), "{report}");
-    for name in ["nyc", "nyc-2", "nyc-3", "nyc-4"] {
-        eventually(WAIT, &format!("{name} to store about half of {before} bytes"), async || {
-            (before * 4 / 10..before * 6 / 10).contains(&segment_bytes(&cluster.data(name))).then_some(())
-        })
-        .await;
-    }
-    assert_eq!(cluster.json(&add).await[0]["result"], "unchanged");
-
-    // This store shares its process with the only voters.
-    let drain = ["stores", "drain", "nyc-message-store"];
-    cluster.change(&drain).await;
-    cluster.wait_until_retired("nyc", 1).await;
-    assert_eq!(cluster.json(&drain).await[0]["result"], "unchanged");
-    traffic.stop_and_verify().await;
-    assert!(!cluster.healthy_nodes().await.contains_key("nyc-message-store"));
-
-    cluster.terminate("nyc").await;
-    cluster.launch(&["nyc"]).await;
-    cluster.wait_until_healthy(&["nyc"]).await;
-    // Every bucket has a complete copy on one of the new stores.
-    cluster.kill("nyc-2");
-    old.verify(&nyc).await;
-    cluster.stop();
 }
 
 #[tokio::test]
@@ -195,108 +201,106 @@ async fn one_process_grows_to_three_datacenters() {
         ("sea-2", STORE),
     ];
     let names = all.map(|(name, _)| name);
-    let mut cluster = Resizable::new(&all);
-    cluster.init(&["nyc"], 1).await;
-    let old = OldMessages::push(&cluster.client("nyc"), 1 << 20).await;
-    let traffic = Traffic::start("load", &[cluster.client("nyc")]).await;
+    let mut cluster = start(&all, &["nyc"], 1).await;
+    let old = OldMessages::push(cluster.at("nyc"), 1 << 20).await;
+    let traffic = Traffic::start("load", &cluster.clients()[..1]).await;
 
-    cluster.launch(&names[1..]).await;
-    cluster.change(&["cluster", "apply", "--map", &cluster.map_file(&names, 2, 1)]).await;
+    cluster.start(&names[1..]).await.unwrap();
+    change(&cluster, &["cluster", "apply", "--map", &map_file(&cluster, &names, 2, 1)]).await;
     traffic.stop_and_verify().await;
-    cluster.wait_until_healthy(&names).await;
-    cluster.healthy_nodes().await;
+    cluster.wait_until_healthy(&names).await.unwrap();
+    healthy_nodes(&cluster).await;
 
-    for name in ["nyc", "nyc-2", "mci-2"] {
-        cluster.kill(name);
-    }
-    let sea = cluster.client("sea");
+    cluster.kill(&["nyc", "nyc-2", "mci-2"]);
+    let sea = cluster.at("sea").clone();
     old.verify(&sea).await;
     eventually(WAIT, "a push to be ordered without nyc", async || {
         sea.push("load-0", "later", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()
     })
     .await;
-    cluster.stop();
+    cluster.check();
 }
 
 #[tokio::test]
 async fn voters_are_added_and_the_first_ones_removed() {
     let front = ("nyc", "push,pop,message-store");
-    let mut cluster = Resizable::new(&[front, ("nyc-a", VOTERS), ("nyc-b", VOTERS), ("nyc-c", VOTERS)]);
-    cluster.init(&["nyc", "nyc-a"], 1).await;
-    let traffic = Traffic::start("load", &[cluster.client("nyc")]).await;
+    let mut cluster =
+        start(&[front, ("nyc-a", VOTERS), ("nyc-b", VOTERS), ("nyc-c", VOTERS)], &["nyc", "nyc-a"], 1).await;
+    let traffic = Traffic::start("load", &cluster.clients()[..1]).await;
 
-    cluster.launch(&["nyc-b", "nyc-c"]).await;
-    cluster
-        .change(&["cluster", "apply", "--map", &cluster.map_file(&["nyc", "nyc-a", "nyc-b", "nyc-c"], 1, 3)])
-        .await;
+    cluster.start(&["nyc-b", "nyc-c"]).await.unwrap();
+    change(
+        &cluster,
+        &["cluster", "apply", "--map", &map_file(&cluster, &["nyc", "nyc-a", "nyc-b", "nyc-c"], 1, 3)],
+    )
+    .await;
     traffic.wait_for_acks().await;
     // The command calls nyc-a, whose admin listener outlives its nodes.
     let report =
-        cluster.change(&["cluster", "apply", "--map", &cluster.map_file(&["nyc", "nyc-c"], 1, 1)]).await;
+        change(&cluster, &["cluster", "apply", "--map", &map_file(&cluster, &["nyc", "nyc-c"], 1, 1)]).await;
     assert_eq!(report["plan"]["lowers_redundancy"], true);
     for name in ["nyc-a", "nyc-b"] {
-        cluster.wait_until_retired(name, 2).await;
+        wait_until_retired(&mut cluster, name, 2).await;
     }
     traffic.stop_and_verify().await;
-    let nodes = cluster.healthy_nodes().await;
-    assert!(nodes.contains_key("nyc-c-message-id") && !nodes.contains_key("nyc-a-message-id"), "{nodes:?}");
-    cluster.stop();
+    let nodes = healthy_nodes(&cluster).await;
+    let has = |name: &str| nodes.iter().any(|node| node == name);
+    assert!(has("nyc-c-message-id") && !has("nyc-a-message-id"), "{nodes:?}");
+    cluster.check();
 }
 
 #[tokio::test]
 async fn datacenter_is_removed_and_added_back() {
     let names = ["nyc", "mci", "sea"];
-    let mut cluster = Resizable::new(&names.map(|name| (name, ALL_ROLES)));
-    cluster.init(&names, 1).await;
-    let old = OldMessages::push(&cluster.client("sea"), 1 << 20).await;
-    let traffic = Traffic::start("load", &[cluster.client("nyc"), cluster.client("mci")]).await;
-    let map = cluster.map_file(&names, 1, 1);
+    let mut cluster = start(&names.map(|name| (name, ALL_ROLES)), &names, 1).await;
+    let old = OldMessages::push(cluster.at("sea"), 1 << 20).await;
+    let traffic = Traffic::start("load", &cluster.clients()[..2]).await;
+    let map = map_file(&cluster, &names, 1, 1);
 
     assert_rejected(&cluster, &["cluster", "remove", "sea", "--accept-data-loss"], "lost").await;
-    let report = cluster.change(&["cluster", "remove", "sea"]).await;
+    let report = change(&cluster, &["cluster", "remove", "sea"]).await;
     assert!(report["plan"]["warnings"].to_string().contains("fail"), "{report}");
-    cluster.wait_until_retired("sea", 3).await;
-    assert!(cluster.healthy_nodes().await.values().all(|node| node["datacenter"] != "sea"));
-    cluster.terminate("sea").await;
-    cluster.launch_empty("sea").await;
-    cluster.change(&["cluster", "add", "--map", &map]).await;
+    wait_until_retired(&mut cluster, "sea", 3).await;
+    assert!(healthy_nodes(&cluster).await.iter().all(|node| !node.starts_with("sea")));
+    cluster.terminate("sea").await.unwrap();
+    start_empty(&mut cluster, "sea").await;
+    change(&cluster, &["cluster", "add", "--map", &map]).await;
     traffic.stop_and_verify().await;
-    cluster.wait_until_healthy(&names).await;
+    cluster.wait_until_healthy(&names).await.unwrap();
 
     // nyc has the preferred leader of the group that holds the cluster map.
-    cluster.kill("nyc");
+    cluster.kill(&["nyc"]);
     eventually(WAIT, "nyc to be declared lost", async || {
-        cluster.run(&["datacenters", "declare-lost", "nyc", "--yes"]).await.status.success().then_some(())
+        run(&cluster, &["datacenters", "declare-lost", "nyc", "--yes"]).await.status.success().then_some(())
     })
     .await;
-    let traffic = Traffic::start("later", &[cluster.client("mci"), cluster.client("sea")]).await;
-    cluster.change(&["cluster", "remove", "nyc", "--accept-data-loss"]).await;
-    cluster.launch_empty("nyc").await;
-    cluster.change(&["cluster", "add", "--map", &map]).await;
+    let traffic = Traffic::start("later", &cluster.clients()[1..]).await;
+    change(&cluster, &["cluster", "remove", "nyc", "--accept-data-loss"]).await;
+    start_empty(&mut cluster, "nyc").await;
+    change(&cluster, &["cluster", "add", "--map", &map]).await;
     traffic.stop_and_verify().await;
-    cluster.wait_until_healthy(&names).await;
+    cluster.wait_until_healthy(&names).await.unwrap();
 
     // Only stores that have copied the old messages remain.
-    cluster.kill("mci");
-    old.verify(&cluster.client("nyc")).await;
-    cluster.stop();
+    cluster.kill(&["mci"]);
+    old.verify(cluster.at("nyc")).await;
+    cluster.check();
 }
 
 #[tokio::test]
 async fn change_is_cancelled_and_survives_crashes() {
-    let mut cluster = Resizable::new(&[("nyc", ALL_ROLES), ("nyc-2", STORE)]);
-    cluster.init(&["nyc"], 1).await;
-    let nyc = cluster.client("nyc");
+    let mut cluster = start(&[("nyc", ALL_ROLES), ("nyc-2", STORE)], &["nyc"], 1).await;
+    let nyc = cluster.at("nyc").clone();
     let old = OldMessages::push(&nyc, 16 << 20).await;
     let traffic = Traffic::start("load", std::slice::from_ref(&nyc)).await;
-    cluster.launch(&["nyc-2"]).await;
+    cluster.start(&["nyc-2"]).await.unwrap();
     let new = cluster.address("nyc-2", STORE);
     // At this rate, the copy takes minutes.
     let add = ["stores", "add", &new, "--rate-limit", "40kB", "--yes"];
-    let wait_for_copy = async |cluster: &Resizable| {
+    let wait_for_copy = async |cluster: &TestCluster| {
         eventually(WAIT, "the copy to begin", async || {
             let status = change_status(cluster).await;
-            (status["phase"] == "copy" && number(&status["copied_bytes"]) > 0).then_some(status)
+            (status["phase"] == "copy" && status["copied_bytes"].as_u64() > Some(0)).then_some(status)
         })
         .await
     };
@@ -305,44 +309,68 @@ async fn change_is_cancelled_and_survives_crashes() {
     let id = wait_for_copy(&cluster).await["change_id"].clone();
     assert_rejected(
         &cluster,
-        &["cluster", "apply", "--map", &cluster.map_file(&["nyc", "nyc-2"], 2, 1)],
+        &["cluster", "apply", "--map", &map_file(&cluster, &["nyc", "nyc-2"], 2, 1)],
         "running",
     )
     .await;
-    let cancelled =
-        cluster.json(&["cluster", "change", "cancel", "--yes", "--timeout", "2m"]).await.remove(0);
+    let cancelled = json(&cluster, &["cluster", "change", "cancel", "--yes", "--timeout", "2m"]).await;
     assert_eq!((cancelled["result"].as_str(), &cancelled["change_id"]), (Some("cancelled"), &id));
-    assert_eq!(command.wait().await.code(), Some(4));
-    cluster.wait_until_retired("nyc-2", 1).await;
+    assert_eq!(command.wait().await.unwrap().code(), Some(4));
+    wait_until_retired(&mut cluster, "nyc-2", 1).await;
+    assert_eq!(change_status(&cluster).await["last_cancelled_id"], id);
+    assert_eq!(run(&cluster, &add).await.status.code(), Some(1), "a retired store cannot be added");
     traffic.stop_and_verify().await;
 
-    cluster.terminate("nyc-2").await;
-    cluster.launch_empty("nyc-2").await;
-    let mut command = cluster.spawn_command(&add);
+    cluster.terminate("nyc-2").await.unwrap();
+    start_empty(&mut cluster, "nyc-2").await;
+    let command = cluster.spawn_command(&add);
     let id = wait_for_copy(&cluster).await["change_id"].clone();
-    command.kill();
-    for name in ["nyc", "nyc-2"] {
-        cluster.kill(name);
-    }
-    cluster.launch(&["nyc", "nyc-2"]).await;
-    cluster.wait_until_healthy(&["nyc"]).await;
-    assert_eq!(cluster.run(&[&add[..], &["--timeout", "1s"]].concat()).await.status.code(), Some(3));
-    assert_eq!(cluster.json(&["cluster", "change", "set-rate", "100MB"]).await[0]["change_id"], id);
-    let status = cluster.json(&["cluster", "change", "status", "--wait", "--timeout", "1m"]).await.remove(0);
+    drop(command);
+    cluster.kill(&["nyc", "nyc-2"]);
+    cluster.start(&["nyc", "nyc-2"]).await.unwrap();
+    cluster.wait_until_healthy(&["nyc"]).await.unwrap();
+    let status = change_status(&cluster).await;
+    assert!(
+        status["change_id"] == id && status["phase"] == "copy" && status["rate_limit"] == 40_000,
+        "{status}"
+    );
+    assert_eq!(run(&cluster, &[&add[..], &["--timeout", "1s"]].concat()).await.status.code(), Some(3));
+    json(&cluster, &["cluster", "change", "set-rate", "1kB"]).await;
+    eventually(WAIT, "the metric to report a stall", async || {
+        let page = cluster.page("/metrics");
+        let sample =
+            page.lines().find(|line| line.starts_with("trunkline_message_id_change_stalled_seconds"))?;
+        sample.rsplit(' ').next()?.parse::<f64>().ok().filter(|seconds| *seconds > 0.0)
+    })
+    .await;
+    assert_eq!(json(&cluster, &["cluster", "change", "set-rate", "100MB"]).await["change_id"], id);
+    let status = json(&cluster, &["cluster", "change", "status", "--wait", "--timeout", "1m"]).await;
     assert!(status["change_id"].is_null() && status["last_cancelled_id"] != id, "{status}");
-    assert!(cluster.healthy_nodes().await.contains_key("nyc-2"));
+
+    // This store shares its process with the only voters.
+    change(&cluster, &["stores", "drain", "nyc-message-store"]).await;
+    wait_until_retired(&mut cluster, "nyc", 1).await;
+    let nodes = healthy_nodes(&cluster).await;
+    let has = |name: &str| nodes.iter().any(|node| node == name);
+    assert!(has("nyc-2") && !has("nyc-message-store"), "{nodes:?}");
+    cluster.terminate("nyc").await.unwrap();
+    cluster.start(&["nyc"]).await.unwrap();
+    cluster.wait_until_healthy(&["nyc"]).await.unwrap();
     old.verify(&nyc).await;
-    cluster.stop();
+    cluster.check();
 }
 
 #[tokio::test]
 async fn rejected_requests_change_nothing() {
-    let mut cluster =
-        Resizable::new(&[("nyc", ALL_ROLES), ("nyc-2", STORE), ("nyc-3", STORE), ("sea-1", STORE)]);
-    cluster.init(&["nyc", "nyc-2"], 2).await;
-    cluster.launch(&["nyc-3", "sea-1"]).await;
+    let mut cluster = start(
+        &[("nyc", ALL_ROLES), ("nyc-2", STORE), ("nyc-3", STORE), ("sea-1", STORE)],
+        &["nyc", "nyc-2"],
+        2,
+    )
+    .await;
+    cluster.start(&["nyc-3", "sea-1"]).await.unwrap();
     let [new, elsewhere] = ["nyc-3", "sea-1"].map(|name| cluster.address(name, STORE));
-    let (voter, map) = (cluster.address("nyc", "message-id"), cluster.map_file(&["nyc", "nyc-2"], 2, 1));
+    let (voter, map) = (cluster.address("nyc", "message-id"), map_file(&cluster, &["nyc", "nyc-2"], 2, 1));
     fs::write(&map, fs::read_to_string(&map).unwrap().replace("buckets = 64", "buckets = 128")).unwrap();
     for (args, reason) in [
         (&["stores", "drain", "nyc-2"][..], "replicas"),
@@ -355,12 +383,12 @@ async fn rejected_requests_change_nothing() {
     ] {
         assert_rejected(&cluster, args, reason).await;
     }
-    let unconfirmed = cluster.run(&["stores", "add", &new]).await;
+    let unconfirmed = run(&cluster, &["stores", "add", &new]).await;
     assert_eq!(unconfirmed.status.code(), Some(2), "{unconfirmed:?}");
 
-    cluster.kill("nyc-2");
-    cluster.launch_empty("nyc-2").await;
+    cluster.kill(&["nyc-2"]);
+    start_empty(&mut cluster, "nyc-2").await;
     assert_rejected(&cluster, &["stores", "add", &cluster.address("nyc-2", STORE)], "nodes replace").await;
     assert_eq!(change_status(&cluster).await["map_version"], 1);
-    cluster.stop();
+    cluster.check();
 }

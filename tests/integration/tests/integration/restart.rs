@@ -7,15 +7,16 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use trunkline_integration::child::command;
-use trunkline_integration::{Dev, eventually, ports};
+use trunkline_integration::binary::command;
+use trunkline_integration::{TestCluster, eventually};
+use trunkline_launcher::{DEV, Ports};
 use trunkline_wire::v1::{AckLevel, ReceiptState};
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT: Duration = Duration::from_secs(60);
 
 /// Reads at least `count` messages in `datacenter` and returns the payloads by message ID.
-async fn read_all(dev: &Dev, datacenter: &str, topic: &str, count: usize) -> BTreeMap<u64, String> {
+async fn read_all(dev: &TestCluster, datacenter: &str, topic: &str, count: usize) -> BTreeMap<u64, String> {
     eventually(WAIT, &format!("{count} messages at {datacenter}"), async || {
         let response = dev.at(datacenter).read(topic, 1).await.ok()?;
         let rows = response.messages.into_iter().map(|received| {
@@ -30,7 +31,7 @@ async fn read_all(dev: &Dev, datacenter: &str, topic: &str, count: usize) -> BTr
 
 #[tokio::test]
 async fn restart_preserves_data() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let mut receipts = BTreeMap::new();
     for number in 0..30 {
         let client = &dev.clients()[number % 3];
@@ -42,13 +43,13 @@ async fn restart_preserves_data() {
     let before = read_all(&dev, "nyc", "kept", 30).await;
     dev.stop().await;
 
-    dev.launch().await;
+    dev.start_dev().await.unwrap();
     for datacenter in ["nyc", "mci", "sea"] {
         assert_eq!(read_all(&dev, datacenter, "kept", 30).await, before, "{datacenter} has other messages");
     }
-    dev.kill();
+    dev.kill(&[DEV]);
 
-    dev.launch().await;
+    dev.start_dev().await.unwrap();
     assert_eq!(dev.at("mci").list_topics().await.expect("answered"), ["kept"]);
     for (payload, receipt) in &receipts {
         let response = dev.at("mci").receipt(receipt).await.expect("answered");
@@ -63,33 +64,34 @@ async fn restart_preserves_data() {
     dev.stop().await;
 }
 
-/// Runs the binary and returns its exit code and the lines of its standard error.
-fn run_to_exit(args: &[String]) -> (Option<i32>, Vec<String>) {
-    let output = command().args(args).output().expect("trunkline can be run");
-    let stderr = String::from_utf8_lossy(&output.stderr).lines().map(str::to_owned).collect();
-    (output.status.code(), stderr)
+/// Runs `trunkline dev` on the data of `dev`, expects the exit code 2, and returns the lines of its standard error.
+fn rejected_start(dev: &TestCluster, ports: &Ports) -> Vec<String> {
+    let mut command = command();
+    command.args(["dev", "--wan", "none", "--base-port", &ports.base().to_string(), "--data"]);
+    let output = command.arg(dev.data(DEV)).output().expect("trunkline can be run");
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    String::from_utf8_lossy(&output.stderr).lines().map(str::to_owned).collect()
 }
 
 #[tokio::test]
-async fn start_rejects_directory_in_use() {
-    let mut dev = Dev::start("none").await;
-    let mut args = dev.args();
-    args[2] = ports::free(300).to_string();
-    let (code, lines) = run_to_exit(&args);
-    assert_eq!((code, lines.len()), (Some(2), 1), "{lines:?}");
-    assert!(lines[0].contains("in use"), "{lines:?}");
+async fn rejected_start_names_its_cause_in_one_line() {
+    let (mut dev, other_ports) = (TestCluster::dev("none").await, Ports::reserve().unwrap());
+    let assert_rejected = |dev: &TestCluster, ports: &Ports, cause: &str| {
+        let lines = rejected_start(dev, ports);
+        assert!(lines.len() == 1 && lines[0].contains(cause), "{cause}: {lines:?}");
+    };
+    assert_rejected(&dev, &other_ports, "in use");
     dev.stop().await;
-}
+    assert_rejected(&dev, &other_ports, &format!("was created with --base-port {}", dev.ports().base()));
 
-#[tokio::test]
-async fn start_rejects_changed_base_port() {
-    let mut dev = Dev::start("none").await;
-    dev.stop().await;
-    let mut args = dev.args();
-    let was = std::mem::replace(&mut args[2], ports::free(300).to_string());
-    let (code, lines) = run_to_exit(&args);
-    assert_eq!((code, lines.len()), (Some(2), 1), "{lines:?}");
-    assert!(lines[0].contains(&format!("was created with --base-port {was}")), "{lines:?}");
+    let taken = TcpListener::bind(dev.address("mci", "clients")).unwrap();
+    assert_rejected(&dev, dev.ports(), &taken.local_addr().unwrap().port().to_string());
+    drop(taken);
+
+    let checksum = trunkline_types::checksum(br#"{"format": 999}"#);
+    let identity = format!(r#"{{"checksum": "{checksum:016x}","format": 999}}"#);
+    fs::write(dev.node_data("mci-store-2").join("identity.json"), identity).unwrap();
+    assert_rejected(&dev, dev.ports(), "999");
 }
 
 /// Copies the directory `from` to `to`.
@@ -100,20 +102,20 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test]
 async fn start_rejects_rolled_back_directory() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     dev.at("nyc").push("kept", "before", AckLevel::Local, PUSH_TIMEOUT).await.expect("stored");
     dev.stop().await;
-    let (store, earlier) = (dev.data().join("nyc/nyc-store-1"), dev.directory().join("earlier"));
+    let (store, earlier) = (dev.node_data("nyc-store-1"), dev.directory().join("earlier"));
     copy(&store, &earlier);
-    dev.launch().await;
+    dev.start_dev().await.unwrap();
     // A LOCAL push could complete before the store has met any peer, and its rollback would then lose nothing.
     dev.at("nyc").push("kept", "after", AckLevel::Everywhere, PUSH_TIMEOUT).await.expect("stored");
     dev.stop().await;
     fs::remove_dir_all(&store).expect("it can be removed");
     copy(&earlier, &store);
-    let (code, lines) = run_to_exit(&dev.args());
+    let lines = rejected_start(&dev, dev.ports());
     let errors: Vec<&String> = lines.iter().filter(|line| line.contains("ERROR")).collect();
-    assert_eq!((code, errors.len()), (Some(2), 1), "{lines:?}");
+    assert_eq!(errors.len(), 1, "{lines:?}");
     assert!(
         errors[0].contains("nyc-store-1") && errors[0].contains("was rolled back or copied"),
         "{lines:?}"
@@ -122,17 +124,17 @@ async fn start_rejects_rolled_back_directory() {
 
 #[tokio::test]
 async fn full_backup_can_be_restored() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     dev.at("nyc").push("kept", "before", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     dev.stop().await;
     let backup = dev.directory().join("backup");
-    copy(&dev.data(), &backup);
-    dev.launch().await;
+    copy(&dev.data(DEV), &backup);
+    dev.start_dev().await.unwrap();
     dev.at("sea").push("kept", "after", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     dev.stop().await;
-    fs::remove_dir_all(dev.data()).expect("it can be removed");
-    copy(&backup, &dev.data());
-    dev.launch().await;
+    fs::remove_dir_all(dev.data(DEV)).expect("it can be removed");
+    copy(&backup, &dev.data(DEV));
+    dev.start_dev().await.unwrap();
     let next = dev.at("mci").push("kept", "anew", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     assert_eq!(next.message_id, 2, "what came after the backup is gone");
     let kept = BTreeMap::from([(1, "before".to_owned()), (2, "anew".to_owned())]);
@@ -140,30 +142,4 @@ async fn full_backup_can_be_restored() {
         assert_eq!(read_all(&dev, datacenter, "kept", 2).await, kept, "{datacenter}");
     }
     dev.stop().await;
-}
-
-#[test]
-fn start_rejects_port_in_use() {
-    let base = ports::free(300);
-    let taken = base + 101;
-    let _listener = TcpListener::bind(("127.0.0.1", taken)).expect("it was free");
-    let directory = tempfile::tempdir().expect("a temporary directory can be made");
-    let (base, data) = (base.to_string(), directory.path().join("data").display().to_string());
-    let args = ["dev", "--base-port", &base, "--data", &data, "--wan", "none"].map(str::to_owned);
-    let (code, lines) = run_to_exit(&args);
-    assert_eq!((code, lines.len()), (Some(2), 1), "{lines:?}");
-    assert!(lines[0].contains(&taken.to_string()), "{lines:?}");
-}
-
-#[tokio::test]
-async fn start_rejects_newer_data_format() {
-    let mut dev = Dev::start("none").await;
-    dev.stop().await;
-    let identity = dev.data().join("mci/mci-store-2/identity.json");
-    let checksum = trunkline_types::checksum(br#"{"format": 999}"#);
-    fs::write(&identity, format!(r#"{{"checksum": "{checksum:016x}","format": 999}}"#))
-        .expect("it can be written");
-    let (code, lines) = run_to_exit(&dev.args());
-    assert_eq!((code, lines.len()), (Some(2), 1), "{lines:?}");
-    assert!(lines[0].contains("999"), "{lines:?}");
 }

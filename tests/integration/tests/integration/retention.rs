@@ -1,10 +1,9 @@
 //! When messages expire, readers in every datacenter receive an expired range, and the disk space is freed.
 
-use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
-use trunkline_integration::{DATACENTERS, Dev, eventually};
+use trunkline_integration::{DATACENTERS, TestCluster, eventually};
+use trunkline_launcher::host::file_bytes;
 use trunkline_wire::v1::{AckLevel, ExpiredRange, Message, PushRequest, push_service};
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -13,19 +12,9 @@ const PAYLOAD_BYTES: usize = 64 << 10;
 /// Number of messages per push.
 const BATCH_SIZE: usize = 20;
 
-/// Returns the total size of the segment files under a directory.
-fn payload_bytes(directory: &Path) -> u64 {
-    let Ok(entries) = fs::read_dir(directory) else { return 0 };
-    let size_of_entry = |entry: fs::DirEntry| {
-        let path = entry.path();
-        let is_payload = path.extension().is_some_and(|extension| extension == "seg");
-        match entry.metadata() {
-            Ok(meta) if meta.is_dir() => payload_bytes(&path),
-            Ok(meta) if is_payload => meta.len(),
-            _ => 0,
-        }
-    };
-    entries.flatten().map(size_of_entry).sum()
+/// Returns the total size of the cluster's segment files.
+fn payload_bytes(dev: &TestCluster) -> u64 {
+    file_bytes(dev.directory(), &["seg"])
 }
 
 /// Returns 64 KiB of text that compresses poorly.
@@ -38,7 +27,7 @@ fn payload(n: u64) -> String {
     (0..PAYLOAD_BYTES).map(|_| next()).collect()
 }
 
-async fn fill(dev: &Dev, topic: &str, count: u64) {
+async fn fill(dev: &TestCluster, topic: &str, count: u64) {
     let numbers: Vec<u64> = (0..count).collect();
     for (numbers, client) in numbers.chunks(BATCH_SIZE).zip(dev.clients().iter().cycle()) {
         let message = |&n: &u64| Message { payload: payload(n).into(), ..Message::default() };
@@ -55,7 +44,7 @@ async fn fill(dev: &Dev, topic: &str, count: u64) {
     }
 }
 
-async fn wait_for_watermark(dev: &Dev, topic: &str, min: u64) {
+async fn wait_for_watermark(dev: &TestCluster, topic: &str, min: u64) {
     for datacenter in DATACENTERS {
         eventually(WAIT, &format!("{topic} at {datacenter}"), async || {
             let read = dev.at(datacenter).read(topic, min).await.ok()?;
@@ -66,20 +55,20 @@ async fn wait_for_watermark(dev: &Dev, topic: &str, min: u64) {
 }
 
 /// Pushes 500 messages, about 190 MB over six stores.
-async fn fill_payload_files(dev: &Dev, topic: &str) {
+async fn fill_payload_files(dev: &TestCluster, topic: &str) {
     fill(dev, topic, 500).await;
     wait_for_watermark(dev, topic, 500).await;
-    let is_much = async || (payload_bytes(&dev.data()) > 80 << 20).then_some(());
+    let is_much = async || (payload_bytes(dev) > 80 << 20).then_some(());
     eventually(WAIT, "80 MiB in segment files", is_much).await;
 }
 
-async fn wait_for_freed_space(dev: &Dev) {
-    let is_little = async || (payload_bytes(&dev.data()) < 20 << 20).then_some(());
+async fn wait_for_freed_space(dev: &TestCluster) {
+    let is_little = async || (payload_bytes(dev) < 20 << 20).then_some(());
     eventually(WAIT, "the disk space to be freed", is_little).await;
 }
 
 /// Checks that the topic `waits` keeps its messages past their retention age until they are acknowledged.
-async fn assert_retained_until_acked(dev: &Dev) {
+async fn assert_retained_until_acked(dev: &TestCluster) {
     for datacenter in DATACENTERS {
         let read = dev.at(datacenter).read("waits", 1).await.expect("read");
         assert_eq!((read.messages.len(), read.expired.len()), (3, 0), "{datacenter}");
@@ -96,7 +85,7 @@ async fn assert_retained_until_acked(dev: &Dev) {
 
 #[tokio::test]
 async fn expiry_notifies_readers_and_frees_space() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     dev.cli(&["topics", "create", "brief"]);
     let waits = ["--retention-age", "5s", "--retain-until-acknowledged", "1h"];
     dev.cli(&[&["topics", "create", "waits"][..], &waits].concat());
@@ -144,68 +133,8 @@ async fn expiry_notifies_readers_and_frees_space() {
         assert_eq!(kept.messages.len(), 1, "{datacenter}");
     }
     dev.stop().await;
-    dev.launch().await;
+    dev.start_dev().await.unwrap();
     let read = dev.at("mci").read("brief", 1).await.expect("read");
     assert_eq!(read.expired.first().map(|range| (range.from, range.to >= 501)), Some((1, true)));
-    dev.stop().await;
-}
-
-#[tokio::test]
-async fn topic_is_updated_deleted_and_recreated() {
-    let mut dev = Dev::start("none").await;
-    dev.cli(&["topics", "create", "orders", "--label", "team=billing"]);
-    dev.cli(&["topics", "create", "orders", "--label", "team=billing"]);
-    let result = dev.run(&["topics", "create", "orders", "--retention-age", "1d"]);
-    assert!(!result.status.success() && String::from_utf8_lossy(&result.stderr).contains("ALREADY_EXISTS"));
-    let changed = dev.cli(&["topics", "update", "--yes", "orders", "--retention-bytes", "1MiB", "--json"]);
-    let changed: serde_json::Value = serde_json::from_str(&changed).expect("a JSON object");
-    assert_eq!(
-        (&changed["retention_bytes"], &changed["labels"]["team"]),
-        (&1_048_576.into(), &"billing".into())
-    );
-    // Seattle's voter may apply the change slightly later.
-    eventually(WAIT, "the change in Seattle", async || {
-        let described = dev.cli(&["topics", "describe", "orders", "--dc", "sea"]);
-        (described.contains("1048576 bytes") && described.contains("100days")).then_some(())
-    })
-    .await;
-    let result = dev.run(&["topics", "update", "--yes", "orders", "--retention-age", "1ms"]);
-    assert!(String::from_utf8_lossy(&result.stderr).contains("options.retention_age"), "{result:?}");
-
-    // Retention by size keeps the newest 1 MiB and little more.
-    fill(&dev, "orders", 100).await;
-    let earliest = eventually(WAIT, "the oldest to go", async || {
-        let read = dev.at("sea").read("orders", 1).await.ok()?;
-        read.expired.first().map(|range| range.to).filter(|earliest| *earliest > 80)
-    })
-    .await;
-    assert!(earliest <= 101 - 16, "at least 16 of 64 KiB are kept, from {earliest} on");
-
-    dev.at("mci").subscribe("orders", "reader").await.expect("subscribed");
-    dev.cli(&["topics", "delete", "--yes", "orders"]);
-    let result = dev.at("nyc").pop("orders", "reader", Vec::new()).await;
-    assert!(result.is_err(), "its subscriptions have ended: {result:?}");
-    let first = eventually(WAIT, "another topic of the name", async || {
-        dev.at("sea").push("orders", "first", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()
-    })
-    .await;
-    assert_eq!(first.message_id, 1);
-    for datacenter in DATACENTERS {
-        eventually(WAIT, &format!("it at {datacenter}"), async || {
-            let read = dev.at(datacenter).read("orders", 1).await.ok()?;
-            (read.messages.len() == 1 && read.expired.is_empty()).then_some(())
-        })
-        .await;
-    }
-    dev.stop().await;
-}
-
-#[tokio::test]
-async fn topic_deletion_frees_space() {
-    let mut dev = Dev::start("none").await;
-    dev.cli(&["topics", "create", "bulk"]);
-    fill_payload_files(&dev, "bulk").await;
-    dev.cli(&["topics", "delete", "--yes", "bulk"]);
-    wait_for_freed_space(&dev).await;
     dev.stop().await;
 }

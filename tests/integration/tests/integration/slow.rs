@@ -1,4 +1,5 @@
-//! Tests that need Prometheus. `make test` skips every module named `slow`; `make test-all` runs them.
+//! Tests that need Prometheus or much CPU time. Only the nightly run includes modules named `slow`.
 
 mod alerts;
+mod changelogs;
 mod dashboards;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trunkline_client::{Client, Endpoint, Endpoints};
 use trunkline_integration::collector::{Collector, Span};
-use trunkline_integration::{Dev, eventually};
+use trunkline_integration::{TestCluster, eventually};
 use trunkline_wire::v1::{AckLevel, Message};
 
 const WAIT: Duration = Duration::from_secs(60);
@@ -34,7 +34,7 @@ fn sdk_client(at: &trunkline_integration::Client) -> Client {
 #[tokio::test]
 async fn traces_span_nodes() {
     let collector = Collector::start().await;
-    let mut dev = Dev::start_with("none", &["--otlp-endpoint", &collector.endpoint()]).await;
+    let mut dev = TestCluster::dev_with("none", &["--otlp-endpoint", &collector.endpoint()]).await;
     let (nyc, sea) = (dev.at("nyc"), dev.at("sea"));
     nyc.subscribe("orders", "billing").await.expect("subscribed");
     let message = Message { payload: "hello".into(), ..Message::default() };

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_integration::{Dev, eventually};
+use trunkline_integration::{TestCluster, eventually};
 use trunkline_wire::v1::AckLevel;
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const PUSHES: usize = 21;
 
 /// Returns the latencies of `PUSHES` pushes, in ascending order.
-async fn times(dev: &Dev, level: AckLevel) -> Vec<Duration> {
+async fn times(dev: &TestCluster, level: AckLevel) -> Vec<Duration> {
     let mut times = Vec::new();
     for number in 0..PUSHES {
         let start = Instant::now();
@@ -24,7 +24,7 @@ async fn times(dev: &Dev, level: AckLevel) -> Vec<Duration> {
 
 /// Returns the LOCAL and ORDERED latencies after a warm-up push.
 async fn measure(wan: &'static str) -> (Vec<Duration>, Vec<Duration>) {
-    let mut dev = Dev::start(wan).await;
+    let mut dev = TestCluster::dev(wan).await;
     eventually(Duration::from_secs(60), "a first message with an ID", async || {
         dev.at("nyc").push("far", "first", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()
     })

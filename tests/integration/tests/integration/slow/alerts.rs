@@ -6,9 +6,10 @@ use std::fs;
 use std::time::Duration;
 
 use tokio::time::{Instant, interval};
-use trunkline_integration::child::Child;
+use trunkline_integration::binary::command;
 use trunkline_integration::prometheus::speed_up_rules;
-use trunkline_integration::{Dev, Fault, FaultProxy, Prometheus, eventually, ports, skip};
+use trunkline_integration::{Fault, FaultProxy, Prometheus, TestCluster, eventually, skip};
+use trunkline_launcher::Child;
 
 const RULES: &str = include_str!("../../../../../deploy/alerts/trunkline.yml");
 /// Sized for a machine with two busy cores.
@@ -32,20 +33,20 @@ const ONE_SHOT_FAULTS: [(Fault, &str); 5] = [
 ];
 
 /// Starts a probe in its own process. Returns the process and its admin address.
-fn probe(dev: &Dev, proxy: &FaultProxy) -> (Child, String) {
-    let port = ports::free(2);
-    let admin = format!("127.0.0.1:{}", port + 1);
+fn probe(dev: &TestCluster, proxy: &FaultProxy) -> (Child, String) {
+    // `trunkline dev` does not use these ports of its block.
+    let [internal, admin] = [50, 51].map(|offset| dev.ports().address(offset));
     let config = dev.directory().join("probe.toml");
     let text = format!(
         "[cluster]\nname = \"dev\"\nseeds = {:?}\n\n[node]\ndatacenter = \"nyc\"\n\n\
-         [listen]\nprobe = \"127.0.0.1:{port}\"\nadmin = {admin:?}\n\n\
+         [listen]\nprobe = {internal:?}\nadmin = {admin:?}\n\n\
          [probe]\ninterval = \"100ms\"\nendpoints = {:?}\n",
-        dev.seeds(),
+        dev.addresses("message-id", "message-id"),
         proxy.endpoints
     );
     fs::write(&config, text).expect("a configuration can be written");
-    let args = ["serve", "probe", "--config", &config.display().to_string()].map(str::to_owned);
-    (Child::start("probe", args, &dev.directory().join("probe.log")), admin)
+    let child = Child::start(command().args(["serve", "probe", "--config"]).arg(config), &dev.log("probe"));
+    (child.expect("trunkline can be run"), admin)
 }
 
 async fn wait_until_firing(prometheus: &Prometheus, alert: &str, labels: &[(&str, &str)]) {
@@ -64,11 +65,11 @@ async fn wait_until_resolved(prometheus: &Prometheus, alert: &str, labels: &[(&s
 async fn starve(probe: &Child) {
     let mut ticks = interval(Duration::from_millis(100));
     loop {
-        probe.pause();
+        probe.signal("STOP").expect("the probe is running");
         for _ in 0..4 {
             ticks.tick().await;
         }
-        probe.resume();
+        probe.signal("CONT").expect("the probe is running");
         ticks.tick().await;
     }
 }
@@ -76,9 +77,9 @@ async fn starve(probe: &Child) {
 /// Uses the rules in deploy/alerts with all durations divided by 60.
 #[tokio::test]
 async fn each_fault_raises_its_own_alert() {
-    let mut dev = Dev::start("none").await;
+    let mut dev = TestCluster::dev("none").await;
     let proxy = FaultProxy::start(dev.clients()).await;
-    let (mut probe, admin) = probe(&dev, &proxy);
+    let (probe, admin) = probe(&dev, &proxy);
     let Some(prometheus) = Prometheus::start(&[admin], &speed_up_rules(RULES)).await else {
         skip("prometheus is not installed");
         dev.stop().await;
@@ -109,7 +110,7 @@ async fn each_fault_raises_its_own_alert() {
         () = starve(&probe) => {}
         () = wait_until_firing(&prometheus, "TrunklineNotMeasured", &[("datacenter", "nyc")]) => {}
     }
-    probe.resume();
-    probe.terminate().await;
+    probe.signal("CONT").expect("the probe is running");
+    probe.stop("TERM").await.unwrap();
     dev.stop().await;
 }

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
-use trunkline_integration::{Dev, Prometheus, eventually, skip};
+use trunkline_integration::{Prometheus, TestCluster, eventually, skip};
+use trunkline_launcher::DEV;
 
 const ROOT: &str = "../..";
 const RULES: &str = include_str!("../../../../../deploy/alerts/trunkline.yml");
@@ -34,8 +35,10 @@ fn queries(dashboard: &str) -> Vec<(String, String)> {
 
 #[tokio::test]
 async fn no_panel_is_empty() {
-    let mut dev = Dev::start_with("none", &["--probe", "--secure"]).await;
-    if let Some(prometheus) = Prometheus::start_secure(&[dev.admin(0)], RULES, &dev.data()).await {
+    let mut dev = TestCluster::dev_with("none", &["--probe", "--secure"]).await;
+    if let Some(prometheus) =
+        Prometheus::start_secure(&[dev.address("nyc", "admin")], RULES, &dev.data(DEV)).await
+    {
         for (title, expression) in ["slo.json", "system.json", "topics.json"].into_iter().flat_map(queries) {
             if title == EXPECTED_EMPTY {
                 // The query must still be valid.

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use trunkline_integration::lines::{Line, changelogs};
-use trunkline_integration::{Client, DATACENTERS, Dev, eventually};
+use trunkline_integration::{Client, DATACENTERS, TestCluster, eventually};
 use trunkline_types::{LogId, Receipt};
 use trunkline_wire::Code;
 use trunkline_wire::v1::{AckLevel, Message, PushStreamRequest};
@@ -124,7 +125,7 @@ fn partition_lines() -> Vec<Vec<Line>> {
     shares
 }
 
-async fn push_everywhere(dev: &Dev, shares: &[Vec<Line>]) -> Vec<Pushed> {
+async fn push_everywhere(dev: &TestCluster, shares: &[Vec<Line>]) -> Vec<Pushed> {
     let halves: Vec<usize> = shares.iter().map(|share| share.len() / 2).collect();
     let gates: Vec<watch::Sender<usize>> = halves.iter().map(|half| watch::Sender::new(*half)).collect();
     let acked: Vec<watch::Sender<usize>> = shares.iter().map(|_| watch::Sender::new(0)).collect();
@@ -159,21 +160,6 @@ async fn push_everywhere(dev: &Dev, shares: &[Vec<Line>]) -> Vec<Pushed> {
     };
     let (pushed, ()) = tokio::join!(join_all(publishers), scenario);
     pushed
-}
-
-async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
-    let mut futures: Vec<_> = futures.map(|future| Box::pin(future)).collect();
-    let mut done: Vec<Option<T>> = futures.iter().map(|_| None).collect();
-    std::future::poll_fn(|context| {
-        for (future, done) in futures.iter_mut().zip(&mut done).filter(|(_, done)| done.is_none()) {
-            if let std::task::Poll::Ready(value) = future.as_mut().poll(context) {
-                *done = Some(value);
-            }
-        }
-        if done.iter().all(Option::is_some) { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
-    })
-    .await;
-    done.into_iter().flatten().collect()
 }
 
 /// Returns the indexes in `pushed` of a publisher's lines, in the order in which they were popped.
@@ -216,7 +202,7 @@ fn check_sea(pushed: &Pushed, sequence: &[Popped]) {
 
 #[tokio::test]
 async fn consumers_agree_despite_datacenter_partition() {
-    let mut dev = Dev::start("real").await;
+    let mut dev = TestCluster::dev("real").await;
     dev.at("nyc").create_topic(TOPIC).await.expect("created");
     for client in dev.clients() {
         client.subscribe(TOPIC, client.name()).await.expect("subscribed");
