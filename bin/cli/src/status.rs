@@ -1,7 +1,7 @@
 //! `trunkline status`: shows problems, nodes, Raft groups and replication between datacenters.
 
 use serde_json::{Value, json};
-use trunkline_health::{assess, disk_left, is_healthy, scrub_state, segment_space, used_percent};
+use trunkline_health::{disk_left, is_healthy, scrub_state, segment_space, used_percent};
 use trunkline_types::{ByteSize, ClusterMap};
 use trunkline_wire::internal::{
     NodeState, NodeStatus, ProblemSeverity, StatusRequest, StatusResponse, admin_service,
@@ -35,13 +35,7 @@ pub struct Args {
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let mut response =
-        admin::call(context, &args.connection, admin_service::STATUS, &StatusRequest {}).await?;
-    // A server of an earlier version returns only the reports of the nodes.
-    if response.datacenter.is_empty() {
-        let map: ClusterMap = serde_json::from_slice(&response.map).unwrap_or_default();
-        assess(&mut response, &map, &[]);
-    }
+    let response = admin::call(context, &args.connection, admin_service::STATUS, &StatusRequest {}).await?;
     let printed =
         if args.connection.json { print_json(context, &response) } else { print(context, &response) };
     // The exit code must report an unhealthy cluster even if standard output is closed.
@@ -61,8 +55,10 @@ fn print(context: &mut Context, response: &StatusResponse) -> Result<(), Failure
     }
     if *map_version > 0 {
         let health = if is_healthy(response) { "healthy" } else { "not healthy" };
-        let from = if datacenter.is_empty() { String::new() } else { format!(", as seen from {datacenter}") };
-        writeln!(context.stdout, "cluster {cluster} is {health}{from} (map version {map_version})\n")?;
+        writeln!(
+            context.stdout,
+            "cluster {cluster} is {health}, as seen from {datacenter} (map version {map_version})\n"
+        )?;
     }
     let headings = ["node", "role", "datacenter", "address", "version", "disk used", "disk left", "state"];
     let mut nodes = output::table(&headings, &[5, 6]);

@@ -221,8 +221,7 @@ pub(crate) async fn create_topic(client: &Client, name: &str) -> Result<(Topic, 
     let retention_age = RETENTION.try_into().ok();
     let options = TopicOptions { retention_age, ..TopicOptions::default() };
     let topic = match client.create_topic(name, options.clone()).await {
-        // An earlier version may have used other options, or a push may have recreated the topic with the
-        // defaults.
+        // A push may have recreated the topic with the default options.
         Err(error) if error.code() == Code::AlreadyExists => {
             client.update_topic(name, options, &["retention_age"]).await
         }

@@ -57,7 +57,7 @@ pub enum Pause {
 /// The facts about a client that only its own pop server knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientReport {
-    /// `None` if that server runs an older version.
+    /// `None` until that server has reported it.
     pub origin: Option<Arc<ClientOrigin>>,
     /// The key shard that the client requests.
     pub shard: Option<KeyShard>,

@@ -19,7 +19,6 @@ const FILE: &str = "sequence.json";
 
 /// A lower bound of the database's fsynced state.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
-#[serde(default)]
 pub(crate) struct Synced {
     /// The index of the last frame in the log segments or, without payloads, the RocksDB sequence number.
     pub(crate) sequence: u64,

@@ -272,14 +272,12 @@ fn encode_client(status: &ClientStatus) -> v1::ConnectedClient {
         None if status.is_waiting => ClientState::Waiting,
         None => ClientState::Busy,
     };
-    // The pop server of a stream reports no credit if it runs an older version.
-    let no_credit = matches!(status.client, Client::Stream(_)).then(v1::StreamCredit::default);
     v1::ConnectedClient {
         client_id: client_id(&status.client).to_owned(),
         principal,
         address,
         datacenter,
-        credit: status.report.credit.map(encode_credit).or(no_credit),
+        credit: status.report.credit.map(encode_credit),
         key_shard: status.report.shard.map(|KeyShard { index, count }| v1::KeyShard { index, count }),
         state: state.into(),
         outstanding: status.outstanding,
