@@ -16,6 +16,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     codegen::write("service_traits.rs", service_traits(&descriptors)?)?;
     let builder = tonic_prost_build::configure()
         .extern_path(".trunkline.v1", "::trunkline_api::v1")
+        .extern_path(
+            ".trunkline.v1.SubscriptionOptions",
+            "::trunkline_api::subscription_options::StoredOptions",
+        )
         .boxed(".trunkline.internal.v1.RecordBody.provenance");
     codegen::generate(builder, descriptors, INTERNAL)
 }

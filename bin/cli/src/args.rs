@@ -220,6 +220,11 @@ fn address(text: &str) -> Result<String, InvalidEndpoints> {
     if text.contains("://") { Err(InvalidEndpoints::Url(text.to_owned())) } else { Ok(text.to_owned()) }
 }
 
+/// Parses a duration for a field of a request.
+pub(crate) fn api_duration(text: &str) -> Result<prost_types::Duration, String> {
+    prost_types::Duration::try_from(duration(text)?).map_err(|error| error.to_string())
+}
+
 /// Parses `NAME=VALUE`.
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=VALUE"))?;

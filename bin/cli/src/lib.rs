@@ -42,6 +42,7 @@ mod slo;
 mod status;
 mod stores;
 mod subscribe;
+mod subscription_options;
 mod subscriptions;
 mod tail;
 #[cfg(test)]

@@ -14,11 +14,10 @@ use trunkline_types::ProducerId;
 use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_wire::status::is_not_stored;
 
-use crate::args::{AckArgs, Connection, StartAt, duration, pair, producer};
+use crate::args::{AckArgs, Connection, StartAt, api_duration, duration, pair, producer};
 use crate::context::Context;
 use crate::failure::{Failure, code_name, describe_push};
 use crate::files::FileSource;
-use crate::subscribe::api_duration;
 use crate::{input, output};
 
 pub(crate) const EXAMPLES: &str = "Examples:

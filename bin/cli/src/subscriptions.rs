@@ -2,24 +2,19 @@
 
 mod detail;
 
-use std::time::Duration;
-
 use serde::Serialize;
 use trunkline_client::Client;
 use trunkline_client::api::{
-    AckMode, DeadLetterPolicy, ListSubscriptionsRequest, RetryPolicy, Subscription, SubscriptionOptions,
-    UpdateSubscriptionRequest,
+    ListSubscriptionsRequest, Subscription, SubscriptionOptions, UpdateSubscriptionRequest,
 };
-use trunkline_types::limits::PROCESSING_TIME_DEFAULT;
-use trunkline_wire::convert::duration::to_std;
 
-use crate::args::{Connection, duration};
+use crate::args::Connection;
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::probe_topics::ProbeTopics;
-use crate::subscribe::{self, AckModeArg, api_duration, retry};
-use crate::{losses, output};
+use crate::subscription_options::UpdateFlags;
+use crate::{losses, output, subscribe};
 pub(crate) use detail::Detail;
 
 /// The subcommands of `trunkline subscriptions`.
@@ -61,7 +56,7 @@ pub enum Command {
         /// The consumer's name
         consumer: String,
         #[command(flatten)]
-        changes: Changes,
+        changes: UpdateFlags,
         #[command(flatten)]
         connection: Connection,
     },
@@ -78,77 +73,6 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-}
-
-/// The subscription options that `trunkline subscriptions update` changes. An option whose flag is omitted keeps
-/// its value.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Changes {
-    /// Redeliver a message that is not acknowledged within this time
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    ack_deadline: Option<Duration>,
-    /// How messages are acknowledged
-    #[arg(long, value_enum, value_name = "MODE")]
-    ack_mode: Option<AckModeArg>,
-    /// Delay before redelivering a nacked or timed-out message; doubles from MIN to MAX
-    #[arg(long, value_name = "MIN..MAX", value_parser = retry)]
-    retry: Option<RetryPolicy>,
-    /// Move messages that fail repeatedly to this topic
-    #[arg(long, value_name = "TOPIC", requires = "attempts")]
-    dead_letter: Option<String>,
-    /// Number of delivery attempts before a message is dead-lettered
-    #[arg(long, value_name = "N", requires = "dead_letter", value_parser = clap::value_parser!(u32).range(1..))]
-    attempts: Option<u32>,
-    /// Also dead-letter the messages whose TTL has passed. --dead-letter without this flag turns that off
-    #[arg(long, requires = "dead_letter")]
-    dead_letter_ttl_expired: bool,
-    /// The longest time for which a client can keep a message by extending its ack deadline
-    #[arg(long, value_name = "TIME", value_parser = api_duration)]
-    processing_time_max: Option<prost_types::Duration>,
-    /// Delete the subscription when no client has used it for this long
-    #[arg(long, value_name = "TIME", value_parser = api_duration)]
-    delete_after_idle: Option<prost_types::Duration>,
-    /// Keep the subscription however long it is idle
-    #[arg(long, conflicts_with = "delete_after_idle")]
-    keep_when_idle: bool,
-    /// Set a label, replacing all existing labels; can be repeated
-    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = crate::args::pair)]
-    labels: Vec<(String, String)>,
-}
-
-impl Changes {
-    /// Returns the names of the options to change, for the request's update mask.
-    fn paths(&self) -> Vec<String> {
-        let options = [
-            ("ack_deadline", self.ack_deadline.is_some()),
-            ("ack_mode", self.ack_mode.is_some()),
-            ("retry", self.retry.is_some()),
-            ("dead_letter", self.dead_letter.is_some()),
-            ("processing_time_max", self.processing_time_max.is_some()),
-            ("delete_after_idle", self.delete_after_idle.is_some() || self.keep_when_idle),
-            ("labels", !self.labels.is_empty()),
-        ];
-        options.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned()).collect()
-    }
-
-    fn options(self) -> Result<SubscriptionOptions, Failure> {
-        let ack_deadline = self.ack_deadline.map(prost_types::Duration::try_from).transpose();
-        let ack_mode = self.ack_mode.map_or(AckMode::Unspecified, AckMode::from);
-        Ok(SubscriptionOptions {
-            ack_deadline: ack_deadline.map_err(|error| Failure::Usage(error.to_string()))?,
-            ack_mode: ack_mode.into(),
-            retry: self.retry,
-            dead_letter: self.dead_letter.zip(self.attempts).map(|(topic, attempts)| DeadLetterPolicy {
-                topic,
-                attempts,
-                ttl_expired: self.dead_letter_ttl_expired,
-            }),
-            processing_time_max: self.processing_time_max,
-            delete_after_idle: self.delete_after_idle,
-            labels: self.labels.into_iter().collect(),
-            ..SubscriptionOptions::default()
-        })
-    }
 }
 
 #[derive(Debug, Serialize)]
@@ -186,7 +110,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             if connection.json {
                 output::json(context, &detail)?;
             } else {
-                detail.print(context, format_options(&options))?;
+                detail.print(context, format_options(options))?;
             }
             Ok(())
         }
@@ -214,14 +138,14 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
 async fn update(
     topic: String,
     consumer: String,
-    changes: Changes,
+    changes: UpdateFlags,
     connection: &Connection,
     context: &mut Context,
 ) -> Result<(), Failure> {
-    let (paths, options) = (changes.paths(), changes.options()?);
+    let (options, paths) = changes.into_update();
     if paths.is_empty() {
-        let problem = "give at least one option to change: --ack-deadline, --ack-mode, --retry, --dead-letter, \
-                       --processing-time-max, --delete-after-idle or --keep-when-idle";
+        let problem =
+            "give at least one option to change; `trunkline subscriptions update --help` lists them";
         return Err(Failure::Usage(problem.to_owned()));
     }
     let update_mask = Some(prost_types::FieldMask { paths });
@@ -231,38 +155,15 @@ async fn update(
         output::json(context, &subscribe::Line::new(&updated))?;
     } else {
         let options = updated.options.unwrap_or_default();
-        writeln!(context.stdout, "{} of {}: {}", updated.consumer, updated.topic, format_options(&options))?;
+        writeln!(context.stdout, "{} of {}: {}", updated.consumer, updated.topic, format_options(options))?;
     }
     Ok(())
 }
 
-fn format_options(options: &SubscriptionOptions) -> String {
-    let time = |value: Option<prost_types::Duration>| {
-        let value = value.and_then(to_std);
-        humantime::format_duration(value.unwrap_or_default()).to_string()
-    };
-    let mode = match options.ack_mode() {
-        AckMode::Unspecified | AckMode::OnNextPop => "on next pop",
-        AckMode::Explicit => "explicit",
-        AckMode::Immediate => "immediate",
-    };
-    let mut text = format!("ack deadline {}, ack mode {mode}", time(options.ack_deadline));
-    if let Some(retry) = options.retry {
-        text += &format!(", retry {}..{}", time(retry.min), time(retry.max));
-    }
-    if let Some(DeadLetterPolicy { topic, attempts, ttl_expired }) = &options.dead_letter {
-        text += &format!(", dead letters to {topic} after {attempts} attempts");
-        text += if *ttl_expired { " or the TTL" } else { "" };
-    }
-    if options.processing_time_max.and_then(to_std).is_some_and(|max| max != PROCESSING_TIME_DEFAULT) {
-        text += &format!(", processing time at most {}", time(options.processing_time_max));
-    }
-    if options.delete_after_idle.is_some() {
-        text += &format!(", deleted after {} without use", time(options.delete_after_idle));
-    }
-    if let Some(label) = options.key_delivery().label() {
-        text += &format!(", keys {label}");
-    }
+/// Formats the options as one line. It omits the filter, which `describe` prints on its own line.
+fn format_options(mut options: SubscriptionOptions) -> String {
+    options.filter.clear();
+    let mut text = options.summary(|time| humantime::format_duration(time).to_string());
     for (name, value) in &options.labels {
         text += &format!(", label {name}={value}");
     }

@@ -13,8 +13,7 @@ use trunkline_types::limits::{
     RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN, TTL_MAX, TTL_MIN,
 };
 
-use crate::convert::duration::to_std;
-use crate::convert::timestamp;
+use crate::convert::{duration, timestamp};
 use crate::status::invalid;
 use crate::v1::{AckLevel, LargeMessage, Message, TopicOptions};
 
@@ -78,9 +77,6 @@ fn fields(message: &Message, path: impl std::fmt::Display) -> Result<(), Status>
 fn delay(message: &Message, path: &impl std::fmt::Display) -> Result<(), Status> {
     match (message.delay, message.deliver_at) {
         (Some(_), Some(_)) => Err(invalid(format!("{path}.delay"), "cannot be combined with deliver_at")),
-        (Some(delay), None) if to_std(delay).is_none() => {
-            Err(invalid(format!("{path}.delay"), "must not be negative"))
-        }
         (Some(delay), None) => {
             within(format_args!("{path}.delay"), delay, Duration::ZERO, RETENTION_AGE_MAX).map(drop)
         }
@@ -238,20 +234,16 @@ fn retention(options: &TopicOptions) -> Result<(), Status> {
 
 fn within(
     field: impl std::fmt::Display,
-    duration: prost_types::Duration,
+    time: prost_types::Duration,
     min: Duration,
     max: Duration,
 ) -> Result<Duration, Status> {
-    let value = match to_std(duration) {
-        Some(duration) if (min..=max).contains(&duration) => return Ok(duration),
-        Some(_) => duration.to_string(),
-        // Formatting a negative duration can overflow.
-        None => "negative".to_owned(),
-    };
-    Err(invalid(
-        field.to_string(),
-        format!("is {value}, from {} s to {} s are allowed", min.as_secs(), max.as_secs()),
-    ))
+    let time = duration::checked(time).map_err(|problem| invalid(field.to_string(), problem))?;
+    if (min..=max).contains(&time) {
+        return Ok(time);
+    }
+    let [time, min, max] = [time, min, max].map(duration::format);
+    Err(invalid(field.to_string(), format!("is {time}, from {min} to {max} are allowed")))
 }
 
 fn pairs_bytes(pairs: &BTreeMap<String, String>) -> usize {
@@ -292,15 +284,15 @@ mod tests {
             ),
             (
                 TopicOptions { retention_age: seconds(0), ..none() },
-                "options.retention_age is 0s, from 1 s to 315360000 s are allowed",
+                "options.retention_age is 0 s, from 1 s to 3650 days are allowed",
             ),
             (
                 TopicOptions { retention_age: seconds(-1), ..none() },
-                "options.retention_age is negative, from 1 s to 315360000 s are allowed",
+                "options.retention_age must not be negative",
             ),
             (
                 TopicOptions { retention_age: seconds(i64::MIN), ..none() },
-                "options.retention_age is negative, from 1 s to 315360000 s are allowed",
+                "options.retention_age must not be negative",
             ),
             (
                 TopicOptions { retention_bytes: 1_000, ..none() },
@@ -308,7 +300,7 @@ mod tests {
             ),
             (
                 TopicOptions { retain_until_acknowledged: seconds(3_600), ..none() },
-                "options.retain_until_acknowledged is 3600s, from 8640000 s to 315360000 s are allowed",
+                "options.retain_until_acknowledged is 1 h, from 100 days to 3650 days are allowed",
             ),
             (
                 TopicOptions {
@@ -316,7 +308,7 @@ mod tests {
                     retain_until_acknowledged: seconds(2_001),
                     ..none()
                 },
-                "options.retain_until_acknowledged is 2001s, from 2 s to 2000 s are allowed",
+                "options.retain_until_acknowledged is 2001 s, from 2 s to 2000 s are allowed",
             ),
         ];
         for (options, problem) in table {
@@ -411,17 +403,17 @@ mod tests {
     #[test]
     fn ttl_outside_its_limits_is_rejected() {
         let ttl = |seconds, nanos| Some(prost_types::Duration { seconds, nanos });
-        for (ttl, value) in [
-            (ttl(0, 0), "0s"),
-            (ttl(0, 999_000_000), "0.999s"),
-            (ttl(i64::MIN, 0), "negative"),
-            (ttl(315_360_001, 0), "315360001s"),
+        let outside = |value| format!("is {value}, from 1 s to 3650 days are allowed");
+        for (ttl, problem) in [
+            (ttl(0, 0), outside("0 s")),
+            (ttl(0, 999_000_000), outside("0.999 s")),
+            (ttl(315_360_001, 0), outside("315360001 s")),
+            (ttl(i64::MIN, 0), "must not be negative".to_owned()),
+            (ttl(1, 1_000_000_000), "must have nanos of at most 999999999".to_owned()),
         ] {
-            let problem = format!("is {value}, from 1 s to 315360000 s are allowed");
-            let error = messages(&[Message { ttl, ..Message::default() }]).expect_err(value);
+            let error = messages(&[Message { ttl, ..Message::default() }]).unwrap_err();
             assert_eq!(error.message(), format!("messages[0].ttl {problem}"));
-            let error =
-                topic_options(&TopicOptions { default_ttl: ttl, ..Default::default() }).expect_err(value);
+            let error = topic_options(&TopicOptions { default_ttl: ttl, ..Default::default() }).unwrap_err();
             assert_eq!(error.message(), format!("options.default_ttl {problem}"));
         }
         assert!(

@@ -1,6 +1,6 @@
 //! Short English names of enum values, shared by the CLI, the console and the logs.
 
-use crate::v1::{ClientState, KeyDelivery, StallReason};
+use crate::v1::{ClientState, StallReason};
 
 impl StallReason {
     /// Returns the name that tables and logs show, such as `no consumer`.
@@ -20,17 +20,6 @@ impl StallReason {
             Self::ReadsFailing => "reads failing",
             Self::CommitsFailing => "commits failing",
             Self::DispatcherUnreachable => "dispatcher unreachable",
-        }
-    }
-}
-
-impl KeyDelivery {
-    /// Returns the name that descriptions show, such as `one at a time`, or `None` for the default.
-    pub fn label(self) -> Option<&'static str> {
-        match self {
-            Self::Unspecified | Self::InOrder => None,
-            Self::OneAtATime => Some("one at a time"),
-            Self::Unordered => Some("unordered"),
         }
     }
 }

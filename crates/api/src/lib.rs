@@ -7,6 +7,7 @@
 //! - [`status`]: gRPC errors with `google.rpc` details.
 //! - [`retry`]: the classes of errors that decide about retries.
 //! - [`check`]: validation of pushed messages and topic options.
+//! - [`subscription_options`]: the defaults, limits and descriptions of the subscription options.
 //! - [`entries`]: the limit on list and map entries that applies before a request is decoded.
 //! - [`convert`]: conversions of durations and timestamps.
 
@@ -21,6 +22,7 @@ pub mod pubsub;
 mod restore;
 pub mod retry;
 pub mod status;
+pub mod subscription_options;
 pub mod v1;
 
 pub use descriptors::DESCRIPTORS;

@@ -85,10 +85,10 @@ pub use effect::{
     PopRejection, SkipCounts, StoreRead,
 };
 pub use locality::Locality;
-pub use policy::Policy;
+pub use policy::{AckMode, KeyDelivery, Policy, Retry};
 pub use prefetch::{Payload, Recipient};
 
-use crate::position::{AckMode, AckSummary, AttemptCounts, RetryDelay};
+use crate::position::{AckSummary, AttemptCounts, RetryDelay};
 use crate::token::{DeliveryToken, ExpiredRangeToken, Token, TokenKey, TokenSigner};
 use ack_tracker::{AckTracker, ClientAttempts, WaitingAck};
 use activity::Activity;

@@ -16,10 +16,10 @@ pub mod idle;
 pub mod subscription;
 
 mod format;
+mod options;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
 mod tests;
-mod v4;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -30,9 +30,9 @@ use trunkline_types::{ConsumerName, FencingToken, MessageId, TopicId, TopicName}
 pub use apply_result::ApplyResult;
 pub use entry::{Acquire, Commit, Create, Delete, DeleteIdle, Entry, Seek, Update};
 pub use format::DecodeError;
+pub use options::Options;
 pub use subscription::{
-    AckMode, AckSummary, AttemptCounts, DeadLetter, DeadLetterDedupKeys, DispatcherNode, KeyDelivery,
-    Options, Retry, RetryDelay, Start, Subscription,
+    AckSummary, AttemptCounts, DeadLetterDedupKeys, DispatcherNode, RetryDelay, Subscription,
 };
 
 /// Identifies a subscription by its topic ID and consumer name. The key uses the topic's ID and not its name, so
@@ -174,7 +174,7 @@ impl Positions {
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have an unsupported format version. The state is then unchanged.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
-        let subscriptions = format::decode_or_upgrade(bytes, v4::upgrade_snapshot)?;
+        let subscriptions: Vec<Subscription> = format::decode(bytes)?;
         let mut restored = Self::new(self.subscriptions_max);
         for subscription in subscriptions {
             restored.insert(subscription);
@@ -186,7 +186,7 @@ impl Positions {
     fn create(&mut self, index: u64, create: Create) -> ApplyResult {
         let key = (create.topic_id, create.consumer.clone());
         if let Some(existing) = self.subscriptions.get_mut(&key) {
-            return if existing.options.without_owner() == create.options.without_owner() {
+            return if existing.options.values == create.options.values {
                 existing.record_activity();
                 ApplyResult::Existing(Box::new(existing.clone()))
             } else {
@@ -259,20 +259,16 @@ impl Positions {
         let key = (update.topic_id, update.consumer);
         let Some(subscription) = self.subscriptions.get_mut(&key) else { return ApplyResult::NotFound };
         subscription.record_activity();
-        let mut options = update.options;
-        options.start = subscription.options.start;
-        options.filter.clone_from(&subscription.options.filter);
-        options.key_delivery = subscription.options.key_delivery;
         let is_same = subscription.instance == update.instance;
-        if is_same && subscription.options == options {
+        if is_same && subscription.options == update.options {
             return ApplyResult::Updated(Box::new(subscription.clone()));
         }
         if !is_same || subscription.options != update.options_seen {
             return ApplyResult::Conflict(Box::new(subscription.clone()));
         }
-        subscription.options = options;
+        subscription.options = update.options;
         subscription.revision = subscription.revision.saturating_add(1);
-        if subscription.options.delete_after_idle_ms.is_some() {
+        if subscription.options.delete_after_idle_ms().is_some() {
             self.with_idle_limit.insert(key);
         } else {
             self.with_idle_limit.remove(&key);
@@ -326,7 +322,7 @@ impl Positions {
     fn insert(&mut self, subscription: Subscription) {
         let (id, consumer) = (subscription.topic_id, subscription.consumer.clone());
         self.by_name.insert((subscription.topic.clone(), consumer.clone(), id));
-        if subscription.options.delete_after_idle_ms.is_some() {
+        if subscription.options.delete_after_idle_ms().is_some() {
             self.with_idle_limit.insert((id, consumer.clone()));
         }
         if consumer.is_global() {

@@ -16,10 +16,8 @@ mod servers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use trunkline_delivery::dispatcher::{Client, Dispatcher, Key, Payload, StoreRead};
-use trunkline_delivery::position::{
-    AckMode, Commit, Create, Entry, Options, Positions, Retry, Start, Subscription,
-};
+use trunkline_delivery::dispatcher::{AckMode, Client, Dispatcher, Key, Payload, StoreRead};
+use trunkline_delivery::position::{Commit, Create, Entry, Options, Positions, Subscription};
 use trunkline_delivery::token::{DeliveryToken, TokenKey};
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 
@@ -129,18 +127,7 @@ fn client(number: usize) -> Client {
 impl World {
     fn new(mode: AckMode) -> Self {
         let mut positions = Positions::default();
-        let options = Options {
-            start: Start::Earliest,
-            ack_mode: mode,
-            ack_deadline_ms: ACK_DEADLINE_MS,
-            retry: Retry { min_ms: 0, max_ms: 0 },
-            dead_letter: None,
-            processing_time_max_ms: u32::MAX,
-            delete_after_idle_ms: None,
-            filter: String::new(),
-            key_delivery: Default::default(),
-            labels: Default::default(),
-        };
+        let options = Options { values: Default::default(), dead_letter_owner: None };
         let topic = TopicName::new("t").unwrap();
         let create = Create {
             topic_id: TOPIC,

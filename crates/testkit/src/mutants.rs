@@ -422,7 +422,7 @@ impl MutantHooks {
                 stored.delivery_counts.iter_mut().for_each(|count| count.delay_ends_at_ms = u64::MAX);
             }))),
             Mutant::ProcessingTimeUnlimited => Some(Arc::new(delivery::EditsAcquired(|stored| {
-                stored.options.get_or_insert_default().processing_time_max = None;
+                tamper::edit_options(stored, |options| options.processing_time_max = None);
             }))),
             Mutant::RenewalIgnored => Some(Arc::new(delivery::IgnoresRenewals)),
             Mutant::RedriveReachesEveryone => Some(Arc::new(delivery::EditsRedrives(|_| None))),
@@ -452,7 +452,7 @@ impl MutantHooks {
                 request.delivery.iter_mut().for_each(|options| options.outstanding_messages_max = 0);
             }))),
             Mutant::KeyDeliveryIgnored => Some(Arc::new(delivery::EditsAcquired(|stored| {
-                stored.options.get_or_insert_default().key_delivery = 0;
+                tamper::edit_options(stored, |options| options.key_delivery = 0);
             }))),
             // The other mutants either need one interceptor per node or change a different port.
             _ => None,

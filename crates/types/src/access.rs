@@ -274,6 +274,11 @@ impl AccessPolicy {
         self.allows(principal, Permission::Admin, "")
     }
 
+    /// Returns whether `principal` has any permission on any topic.
+    pub fn has_permissions(&self, principal: &Principal) -> bool {
+        self.scopes(principal).next().is_some()
+    }
+
     /// Returns the prefixes of the topics on which `principal` has any permission. They are sorted, and none starts
     /// with another.
     pub fn visible_prefixes(&self, principal: &Principal) -> Vec<&str> {

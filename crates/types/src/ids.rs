@@ -216,6 +216,8 @@ impl fmt::Display for Incarnation {
 pub struct TopicId(pub u64);
 
 impl TopicId {
+    /// Stands for any topic in the key of a subscription that is found by its global consumer name. No topic has this ID.
+    pub const ANY: Self = Self(0);
     /// The highest counter of a topic. Higher values belong to delay logs.
     pub const COUNTER_MAX: u64 = (1 << 47) - 1;
     const DELAY_LOG: u64 = 1 << 63;

@@ -38,8 +38,10 @@ pub const FILTER_DEPTH_MAX: usize = 16;
 pub const LABELS_MAX: usize = 64;
 /// Maximum total size of the labels of a topic.
 pub const LABELS_BYTES_MAX: usize = 16 * KIB;
-/// Maximum total size of the labels of a subscription. A full page of subscriptions then stays below 4 MiB.
+/// Maximum total size of the labels of a subscription.
 pub const SUBSCRIPTION_LABELS_BYTES_MAX: usize = 2 * KIB;
+/// Maximum encoded size of the options of a subscription. A full page of subscriptions then stays below 4 MiB.
+pub const SUBSCRIPTION_OPTIONS_BYTES_MAX: usize = 3 * KIB + 512;
 /// Maximum number of messages in a pushed batch.
 pub const BATCH_MESSAGES_MAX: usize = 1_000;
 /// Maximum size of a pushed batch.
@@ -514,6 +516,8 @@ pub const RESERVED_MAX: u64 = 500;
 pub const DELIVERY_COUNTS_MAX: usize = 50_000;
 /// Maximum redelivery delay of a nacked message.
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
+/// The default number of attempts before a message is moved to a dead letter topic.
+pub const DEAD_LETTER_ATTEMPTS_DEFAULT: u32 = 5;
 /// The highest configurable number of attempts before a message is moved to a dead letter topic.
 pub const DEAD_LETTER_ATTEMPTS_MAX: u32 = 1_000;
 /// Maximum number of messages that one subscription moves to its dead letter topic concurrently.

@@ -26,12 +26,6 @@ pub use placement::{BucketTable, Placement, PlacementRef};
 #[serde(transparent)]
 pub struct DatacenterName(pub String);
 
-impl DatacenterName {
-    fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-}
-
 impl fmt::Display for DatacenterName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
@@ -356,8 +350,9 @@ impl ClusterMap {
     /// The group of a global consumer name does not depend on the topic, so one group can keep that name unique.
     #[allow(clippy::cast_possible_truncation, reason = "below position_groups, a u16")]
     pub fn position_group(&self, topic: crate::TopicId, consumer: &str) -> GroupId {
-        let topic = if consumer.starts_with(crate::ConsumerName::GLOBAL_MARKER) { 0 } else { topic.0 };
-        let mut key = topic.to_be_bytes().to_vec();
+        let is_global = consumer.starts_with(crate::ConsumerName::GLOBAL_MARKER);
+        let topic = if is_global { crate::TopicId::ANY } else { topic };
+        let mut key = topic.0.to_be_bytes().to_vec();
         key.extend_from_slice(consumer.as_bytes());
         GroupId::position((crate::hash64(&key) % u64::from(self.position_groups)) as u16)
     }

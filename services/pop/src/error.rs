@@ -179,6 +179,10 @@ pub(crate) enum PopError {
     MalformedResponse(&'static str),
     #[error("the subscription's filter {0}; a newer pop server may have created it, so upgrade this one")]
     StoredFilter(FilterError),
+    #[error(
+        "the subscription has options that this pop server does not know, and that an update would remove; upgrade it"
+    )]
+    UnknownOptions,
     /// The status of a failed call to another node, or of a failed stream. It is passed on unchanged.
     #[error(transparent)]
     Rpc(#[from] Status),
@@ -301,7 +305,9 @@ impl PopError {
             Self::Corrupt(_) => Status::data_loss(message),
             Self::ClientDisconnected | Self::ClientStalled => Status::cancelled(message),
             Self::MalformedRequest(malformed) => (*malformed).into(),
-            Self::MalformedResponse(_) | Self::StoredFilter(_) => Status::internal(message),
+            Self::MalformedResponse(_) | Self::StoredFilter(_) | Self::UnknownOptions => {
+                Status::internal(message)
+            }
             Self::Rpc(error) => error.clone(),
         }
     }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::subscription_options::StoredOptions;
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys};
@@ -27,7 +28,7 @@ use trunkline_wire::internal::{
     FindSubscriptionRequest, PositionListRequest, SeekSubscriptionRequest, StoredSubscription,
     UpdateSubscriptionRequest,
 };
-use trunkline_wire::{Code, Status, v1};
+use trunkline_wire::{Code, Status};
 
 use crate::error::PopError;
 
@@ -37,14 +38,23 @@ use commits::CommitBatcher;
 /// voter.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The topic of the key that finds a subscription by its global consumer name.
-pub(crate) const ANY_TOPIC: TopicId = TopicId(0);
-
 /// Identifies a subscription. It uses the topic ID, so a re-created topic has different keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SubscriptionKey {
     pub(crate) topic: TopicId,
     pub(crate) consumer: ConsumerName,
+}
+
+/// A subscription to create.
+#[derive(Debug)]
+pub(crate) struct NewSubscription {
+    pub(crate) key: SubscriptionKey,
+    pub(crate) topic: TopicName,
+    pub(crate) options: StoredOptions,
+    /// See [`StoredSubscription::dead_letter_owner`].
+    pub(crate) dead_letter_owner: String,
+    /// The first ID to deliver.
+    pub(crate) start_id: MessageId,
 }
 
 /// Identifies one dispatcher's ownership of a subscription. A commit succeeds only while all three values are
@@ -211,7 +221,7 @@ impl PositionClient {
             confirmed,
             min_index: match key.topic {
                 _ if confirmed => 0,
-                ANY_TOPIC => self.changes.listing_index(self.group(key)),
+                TopicId::ANY => self.changes.listing_index(self.group(key)),
                 _ => self.required_index(key),
             },
         };
@@ -222,20 +232,17 @@ impl PositionClient {
     /// Creates the subscription, or returns the existing one if it has the same options. Also returns whether it is new.
     pub(crate) async fn create(
         &self,
-        key: &SubscriptionKey,
-        topic: &TopicName,
-        options: v1::SubscriptionOptions,
-        dead_letter_owner: &str,
-        start_id: MessageId,
+        new: NewSubscription,
         deadline: Instant,
     ) -> Result<(StoredSubscription, bool), PopError> {
+        let NewSubscription { ref key, topic, options, dead_letter_owner, start_id } = new;
         let request = CreateSubscriptionRequest {
             envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
-            topic: topic.as_str().to_owned(),
+            topic: topic.into(),
             consumer: key.consumer.as_str().to_owned(),
             options: Some(options),
-            dead_letter_owner: dead_letter_owner.to_owned(),
+            dead_letter_owner,
             start_id: start_id.0,
         };
         let response = self.peers.call(&self.voters(key), CREATE_SUBSCRIPTION, &request, deadline).await?;
@@ -282,7 +289,7 @@ impl PositionClient {
         &self,
         key: &SubscriptionKey,
         seen: &StoredSubscription,
-        options: v1::SubscriptionOptions,
+        options: StoredOptions,
         dead_letter_owner: &str,
         deadline: Instant,
     ) -> Result<ChangeOutcome<StoredSubscription>, PopError> {
@@ -425,10 +432,7 @@ impl PositionClient {
             };
             let page = self.peers.call(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?;
             is_stale |= page.stale;
-            // A voter of an earlier version ignores the prefix.
-            found.extend(
-                page.subscriptions.into_iter().filter(|listed| listed.topic.starts_with(filter.prefix)),
-            );
+            found.extend(page.subscriptions);
             if !page.more || found.len() >= limit {
                 return Ok(Listing { subscriptions: found, is_stale });
             }

@@ -87,7 +87,7 @@ impl PopService for PopServer {
         self.access.check(&context.caller, Permission::Consume, &topic)?;
         let deadline = validate::deadline(&context);
         self.subscriptions
-            .subscribe(&context.caller, &topic, &consumer, options, request.require_topic, deadline)
+            .subscribe(&context.caller, &topic, &consumer, options.into(), request.require_topic, deadline)
             .await
     }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::subscription_options::StoredOptions;
 use trunkline_cluster::topics::{CreationLocks, Reach, TopicResolver};
 use trunkline_ports::{Caller, NodeContext, trace};
 use trunkline_types::access::{Permission, TopicPrefix};
@@ -24,8 +25,10 @@ use trunkline_wire::{status, v1};
 use crate::calls::access::AccessControl;
 use crate::error::PopError;
 use crate::metrics::Metrics;
-use crate::positions::ownership::{dead_letter_owner_name, dead_letter_topic};
-use crate::positions::{ANY_TOPIC, ChangeOutcome, ListFilter, PositionClient, SubscriptionKey, position};
+use crate::positions::ownership::dead_letter_owner_name;
+use crate::positions::{
+    ChangeOutcome, ListFilter, NewSubscription, PositionClient, SubscriptionKey, position,
+};
 use crate::reading::starts::StartResolver;
 use crate::routing::DispatchRouter;
 use crate::stores::StoreClient;
@@ -85,11 +88,11 @@ impl SubscriptionHandler {
         caller: &Caller,
         name: &TopicName,
         consumer: &ConsumerName,
-        options: v1::SubscriptionOptions,
+        options: StoredOptions,
         require_topic: bool,
         deadline: Instant,
     ) -> Result<v1::SubscribeResponse, PopError> {
-        let dead_letter_topic = dead_letter_topic(&options);
+        let dead_letter_topic = options.dead_letter_topic();
         let may_push =
             dead_letter_topic.as_ref().map_or(Ok(()), |to| self.access.check(caller, Permission::Push, to));
         let quotas = self.quotas(name);
@@ -149,22 +152,28 @@ impl SubscriptionHandler {
             }
             (prepared, _) => prepared?,
         };
-        let (key, owner) =
-            (SubscriptionKey { topic, consumer: consumer.clone() }, dead_letter_owner_name(caller));
-        if lock.is_none() {
-            return self
-                .positions
-                .create(&key, name, options, owner, start_id, deadline)
-                .await
-                .map(subscribed);
-        }
-        // A task holds the lock until the outcome is known. Otherwise a caller could exceed the quota by cancelling
-        // its calls.
-        let (positions, name, owner) = (self.positions.clone(), name.clone(), owner.to_owned());
+        let (key, dead_letter_owner) = (
+            SubscriptionKey { topic, consumer: consumer.clone() },
+            dead_letter_owner_name(caller).to_owned(),
+        );
+        let new = NewSubscription { key, topic: name.clone(), options, dead_letter_owner, start_id };
+        self.create(new, lock, deadline).await.map(subscribed)
+    }
+
+    /// Creates a subscription. With the lock of a quota, a task holds that lock until the outcome is known, because a
+    /// caller could otherwise exceed the quota by cancelling its calls. Without one, nothing would bound such tasks.
+    async fn create(
+        &self,
+        new: NewSubscription,
+        lock: Option<OwnedMutexGuard<()>>,
+        deadline: Instant,
+    ) -> Result<(StoredSubscription, bool), PopError> {
+        let Some(lock) = lock else { return self.positions.create(new, deadline).await };
+        let positions = self.positions.clone();
         let (result_tx, result) = oneshot::channel();
         let task = async move {
             let until = deadline.max(Instant::now() + DEADLINE_DEFAULT);
-            let created = positions.create(&key, &name, options, &owner, start_id, until).await;
+            let created = positions.create(new, until).await;
             drop(lock);
             // The caller may be gone.
             let _ = result_tx.send(created);
@@ -174,7 +183,7 @@ impl SubscriptionHandler {
             let message = "the subscription was not created before the deadline; it may still be created, and a retry is safe";
             return Err(status::unavailable(status::reason::NO_QUORUM, message).into());
         };
-        created.map(subscribed)
+        created
     }
 
     /// Restarts the idle time of a subscription with the option `delete_after_idle`, by an update that changes nothing.
@@ -259,7 +268,7 @@ impl SubscriptionHandler {
         consumer: &ConsumerName,
         deadline: Instant,
     ) -> Result<StoredSubscription, PopError> {
-        let key = SubscriptionKey { topic: ANY_TOPIC, consumer: consumer.clone() };
+        let key = SubscriptionKey { topic: TopicId::ANY, consumer: consumer.clone() };
         let missing = || PopError::NoGlobalName(consumer.clone());
         let nearby = self.positions.find(&key, deadline).await?.ok_or_else(missing)?;
         if self.deleted_topics(std::slice::from_ref(&nearby), deadline).await.is_empty() {
@@ -484,7 +493,7 @@ pub(crate) fn to_public(stored: &StoredSubscription) -> v1::Subscription {
     v1::Subscription {
         topic: stored.topic.clone(),
         consumer: stored.consumer.clone(),
-        options: stored.options.clone(),
+        options: stored.options.as_deref().cloned(),
         position: position(stored),
         generation: stored.generation,
     }

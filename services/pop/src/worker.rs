@@ -572,7 +572,7 @@ impl Worker {
 
     /// Applies new options. Releases the subscription if the state machine cannot adopt them while running.
     fn configure(&mut self, current: &StoredSubscription) {
-        let policy = policy(&current.options.clone().unwrap_or_default());
+        let policy = policy(current);
         if !self.dispatcher.configure(policy) {
             return self.step(Event::Release);
         }

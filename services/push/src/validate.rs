@@ -9,6 +9,7 @@ use trunkline_types::limits::{NAME_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_wire::Status;
 use trunkline_wire::check;
 pub(crate) use trunkline_wire::check::{batch, large, message, messages, size, topic_options};
+use trunkline_wire::convert::duration;
 use trunkline_wire::status::invalid;
 use trunkline_wire::v1::{AckLevel, Message};
 
@@ -45,16 +46,19 @@ pub(crate) fn delay_of_topic(
     let delay = Duration::from_millis(due_ms - now_ms);
     let limit = match topic.ttl_of(message) {
         _ if delay > topic.retention_age => {
-            format!("at most the topic's retention age of {} s is allowed", topic.retention_age.as_secs_f64())
+            format!(
+                "at most the topic's retention age of {} is allowed",
+                duration::format(topic.retention_age)
+            )
         }
         Some(ttl) if delay >= ttl => {
             let name = if message.ttl.is_some() { "the message's ttl" } else { "the topic's default_ttl" };
-            format!("but must be less than {name} of {} s, which counts from the push", ttl.as_secs_f64())
+            format!("but must be less than {name} of {}, which counts from the push", duration::format(ttl))
         }
         _ => return Ok(()),
     };
     let field = if message.delay.is_some() { "delay" } else { "deliver_at" };
-    let problem = format!("is {} s from now, {limit}", delay.as_secs_f64());
+    let problem = format!("is {} from now, {limit}", duration::format(delay));
     Err(invalid(format!("{path}.{field}"), problem))
 }
 

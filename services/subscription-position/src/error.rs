@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use thiserror::Error;
+use trunkline_api::convert::duration;
+use trunkline_api::v1::SubscriptionOptions;
+use trunkline_api::v1::start_position::At;
 use trunkline_delivery::position::{ApplyResult, DecodeError, Subscription};
 use trunkline_ports::{ConsensusError, ProposeError};
 use trunkline_types::{ConsumerName, GroupId};
 use trunkline_wire::Status;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::status::{self, reason};
-
-use crate::convert::describe_options;
 
 /// An error that prevents the service from starting.
 #[derive(Debug, Error)]
@@ -61,7 +62,7 @@ pub(crate) enum PositionError {
         "consumer {} is subscribed to topic {} already, with other options: {}",
         .0.consumer,
         .0.topic,
-        describe_options(&.0.options)
+        describe(&.0.options.values)
     )]
     OptionsDiffer(Box<Subscription>),
     /// The message does not name the other topic, because the caller may have no permission on it.
@@ -121,6 +122,21 @@ impl From<PositionError> for Status {
             PositionError::Decode(_) | PositionError::Unexpected(_) => Self::internal(message),
         }
     }
+}
+
+/// Describes options for an error. It only counts the labels, because clients limit the size of an error.
+fn describe(options: &SubscriptionOptions) -> String {
+    let start = match options.start.and_then(|start| start.at) {
+        None | Some(At::Latest(_)) => "latest".to_owned(),
+        Some(At::Earliest(_)) => "earliest".to_owned(),
+        Some(At::MessageId(id)) => format!("message {id}"),
+        Some(At::Time(time)) => time.to_string(),
+    };
+    let labels = match options.labels.len() {
+        0 => String::new(),
+        count => format!(", {count} labels"),
+    };
+    format!("start {start}, {}{labels}", options.summary(duration::format))
 }
 
 /// Converts a failed proposal to a status. It is marked "not stored" only if the entry certainly was not

@@ -94,8 +94,11 @@ impl PositionService for PositionServer {
             member.group.confirm(until).await?;
         }
         let positions = member.state.read();
-        let found =
-            if topic.0 == 0 { positions.find_global(&consumer) } else { positions.find(topic, &consumer) };
+        let found = if topic == TopicId::ANY {
+            positions.find_global(&consumer)
+        } else {
+            positions.find(topic, &consumer)
+        };
         let subscription = found.map(convert::encode_full);
         Ok(FindSubscriptionResponse { found: subscription.is_some(), subscription })
     }

@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
+use trunkline_api::subscription_options::StoredOptions;
 use trunkline_placement::voters;
 use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::Service;
@@ -116,7 +117,7 @@ impl Cluster {
             topic_id: TOPIC,
             topic: "orders".to_owned(),
             consumer: consumer.to_owned(),
-            options: Some(options),
+            options: Some(options.normalize().unwrap().into()),
             start_id,
             dead_letter_owner: String::new(),
         }
@@ -170,10 +171,10 @@ impl Cluster {
         }
     }
 
-    fn update(&self, instance: u64, seen: i64, seconds: i64) -> UpdateSubscriptionRequest {
+    fn update(&self, instance: u64, seen: u64, seconds: u64) -> UpdateSubscriptionRequest {
         let options = |seconds| {
-            let ack_deadline = Some(prost_types::Duration { seconds, nanos: 0 });
-            Some(v1::SubscriptionOptions { ack_deadline, ..v1::SubscriptionOptions::default() })
+            let ack_deadline = Duration::from_secs(seconds).try_into().ok();
+            Some(v1::SubscriptionOptions { ack_deadline, ..Default::default() }.normalize().unwrap().into())
         };
         UpdateSubscriptionRequest {
             envelope: self.envelope(),
@@ -219,7 +220,7 @@ async fn any_voter_creates_acquires_and_commits() {
         (differs.code(), status::reason_of(&differs).as_deref()),
         (Code::FailedPrecondition, Some(reason::OPTIONS_DIFFER))
     );
-    let suffix = "already, with other options: start latest, ack mode ON_NEXT_POP, ack deadline 30 s";
+    let suffix = "already, with other options: start latest, ack deadline 30 s, ack mode on next pop";
     assert!(differs.message().ends_with(suffix), "{}", differs.message());
 
     let acquired = cluster.call(1, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap();
@@ -261,7 +262,6 @@ async fn any_voter_seeks_updates_and_deletes() {
     let updated = cluster.call(1, UPDATE_SUBSCRIPTION, &cluster.update(instance, 30, 5)).await.unwrap();
     let options = updated.subscription.as_ref().unwrap().options.clone().unwrap();
     assert_eq!((updated.updated, options.ack_deadline.unwrap().seconds), (true, 5));
-    assert_eq!(options.start.unwrap().at, Some(latest()), "an update keeps the start option");
     assert_eq!(updated.subscription.unwrap().revision, 1);
     let late = cluster.call(1, UPDATE_SUBSCRIPTION, &cluster.update(instance, 30, 9)).await.unwrap();
     assert!(!late.updated);
@@ -280,6 +280,27 @@ async fn any_voter_seeks_updates_and_deletes() {
     let zero_seek_id =
         cluster.call(0, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 0, 2)).await.unwrap_err();
     assert_eq!(zero_seek_id.code(), Code::InvalidArgument);
+}
+
+#[tokio::test(start_paused = true)]
+async fn voters_keep_and_compare_unknown_options() {
+    let cluster = Cluster::start_all().await;
+    let known = cluster.create("c", latest(), 5);
+    // Appends field 100, as a newer pop server would.
+    let newer = |value: u8| [known.options.as_ref().unwrap().as_bytes(), &[0xa0, 6, value]].concat();
+    let options = |value| StoredOptions::decode(&newer(value)[..]).ok();
+    let create = CreateSubscriptionRequest { options: options(1), ..known.clone() };
+    let created = cluster.call(0, CREATE_SUBSCRIPTION, &create).await.unwrap().subscription.unwrap();
+    assert_eq!(created.options.unwrap().as_bytes(), newer(1));
+    let differs = cluster.call(1, CREATE_SUBSCRIPTION, &known).await.unwrap_err();
+    assert_eq!(status::reason_of(&differs).as_deref(), Some(reason::OPTIONS_DIFFER));
+    for (seen, is_updated) in [(3, false), (1, true)] {
+        let (seen, options) = (options(seen), options(2));
+        let update = UpdateSubscriptionRequest { seen, options, ..cluster.update(created.instance, 30, 30) };
+        assert_eq!(cluster.call(1, UPDATE_SUBSCRIPTION, &update).await.unwrap().updated, is_updated);
+    }
+    let found = cluster.call(2, FIND_SUBSCRIPTION, &cluster.find(true)).await.unwrap();
+    assert_eq!(found.subscription.unwrap().options.unwrap().as_bytes(), newer(2));
 }
 
 #[tokio::test(start_paused = true)]

@@ -164,7 +164,7 @@ async fn subscriptions_update_and_delete() {
     assert_eq!(take(&requests), ["Some(120)", "None", "orders/billing", "orders/billing"]);
     let (exit, _, err) = fixture.run("subscriptions update orders billing").await;
     assert_eq!(exit, Exit::Usage);
-    assert!(err.starts_with("trunkline: give at least one option to change: --ack-deadline, "), "{err}");
+    assert!(err.starts_with("trunkline: give at least one option to change; "), "{err}");
     let (_, out, _) = fixture.run("subscriptions describe orders billing").await;
     let ends = "dispatched in           nyc\nseeks                   2\n\
                 options                 ack deadline 30s, ack mode on next pop\n";

@@ -3,6 +3,9 @@
 use prost_types::Timestamp;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 
+/// The problem of a field for which [`to_ms`] returns `None`, as the rest of a sentence that starts with its name.
+pub const INVALID: &str = "is before 1970, or is not a valid timestamp";
+
 /// Converts a timestamp to milliseconds, rounding down. Returns `None` if it is before 1970, has invalid
 /// nanoseconds, or exceeds [`PEER_NUMBER_MAX`] milliseconds.
 pub fn to_ms(at: &Timestamp) -> Option<u64> {

@@ -10,7 +10,7 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use trunkline_types::TopicName;
 use trunkline_types::access::{AccessPolicy, PrefixQuota, TopicPrefix};
 use trunkline_types::limits::{RETENTION_AGE_DEFAULT, RETENTION_BYTES_MAX};
-use trunkline_wire::convert::duration::to_std;
+use trunkline_wire::convert::duration::{self, to_std};
 use trunkline_wire::v1::TopicOptions;
 use trunkline_wire::{Status, status};
 
@@ -24,7 +24,7 @@ pub(super) enum PrefixQuotaError {
         "topic {topic} cannot be created, because prefix \"{prefix}\" has reached its quota of {limit} topics"
     )]
     Topics { topic: TopicName, prefix: TopicPrefix, limit: u64 },
-    #[error("options.{field} is {value:?}, but the quota of prefix \"{prefix}\" allows at most {limit:?}")]
+    #[error("options.{field} is {}, but the quota of prefix \"{prefix}\" allows at most {}", duration::format(*.value), duration::format(*.limit))]
     Age { field: &'static str, value: Duration, prefix: TopicPrefix, limit: Duration },
     #[error(
         "options.retention_bytes is {value}, but the quota of prefix \"{prefix}\" allows at most {limit}"

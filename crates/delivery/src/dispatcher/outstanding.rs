@@ -14,8 +14,9 @@ use super::effect::Pop;
 use super::held::{Assignment, Delivered, HeldMessages};
 use super::history::{Attempt, DeliveryHistory};
 use super::keys::{Head, KeyOwner, KeyQueues};
+use super::policy::KeyDelivery;
 use super::ready::Ready;
-use crate::position::{AttemptCounts, KeyDelivery};
+use crate::position::AttemptCounts;
 
 /// A message that waits for delivery.
 #[derive(Clone, Debug)]

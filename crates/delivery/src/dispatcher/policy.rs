@@ -1,14 +1,51 @@
 //! The subscription options that affect delivery.
 
+use std::time::Duration;
+
+use trunkline_api::convert::duration::to_std;
+use trunkline_api::v1;
+use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, PROCESSING_TIME_DEFAULT};
+
 use super::client::{Client, Key};
 use super::prefetch::Payload;
-use crate::position::{AckMode, AttemptCounts, DeadLetter, KeyDelivery, Options, Retry};
+use crate::position::AttemptCounts;
 
 /// The maximum number of times that the retry delay doubles.
 const DOUBLINGS_MAX: u32 = 31;
 
-/// The subscription options that a dispatcher enforces, taken from [`Options`]: for example the ack mode, the ack
-/// deadline, the retry delays and the limit on delivery attempts.
+/// Determines how deliveries are acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AckMode {
+    /// By the next Pop of the same client, or by an Ack.
+    OnNextPop,
+    /// Only by presenting the delivery's token.
+    Explicit,
+    /// Before the delivery, so each message is delivered at most once.
+    Immediate,
+}
+
+/// Determines how messages with the same key are delivered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum KeyDelivery {
+    /// In order, to one client at a time.
+    #[default]
+    InOrder,
+    /// In order, and each only after the previous one is acknowledged.
+    OneAtATime,
+    /// Like messages without a key.
+    Unordered,
+}
+
+/// The exponential backoff before a message is redelivered after a nack or a missed ack deadline.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Retry {
+    /// The delay after the first failed attempt. It doubles with each further failure.
+    pub min_ms: u32,
+    /// The maximum delay. At least `min_ms`.
+    pub max_ms: u32,
+}
+
+/// The subscription options that a dispatcher enforces, with their defaults and in its units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// Determines how deliveries are acknowledged.
@@ -28,17 +65,36 @@ pub struct Policy {
     pub key_delivery: KeyDelivery,
 }
 
-impl From<&Options> for Policy {
-    fn from(options: &Options) -> Self {
+impl From<&v1::SubscriptionOptions> for Policy {
+    fn from(options: &v1::SubscriptionOptions) -> Self {
+        // Every limit of these options is below `u32::MAX` milliseconds, which is 49 days.
+        let ms = |time: Option<_>, default: Duration| {
+            u32::try_from(time.and_then(to_std).unwrap_or(default).as_millis()).unwrap_or(u32::MAX)
+        };
+        let retry = options.retry.unwrap_or_default();
         Self {
-            ack_mode: options.ack_mode,
-            ack_deadline_ms: options.ack_deadline_ms.into(),
-            processing_time_max_ms: options.processing_time_max_ms.into(),
-            retry: options.retry,
-            attempts_max: options.dead_letter.as_ref().map(|DeadLetter { attempts_max, .. }| *attempts_max),
+            ack_mode: match options.ack_mode() {
+                v1::AckMode::Unspecified | v1::AckMode::OnNextPop => AckMode::OnNextPop,
+                v1::AckMode::Explicit => AckMode::Explicit,
+                v1::AckMode::Immediate => AckMode::Immediate,
+            },
+            ack_deadline_ms: ms(options.ack_deadline, ACK_DEADLINE_DEFAULT).into(),
+            processing_time_max_ms: ms(options.processing_time_max, PROCESSING_TIME_DEFAULT).into(),
+            retry: Retry { min_ms: ms(retry.min, Duration::ZERO), max_ms: ms(retry.max, Duration::ZERO) },
+            attempts_max: options.dead_letter.as_ref().map(|policy| policy.attempts),
             dead_letters_ttl_expired: options.dead_letter.as_ref().is_some_and(|policy| policy.ttl_expired),
-            key_delivery: options.key_delivery,
+            key_delivery: match options.key_delivery() {
+                v1::KeyDelivery::Unspecified | v1::KeyDelivery::InOrder => KeyDelivery::InOrder,
+                v1::KeyDelivery::OneAtATime => KeyDelivery::OneAtATime,
+                v1::KeyDelivery::Unordered => KeyDelivery::Unordered,
+            },
         }
+    }
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Self::from(&v1::SubscriptionOptions::default())
     }
 }
 
@@ -84,15 +140,7 @@ mod tests {
     #[test]
     fn retry_delay_doubles_up_to_max() {
         let retry = Retry { min_ms: 100, max_ms: 1_000 };
-        let policy = Policy {
-            ack_mode: AckMode::Explicit,
-            ack_deadline_ms: 1_000,
-            processing_time_max_ms: 1_000,
-            retry,
-            attempts_max: Some(9),
-            dead_letters_ttl_expired: false,
-            key_delivery: KeyDelivery::InOrder,
-        };
+        let policy = Policy { retry, attempts_max: Some(9), ..Policy::default() };
         let delay = |deliveries| policy.retry_delay_ms(AttemptCounts { deliveries, nacks: 0, delay: None });
         assert_eq!([1, 2, 3, 4, 5, 8, 9].map(delay), [100, 200, 400, 800, 1_000, 1_000, 0]);
         let forever = Policy { attempts_max: None, ..policy };

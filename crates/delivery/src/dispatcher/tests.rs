@@ -19,7 +19,6 @@ mod waiting;
 mod window;
 
 use super::*;
-use crate::position::{KeyDelivery, Retry};
 
 /// A message that contains its own ID, its key, its recipient, whether it is filtered out, and the end of its TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,15 +94,7 @@ fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
         acknowledged: acknowledged.iter().cloned().collect(),
         counts: BTreeMap::new(),
         dead_lettering: BTreeSet::new(),
-        policy: Policy {
-            ack_mode: AckMode::OnNextPop,
-            ack_deadline_ms: 30_000,
-            processing_time_max_ms: 3_600_000,
-            retry: Retry::default(),
-            attempts_max: None,
-            dead_letters_ttl_expired: false,
-            key_delivery: KeyDelivery::InOrder,
-        },
+        policy: Policy::default(),
     }
 }
 

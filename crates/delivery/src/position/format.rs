@@ -5,9 +5,7 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 /// The format version. Adding an enum variant at the end is compatible; any other change needs a new version.
-const VERSION: u8 = 5;
-/// The version of [`super::v4`], whose entries and snapshots can still be read.
-const PREVIOUS_VERSION: u8 = 4;
+const VERSION: u8 = 6;
 
 /// The error returned when a position group's Raft entry, result or snapshot is malformed or has an unknown format
 /// version.
@@ -36,25 +34,11 @@ pub(super) fn encode_large(value: &impl Serialize, bytes: usize) -> Vec<u8> {
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    match bytes.split_first() {
-        Some((&VERSION, body)) => decode_body(body),
-        Some((&version, _)) => Err(DecodeError::Version(version)),
-        None => Err(DecodeError::Malformed("empty".to_owned())),
-    }
-}
-
-/// Like [`decode`], but also accepts the previous version, which `upgrade` converts.
-pub(super) fn decode_or_upgrade<T: DeserializeOwned, P: DeserializeOwned>(
-    bytes: &[u8],
-    upgrade: impl FnOnce(P) -> T,
-) -> Result<T, DecodeError> {
-    match bytes.split_first() {
-        Some((&PREVIOUS_VERSION, body)) => decode_body(body).map(upgrade),
-        _ => decode(bytes),
-    }
-}
-
-fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, DecodeError> {
+    let body = match bytes.split_first() {
+        Some((&VERSION, body)) => body,
+        Some((&version, _)) => return Err(DecodeError::Version(version)),
+        None => return Err(DecodeError::Malformed("empty".to_owned())),
+    };
     match postcard::take_from_bytes(body) {
         Ok((value, [])) => Ok(value),
         Ok(_) => Err(DecodeError::Malformed("trailing bytes".to_owned())),

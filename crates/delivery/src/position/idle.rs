@@ -34,7 +34,7 @@ impl IdleTimers {
     pub fn check(&mut self, now_ms: u64, positions: &Positions) -> Vec<DeleteIdle> {
         let (before, mut due) = (std::mem::take(&mut self.seen), Vec::new());
         for subscription in positions.with_idle_limit() {
-            let Some(limit_ms) = subscription.options.delete_after_idle_ms else { continue };
+            let Some(limit_ms) = subscription.options.delete_after_idle_ms() else { continue };
             let (instance, activity) = (subscription.instance, subscription.activity);
             let unchanged = before.get(&instance).filter(|(seen, _)| *seen == activity);
             let since_ms = unchanged.map_or(now_ms, |&(_, since_ms)| since_ms);

@@ -2,115 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use trunkline_types::access::PrincipalName;
+use serde::{Deserialize, Serialize};
 use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX};
 use trunkline_types::{
     ConsumerName, FencingToken, Generation, IntervalSet, MessageId, NodeId, ProducerSeq, TopicId, TopicName,
 };
 
+use super::options::Options;
 use crate::token::TokenKey;
-
-/// The starting point that a client requested for a subscription.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Start {
-    /// After the topic's last message.
-    Latest,
-    /// At the oldest message that retention has kept.
-    Earliest,
-    /// At this message ID.
-    Id(MessageId),
-    /// At the first message that was ordered at or after this time, in milliseconds since the Unix epoch.
-    Time(u64),
-}
-
-/// Determines how deliveries are acknowledged. New variants must be added at the end, because the encoding
-/// uses their index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AckMode {
-    /// By the next Pop of the same client, or by an Ack.
-    OnNextPop,
-    /// Only by presenting the delivery's token.
-    Explicit,
-    /// Before the delivery, so each message is delivered at most once.
-    Immediate,
-}
-
-/// Determines how messages with the same key are delivered. New variants must be added at the end, because the
-/// encoding uses their index.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum KeyDelivery {
-    /// In order, to one client at a time.
-    #[default]
-    InOrder,
-    /// In order, and each only after the previous one is acknowledged.
-    OneAtATime,
-    /// Like messages without a key.
-    Unordered,
-}
-
-/// The exponential backoff before a message is redelivered after a nack or a missed ack deadline.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Retry {
-    /// The delay after the first failed attempt. It doubles with each further failure.
-    pub min_ms: u32,
-    /// The maximum delay. At least `min_ms`.
-    pub max_ms: u32,
-}
-
-/// A subscription's dead-letter policy: after `attempts_max` failed deliveries, a message is moved to `topic`
-/// instead of being delivered again.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeadLetter {
-    /// The topic that receives the messages that are out of attempts.
-    pub topic: TopicName,
-    /// The number of failed attempts after which a message is dead-lettered. At least 1.
-    pub attempts_max: u32,
-    /// The principal that set the policy. Dead letters are pushed with its permissions. `None` if the policy was set
-    /// by a caller that needs no grants.
-    pub owner: Option<PrincipalName>,
-    /// Whether the messages whose TTL has passed are also dead-lettered.
-    pub ttl_expired: bool,
-}
-
-/// The encoding of [`Options::dead_letter`]. Postcard encodes the first two variants like an `Option`, so versions
-/// that know no owners can read a policy without one, and the reverse.
-#[derive(Serialize, Deserialize)]
-pub(super) enum EncodedDeadLetter {
-    None,
-    WithoutOwner(TopicName, u32),
-    WithOwner(TopicName, u32, PrincipalName),
-    WithTtlExpired(TopicName, u32, Option<PrincipalName>),
-}
-
-impl EncodedDeadLetter {
-    #[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
-    fn encode<S: Serializer>(policy: &Option<DeadLetter>, serializer: S) -> Result<S::Ok, S::Error> {
-        let encoded = match policy.clone() {
-            None => Self::None,
-            Some(DeadLetter { topic, attempts_max, owner, ttl_expired: true }) => {
-                Self::WithTtlExpired(topic, attempts_max, owner)
-            }
-            Some(DeadLetter { topic, attempts_max, owner: None, .. }) => {
-                Self::WithoutOwner(topic, attempts_max)
-            }
-            Some(DeadLetter { topic, attempts_max, owner: Some(owner), .. }) => {
-                Self::WithOwner(topic, attempts_max, owner)
-            }
-        };
-        encoded.serialize(serializer)
-    }
-
-    pub(super) fn decode<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<DeadLetter>, D::Error> {
-        let (topic, attempts_max, owner, ttl_expired) = match Self::deserialize(deserializer)? {
-            Self::None => return Ok(None),
-            Self::WithoutOwner(topic, attempts_max) => (topic, attempts_max, None, false),
-            Self::WithOwner(topic, attempts_max, owner) => (topic, attempts_max, Some(owner), false),
-            Self::WithTtlExpired(topic, attempts_max, owner) => (topic, attempts_max, owner, true),
-        };
-        Ok(Some(DeadLetter { topic, attempts_max, owner, ttl_expired }))
-    }
-}
 
 /// The time for which a message is held back after a failed delivery.
 ///
@@ -166,41 +65,6 @@ pub struct AttemptCounts {
 /// for that push. If a new dispatcher repeats the push, it uses the same values, so the topic gets no duplicate.
 pub type DeadLetterDedupKeys = BTreeMap<MessageId, ProducerSeq>;
 
-/// The settings that a client chooses for a subscription: where it starts, and how messages are acknowledged and
-/// retried.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Options {
-    /// The starting point requested at creation. It never changes.
-    pub start: Start,
-    /// Determines how deliveries are acknowledged.
-    pub ack_mode: AckMode,
-    /// The time after which an unacknowledged message is redelivered.
-    pub ack_deadline_ms: u32,
-    /// The delay before a redelivery.
-    pub retry: Retry,
-    /// The dead-letter policy. Without one, a message is redelivered until it expires.
-    #[serde(serialize_with = "EncodedDeadLetter::encode", deserialize_with = "EncodedDeadLetter::decode")]
-    pub dead_letter: Option<DeadLetter>,
-    /// The longest time for which a client can keep one delivery by extending its ack deadline.
-    pub processing_time_max_ms: u32,
-    /// The time without activity after which the subscription is deleted. `None` keeps it forever.
-    pub delete_after_idle_ms: Option<u64>,
-    /// The text of the [filter](crate::filter), or empty if there is none. It never changes.
-    pub filter: String,
-    /// Determines how messages with the same key are delivered. It never changes.
-    pub key_delivery: KeyDelivery,
-    /// Application-defined metadata.
-    pub labels: BTreeMap<String, String>,
-}
-
-impl Options {
-    /// Returns the options as a client states them, which is without the owner of the dead-letter policy.
-    pub(super) fn without_owner(&self) -> Self {
-        let dead_letter = self.dead_letter.clone().map(|policy| DeadLetter { owner: None, ..policy });
-        Self { dead_letter, ..self.clone() }
-    }
-}
-
 /// The pop server that is a subscription's dispatcher.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DispatcherNode {
@@ -247,7 +111,7 @@ pub struct Subscription {
     /// The deduplication keys of the messages in `counts` that are being dead-lettered.
     pub dead_letter_keys: DeadLetterDedupKeys,
     /// The number of entries that have shown that the subscription is in use. It changes only while
-    /// [`Options::delete_after_idle_ms`] is set.
+    /// the option `delete_after_idle` is set.
     pub activity: u64,
 }
 
@@ -327,7 +191,7 @@ impl Subscription {
 
     /// Records that the subscription is in use.
     pub(super) fn record_activity(&mut self) {
-        self.activity = self.activity.wrapping_add(self.options.delete_after_idle_ms.is_some().into());
+        self.activity = self.activity.wrapping_add(self.options.delete_after_idle_ms().is_some().into());
     }
 
     pub(super) fn is_current(&self, instance: u64, generation: Generation, token: FencingToken) -> bool {

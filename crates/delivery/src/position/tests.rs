@@ -2,6 +2,10 @@ mod administration;
 mod dead_letter_keys;
 mod idle;
 
+use trunkline_api::Message as _;
+use trunkline_api::subscription_options::StoredOptions;
+use trunkline_api::v1::start_position::At;
+use trunkline_api::v1::{StartPosition, SubscriptionOptions};
 use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DEAD_LETTERS_AT_ONCE, DELIVERY_COUNTS_MAX};
 use trunkline_types::{Generation, IntervalSet, NodeId, ProducerId, ProducerSeq};
 
@@ -14,22 +18,18 @@ fn consumer(name: &str) -> ConsumerName {
     ConsumerName::new(name).unwrap()
 }
 
-fn options(start: Start) -> Options {
-    Options {
-        start,
-        ack_mode: AckMode::OnNextPop,
-        ack_deadline_ms: 30_000,
-        retry: Retry::default(),
-        dead_letter: None,
-        processing_time_max_ms: 3_600_000,
-        delete_after_idle_ms: None,
-        filter: String::new(),
-        key_delivery: Default::default(),
-        labels: Default::default(),
-    }
+const LATEST: At = At::Latest(trunkline_api::v1::Latest {});
+const EARLIEST: At = At::Earliest(trunkline_api::v1::Earliest {});
+
+fn stored(values: SubscriptionOptions) -> Options {
+    Options { values: values.into(), dead_letter_owner: None }
 }
 
-fn create(name: &str, start: Start, start_id: u64) -> Entry {
+fn options(start: At) -> Options {
+    stored(SubscriptionOptions { start: Some(StartPosition { at: Some(start) }), ..Default::default() })
+}
+
+fn create(name: &str, start: At, start_id: u64) -> Entry {
     let topic = TopicName::new("orders").unwrap();
     Entry::Create(Create {
         topic_id: TOPIC,
@@ -79,7 +79,7 @@ fn commit_counts(counts: &[(u64, u32, u32)], acknowledged: &[std::ops::Range<u64
 
 fn dispatched() -> Positions {
     let mut positions = Positions::default();
-    positions.apply(9, create("c", Start::Latest, 5));
+    positions.apply(9, create("c", LATEST, 5));
     positions.apply(10, acquire(0, 1));
     positions
 }
@@ -91,31 +91,31 @@ fn found(positions: &Positions) -> &Subscription {
 #[test]
 fn repeated_create_compares_requested_start() {
     let mut positions = Positions::default();
-    let ApplyResult::Created(first) = positions.apply(9, create("c", Start::Latest, 5)) else {
+    let ApplyResult::Created(first) = positions.apply(9, create("c", LATEST, 5)) else {
         panic!("not created")
     };
     assert_eq!((first.instance, first.position().0, first.fencing_token), (9, 4, FencingToken(0)));
-    assert_eq!(positions.apply(10, create("c", Start::Latest, 99)), ApplyResult::Existing(first.clone()));
+    assert_eq!(positions.apply(10, create("c", LATEST, 99)), ApplyResult::Existing(first.clone()));
     assert_eq!(
-        positions.apply(11, create("c", Start::Id(MessageId(5)), 5)),
+        positions.apply(11, create("c", At::MessageId(5), 5)),
         ApplyResult::OptionsDiffer(first.clone())
     );
-    assert_eq!(positions.apply(12, create("c", Start::Earliest, 1)), ApplyResult::OptionsDiffer(first));
+    assert_eq!(positions.apply(12, create("c", EARLIEST, 1)), ApplyResult::OptionsDiffer(first));
 }
 
 #[test]
 fn full_group_rejects_new_subscriptions() {
     let mut positions = Positions::new(1);
-    positions.apply(1, create("a", Start::Latest, 1));
-    assert_eq!(positions.apply(2, create("b", Start::Latest, 1)), ApplyResult::Full);
-    assert!(matches!(positions.apply(3, create("a", Start::Latest, 1)), ApplyResult::Existing(_)));
+    positions.apply(1, create("a", LATEST, 1));
+    assert_eq!(positions.apply(2, create("b", LATEST, 1)), ApplyResult::Full);
+    assert!(matches!(positions.apply(3, create("a", LATEST, 1)), ApplyResult::Existing(_)));
 }
 
 #[test]
 fn one_concurrent_acquire_wins() {
     let mut positions = Positions::default();
     assert_eq!(positions.apply(8, acquire(0, 1)), ApplyResult::NotFound);
-    positions.apply(9, create("c", Start::Latest, 5));
+    positions.apply(9, create("c", LATEST, 5));
     let ApplyResult::Acquired(won) = positions.apply(10, acquire(0, 1)) else { panic!("not acquired") };
     assert_eq!((won.fencing_token, won.dispatcher), (FencingToken(1), Some(node(1))));
     let ApplyResult::AcquireConflict(lost) = positions.apply(11, acquire(0, 2)) else {
@@ -225,7 +225,7 @@ fn lists_by_topic_then_consumer() {
                 topic_id: TopicId(index << 16),
                 topic: TopicName::new(topic).unwrap(),
                 consumer: consumer(subscriber),
-                options: options(Start::Latest),
+                options: options(LATEST),
                 start_id: MessageId(1),
                 token_key: TokenKey(7, 8),
             }),
@@ -254,7 +254,7 @@ fn lists_by_topic_then_consumer() {
 fn snapshot_round_trips() {
     let mut positions = dispatched();
     positions.apply(11, commit(9, 0, 1, &[5..6, 8..10]));
-    positions.apply(12, create("d", Start::Id(MessageId(3)), 3));
+    positions.apply(12, create("d", At::MessageId(3), 3));
     let mut restored = Positions::default();
     restored.restore(&positions.snapshot()).unwrap();
     assert_eq!(restored.subscriptions, positions.subscriptions);
@@ -282,12 +282,19 @@ fn encoding_is_stable_and_versioned() {
     delayed.counts.values_mut().for_each(|counts| counts.delay = RetryDelay::starting(1, 2));
     let Entry::Delete(delete) = administration::delete(9) else { unreachable!() };
     for (entry, golden) in [
+        (create("c", At::MessageId(5), 5), "060085801c066f72646572730163040a02180500050708"),
+        (Entry::Commit(delayed), "060285801c0163090001010506010602010103020000"),
+        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "060785801c01630903"),
         (
-            create("c", Start::Id(MessageId(5)), 5),
-            "050085801c066f72646572730163020500b0ea0100000080dddb0100000000050708",
+            acquire(3, 1),
+            "060185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
         ),
-        (Entry::Commit(delayed), "050285801c0163090001010506010602010103020000"),
-        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "050785801c01630903"),
+        (administration::seek(9, 3, 77, 300), "060385801c016309034dac02"),
+        (
+            administration::update(9, options(LATEST), options(EARLIEST)),
+            "060485801c016309040a020a0000040a02120000",
+        ),
+        (administration::delete(9), "060585801c016309"),
     ] {
         assert_eq!(hex(&entry.encode()), golden);
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
@@ -295,43 +302,18 @@ fn encoding_is_stable_and_versioned() {
     assert_eq!(
         hex(&dispatched().snapshot()),
         concat!(
-            "050185801c066f72646572730163090000b0ea0100000080dddb01000000000005000110303030303030303030303030303030",
+            "060185801c066f7264657273016309040a020a00000005000110303030303030303030303030303030",
             "31036e79630e3132372e302e302e313a373130330100000007080000"
         )
     );
 }
 
 #[test]
-fn version_4_is_readable() {
-    for (entry, golden) in [
-        (create("c", Start::Id(MessageId(5)), 5), "040085801c066f72646572730163020500b0ea01000000050708"),
-        (
-            acquire(3, 1),
-            "040185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
-        ),
-        (commit(9, 0, 1, &[5..7, 9..300]), "040285801c016309000102050709ac02000000"),
-        (commit_counts(&[(6, 2, 1)], &[5..6]), "040285801c0163090001010506010602010000"),
-        (administration::seek(9, 3, 77, 300), "040385801c016309034dac02"),
-        (
-            administration::update(9, options(Start::Latest), administration::with_deadline(1_000)),
-            "040485801c0163090000b0ea010000000000e807000000",
-        ),
-        (administration::delete(9), "040585801c016309"),
-    ] {
-        assert_eq!(Entry::decode(&unhex(golden)), Ok(entry.clone()));
-        assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
-    }
-    let snapshot = concat!(
-        "040185801c066f72646572730163090000b0ea010000000005000110303030303030303030303030303030",
-        "31036e79630e3132372e302e302e313a3731303301000000070800"
-    );
-    let mut restored = Positions::default();
-    restored.restore(&unhex(snapshot)).unwrap();
-    assert_eq!(restored.subscriptions, dispatched().subscriptions);
+fn rejects_other_versions_and_malformed_bytes() {
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
-    assert_eq!(Entry::decode(&[2, 0]), Err(DecodeError::Version(2)));
-    assert!(matches!(Entry::decode(&[5, 99]), Err(DecodeError::Malformed(_))));
+    assert_eq!(Entry::decode(&[5, 0]), Err(DecodeError::Version(5)));
+    assert!(matches!(Entry::decode(&[6, 99]), Err(DecodeError::Malformed(_))));
     let too_long = [administration::delete(9).encode(), vec![0]].concat();
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }
@@ -340,59 +322,38 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
 }
 
-fn unhex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
-}
-
-fn create_with_dead_letter(owner: Option<&str>) -> Entry {
-    let Entry::Create(mut create) = create("c", Start::Id(MessageId(5)), 5) else { panic!("a creation") };
-    let (topic, owner) = (TopicName::new("d").unwrap(), owner.map(|name| name.parse().unwrap()));
-    create.options.dead_letter = Some(DeadLetter { topic, attempts_max: 3, owner, ttl_expired: false });
+fn create_with_owner(owner: Option<&str>) -> Entry {
+    let Entry::Create(mut create) = create("c", LATEST, 5) else { panic!("a creation") };
+    create.options.dead_letter_owner = owner.map(|name| name.parse().unwrap());
     Entry::Create(create)
 }
 
 #[test]
-fn dead_letter_policy_without_owner_is_encoded_as_an_option() {
-    for (owner, policy) in [(None, "01016403"), (Some("a"), "020164030161")] {
-        let entry = create_with_dead_letter(owner);
-        let version_4 = format!("040085801c066f72646572730163020500b0ea010000{policy}050708");
-        assert_eq!(Entry::decode(&unhex(&version_4)), Ok(entry.clone()));
-        assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
-    }
-}
-
-#[test]
-fn filter_and_ttl_policy_are_stored_and_filter_never_changes() {
-    let Entry::Create(mut create) = create_with_dead_letter(Some("a")) else { panic!("a creation") };
-    create.options.filter = "attributes:a".to_owned();
-    create.options.dead_letter.as_mut().unwrap().ttl_expired = true;
-    let (stored, entry) = (create.options.clone(), Entry::Create(create));
-    assert_eq!(Entry::decode(&entry.encode()), Ok(entry.clone()));
-    let mut positions = Positions::default();
-    positions.apply(9, entry);
-    positions.apply(10, administration::update(9, stored, administration::with_deadline(1_000)));
-    let options = &found(&positions).options;
-    assert_eq!((options.ack_deadline_ms, options.filter.as_str()), (1_000, "attributes:a"));
+fn entries_and_snapshots_keep_unknown_options() {
+    let Entry::Create(mut create) = create("c", LATEST, 5) else { panic!("a creation") };
+    let newer = [create.options.values.as_bytes(), &[0xa0, 6, 7]].concat();
+    create.options.values = StoredOptions::decode(&newer[..]).unwrap();
+    let (mut positions, mut restored) = (Positions::default(), Positions::default());
+    positions.apply(9, Entry::decode(&Entry::Create(create).encode()).unwrap());
+    restored.restore(&positions.snapshot()).unwrap();
+    assert_eq!(found(&restored).options.values.as_bytes(), newer);
 }
 
 #[test]
 fn repeated_creation_keeps_dead_letter_owner() {
     let mut positions = Positions::default();
-    let ApplyResult::Created(created) = positions.apply(9, create_with_dead_letter(Some("alice"))) else {
+    let ApplyResult::Created(created) = positions.apply(9, create_with_owner(Some("alice"))) else {
         panic!("not created")
     };
     for owner in [Some("bob"), None] {
-        assert_eq!(
-            positions.apply(10, create_with_dead_letter(owner)),
-            ApplyResult::Existing(created.clone())
-        );
+        assert_eq!(positions.apply(10, create_with_owner(owner)), ApplyResult::Existing(created.clone()));
     }
 }
 
 #[test]
 fn lowest_position_is_slowest_subscription() {
     let mut positions = dispatched();
-    positions.apply(11, create("d", Start::Latest, 3));
+    positions.apply(11, create("d", LATEST, 3));
     assert_eq!(positions.lowest_position(TOPIC), Some(MessageId(2)));
     positions.apply(12, commit(9, 0, 1, &[5..20]));
     assert_eq!(positions.lowest_position(TOPIC), Some(MessageId(2)));
@@ -404,8 +365,8 @@ fn lowest_position_is_slowest_subscription() {
 #[test]
 fn topic_deletion_removes_its_subscriptions() {
     let mut positions = dispatched();
-    positions.apply(11, create("d", Start::Latest, 3));
-    let Entry::Create(other_create) = create("d", Start::Latest, 3) else { panic!("a creation") };
+    positions.apply(11, create("d", LATEST, 3));
+    let Entry::Create(other_create) = create("d", LATEST, 3) else { panic!("a creation") };
     let another = TopicId(TOPIC.0 + (1 << 16));
     positions.apply(12, Entry::Create(Create { topic_id: another, ..other_create }));
     assert_eq!(positions.topics(TopicId(0)).collect::<Vec<_>>(), [TOPIC, another]);
@@ -419,7 +380,7 @@ fn topic_deletion_removes_its_subscriptions() {
 #[test]
 fn global_name_belongs_to_one_topic_until_deleted() {
     let another = TopicId(TOPIC.0 + (1 << 16));
-    let Entry::Create(first) = create("@g", Start::Latest, 1) else { panic!("a creation") };
+    let Entry::Create(first) = create("@g", LATEST, 1) else { panic!("a creation") };
     let second = Entry::Create(Create { topic_id: another, ..first.clone() });
     let delete = Entry::Delete(Delete { topic_id: TOPIC, consumer: consumer("@g"), instance: 1 });
     for deletion in [delete, Entry::TopicDeleted(TOPIC)] {
@@ -438,7 +399,7 @@ fn global_name_belongs_to_one_topic_until_deleted() {
 #[test]
 fn extreme_stored_counters_do_not_overflow() {
     let mut positions = Positions::default();
-    positions.apply(1, create("c", Start::Earliest, 1));
+    positions.apply(1, create("c", EARLIEST, 1));
     let stored = positions.subscriptions.values_mut().next().unwrap();
     (stored.start_id, stored.fencing_token) = (MessageId(0), FencingToken(u64::MAX));
     assert_eq!(positions.lowest_position(TOPIC), Some(MessageId(0)));

@@ -1,7 +1,7 @@
 //! The model's clients, and the checks on the messages that they receive.
 
+use trunkline_delivery::dispatcher::AckMode;
 use trunkline_delivery::dispatcher::{DeliveredMessage, Event, Pop};
-use trunkline_delivery::position::AckMode;
 use trunkline_delivery::token::Token;
 
 use crate::acts::ResponseOutcome;

@@ -1,12 +1,12 @@
 //! The model's pop servers, which carry out the effects of their dispatchers.
 
-use trunkline_delivery::dispatcher::{Dispatcher, Effect, Event, Ownership, Policy, StoreRead};
-use trunkline_delivery::position::{AckMode, Acquire, ApplyResult, Commit, DispatcherNode, Entry};
+use trunkline_delivery::dispatcher::{AckMode, Dispatcher, Effect, Event, Ownership, Policy, StoreRead};
+use trunkline_delivery::position::{Acquire, ApplyResult, Commit, DispatcherNode, Entry};
 use trunkline_delivery::token::subscription_check;
 use trunkline_types::{MessageId, NodeId};
 
 use crate::acts::ResponseOutcome;
-use crate::{Message, STREAM, Server, TOPIC, WaitingPop, World, consumer, key_of};
+use crate::{ACK_DEADLINE_MS, Message, STREAM, Server, TOPIC, WaitingPop, World, consumer, key_of};
 
 impl World {
     fn apply(&mut self, entry: Entry) -> ApplyResult {
@@ -35,7 +35,12 @@ impl World {
             acknowledged: subscription.acknowledged.clone(),
             counts: subscription.counts.clone(),
             dead_lettering: subscription.dead_letter_keys.keys().copied().collect(),
-            policy: Policy::from(&subscription.options),
+            policy: Policy {
+                ack_mode: self.mode,
+                ack_deadline_ms: ACK_DEADLINE_MS.into(),
+                processing_time_max_ms: u32::MAX.into(),
+                ..Policy::default()
+            },
         });
         self.servers[server] =
             Server { dispatcher: Some(dispatcher), subscription: Some(*subscription), ..Server::default() };

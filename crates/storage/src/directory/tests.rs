@@ -70,11 +70,11 @@ fn invalid_directory_gives_one_line_error() {
     let identity = |text: &'static str| {
         move |path: &Path| document::save(&path.join("identity.json"), text.as_bytes()).unwrap()
     };
-    let other_role = r#"{"format": 3, "node": "00000000000000aa", "role": "message-id", "created_ms": 0}"#;
-    let zero_id = r#"{"format": 3, "node": "0000000000000000", "role": "message-store", "created_ms": 0}"#;
+    let other_role = r#"{"format": 4, "node": "00000000000000aa", "role": "message-id", "created_ms": 0}"#;
+    let zero_id = r#"{"format": 4, "node": "0000000000000000", "role": "message-store", "created_ms": 0}"#;
     type Damage = Box<dyn Fn(&Path)>;
     let cases: [(Damage, &str); 8] = [
-        (Box::new(identity(r#"{"format": 1}"#)), "has format 1, but this version reads only format 3"),
+        (Box::new(identity(r#"{"format": 1}"#)), "has format 1, but this version reads only format 4"),
         (Box::new(identity(other_role)), "belongs to a message-id node, not to a message-store node"),
         (Box::new(identity(zero_id)), "a node's id is not 0"),
         (Box::new(identity(r#"{"format": 9, "shape": "unheard of"}"#)), "has format 9; this version knows"),

@@ -5,12 +5,12 @@ use trunkline_ports::Process;
 use trunkline_wire::Status;
 use trunkline_wire::internal::{StoredSubscription, WatchChangesResponse, metadata_service};
 
-use super::tamper::{Tamper, edit};
+use super::tamper::{Tamper, edit, edit_options};
 
 /// Removes the filter from the state that every dispatcher except the first receives.
 pub(super) fn lose_filter_at_takeover(stored: &mut StoredSubscription) {
     if stored.fencing_token > 1 {
-        stored.options.get_or_insert_default().filter.clear();
+        edit_options(stored, |options| options.filter.clear());
     }
 }
 

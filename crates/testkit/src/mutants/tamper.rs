@@ -12,6 +12,8 @@ use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use trunkline_ports::{Handler, Router};
+use trunkline_wire::internal::StoredSubscription;
+use trunkline_wire::v1::SubscriptionOptions;
 use trunkline_wire::{Message, Status};
 
 const QUEUE_MAX: usize = 64;
@@ -73,6 +75,13 @@ pub(super) fn edit<M: Message + Default>(bytes: Bytes, change: impl FnOnce(&mut 
     assert!(message.encoded_len() == bytes.len(), "the frame was decoded as the wrong message type");
     change(&mut message);
     message.encode_to_vec().into()
+}
+
+/// Applies `change` to the options of `stored`.
+pub(super) fn edit_options(stored: &mut StoredSubscription, change: impl FnOnce(&mut SubscriptionOptions)) {
+    let mut options = stored.options.take().unwrap_or_default().into_known();
+    change(&mut options);
+    stored.options = Some(options.into());
 }
 
 type Shared = Arc<Mutex<Box<dyn TamperStream>>>;

@@ -89,8 +89,7 @@ pub struct Replaced {
     pub role: Role,
     /// The name that the retired node had. A member may have the same name.
     pub name: String,
-    /// The datacenter in which the retired node ran. Empty if the entry was written before this field existed.
-    #[serde(default, skip_serializing_if = "DatacenterName::is_empty")]
+    /// The datacenter in which the retired node ran.
     pub datacenter: DatacenterName,
     /// The node that replaced it, or `None` if it was removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]

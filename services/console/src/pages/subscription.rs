@@ -4,7 +4,8 @@ use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
-use trunkline_client::api::{AckMode, ClientState, ConnectedClient, Subscription, SubscriptionStatus};
+use trunkline_api::subscription_options::DEAD_LETTERS;
+use trunkline_client::api::{ClientState, ConnectedClient, Subscription, SubscriptionStatus};
 
 use super::subscriptions::{oldest_age, state};
 use crate::format::{self, NONE};
@@ -123,11 +124,6 @@ fn clients(status: &SubscriptionStatus) -> Markup {
 fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
     let Subscription { topic, consumer, position, .. } = subscription;
     let options = subscription.options.clone().unwrap_or_default();
-    let ack_mode = match options.ack_mode() {
-        AckMode::Unspecified | AckMode::OnNextPop => "on next pop",
-        AckMode::Explicit => "explicit",
-        AckMode::Immediate => "immediate",
-    };
     html! {
         dl.facts {
             dt { "Acknowledged up to" } dd { "message " (position) }
@@ -142,20 +138,11 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
                 }
             }
             dt { "Dispatcher" } dd { (format::or_none(&status.dispatching_datacenter)) }
-            @if !options.filter.is_empty() { dt { "Filter" } dd { code { (options.filter) } } }
-            dt { "Ack mode" } dd { (ack_mode) }
-            @if options.ack_deadline.is_some() { dt { "Ack deadline" } dd { (format::period(options.ack_deadline)) } }
-            @if options.processing_time_max.is_some() { dt { "Longest processing time" } dd { (format::period(options.processing_time_max)) } }
-            @if options.delete_after_idle.is_some() { dt { "Deleted when idle for" } dd { (format::period(options.delete_after_idle)) } }
-            @if let Some(label) = options.key_delivery().label() { dt { "Delivery of each key" } dd { (label) } }
-            @for (name, value) in &options.labels { dt { "Label" } dd { code { (name) "=" (value) } } }
-            dt { "Dead-letter topic" }
-            dd {
-                @match &options.dead_letter {
-                    Some(policy) => { a href=(urls::dead_letters(topic, consumer)) { (policy.topic) } @if policy.ttl_expired { ", also for messages past their TTL" } }
-                    None => { "none" }
-                }
+            @for (name, value) in options.describe(format::duration) {
+                dt { (format::capitalized(name)) }
+                dd { @if name == DEAD_LETTERS { a href=(urls::dead_letters(topic, consumer)) { (value) } } @else { (value) } }
             }
+            @for (name, value) in &options.labels { dt { "Label" } dd { code { (name) "=" (value) } } }
         }
     }
 }

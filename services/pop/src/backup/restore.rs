@@ -26,7 +26,7 @@ use super::record::{self, RestoredMessage};
 use super::{FoundTopic, with_id};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::positions::PositionClient;
+use crate::positions::{NewSubscription, PositionClient};
 use crate::stores::append::{PayloadUpload, Push};
 
 /// Handler of the calls that restore a topic.
@@ -81,9 +81,14 @@ impl Restorer {
             let problem = format!("is {}, must be at most the last restored ID, {last_id}", saved.position);
             return Err(invalid("subscription.position", problem));
         }
-        let (key, start_id) = (validate::key(found.id, &consumer), MessageId(saved.position + 1));
-        let (stored, _) =
-            self.positions.create(&key, &found.name, options, &owner, start_id, deadline).await?;
+        let new = NewSubscription {
+            key: validate::key(found.id, &consumer),
+            topic: found.name,
+            options: options.into(),
+            dead_letter_owner: owner,
+            start_id: MessageId(saved.position + 1),
+        };
+        let (stored, _) = self.positions.create(new, deadline).await?;
         Ok(v1::RestoreSubscriptionResponse { instance: stored.instance })
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::subscription_options::StoredOptions;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::{PAGE_SIZE_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
@@ -63,7 +64,7 @@ impl Saver {
             .map(|stored| v1::SavedSubscription {
                 position: position(&stored),
                 consumer: stored.consumer,
-                options: stored.options,
+                options: stored.options.map(StoredOptions::into_known),
                 instance: stored.instance,
                 dead_letter_owner: stored.dead_letter_owner,
             })
@@ -101,10 +102,6 @@ impl Saver {
     ) -> Result<v1::GetTopicRangeResponse, PopError> {
         let reference = request.topic.unwrap_or_default();
         let found = FoundTopic::confirmed(self.topics.client(), &reference, deadline).await?;
-        if found.earliest_id < MessageId::FIRST {
-            // A voter of an earlier version does not report it.
-            return Err(PopError::MalformedResponse("earliest_id"));
-        }
         Ok(v1::GetTopicRangeResponse {
             topic: Some(found.topic),
             first_id: found.earliest_id.0,

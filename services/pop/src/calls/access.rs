@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use trunkline_cluster::access::{Authorizer, QuotaExceeded, QuotaTracker, StreamPermit};
-use trunkline_ports::{Caller, NodeContext};
+use trunkline_ports::{Authentication, Caller, NodeContext};
 use trunkline_types::TopicName;
 use trunkline_types::access::{Permission, PrincipalQuota};
 use trunkline_types::limits::POP_BYTES_MAX;
@@ -78,12 +78,14 @@ impl AccessControl {
     /// # Errors
     /// [`PopError::NoGrants`] if the caller has no permission on any topic.
     pub(crate) fn listable_prefixes(&self, caller: &Caller) -> Result<Vec<String>, PopError> {
-        let visible = self.authorizer.visible_prefixes(caller);
-        if visible.is_empty() {
-            return Err(PopError::NoGrants(caller.authentication.clone()));
+        let policy = &self.ctx.map().policy;
+        match &caller.authentication {
+            Authentication::Disabled => Ok(vec![String::new()]),
+            Authentication::Principal(principal) if policy.has_permissions(principal) => {
+                Ok(policy.subscription_prefixes(principal).into_iter().map(String::from).collect())
+            }
+            other => Err(PopError::NoGrants(other.clone())),
         }
-        let Some(principal) = caller.principal() else { return Ok(visible) };
-        Ok(self.ctx.map().policy.subscription_prefixes(principal).into_iter().map(String::from).collect())
     }
 
     /// Counts a stream of `caller` as open until the permit is dropped.

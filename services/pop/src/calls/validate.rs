@@ -10,23 +10,18 @@ use trunkline_delivery::filter::Filter;
 use trunkline_delivery::token::{PrincipalTag, Token, subscription_check};
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{
-    ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEAD_LETTER_ATTEMPTS_MAX,
-    DEADLINE_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, KEY_SHARDS_MAX, LABELS_MAX, PAGE_SIZE_MAX,
+    ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEADLINE_MAX, KEY_SHARDS_MAX, PAGE_SIZE_MAX,
     PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX, POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX,
-    PROCESSING_TIME_DEFAULT, PROCESSING_TIME_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
-    RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, SUBSCRIPTION_LABELS_BYTES_MAX,
+    READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX,
     TOKENS_MAX,
 };
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
-use trunkline_wire::convert::duration::to_std;
-use trunkline_wire::convert::timestamp;
-use trunkline_wire::{check, v1};
+use trunkline_wire::convert::{duration, timestamp};
+use trunkline_wire::v1;
 
 use crate::error::{PopError, invalid};
 use crate::positions::SubscriptionKey;
 use crate::worker::commands::PopCall;
-
-const DEAD_LETTER_ATTEMPTS_DEFAULT: u32 = 5;
 
 pub(crate) fn topic(name: &str) -> Result<TopicName, PopError> {
     TopicName::new(name).map_err(|problem| invalid("topic", problem.to_string()))
@@ -101,7 +96,7 @@ pub(crate) fn key_shard(field: &str, value: Option<v1::KeyShard>) -> Result<Opti
 /// Validates a nack's delay and returns it in milliseconds.
 pub(crate) fn delay_ms(field: &str, value: Option<prost_types::Duration>) -> Result<Option<u32>, PopError> {
     let Some(value) = value else { return Ok(None) };
-    within_ms(field, duration(field, value)?, Duration::ZERO..=RETRY_DELAY_MAX).map(Some)
+    within_ms(field, value, Duration::ZERO..=RETRY_DELAY_MAX).map(Some)
 }
 
 /// Validates a new ack deadline and returns it in milliseconds.
@@ -110,13 +105,16 @@ pub(crate) fn extension_ms(
     value: Option<prost_types::Duration>,
 ) -> Result<Option<u32>, PopError> {
     let Some(value) = value else { return Ok(None) };
-    within_ms(field, duration(field, value)?, ACK_DEADLINE_MIN..=ACK_DEADLINE_MAX).map(Some)
+    within_ms(field, value, ACK_DEADLINE_MIN..=ACK_DEADLINE_MAX).map(Some)
 }
 
-fn within_ms(field: &str, value: Duration, allowed: RangeInclusive<Duration>) -> Result<u32, PopError> {
-    let (min, max) = (allowed.start().as_secs(), allowed.end().as_secs());
-    let ms = u32::try_from(value.as_millis()).ok().filter(|_| allowed.contains(&value));
-    ms.ok_or_else(|| invalid(field, format!("must be {min} s to {max} s")))
+fn within_ms(
+    field: &str,
+    value: prost_types::Duration,
+    allowed: RangeInclusive<Duration>,
+) -> Result<u32, PopError> {
+    let value = duration::within(value, allowed).map_err(|problem| invalid(field, problem))?;
+    Ok(u32::try_from(value.as_millis()).unwrap_or(u32::MAX))
 }
 
 /// Validates and decodes a Pop for its dispatcher. `round` is 0 for a unary Pop. For a Consume stream it
@@ -172,137 +170,29 @@ pub(crate) fn token(field: impl Fn() -> String, bytes: &[u8], check: u32) -> Res
     if token.check() == check { Ok(token) } else { Err(PopError::ForeignToken(field())) }
 }
 
-/// Validates a start position. A time is truncated to milliseconds, the resolution of commit times.
-fn start(field: &str, start: Option<v1::StartPosition>) -> Result<Option<v1::start_position::At>, PopError> {
-    match start.and_then(|start| start.at) {
-        Some(v1::start_position::At::MessageId(0)) => {
-            Err(invalid(format!("{field}.message_id"), "must be at least 1"))
-        }
-        Some(v1::start_position::At::Time(time)) => {
-            let ms = timestamp::to_ms(&time).ok_or_else(|| invalid_time(&format!("{field}.time")))?;
-            Ok(Some(v1::start_position::At::Time(timestamp::from_ms(ms))))
-        }
-        at => Ok(at),
-    }
-}
-
 /// Validates a Seek. Returns the subscription's names and the target position.
 pub(crate) fn seek(
     request: &v1::SeekRequest,
 ) -> Result<(TopicName, ConsumerName, v1::start_position::At), PopError> {
     let (topic, consumer) = (topic(&request.topic)?, consumer(&request.consumer)?);
     at_most("seek_id", request.seek_id.len(), SEEK_ID_BYTES_MAX, "bytes")?;
-    match start("to", request.to)? {
+    match request.to.unwrap_or_default().normalize("to")? {
         Some(at) => Ok((topic, consumer, at)),
         None => Err(invalid("to", "must be set to latest, earliest, a message ID or a time")),
     }
 }
 
 pub(crate) fn invalid_time(field: &str) -> PopError {
-    invalid(field, "is before 1970, or is not a valid timestamp")
+    invalid(field, timestamp::INVALID)
 }
 
-/// Validates subscription options and fills in the defaults, so that equivalent options compare equal.
+/// Validates and normalizes subscription options. Unlike a voter, a pop server also parses the filter.
 pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::SubscriptionOptions, PopError> {
-    let options = options.unwrap_or_default();
-    let at = start("options.start", options.start)?.unwrap_or(v1::start_position::At::Latest(v1::Latest {}));
-    let ack_deadline = match options.ack_deadline {
-        None => ACK_DEADLINE_DEFAULT,
-        Some(value) => duration("options.ack_deadline", value)?,
-    };
-    if !(ACK_DEADLINE_MIN..=ACK_DEADLINE_MAX).contains(&ack_deadline) {
-        let (min, max) = (ACK_DEADLINE_MIN.as_secs(), ACK_DEADLINE_MAX.as_secs());
-        return Err(invalid("options.ack_deadline", format!("must be {min} s to {max} s")));
-    }
-    let ack_mode = match v1::AckMode::try_from(options.ack_mode) {
-        Ok(v1::AckMode::Unspecified) => v1::AckMode::OnNextPop,
-        Ok(mode) => mode,
-        Err(_) => return Err(invalid("options.ack_mode", "is not a known ack mode")),
-    };
-    if ack_mode == v1::AckMode::Immediate && options.dead_letter.is_some() {
-        return Err(invalid("options.dead_letter", "has no meaning in IMMEDIATE, which delivers once"));
-    }
-    let key_delivery = match v1::KeyDelivery::try_from(options.key_delivery) {
-        Ok(v1::KeyDelivery::Unspecified) => v1::KeyDelivery::InOrder,
-        Ok(key_delivery) => key_delivery,
-        Err(_) => return Err(invalid("options.key_delivery", "is not a known value")),
-    };
-    check::pairs(|| "options.labels".to_owned(), &options.labels, LABELS_MAX, SUBSCRIPTION_LABELS_BYTES_MAX)?;
+    let options = options.unwrap_or_default().normalize()?;
     if !options.filter.is_empty() {
         options.filter.parse::<Filter>().map_err(|problem| invalid("options.filter", problem.to_string()))?;
     }
-    Ok(v1::SubscriptionOptions {
-        start: Some(v1::StartPosition { at: Some(at) }),
-        ack_deadline: whole_ms(ack_deadline),
-        ack_mode: ack_mode.into(),
-        retry: options.retry.map(retry).transpose()?.flatten(),
-        dead_letter: options.dead_letter.map(dead_letter).transpose()?,
-        processing_time_max: processing_time_max(options.processing_time_max, ack_deadline)?,
-        delete_after_idle: options.delete_after_idle.map(delete_after_idle).transpose()?.flatten(),
-        filter: options.filter,
-        key_delivery: key_delivery.into(),
-        labels: options.labels,
-    })
-}
-
-fn processing_time_max(
-    value: Option<prost_types::Duration>,
-    ack_deadline: Duration,
-) -> Result<Option<prost_types::Duration>, PopError> {
-    const FIELD: &str = "options.processing_time_max";
-    let time = value.map_or(Ok(PROCESSING_TIME_DEFAULT), |value| duration(FIELD, value))?;
-    if !(ack_deadline..=PROCESSING_TIME_MAX).contains(&time) {
-        let (min, max) = (ack_deadline.as_secs_f64(), PROCESSING_TIME_MAX.as_secs());
-        return Err(invalid(
-            FIELD,
-            format!(
-                "is {} s, but must be at least the ack deadline of {min} s and at most {max} s",
-                time.as_secs_f64()
-            ),
-        ));
-    }
-    Ok(whole_ms(time))
-}
-
-fn delete_after_idle(value: prost_types::Duration) -> Result<Option<prost_types::Duration>, PopError> {
-    const FIELD: &str = "options.delete_after_idle";
-    let time = duration(FIELD, value)?;
-    if !(DELETE_AFTER_IDLE_MIN..=DELETE_AFTER_IDLE_MAX).contains(&time) {
-        let (min, max) = (DELETE_AFTER_IDLE_MIN.as_secs(), DELETE_AFTER_IDLE_MAX.as_secs());
-        return Err(invalid(FIELD, format!("must be {min} s to {max} s")));
-    }
-    Ok(whole_ms(time))
-}
-
-fn whole_ms(duration: Duration) -> Option<prost_types::Duration> {
-    let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    prost_types::Duration::try_from(Duration::from_millis(ms)).ok()
-}
-
-/// Validates a retry policy. Returns `None` if it has no delay.
-fn retry(value: v1::RetryPolicy) -> Result<Option<v1::RetryPolicy>, PopError> {
-    let min = duration("options.retry.min", value.min.unwrap_or_default())?;
-    let max = value.max.map_or(Ok(min), |max| duration("options.retry.max", max))?;
-    if max > RETRY_DELAY_MAX {
-        let most = RETRY_DELAY_MAX.as_secs();
-        return Err(invalid("options.retry.max", format!("must be at most {most} s")));
-    }
-    if min > max {
-        return Err(invalid("options.retry.min", "must be at most options.retry.max"));
-    }
-    let is_none = max.as_millis() == 0;
-    Ok((!is_none).then(|| v1::RetryPolicy { min: whole_ms(min), max: whole_ms(max) }))
-}
-
-fn dead_letter(value: v1::DeadLetterPolicy) -> Result<v1::DeadLetterPolicy, PopError> {
-    let name = TopicName::new(value.topic);
-    let name = name.map_err(|problem| invalid("options.dead_letter.topic", problem.to_string()))?;
-    let attempts = if value.attempts == 0 { DEAD_LETTER_ATTEMPTS_DEFAULT } else { value.attempts };
-    if attempts > DEAD_LETTER_ATTEMPTS_MAX {
-        let problem = format!("is {attempts}, at most {DEAD_LETTER_ATTEMPTS_MAX} are allowed");
-        return Err(invalid("options.dead_letter.attempts", problem));
-    }
-    Ok(v1::DeadLetterPolicy { topic: name.as_str().to_owned(), attempts, ttl_expired: value.ttl_expired })
+    Ok(options)
 }
 
 /// Rejects options whose dead letter topic is the subscription's own topic.
@@ -396,11 +286,7 @@ pub(crate) fn at_most(field: &str, value: usize, max: usize, unit: &str) -> Resu
 }
 
 fn wait(wait: Option<prost_types::Duration>) -> Result<Duration, PopError> {
-    wait.map_or(Ok(Duration::ZERO), |value| duration("wait", value))
-}
-
-fn duration(field: &str, value: prost_types::Duration) -> Result<Duration, PopError> {
-    to_std(value).ok_or_else(|| invalid(field, "must not be negative"))
+    duration::checked(wait.unwrap_or_default()).map_err(|problem| invalid("wait", problem))
 }
 
 #[cfg(test)]
@@ -474,40 +360,6 @@ mod tests {
         );
     }
 
-    #[test]
-    fn options_are_normalized_and_bounded() {
-        let normalized = options(None).unwrap();
-        assert_eq!(normalized.ack_deadline.map(|deadline| deadline.seconds), Some(30));
-        assert_eq!(options(Some(normalized.clone())).unwrap(), normalized);
-        let deadline = |seconds| v1::SubscriptionOptions {
-            ack_deadline: Some(prost_types::Duration { seconds, nanos: 0 }),
-            ..v1::SubscriptionOptions::default()
-        };
-        let error = options(Some(deadline(601))).unwrap_err();
-        assert_eq!(problem(&error), "options.ack_deadline must be 1 s to 600 s");
-        let zero = v1::StartPosition { at: Some(v1::start_position::At::MessageId(0)) };
-        let start = Some(zero);
-        assert!(options(Some(v1::SubscriptionOptions { start, ..Default::default() })).is_err());
-        let retry = v1::RetryPolicy { min: Some(prost_types::Duration { seconds: 2, nanos: 7 }), max: None };
-        let dead_letter = v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 0, ttl_expired: false };
-        let requested = v1::SubscriptionOptions {
-            ack_mode: v1::AckMode::Explicit.into(),
-            retry: Some(retry),
-            dead_letter: Some(dead_letter),
-            ..Default::default()
-        };
-        let normalized = options(Some(requested.clone())).unwrap();
-        let two = Some(prost_types::Duration { seconds: 2, nanos: 0 });
-        assert_eq!(normalized.retry, Some(v1::RetryPolicy { min: two, max: two }), "whole milliseconds");
-        assert_eq!(normalized.dead_letter.as_ref().map(|to| to.attempts), Some(5));
-        assert_eq!(options(Some(normalized.clone())).unwrap(), normalized);
-        let ack_mode = v1::AckMode::Immediate.into();
-        let error = options(Some(v1::SubscriptionOptions { ack_mode, ..requested })).unwrap_err();
-        assert!(problem(&error).starts_with("options.dead_letter has no meaning in IMMEDIATE"));
-        let unknown = options(Some(v1::SubscriptionOptions { ack_mode: 9, ..Default::default() }));
-        assert_eq!(problem(&unknown.unwrap_err()), "options.ack_mode is not a known ack mode");
-    }
-
     fn latest() -> v1::StartPosition {
         v1::StartPosition { at: Some(v1::start_position::At::Latest(v1::Latest {})) }
     }
@@ -533,7 +385,7 @@ mod tests {
             (request(to(time(-5)), ""), "to.time is before 1970, or is not a valid timestamp"),
             (request(Some(latest()), &"x".repeat(65)), "seek_id is 65, at most 64 bytes are allowed"),
         ] {
-            assert_eq!(seek(&request).unwrap_err().to_string(), expected);
+            assert_eq!(seek(&request).unwrap_err().to_status().message(), expected);
         }
     }
 }

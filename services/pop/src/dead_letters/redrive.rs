@@ -179,7 +179,7 @@ impl RedriveHandler {
             self.positions.find(&key, deadline).await?
         };
         let Some(stored) = stored else { return Err(PopError::NoSubscription(topic, key.consumer)) };
-        let source = source.or_else(|| dead_letter_topic(stored.options.as_ref()?)).ok_or_else(|| {
+        let source = source.or_else(|| dead_letter_topic(&stored)).ok_or_else(|| {
             invalid("dead_letter_topic", "must be set, because the subscription has no dead-letter policy")
         })?;
         Ok((FailedSubscription { topic, key, instance: stored.instance }, source))

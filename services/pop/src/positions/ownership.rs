@@ -1,18 +1,15 @@
 //! Converts a stored subscription to the initial state of its dispatcher.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use trunkline_delivery::dispatcher::{Ownership, Policy};
 use trunkline_delivery::filter::Filter;
-use trunkline_delivery::position::{AckMode, AttemptCounts, KeyDelivery, Retry, RetryDelay};
+use trunkline_delivery::position::{AttemptCounts, RetryDelay};
 use trunkline_delivery::token::{TokenKey, subscription_check};
 use trunkline_ports::{Authentication, Caller};
 use trunkline_types::access::Principal;
-use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, PROCESSING_TIME_DEFAULT};
 use trunkline_types::{FencingToken, Generation, MessageId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
-use trunkline_wire::v1;
 
 use crate::error::PopError;
 use crate::positions::SubscriptionKey;
@@ -25,7 +22,6 @@ pub(crate) fn ownership(
     now_ms: u64,
     commit_time_ms: Option<u64>,
 ) -> Ownership {
-    let options = subscription.options.clone().unwrap_or_default();
     let counts = subscription.delivery_counts.iter();
     Ownership {
         check: subscription_check(key.topic, &key.consumer),
@@ -46,7 +42,7 @@ pub(crate) fn ownership(
             })
             .collect(),
         dead_lettering: subscription.dead_letter_keys.iter().map(|key| MessageId(key.message_id)).collect(),
-        policy: policy(&options),
+        policy: policy(subscription),
     }
 }
 
@@ -57,8 +53,8 @@ pub(crate) fn filter(subscription: &StoredSubscription) -> Result<Option<Filter>
 }
 
 /// Returns the subscription's dead letter topic, if it has one.
-pub(crate) fn dead_letter_topic(options: &v1::SubscriptionOptions) -> Option<TopicName> {
-    TopicName::new(options.dead_letter.as_ref()?.topic.clone()).ok()
+pub(crate) fn dead_letter_topic(subscription: &StoredSubscription) -> Option<TopicName> {
+    subscription.options.as_ref()?.dead_letter_topic()
 }
 
 /// Returns the value of `StoredSubscription::dead_letter_owner` for a dead-letter policy that `caller` sets.
@@ -77,32 +73,6 @@ pub(crate) fn dead_letter_owner(subscription: &StoredSubscription) -> Caller {
 }
 
 /// Returns the options that a dispatcher enforces.
-pub(crate) fn policy(options: &v1::SubscriptionOptions) -> Policy {
-    let ms = |duration: Option<prost_types::Duration>| {
-        let duration = duration.and_then(|duration| Duration::try_from(duration).ok());
-        duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
-    };
-    let ms_u32 = |duration| u32::try_from(ms(duration).unwrap_or(0)).unwrap_or(u32::MAX);
-    let retry = options.retry.as_ref();
-    Policy {
-        ack_mode: match options.ack_mode() {
-            v1::AckMode::Unspecified | v1::AckMode::OnNextPop => AckMode::OnNextPop,
-            v1::AckMode::Explicit => AckMode::Explicit,
-            v1::AckMode::Immediate => AckMode::Immediate,
-        },
-        ack_deadline_ms: ms(options.ack_deadline).unwrap_or(ACK_DEADLINE_DEFAULT.as_secs() * 1_000),
-        processing_time_max_ms: ms(options.processing_time_max)
-            .unwrap_or(PROCESSING_TIME_DEFAULT.as_secs() * 1_000),
-        retry: retry.map_or_else(Retry::default, |retry| Retry {
-            min_ms: ms_u32(retry.min),
-            max_ms: ms_u32(retry.max),
-        }),
-        attempts_max: options.dead_letter.as_ref().map(|to| to.attempts),
-        dead_letters_ttl_expired: options.dead_letter.as_ref().is_some_and(|to| to.ttl_expired),
-        key_delivery: match options.key_delivery() {
-            v1::KeyDelivery::Unspecified | v1::KeyDelivery::InOrder => KeyDelivery::InOrder,
-            v1::KeyDelivery::OneAtATime => KeyDelivery::OneAtATime,
-            v1::KeyDelivery::Unordered => KeyDelivery::Unordered,
-        },
-    }
+pub(crate) fn policy(subscription: &StoredSubscription) -> Policy {
+    subscription.options.as_deref().map(Policy::from).unwrap_or_default()
 }

@@ -18,7 +18,7 @@ use trunkline_wire::v1;
 use crate::calls::access::AccessControl;
 use crate::error::PopError;
 use crate::positions::change::SubscriptionChange;
-use crate::positions::ownership::{dead_letter_owner_name, dead_letter_topic};
+use crate::positions::ownership::dead_letter_owner_name;
 use crate::positions::{ChangeOutcome, PositionClient, SubscriptionKey};
 use crate::reading::starts::StartResolver;
 use crate::routing::DispatchRouter;
@@ -94,12 +94,12 @@ impl SubscriptionAdmin {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             let options = changes.apply_to(&seen.options.clone().unwrap_or_default())?;
-            if let Some(to) = dead_letter_topic(&options).filter(|_| may_create) {
+            if let Some(to) = options.dead_letter_topic().filter(|_| may_create) {
                 self.topics.find_or_create(&to, caller, deadline).await?;
             }
             let owner =
                 if new_target.is_some() { dead_letter_owner_name(caller) } else { &seen.dead_letter_owner };
-            match self.positions.update(&key, &seen, options, owner, deadline).await? {
+            match self.positions.update(&key, &seen, options.into(), owner, deadline).await? {
                 ChangeOutcome::Done(updated) => {
                     let dispatcher = updated.dispatcher.clone();
                     self.notify_dispatcher(

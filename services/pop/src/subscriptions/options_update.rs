@@ -1,88 +1,27 @@
 //! The changes that an UpdateSubscription request makes to a subscription's options.
 
+use std::sync::LazyLock;
+
+use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, MessageDescriptor};
+use trunkline_api::subscription_options::{IMMUTABLE, StoredOptions};
+use trunkline_api::{DESCRIPTORS, v1};
 use trunkline_types::TopicName;
 use trunkline_types::limits::ACK_DEADLINE_MIN;
-use trunkline_wire::v1;
 
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::positions::ownership::dead_letter_topic;
 
-/// The path of the filter in an update mask.
-const FILTER: &str = "filter";
-const KEY_DELIVERY: &str = "key_delivery";
-const IMMUTABLE: &str = "cannot be changed; create another subscription instead";
+static OPTIONS: LazyLock<MessageDescriptor> = LazyLock::new(|| {
+    let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build script encoded them");
+    pool.get_message_by_name("trunkline.v1.SubscriptionOptions").expect("the public API has this message")
+});
 
 /// The validated changes of an UpdateSubscription request.
 #[derive(Clone, Debug)]
 pub(crate) struct OptionsUpdate {
     options: v1::SubscriptionOptions,
-    /// The options to change. Their new values are in `options`.
-    fields: Vec<OptionField>,
-    /// Whether the request states the filter, which must then equal the current one.
-    states_filter: bool,
-    /// Like `states_filter`, for `key_delivery`.
-    states_key_delivery: bool,
-}
-
-/// A subscription option that can be updated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum OptionField {
-    AckDeadline,
-    AckMode,
-    Retry,
-    DeadLetter,
-    ProcessingTimeMax,
-    DeleteAfterIdle,
-    Labels,
-}
-
-impl OptionField {
-    const ALL: [Self; 7] = [
-        Self::AckDeadline,
-        Self::AckMode,
-        Self::Retry,
-        Self::DeadLetter,
-        Self::ProcessingTimeMax,
-        Self::DeleteAfterIdle,
-        Self::Labels,
-    ];
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::AckDeadline => "ack_deadline",
-            Self::AckMode => "ack_mode",
-            Self::Retry => "retry",
-            Self::DeadLetter => "dead_letter",
-            Self::ProcessingTimeMax => "processing_time_max",
-            Self::DeleteAfterIdle => "delete_after_idle",
-            Self::Labels => "labels",
-        }
-    }
-
-    fn is_set(self, options: &v1::SubscriptionOptions) -> bool {
-        match self {
-            Self::AckDeadline => options.ack_deadline.is_some(),
-            Self::AckMode => options.ack_mode != 0,
-            Self::Retry => options.retry.is_some(),
-            Self::DeadLetter => options.dead_letter.is_some(),
-            Self::ProcessingTimeMax => options.processing_time_max.is_some(),
-            Self::DeleteAfterIdle => options.delete_after_idle.is_some(),
-            Self::Labels => !options.labels.is_empty(),
-        }
-    }
-
-    fn copy(self, from: &v1::SubscriptionOptions, to: &mut v1::SubscriptionOptions) {
-        match self {
-            Self::AckDeadline => to.ack_deadline = from.ack_deadline,
-            Self::AckMode => to.ack_mode = from.ack_mode,
-            Self::Retry => to.retry = from.retry,
-            Self::DeadLetter => to.dead_letter.clone_from(&from.dead_letter),
-            Self::ProcessingTimeMax => to.processing_time_max = from.processing_time_max,
-            Self::DeleteAfterIdle => to.delete_after_idle = from.delete_after_idle,
-            Self::Labels => to.labels.clone_from(&from.labels),
-        }
-    }
+    /// The options that the request states. Their new values are in `options`.
+    fields: Vec<FieldDescriptor>,
 }
 
 impl OptionsUpdate {
@@ -95,63 +34,76 @@ impl OptionsUpdate {
             if options.start.is_some() {
                 return Err(invalid("options.start", "cannot be updated; use Seek instead"));
             }
-            OptionField::ALL.into_iter().filter(|field| field.is_set(&options)).collect()
+            reflect(&options).fields().map(|(field, _)| field).collect()
         } else {
-            paths
-                .iter()
-                .filter(|path| ![FILTER, KEY_DELIVERY].contains(&path.as_str()))
-                .map(|path| parse_field(path))
-                .collect::<Result<_, _>>()?
+            let mut fields = paths.iter().map(|path| parse_field(path)).collect::<Result<Vec<_>, _>>()?;
+            // A mask may name an option twice, but its value can be taken only once.
+            fields.sort_by_key(FieldDescriptor::number);
+            fields.dedup();
+            fields
         };
-        let states =
-            |name, is_set| if paths.is_empty() { is_set } else { paths.iter().any(|path| path == name) };
-        let states_filter = states(FILTER, !options.filter.is_empty());
-        let states_key_delivery = states(KEY_DELIVERY, options.key_delivery != 0);
         // Validate the new values now, before any lookup. The shortest ack deadline is valid with any other option.
-        let changes = Self { options, fields, states_filter: false, states_key_delivery: false };
-        let ack_deadline = ACK_DEADLINE_MIN.try_into().ok();
-        changes.apply_to(&v1::SubscriptionOptions { ack_deadline, ..Default::default() }).map(|_| Self {
-            states_filter,
-            states_key_delivery,
-            ..changes
-        })
+        let (changes, ack_deadline) = (Self { options, fields }, ACK_DEADLINE_MIN.try_into().ok());
+        changes.copy_into(&v1::SubscriptionOptions { ack_deadline, ..Default::default() })?;
+        Ok(changes)
     }
 
     /// Returns the dead-letter topic, if the update sets a dead-letter policy.
     pub(crate) fn dead_letter_topic(&self) -> Option<TopicName> {
-        dead_letter_topic(&self.options).filter(|_| self.fields.contains(&OptionField::DeadLetter))
+        self.options
+            .dead_letter_topic()
+            .filter(|_| self.fields.iter().any(|field| field.name() == "dead_letter"))
     }
 
     /// Returns `current` with the changes applied, validated as a whole.
-    pub(crate) fn apply_to(
-        &self,
-        current: &v1::SubscriptionOptions,
-    ) -> Result<v1::SubscriptionOptions, PopError> {
-        if self.states_filter && self.options.filter != current.filter {
-            return Err(invalid("options.filter", IMMUTABLE));
+    pub(crate) fn apply_to(&self, current: &StoredOptions) -> Result<v1::SubscriptionOptions, PopError> {
+        if current.has_unknown_fields() {
+            return Err(PopError::UnknownOptions);
         }
-        let key_delivery =
-            |options: &v1::SubscriptionOptions| options.key_delivery.max(v1::KeyDelivery::InOrder.into());
-        if self.states_key_delivery && key_delivery(&self.options) != key_delivery(current) {
-            return Err(invalid("options.key_delivery", IMMUTABLE));
+        let updated = self.copy_into(current)?;
+        let (before, after) = (reflect(current), reflect(&updated));
+        let mut immutable = self.fields.iter().filter(|field| IMMUTABLE.contains(&field.name()));
+        match immutable.find(|field| before.get_field(field) != after.get_field(field)) {
+            Some(field) => Err(invalid(
+                format!("options.{}", field.name()),
+                "cannot be changed; create another subscription instead",
+            )),
+            None => Ok(updated),
         }
-        let mut updated = current.clone();
-        self.fields.iter().for_each(|field| field.copy(&self.options, &mut updated));
-        validate::options(Some(updated))
+    }
+
+    /// Returns `base` with the stated options replaced, in normalized form.
+    fn copy_into(&self, base: &v1::SubscriptionOptions) -> Result<v1::SubscriptionOptions, PopError> {
+        let (mut stated, mut updated) = (reflect(&self.options), reflect(base));
+        for field in &self.fields {
+            match stated.take_field(field) {
+                Some(value) => updated.set_field(field, value),
+                None => updated.clear_field(field),
+            }
+        }
+        validate::options(Some(updated.transcode_to().expect("the types have the same descriptor")))
     }
 }
 
+fn reflect(options: &v1::SubscriptionOptions) -> DynamicMessage {
+    let mut message = DynamicMessage::new(OPTIONS.clone());
+    message.transcode_from(options).expect("the types have the same descriptor");
+    message
+}
+
 /// Parses a path of the update mask.
-fn parse_field(path: &str) -> Result<OptionField, PopError> {
+fn parse_field(path: &str) -> Result<FieldDescriptor, PopError> {
     if path == "start" {
         return Err(invalid("update_mask", "names start, which cannot be updated; use Seek instead"));
     }
-    let known = OptionField::ALL.into_iter().find(|field| field.name() == path);
-    known.ok_or_else(|| invalid("update_mask", format!("names {path:?}, which is not a subscription option")))
+    let field = OPTIONS.get_field_by_name(path);
+    field.ok_or_else(|| invalid("update_mask", format!("names {path:?}, which is not a subscription option")))
 }
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
+
     use super::*;
 
     fn seconds(seconds: i64) -> Option<prost_types::Duration> {
@@ -173,16 +125,17 @@ mod tests {
     fn update_applies_masked_or_set_options() {
         let dead_letter =
             Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 3, ttl_expired: false });
-        let current = v1::SubscriptionOptions {
+        let current = StoredOptions::from(v1::SubscriptionOptions {
             start: Some(latest()),
             ack_deadline: seconds(7),
             ack_mode: v1::AckMode::Explicit.into(),
             dead_letter: dead_letter.clone(),
             ..Default::default()
-        };
+        });
         let cases = [
             (&["ack_deadline"][..], seconds(9), 9),
             (&["ack_deadline"], None, 30),
+            (&["ack_deadline", "labels", "ack_deadline"], seconds(9), 9),
             (&[], seconds(9), 9),
             (&[], None, 7),
         ];
@@ -204,7 +157,32 @@ mod tests {
         let options = Some(v1::SubscriptionOptions { ack_mode, ..Default::default() });
         let immediate = v1::UpdateSubscriptionRequest { options, ..Default::default() };
         let error = OptionsUpdate::from_request(&immediate).unwrap().apply_to(&current).unwrap_err();
-        assert!(error.to_string().starts_with("options.dead_letter has no meaning in IMMEDIATE"));
+        assert!(error.to_status().message().starts_with("options.dead_letter has no meaning in IMMEDIATE"));
+    }
+
+    #[test]
+    fn update_keeps_immutable_and_unknown_options() {
+        let apply = |paths, current: &[u8]| {
+            let changes = OptionsUpdate::from_request(&update(paths, None)).unwrap();
+            changes
+                .apply_to(&StoredOptions::decode(current).unwrap())
+                .map(drop)
+                .map_err(|error| error.to_string())
+        };
+        let with = |key_delivery: v1::KeyDelivery| {
+            let options = v1::SubscriptionOptions { key_delivery: key_delivery.into(), ..Default::default() };
+            options.normalize().unwrap().encode_to_vec()
+        };
+        let (in_order, unordered) = (with(v1::KeyDelivery::InOrder), with(v1::KeyDelivery::Unordered));
+        assert_eq!(apply(&["key_delivery"], &in_order), Ok(()));
+        assert_eq!(apply(&["labels"], &unordered), Ok(()));
+        assert!(
+            apply(&["key_delivery"], &unordered)
+                .unwrap_err()
+                .starts_with("options.key_delivery cannot be changed")
+        );
+        let newer = [&in_order[..], &[0xa0, 6, 7]].concat();
+        assert_eq!(apply(&["labels"], &newer), Err(PopError::UnknownOptions.to_string()));
     }
 
     #[test]
@@ -217,7 +195,7 @@ mod tests {
             (update(&["hue"], None), "update_mask names \"hue\", which is not a subscription option"),
             (update(&[], seconds(601)), "options.ack_deadline must be 1 s to 600 s"),
         ] {
-            assert_eq!(OptionsUpdate::from_request(&request).unwrap_err().to_string(), expected);
+            assert_eq!(OptionsUpdate::from_request(&request).unwrap_err().to_status().message(), expected);
         }
     }
 }

@@ -153,7 +153,7 @@ async fn consume_rejects_invalid_acks_individually() {
     let errors: Vec<_> =
         received.errors.iter().map(|error| error.status.as_ref().unwrap().message.as_str()).collect();
     assert!(errors.contains(&"acks[1] is not a delivery token"), "{errors:?}");
-    assert!(errors.contains(&"nacks.delay must be 0 s to 3600 s"), "{errors:?}");
+    assert!(errors.contains(&"nacks.delay must be 0 s to 1 h"), "{errors:?}");
     let again = consumer.deliveries().await;
     assert_eq!(
         (ids(&again), again[0].attempt, again[0].nacks),

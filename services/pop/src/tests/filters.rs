@@ -87,6 +87,6 @@ async fn filter_is_validated_and_immutable() {
 
 #[test]
 fn stored_filter_that_cannot_be_parsed_is_an_error() {
-    let stored = StoredSubscription { options: Some(with_filter("size > 3")), ..Default::default() };
+    let stored = StoredSubscription { options: Some(with_filter("size > 3").into()), ..Default::default() };
     assert_eq!(crate::positions::ownership::filter(&stored).unwrap_err().code(), Code::Internal);
 }

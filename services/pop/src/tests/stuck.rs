@@ -91,7 +91,7 @@ async fn extension_fails_at_the_processing_time_limit() {
     let error = cluster.update_to("nyc", limit(29)).await.unwrap_err();
     assert_eq!(
         error.message(),
-        "options.processing_time_max is 29 s, but must be at least the ack deadline of 30 s and at most 604800 s"
+        "options.processing_time_max is 29 s, but must be at least the ack deadline of 30 s and at most 7 days"
     );
     let held = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap());
     cluster.update_to("nyc", limit(40)).await.unwrap();

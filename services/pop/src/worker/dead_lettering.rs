@@ -60,7 +60,7 @@ pub(super) struct DeadLetters {
 impl DeadLetters {
     pub(super) fn new(context: &WorkerContext, acquired: &StoredSubscription) -> Self {
         Self {
-            to: acquired.options.as_ref().and_then(dead_letter_topic),
+            to: dead_letter_topic(acquired),
             owner: dead_letter_owner(acquired),
             instance: acquired.instance,
             warned_at: None,
@@ -76,7 +76,7 @@ impl DeadLetters {
 
     /// Adopts the dead letter topic and the owner of updated options.
     pub(super) fn configure(&mut self, current: &StoredSubscription) {
-        self.to = current.options.as_ref().and_then(dead_letter_topic);
+        self.to = dead_letter_topic(current);
         self.owner = dead_letter_owner(current);
     }
 

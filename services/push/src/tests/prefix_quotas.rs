@@ -124,7 +124,7 @@ async fn new_topics_get_the_lowest_retention_quota() {
         ..retention(30, 0)
     };
     for (options, expected) in [
-        (retention(61, 0), "options.retention_age is 61s, but the quota of prefix \"\" allows at most 60s"),
+        (retention(61, 0), "options.retention_age is 61 s, but the quota of prefix \"\" allows at most 60 s"),
         (
             retention(0, 3 * MIB),
             "options.retention_bytes is 3145728, but the quota of prefix \"a.\" allows at most 2097152",

@@ -12,8 +12,9 @@ pub(super) fn seek(instance: u64, generation_seen: u64, number: u64, start_id: u
     })
 }
 
-pub(super) fn with_deadline(ack_deadline_ms: u32) -> Options {
-    Options { ack_deadline_ms, ..options(Start::Latest) }
+fn with_deadline(ms: u64) -> Options {
+    let ack_deadline = std::time::Duration::from_millis(ms).try_into().ok();
+    stored(SubscriptionOptions { ack_deadline, ..Default::default() })
 }
 
 pub(super) fn update(instance: u64, seen: Options, options: Options) -> Entry {
@@ -95,7 +96,7 @@ fn repeated_and_delayed_seeks_are_ignored() {
 #[test]
 fn seeking_leaves_other_subscriptions_alone() {
     let mut positions = at_six();
-    positions.apply(12, create("d", Start::Earliest, 1));
+    positions.apply(12, create("d", EARLIEST, 1));
     let before = positions.find(TOPIC, &consumer("d")).cloned();
     positions.apply(13, seek(9, 0, 77, 3));
     assert_eq!(positions.find(TOPIC, &consumer("d")).cloned(), before);
@@ -104,18 +105,16 @@ fn seeking_leaves_other_subscriptions_alone() {
 #[test]
 fn update_compares_options_and_keeps_dispatcher() {
     let mut positions = at_six();
-    let (first, second) = (options(Start::Latest), with_deadline(1_000));
-    let requested = Options { start: Start::Id(MessageId(99)), ..second.clone() };
-    let ApplyResult::Updated(updated) = positions.apply(12, update(9, first.clone(), requested.clone()))
-    else {
+    let (first, second) = (options(LATEST), with_deadline(1_000));
+    let ApplyResult::Updated(updated) = positions.apply(12, update(9, first.clone(), second.clone())) else {
         panic!("not updated")
     };
-    assert_eq!((&updated.options, updated.revision), (&second, 1), "the start cannot be updated");
+    assert_eq!((&updated.options, updated.revision), (&second, 1));
     assert_eq!(
         (updated.generation, updated.fencing_token, updated.position().0),
         (Generation(0), FencingToken(1), 6)
     );
-    let ApplyResult::Updated(again) = positions.apply(13, update(9, first.clone(), requested)) else {
+    let ApplyResult::Updated(again) = positions.apply(13, update(9, first.clone(), second.clone())) else {
         panic!("a repetition")
     };
     assert_eq!(again.revision, 1);
@@ -126,7 +125,7 @@ fn update_compares_options_and_keeps_dispatcher() {
     assert_eq!(current.options, second);
     assert!(matches!(positions.apply(15, update(8, second.clone(), third)), ApplyResult::Conflict(_)));
     assert_eq!(positions.apply(16, commit(9, 0, 1, &[7..8])), ApplyResult::Committed);
-    assert!(matches!(positions.apply(17, create("c", Start::Latest, 1)), ApplyResult::OptionsDiffer(_)));
+    assert!(matches!(positions.apply(17, create("c", LATEST, 1)), ApplyResult::OptionsDiffer(_)));
 }
 
 #[test]
@@ -139,7 +138,7 @@ fn recreated_subscription_is_new_instance() {
     for entry in [commit(9, 0, 1, &[7..8]), acquire(1, 1), seek(9, 0, 77, 3)] {
         assert_eq!(positions.apply(15, entry), ApplyResult::NotFound);
     }
-    positions.apply(16, create("c", Start::Earliest, 1));
+    positions.apply(16, create("c", EARLIEST, 1));
     assert_eq!(
         positions.apply(17, delete(9)),
         ApplyResult::NotFound,
@@ -154,7 +153,7 @@ fn recreated_subscription_is_new_instance() {
 fn snapshot_keeps_seeks_and_updates() {
     let mut positions = at_six();
     positions.apply(12, seek(9, 0, 77, 3));
-    positions.apply(13, update(9, options(Start::Latest), with_deadline(1_000)));
+    positions.apply(13, update(9, options(LATEST), with_deadline(1_000)));
     let mut restored = Positions::default();
     restored.restore(&positions.snapshot()).unwrap();
     assert_eq!(restored.subscriptions, positions.subscriptions);

@@ -20,7 +20,7 @@ fn with_keys() -> Positions {
 #[test]
 fn keys_reach_next_dispatcher() {
     let (mut positions, mut restored) = (with_keys(), Positions::default());
-    positions.apply(12, create("b", Start::Latest, 1));
+    positions.apply(12, create("b", LATEST, 1));
     restored.restore(&positions.snapshot()).unwrap();
     assert_eq!(restored.subscriptions, positions.subscriptions);
     // The second acquisition is a retry after a lost response.

@@ -9,14 +9,15 @@ const LIMIT_MS: u64 = 100_000;
 const DUE_MS: u64 = LIMIT_MS + 10_000 + GRACE_MS;
 
 fn limited() -> Options {
-    Options { delete_after_idle_ms: Some(LIMIT_MS), ..options(Start::Latest) }
+    let delete_after_idle = std::time::Duration::from_millis(LIMIT_MS).try_into().ok();
+    stored(SubscriptionOptions { delete_after_idle, ..Default::default() })
 }
 
 /// Returns a group with one subscription that has a limit, and timers that have started at time 0.
 fn idle() -> (Positions, IdleTimers) {
     let (mut positions, mut timers) = (dispatched(), IdleTimers::default());
-    positions.apply(11, update(9, options(Start::Latest), limited()));
-    positions.apply(12, create("forever", Start::Latest, 1));
+    positions.apply(11, update(9, options(LATEST), limited()));
+    positions.apply(12, create("forever", LATEST, 1));
     assert_eq!(timers.check(0, &positions), []);
     (positions, timers)
 }
@@ -35,14 +36,14 @@ fn idle_subscription_is_deleted() {
 
 #[test]
 fn any_use_prevents_a_proposed_deletion() {
-    let Entry::Create(again) = create("c", Start::Latest, 5) else { unreachable!() };
+    let Entry::Create(again) = create("c", LATEST, 5) else { unreachable!() };
     for entry in [
         Entry::Create(Create { options: limited(), ..again }),
         acquire(1, 2),
         commit(9, 0, 1, &[]),
         seek(9, 0, 77, 3),
         update(9, limited(), limited()),
-        update(9, limited(), options(Start::Latest)),
+        update(9, limited(), options(LATEST)),
     ] {
         let (mut positions, mut timers) = idle();
         let due = timers.check(DUE_MS, &positions).remove(0);
@@ -58,7 +59,7 @@ fn deletion_spares_a_recreated_subscription() {
     let (mut positions, mut timers) = idle();
     let due = timers.check(DUE_MS, &positions).remove(0);
     positions.apply(13, administration::delete(9));
-    positions.apply(14, create("c", Start::Latest, 5));
+    positions.apply(14, create("c", LATEST, 5));
     assert_eq!(found(&positions).activity, due.activity_seen);
     assert_eq!(positions.apply(15, Entry::DeleteIdle(due)), ApplyResult::NotFound);
 }

@@ -1,0 +1,191 @@
+//! The flags that set subscription options, for `trunkline subscribe` and `trunkline subscriptions update`.
+
+use trunkline_client::api::{AckMode, DeadLetterPolicy, KeyDelivery, RetryPolicy, SubscriptionOptions};
+use trunkline_delivery::filter::{Filter, FilterError};
+
+use crate::args::{StartAt, api_duration, pair};
+
+/// The flags of the options that can be changed later. Both commands have them.
+#[derive(Clone, Debug, clap::Args)]
+struct ChangeableFlags {
+    /// Redeliver a message that is not acknowledged within this time [initially: 30s]
+    #[arg(long, value_name = "TIME", value_parser = api_duration)]
+    ack_deadline: Option<prost_types::Duration>,
+    /// How messages are acknowledged [initially: on-next-pop]
+    #[arg(long, value_enum, value_name = "MODE")]
+    ack_mode: Option<AckModeArg>,
+    /// Delay before redelivering a nacked or timed-out message; doubles from MIN to MAX [initially: no delay]
+    #[arg(long, value_name = "MIN..MAX", value_parser = retry)]
+    retry: Option<RetryPolicy>,
+    /// Move messages that fail repeatedly to this topic
+    #[arg(long, value_name = "TOPIC")]
+    dead_letter: Option<String>,
+    /// Number of delivery attempts before a message is dead-lettered [initially: 5]
+    #[arg(long, value_name = "N", requires = "dead_letter", value_parser = clap::value_parser!(u32).range(1..))]
+    attempts: Option<u32>,
+    /// Also dead-letter the messages whose TTL has passed. With --dead-letter alone, they are skipped
+    #[arg(long, requires = "dead_letter")]
+    dead_letter_ttl_expired: bool,
+    /// The longest time for which a client can keep a message by extending its ack deadline [initially: 1h]
+    #[arg(long, value_name = "TIME", value_parser = api_duration)]
+    processing_time_max: Option<prost_types::Duration>,
+    /// Delete the subscription when no client has used it for this long [initially: never]
+    #[arg(long, value_name = "TIME", value_parser = api_duration)]
+    delete_after_idle: Option<prost_types::Duration>,
+    /// Set a label; can be repeated. An update replaces all existing labels
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
+    labels: Vec<(String, String)>,
+}
+
+impl ChangeableFlags {
+    /// Returns the names of the options whose flags are given, for an update mask.
+    fn paths(&self) -> Vec<String> {
+        let options = [
+            ("ack_deadline", self.ack_deadline.is_some()),
+            ("ack_mode", self.ack_mode.is_some()),
+            ("retry", self.retry.is_some()),
+            ("dead_letter", self.dead_letter.is_some()),
+            ("processing_time_max", self.processing_time_max.is_some()),
+            ("delete_after_idle", self.delete_after_idle.is_some()),
+            ("labels", !self.labels.is_empty()),
+        ];
+        options.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned()).collect()
+    }
+
+    /// Returns the options. Those whose flags are omitted are not set.
+    fn into_options(self) -> SubscriptionOptions {
+        SubscriptionOptions {
+            ack_deadline: self.ack_deadline,
+            ack_mode: self.ack_mode.map_or(AckMode::Unspecified, AckMode::from).into(),
+            retry: self.retry,
+            dead_letter: self.dead_letter.map(|topic| DeadLetterPolicy {
+                topic,
+                attempts: self.attempts.unwrap_or_default(),
+                ttl_expired: self.dead_letter_ttl_expired,
+            }),
+            processing_time_max: self.processing_time_max,
+            delete_after_idle: self.delete_after_idle,
+            labels: self.labels.into_iter().collect(),
+            ..SubscriptionOptions::default()
+        }
+    }
+}
+
+/// The options of a new subscription.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct CreateFlags {
+    /// The start position: earliest, latest, a message ID, a timestamp, or an age such as 2h
+    #[arg(long, value_name = "ID|TIME", default_value = "latest")]
+    from: StartAt,
+    #[command(flatten)]
+    changeable: ChangeableFlags,
+    /// Deliver only the messages whose attributes match this filter, and skip the others. It cannot be changed later
+    #[arg(long, value_name = "FILTER", value_parser = filter, allow_hyphen_values = true)]
+    filter: Option<String>,
+    /// How messages with the same key are delivered. It cannot be changed later
+    #[arg(long, value_enum, value_name = "MODE", default_value = "in-order")]
+    key_delivery: KeyDeliveryArg,
+}
+
+impl CreateFlags {
+    /// Returns the options. An age in `--from` counts back from `now_ms`, in milliseconds since the Unix epoch.
+    pub(crate) fn into_options(self, now_ms: u64) -> SubscriptionOptions {
+        SubscriptionOptions {
+            start: Some(self.from.start(now_ms)),
+            filter: self.filter.unwrap_or_default(),
+            key_delivery: KeyDelivery::from(self.key_delivery).into(),
+            ..self.changeable.into_options()
+        }
+    }
+}
+
+/// The changes to a subscription's options. An option whose flag is omitted keeps its value.
+#[derive(Clone, Debug, clap::Args)]
+// An update replaces the whole dead-letter policy, so it would otherwise reset the number of attempts.
+#[command(mut_arg("dead_letter", |flag| flag.requires("attempts")))]
+pub struct UpdateFlags {
+    #[command(flatten)]
+    changeable: ChangeableFlags,
+    /// Keep the subscription however long it is idle
+    #[arg(long, conflicts_with = "delete_after_idle")]
+    keep_when_idle: bool,
+}
+
+impl UpdateFlags {
+    /// Returns the new values, and the paths of the update mask.
+    pub(crate) fn into_update(self) -> (SubscriptionOptions, Vec<String>) {
+        let mut paths = self.changeable.paths();
+        paths.extend(self.keep_when_idle.then(|| "delete_after_idle".to_owned()));
+        (self.changeable.into_options(), paths)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum AckModeArg {
+    /// A client acknowledges one pop's messages with its next pop, which redelivers any that it leaves out
+    OnNextPop,
+    /// A client acknowledges each message by its token, and can pop more messages in the meantime
+    Explicit,
+    /// Messages are acknowledged before delivery (at most once)
+    Immediate,
+}
+
+impl From<AckModeArg> for AckMode {
+    fn from(mode: AckModeArg) -> Self {
+        match mode {
+            AckModeArg::OnNextPop => Self::OnNextPop,
+            AckModeArg::Explicit => Self::Explicit,
+            AckModeArg::Immediate => Self::Immediate,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum KeyDeliveryArg {
+    /// In order, to one client at a time
+    InOrder,
+    /// In order, and each only after the previous one is acknowledged
+    OneAtATime,
+    /// Like messages without a key
+    Unordered,
+}
+
+impl From<KeyDeliveryArg> for KeyDelivery {
+    fn from(mode: KeyDeliveryArg) -> Self {
+        match mode {
+            KeyDeliveryArg::InOrder => Self::InOrder,
+            KeyDeliveryArg::OneAtATime => Self::OneAtATime,
+            KeyDeliveryArg::Unordered => Self::Unordered,
+        }
+    }
+}
+
+/// Parses a retry policy such as `1s..5m`. A single duration is both the minimum and the maximum.
+fn retry(text: &str) -> Result<RetryPolicy, String> {
+    let (min, max) = text.split_once("..").unwrap_or((text, text));
+    Ok(RetryPolicy { min: Some(api_duration(min)?), max: Some(api_duration(max)?) })
+}
+
+/// Checks the syntax of a filter. The error points to the column.
+fn filter(text: &str) -> Result<String, String> {
+    match text.parse::<Filter>() {
+        Ok(_) => Ok(text.to_owned()),
+        Err(error @ FilterError::Syntax { column, .. }) => {
+            let line = text.replace(char::is_control, " ");
+            Err(format!("the filter {error}\n\n  {line}\n  {:>column$}", "^"))
+        }
+        Err(error) => Err(format!("the filter {error}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filter_error_points_to_its_column() {
+        let expected = "the filter has a syntax error at column 16: expected a string in double quotes\n\n  \
+                        attributes.a = eu\n                 ^";
+        assert_eq!(filter("attributes.a =\teu"), Err(expected.to_owned()));
+    }
+}

@@ -1,0 +1,35 @@
+//! The stored options of a subscription.
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use trunkline_api::Message as _;
+use trunkline_api::convert::duration::to_std;
+use trunkline_api::subscription_options::StoredOptions;
+use trunkline_types::access::PrincipalName;
+
+/// The options of a subscription, and the principal on whose authority they move dead letters.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Options {
+    /// The normalized options of the public API. They are stored as protobuf, so a new option does not change the format
+    /// of entries and snapshots. The position group acts only on `delete_after_idle`.
+    #[serde(serialize_with = "serialize", deserialize_with = "deserialize")]
+    pub values: StoredOptions,
+    /// The principal that set the dead-letter policy. Dead letters are pushed with its permissions. `None` if there is no
+    /// such policy, or if it was set by a caller that needs no grants.
+    pub dead_letter_owner: Option<PrincipalName>,
+}
+
+impl Options {
+    /// Returns the time without activity after which the subscription is deleted, or `None` if it is kept forever.
+    pub(super) fn delete_after_idle_ms(&self) -> Option<u64> {
+        to_std(self.values.delete_after_idle?)?.as_millis().try_into().ok()
+    }
+}
+
+fn serialize<S: Serializer>(values: &StoredOptions, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(values.as_bytes())
+}
+
+fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<StoredOptions, D::Error> {
+    StoredOptions::decode(<&[u8]>::deserialize(deserializer)?).map_err(D::Error::custom)
+}
