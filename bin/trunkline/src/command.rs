@@ -64,7 +64,7 @@ enum Command {
     #[command(after_help = probe::EXAMPLES)]
     Probe(Probe),
     #[command(flatten)]
-    Client(trunkline_cli::Command),
+    Client(Box<trunkline_cli::Command>),
     Completions(Completions),
     ManPages(ManPages),
 }
@@ -109,7 +109,8 @@ impl Trunkline {
     /// Panics if the operating system cannot create the threads.
     pub fn runtime(&self) -> tokio::runtime::Runtime {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        if matches!(self.command, Command::Client(trunkline_cli::Command::Bench(_))) {
+        if matches!(&self.command, Command::Client(client) if matches!(**client, trunkline_cli::Command::Bench(_)))
+        {
             let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
             runtime.worker_threads(cores.div_ceil(2));
         }
@@ -134,7 +135,7 @@ impl Trunkline {
             Command::Token(token) => token.run(),
             Command::Health(health) => health.check(&command_process()).await,
             Command::Probe(probe_args) => return probe_args.run(context()).await,
-            Command::Client(command) => return run_client_command(command).await,
+            Command::Client(command) => return run_client_command(*command).await,
             Command::Completions(completions) => completions.print(Self::command()),
             Command::ManPages(pages) => pages.write(Self::command()),
         };
