@@ -10,6 +10,8 @@ use codegen::{Method, PROTO_ROOT, PUBLIC, Service, constant_name, proto_files, s
 use prost_types::FileDescriptorSet;
 
 const INTERNAL: &str = "trunkline.internal.v1";
+/// The services of [`INTERNAL`] that people call. Only nodes call the others.
+const ADMIN_SERVICES: [&str; 2] = ["AdminService", "AccessService"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(proto_files(&[PUBLIC, INTERNAL])?, [PROTO_ROOT])?;
@@ -34,14 +36,14 @@ macro_rules! define_service_traits { () => {\n",
     );
     for (package, module) in [(PUBLIC, "$crate::v1"), (INTERNAL, "$crate::internal")] {
         for service in codegen::services(descriptors, package) {
-            write_trait(&mut code, module, &service)?;
+            write_trait(&mut code, module, &service, package == PUBLIC)?;
         }
     }
     writeln!(code, "}}}}")?;
     Ok(code)
 }
 
-fn write_trait(code: &mut String, module: &str, service: &Service) -> fmt::Result {
+fn write_trait(code: &mut String, module: &str, service: &Service, is_public: bool) -> fmt::Result {
     write_doc(code, "", &service.comment)?;
     writeln!(
         code,
@@ -50,10 +52,16 @@ fn write_trait(code: &mut String, module: &str, service: &Service) -> fmt::Resul
     type Error: Into<$crate::Status>;\n",
         service.name
     )?;
+    // The role table denies a method between nodes that it does not list, so only such a method has a default.
+    let is_between_nodes = !is_public && !ADMIN_SERVICES.contains(&service.name.as_str());
+    let default = if is_between_nodes { " = Declaration::BETWEEN_NODES" } else { "" };
     for method in &service.methods {
+        let Method { name, request, .. } = method;
+        writeln!(code, "    /// The limits, the permission and the audit record of `{name}`.")?;
+        writeln!(code, "    const {}: Declaration<{module}::{request}>{default};", constant_name(name))?;
         write_handler(code, module, method)?;
     }
-    write_into_router(code, module, service)?;
+    write_into_router(code, module, service, is_public)?;
     writeln!(code, "}}\n")
 }
 
@@ -74,13 +82,15 @@ fn write_handler(code: &mut String, module: &str, method: &Method) -> fmt::Resul
     )
 }
 
-fn write_into_router(code: &mut String, module: &str, service: &Service) -> fmt::Result {
+fn write_into_router(code: &mut String, module: &str, service: &Service, is_public: bool) -> fmt::Result {
     let constants = format!("{module}::{}", snake_case(&service.name));
+    let (guard, router) =
+        if is_public { (", guard: Arc<dyn Guard>", "guarded(guard)") } else { ("", "new()") };
     writeln!(
         code,
         "    /// Returns a router that serves every method of this service.
-    fn into_router(self: Arc<Self>) -> Router {{
-        Router::new()"
+    fn into_router(self: Arc<Self>{guard}) -> Router {{
+        Router::{router}"
     )?;
     for method in &service.methods {
         let (register, arguments) =
@@ -88,7 +98,7 @@ fn write_into_router(code: &mut String, module: &str, service: &Service) -> fmt:
         let (constant, handler) = (constant_name(&method.name), snake_case(&method.name));
         writeln!(
             code,
-            "            .{register}({constants}::{constant}, {{
+            "            .declare_{register}({constants}::{constant}, Self::{constant}, {{
                 let service = self.clone();
                 move |context, {arguments}| {{
                     let service = service.clone();

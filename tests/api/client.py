@@ -244,12 +244,13 @@ class Client:
         return Stream(self, "PushStream")
 
 
-class Stream:
-    """A bidirectional call. Use it in a `with` block, which cancels it at the end."""
+class BaseStream:
+    """A bidirectional call. Use it in a `with` block, which cancels it at the end.
 
-    def __init__(self, client, name):
-        method, self.request_type = client.method(name)
-        self.requests, self.responses, self.unread = queue.SimpleQueue(), queue.SimpleQueue(), {}
+    `responses` ends with None after a final status of OK, and otherwise with an ApiError."""
+
+    def __init__(self, method, request_type):
+        self.requests, self.responses, self.request_type = queue.SimpleQueue(), queue.SimpleQueue(), request_type
         self.call = method(iter(self.requests.get, None))
         threading.Thread(target=self._receive, daemon=True).start()
 
@@ -270,6 +271,14 @@ class Stream:
 
     def send(self, **fields):
         self.requests.put(self.request_type(**fields))
+
+
+class Stream(BaseStream):
+    """A stream of the native API."""
+
+    def __init__(self, client, name):
+        super().__init__(*client.method(name))
+        self.unread = {}
 
     def next(self, timeout=TIMEOUT):
         """The next response, or None after a final status of OK. Raises any other final status."""

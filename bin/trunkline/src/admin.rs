@@ -11,9 +11,9 @@ mod state;
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use trunkline_ports::Handler;
+use trunkline_ports::declaration::all_fields;
 use trunkline_ports::services::{AccessService, AdminService};
-use trunkline_ports::{CallContext, Router};
+use trunkline_ports::{Audit, CallContext, Declaration, Handler, Router};
 use trunkline_runtime::OsProcess;
 use trunkline_runtime::map_sync::MapPoller;
 use trunkline_transport::{Audience, BoundSocket, Listener, ListenerKind, Routes, Wan};
@@ -29,7 +29,7 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::status::{self, reason};
 
-use self::state::rejected;
+use self::state::{administrative, rejected};
 use crate::environment::Environment;
 use crate::map_cache::MapCache;
 use crate::node::NodeMap;
@@ -156,6 +156,23 @@ fn reject_cluster_change(path: &'static str, handler: Handler) -> Handler {
 
 impl AdminService for AdminState {
     type Error = Status;
+
+    // Monitoring and the console call these three methods every few seconds, and they change nothing.
+    const STATUS: Declaration<StatusRequest> = administrative(Audit::Denials);
+    const GET_SLOS: Declaration<GetSlosRequest> = administrative(Audit::Denials);
+    const GET_CHANGE: Declaration<GetChangeRequest> = administrative(Audit::Denials);
+    const CONFIRM_COMMIT_TIME: Declaration<AdminConfirmCommitTimeRequest> =
+        administrative(Audit::Target(|_| String::new()));
+    const CUT: Declaration<CutRequest> = administrative(Audit::Target(all_fields));
+    const HEAL: Declaration<HealRequest> = administrative(Audit::Target(all_fields));
+    const STOP_NODE: Declaration<StopNodeRequest> = administrative(Audit::Target(all_fields));
+    const START_NODE: Declaration<StartNodeRequest> = administrative(Audit::Target(all_fields));
+    const DECLARE_DATACENTER: Declaration<DeclareDatacenterRequest> =
+        administrative(Audit::Target(all_fields));
+    const CHANGE_CLUSTER: Declaration<ChangeClusterRequest> = administrative(Audit::Target(all_fields));
+    const CANCEL_CHANGE: Declaration<CancelChangeRequest> = administrative(Audit::Target(all_fields));
+    const SET_CHANGE_RATE: Declaration<SetChangeRateRequest> = administrative(Audit::Target(all_fields));
+    const SCRUB: Declaration<ScrubRequest> = administrative(Audit::Target(all_fields));
 
     async fn status(&self, context: CallContext, _: StatusRequest) -> Result<StatusResponse, Status> {
         Ok(fan_out::status(self, context.deadline).await)

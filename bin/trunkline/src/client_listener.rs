@@ -55,7 +55,7 @@ impl ClientListener {
     ) -> Result<Self, BindError> {
         let bound = BoundSocket::bind(address).await?;
         let protection = env.protection(roles[0], Audience::Principals);
-        let routes = Routes::starting(Router::new()).with_rest(trunkline_pubsub::Rest);
+        let routes = crate::gateways::starting_routes();
         let client_routes = Arc::new(ClientRoutes {
             routes: routes.clone(),
             roles,
@@ -99,6 +99,7 @@ impl ClientRoutes {
     /// Registers the public methods of a node that has started or restarted. The handlers run in the node's
     /// `process` and are cancelled with it.
     pub(crate) fn register(&self, role: Role, public: Router, ready: ReadyCheck, process: &Process) {
+        assert_eq!(public.undeclared(), None, "a public method needs a declaration");
         self.ready.lock().unwrap_or_else(PoisonError::into_inner).insert(role, ready);
         let mut routers = self.routers.lock().unwrap_or_else(PoisonError::into_inner);
         routers.insert(role, public.map(|_, handler| in_process(handler, process.clone())));

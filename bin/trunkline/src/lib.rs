@@ -13,6 +13,7 @@
 //! - [`security`]: the certificates and token keys of a process. `node_credentials` has those of a command.
 //! - `map_voters`: calls to the voters that change the map.
 //! - `client_listener` and `admin`: the listeners for clients and operators. The latter serves `metrics`.
+//! - `gateways`: the other APIs that the client listener serves.
 //! - `node_query` and `stateless_nodes`: how `trunkline status` reaches the nodes, also those that are not in the map.
 //! - [`command`]: the command line. [`health`] and [`probe`] check a cluster from outside.
 //! - `certs` and `token`: the commands that issue certificates and tokens.
@@ -29,6 +30,7 @@ pub mod command;
 pub mod dev;
 mod environment;
 mod events;
+mod gateways;
 pub mod health;
 mod manual;
 mod map_cache;

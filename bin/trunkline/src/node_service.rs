@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use trunkline_ports::services::NodeService;
-use trunkline_ports::{CallContext, NodeContext, Router, Storage as _};
+use trunkline_ports::{Audit, CallContext, Declaration, Limits, Needs, NodeContext, Router, Storage as _};
 use trunkline_runtime::map_sync::serve_poll;
 use trunkline_storage::RocksStorage;
 use trunkline_wire::Status;
@@ -46,6 +46,9 @@ struct NodeServer {
 
 impl NodeService for NodeServer {
     type Error = Status;
+
+    const BOOTSTRAP: Declaration<BootstrapRequest> =
+        Declaration::new(Limits::SHORT, Needs::Listener, Audit::Target(|_| "cluster map".to_owned()));
 
     async fn identify(&self, _: CallContext, _: IdentifyRequest) -> Result<IdentifyResponse, Status> {
         let identity = &self.ctx.identity;

@@ -14,7 +14,6 @@ use tonic::Status;
 use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 use crate::descriptors::DESCRIPTORS;
-use crate::pubsub;
 use crate::status::invalid;
 
 // Upper estimates of the decoded size of one entry, in bytes. They allow for the spare capacity of the collection.
@@ -30,10 +29,11 @@ struct Totals {
     bytes: usize,
 }
 
-static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::load);
+static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(DESCRIPTORS));
 
-#[derive(Default)]
-struct Schema {
+/// The request types of one API.
+#[derive(Debug, Default)]
+pub struct Schema {
     /// The request type of each method, by HTTP/2 path.
     requests: BTreeMap<String, String>,
     /// Top-level messages by full name. Map entries are not included, because they have no repeated fields.
@@ -52,18 +52,17 @@ struct Schema {
 /// `INVALID_ARGUMENT` if the repeated and map fields have more than [`REQUEST_ENTRIES_MAX`] entries together, or if the
 /// request is too malformed to count them.
 pub fn check(path: &str, request: &[u8]) -> Result<usize, Status> {
-    let mut totals = Totals::default();
-    if let Some(name) = SCHEMA.requests.get(path) {
-        SCHEMA.count(name, request, &mut totals)?;
-    }
-    Ok(totals.bytes)
+    SCHEMA.check(path, request)
 }
 
 impl Schema {
-    fn load() -> Self {
-        let decode = |set| FileDescriptorSet::decode(set).expect("the build script encoded them").file;
+    /// Reads the encoded `FileDescriptorSet` of an API. None of its messages may contain itself.
+    ///
+    /// # Panics
+    /// If `descriptors` is malformed.
+    pub fn new(descriptors: &[u8]) -> Self {
         let mut schema = Self::default();
-        for file in [DESCRIPTORS, pubsub::DESCRIPTORS].into_iter().flat_map(decode) {
+        for file in FileDescriptorSet::decode(descriptors).expect("a build script encoded them").file {
             let package = file.package();
             for message in &file.message_type {
                 schema.messages.insert(format!(".{package}.{}", message.name()), message.clone());
@@ -76,6 +75,18 @@ impl Schema {
             }
         }
         schema
+    }
+
+    /// Like [`check`], for the methods of this API.
+    ///
+    /// # Errors
+    /// See [`check`].
+    pub fn check(&self, path: &str, request: &[u8]) -> Result<usize, Status> {
+        let mut totals = Totals::default();
+        if let Some(name) = self.requests.get(path) {
+            self.count(name, request, &mut totals)?;
+        }
+        Ok(totals.bytes)
     }
 
     /// Adds one message to `totals`. The recursion ends because no public message contains itself.

@@ -5,12 +5,14 @@
 //! - [`pubsub`]: the same for the Google Cloud Pub/Sub API.
 //! - [`method`]: the type of method constants such as [`v1::push_service::PUSH`].
 //! - [`status`]: gRPC errors with `google.rpc` details.
+//! - [`cause`]: those details as a type.
 //! - [`retry`]: the classes of errors that decide about retries.
 //! - [`check`]: validation of pushed messages and topic options.
 //! - [`subscription_options`]: the defaults, limits and descriptions of the subscription options.
 //! - [`entries`]: the limit on list and map entries that applies before a request is decoded.
 //! - [`convert`]: conversions of durations and timestamps.
 
+pub mod cause;
 pub mod check;
 pub mod convert;
 mod delay;

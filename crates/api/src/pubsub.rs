@@ -8,6 +8,3 @@ include!(concat!(env!("OUT_DIR"), "/google.pubsub.v1.methods.rs"));
 
 /// The encoded `FileDescriptorSet` of this API and its imports.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/google.pubsub.v1.bin"));
-
-/// The start of the path of every method of this API.
-pub const PATH_PREFIX: &str = "/google.pubsub.v1.";

@@ -68,6 +68,20 @@ impl Authorizer {
         Err(PermissionDenied { caller: caller.authentication.clone(), permission, topic: topic.clone() })
     }
 
+    /// Checks that `caller` has the admin permission.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` if it does not.
+    pub fn check_admin(&self, caller: &Caller) -> Result<(), Status> {
+        if self.allows_all_topics(caller, Permission::Admin) {
+            return Ok(());
+        }
+        Err(status::permission_denied(format!(
+            "{} does not have the admin permission, which backups and restores need; see `trunkline acl grant`",
+            caller.authentication
+        )))
+    }
+
     /// Returns whether `caller` has `permission` on every topic.
     pub fn allows_all_topics(&self, caller: &Caller, permission: Permission) -> bool {
         self.allows(caller, permission, "")

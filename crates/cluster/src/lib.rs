@@ -5,10 +5,12 @@
 //! - [`metadata`]: the change feed that keeps cached topics and subscriptions up to date.
 //! - [`topics`]: topic lookups and the topic cache.
 //! - [`access`]: permissions and quotas of clients.
-//! - [`datacenter`]: rejects clients in a datacenter that is not part of the cluster.
+//! - [`datacenter`]: whether a datacenter is part of the cluster.
+//! - [`guard`]: the checks that precede every call of a client.
 
 pub mod access;
 pub mod datacenter;
+pub mod guard;
 pub mod metadata;
 pub mod peers;
 pub mod stream;

@@ -25,7 +25,8 @@ pub use context::{Identity, NodeContext};
 pub use storage::{Batch, ColumnFamily, DiskFill, KeyRange, ScanLimit, Storage, StorageError, Verified};
 pub use traces::{Span, Traces};
 pub use trunkline_rpc::{
-    Authentication, Backoff, Budget, CallContext, CallOptions, Caller, Handler, Network, Peer, Process,
-    ProcessPort, RawStream, Receiver, Reservation, Responder, ResponseMeter, RestTarget, Router, Sender,
-    StreamClosed, Task, TrafficClass, Transcoder, Transport, budget, network, process, router, trace,
+    Audit, Authentication, Backoff, Backpressure, Budget, CallClass, CallContext, CallOptions, Caller,
+    Declaration, Guard, Handler, Limits, Needs, Network, Peer, Prepared, Process, ProcessPort, RawStream,
+    Receiver, Reservation, Responder, ResponseMeter, RestTarget, Router, Sender, StreamClosed, Task,
+    TrafficClass, Transcoder, Transport, budget, declaration, network, process, router, trace,
 };

@@ -2,24 +2,15 @@
 //!
 //! A trait has one handler per method. A unary handler takes the request and returns the response. The handler
 //! of a method that streams in either direction takes a [`Receiver`] and a [`Responder`], and its result
-//! becomes the final status of the stream. `into_router` returns the [`Router`] that a listener or the
-//! simulator serves.
+//! becomes the final status of the stream. A constant with the method's name holds its [`Declaration`].
 //!
-//! ```
-//! use std::sync::Arc;
-//!
-//! use trunkline_ports::services::{PushService, TopicService};
-//! use trunkline_ports::Router;
-//!
-//! fn router(server: Arc<impl PushService + TopicService>) -> Router {
-//!     PushService::into_router(server.clone()).merge(TopicService::into_router(server))
-//! }
-//! ```
+//! `into_router` returns the [`Router`] that a listener or the simulator serves. For a public service it takes the
+//! [`Guard`] that checks the declared permissions.
 
 #![allow(missing_docs, reason = "some methods have no comment in proto/")]
 
 use std::sync::Arc;
 
-use trunkline_rpc::{CallContext, Receiver, Responder, Router};
+use trunkline_rpc::{CallContext, Declaration, Guard, Receiver, Responder, Router};
 
 trunkline_wire::define_service_traits!();

@@ -7,11 +7,40 @@ use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use trunkline_ports::services::PushService;
-use trunkline_ports::{CallContext, Caller, Handler, Receiver, Responder, trace};
+use trunkline_ports::{
+    Audit, CallContext, Caller, Declaration, Guard, Handler, Limits, Needs, Receiver, Responder, Router,
+    trace,
+};
+use trunkline_types::TopicName;
+use trunkline_types::access::Permission;
 use trunkline_wire::v1::{self, push_service};
 use trunkline_wire::{Code, Message as _, Status};
 
 struct Server;
+
+/// Grants all permissions or none.
+#[derive(Debug)]
+struct Grants {
+    denies_all: bool,
+}
+
+impl Guard for Grants {
+    fn check_available(&self) -> Result<(), Status> {
+        Ok(())
+    }
+
+    fn check_admin(&self, _: &Caller) -> Result<(), Status> {
+        if self.denies_all { Err(Status::permission_denied("admin")) } else { Ok(()) }
+    }
+
+    fn check_topic(&self, _: &Caller, permission: Permission, topic: &TopicName) -> Result<(), Status> {
+        if self.denies_all { Err(Status::permission_denied(format!("{permission} {topic}"))) } else { Ok(()) }
+    }
+}
+
+fn router(denies_all: bool) -> Router {
+    Arc::new(Server).into_router(Arc::new(Grants { denies_all }))
+}
 
 /// A typed error that reports the trace context in which its handler ran.
 struct Rejected(Option<String>);
@@ -24,6 +53,16 @@ impl From<Rejected> for Status {
 
 impl PushService for Server {
     type Error = Rejected;
+
+    const PUSH: Declaration<v1::PushRequest> = Declaration::new(
+        Limits::SHORT,
+        Needs::Topic(Permission::Push, |_| Ok(TopicName::new("t").expect("valid"))),
+        Audit::Denials,
+    );
+    const PUSH_STREAM: Declaration<v1::PushStreamRequest> =
+        Declaration::new(Limits::SHORT, Needs::Admin, Audit::Denials);
+    const GET_RECEIPT: Declaration<v1::GetReceiptRequest> =
+        Declaration::new(Limits::SHORT, Needs::Handler, Audit::Denials);
 
     async fn push(&self, _: CallContext, request: v1::PushRequest) -> Result<v1::PushResponse, Rejected> {
         Ok(v1::PushResponse { results: vec![Default::default(); request.messages.len()] })
@@ -60,7 +99,7 @@ fn context() -> CallContext {
 }
 
 async fn call(path: &str, request: Vec<u8>) -> Result<Bytes, Status> {
-    let router = Arc::new(Server).into_router();
+    let router = router(false);
     let Some(Handler::Unary(handler)) = router.handler(path) else { panic!("{path} is not unary") };
     handler(context(), request.into()).await
 }
@@ -80,7 +119,7 @@ async fn unary_handler_has_trace_context_and_typed_error() {
 
 #[tokio::test]
 async fn streaming_handler_has_trace_context_and_typed_error() {
-    let router = Arc::new(Server).into_router();
+    let router = router(false);
     let Some(Handler::Streaming(handler)) = router.handler(push_service::PUSH_STREAM.path()) else {
         panic!("PushStream is not streaming");
     };
@@ -88,4 +127,25 @@ async fn streaming_handler_has_trace_context_and_typed_error() {
     let (responder, responses) = mpsc::channel(4);
     let error = handler(context(), requests, responder).await.unwrap_err();
     assert_eq!((error.code(), error.message(), responses.len()), (Code::Aborted, "parent", 2));
+}
+
+#[tokio::test]
+async fn declared_permissions_apply_to_transports_and_gateways() {
+    let (router, context) = (router(true), context());
+    let Some(Handler::Unary(push)) = router.handler(push_service::PUSH.path()) else { panic!("not unary") };
+    assert_eq!(push(context.clone(), Bytes::new()).await.unwrap_err().message(), "push t");
+    let typed = router.call(push_service::PUSH, &context, Default::default()).await;
+    assert_eq!(typed.unwrap_err().message(), "push t");
+    let Some(Handler::Streaming(stream)) = router.handler(push_service::PUSH_STREAM.path()) else {
+        panic!("not streaming");
+    };
+    let denied = stream(context, futures::stream::empty().boxed(), mpsc::channel(1).0).await;
+    assert_eq!(denied.unwrap_err().message(), "admin");
+}
+
+#[tokio::test]
+async fn gateway_cannot_bypass_middleware() {
+    let call = async |router: Router| router.call(push_service::PUSH, &context(), Default::default()).await;
+    assert!(call(router(false)).await.is_ok());
+    assert_eq!(call(router(false).map(|_, handler| handler)).await.unwrap_err().code(), Code::Unimplemented);
 }

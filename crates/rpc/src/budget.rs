@@ -157,11 +157,32 @@ impl Drop for Reservation {
 /// Tracks the memory that one client connection uses for responses, from when they are encoded until they are
 /// written to the socket.
 pub trait ResponseMeter: fmt::Debug + Send + Sync + 'static {
+    /// Counts `bytes` until the result is dropped. Returns `None` if no limit applies.
+    fn reserve(&self, bytes: usize) -> Option<Reservation>;
+
     /// Returns the same bytes, counted until their last clone is dropped.
-    fn count(&self, response: Bytes) -> Bytes;
+    fn count(&self, response: Bytes) -> Bytes {
+        match self.reserve(response.len()) {
+            Some(reservation) => counted(response, reservation),
+            None => response,
+        }
+    }
 
     /// Returns how many more bytes the connection should hold at most. See [`Budget::headroom`].
     fn headroom(&self) -> usize;
+}
+
+/// Returns `bytes` with `reservation` attached, which is dropped with the last slice of them.
+pub fn counted(bytes: Bytes, reservation: impl Send + 'static) -> Bytes {
+    struct Counted<R>(Bytes, R);
+
+    impl<R> AsRef<[u8]> for Counted<R> {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+
+    Bytes::from_owner(Counted(bytes, reservation))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //!
 //! - [`network`]: outgoing calls and streams, on top of a [`Transport`] that carries bytes.
 //! - [`router`]: the handlers for incoming calls.
+//! - [`declaration`]: the limits, the permission and the audit record of a method.
 //! - [`transcoder`]: the translation of REST requests to calls.
 //! - [`caller`]: the identity of the party that makes an incoming call.
 //! - [`trace`]: the trace context of the call that is being handled.
@@ -13,8 +14,10 @@
 pub mod backoff;
 pub mod budget;
 pub mod caller;
+pub mod declaration;
 pub mod network;
 pub mod process;
+mod responder;
 pub mod router;
 pub mod trace;
 pub mod transcoder;
@@ -22,9 +25,11 @@ pub mod transcoder;
 pub use backoff::Backoff;
 pub use budget::{Budget, Reservation, ResponseMeter};
 pub use caller::{Authentication, Caller};
+pub use declaration::{Audit, Backpressure, CallClass, Declaration, Guard, Limits, Needs};
 pub use network::{
     CallOptions, Network, Peer, RawStream, Receiver, Sender, StreamClosed, TrafficClass, Transport,
 };
 pub use process::{Process, ProcessPort, Task};
-pub use router::{CallContext, Handler, Responder, Router};
+pub use responder::{Prepared, Responder};
+pub use router::{CallContext, Handler, Route, Router};
 pub use transcoder::{RestTarget, Transcoder};

@@ -237,9 +237,11 @@ impl<Q: Message> Sender<Q> {
 }
 
 /// The receiving half of a stream.
-pub struct Receiver<A> {
-    raw: BoxStream<'static, Result<Bytes, Status>>,
-    message: PhantomData<fn() -> A>,
+pub struct Receiver<A>(Source<A>);
+
+enum Source<A> {
+    Encoded(BoxStream<'static, Result<Bytes, Status>>),
+    Typed(BoxStream<'static, Result<A, Status>>),
 }
 
 impl<A> fmt::Debug for Receiver<A> {
@@ -251,7 +253,11 @@ impl<A> fmt::Debug for Receiver<A> {
 impl<A> Receiver<A> {
     /// Wraps a stream of encoded messages.
     pub fn new(raw: BoxStream<'static, Result<Bytes, Status>>) -> Self {
-        Self { raw, message: PhantomData }
+        Self(Source::Encoded(raw))
+    }
+
+    pub(crate) fn typed(messages: BoxStream<'static, Result<A, Status>>) -> Self {
+        Self(Source::Typed(messages))
     }
 }
 
@@ -261,9 +267,9 @@ impl<A: Message + Default> Receiver<A> {
     /// # Errors
     /// Returns the stream's final status, or `INTERNAL` if a message cannot be decoded.
     pub async fn next(&mut self) -> Result<Option<A>, Status> {
-        match self.raw.next().await {
-            Some(frame) => decode(frame?).map(Some),
-            None => Ok(None),
+        match &mut self.0 {
+            Source::Encoded(frames) => frames.next().await.map(|frame| decode(frame?)).transpose(),
+            Source::Typed(messages) => messages.next().await.transpose(),
         }
     }
 }

@@ -1,23 +1,28 @@
-//! The server side of calls and streams. Services register typed handlers, and transports call them with
-//! bytes.
+//! The server side of calls and streams. Services register typed handlers. Transports call them with bytes, and
+//! gateways with messages.
 
+use std::any::Any;
 use std::collections::BTreeMap;
-use std::fmt;
-use std::future::Future;
+use std::fmt::{self, Debug};
+use std::future::ready;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
+use futures::stream::{BoxStream, once, poll_fn};
 use prost::Message;
-use tokio::sync::mpsc;
-use tokio::time::Instant;
-use trunkline_api::Status;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
 use trunkline_api::method::{Streaming, Unary};
+use trunkline_api::{Status, status};
 
-use crate::budget::ResponseMeter;
+use crate::budget::{Reservation, ResponseMeter};
 use crate::caller::Caller;
-use crate::network::{CallOptions, Receiver, Sender, StreamClosed};
+use crate::declaration::{Audit, Backpressure, Declaration, Guard, Limits, Needs};
+use crate::network::{CallOptions, Receiver};
+use crate::process::Process;
+use crate::responder::{Responder, Sink};
 use crate::trace;
 
 /// The metadata of an incoming call.
@@ -38,6 +43,11 @@ impl CallContext {
     /// Returns options that propagate this call's deadline and trace context to a downstream call.
     pub fn downstream(&self) -> CallOptions {
         CallOptions { deadline: Some(self.deadline), trace: self.trace.clone() }
+    }
+
+    /// Counts `response` toward the limit on the caller's unread responses, until the result is dropped.
+    pub fn reserve_response(&self, response: &impl Message) -> Option<Reservation> {
+        self.meter.as_ref()?.reserve(response.encoded_len())
     }
 }
 
@@ -62,7 +72,7 @@ pub enum Handler {
     Streaming(StreamingHandler),
 }
 
-impl fmt::Debug for Handler {
+impl Debug for Handler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unary(_) => "Unary",
@@ -71,92 +81,52 @@ impl fmt::Debug for Handler {
     }
 }
 
-/// Sends a server's responses on a streaming call. Its buffer is bounded, so a caller that does not read causes
-/// backpressure.
-pub struct Responder<A> {
-    raw: RawResponder,
-    meter: Option<Arc<dyn ResponseMeter>>,
-    message: std::marker::PhantomData<fn(A)>,
+type TypedUnary<Q, A> = Arc<dyn Fn(CallContext, Q) -> BoxFuture<'static, Result<A, Status>> + Send + Sync>;
+type TypedStreaming<Q, A> = Arc<
+    dyn Fn(CallContext, Receiver<Q>, Responder<A>) -> BoxFuture<'static, Result<(), Status>> + Send + Sync,
+>;
+type Describe = Arc<dyn Fn(&[u8]) -> Option<String> + Send + Sync>;
+
+/// A registered method.
+#[derive(Clone)]
+pub struct Route {
+    /// Serves the calls that arrive as bytes.
+    pub handler: Handler,
+    /// The limits that the method has declared.
+    pub limits: Limits,
+    /// Set if every call gets an audit record.
+    describe: Option<Describe>,
+    /// A [`TypedUnary`] or a [`TypedStreaming`].
+    typed: Option<Arc<dyn Any + Send + Sync>>,
+    is_declared: bool,
 }
 
-impl<A> fmt::Debug for Responder<A> {
+impl Route {
+    /// Returns whether every call gets an audit record. Otherwise only denials do.
+    pub fn is_audited(&self) -> bool {
+        self.describe.is_some()
+    }
+
+    /// Returns the target of an encoded request for its audit record, or an empty string if there is none.
+    pub fn target(&self, request: &[u8]) -> String {
+        self.describe.as_ref().and_then(|describe| describe(request)).unwrap_or_default()
+    }
+}
+
+impl Debug for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Responder")
+        self.handler.fmt(f)
     }
 }
 
-impl<A> Clone for Responder<A> {
-    fn clone(&self) -> Self {
-        Self { raw: self.raw.clone(), meter: self.meter.clone(), message: std::marker::PhantomData }
-    }
-}
-
-impl<A: Message> Responder<A> {
-    /// Queues a response, waiting while the buffer is full.
-    ///
-    /// # Errors
-    /// [`StreamClosed`] if the caller has closed the stream.
-    pub async fn send(&self, message: &A) -> Result<(), StreamClosed> {
-        self.send_encoded(self.encode(message)).await
-    }
-
-    /// Encodes `message` for a later [`Responder::send_encoded`].
-    ///
-    /// The returned bytes count toward the server's limit on memory for unsent responses. A handler that keeps its
-    /// own queue of responses should therefore queue them in this form.
-    pub fn encode(&self, message: &A) -> Bytes {
-        let encoded = Bytes::from(message.encode_to_vec());
-        match &self.meter {
-            Some(meter) => meter.count(encoded),
-            None => encoded,
-        }
-    }
-
-    /// Queues a response that [`Responder::encode`] has encoded, waiting while the buffer is full.
-    ///
-    /// # Errors
-    /// [`StreamClosed`] if the caller has closed the stream.
-    pub async fn send_encoded(&self, encoded: Bytes) -> Result<(), StreamClosed> {
-        self.raw.send(encoded).await.map_err(|_| StreamClosed)
-    }
-
-    /// Returns how many more bytes of responses the handler should produce for now.
-    ///
-    /// The server limits the memory for unsent responses, and the result is what remains of this connection's
-    /// share. Returns `usize::MAX` if no limit applies.
-    pub fn headroom(&self) -> usize {
-        self.meter.as_ref().map_or(usize::MAX, |meter| meter.headroom())
-    }
-
-    /// Waits until the transport has taken all buffered responses. Call it between large responses, so that
-    /// they do not pile up in the buffer.
-    ///
-    /// # Errors
-    /// [`StreamClosed`] if the caller has closed the stream.
-    pub async fn flushed(&self) -> Result<(), StreamClosed> {
-        self.raw.reserve_many(self.raw.max_capacity()).await.map(drop).map_err(|_| StreamClosed)
-    }
-
-    /// Converts the responder to a plain sender, whose messages do not count toward the limit on memory for unsent
-    /// responses. That limit applies only to clients, so use this for streams between nodes.
-    pub fn into_sender(self) -> Sender<A> {
-        Sender::new(self.raw)
-    }
-
-    /// Waits until the caller has closed the stream.
-    pub async fn closed(&self) {
-        self.raw.closed().await;
-    }
-}
-
-/// Maps gRPC method paths to handlers. Each service builds one router, and a listener merges the routers of
-/// the services that it hosts. Handlers run with their call's [trace context](crate::trace).
+/// Maps gRPC method paths to handlers and their declarations. Each service builds one router, and a listener merges the
+/// routers of the services that it hosts. Handlers run with their call's [trace context](crate::trace).
 ///
-/// A service gets its router from its generated trait in `trunkline_ports::services`. Registering single
-/// methods is for tests and fakes.
+/// A service gets its router from its generated trait in `trunkline_ports::services`.
 #[derive(Clone, Debug, Default)]
 pub struct Router {
-    handlers: BTreeMap<&'static str, Handler>,
+    routes: BTreeMap<&'static str, Arc<Route>>,
+    guard: Option<Arc<dyn Guard>>,
 }
 
 impl Router {
@@ -165,23 +135,41 @@ impl Router {
         Self::default()
     }
 
+    /// Creates a router without handlers. `guard` checks the calls of the methods that are then registered in it.
+    pub fn guarded(guard: Arc<dyn Guard>) -> Self {
+        Self { routes: BTreeMap::new(), guard: Some(guard) }
+    }
+
     /// Registers a unary method.
+    ///
+    /// # Panics
+    /// If the declaration needs a permission, and the router is not [guarded](Self::guarded).
     #[must_use]
-    pub fn unary<Q, A, F, R>(mut self, method: Unary<Q, A>, handler: F) -> Self
+    pub fn declare_unary<Q, A, F, R>(
+        self,
+        method: Unary<Q, A>,
+        declaration: Declaration<Q>,
+        handler: F,
+    ) -> Self
     where
         Q: Message + Default + 'static,
         A: Message + 'static,
         F: Fn(CallContext, Q) -> R + Send + Sync + 'static,
         R: Future<Output = Result<A, Status>> + Send + 'static,
     {
-        let handler = Arc::new(handler);
-        let raw: UnaryHandler = Arc::new(move |context, bytes| {
+        let Declaration { limits, needs, audit } = declaration;
+        let check = self.checker(method.path(), needs);
+        let typed: TypedUnary<Q, A> =
+            Arc::new(move |context, request| match check(&context, Some(&request)) {
+                Ok(()) => Box::pin(trace::scope(context.trace.clone(), handler(context, request))),
+                Err(error) => Box::pin(ready(Err(error))),
+            });
+        let handler = typed.clone();
+        let handler = Handler::Unary(Arc::new(move |context, bytes| {
             let handler = handler.clone();
             Box::pin(async move {
-                let request = decode::<Q>(bytes)?;
                 let meter = context.meter.clone();
-                let response = trace::scope(context.trace.clone(), handler(context, request)).await?;
-                let response = Bytes::from(response.encode_to_vec());
+                let response = Bytes::from(handler(context, decode(bytes)?).await?.encode_to_vec());
                 // Count the response before this task yields. Otherwise, all the calls that one message wakes would
                 // see the same headroom. Without headroom, the listener may still replace the response by an error.
                 Ok(match meter {
@@ -189,55 +177,201 @@ impl Router {
                     _ => response,
                 })
             })
-        });
-        self.handlers.insert(method.path(), Handler::Unary(raw));
-        self
+        }));
+        let describe: Option<Describe> = match audit {
+            Audit::Denials => None,
+            Audit::Target(describe) => {
+                Some(Arc::new(move |request| Some(describe(&Q::decode(request).ok()?))))
+            }
+        };
+        self.with(
+            method.path(),
+            Route { handler, limits, describe, typed: Some(Arc::new(typed)), is_declared: true },
+        )
     }
 
     /// Registers a method with a stream in at least one direction.
+    ///
+    /// # Panics
+    /// Like [`Self::declare_unary`], and if a part of the declaration is only for unary methods.
     #[must_use]
-    pub fn streaming<Q, A, F, R>(mut self, method: Streaming<Q, A>, handler: F) -> Self
+    pub fn declare_streaming<Q, A, F, R>(
+        self,
+        method: Streaming<Q, A>,
+        declaration: Declaration<Q>,
+        handler: F,
+    ) -> Self
     where
         Q: Message + Default + 'static,
         A: Message + 'static,
         F: Fn(CallContext, Receiver<Q>, Responder<A>) -> R + Send + Sync + 'static,
         R: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let raw: StreamingHandler = Arc::new(move |context, requests, responses| {
-            let responder =
-                Responder { raw: responses, meter: context.meter.clone(), message: std::marker::PhantomData };
-            let traceparent = context.trace.clone();
-            Box::pin(trace::scope(traceparent, handler(context, Receiver::new(requests), responder)))
-        });
-        self.handlers.insert(method.path(), Handler::Streaming(raw));
+        let Declaration { limits, needs, audit } = declaration;
+        let needs_request = matches!(needs, Needs::Topic(..)) || !matches!(audit, Audit::Denials);
+        assert!(!needs_request && limits.backpressure != Backpressure::Discard, "{method:?} is not unary");
+        let check = self.checker(method.path(), needs);
+        let typed: TypedStreaming<Q, A> =
+            Arc::new(move |context, requests, responses| match check(&context, None) {
+                Ok(()) => {
+                    Box::pin(trace::scope(context.trace.clone(), handler(context, requests, responses)))
+                }
+                Err(error) => Box::pin(ready(Err(error))),
+            });
+        let handler = typed.clone();
+        let handler = Handler::Streaming(Arc::new(move |context, requests, responses| {
+            let responses = Responder::new(Sink::Transport(responses), context.meter.clone());
+            handler(context, Receiver::new(requests), responses)
+        }));
+        let typed = Some(Arc::new(typed) as _);
+        self.with(method.path(), Route { handler, limits, describe: None, typed, is_declared: true })
+    }
+
+    /// Returns the check that precedes each call of the method at `path`. A stream has no request yet.
+    fn checker<Q: 'static>(
+        &self,
+        path: &str,
+        needs: Needs<Q>,
+    ) -> impl Fn(&CallContext, Option<&Q>) -> Result<(), Status> + Send + Sync + use<Q> {
+        let guard = self.guard.clone();
+        assert!(guard.is_some() || matches!(needs, Needs::Listener | Needs::Handler), "{path} needs a guard");
+        move |context, request| {
+            let Some(guard) = &guard else { return Ok(()) };
+            guard.check_available()?;
+            match needs {
+                Needs::Listener | Needs::Handler => Ok(()),
+                Needs::Admin => guard.check_admin(&context.caller),
+                Needs::Topic(permission, topic) => guard.check_topic(
+                    &context.caller,
+                    permission,
+                    &topic(request.expect("the method is unary"))?,
+                ),
+            }
+        }
+    }
+
+    /// Registers a unary method without a declaration. This is for tests and fakes; see [`Self::undeclared`].
+    #[must_use]
+    pub fn unary<Q, A, F, R>(self, method: Unary<Q, A>, handler: F) -> Self
+    where
+        Q: Message + Default + 'static,
+        A: Message + 'static,
+        F: Fn(CallContext, Q) -> R + Send + Sync + 'static,
+        R: Future<Output = Result<A, Status>> + Send + 'static,
+    {
+        self.declare_unary(method, Declaration::BETWEEN_NODES, handler).mark_undeclared(method.path())
+    }
+
+    /// Like [`Self::unary`], for a method with a stream in at least one direction.
+    #[must_use]
+    pub fn streaming<Q, A, F, R>(self, method: Streaming<Q, A>, handler: F) -> Self
+    where
+        Q: Message + Default + 'static,
+        A: Message + 'static,
+        F: Fn(CallContext, Receiver<Q>, Responder<A>) -> R + Send + Sync + 'static,
+        R: Future<Output = Result<(), Status>> + Send + 'static,
+    {
+        self.declare_streaming(method, Declaration::BETWEEN_NODES, handler).mark_undeclared(method.path())
+    }
+
+    fn with(mut self, path: &'static str, route: Route) -> Self {
+        self.routes.insert(path, Arc::new(route));
         self
     }
 
-    /// Adds the handlers of `other`. They replace handlers with the same path.
+    fn mark_undeclared(self, path: &'static str) -> Self {
+        let route = Route { is_declared: false, ..Route::clone(&self.routes[path]) };
+        self.with(path, route)
+    }
+
+    /// Returns a method that was registered without a declaration. A server must not offer such a method to clients.
+    pub fn undeclared(&self) -> Option<&'static str> {
+        self.routes.iter().find(|(_, route)| !route.is_declared).map(|(path, _)| *path)
+    }
+
+    /// Adds the methods of `other`. They replace methods with the same path.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
-        self.handlers.extend(other.handlers);
+        self.routes.extend(other.routes);
         self
     }
 
-    /// Replaces each handler with the result of `wrap`, which receives the method's path. Used to add
-    /// middleware.
+    /// Replaces each handler with the result of `wrap`, which receives the method's path. Used to add middleware.
+    ///
+    /// The result does not support [`Self::call`] and [`Self::open`], because they would bypass the middleware.
     #[must_use]
     pub fn map(mut self, wrap: impl Fn(&'static str, Handler) -> Handler) -> Self {
-        for (path, handler) in &mut self.handlers {
-            *handler = wrap(path, handler.clone());
+        for (path, route) in &mut self.routes {
+            let route = Arc::make_mut(route);
+            (route.handler, route.typed) = (wrap(path, route.handler.clone()), None);
         }
         self
     }
 
-    /// Returns the handler of the method at `path`, such as `/trunkline.v1.PushService/Push`.
+    /// Returns the method at `path`, such as `/trunkline.v1.PushService/Push`.
+    pub fn route(&self, path: &str) -> Option<&Arc<Route>> {
+        self.routes.get(path)
+    }
+
+    /// Returns the handler of the method at `path`.
     pub fn handler(&self, path: &str) -> Option<&Handler> {
-        self.handlers.get(path)
+        self.route(path).map(|route| &route.handler)
     }
 
     /// Returns the paths of all registered methods.
     pub fn paths(&self) -> impl Iterator<Item = &'static str> + '_ {
-        self.handlers.keys().copied()
+        self.routes.keys().copied()
+    }
+
+    /// Calls a unary method without encoding its messages, as the caller of `context` and until its deadline.
+    ///
+    /// Permissions and quotas apply. The method's limits and audit rule do not, because the gateway's own call has them.
+    /// A gateway that keeps a large response while it waits must count it with [`CallContext::reserve_response`].
+    ///
+    /// # Errors
+    /// The handler's error, `DEADLINE_EXCEEDED`, or `UNIMPLEMENTED` if the router has no such method.
+    pub async fn call<Q: 'static, A: 'static>(
+        &self,
+        method: Unary<Q, A>,
+        context: &CallContext,
+        request: Q,
+    ) -> Result<A, Status> {
+        let response = self.typed::<TypedUnary<Q, A>>(method.path())?(context.clone(), request);
+        timeout_at(context.deadline, response).await.unwrap_or_else(|_| Err(status::deadline_exceeded()))
+    }
+
+    /// Like [`Self::call`], for a stream. The handler runs as a task of `process`, until the receiver is dropped. The
+    /// receiver reports all errors.
+    pub fn open<Q: Send + 'static, A: Message + 'static>(
+        &self,
+        method: Streaming<Q, A>,
+        context: &CallContext,
+        process: &Process,
+    ) -> (mpsc::Sender<Q>, Receiver<A>) {
+        let ((sender, mut requests), (responder, mut responses)) = (mpsc::channel(1), mpsc::channel(1));
+        let requests = Receiver::typed(poll_fn(move |task| requests.poll_recv(task)).map(Ok).boxed());
+        let responder = Responder::new(Sink::Gateway(responder), context.meter.clone());
+        let handled = match self.typed::<TypedStreaming<Q, A>>(method.path()) {
+            Ok(handler) => handler(context.clone(), requests, responder),
+            Err(error) => {
+                drop(responder);
+                Box::pin(ready(Err(error)))
+            }
+        };
+        let (done, outcome) = oneshot::channel();
+        let task = process.spawn("gateway stream", async { drop(done.send(handled.await)) }).abort_on_drop();
+        let error = once(async move {
+            let _task = task;
+            outcome.await.ok()?.err().map(Err)
+        });
+        let responses =
+            poll_fn(move |task| responses.poll_recv(task)).map(|(response, _reservation)| Ok(response));
+        (sender, Receiver::typed(responses.chain(error.filter_map(ready)).boxed()))
+    }
+
+    fn typed<T: 'static>(&self, path: &str) -> Result<&T, Status> {
+        let typed = self.route(path).and_then(|route| route.typed.as_ref()?.downcast_ref());
+        typed.ok_or_else(|| Status::unimplemented(format!("{path} is not served here")))
     }
 }
 

@@ -19,6 +19,9 @@ pub struct RestTarget<'a> {
 /// Translates REST requests with JSON bodies to unary calls, so that a listener can apply the same access control and
 /// limits to both.
 pub trait Transcoder: fmt::Debug + Send + Sync {
+    /// Returns the start of the paths of its URLs, such as `/v1/`.
+    fn prefix(&self) -> &'static str;
+
     /// Returns the path of the unary method that serves `target`.
     ///
     /// # Errors

@@ -151,7 +151,9 @@ impl LocalNode {
             return Err(deadline_exceeded());
         }
         let _slot = self.slot()?;
-        let Handler::Unary(handler) = self.routes.find(path)? else { return Err(wrong_method_kind(path)) };
+        let Handler::Unary(handler) = self.routes.find(path)?.handler.clone() else {
+            return Err(wrong_method_kind(path));
+        };
         let context =
             CallContext { deadline, trace: options.trace, meter: None, caller: Caller::UNRESTRICTED };
         let response = run_in_process(handler(context, check_size(request)?), self.process);
@@ -160,7 +162,7 @@ impl LocalNode {
 
     fn open(self, path: &'static str, options: CallOptions) -> Result<RawStream, Status> {
         let slot = self.slot()?;
-        let Handler::Streaming(handler) = self.routes.find(path)? else {
+        let Handler::Streaming(handler) = self.routes.find(path)?.handler.clone() else {
             return Err(wrong_method_kind(path));
         };
         let deadline = options.deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE_TIMEOUT);

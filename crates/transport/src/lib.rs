@@ -4,8 +4,8 @@
 //! - [`Listener`] serves a [`trunkline_rpc::Router`] over gRPC, with health checks. A listener for clients
 //!   adds reflection, REST, limits and load shedding, and one for operators adds HTTP pages and a web site, which
 //!   makes its calls through a [`Visitor`].
-//! - [`Protection`] adds TLS, authentication, authorization and an [`AuditLog`] to a listener. [`roles`] lists the
-//!   nodes that may call and serve each internal method.
+//! - [`admission`] has the authentication, authorization, limits and audit log of a listener, for gRPC and for other
+//!   protocols. [`roles`] lists the nodes that may call and serve each internal method.
 //! - [`GrpcTransport`], re-exported from [`trunkline_channel`], makes calls and opens streams to other nodes.
 //! - [`InProcessTransport`] bypasses gRPC between nodes of one datacenter that share an OS process.
 //! - [`Dial`] and [`Accept`] provide connections: TCP, unless a simulation supplies its own.
@@ -15,24 +15,27 @@
 //! (finds the handler), `layers.rs` (access control, limits, trace context and deadline) and `framing.rs` (reads the
 //! request).
 
+pub mod admission;
 mod bounds;
 mod delay_line;
 mod denials;
 mod handler_task;
 mod in_process;
 mod listener;
+mod port;
 mod response_stream;
 pub mod roles;
 mod routes;
 mod wan;
 mod wan_dialer;
 
+pub use admission::{Audience, AuditLog, ClientLimits, ClientOptions, Protection, Security};
 pub use denials::RetryableDenials;
 pub use handler_task::in_process;
 pub use in_process::{InProcessRegistration, InProcessTransport};
 pub use listener::{
-    Accept, Accepted, Audience, AuditLog, BindError, BoundSocket, ClientLimits, ClientOptions, Listener,
-    ListenerKind, Page, Pages, Protection, Security, Visitor, raise_open_files_limit,
+    Accept, Accepted, BindError, BoundSocket, Listener, ListenerKind, Page, Pages, Visitor,
+    raise_open_files_limit,
 };
 pub use routes::Routes;
 pub use trunkline_channel::{Credentials, Dial, GrpcTransport, Socket};

@@ -1,48 +1,45 @@
-//! Accepts connections on a socket and serves gRPC on them.
+//! Accepts connections on a socket and serves gRPC or another protocol on them.
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, FusedFuture as _};
 use thiserror::Error;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_channel::Socket;
 use trunkline_rpc::Process;
 use trunkline_rpc::process::TaskGuard;
 use trunkline_types::limits::CONNECTIONS_PER_LISTENER_MAX;
 
-use crate::listener::connections::Connections;
+use crate::admission::{ClientLimits, Connection, Connections, Peer, Protection};
 use crate::listener::dispatch::RequestDispatcher;
 use crate::routes::Routes;
 
-mod audit;
-mod connections;
-mod credential;
 mod dispatch;
 mod framing;
+mod headers;
 mod health;
 mod kind;
 mod layers;
-mod limits;
-mod peer;
 mod preface_timeout;
-mod protection;
 mod read_ahead;
 mod request;
+mod request_body;
 mod rest;
 mod serving;
 mod visitor;
 
-pub use audit::AuditLog;
 pub use kind::{ListenerKind, Page, Pages};
-pub use limits::{ClientLimits, ClientOptions};
-pub use protection::{Audience, Protection, Security};
 pub use visitor::Visitor;
 
+/// How long a connection stays open after its certificate has become invalid, so that its calls can report the error.
+const INVALID_CERTIFICATE_GRACE: Duration = Duration::from_secs(3);
 /// Pause after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -73,7 +70,7 @@ pub struct BindError {
     pub source: io::Error,
 }
 
-/// A running gRPC server. It accepts connections until it is dropped or shut down with [`Listener::drain`].
+/// A running server. It accepts connections until it is dropped or shut down with [`Listener::drain`].
 #[derive(Debug)]
 pub struct Listener {
     draining: watch::Sender<bool>,
@@ -152,20 +149,33 @@ impl Listener {
         healthy: Arc<dyn Fn() -> bool + Send + Sync>,
         process: &Process,
     ) -> Self {
-        let connections = Arc::new(Semaphore::new(CONNECTIONS_PER_LISTENER_MAX as usize));
-        let draining = watch::Sender::new(false);
         let limits = if let ListenerKind::Clients(limits) = &kind { Some(limits.clone()) } else { None };
-        let open = Connections::new(process.clone(), limits);
         let dispatcher = Arc::new(RequestDispatcher::new(kind, routes, healthy, process.clone()));
-        let accepting = accept(
-            bound,
-            protection,
-            dispatcher,
-            open,
-            connections.clone(),
-            draining.subscribe(),
-            process.clone(),
-        );
+        Self::serve_protocol(bound, limits, protection, process, move |connection, socket, closing| {
+            serving::serve(dispatcher.clone(), connection, socket, closing)
+        })
+    }
+
+    /// Starts a server for any protocol. `limits` is `None` unless the listener is for clients, and must not be shared
+    /// with another listener.
+    ///
+    /// `serve` runs for each connection after its TLS handshake, and uses [`admission`](crate::admission) for its calls.
+    /// Its last argument resolves when the listener drains or the peer's certificate has become invalid. It should then
+    /// finish the calls in flight and return. It is cancelled if the connection is evicted.
+    pub fn serve_protocol<F: Future<Output = ()> + Send + 'static>(
+        bound: impl Accept,
+        limits: Option<ClientLimits>,
+        protection: Protection,
+        process: &Process,
+        serve: impl Fn(Arc<Connection>, Box<dyn Socket>, oneshot::Receiver<()>) -> F + Clone + Send + 'static,
+    ) -> Self {
+        let connections = Arc::new(Semaphore::new(CONNECTIONS_PER_LISTENER_MAX as usize));
+        let (draining, open) = (watch::Sender::new(false), Connections::new(process.clone(), limits));
+        let drain = draining.subscribe();
+        let serve = move |accepted, connection| {
+            supervise(accepted, protection.clone(), connection, drain.clone(), serve.clone())
+        };
+        let accepting = accept(bound, open, connections.clone(), process.clone(), serve);
         let accepting = Some(process.spawn("listener", accepting).abort_on_drop());
         Self { draining, connections, accepting }
     }
@@ -179,14 +189,12 @@ impl Listener {
     }
 }
 
-async fn accept(
+async fn accept<F: Future<Output = ()> + Send + 'static>(
     mut listener: impl Accept,
-    protection: Protection,
-    dispatcher: Arc<RequestDispatcher>,
     open: Arc<Connections>,
     connections: Arc<Semaphore>,
-    draining: watch::Receiver<bool>,
     process: Process,
+    serve: impl Fn(Accepted, Arc<Connection>) -> F,
 ) {
     loop {
         let Ok(connection) = connections.clone().acquire_owned().await else { return };
@@ -202,13 +210,7 @@ async fn accept(
             tracing::debug!("connection refused: the file descriptor limit is reached");
             continue;
         };
-        let served = serving::serve(
-            socket,
-            protection.clone(),
-            dispatcher.clone(),
-            registration.connection.clone(),
-            draining.clone(),
-        );
+        let served = serve(socket, registration.connection.clone());
         process.spawn("served connection", async move {
             tokio::select! {
                 biased;
@@ -217,5 +219,37 @@ async fn accept(
             }
             drop(connection);
         });
+    }
+}
+
+/// Performs the handshake of a connection, and runs `serve` until it returns or the peer's certificate is invalid.
+async fn supervise<F: Future<Output = ()>>(
+    (socket, address): Accepted,
+    protection: Protection,
+    connection: Arc<Connection>,
+    mut draining: watch::Receiver<bool>,
+    serve: impl FnOnce(Arc<Connection>, Box<dyn Socket>, oneshot::Receiver<()>) -> F,
+) {
+    let Some((peer, socket)) = Box::pin(Peer::accept(socket, address, protection)).await else { return };
+    let (peer, (close, closing)) = (connection.set_peer(peer), oneshot::channel());
+    let grace_over = async {
+        let mut invalidated = pin!(peer.certificate_invalidated(connection.process()).fuse());
+        tokio::select! {
+            biased;
+            () = &mut invalidated => {}
+            // This also resolves when the listener is dropped.
+            () = draining.wait_for(|draining| *draining).map(drop) => {}
+        }
+        let _ = close.send(());
+        if !invalidated.is_terminated() {
+            invalidated.await;
+        }
+        sleep(INVALID_CERTIFICATE_GRACE).await;
+    };
+    tokio::select! {
+        biased;
+        // This branch comes first, so that no call is served before the certificate's first check.
+        () = grace_over => {}
+        () = serve(connection.clone(), socket, closing) => {}
     }
 }

@@ -4,14 +4,15 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
-use trunkline_rpc::{Handler, Router, Transcoder};
+use trunkline_rpc::{Route, Router, Transcoder};
 
 /// The table of gRPC methods that a listener serves. It can be replaced while the listener runs, for example when
 /// the node has finished starting. Clones share the table.
 #[derive(Clone, Debug, Default)]
 pub struct Routes {
     table: Arc<RwLock<RouteTable>>,
-    pub(crate) transcoder: Option<Arc<dyn Transcoder>>,
+    pub(crate) transcoders: Vec<Arc<dyn Transcoder>>,
+    pub(crate) descriptors: Vec<&'static [u8]>,
 }
 
 #[derive(Debug, Default)]
@@ -27,13 +28,21 @@ impl Routes {
     /// other methods fail with `UNAVAILABLE`, so that callers retry.
     pub fn starting(router: Router) -> Self {
         let table = Arc::new(RwLock::new(RouteTable { router: Arc::new(router), complete: false }));
-        Self { table, transcoder: None }
+        Self { table, ..Self::default() }
     }
 
     /// Also serves the REST requests that `transcoder` translates to unary methods, over HTTP/1.1 and HTTP/2.
     #[must_use]
-    pub fn with_rest(self, transcoder: impl Transcoder + 'static) -> Self {
-        Self { transcoder: Some(Arc::new(transcoder)), ..self }
+    pub fn with_rest(mut self, transcoder: impl Transcoder + 'static) -> Self {
+        self.transcoders.push(Arc::new(transcoder));
+        self
+    }
+
+    /// Adds the encoded `FileDescriptorSet` of a gateway's API to the reflection service of a listener for clients.
+    #[must_use]
+    pub fn with_reflection(mut self, descriptors: &'static [u8]) -> Self {
+        self.descriptors.push(descriptors);
+        self
     }
 
     /// Replaces the served gRPC methods with `router`, once the node has fully started. Calls to other methods then
@@ -52,10 +61,10 @@ impl Routes {
         *self.table.write().unwrap_or_else(PoisonError::into_inner) = table;
     }
 
-    pub(crate) fn find(&self, path: &str) -> Result<Handler, Status> {
+    pub(crate) fn find(&self, path: &str) -> Result<Arc<Route>, Status> {
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
-        match table.router.handler(path) {
-            Some(handler) => Ok(handler.clone()),
+        match table.router.route(path) {
+            Some(route) => Ok(route.clone()),
             None if table.complete => Err(Status::unimplemented(format!("{path} is not served here"))),
             None => {
                 let starting = status::unavailable(reason::UNREACHABLE, "the node is starting");

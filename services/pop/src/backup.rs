@@ -11,45 +11,35 @@ mod record;
 mod restore;
 mod save;
 
-use std::sync::Arc;
-
 use tokio::time::Instant;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::{Reach, TopicClient};
+use trunkline_ports::declaration::{subscription_target, target};
 use trunkline_ports::services::BackupService;
-use trunkline_ports::{CallContext, Receiver, Responder};
+use trunkline_ports::{Audit, CallContext, Declaration, Limits, Needs, Receiver, Responder};
 use trunkline_types::{MessageId, TopicId, TopicName};
 use trunkline_wire::internal::OrderFindTopicResponse;
 use trunkline_wire::v1;
 
 use self::restore::Restorer;
 use self::save::Saver;
-use crate::calls::access::AccessControl;
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::worker::context::WorkerContext;
 
 /// Serves the calls of `BackupService`.
 pub(crate) struct BackupServer {
-    access: Arc<AccessControl>,
     saver: Saver,
     restorer: Restorer,
 }
 
 impl BackupServer {
-    pub(crate) fn new(access: &Arc<AccessControl>, peers: &PeerSelector, context: &WorkerContext) -> Self {
+    pub(crate) fn new(peers: &PeerSelector, context: &WorkerContext) -> Self {
         let WorkerContext { ctx, topics, positions, stores, .. } = context.clone();
         Self {
-            access: access.clone(),
             saver: Saver { ctx, topics: topics.clone(), positions: positions.clone(), stores },
             restorer: Restorer { peers: peers.clone(), topics, positions },
         }
-    }
-
-    /// Checks the caller's permission, and returns the time by which the call must respond.
-    fn admit(&self, context: &CallContext) -> Result<Instant, PopError> {
-        self.access.check_admin(&context.caller)?;
-        Ok(validate::deadline(context))
     }
 }
 
@@ -109,15 +99,49 @@ fn with_id(reference: Option<&v1::TopicReference>) -> Result<&v1::TopicReference
         .ok_or_else(|| invalid("topic.topic_id", "must be set to the ID from GetTopicRange or BeginRestore"))
 }
 
+fn name_of(reference: Option<&v1::TopicReference>) -> &str {
+    reference.map_or("", |reference| &reference.name)
+}
+
+const fn admin<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {
+    Declaration::new(limits, Needs::Admin, audit)
+}
+
 impl BackupService for BackupServer {
     type Error = PopError;
+
+    const LIST_SAVED_SUBSCRIPTIONS: Declaration<v1::ListSavedSubscriptionsRequest> =
+        admin(Limits::BULK_READ, Audit::Denials);
+    const LIST_SAVED_PRODUCERS: Declaration<v1::ListSavedProducersRequest> =
+        admin(Limits::BULK_READ, Audit::Denials);
+    const GET_TOPIC_RANGE: Declaration<v1::GetTopicRangeRequest> =
+        admin(Limits::SHORT, Audit::Target(|r| target("topic", name_of(r.topic.as_ref()))));
+    const READ_SAVED_MESSAGES: Declaration<v1::ReadSavedMessagesRequest> =
+        admin(Limits::BULK_READ, Audit::Denials);
+    const BEGIN_RESTORE: Declaration<v1::BeginRestoreRequest> =
+        admin(Limits::SHORT, Audit::Target(|r| target("topic", &r.topic)));
+    const RESTORE_SUBSCRIPTION: Declaration<v1::RestoreSubscriptionRequest> = admin(
+        Limits::SHORT,
+        Audit::Target(|r| {
+            subscription_target(
+                name_of(r.topic.as_ref()),
+                r.subscription.as_ref().map_or("", |saved| &saved.consumer),
+            )
+        }),
+    );
+    const RESTORE_PRODUCERS: Declaration<v1::RestoreProducersRequest> = admin(Limits::SHORT, Audit::Denials);
+    const RESTORE_MESSAGES: Declaration<v1::RestoreMessagesRequest> = admin(Limits::SHORT, Audit::Denials);
+    const RESTORE_LARGE_MESSAGE: Declaration<v1::RestoreLargeMessageRequest> =
+        admin(Limits::SHORT, Audit::Denials);
+    const FINISH_RESTORE: Declaration<v1::FinishRestoreRequest> =
+        admin(Limits::SHORT, Audit::Target(|r| target("topic", name_of(r.topic.as_ref()))));
 
     async fn list_saved_subscriptions(
         &self,
         context: CallContext,
         request: v1::ListSavedSubscriptionsRequest,
     ) -> Result<v1::ListSavedSubscriptionsResponse, PopError> {
-        self.saver.subscriptions(request, self.admit(&context)?).await
+        self.saver.subscriptions(request, validate::deadline(&context)).await
     }
 
     async fn list_saved_producers(
@@ -125,7 +149,7 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::ListSavedProducersRequest,
     ) -> Result<v1::ListSavedProducersResponse, PopError> {
-        self.saver.producers(request, self.admit(&context)?).await
+        self.saver.producers(request, validate::deadline(&context)).await
     }
 
     async fn get_topic_range(
@@ -133,7 +157,7 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::GetTopicRangeRequest,
     ) -> Result<v1::GetTopicRangeResponse, PopError> {
-        self.saver.range(request, self.admit(&context)?).await
+        self.saver.range(request, validate::deadline(&context)).await
     }
 
     async fn read_saved_messages(
@@ -141,7 +165,7 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::ReadSavedMessagesRequest,
     ) -> Result<v1::ReadSavedMessagesResponse, PopError> {
-        self.saver.messages(request, self.admit(&context)?).await
+        self.saver.messages(request, validate::deadline(&context)).await
     }
 
     async fn begin_restore(
@@ -149,7 +173,7 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::BeginRestoreRequest,
     ) -> Result<v1::BeginRestoreResponse, PopError> {
-        self.restorer.begin(request, self.admit(&context)?).await
+        self.restorer.begin(request, validate::deadline(&context)).await
     }
 
     async fn restore_subscription(
@@ -157,7 +181,7 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::RestoreSubscriptionRequest,
     ) -> Result<v1::RestoreSubscriptionResponse, PopError> {
-        self.restorer.subscription(request, self.admit(&context)?).await
+        self.restorer.subscription(request, validate::deadline(&context)).await
     }
 
     async fn restore_producers(
@@ -165,7 +189,7 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::RestoreProducersRequest,
     ) -> Result<v1::RestoreProducersResponse, PopError> {
-        self.restorer.producers(request, self.admit(&context)?).await
+        self.restorer.producers(request, validate::deadline(&context)).await
     }
 
     async fn restore_messages(
@@ -173,7 +197,7 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::RestoreMessagesRequest,
     ) -> Result<v1::RestoreMessagesResponse, PopError> {
-        self.restorer.messages(request, self.admit(&context)?).await
+        self.restorer.messages(request, validate::deadline(&context)).await
     }
 
     async fn finish_restore(
@@ -181,7 +205,7 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::FinishRestoreRequest,
     ) -> Result<v1::FinishRestoreResponse, PopError> {
-        self.restorer.finish(request, self.admit(&context)?).await
+        self.restorer.finish(request, validate::deadline(&context)).await
     }
 
     async fn restore_large_message(
@@ -190,7 +214,6 @@ impl BackupService for BackupServer {
         requests: Receiver<v1::RestoreLargeMessageRequest>,
         responses: Responder<v1::RestoreLargeMessageResponse>,
     ) -> Result<(), PopError> {
-        self.admit(&context)?;
         let next_id = self.restorer.large_message(&context, requests).await?.0;
         let sent = responses.send(&v1::RestoreLargeMessageResponse { next_id }).await;
         sent.map_err(|_| PopError::ClientDisconnected)

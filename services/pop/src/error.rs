@@ -53,10 +53,6 @@ pub(crate) enum PopError {
     Revoked(Box<PermissionDenied>),
     #[error("{0} does not have a permission on any topic; see `trunkline acl grant`")]
     NoGrants(Authentication),
-    #[error(
-        "{0} does not have the admin permission, which backups and restores need; see `trunkline acl grant`"
-    )]
-    NotAdmin(Authentication),
     #[error(transparent)]
     QuotaExceeded(Box<QuotaExceeded>),
     #[error(
@@ -264,9 +260,7 @@ impl PopError {
             Self::Invalid { field, problem } => status::invalid(field, problem),
             Self::OutOfRange { .. } => Status::out_of_range(message),
             Self::Denied(denied) => topic_denial(&denied.topic, message),
-            Self::NoGrants(_) | Self::NotAdmin(_) | Self::GlobalNameDenied(..) => {
-                status::permission_denied(message)
-            }
+            Self::NoGrants(_) | Self::GlobalNameDenied(..) => status::permission_denied(message),
             Self::Revoked(denied) => status::maybe_stored(&topic_denial(&denied.topic, message)),
             Self::QuotaExceeded(exceeded) => status::quota_exceeded(message, exceeded.retry_after),
             Self::SubscriptionQuota { .. } => status::quota_exceeded(message, SUBSCRIPTION_QUOTA_DELAY),

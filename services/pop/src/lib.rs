@@ -51,7 +51,8 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
-use trunkline_cluster::datacenter::{is_in_service, reject_when_out_of_service};
+use trunkline_cluster::datacenter::is_in_service;
+use trunkline_cluster::guard::ClientGuard;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::{CreationLocks, TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
@@ -103,7 +104,7 @@ pub async fn start(
     let peers = PeerSelector::new(ctx.clone());
     let context = worker_context(&peers, &access, &options, &shutdown, &metrics, registry);
     let WorkerContext { topics, positions, stores, .. } = context.clone();
-    let backup = BackupServer::new(&access, &peers, &context);
+    let backup = BackupServer::new(&peers, &context);
     let dispatch = DispatchRouter::new(context);
     let starts = StartResolver::new(stores.clone());
     let administration = SubscriptionAdmin {
@@ -203,10 +204,10 @@ fn into_service(
     let (ready, dispatch) = (shutdown.clone(), internal.dispatch.clone());
     let ctx = internal.ctx.clone();
     ctx.process.spawn("release-when-removed", dispatch.clone().release_when_removed());
-    let public = Arc::new(public).into_router().merge(Arc::new(backup).into_router());
+    let guard = ClientGuard::new(ctx.map.clone(), ctx.identity.datacenter.clone());
     Service {
         internal: Arc::new(internal).into_router(),
-        public: reject_when_out_of_service(&ctx, public),
+        public: Arc::new(public).into_router(guard.clone()).merge(Arc::new(backup).into_router(guard)),
         status: Arc::new(GetStatusResponse::default),
         ready: Arc::new(move || !ready.is_draining() && is_in_service(&ctx)),
         drained: Box::pin(async move {

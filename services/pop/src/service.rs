@@ -1,8 +1,7 @@
 //! The gRPC services of a pop server: `PopService` for clients, and `PopPeerService` for other pop servers.
 //!
-//! Each method validates its request, checks the caller's permission, and passes the request to a handler. The
-//! handlers of streams, reads and dead letters do the first two steps themselves. A [`PopError`] becomes a gRPC status
-//! when the method returns.
+//! Each method validates its request and passes it to a handler. A method that declares [`Needs::Handler`] also checks the
+//! caller's permission, here or in that handler. A [`PopError`] becomes a gRPC status when the method returns.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +10,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_delivery::dispatcher::ClientReport;
 use trunkline_delivery::token::PrincipalTag;
+use trunkline_ports::declaration::subscription_target;
 use trunkline_ports::services::{PopPeerService, PopService};
-use trunkline_ports::{CallContext, NodeContext, Receiver, Responder};
+use trunkline_ports::{
+    Audit, Backpressure, CallClass, CallContext, Declaration, Limits, Needs, NodeContext, Receiver, Responder,
+};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_types::{ConsumerName, TopicId, TopicName};
@@ -57,24 +59,76 @@ pub(crate) struct PopServer {
     pub(crate) metrics: Metrics,
 }
 
-impl PopServer {
-    /// Validates and authorizes an Ack, Nack, Release or ExtendDeadline.
-    fn subscriber(
-        &self,
-        context: &CallContext,
-        topic: &str,
-        consumer: &str,
-        tokens: &[Bytes],
-    ) -> Result<Subscriber, PopError> {
-        let subscriber =
-            Subscriber::new(validate::names_and_tokens(topic, consumer, tokens)?, &context.caller);
-        self.access.check(&context.caller, Permission::Consume, &subscriber.topic)?;
-        Ok(subscriber)
-    }
+/// Validates an Ack, Nack, Release or ExtendDeadline.
+fn subscriber(
+    context: &CallContext,
+    topic: &str,
+    consumer: &str,
+    tokens: &[Bytes],
+) -> Result<Subscriber, PopError> {
+    Ok(Subscriber::new(validate::names_and_tokens(topic, consumer, tokens)?, &context.caller))
+}
+
+/// Returns the declaration of an Ack, Nack, Release or ExtendDeadline.
+macro_rules! on_deliveries {
+    () => {
+        Declaration::new(
+            Limits::SHORT,
+            Needs::Topic(Permission::Consume, |r| {
+                Ok(validate::names_and_tokens(&r.topic, &r.consumer, &r.tokens)?.0)
+            }),
+            Audit::Denials,
+        )
+    };
 }
 
 impl PopService for PopServer {
     type Error = PopError;
+
+    const POP: Declaration<v1::PopRequest> = Declaration::new(Limits::POLL, Needs::Handler, Audit::Denials);
+    const CONSUME: Declaration<v1::ConsumeRequest> =
+        Declaration::new(Limits::POLL, Needs::Handler, Audit::Denials);
+    const FETCH: Declaration<v1::FetchRequest> =
+        Declaration::new(Limits::POLL, Needs::Handler, Audit::Denials);
+    const READ: Declaration<v1::ReadRequest> =
+        Declaration::new(Limits::new(CallClass::Poll, Backpressure::Discard), Needs::Handler, Audit::Denials);
+    const ACK: Declaration<v1::AckRequest> = on_deliveries!();
+    const NACK: Declaration<v1::NackRequest> = on_deliveries!();
+    const RELEASE: Declaration<v1::ReleaseRequest> = on_deliveries!();
+    const EXTEND_DEADLINE: Declaration<v1::ExtendDeadlineRequest> = on_deliveries!();
+    const GET_SUBSCRIPTION: Declaration<v1::GetSubscriptionRequest> =
+        Declaration::new(Limits::SHORT, Needs::Handler, Audit::Denials);
+    const LIST_SUBSCRIPTIONS: Declaration<v1::ListSubscriptionsRequest> =
+        Declaration::new(Limits::BULK_READ, Needs::Handler, Audit::Denials);
+    const LIST_DEAD_LETTERS: Declaration<v1::ListDeadLettersRequest> =
+        Declaration::new(Limits::SHORT, Needs::Handler, Audit::Denials);
+    const SUBSCRIBE: Declaration<v1::SubscribeRequest> = Declaration::new(
+        Limits::SHORT,
+        Needs::Handler,
+        Audit::Target(|r| subscription_target(&r.topic, &r.consumer)),
+    );
+    const UPDATE_SUBSCRIPTION: Declaration<v1::UpdateSubscriptionRequest> = Declaration::new(
+        Limits::SHORT,
+        Needs::Handler,
+        Audit::Target(|r| subscription_target(&r.topic, &r.consumer)),
+    );
+    const REDRIVE_DEAD_LETTERS: Declaration<v1::RedriveDeadLettersRequest> = Declaration::new(
+        Limits::SHORT,
+        Needs::Handler,
+        Audit::Target(|r| subscription_target(&r.topic, &r.consumer)),
+    );
+    const SEEK: Declaration<v1::SeekRequest> = Declaration::new(
+        Limits::SHORT,
+        Needs::Topic(Permission::Manage, |r| Ok(validate::seek(r)?.0)),
+        Audit::Target(|r| subscription_target(&r.topic, &r.consumer)),
+    );
+    const DELETE_SUBSCRIPTION: Declaration<v1::DeleteSubscriptionRequest> = Declaration::new(
+        Limits::SHORT,
+        Needs::Topic(Permission::Manage, |r| {
+            Ok((validate::topic(&r.topic)?, validate::consumer(&r.consumer)?).0)
+        }),
+        Audit::Target(|r| subscription_target(&r.topic, &r.consumer)),
+    );
 
     async fn subscribe(
         &self,
@@ -117,7 +171,7 @@ impl PopService for PopServer {
     }
 
     async fn ack(&self, context: CallContext, request: v1::AckRequest) -> Result<v1::AckResponse, PopError> {
-        let subscriber = self.subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
+        let subscriber = subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
         let deadline = validate::deadline(&context);
         let op = if request.commit_later { AckOp::AckUnconfirmed } else { AckOp::Ack };
         let ack = |key: &SubscriptionKey| Ok(op(validate::tokens("tokens", &request.tokens, key)?));
@@ -129,7 +183,7 @@ impl PopService for PopServer {
         context: CallContext,
         request: v1::NackRequest,
     ) -> Result<v1::NackResponse, PopError> {
-        let subscriber = self.subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
+        let subscriber = subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
         let (deadline, delay) = (validate::deadline(&context), validate::delay_ms("delay", request.delay)?);
         let nack = |key: &SubscriptionKey| {
             let tokens = validate::tokens("tokens", &request.tokens, key)?;
@@ -144,7 +198,7 @@ impl PopService for PopServer {
         context: CallContext,
         request: v1::ReleaseRequest,
     ) -> Result<v1::ReleaseResponse, PopError> {
-        let subscriber = self.subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
+        let subscriber = subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
         let release =
             |key: &SubscriptionKey| Ok(AckOp::Release(validate::tokens("tokens", &request.tokens, key)?));
         self.deliveries
@@ -158,7 +212,7 @@ impl PopService for PopServer {
         context: CallContext,
         request: v1::ExtendDeadlineRequest,
     ) -> Result<v1::ExtendDeadlineResponse, PopError> {
-        let subscriber = self.subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
+        let subscriber = subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
         let deadline = validate::deadline(&context);
         let extension_ms = validate::extension_ms("deadline", request.deadline)?;
         let extend = |key: &SubscriptionKey| {
@@ -232,7 +286,6 @@ impl PopService for PopServer {
         request: v1::SeekRequest,
     ) -> Result<v1::SeekResponse, PopError> {
         let (topic, consumer, to) = validate::seek(&request)?;
-        self.access.check(&context.caller, Permission::Manage, &topic)?;
         let seek_id = numeric_seek_id(&request.seek_id, || self.ctx.process.random());
         let deadline = validate::deadline(&context);
         let subscription = self.administration.seek(&topic, &consumer, &to, seek_id, deadline).await?;
@@ -262,7 +315,6 @@ impl PopService for PopServer {
         request: v1::DeleteSubscriptionRequest,
     ) -> Result<v1::DeleteSubscriptionResponse, PopError> {
         let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
-        self.access.check(&context.caller, Permission::Manage, &topic)?;
         let deleted = self.administration.delete(&topic, &consumer, validate::deadline(&context)).await?;
         Ok(v1::DeleteSubscriptionResponse { deleted })
     }

@@ -17,14 +17,15 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use tonic_types::{ErrorInfo, StatusExt as _};
-use trunkline_api::status::{self, invalid, reason};
+use trunkline_api::cause::Cause;
+use trunkline_api::status::{self, invalid};
 use trunkline_api::v1::{self, pop_service};
 use trunkline_api::{Code, Status, pubsub};
 use trunkline_delivery::token::{self, Token};
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{ACK_DEADLINE_MAX, DEADLINE_DEFAULT, STATUS_BYTES_MAX, TOKENS_MAX};
 
-use crate::native::{has_reason, is_permanent, seconds, within};
+use crate::native::{is_permanent, seconds, within};
 use crate::subscriptions::{Binding, Subscriptions, not_found};
 
 /// The time after which a best-effort call gives up.
@@ -169,7 +170,7 @@ impl Acks {
         let context = &within(context, (time_left - time_left / 10).min(DEADLINE_DEFAULT));
         let mut binding = match self.subscriptions.bind(context, name).await {
             Ok(binding) => binding,
-            Err(error) if is_permanent(&error) || has_reason(&error, reason::DRAINING) => return Err(error),
+            Err(error) if is_permanent(&error) || Cause::of(&error) == Cause::Draining => return Err(error),
             Err(_) => return Ok(Some(vec![Outcome::Transient; ack_ids.len()])),
         };
         let is_exactly_once = binding.properties.exactly_once_delivery_enabled;
@@ -188,11 +189,11 @@ impl Acks {
                 result = self.send(context, &binding, action, batch).await;
             }
             let (outcome, expired) = match result {
-                Ok(()) => (Outcome::Done, String::new()),
+                Ok(()) => (Outcome::Done, Vec::new()),
                 Err(error) => classify(error, name)?,
             };
             batch.iter().for_each(|parsed| outcomes[parsed.index] = outcome);
-            for parsed in expired.split(',').filter_map(|index| batch.get(index.parse::<usize>().ok()?)) {
+            for parsed in expired.into_iter().filter_map(|index| batch.get(index)) {
                 outcomes[parsed.index] = Outcome::Invalid;
             }
         }
@@ -241,29 +242,23 @@ impl Acks {
     }
 }
 
-/// Returns the indexes of the expired tokens that a native error lists, separated by commas.
-fn expired_indexes(error: &Status) -> Option<String> {
-    status::metadata_of(error, "expired")
-}
-
 /// Returns whether `error` would also occur if the subscription's name now belonged to another topic.
 fn suggests_other_topic(error: &Status) -> bool {
-    has_reason(error, reason::NOT_SUBSCRIBED)
-        || (has_reason(error, reason::DELIVERY_EXPIRED) && expired_indexes(error).is_none())
+    matches!(Cause::of(error), Cause::NotSubscribed | Cause::DeliveryExpired(None))
 }
 
 /// Returns the outcome for the tokens of a failed native call, and the indexes of those that have expired instead.
-fn classify(error: Status, name: &str) -> Result<(Outcome, String), Status> {
-    match (status::reason_of(&error).as_deref(), expired_indexes(&error)) {
-        (Some(reason::DELIVERY_EXPIRED), None) => Ok((Outcome::Invalid, String::new())),
+fn classify(error: Status, name: &str) -> Result<(Outcome, Vec<usize>), Status> {
+    match Cause::of(&error) {
+        Cause::DeliveryExpired(None) => Ok((Outcome::Invalid, Vec::new())),
         // A message whose ack deadline has reached its limit can still be acknowledged.
-        (Some(reason::DELIVERY_EXPIRED | reason::PROCESSING_TIME_EXCEEDED), expired) => {
-            Ok((Outcome::Done, expired.unwrap_or_default()))
+        Cause::DeliveryExpired(Some(expired)) | Cause::ProcessingTimeExceeded(expired) => {
+            Ok((Outcome::Done, expired))
         }
-        (Some(reason::NOT_SUBSCRIBED), _) => Err(not_found(name)),
-        (Some(reason::DRAINING), _) => Err(error),
+        Cause::NotSubscribed => Err(not_found(name)),
+        Cause::Draining => Err(error),
         _ if is_permanent(&error) => Err(error),
-        _ => Ok((Outcome::Transient, String::new())),
+        _ => Ok((Outcome::Transient, Vec::new())),
     }
 }
 

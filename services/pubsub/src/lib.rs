@@ -19,14 +19,19 @@ mod rest;
 mod subscriptions;
 mod topics;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
+use trunkline_api::entries::Schema;
 use trunkline_api::pubsub::{Empty, publisher, subscriber};
-use trunkline_ports::{Process, Router};
+use trunkline_api::status::{self, reason};
+use trunkline_ports::declaration::target;
+use trunkline_ports::{Audit, Backpressure, CallClass, Declaration, Limits, Needs, Process, Router};
+use trunkline_types::limits::PUBSUB_FRAME_BYTES_MAX;
 
 pub use rest::Rest;
+pub use trunkline_api::pubsub::DESCRIPTORS;
 
 use acks::Acks;
 use names::Names;
@@ -65,10 +70,24 @@ impl Options {
     }
 }
 
-/// Registers each method with an `async fn(&self, CallContext, Request)` of a service.
+static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(DESCRIPTORS));
+
+/// Returns the declaration of a method of this API. The public methods that its handler calls check the permissions.
+fn declare<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {
+    let limits = Limits {
+        message_bytes_max: PUBSUB_FRAME_BYTES_MAX,
+        check_entries: |path, request| SCHEMA.check(path, request),
+        // Google's clients never reopen a stream after UNAUTHENTICATED, although they have a new token.
+        on_expiry: |error| status::unavailable(reason::UNAUTHENTICATED, error.message()),
+        ..limits
+    };
+    Declaration::new(limits, Needs::Handler, audit)
+}
+
+/// Registers each method with an `async fn(&self, CallContext, Request)` of a service, its limits and its audit rule.
 macro_rules! unary_methods {
-    ($($method:path => $service:ident.$handler:ident,)*) => {
-        Router::new()$(.unary($method, {
+    ($($method:path => $service:ident.$handler:ident, $limits:expr, $audit:expr;)*) => {
+        Router::new()$(.declare_unary($method, declare($limits, $audit), {
             let service = $service.clone();
             move |context, request| {
                 let service = service.clone();
@@ -83,14 +102,19 @@ pub fn push_methods(options: &Options, public: Router, process: Process, registr
     let topics = Arc::new(Topics::new(Names::new(&options.project), Native::new(public, process)));
     let publisher = Arc::new(Publisher::new(topics.clone()));
     let router = unary_methods! {
-        publisher::CREATE_TOPIC => topics.create,
-        publisher::GET_TOPIC => topics.get,
-        publisher::LIST_TOPICS => topics.list,
-        publisher::UPDATE_TOPIC => topics.update,
-        publisher::DELETE_TOPIC => topics.delete,
-        publisher::PUBLISH => publisher.publish,
+        publisher::GET_TOPIC => topics.get, Limits::SHORT, Audit::Denials;
+        publisher::LIST_TOPICS => topics.list, Limits::BULK_READ, Audit::Denials;
+        publisher::CREATE_TOPIC => topics.create, Limits::SHORT, Audit::Target(|r| target("name", &r.name));
+        publisher::UPDATE_TOPIC => topics.update, Limits::SHORT,
+            Audit::Target(|r| r.topic.as_ref().map(|new| target("name", &new.name)).unwrap_or_default());
+        publisher::DELETE_TOPIC => topics.delete, Limits::SHORT, Audit::Target(|r| target("name", &r.topic));
+        publisher::PUBLISH => publisher.publish, Limits::new(CallClass::Push, Backpressure::None), Audit::Denials;
     };
-    metrics::count_calls(router.unary(publisher::LIST_TOPIC_SNAPSHOTS, async |_, _| Ok(Empty {})), registry)
+    let empty = declare(Limits::SHORT, Audit::Denials);
+    metrics::count_calls(
+        router.declare_unary(publisher::LIST_TOPIC_SNAPSHOTS, empty, async |_, _| Ok(Empty {})),
+        registry,
+    )
 }
 
 /// Like [`push_methods`], for a pop server.
@@ -100,20 +124,28 @@ pub fn pop_methods(options: &Options, public: Router, process: Process, registry
     let acks = Arc::new(Acks::new(subscriptions.clone(), registry));
     let puller = Arc::new(Puller::new(subscriptions.clone(), acks.clone(), registry));
     let router = unary_methods! {
-        publisher::LIST_TOPIC_SUBSCRIPTIONS => subscriptions.list_of_topic,
-        subscriber::CREATE_SUBSCRIPTION => subscriptions.create,
-        subscriber::GET_SUBSCRIPTION => subscriptions.get,
-        subscriber::LIST_SUBSCRIPTIONS => subscriptions.list,
-        subscriber::UPDATE_SUBSCRIPTION => subscriptions.update,
-        subscriber::DELETE_SUBSCRIPTION => subscriptions.delete,
-        subscriber::SEEK => subscriptions.seek,
-        subscriber::PULL => puller.pull,
-        subscriber::ACKNOWLEDGE => acks.acknowledge,
-        subscriber::MODIFY_ACK_DEADLINE => acks.modify_ack_deadline,
+        publisher::LIST_TOPIC_SUBSCRIPTIONS => subscriptions.list_of_topic, Limits::SHORT, Audit::Denials;
+        subscriber::GET_SUBSCRIPTION => subscriptions.get, Limits::SHORT, Audit::Denials;
+        subscriber::LIST_SUBSCRIPTIONS => subscriptions.list, Limits::BULK_READ, Audit::Denials;
+        subscriber::CREATE_SUBSCRIPTION => subscriptions.create, Limits::SHORT,
+            Audit::Target(|r| target("name", &r.name));
+        subscriber::UPDATE_SUBSCRIPTION => subscriptions.update, Limits::SHORT,
+            Audit::Target(|r| r.subscription.as_ref().map(|new| target("name", &new.name)).unwrap_or_default());
+        subscriber::DELETE_SUBSCRIPTION => subscriptions.delete, Limits::SHORT,
+            Audit::Target(|r| target("name", &r.subscription));
+        subscriber::SEEK => subscriptions.seek, Limits::SHORT, Audit::Target(|r| target("name", &r.subscription));
+        subscriber::PULL => puller.pull, Limits::POLL, Audit::Denials;
+        subscriber::ACKNOWLEDGE => acks.acknowledge, Limits::SHORT, Audit::Denials;
+        subscriber::MODIFY_ACK_DEADLINE => acks.modify_ack_deadline, Limits::SHORT, Audit::Denials;
     };
-    let router = router.streaming(subscriber::STREAMING_PULL, move |context, requests, responses| {
+    let stream = move |context, requests, responses| {
         let puller = puller.clone();
         async move { puller.streaming_pull(context, requests, responses).await }
-    });
-    metrics::count_calls(router.unary(subscriber::LIST_SNAPSHOTS, async |_, _| Ok(Empty {})), registry)
+    };
+    let router = router
+        .declare_streaming(subscriber::STREAMING_PULL, declare(Limits::POLL, Audit::Denials), stream)
+        .declare_unary(subscriber::LIST_SNAPSHOTS, declare(Limits::SHORT, Audit::Denials), async |_, _| {
+            Ok(Empty {})
+        });
+    metrics::count_calls(router, registry)
 }

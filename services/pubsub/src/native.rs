@@ -1,23 +1,20 @@
 //! Calls the public API of the server in which the gateway runs, and translates its errors.
 
-use std::future::ready;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::StreamExt as _;
-use futures::stream::{once, poll_fn};
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use trunkline_api::cause::Cause;
 use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Message, Status};
-use trunkline_ports::{CallContext, Handler, Process, Receiver, Router, Sender};
+use trunkline_ports::{CallContext, Process, Receiver, Router};
 use trunkline_types::limits::PAGE_SIZE_MAX;
 
-/// Native field names in error messages, each with its name in the Google API.
+/// The paths of native fields, each with its path in the Google API. The first two are fields of `messages[N]`.
 const FIELDS: [(&str, &str); 13] = [
-    ("].payload", "].data"),
-    ("].key", "].ordering_key"),
+    ("payload", "data"),
+    ("key", "ordering_key"),
     ("options.retention_age", "message_retention_duration"),
     ("options.ack_deadline", "ack_deadline_seconds"),
     ("options.delete_after_idle", "expiration_policy.ttl"),
@@ -31,7 +28,7 @@ const FIELDS: [(&str, &str); 13] = [
     ("to.time", "time"),
 ];
 
-/// The public methods of one push or pop server. A call runs its handler directly, without a connection.
+/// The public methods of one push or pop server. A call passes its messages directly to the handler.
 #[derive(Debug)]
 pub(crate) struct Native {
     router: Router,
@@ -44,43 +41,22 @@ impl Native {
     }
 
     /// Makes a unary call as the caller of `context`, and until its deadline.
-    pub(crate) async fn call<Q: Message, A: Message + Default>(
+    pub(crate) async fn call<Q: 'static, A: 'static>(
         &self,
         context: &CallContext,
         method: Unary<Q, A>,
         request: Q,
     ) -> Result<A, Status> {
-        let Some(Handler::Unary(handler)) = self.router.handler(method.path()) else {
-            unreachable!("the server provides {method:?}")
-        };
-        let encoded = request.encode_to_vec();
-        drop(request);
-        let response = timeout_at(context.deadline, handler(context.clone(), encoded.into())).await;
-        let response = response.map_err(|_| status::deadline_exceeded())?.map_err(translate)?;
-        A::decode(response).map_err(|error| Status::internal(format!("malformed message: {error}")))
+        self.router.call(method, context, request).await.map_err(translate)
     }
 
-    /// Opens a stream as the caller of `context`. Dropping the receiver cancels it.
-    pub(crate) fn open<Q, A>(
+    /// Opens a stream as the caller of `context`. Dropping the receiver cancels it. Its errors are not [translated](translate).
+    pub(crate) fn open<Q: Send + 'static, A: Message + 'static>(
         &self,
         context: &CallContext,
         method: Streaming<Q, A>,
-    ) -> (Sender<Q>, Receiver<A>) {
-        let Some(Handler::Streaming(handler)) = self.router.handler(method.path()) else {
-            unreachable!("the server provides {method:?}")
-        };
-        let ((sender, mut requests), (responder, mut responses)) =
-            (mpsc::channel::<Bytes>(1), mpsc::channel(1));
-        let requests = poll_fn(move |task| requests.poll_recv(task)).map(Ok).boxed();
-        let (handled, (done, outcome)) = (handler(context.clone(), requests, responder), oneshot::channel());
-        let task =
-            self.process.spawn("pubsub-stream", async { drop(done.send(handled.await)) }).abort_on_drop();
-        let error = once(async move {
-            let _task = task;
-            outcome.await.ok()?.err().map(|error| Err(translate(error)))
-        });
-        let responses = poll_fn(move |task| responses.poll_recv(task)).map(Ok).chain(error.filter_map(ready));
-        (Sender::new(sender), Receiver::new(responses.boxed()))
+    ) -> (mpsc::Sender<Q>, Receiver<A>) {
+        self.router.open(method, context, &self.process)
     }
 }
 
@@ -91,22 +67,19 @@ pub(crate) fn within(context: &CallContext, timeout: Duration) -> CallContext {
 
 /// Converts a native error to the code and the field names that Google's clients expect.
 pub(crate) fn translate(error: Status) -> Status {
-    match error.code() {
-        Code::InvalidArgument if has_reason(&error, reason::INVALID) => {
-            let rename = |message: String, (native, google): &(&str, &str)| message.replace(native, google);
-            let message = FIELDS.iter().fold(error.message().to_owned(), rename);
-            message.split_once(' ').map_or(error, |(field, problem)| status::invalid(field, problem))
+    match Cause::of(&error) {
+        Cause::Invalid { field, problem } => {
+            let (message, path) = field.split_at(field.find("].").map_or(0, |at| at + "].".len()));
+            let renamed =
+                FIELDS.iter().find(|(native, _)| *native == path).map_or(path, |(_, google)| google);
+            status::invalid(format!("{message}{renamed}"), problem)
         }
         // Google's clients never retry FAILED_PRECONDITION.
-        Code::FailedPrecondition if has_reason(&error, reason::STALE) => {
+        Cause::Stale if error.code() == Code::FailedPrecondition => {
             status::unavailable(reason::STALE, error.message())
         }
         _ => error,
     }
-}
-
-pub(crate) fn has_reason(error: &Status, reason: &str) -> bool {
-    status::reason_of(error).as_deref() == Some(reason)
 }
 
 /// Returns whether repeating a call that has failed with `error` cannot help.
@@ -143,4 +116,22 @@ pub(crate) fn not_updatable(path: &str) -> Status {
 
 pub(crate) const fn seconds(seconds: i64) -> prost_types::Duration {
     prost_types::Duration { seconds, nanos: 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_field_of_an_error_is_renamed() {
+        for (native, google) in [
+            ("messages[3].key", "messages[3].ordering_key"),
+            ("options.filter", "filter"),
+            ("topic", "topic"),
+        ] {
+            let problem = "has \"options.labels\" at position 3".to_owned();
+            let translated = translate(status::invalid(native, problem.clone()));
+            assert_eq!(Cause::of(&translated), Cause::Invalid { field: google.to_owned(), problem });
+        }
+    }
 }

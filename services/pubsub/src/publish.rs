@@ -114,12 +114,12 @@ impl Publisher {
         let (sender, mut receiver) = self.topics.native.open(context, push_service::PUSH_STREAM);
         for request in Vec::from_iter([header].into_iter().chain(chunks)) {
             // If the stream is closed, the receiver has the reason.
-            let _ = sender.send(&request).await;
+            let _ = sender.send(request).await;
         }
         drop(sender);
         let mut result = None;
         loop {
-            match receiver.next().await {
+            match receiver.next().await.map_err(translate) {
                 Ok(Some(mut response)) => {
                     result = result.or(response.results.pop().and_then(|last| last.result))
                 }

@@ -13,10 +13,11 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use trunkline_api::cause::Cause;
 use trunkline_api::status::{self, invalid, reason};
 use trunkline_api::v1::{self, pop_service};
 use trunkline_api::{Code, Status, check, pubsub};
-use trunkline_ports::{Backoff, Budget, CallContext, Receiver, Reservation, Responder};
+use trunkline_ports::{Backoff, Budget, CallContext, Prepared, Receiver, Reservation, Responder};
 use trunkline_types::ConsumerName;
 use trunkline_types::limits::{
     CLIENT_ID_BYTES_MAX, CREDIT_BYTES_MAX, DEADLINE_DEFAULT, DEADLINE_MAX, POP_MESSAGES_MAX,
@@ -24,7 +25,7 @@ use trunkline_types::limits::{
 };
 
 use crate::acks::{Acks, Action, Outcome, ack_id, check_deadline};
-use crate::native::{has_reason, is_permanent, seconds, within};
+use crate::native::{is_permanent, seconds, translate, within};
 use crate::subscriptions::{Binding, Subscriptions, not_found};
 
 /// The longest time for which a `Pull` waits for a message.
@@ -52,6 +53,7 @@ pub(crate) struct Puller {
 
 /// The messages of one response, and the memory of their large payloads.
 type Received = (Vec<pubsub::ReceivedMessage>, Option<Reservation>);
+type Encoded = Prepared<pubsub::StreamingPullResponse>;
 
 impl Puller {
     pub(crate) fn new(subscriptions: Arc<Subscriptions>, acks: Arc<Acks>, registry: &mut Registry) -> Self {
@@ -84,7 +86,7 @@ impl Puller {
             };
             self.subscriptions.native.call(&context, pop_service::POP, pop)
         };
-        let is_unsubscribed = |error: &Status| has_reason(error, reason::NOT_SUBSCRIBED);
+        let is_unsubscribed = |error: &Status| Cause::of(error) == Cause::NotSubscribed;
         let mut result = pop(&binding).await;
         if result.as_ref().is_err_and(is_unsubscribed) {
             binding = self.subscriptions.bind_again(&context, name).await?;
@@ -92,6 +94,7 @@ impl Puller {
         }
         let response =
             result.map_err(|error| if is_unsubscribed(&error) { not_found(name) } else { error })?;
+        let _counted = context.reserve_response(&response);
         let (received_messages, _) =
             self.receive(&context, &binding, response.deliveries, response.expired).await?;
         Ok(pubsub::PullResponse { received_messages })
@@ -245,9 +248,8 @@ impl Puller {
     ) -> Result<Bytes, Status> {
         let (sender, mut receiver) = self.subscriptions.native.open(context, pop_service::FETCH);
         // If the stream is closed, the receiver has the reason.
-        let _ = sender
-            .send(&v1::FetchRequest { topic: topic.to_owned(), message_id, ..Default::default() })
-            .await;
+        let _ =
+            sender.send(v1::FetchRequest { topic: topic.to_owned(), message_id, ..Default::default() }).await;
         let mut payload = Vec::with_capacity(bytes);
         while let Some(chunk) = receiver.next().await? {
             payload.extend_from_slice(&chunk.data);
@@ -262,6 +264,8 @@ impl Puller {
     fn to_received(&self, binding: &Binding, delivery: v1::Delivery) -> pubsub::ReceivedMessage {
         let received = delivery.message.unwrap_or_default();
         let v1::Message { payload, key, mut attributes, .. } = received.message.unwrap_or_default();
+        // A publisher must not be able to claim that a payload was left out.
+        attributes.remove(OMITTED_ATTRIBUTE);
         if let Some(large) = received.large {
             attributes.insert(OMITTED_ATTRIBUTE.to_owned(), large.bytes.to_string());
         }
@@ -313,14 +317,14 @@ impl Stream<'_> {
 
     /// Encodes a response. Every response has the subscription's properties, because clients take their absence to mean
     /// that exactly-once delivery and ordering are off.
-    fn encode(&self, binding: &Binding, response: pubsub::StreamingPullResponse) -> Bytes {
+    fn encode(&self, binding: &Binding, response: pubsub::StreamingPullResponse) -> Encoded {
         let subscription_properties = Some(binding.properties);
-        self.responses.encode(&pubsub::StreamingPullResponse { subscription_properties, ..response })
+        self.responses.prepare(pubsub::StreamingPullResponse { subscription_properties, ..response })
     }
 
-    async fn send(&self, encoded: Bytes) -> Result<(), Status> {
+    async fn send(&self, encoded: Encoded) -> Result<(), Status> {
         self.responses
-            .send_encoded(encoded)
+            .send_prepared(encoded)
             .await
             .map_err(|_| Status::cancelled("the client has disconnected"))
     }
@@ -373,11 +377,11 @@ impl Stream<'_> {
         let (subscriptions, mut backoff) = (&self.puller.subscriptions, RETRY);
         loop {
             let (started, Err(error)) = (Instant::now(), self.consume().await);
-            if has_reason(&error, reason::NOT_SUBSCRIBED) {
+            if Cause::of(&error) == Cause::NotSubscribed {
                 subscriptions.bind_again(self.context, &self.name).await?;
             } else if is_permanent(&error)
                 || error.code() == Code::Cancelled
-                || [reason::DRAINING, reason::QUOTA_EXCEEDED].iter().any(|reason| has_reason(&error, reason))
+                || matches!(Cause::of(&error), Cause::Draining | Cause::QuotaExceeded)
             {
                 return Err(error);
             }
@@ -410,11 +414,13 @@ impl Stream<'_> {
                     let latest_token_only = binding.properties.exactly_once_delivery_enabled;
                     next.delivery = Some(v1::DeliveryOptions { latest_token_only, ..*options.borrow_and_update() });
                     // If the stream is closed, the receiver has the reason.
-                    let _ = sender.send(&std::mem::take(&mut next)).await;
+                    let _ = sender.send(std::mem::take(&mut next)).await;
                     continue;
                 }
-                response = receiver.next() => response?.ok_or_else(|| Status::unavailable("the stream has ended"))?,
+                response = receiver.next() => response.map_err(translate)?,
             };
+            let response = response.ok_or_else(|| Status::unavailable("the stream has ended"))?;
+            let counted = self.context.reserve_response(&response);
             for message in
                 response.deliveries.iter().filter_map(|delivery| delivery.message.as_ref()?.message.as_ref())
             {
@@ -434,13 +440,14 @@ impl Stream<'_> {
             let received =
                 self.puller.receive(self.context, &binding, response.deliveries, response.expired).await;
             let Ok((received_messages, reservation)) = received else {
+                drop(counted);
                 sleep(FETCH_RETRY).await;
                 continue;
             };
             let encoded = self
                 .encode(&binding, pubsub::StreamingPullResponse { received_messages, ..Default::default() });
             // The listener counts the encoded response.
-            drop(reservation);
+            drop((counted, reservation));
             self.send(encoded).await?;
         }
     }

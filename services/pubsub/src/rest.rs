@@ -127,6 +127,10 @@ fn clear_opaque(value: &mut Value, message: &MessageDescriptor) {
 }
 
 impl Transcoder for Rest {
+    fn prefix(&self) -> &'static str {
+        "/v1/"
+    }
+
     fn route(&self, target: RestTarget<'_>) -> Result<&'static str, Status> {
         Ok(find_route(target)?.path)
     }
@@ -140,6 +144,7 @@ impl Transcoder for Rest {
                 object.insert(name.into_owned(), value.into());
             }
         }
+        // The name in the URL replaces one in the body, so the handler and the audit log see only the former.
         match field.split_once('.') {
             None => drop(object.insert(field.to_owned(), resource.into())),
             Some((outer, inner)) => match object.entry(outer).or_insert_with(|| json!({})) {

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use trunkline_api::cause::Cause;
 use trunkline_api::convert::duration::to_std;
 use trunkline_api::pubsub::seek_request::Target;
-use trunkline_api::status::{self, invalid, reason};
+use trunkline_api::status::{self, invalid};
 use trunkline_api::v1::{self, KeyDelivery, pop_service};
 use trunkline_api::{Code, Status, pubsub};
 use trunkline_ports::CallContext;
@@ -16,9 +17,7 @@ use trunkline_types::limits::{DEADLINE_DEFAULT, PEER_NUMBER_MAX};
 
 use crate::cache::Cache;
 use crate::names::{self, Names};
-use crate::native::{
-    Native, has_reason, mask_paths, not_updatable, page_size, reject_unsupported, seconds, within,
-};
+use crate::native::{Native, mask_paths, not_updatable, page_size, reject_unsupported, seconds, within};
 
 const LABEL_PREFIX: &str = "pubsub/";
 const EXACTLY_ONCE_LABEL: &str = "pubsub/enable-exactly-once-delivery";
@@ -102,7 +101,7 @@ impl Subscriptions {
             Ok(response) if response.created => {
                 Ok(self.to_resource(response.subscription.unwrap_or_default()))
             }
-            Err(error) if !has_reason(&error, reason::OPTIONS_DIFFER) => Err(error),
+            Err(error) if Cause::of(&error) != Cause::OptionsDiffer => Err(error),
             _ => Err(status::already_exists(format!("{} already exists", subscription.name))),
         }
     }
@@ -235,10 +234,7 @@ impl Subscriptions {
         Ok(v1::SubscriptionOptions {
             ack_mode: v1::AckMode::Explicit.into(),
             ack_deadline: Some(seconds(ack_deadline.unwrap_or(ACK_DEADLINE_SECONDS_DEFAULT).into())),
-            retry: subscription.retry_policy.map(|policy| v1::RetryPolicy {
-                min: policy.minimum_backoff.or(Some(BACKOFF_MIN_DEFAULT)),
-                max: policy.maximum_backoff.or(Some(BACKOFF_MAX_DEFAULT)),
-            }),
+            retry: subscription.retry_policy.map(to_retry).transpose()?,
             dead_letter: dead_letter_policy
                 .filter(|policy| **policy != Default::default())
                 .map(dead_letter)
@@ -298,6 +294,24 @@ fn properties(options: &v1::SubscriptionOptions) -> pubsub::SubscriptionProperti
         exactly_once_delivery_enabled: options.labels.contains_key(EXACTLY_ONCE_LABEL),
         message_ordering_enabled: options.key_delivery() != KeyDelivery::Unordered,
     }
+}
+
+/// Converts a retry policy. A maximum below the default minimum also lowers that default.
+fn to_retry(policy: pubsub::RetryPolicy) -> Result<v1::RetryPolicy, Status> {
+    let max = policy.maximum_backoff.unwrap_or(BACKOFF_MAX_DEFAULT);
+    let exceeds_max = |min| to_std(min).zip(to_std(max)).is_some_and(|(min, max)| min > max);
+    let min = match policy.minimum_backoff {
+        Some(min) if exceeds_max(min) => {
+            return Err(invalid(
+                "retry_policy.minimum_backoff",
+                "must be at most retry_policy.maximum_backoff",
+            ));
+        }
+        Some(min) => min,
+        None if exceeds_max(BACKOFF_MIN_DEFAULT) => max,
+        None => BACKOFF_MIN_DEFAULT,
+    };
+    Ok(v1::RetryPolicy { min: Some(min), max: Some(max) })
 }
 
 /// Returns the subscription's own labels, and those that store its fields.

@@ -42,7 +42,8 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use thiserror::Error;
 use trunkline_cluster::access::{Authorizer, QuotaTracker};
-use trunkline_cluster::datacenter::{is_in_service, reject_when_out_of_service};
+use trunkline_cluster::datacenter::is_in_service;
+use trunkline_cluster::guard::ClientGuard;
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::{TopicClient, TopicResolver};
@@ -101,11 +102,11 @@ pub async fn start(
         coordinators,
     });
     let (ready, drained) = (context.clone(), context.admission.clone());
-    let topic_handlers = TopicHandlers(context.clone());
-    let public = Arc::new(PushHandlers(context)).into_router().merge(Arc::new(topic_handlers).into_router());
+    let guard = ClientGuard::new(context.node.map.clone(), context.node.identity.datacenter.clone());
+    let topic_methods = Arc::new(TopicHandlers(context.clone())).into_router(guard.clone());
     Ok(Service {
         internal: Router::new(),
-        public: reject_when_out_of_service(&ready.node, public),
+        public: Arc::new(PushHandlers(context)).into_router(guard).merge(topic_methods),
         status: Arc::new(GetStatusResponse::default),
         ready: Arc::new(move || {
             !ready.admission.is_draining() && is_in_service(&ready.node) && ready.coordinators.any_reachable()

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use trunkline_ports::services::PushService;
-use trunkline_ports::{CallContext, Receiver, Responder};
+use trunkline_ports::{
+    Audit, Backpressure, CallClass, CallContext, Declaration, Limits, Needs, Receiver, Responder,
+};
 use trunkline_runtime::respond_by;
 use trunkline_wire::Status;
 use trunkline_wire::v1::{
@@ -28,6 +30,16 @@ impl PushHandlers {
 
 impl PushService for PushHandlers {
     type Error = Status;
+
+    const PUSH: Declaration<PushRequest> =
+        Declaration::new(Limits::new(CallClass::Push, Backpressure::None), Needs::Handler, Audit::Denials);
+    const PUSH_STREAM: Declaration<PushStreamRequest> = Declaration::new(
+        Limits::new(CallClass::PushStream, Backpressure::None),
+        Needs::Handler,
+        Audit::Denials,
+    );
+    const GET_RECEIPT: Declaration<GetReceiptRequest> =
+        Declaration::new(Limits::SHORT, Needs::Handler, Audit::Denials);
 
     async fn push(&self, call: CallContext, request: PushRequest) -> Result<PushResponse, Status> {
         let _call = self.0.admission.enter()?;

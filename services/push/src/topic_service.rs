@@ -10,8 +10,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost_types::Timestamp;
 use tokio::time::Instant;
 use trunkline_cluster::topics::Reach;
-use trunkline_ports::CallContext;
+use trunkline_ports::declaration::target;
 use trunkline_ports::services::TopicService;
+use trunkline_ports::{Audit, CallContext, Declaration, Limits, Needs};
 use trunkline_runtime::respond_by;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::PAGE_BYTES_MAX;
@@ -37,13 +38,6 @@ const TOKEN_VERSION: char = '1';
 pub(crate) struct TopicHandlers(pub(crate) Arc<PushContext>);
 
 impl TopicHandlers {
-    /// Parses the name of a topic, and checks that the caller may manage it.
-    fn managed_topic(&self, call: &CallContext, name: String) -> Result<TopicName, Status> {
-        let name = validate::topic(name)?;
-        self.0.authorizer.check(&call.caller, Permission::Manage, &name)?;
-        Ok(name)
-    }
-
     /// Returns, from each ordering group, up to `size` topics whose names have `prefix` and sort after `after`.
     async fn list_groups(
         &self,
@@ -63,6 +57,26 @@ impl TopicHandlers {
 
 impl TopicService for TopicHandlers {
     type Error = Status;
+
+    const LIST_TOPICS: Declaration<ListTopicsRequest> =
+        Declaration::new(Limits::BULK_READ, Needs::Handler, Audit::Denials);
+    const GET_TOPIC: Declaration<GetTopicRequest> =
+        Declaration::new(Limits::SHORT, Needs::Handler, Audit::Denials);
+    const CREATE_TOPIC: Declaration<CreateTopicRequest> = Declaration::new(
+        Limits::SHORT,
+        Needs::Topic(Permission::Manage, |r| validate::topic(r.topic.clone())),
+        Audit::Target(|r| target("topic", &r.topic)),
+    );
+    const UPDATE_TOPIC: Declaration<UpdateTopicRequest> = Declaration::new(
+        Limits::SHORT,
+        Needs::Topic(Permission::Manage, |r| validate::topic(r.topic.clone())),
+        Audit::Target(|r| target("topic", &r.topic)),
+    );
+    const DELETE_TOPIC: Declaration<DeleteTopicRequest> = Declaration::new(
+        Limits::SHORT,
+        Needs::Topic(Permission::Manage, |r| validate::topic(r.topic.clone())),
+        Audit::Target(|r| target("topic", &r.topic)),
+    );
 
     /// Returns one page of the caller's topics in bytewise name order, merged from the tables of all ordering groups.
     async fn list_topics(
@@ -108,7 +122,7 @@ impl TopicService for TopicHandlers {
         request: CreateTopicRequest,
     ) -> Result<CreateTopicResponse, Status> {
         let _call = self.0.admission.enter()?;
-        let (name, until) = (self.managed_topic(&call, request.topic)?, respond_by(call.deadline));
+        let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
         let options = request.options.unwrap_or_default();
         validate::topic_options(&options)?;
         let created = self.0.topics.client().create(&name, Some(options), until).await;
@@ -162,7 +176,7 @@ impl TopicService for TopicHandlers {
         request: UpdateTopicRequest,
     ) -> Result<UpdateTopicResponse, Status> {
         let _call = self.0.admission.enter()?;
-        let (name, until) = (self.managed_topic(&call, request.topic)?, respond_by(call.deadline));
+        let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
         let mask = request.update_mask.map(|mask| mask.paths).unwrap_or_default();
         let client = self.0.topics.client();
         let updated = client.update(&name, request.options.unwrap_or_default(), mask, until).await;
@@ -189,7 +203,7 @@ impl TopicService for TopicHandlers {
         request: DeleteTopicRequest,
     ) -> Result<DeleteTopicResponse, Status> {
         let _call = self.0.admission.enter()?;
-        let (name, until) = (self.managed_topic(&call, request.topic)?, respond_by(call.deadline));
+        let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
         let response = self.0.topics.client().delete(&name, until).await?;
         if response.deleted {
             tracing::info!(topic = %name, "deleted a topic");

@@ -6,14 +6,12 @@ import os
 import queue
 import subprocess
 import sys
-import threading
 import urllib.error
 import urllib.request
 import uuid
 from unittest import mock
 
-import grpc
-from client import TIMEOUT, wait_until
+from client import TIMEOUT, BaseStream, wait_until
 from credentials import PLAINTEXT
 from google.cloud import pubsub_v1
 from google.pubsub_v1 import PublisherClient as GeneratedPublisher
@@ -111,34 +109,17 @@ def data(received):
     return [one.message.data for one in received]
 
 
-class Stream:
-    """A StreamingPull without the client's leases and retries. Use it in a `with` block, which cancels it at the end."""
+class Stream(BaseStream):
+    """A StreamingPull without the client's leases and retries."""
 
     def __init__(self, method, **first):
-        self.requests, self.responses, self.unread = queue.SimpleQueue(), queue.SimpleQueue(), []
-        self.call = method(iter(self.requests.get, None))
+        super().__init__(method, types.StreamingPullRequest)
+        self.unread = []
         self.send(**first)
-        threading.Thread(target=self._receive, daemon=True).start()
-
-    def _receive(self):
-        with contextlib.suppress(grpc.RpcError):
-            for response in self.call:
-                self.responses.put(response)
-        self.responses.put(None)
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self.call.cancel()
-        self.requests.put(None)
-
-    def send(self, **fields):
-        self.requests.put(types.StreamingPullRequest(**fields))
 
     def next(self, timeout=TIMEOUT):
         response = self.responses.get(timeout=timeout)
-        assert response is not None, f"the stream has ended: {self.call.code()} {self.call.details()}"
+        assert isinstance(response, types.StreamingPullResponse), f"the stream has ended: {response}"
         self.unread += response.received_messages
         return response
 
@@ -156,7 +137,7 @@ class Stream:
         return not self.unread
 
     def final_code(self):
-        while self.responses.get(timeout=TIMEOUT) is not None:
+        while isinstance(self.responses.get(timeout=TIMEOUT), types.StreamingPullResponse):
             pass
         return self.call.code().name
 

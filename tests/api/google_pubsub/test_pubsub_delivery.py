@@ -237,7 +237,7 @@ def test_largest_message_is_sent_alone(pubsub, nyc):
     nyc.CreateTopic()
     topic, largest = pubsub.topic_path(nyc.topic), os.urandom(10_000_000)
     subscription, unreceivable = pubsub.subscription(topic), pubsub.subscription(topic)
-    pubsub.publish(topic, largest, b"after")
+    pubsub.publish(topic, largest, {"data": b"after", "attributes": {"trunkline-omitted-payload-bytes": "1"}})
     nyc.push_large(bytes(10_000_001))
     with pytest.raises(exceptions.ResourceExhausted, match="larger than max"):
         pubsub.pull(unreceivable)
@@ -245,7 +245,7 @@ def test_largest_message_is_sent_alone(pubsub, nyc):
         pull = channel.unary_unary("/google.pubsub.v1.Subscriber/Pull", types.PullRequest.serialize, types.PullResponse.deserialize)
         responses = [pull(types.PullRequest(subscription=subscription, max_messages=10), timeout=TIMEOUT).received_messages for _ in range(3)]
     assert list(map(data, responses)) == [[largest], [b"after"], [b""]]
-    assert dict(responses[2][0].message.attributes) == {"trunkline-omitted-payload-bytes": "10000001"}
+    assert [dict(one.message.attributes) for [one] in responses] == [{}, {}, {"trunkline-omitted-payload-bytes": "10000001"}]
 
 
 def test_messages_beyond_retention_are_skipped_and_counted(shared, pubsub, nyc):

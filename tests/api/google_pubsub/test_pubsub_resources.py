@@ -166,6 +166,7 @@ def test_topic_retention_does_not_limit_the_backlog(pubsub, nyc):
         ("labels", {"labels": {"a": "x" * 2048}}),
         ("expiration_policy.ttl", {"expiration_policy": {"ttl": 400 * DAY}}),
         ("retry_policy.maximum_backoff", {"retry_policy": {"maximum_backoff": DAY}}),
+        ("retry_policy.minimum_backoff", {"retry_policy": {"minimum_backoff": DAY / 1_440, "maximum_backoff": DAY / 86_400}}),
         ("dead_letter_policy.dead_letter_topic", {"dead_letter_policy": {"max_delivery_attempts": 5}}),
         ("message_retention_duration", {"message_retention_duration": 32 * DAY}),
     ],
@@ -173,6 +174,12 @@ def test_topic_retention_does_not_limit_the_backlog(pubsub, nyc):
 def test_invalid_subscription_names_its_field(pubsub, field, fields):
     with pytest.raises(exceptions.InvalidArgument, match=f"^400 {field} "):
         pubsub.subscriber.create_subscription({"name": pubsub.subscription_path(), "topic": pubsub.topic_path()} | fields)
+
+
+def test_low_maximum_backoff_lowers_the_default_minimum(pubsub):
+    _, subscription = pubsub.pair(retry_policy={"maximum_backoff": DAY / 86_400})
+    policy = pubsub.subscriber.get_subscription(subscription=subscription).retry_policy
+    assert policy.minimum_backoff == policy.maximum_backoff == DAY / 86_400
 
 
 def test_missing_features_are_unimplemented(pubsub):

@@ -48,6 +48,11 @@ def test_every_method(rest):
     assert rest.ok("DELETE", subscription) == rest.ok("DELETE", topic) == {}
 
 
+def test_name_in_the_url_replaces_the_one_in_the_body(rest):
+    topic = f"topics/{unique('t')}"
+    assert rest.ok("PUT", topic, {"name": "projects/trunkline/topics/other"})["name"] == f"projects/trunkline/{topic}"
+
+
 def test_largest_message(rest):
     topic, subscription, text = f"topics/{unique('t')}", f"subscriptions/{unique('s')}", base64.b64encode(bytes(10_000_000)).decode()
     rest.ok("PUT", subscription, {"topic": rest.ok("PUT", topic)["name"]})

@@ -11,7 +11,9 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes};
 use h2::client::{ResponseFuture, SendRequest};
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{CallContext, Handler, Identity, Network, NodeContext, Process, ResponseMeter, Router};
+use trunkline_ports::{
+    CallContext, Handler, Identity, Network, NodeContext, Process, Reservation, ResponseMeter, Router,
+};
 use trunkline_testkit::{Client, MapBuilder};
 use trunkline_transport::{ClientLimits, ClientOptions, GrpcTransport, Listener, ListenerKind, Routes};
 use trunkline_types::Role;
@@ -251,12 +253,9 @@ impl Streams {
 }
 
 impl ResponseMeter for StreamMeter {
-    fn count(&self, response: Bytes) -> Bytes {
-        self.sent_bytes.fetch_add(response.len(), Ordering::Relaxed);
-        match &self.inner {
-            Some(inner) => inner.count(response),
-            None => response,
-        }
+    fn reserve(&self, bytes: usize) -> Option<Reservation> {
+        self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.inner.as_ref()?.reserve(bytes)
     }
 
     fn headroom(&self) -> usize {

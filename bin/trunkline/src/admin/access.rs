@@ -2,15 +2,16 @@
 //! datacenters have received them.
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
+use std::fmt::{Debug, Display};
 use std::num::NonZeroU64;
 use std::str::FromStr;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
+use trunkline_ports::declaration::{all_fields, target};
 use trunkline_ports::services::AccessService;
-use trunkline_ports::{Authentication, CallContext, CallOptions, Peer, TrafficClass};
+use trunkline_ports::{Audit, Authentication, CallContext, CallOptions, Declaration, Peer, TrafficClass};
 use trunkline_types::access::{
     self, AccessPolicy, Grant, LimitChange, PolicyChange, PrincipalName, TopicPrefix,
 };
@@ -27,7 +28,7 @@ use trunkline_wire::internal::{
 use trunkline_wire::retry::is_retryable_elsewhere;
 use trunkline_wire::{Status, status};
 
-use super::state::AdminState;
+use super::state::{AdminState, administrative};
 use crate::map_voters;
 use crate::node_query::NodeInfo;
 
@@ -36,8 +37,27 @@ const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
 /// How long a list call waits for each voter, before it tries the next one or returns the last known policy.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Returns the target of an audit record, such as `principal=alice permissions=manage,push prefix=a.`.
+fn grant_target(principal: &str, permissions: impl Iterator<Item: Debug>, prefix: &str) -> String {
+    let names: BTreeSet<_> = permissions.map(|name| format!("{name:?}").to_lowercase()).collect();
+    let names = Vec::from_iter(names).join(",");
+    format!("{} permissions={names} {}", target("principal", principal), target("prefix", prefix))
+}
+
 impl AccessService for AdminState {
     type Error = Status;
+
+    const GRANT: Declaration<GrantRequest> =
+        administrative(Audit::Target(|r| grant_target(&r.principal, r.permissions(), &r.prefix)));
+    const REVOKE: Declaration<RevokeRequest> = administrative(Audit::Target(|r| match r.all {
+        true => format!("{} all", target("principal", &r.principal)),
+        false => grant_target(&r.principal, r.permissions(), &r.prefix),
+    }));
+    const LIST_GRANTS: Declaration<ListGrantsRequest> = administrative(Audit::Target(all_fields));
+    const SET_PRINCIPAL_QUOTA: Declaration<SetPrincipalQuotaRequest> =
+        administrative(Audit::Target(all_fields));
+    const SET_PREFIX_QUOTA: Declaration<SetPrefixQuotaRequest> = administrative(Audit::Target(all_fields));
+    const LIST_QUOTAS: Declaration<ListQuotasRequest> = administrative(Audit::Target(|_| String::new()));
 
     async fn grant(
         &self,

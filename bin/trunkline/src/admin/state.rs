@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
-use trunkline_ports::Network;
+use trunkline_ports::{Audit, Declaration, Limits, Needs, Network};
 use trunkline_transport::Wan;
 use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId};
 use trunkline_wire::Status;
@@ -85,4 +85,9 @@ impl From<&Node> for NodeInfo {
 /// Returns the error for a command that the cluster cannot carry out in its current state.
 pub(super) fn rejected(why: impl std::fmt::Display) -> Status {
     failed_precondition("REFUSED", why.to_string())
+}
+
+/// Returns the declaration of a method of the admin listener, which accepts only administrators.
+pub(super) const fn administrative<Q>(audit: Audit<Q>) -> Declaration<Q> {
+    Declaration::new(Limits::SHORT, Needs::Listener, audit)
 }

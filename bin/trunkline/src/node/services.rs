@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_consensus::RaftNode as Voter;
-use trunkline_ports::{Network, NodeContext, Process, Router};
+use trunkline_ports::{Network, NodeContext, Router};
 use trunkline_runtime::metrics::computed_counter;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_storage::{Directory, RocksStorage};
@@ -39,15 +39,10 @@ impl ServiceDeps<'_> {
         let (ctx, shutdown) = (self.ctx.clone(), self.shutdown.clone());
         let service = match self.ctx.identity.role {
             Role::Push => {
-                let service =
-                    trunkline_push::start(ctx, self.env.options.push.clone(), shutdown, self.registry)
-                        .await?;
-                self.with_pubsub(service, trunkline_pubsub::push_methods)
+                trunkline_push::start(ctx, self.env.options.push.clone(), shutdown, self.registry).await?
             }
             Role::Pop => {
-                let service =
-                    trunkline_pop::start(ctx, self.env.options.pop.clone(), shutdown, self.registry).await?;
-                self.with_pubsub(service, trunkline_pubsub::pop_methods)
+                trunkline_pop::start(ctx, self.env.options.pop.clone(), shutdown, self.registry).await?
             }
             Role::MessageStore => {
                 let (storage, options) = (self.storage()?, self.env.options.message_store.clone());
@@ -61,22 +56,8 @@ impl ServiceDeps<'_> {
             Role::MessageId => return self.start_message_id().await,
             Role::Probe => return self.start_probe().await,
         };
+        let service = crate::gateways::add_methods(service, self.ctx, &self.env.options, self.registry);
         Ok(StartedService { service, map_committed: None })
-    }
-
-    /// Adds the `methods` of the Google Cloud Pub/Sub API to a service.
-    fn with_pubsub(
-        &mut self,
-        service: Service,
-        methods: fn(&trunkline_pubsub::Options, Router, Process, &mut Registry) -> Router,
-    ) -> Service {
-        let added = methods(
-            &self.env.options.pubsub,
-            service.public.clone(),
-            self.ctx.process.clone(),
-            self.registry,
-        );
-        Service { public: service.public.merge(added), ..service }
     }
 
     async fn start_probe(self) -> Result<StartedService, StartupError> {

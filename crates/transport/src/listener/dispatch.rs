@@ -15,23 +15,22 @@ use tonic::body::Body;
 use tonic_reflection::server::Builder;
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceExt as _, service_fn};
-use trunkline_api::status::{self, reason};
-use trunkline_api::{Code, Status, pubsub};
-use trunkline_rpc::{CallContext, Handler, Process};
+use trunkline_api::{Code, Status, status};
+use trunkline_rpc::{Backpressure, CallClass, Handler, Limits, Process, ResponseMeter as _, Route};
 use trunkline_types::limits::STREAM_QUEUE_MAX;
 
+use crate::admission::{Connection, Credential, InFlight, Peer, TLS_REQUIRED};
 use crate::bounds::NO_DEADLINE_TIMEOUT;
-use crate::listener::connections::{AcceptedConnection, InFlight};
-use crate::listener::credential::{Credential, while_valid};
 use crate::listener::framing::{self, RequestReader};
-use crate::listener::health::Health;
-use crate::listener::kind::{ListenerKind, Page, Pages, port_of};
-use crate::listener::layers;
-use crate::listener::limits::CallClass;
-use crate::listener::peer::{Peer, TLS_REQUIRED};
+use crate::listener::headers::check_page;
+use crate::listener::health::{Health, WATCH};
+use crate::listener::kind::{ListenerKind, Page, Pages};
+use crate::listener::layers::{self, Arrival};
 use crate::listener::request::Request;
+use crate::listener::request_body::{Lingering, RequestBody, Responding};
 use crate::listener::rest::{RestCall, json_response};
 use crate::listener::visitor::Visitor;
+use crate::port::port_of;
 use crate::response_stream::ResponseStream;
 use crate::routes::Routes;
 
@@ -49,11 +48,19 @@ const CLIENT_STREAM_QUEUE_MAX: usize = 1;
 
 /// The destination of a gRPC call.
 enum Target {
-    Handler(Handler),
+    Route(Arc<Route>),
     /// Health or reflection.
     Tonic(TonicService),
     /// The method is not served. The call passes through the layers before it gets this error.
     Missing(Status),
+}
+
+/// The input of [`call_target`].
+struct Exchange {
+    target: Target,
+    body: RequestBody,
+    responding: Responding,
+    rest: Option<Arc<RestCall>>,
 }
 
 /// Routes every request of one listener.
@@ -62,6 +69,8 @@ pub(super) struct RequestDispatcher {
     pages: Option<Pages>,
     health: TonicService,
     reflection: Option<(TonicService, TonicService)>,
+    /// Set if the listener is for clients.
+    lingering: Option<Arc<Lingering>>,
     routes: Routes,
 }
 
@@ -75,10 +84,11 @@ impl RequestDispatcher {
         let health = BoxCloneSyncService::new(Health::new(routes.clone(), healthy).into_service());
         let (pages, reflection) = match kind {
             ListenerKind::Internal => (None, None),
-            ListenerKind::Clients(_) => (None, Some(reflection())),
+            ListenerKind::Clients(_) => (None, Some(reflection(&routes.descriptors))),
             ListenerKind::Admin(pages) => (Some(pages), None),
         };
-        Self { process, pages, health, reflection, routes }
+        let lingering = reflection.is_some().then(|| Lingering::new(process.clone()));
+        Self { process, pages, health, reflection, lingering, routes }
     }
 
     pub(super) fn process(&self) -> &Process {
@@ -94,32 +104,31 @@ impl RequestDispatcher {
     }
 
     pub(super) fn serves_http1(&self) -> bool {
-        self.serves_pages() || self.routes.transcoder.is_some()
+        self.serves_pages() || !self.routes.transcoders.is_empty()
     }
 
     /// Handles one request. Dropping the future cancels the handler, which happens when the caller has gone.
     pub(super) fn handle(
         &self,
-        connection: Arc<AcceptedConnection>,
+        connection: Arc<Connection>,
         request: http::Request<Incoming>,
     ) -> impl Future<Output = Response> + Send + use<> {
         let (mut head, body) = request.into_parts();
-        let rest = self.routes.transcoder.as_ref().and_then(|transcoder| RestCall::new(transcoder, &head));
+        let rest = RestCall::new(&self.routes.transcoders, &head);
         if let Some(rest) = &rest
             && let Err(error) = rest.route(connection.peer(), &mut head)
         {
             return Either::Left(Either::Left(ready(rest.error_response(&error))));
         }
-        let path = head.uri.path();
-        let (in_flight, finished) = InFlight::start(connection, path);
-        let peer = in_flight.call.peer();
+        let (path, peer) = (head.uri.path(), connection.peer());
         if let Some(site) = self.pages.as_ref().and_then(|pages| pages.site_for(&head))
             && !peer.lacks_tls()
         {
-            let visitor = Visitor { connection: in_flight.call.connection(), routes: self.routes.clone() };
+            let activity = connection.start_call();
+            let visitor = Visitor { connection, routes: self.routes.clone() };
             let response = site(visitor, http::Request::from_parts(head, body));
             return Either::Left(Either::Right(response.map(move |response| {
-                drop(in_flight);
+                drop(activity);
                 response.map(|body| Body::new(http_body_util::Full::new(body)))
             })));
         }
@@ -127,7 +136,8 @@ impl RequestDispatcher {
         if let Some(pages) = &self.pages
             && head.method == http::Method::GET
         {
-            let page = match peer.check_page(&head) {
+            let _activity = connection.start_call();
+            let page = match check_page(peer, &head) {
                 Ok(()) => pages.find(path).unwrap_or_else(|| text_page(404, "not found")),
                 Err(error) => denial_page(peer, &error),
             };
@@ -140,10 +150,16 @@ impl RequestDispatcher {
         if self.pages.is_some() && !peer.is_checked() && head.headers.contains_key(http::header::ORIGIN) {
             return respond(text_page(403, "a browser may not make gRPC calls"));
         }
-        let reader = RequestReader::new(in_flight.call.clone(), &head, body, finished);
         let target = self.target(path);
-        let is_unary = matches!(target, Target::Handler(Handler::Unary(_)));
-        let request = Request::new(head, in_flight, is_unary, (target, reader, rest.clone()));
+        let (limits, is_audited, is_unary) = match &target {
+            Target::Route(route) => {
+                (route.limits, route.is_audited(), matches!(route.handler, Handler::Unary(_)))
+            }
+            Target::Tonic(_) | Target::Missing(_) => (limits_without_route(path), false, false),
+        };
+        let (body, responding) = RequestBody::new(body, self.lingering.clone());
+        let body = Exchange { target, body, responding, rest: rest.clone() };
+        let request = Request::new(head, is_unary, Arrival { connection, limits, is_audited, body });
         let response = layers::stack(service_fn(call_target)).oneshot(request);
         Either::Right(response.unwrap_or_else(|error| match rest {
             Some(rest) => rest.error_response(&error),
@@ -159,7 +175,7 @@ impl RequestDispatcher {
                 Target::Tonic(v1alpha.clone())
             }
             _ => match self.routes.find(path) {
-                Ok(handler) => Target::Handler(handler),
+                Ok(route) => Target::Route(route),
                 Err(error) => Target::Missing(self.name_right_port(path, error)),
             },
         }
@@ -184,94 +200,78 @@ impl RequestDispatcher {
     }
 }
 
+/// Returns the limits of gRPC's standard services, and of methods that are not served.
+fn limits_without_route(path: &str) -> Limits {
+    match path {
+        WATCH => Limits::POLL,
+        _ if path.starts_with("/grpc.health.") => Limits::new(CallClass::HealthCheck, Backpressure::None),
+        _ if path.starts_with("/grpc.reflection.") => Limits::new(CallClass::Reflection, Backpressure::None),
+        _ => Limits::SHORT,
+    }
+}
+
 /// The innermost service: reads the messages of a call that all layers have accepted, and runs its handler.
-async fn call_target(
-    request: Request<(Target, RequestReader, Option<Arc<RestCall>>)>,
-) -> Result<Response, Status> {
-    let Request {
-        head,
-        in_flight,
-        record,
-        caller,
-        credential,
-        deadline,
-        trace,
-        body: (target, reader, rest),
-        ..
-    } = request;
-    let handler = match target {
-        Target::Handler(handler) => handler,
+async fn call_target(request: Request<(InFlight, Exchange)>) -> Result<Response, Status> {
+    let Request { head, deadline, trace, body: (in_flight, exchange), .. } = request;
+    let Exchange { target, body, responding, rest } = exchange;
+    let reader = RequestReader::new(in_flight.call().clone(), &head, body);
+    let route = match target {
+        Target::Route(route) => route,
         Target::Tonic(service) => {
-            let response = Box::pin(call_tonic(service, in_flight, head, reader)).await?;
-            return Ok(match credential {
-                Some(credential) => end_when_invalidated(response, credential),
-                None => response,
-            });
+            let credential = in_flight.credential().clone();
+            let response = Box::pin(call_tonic(service, in_flight, responding, head, reader)).await?;
+            return Ok(end_when_invalidated(response, credential));
         }
         Target::Missing(error) => return Err(error),
     };
-    let is_streaming_pull = head.uri.path() == pubsub::subscriber::STREAMING_PULL.path();
     // A long poll must not keep its headers in memory.
     drop(head);
-    let call = &in_flight.call;
-    let context = CallContext {
-        deadline: deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE_TIMEOUT),
-        trace,
-        meter: call.meter(),
-        caller,
-    };
-    let messages = match handler {
+    let call = in_flight.call();
+    let context = in_flight.context(deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE_TIMEOUT), trace);
+    let messages = match &route.handler {
         Handler::Unary(handler) => {
             let (request, _reservation) = match &rest {
                 Some(rest) => Box::pin(reader.rest(|body| rest.request(body))).await?,
                 None => reader.unary().await?,
             };
-            if let Some(record) = &record {
-                record.set_request(&request);
-            }
-            // The caller may have sent the request long after the headers.
-            credential.as_ref().map_or(Ok(()), Credential::check)?;
-            // A client's other calls end soon, so they are not worth a timer.
-            let may_wait = call.class() == CallClass::Poll || !call.is_from_client();
-            let response =
-                while_valid(credential.as_ref().filter(|_| may_wait), handler(context, request)).await?;
+            call.set_target(|| route.target(&request));
+            let response = in_flight.run(handler(context, request)).await?;
             if let Some(rest) = rest {
-                return Ok(json_response(call.count_response(rest.response(response)?)));
+                return Ok(json_response(call.connection().count(rest.response(response)?)));
             }
             futures::stream::iter([Ok(response)]).boxed()
         }
         Handler::Streaming(handler) => {
             let handled = |responder| {
                 let stream = handler(context, reader.stream(), responder);
-                let Some(credential) = credential else { return stream };
+                if !in_flight.credential().can_expire() {
+                    return stream;
+                }
+                let (call, credential) = (call.clone(), in_flight.credential().clone());
                 Box::pin(async move {
-                    let outcome = while_valid(Some(&credential), stream).await;
-                    record.inspect(|record| record.finish(outcome.as_ref().copied()));
-                    // Google's clients never reopen a stream after UNAUTHENTICATED, although they have a new token.
-                    outcome.map_err(|error| match error.code() {
-                        Code::Unauthenticated if is_streaming_pull => {
-                            status::unavailable(reason::UNAUTHENTICATED, error.message())
-                        }
+                    call.finish(credential.while_valid(stream).await).map_err(|error| match error.code() {
+                        Code::Unauthenticated => (call.limits().on_expiry)(error),
                         _ => error,
                     })
                 })
             };
             let queue_max = if call.is_from_client() { CLIENT_STREAM_QUEUE_MAX } else { STREAM_QUEUE_MAX };
-            ResponseStream::spawn(handled, deadline, queue_max, call.process()).boxed()
+            ResponseStream::spawn(handled, deadline, queue_max, call.connection().process()).boxed()
         }
     };
-    Ok(framing::response(in_flight, messages))
+    Ok(framing::response(in_flight, responding, messages))
 }
 
 /// Calls a service that tonic implements, with the same limits and decompression as our own methods.
 async fn call_tonic(
     service: TonicService,
     in_flight: InFlight,
+    responding: Responding,
     mut head: http::request::Parts,
     reader: RequestReader,
 ) -> Result<Response, Status> {
     head.headers.remove("grpc-encoding");
-    let messages = if in_flight.call.is_anonymous() {
+    let messages = if in_flight.call().is_anonymous() {
         let request = timeout(ANONYMOUS_REQUEST_TIMEOUT, reader.unary()).await;
         let (message, _) = request.map_err(|_| status::deadline_exceeded())??;
         futures::stream::iter([Ok(message)]).boxed()
@@ -291,16 +291,16 @@ async fn call_tonic(
         service.oneshot(http::Request::from_parts(head, Body::new(StreamBody::new(frames)))).await;
     Ok(response.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            // Naming the whole guard makes the closure own it.
-            let in_flight = &in_flight;
-            frame.map_data(|data| in_flight.call.count_response(data))
+            // Naming the guard makes the closure own it.
+            let _responding = &responding;
+            frame.map_data(|data| in_flight.call().connection().count(data))
         }))
     }))
 }
 
 /// Ends a streaming `response` with `UNAUTHENTICATED` when `credential` becomes invalid.
 fn end_when_invalidated(response: Response, credential: Credential) -> Response {
-    if response.body().is_end_stream() {
+    if !credential.can_expire() || response.body().is_end_stream() {
         return response;
     }
     let invalidated = Box::pin(async move { credential.invalidated().await });
@@ -347,11 +347,12 @@ fn page_response(page: Page) -> Response {
 }
 
 /// Returns the v1 and v1alpha reflection services, because clients still use both.
-fn reflection() -> (TonicService, TonicService) {
+fn reflection(gateways: &[&'static [u8]]) -> (TonicService, TonicService) {
     let builder = || {
-        Builder::configure()
-            .register_encoded_file_descriptor_set(trunkline_api::DESCRIPTORS)
-            .register_encoded_file_descriptor_set(pubsub::DESCRIPTORS)
+        let own = Builder::configure().register_encoded_file_descriptor_set(trunkline_api::DESCRIPTORS);
+        gateways
+            .iter()
+            .fold(own, |builder, descriptors| builder.register_encoded_file_descriptor_set(descriptors))
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .register_file_descriptor_set(status::detail_descriptors())
     };

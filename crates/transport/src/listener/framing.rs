@@ -13,19 +13,20 @@ use bytes::{BufMut as _, Bytes};
 use flate2::bufread::MultiGzDecoder;
 use futures::stream::{BoxStream, StreamExt as _, try_unfold};
 use http::{HeaderMap, HeaderValue, header};
-use http_body_util::BodyExt as _;
-use hyper::body::{Frame, Incoming};
-use tokio::sync::{mpsc, oneshot};
+use hyper::body::Frame;
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
-use trunkline_api::{entries, status};
-use trunkline_rpc::Reservation;
+use trunkline_api::status;
+use trunkline_rpc::budget::counted;
+use trunkline_rpc::{Reservation, ResponseMeter as _};
 use trunkline_types::limits::{DEADLINE_MAX, REST_BODY_BYTES_MAX};
 
+use crate::admission::{Call, Connection, InFlight};
 use crate::bounds::too_large;
-use crate::listener::connections::{AcceptedConnection, Call, InFlight, counted};
 use crate::listener::read_ahead;
+use crate::listener::request_body::{RequestBody, Responding};
 
 /// A message starts with a compression flag and its length as a big-endian `u32`.
 const PREFIX_BYTES: usize = 5;
@@ -42,14 +43,13 @@ type Reserved = Arc<[Reservation; 2]>;
 
 /// The origin of a request's bytes.
 enum Source {
-    /// The body, and the signal that the call has finished.
-    Body(Incoming, oneshot::Receiver<()>),
+    Body(RequestBody),
     ReadAhead(mpsc::Receiver<Result<Bytes, Status>>),
     Ended,
 }
 
 /// Reads the request messages of one call. Each is counted against the request budget before it is allocated.
-pub(crate) struct RequestReader {
+pub(super) struct RequestReader {
     call: Call,
     path: Box<str>,
     is_gzip: bool,
@@ -61,21 +61,16 @@ pub(crate) struct RequestReader {
 }
 
 impl RequestReader {
-    pub(crate) fn new(
-        call: Call,
-        head: &http::request::Parts,
-        body: Incoming,
-        finished: oneshot::Receiver<()>,
-    ) -> Self {
+    pub(super) fn new(call: Call, head: &http::request::Parts, body: RequestBody) -> Self {
         let is_gzip = ["grpc-encoding", "content-encoding"]
             .iter()
             .any(|name| head.headers.get(*name).is_some_and(|value| value == "gzip"));
-        let (path, source) = (head.uri.path().into(), Source::Body(body, finished));
+        let (path, source) = (head.uri.path().into(), Source::Body(body));
         Self { call, path, is_gzip, source, unread: Bytes::new(), latest: None }
     }
 
     /// Reads the only message of a unary call. Keep the reservation until the handler has returned.
-    pub(crate) async fn unary(mut self) -> Result<(Bytes, Option<Reserved>), Status> {
+    pub(super) async fn unary(mut self) -> Result<(Bytes, Option<Reserved>), Status> {
         let message = self.next(false).await?.ok_or_else(|| status::invalid("request", "is missing"))?;
         if self.fill().await? {
             return Err(status::invalid("request", "has more than one message, but the method is unary"));
@@ -84,12 +79,12 @@ impl RequestReader {
     }
 
     /// Like [`Self::unary`], for a REST request. `transcode` converts its body to the message.
-    pub(crate) async fn rest(
+    pub(super) async fn rest(
         mut self,
         transcode: impl FnOnce(&[u8]) -> Result<Bytes, Status>,
     ) -> Result<(Bytes, Option<Reserved>), Status> {
         let (mut body, mut reservation) = (Vec::new(), None);
-        while let Source::Body(frames, _) = &mut self.source
+        while let Source::Body(frames) = &mut self.source
             && let Some(frame) = frames.frame().await
         {
             let data = frame
@@ -113,19 +108,17 @@ impl RequestReader {
         }
         let message = transcode(&body)?;
         drop((body, reservation));
-        if message.len() > self.call.message_bytes_max {
-            return Err(status::invalid("request", too_large(self.call.message_bytes_max)));
-        }
+        self.call.check_size(message.len())?;
         let reservation = self.call.reserve_request(message.len(), false).await?;
         Ok((self.count_decoded(message, reservation, false).await?, self.latest.take()))
     }
 
     /// Returns the messages of a streaming call. Errors do not claim that nothing was stored, because the handler has
     /// seen the earlier messages.
-    pub(crate) fn stream(mut self) -> BoxStream<'static, Result<Bytes, Status>> {
+    pub(super) fn stream(mut self) -> BoxStream<'static, Result<Bytes, Status>> {
         self.source = match std::mem::replace(&mut self.source, Source::Ended) {
-            Source::Body(body, finished) if self.call.is_from_client() => {
-                Source::ReadAhead(read_ahead::start(&self.call, body, finished))
+            Source::Body(body) if self.call.is_from_client() => {
+                Source::ReadAhead(read_ahead::start(&self.call, body))
             }
             source => source,
         };
@@ -143,9 +136,7 @@ impl RequestReader {
         }
         let prefix = self.read(PREFIX_BYTES).await?;
         let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
-        if length > self.call.message_bytes_max {
-            return Err(status::invalid("request", too_large(self.call.message_bytes_max)));
-        }
+        self.call.check_size(length)?;
         if self.call.is_anonymous() && (length > ANONYMOUS_REQUEST_BYTES_MAX || prefix[0] != 0) {
             let problem =
                 format!("must be uncompressed and have at most {ANONYMOUS_REQUEST_BYTES_MAX} bytes");
@@ -160,7 +151,7 @@ impl RequestReader {
             self.read(length).await?
         };
         if prefix[0] != 0 {
-            message = self.decompress(&message, self.call.message_bytes_max)?;
+            message = self.decompress(&message, self.call.limits().message_bytes_max)?;
             drop(reservation);
             // Waiting here would hold the decompressed message without counting it.
             reservation = self.call.reserve_request(message.len(), false).await?;
@@ -179,7 +170,7 @@ impl RequestReader {
         reservation: Reservation,
         is_stream: bool,
     ) -> Result<Bytes, Status> {
-        let decoded_bytes = entries::check(&self.path, &message)?;
+        let decoded_bytes = (self.call.limits().check_entries)(&self.path, &message)?;
         let reserved = Arc::new([reservation, self.call.reserve_request(decoded_bytes, is_stream).await?]);
         self.latest = Some(reserved.clone());
         Ok(counted(message, reserved))
@@ -219,7 +210,7 @@ impl RequestReader {
             // An empty slice would keep its frame allocated and counted.
             self.unread = Bytes::new();
             let data = match &mut self.source {
-                Source::Body(body, _) => {
+                Source::Body(body) => {
                     body.frame().await.and_then(Result::ok).map(|frame| frame.into_data().unwrap_or_default())
                 }
                 Source::ReadAhead(frames) => frames.recv().await.transpose()?,
@@ -234,16 +225,8 @@ impl RequestReader {
     }
 }
 
-impl Drop for RequestReader {
-    fn drop(&mut self) {
-        if let Source::Body(body, finished) = std::mem::replace(&mut self.source, Source::Ended) {
-            self.call.close_request(body, finished);
-        }
-    }
-}
-
 /// Appends `message` to `buffer`, uncompressed and with its prefix.
-pub(crate) fn put_message(buffer: &mut Vec<u8>, message: &[u8]) {
+pub(super) fn put_message(buffer: &mut Vec<u8>, message: &[u8]) {
     buffer.reserve(PREFIX_BYTES + message.len());
     buffer.put_u8(0);
     buffer.put_u32(u32::try_from(message.len()).expect("messages are limited to a few MiB"));
@@ -251,21 +234,22 @@ pub(crate) fn put_message(buffer: &mut Vec<u8>, message: &[u8]) {
 }
 
 /// Returns a response that consists of `error` only.
-pub(crate) fn error_response(error: Status) -> http::Response<Body> {
+pub(super) fn error_response(error: Status) -> http::Response<Body> {
     with_headers(status::fit_in_trailers(error).into_http())
 }
 
 /// Returns a response that sends `messages`, and ends with their first error or with `OK`.
-pub(crate) fn response(
+pub(super) fn response(
     in_flight: InFlight,
+    responding: Responding,
     messages: BoxStream<'static, Result<Bytes, Status>>,
 ) -> http::Response<Body> {
-    let body = ResponseBody { in_flight, messages: Some(messages), status: None };
+    let body = ResponseBody { in_flight, _responding: responding, messages: Some(messages), status: None };
     with_headers(http::Response::new(Body::new(body)))
 }
 
 /// Returns the frame that ends a response with `status`.
-pub(crate) fn trailers(status: Status) -> Frame<Bytes> {
+pub(super) fn trailers(status: Status) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
     if let Err(invalid) = status::fit_in_trailers(status).add_header(&mut trailers) {
         let _ = invalid.add_header(&mut trailers);
@@ -284,9 +268,9 @@ fn with_headers(mut response: http::Response<Body>) -> http::Response<Body> {
 ///
 /// HTTP/2 flow control does not apply to headers, so h2 queues them, errors included, for a client that does not read its
 /// socket. The reservation is attached to one header value, which h2 drops after encoding.
-pub(crate) fn count_head(response: &mut http::Response<Body>, connection: &AcceptedConnection) {
+pub(super) fn count_head(response: &mut http::Response<Body>, connection: &Connection) {
     let bytes = QUEUED_STREAM_BYTES + response.headers().values().map(HeaderValue::len).sum::<usize>();
-    let Some(reservation) = connection.reserve_response(bytes) else { return };
+    let Some(reservation) = connection.reserve(bytes) else { return };
     let value = counted(Bytes::from_static(ACCEPT_ENCODING.1.as_bytes()), reservation);
     let mut value = HeaderValue::from_maybe_shared(value).expect("the value is a valid constant");
     // A sensitive value is not kept in the connection's HPACK table.
@@ -296,6 +280,7 @@ pub(crate) fn count_head(response: &mut http::Response<Body>, connection: &Accep
 
 struct ResponseBody {
     in_flight: InFlight,
+    _responding: Responding,
     /// `None` after the last message.
     messages: Option<BoxStream<'static, Result<Bytes, Status>>>,
     /// Set after the last message, until the trailers are sent.
@@ -310,7 +295,7 @@ impl hyper::body::Body for ResponseBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let (mut batch, bytes_max) = (Vec::new(), self.in_flight.call.message_bytes_max);
+        let (mut batch, bytes_max) = (Vec::new(), self.in_flight.call().limits().message_bytes_max);
         while batch.len() < BATCH_BYTES
             && let Some(messages) = &mut self.messages
             && let Poll::Ready(next) = messages.poll_next_unpin(context)
@@ -327,7 +312,9 @@ impl hyper::body::Body for ResponseBody {
             self.messages = None;
         }
         if !batch.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(self.in_flight.call.count_response(batch.into())))));
+            return Poll::Ready(Some(Ok(Frame::data(
+                self.in_flight.call().connection().count(batch.into()),
+            ))));
         }
         if self.messages.is_some() {
             return Poll::Pending;

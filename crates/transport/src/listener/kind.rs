@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
-use trunkline_api::pubsub;
 
-use super::limits::ClientLimits;
+use super::headers::has_grpc_type;
 use super::visitor::Visitor;
+use crate::admission::ClientLimits;
 
 /// The kind of traffic that a listener accepts: from other nodes, from clients or from operators. It determines
 /// whether the listener offers gRPC reflection, enforces client limits or serves HTTP pages.
@@ -21,18 +21,6 @@ pub enum ListenerKind {
     Clients(ClientLimits),
     /// Calls from operators, with pages over plain HTTP in addition to gRPC.
     Admin(Pages),
-}
-
-/// Returns the name and the default number of the port at which users call the method `path`. Returns `None` for a
-/// method that only nodes call.
-pub(super) fn port_of(path: &str) -> Option<(&'static str, u16)> {
-    match path.split('/').nth(1)? {
-        "trunkline.internal.v1.AdminService" | "trunkline.internal.v1.AccessService" => Some(("admin", 7120)),
-        service if service.starts_with("trunkline.v1.") || path.starts_with(pubsub::PATH_PREFIX) => {
-            Some(("client", 7101))
-        }
-        _ => None,
-    }
 }
 
 /// A response to a plain HTTP GET from a browser or a metrics scraper.
@@ -77,10 +65,8 @@ impl Pages {
 
     /// Returns the site, if there is one and the request is for it.
     pub(super) fn site_for(&self, head: &http::request::Parts) -> Option<&Site> {
-        let (path, content_type) = (head.uri.path(), head.headers.get(http::header::CONTENT_TYPE));
-        let is_grpc = path.starts_with("/trunkline.")
-            || path.starts_with("/grpc.")
-            || content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+        let path = head.uri.path();
+        let is_grpc = path.starts_with("/trunkline.") || path.starts_with("/grpc.") || has_grpc_type(head);
         self.site.as_ref().filter(|_| !is_grpc && !matches!(path, "/metrics" | "/health"))
     }
 

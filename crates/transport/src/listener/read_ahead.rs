@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::poll_immediate;
-use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc};
 use trunkline_api::Status;
 use trunkline_channel::http2::FRAME_SIZE;
+use trunkline_rpc::budget::counted;
 use trunkline_types::limits::CLIENT_STREAM_WINDOW_BYTES;
 
-use crate::listener::connections::{Call, counted};
+use crate::admission::Call;
+use crate::listener::request_body::RequestBody;
 
 const QUEUE_BYTES: u32 = 4 * FRAME_SIZE;
 /// The memory of a queued frame, apart from its data.
@@ -23,15 +23,11 @@ const FRAME_OVERHEAD_BYTES: u32 = 256;
 
 type Frames = mpsc::Sender<Result<Bytes, Status>>;
 
-/// Starts to read `body`, and returns its data. `finished` is passed on to [`Call::close_request`].
-pub(crate) fn start(
-    call: &Call,
-    mut body: Incoming,
-    finished: oneshot::Receiver<()>,
-) -> mpsc::Receiver<Result<Bytes, Status>> {
+/// Starts to read `body`, and returns its data.
+pub(super) fn start(call: &Call, mut body: RequestBody) -> mpsc::Receiver<Result<Bytes, Status>> {
     // The limit in bytes is reached first, so sending never waits. One more slot is for the error.
     let (frames, receiver) = mpsc::channel((QUEUE_BYTES / FRAME_OVERHEAD_BYTES) as usize + 1);
-    let (process, call) = (call.process(), call.clone());
+    let (process, call) = (call.connection().process(), call.clone());
     process.spawn("read ahead", async move {
         let outcome = tokio::select! {
             biased;
@@ -41,13 +37,12 @@ pub(crate) fn start(
         if let Err(overloaded) = outcome {
             let _ = frames.try_send(Err(overloaded));
         }
-        call.close_request(body, finished);
     });
     receiver
 }
 
 /// Moves data from `body` to `frames` until the body ends or the budget is used up.
-async fn forward(call: &Call, body: &mut Incoming, frames: &Frames) -> Result<(), Status> {
+async fn forward(call: &Call, body: &mut RequestBody, frames: &Frames) -> Result<(), Status> {
     let queue = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
     let mut window = None;
     loop {

@@ -10,7 +10,8 @@ use tonic::body::Body;
 use trunkline_api::{Status, status};
 use trunkline_rpc::{RestTarget, Transcoder};
 
-use super::peer::{Peer, TLS_REQUIRED};
+use super::headers::has_grpc_type;
+use crate::admission::{Peer, TLS_REQUIRED};
 
 /// The REST form of one call.
 #[derive(Debug)]
@@ -21,21 +22,21 @@ pub(super) struct RestCall {
 }
 
 impl RestCall {
-    /// Returns `None` if `head` belongs to a gRPC call.
-    pub(super) fn new(transcoder: &Arc<dyn Transcoder>, head: &Parts) -> Option<Arc<Self>> {
-        let has_grpc_type = head
-            .headers
-            .get(CONTENT_TYPE)
-            .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
-        let is_grpc =
-            head.version >= Version::HTTP_2 && (has_grpc_type || !head.uri.path().starts_with("/v1/"));
-        (!is_grpc).then(|| {
-            Arc::new(Self {
-                transcoder: transcoder.clone(),
-                method: head.method.clone(),
-                uri: head.uri.clone(),
-            })
-        })
+    /// Returns `None` if `head` belongs to a gRPC call. The first transcoder answers an HTTP/1.1 request that has none of
+    /// the prefixes.
+    pub(super) fn new(transcoders: &[Arc<dyn Transcoder>], head: &Parts) -> Option<Arc<Self>> {
+        let matching =
+            || transcoders.iter().find(|transcoder| head.uri.path().starts_with(transcoder.prefix()));
+        let transcoder = match head.version < Version::HTTP_2 {
+            true => matching().or(transcoders.first())?,
+            false if has_grpc_type(head) => return None,
+            false => matching()?,
+        };
+        Some(Arc::new(Self {
+            transcoder: transcoder.clone(),
+            method: head.method.clone(),
+            uri: head.uri.clone(),
+        }))
     }
 
     fn target(&self) -> RestTarget<'_> {

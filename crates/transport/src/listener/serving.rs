@@ -1,30 +1,25 @@
-//! Serves one accepted connection until it closes.
+//! Serves HTTP/2 or HTTP/1.1 on one accepted connection until it closes.
 
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::FutureExt as _;
-use futures::future::FusedFuture as _;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::sync::oneshot;
+use trunkline_channel::Socket;
 use trunkline_channel::http2::{FRAME_SIZE, ProcessExecutor, coalesce_writes};
 use trunkline_types::limits::{
     CLIENT_STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES, LISTENER_KEEPALIVE_INTERVAL,
     LISTENER_KEEPALIVE_TIMEOUT, STREAM_RESETS_MAX, STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX,
 };
 
-use crate::listener::connections::AcceptedConnection;
+use crate::admission::{Connection, Peer};
 use crate::listener::dispatch::RequestDispatcher;
 use crate::listener::framing::count_head;
-use crate::listener::peer::Peer;
 use crate::listener::preface_timeout::{PREFACE_BYTES, PrefaceTimeout};
-use crate::listener::{Accepted, Protection};
 
 /// The receive window of a client's connection. The budget for unread data limits the memory. This window exceeds one
 /// connection's default share of that budget, so that stalled streams do not block the other calls on their connection.
@@ -35,18 +30,14 @@ const HEALTH_STREAMS_MAX: u32 = 100;
 /// Concurrent streams of a connection to a secured admin listener, which has no budget for the responses that an
 /// anonymous caller leaves unread.
 const ADMIN_STREAMS_MAX: u32 = 256;
-/// How long a connection stays open after its certificate has become invalid, so that its calls can report the error.
-const INVALID_CERTIFICATE_GRACE: Duration = Duration::from_secs(3);
 
 pub(super) async fn serve(
-    (socket, address): Accepted,
-    protection: Protection,
     dispatcher: Arc<RequestDispatcher>,
-    accepted: Arc<AcceptedConnection>,
-    mut draining: watch::Receiver<bool>,
+    accepted: Arc<Connection>,
+    socket: Box<dyn Socket>,
+    closing: oneshot::Receiver<()>,
 ) {
-    let Some((peer, socket)) = Box::pin(Peer::accept(socket, address, protection)).await else { return };
-    let (peer, process) = (accepted.set_peer(peer), dispatcher.process());
+    let peer = accepted.peer();
     let builder = http_settings(&dispatcher, peer);
     let first_bytes = if dispatcher.serves_pages() && !peer.is_checked() { 1 } else { PREFACE_BYTES };
     let socket = PrefaceTimeout::new(socket, first_bytes);
@@ -63,31 +54,14 @@ pub(super) async fn serve(
     });
     let (socket, coalescer) = coalesce_writes(socket);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
-    let mut invalidated = pin!(peer.certificate_invalidated(process).fuse());
     let outcome = tokio::select! {
         biased;
-        // This branch comes first, so that no call is served before the certificate's first check.
-        () = &mut invalidated => None,
-        outcome = coalescer.run(connection.as_mut()) => Some(outcome),
-        () = drain_started(&mut draining) => None,
-    };
-    let outcome = match outcome {
-        Some(outcome) => outcome,
-        None => {
+        _ = closing => {
             // GOAWAY makes the peer connect again, with its current certificate.
             connection.as_mut().graceful_shutdown();
-            let grace_over = async {
-                if !invalidated.is_terminated() {
-                    invalidated.await;
-                }
-                sleep(INVALID_CERTIFICATE_GRACE).await;
-            };
-            tokio::select! {
-                biased;
-                () = grace_over => return,
-                outcome = coalescer.run(connection) => outcome,
-            }
+            coalescer.run(connection).await
         }
+        outcome = coalescer.run(connection.as_mut()) => outcome,
     };
     if let Err(error) = outcome {
         tracing::debug!(%error, "a caller's connection was lost");
@@ -131,9 +105,4 @@ fn http_settings(dispatcher: &RequestDispatcher, peer: &Peer) -> auto::Builder<P
         .keep_alive_interval(LISTENER_KEEPALIVE_INTERVAL)
         .keep_alive_timeout(LISTENER_KEEPALIVE_TIMEOUT);
     builder
-}
-
-/// Resolves when draining begins or the listener is dropped.
-async fn drain_started(draining: &mut watch::Receiver<bool>) {
-    let _ = draining.wait_for(|draining| *draining).await;
 }

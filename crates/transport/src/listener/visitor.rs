@@ -8,11 +8,12 @@ use http::request::Parts;
 use tokio::time::Instant;
 use tower::{ServiceExt as _, service_fn};
 use trunkline_api::{Status, status};
-use trunkline_rpc::{CallContext, Handler};
+use trunkline_rpc::{Handler, Limits, Route};
 
-use super::connections::{AcceptedConnection, InFlight};
-use super::layers;
+use super::headers::presented;
+use super::layers::{self, Arrival};
 use super::request::Request;
+use crate::admission::{Connection, InFlight};
 use crate::routes::Routes;
 
 /// The connection of a browser to an admin listener.
@@ -21,7 +22,7 @@ use crate::routes::Routes;
 /// audit log records the browser's address. A client certificate of the connection is never used.
 #[derive(Clone, Debug)]
 pub struct Visitor {
-    pub(super) connection: Arc<AcceptedConnection>,
+    pub(super) connection: Arc<Connection>,
     pub(super) routes: Routes,
 }
 
@@ -38,7 +39,7 @@ impl Visitor {
     /// fetched yet.
     pub fn authenticate(&self, token: &str) -> Result<String, Status> {
         let head = head("/", Some(token))?;
-        Ok(self.connection.peer().authenticate_visitor(&head)?.to_string())
+        Ok(self.connection.peer().sign_in("console sign-in", presented(&head))?.authentication().to_string())
     }
 
     /// Calls the unary method at `path` of this listener with an encoded request, and returns the encoded response.
@@ -46,23 +47,25 @@ impl Visitor {
     /// # Errors
     /// The same as for a gRPC call with `token` and the default deadline.
     pub async fn call(&self, token: Option<&str>, path: &str, message: Bytes) -> Result<Bytes, Status> {
-        let (in_flight, _) = InFlight::start(self.connection.clone(), path);
-        let request = Request::new(head(path, token)?, in_flight, true, (self.routes.find(path), message));
-        layers::stack(service_fn(call_handler)).oneshot(request).await
+        let route = self.routes.find(path);
+        let (limits, is_audited) =
+            route.as_ref().map_or((Limits::SHORT, false), |route| (route.limits, route.is_audited()));
+        let arrival =
+            Arrival { connection: self.connection.clone(), limits, is_audited, body: (route, message) };
+        layers::stack(service_fn(call_handler)).oneshot(Request::new(head(path, token)?, true, arrival)).await
     }
 }
 
-async fn call_handler(request: Request<(Result<Handler, Status>, Bytes)>) -> Result<Bytes, Status> {
-    let Request { in_flight: _in_flight, record, caller, deadline, trace, body: (handler, message), .. } =
-        request;
-    let Handler::Unary(handler) = handler? else {
+type Destination = Result<Arc<Route>, Status>;
+
+async fn call_handler(request: Request<(InFlight, (Destination, Bytes))>) -> Result<Bytes, Status> {
+    let Request { deadline, trace, body: (in_flight, (route, message)), .. } = request;
+    let route = route?;
+    let Handler::Unary(handler) = &route.handler else {
         return Err(Status::unimplemented("a site cannot call a streaming method"));
     };
-    if let Some(record) = &record {
-        record.set_request(&message);
-    }
-    let deadline = deadline.unwrap_or_else(Instant::now);
-    handler(CallContext { deadline, trace, meter: None, caller }, message).await
+    in_flight.call().set_target(|| route.target(&message));
+    handler(in_flight.context(deadline.unwrap_or_else(Instant::now), trace), message).await
 }
 
 /// Returns the headers of a call. They have no gRPC content type, so a certificate does not authenticate the call.

@@ -13,7 +13,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::sleep;
-use trunkline_rpc::Task;
+use trunkline_rpc::{Backpressure, CallClass, Task};
 use trunkline_transport::{Accept, Socket};
 use trunkline_wire::v1::{self, pop_service, push_service};
 
@@ -76,18 +76,20 @@ impl Server {
             }
             Ok(())
         };
+        let class = |class| limited(Limits::new(class, Backpressure::None));
+        let read = limited(Limits::new(CallClass::Poll, Backpressure::Discard));
         let routes = Routes::default();
         routes.replace(
             router(mpsc::channel(1).0)
-                .unary(method(READ), move |_, _| async move {
+                .declare_unary(method(READ), read, move |_, _| async move {
                     sleep(Duration::from_millis(1)).await;
                     Ok(large())
                 })
-                .unary(method(POP), |_, _| std::future::pending())
-                .unary(method(PUSH), |_, _| async { Ok(Answer::default()) })
+                .declare_unary(method(POP), limited(Limits::POLL), |_, _| std::future::pending())
+                .declare_unary(method(PUSH), class(CallClass::Push), |_, _| async { Ok(Answer::default()) })
                 .unary(FAIL, |_, _| async { Err(status::invalid("topic", "x".repeat(MIB))) })
-                .streaming(Streaming::new(PUSH_STREAM), push_stream)
-                .streaming(Streaming::new(CONSUME), consume),
+                .declare_streaming(Streaming::new(PUSH_STREAM), class(CallClass::PushStream), push_stream)
+                .declare_streaming(Streaming::new(CONSUME), limited(Limits::POLL), consume),
         );
         let (limits, mut metrics) = (ClientLimits::new(options), Registry::default());
         limits.register(&mut metrics);

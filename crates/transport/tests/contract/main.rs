@@ -2,6 +2,7 @@
 
 mod in_process;
 mod limits;
+mod other_protocol;
 mod over_tcp;
 mod protection;
 
@@ -13,7 +14,8 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use trunkline_rpc::{
-    CallContext, CallOptions, Network, Peer, Process, Receiver, Responder, Router, Sender, TrafficClass,
+    Audit, CallContext, CallOptions, Declaration, Limits, Needs, Network, Peer, Process, Receiver, Responder,
+    Router, Sender, TrafficClass,
 };
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{
@@ -41,6 +43,10 @@ impl Drop for DropSignal {
     fn drop(&mut self) {
         let _ = self.0.try_send("dropped");
     }
+}
+
+fn limited(limits: Limits) -> Declaration<Frame> {
+    Declaration::new(limits, Needs::Listener, Audit::Denials)
 }
 
 fn frame(bytes: impl Into<Bytes>) -> Frame {

@@ -32,9 +32,14 @@ const CHECK: Unary<HealthCheckRequest, HealthCheckResponse> = Unary::new("/grpc.
 const WATCH: Streaming<HealthCheckRequest, HealthCheckResponse> =
     Streaming::new("/grpc.health.v1.Health/Watch");
 
-struct Secured {
+/// The certificates and the token key of a cluster.
+pub(super) struct Authority {
     files: tempfile::TempDir,
     certs: Directory,
+}
+
+struct Secured {
+    authority: Authority,
     tls: NodeTls,
     peer: Peer,
     process: Process,
@@ -67,20 +72,62 @@ fn router(ended: mpsc::Sender<&'static str>) -> Router {
             Ok(())
         }
     };
-    let router = Router::new().unary(POP, |_, _| pending()).streaming(APPEND, flood);
+    let router =
+        Router::new().declare_unary(POP, limited(Limits::POLL), |_, _| pending()).streaming(APPEND, flood);
     [DELETE_TOPIC, RESOLVE, CHANGE_POLICY]
         .into_iter()
         .fold(router, |router, method| router.unary(method, identify))
 }
 
+impl Authority {
+    pub(super) fn new() -> Self {
+        let files = tempfile::tempdir().expect("a directory");
+        let certs = Directory::init(files.path().join("certs"), CLUSTER, &["127.0.0.1".into()], LEAF_TTL);
+        Self { files, certs: certs.expect("written") }
+    }
+
+    pub(super) fn protection(&self, audience: Audience, allows_plaintext: bool) -> Protection {
+        let jwks_file = Some(self.certs.path().join("jwks.json"));
+        let auth = trunkline_auth::Options { jwks_file, ..Default::default() };
+        let security = Security {
+            tls: node_tls(&self.certs, Role::MessageStore),
+            tokens: TokenVerifier::new(&auth, CLUSTER, None).expect("valid keys"),
+            audience,
+            allows_plaintext,
+            anonymous_metrics: false,
+            plaintext_connections: Gauge::default(),
+        };
+        Protection { audit: Some(AuditLog::default()), security: Some(Arc::new(security)) }
+    }
+
+    pub(super) fn token(&self, subject: &str, validity: Validity) -> String {
+        self.certs.token_key().and_then(|key| key.token(CLUSTER, subject, validity)).expect("signed")
+    }
+
+    pub(super) async fn connect(
+        &self,
+        address: &str,
+        is_tls: bool,
+        certificate: Option<KeyPairFiles>,
+    ) -> Box<dyn trunkline_channel::Socket> {
+        let mut socket: Box<dyn trunkline_channel::Socket> =
+            Box::new(connect_tcp(address).await.expect("open"));
+        if is_tls {
+            let client = ClientTls::load(Some(self.certs.path().join("ca.pem")), certificate).expect("valid");
+            let mut config = (*client.connector().config()).clone();
+            config.alpn_protocols.clear();
+            let connector = trunkline_tls::tokio_rustls::TlsConnector::from(Arc::new(config));
+            socket = Box::new(
+                connector.connect("127.0.0.1".try_into().expect("a name"), socket).await.expect("TLS"),
+            );
+        }
+        socket
+    }
+}
+
 impl Secured {
     async fn start(audience: Audience, allows_plaintext: bool) -> Self {
-        let (files, process) = (tempfile::tempdir().expect("a directory"), OsProcess::new(|_| ()).process());
-        let certs = Directory::init(files.path().join("certs"), CLUSTER, &["127.0.0.1".into()], LEAF_TTL)
-            .expect("written");
-        let auth =
-            trunkline_auth::Options { jwks_file: Some(certs.path().join("jwks.json")), ..Default::default() };
-        let tokens = TokenVerifier::new(&auth, CLUSTER, None).expect("valid keys");
+        let (authority, process) = (Authority::new(), process());
         let page = |_: &str| Some(Page { status: 200, content_type: "text/plain", body: "page".into() });
         let kind = match audience {
             Audience::Nodes(_) => ListenerKind::Internal,
@@ -89,23 +136,16 @@ impl Secured {
             }
             Audience::Administrators(_) => ListenerKind::Admin(Pages::new(page)),
         };
-        let (tls, plaintext_connections) = (node_tls(&certs, Role::MessageStore), Gauge::default());
-        let security = Security {
-            tls: tls.clone(),
-            tokens,
-            audience,
-            allows_plaintext,
-            anonymous_metrics: false,
-            plaintext_connections: plaintext_connections.clone(),
-        };
-        let protection = Protection { audit: Some(AuditLog::default()), security: Some(Arc::new(security)) };
+        let protection = authority.protection(audience, allows_plaintext);
+        let Security { tls, plaintext_connections, .. } =
+            protection.security.as_deref().expect("set").clone();
         let bound = BoundSocket::bind("127.0.0.1:0").await.expect("a free port");
         let peer = Peer::new(bound.address().expect("bound").to_string().as_str(), TrafficClass::Calls);
         let (routes, (sender, ended)) = (Routes::default(), mpsc::channel(8));
         routes.replace(router(sender));
         let _listener =
             Listener::serve_protected(bound, kind, protection, routes, Arc::new(|| true), &process);
-        Self { files, certs, tls, peer, process, plaintext_connections, ended, _listener }
+        Self { authority, tls, peer, process, plaintext_connections, ended, _listener }
     }
 
     async fn admin() -> Self {
@@ -113,16 +153,12 @@ impl Secured {
         Self::start(Audience::Administrators(map), false).await
     }
 
-    fn token(&self, subject: &str, validity: Validity) -> String {
-        self.certs.token_key().and_then(|key| key.token(CLUSTER, subject, validity)).expect("signed")
-    }
-
     fn anonymous(&self) -> Credentials {
-        Credentials::default().ca(self.certs.path().join("ca.pem"))
+        Credentials::default().ca(self.authority.certs.path().join("ca.pem"))
     }
 
     fn principal(&self, subject: &str, ttl: Duration) -> Network {
-        self.client(&self.anonymous().token(self.token(subject, Validity::starting_now(ttl))))
+        self.client(&self.anonymous().token(self.authority.token(subject, Validity::starting_now(ttl))))
     }
 
     fn client(&self, credentials: &Credentials) -> Network {
@@ -147,17 +183,7 @@ impl Secured {
 
     /// Returns the response to an HTTP/1.1 `request` that closes its connection.
     async fn http1(&self, is_tls: bool, certificate: Option<KeyPairFiles>, request: &str) -> String {
-        let mut socket: Box<dyn trunkline_channel::Socket> =
-            Box::new(connect_tcp(&self.peer.address).await.expect("open"));
-        if is_tls {
-            let client = ClientTls::load(Some(self.certs.path().join("ca.pem")), certificate).expect("valid");
-            let mut config = (*client.connector().config()).clone();
-            config.alpn_protocols.clear();
-            let connector = trunkline_tls::tokio_rustls::TlsConnector::from(Arc::new(config));
-            socket = Box::new(
-                connector.connect("127.0.0.1".try_into().expect("a name"), socket).await.expect("TLS"),
-            );
-        }
+        let mut socket = self.authority.connect(&self.peer.address, is_tls, certificate).await;
         socket.write_all(request.as_bytes()).await.expect("sent");
         let mut response = Vec::new();
         let _ = socket.read_to_end(&mut response).await;
@@ -168,17 +194,17 @@ impl Secured {
 #[tokio::test]
 async fn client_listener_accepts_only_principals() {
     let server = Secured::start(Audience::Principals, false).await;
-    let out = server.files.path().join("bob");
-    server.certs.create_client(&"bob".parse().unwrap(), LEAF_TTL, &out).unwrap();
+    let out = server.authority.files.path().join("bob");
+    server.authority.certs.create_client(&"bob".parse().unwrap(), LEAF_TTL, &out).unwrap();
     let bob = server.anonymous().client_certificate(out.join("tls.crt"), out.join("tls.key"));
-    let expired = server.token("alice", Validity::expired());
+    let expired = server.authority.token("alice", Validity::expired());
     for (network, expected) in [
         (server.principal("alice", LEAF_TTL), Ok("alice".to_owned())),
         (server.client(&bob), Ok("bob".to_owned())),
         (server.client(&bob.clone().token(expired)), Err(Code::Unauthenticated)),
         (server.client(&server.anonymous()), Err(Code::Unauthenticated)),
         (server.client(&Credentials::default()), Err(Code::Unauthenticated)),
-        (server.node(node_tls(&server.certs, Role::Push)), Err(Code::PermissionDenied)),
+        (server.node(node_tls(&server.authority.certs, Role::Push)), Err(Code::PermissionDenied)),
     ] {
         assert_eq!(server.call(&network, DELETE_TOPIC).await, expected);
         let unknown = expected.err().unwrap_or(Code::Unimplemented);
@@ -191,7 +217,7 @@ async fn client_listener_accepts_only_principals() {
 #[tokio::test]
 async fn internal_listener_follows_the_role_table() {
     let server = Secured::start(Audience::Nodes(Role::MessageStore), false).await;
-    let push = server.node(node_tls(&server.certs, Role::Push));
+    let push = server.node(node_tls(&server.authority.certs, Role::Push));
     assert_eq!(server.call(&push, RESOLVE).await.as_deref(), Ok("(node push)"));
     assert_eq!(server.call(&push, CHANGE_POLICY).await, Err(Code::PermissionDenied));
     assert_eq!(server.call(&server.principal("admin", LEAF_TTL), RESOLVE).await, Err(Code::PermissionDenied));
@@ -206,7 +232,7 @@ async fn admin_listener_needs_an_administrator_except_for_monitoring() {
         server.call(&server.principal("alice", LEAF_TTL), DELETE_TOPIC).await,
         Err(Code::PermissionDenied)
     );
-    let token = server.token("alice", Validity::starting_now(LEAF_TTL));
+    let token = server.authority.token("alice", Validity::starting_now(LEAF_TTL));
     let bearer = format!("authorization: Bearer {token}\r\n");
     let basic = format!(
         "authorization: Basic {}\r\n",
@@ -229,8 +255,8 @@ async fn admin_listener_needs_an_administrator_except_for_monitoring() {
 #[tokio::test]
 async fn certificate_does_not_authenticate_cross_site_requests() {
     let server = Secured::admin().await;
-    let out = server.files.path().join("admin");
-    server.certs.create_client(&"admin".parse().unwrap(), LEAF_TTL, &out).unwrap();
+    let out = server.authority.files.path().join("admin");
+    server.authority.certs.create_client(&"admin".parse().unwrap(), LEAF_TTL, &out).unwrap();
     let certificate = KeyPairFiles { cert: out.join("tls.crt"), key: out.join("tls.key") };
     for (content_type, expected) in [("application/grpc", "admin"), ("text/plain", "grpc-status: 16")] {
         let request = format!(
@@ -277,12 +303,12 @@ async fn calls_end_when_the_token_expires_even_if_the_client_does_not_read() {
 #[tokio::test]
 async fn node_connects_again_after_its_ca_is_withdrawn() {
     let mut server = Secured::start(Audience::Nodes(Role::MessageStore), false).await;
-    let push_tls = node_tls(&server.certs, Role::Push);
+    let push_tls = node_tls(&server.authority.certs, Role::Push);
     let push = server.node(push_tls.clone());
     let _stream = push.open(&server.peer, APPEND, CallOptions::default()).await.unwrap();
     assert!(server.call(&push, RESOLVE).await.is_ok());
     for step in [Step::Start, Step::Switch, Step::Finish] {
-        server.certs.rotate_ca(step, LEAF_TTL).unwrap();
+        server.authority.certs.rotate_ca(step, LEAF_TTL).unwrap();
     }
     assert!(server.tls.reload());
     timeout(PATIENCE, server.ended.recv()).await.unwrap();

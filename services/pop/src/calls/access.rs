@@ -44,10 +44,7 @@ impl AccessControl {
 
     /// Checks that `caller` has the admin permission.
     pub(crate) fn check_admin(&self, caller: &Caller) -> Result<(), PopError> {
-        if self.authorizer.allows_all_topics(caller, Permission::Admin) {
-            return Ok(());
-        }
-        Err(PopError::NotAdmin(caller.authentication.clone()))
+        Ok(self.authorizer.check_admin(caller)?)
     }
 
     /// Runs `call` if `caller` has the consume permission on `topic`. Cancels it when the permission is revoked.

@@ -2,9 +2,8 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
-use trunkline_ports::{Responder, StreamClosed};
+use trunkline_ports::{Prepared, Responder, StreamClosed};
 use trunkline_wire::Message;
 
 use crate::error::PopError;
@@ -12,7 +11,7 @@ use crate::error::PopError;
 /// Queues responses without blocking. They count against the client's response budget while they wait.
 pub(crate) struct Outbox<A> {
     responses: Responder<A>,
-    waiting: VecDeque<Bytes>,
+    waiting: VecDeque<Prepared<A>>,
     sending: Option<BoxFuture<'static, Result<usize, StreamClosed>>>,
 }
 
@@ -23,9 +22,9 @@ impl<A: Message + 'static> Outbox<A> {
 
     /// Queues `response` and returns its encoded size in bytes.
     pub(crate) fn push(&mut self, response: A) -> usize {
-        let encoded = self.responses.encode(&response);
-        let bytes = encoded.len();
-        self.waiting.push_back(encoded);
+        let prepared = self.responses.prepare(response);
+        let bytes = prepared.bytes();
+        self.waiting.push_back(prepared);
         self.send();
         bytes
     }
@@ -61,8 +60,8 @@ impl<A: Message + 'static> Outbox<A> {
         {
             let responses = self.responses.clone();
             self.sending = Some(Box::pin(async move {
-                let bytes = response.len();
-                responses.send_encoded(response).await?;
+                let bytes = response.bytes();
+                responses.send_prepared(response).await?;
                 responses.flushed().await.map(|()| bytes)
             }));
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{CallContext, Caller, Handler, ResponseMeter};
+use trunkline_ports::{CallContext, Caller, Handler, Reservation, ResponseMeter};
 use trunkline_testkit::fakes::CHUNK_BYTES;
 use trunkline_wire::internal::pop_peer_service::FORWARD_ACK;
 use trunkline_wire::v1::pop_service;
@@ -20,9 +20,9 @@ use super::cluster::TestCluster;
 struct Meter(std::sync::Mutex<(Vec<usize>, usize)>);
 
 impl ResponseMeter for Meter {
-    fn count(&self, response: Bytes) -> Bytes {
-        self.0.lock().unwrap().0.push(response.len());
-        response
+    fn reserve(&self, bytes: usize) -> Option<Reservation> {
+        self.0.lock().unwrap().0.push(bytes);
+        None
     }
 
     fn headroom(&self) -> usize {

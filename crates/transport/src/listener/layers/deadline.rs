@@ -73,11 +73,10 @@ mod tests {
     use trunkline_api::Code;
 
     use super::*;
-    use crate::listener::layers::testing::{connection, echo, request};
+    use crate::listener::layers::testing::{echo, request};
 
     #[tokio::test(start_paused = true)]
     async fn only_unary_calls_have_a_default_and_a_maximum() {
-        let connection = connection(None).await;
         for (is_unary, header, expected) in [
             (true, "2S", Some(Duration::from_secs(2))),
             (true, "malformed", Some(DEADLINE_DEFAULT)),
@@ -85,7 +84,7 @@ mod tests {
             (false, "1H", Some(Duration::from_secs(3_600))),
             (false, "malformed", None),
         ] {
-            let request = Request { is_unary, ..request(&connection, "/a.B/C", &[("grpc-timeout", header)]) };
+            let request = Request { is_unary, ..request("grpc-timeout", header) };
             let passed = Deadline(echo()).oneshot(request).await.unwrap();
             assert_eq!(passed.deadline.map(|deadline| deadline - Instant::now()), expected, "{header}");
         }
@@ -93,7 +92,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unary_call_is_cancelled_at_its_deadline() {
-        let request = request(&connection(None).await, "/a.B/C", &[("grpc-timeout", "250m")]);
+        let request = request("grpc-timeout", "250m");
         let (started, hang) = (Instant::now(), service_fn(|_| std::future::pending::<Result<(), Status>>()));
         let error = Deadline(hang).oneshot(request).await.unwrap_err();
         assert_eq!((error.code(), started.elapsed()), (Code::DeadlineExceeded, Duration::from_millis(250)));

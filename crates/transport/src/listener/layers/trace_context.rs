@@ -39,16 +39,15 @@ mod tests {
     use tower::ServiceExt as _;
 
     use super::*;
-    use crate::listener::layers::testing::{connection, echo, request};
+    use crate::listener::layers::testing::{echo, request};
 
     #[tokio::test]
     async fn passes_on_a_traceparent_of_bounded_length() {
-        let connection = connection(None).await;
         for (length, is_kept) in
             [(55, true), (TRACEPARENT_BYTES_MAX, true), (TRACEPARENT_BYTES_MAX + 1, false)]
         {
             let traceparent = "0".repeat(length);
-            let request = request(&connection, "/a.B/C", &[("traceparent", &traceparent)]);
+            let request = request("traceparent", &traceparent);
             let passed = TraceContext(echo()).oneshot(request).await.unwrap();
             assert_eq!(passed.trace, is_kept.then_some(traceparent));
         }

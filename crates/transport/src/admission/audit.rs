@@ -1,8 +1,6 @@
 //! Writes the audit records of listeners: one for each administrative call, and rate-limited ones for denials and for
 //! calls that were rejected without a permission check.
 
-mod resource;
-
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +15,6 @@ use tokio::time::sleep;
 use trunkline_api::{Code, Status, status};
 use trunkline_rpc::caller::AUDIT_TARGET;
 use trunkline_rpc::{Authentication, Caller};
-
-pub(super) use resource::is_administrative;
 
 /// The rate of denial records of one [`Source`].
 const SOURCE_QUOTA: Quota =
@@ -145,7 +141,7 @@ fn truncate(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
-/// Collects the facts about one call as it passes through the layers, and writes at most one audit record.
+/// Collects the facts about one call, and writes at most one audit record.
 ///
 /// An administrative call that is dropped without an outcome is recorded as cancelled.
 #[derive(Debug)]
@@ -153,32 +149,28 @@ pub(super) struct CallRecord {
     log: AuditLog,
     path: Box<str>,
     is_administrative: bool,
-    caller: OnceLock<Caller>,
+    caller: Caller,
     resource: OnceLock<String>,
     is_finished: OnceLock<()>,
 }
 
 impl CallRecord {
     /// Starts the record of a call of the method at `path`. Unless the call is administrative, only a denial is written.
-    pub(super) fn new(log: AuditLog, path: &str, is_administrative: bool) -> Arc<Self> {
+    pub(super) fn new(log: AuditLog, path: &str, is_administrative: bool, caller: Caller) -> Arc<Self> {
         Arc::new(Self {
             log,
             path: truncate(path, ACTION_BYTES_MAX).into(),
             is_administrative,
-            caller: OnceLock::new(),
+            caller,
             resource: OnceLock::new(),
             is_finished: OnceLock::new(),
         })
     }
 
-    pub(super) fn set_caller(&self, caller: &Caller) {
-        self.caller.get_or_init(|| caller.clone());
-    }
-
-    /// Takes the target of an administrative call from its encoded request.
-    pub(super) fn set_request(&self, request: &[u8]) {
+    /// Sets the target of an administrative call.
+    pub(super) fn set_resource(&self, describe: impl FnOnce() -> String) {
         if self.is_administrative {
-            self.resource.get_or_init(|| resource::describe(&self.path, request).unwrap_or_default());
+            self.resource.get_or_init(describe);
         }
     }
 
@@ -190,7 +182,7 @@ impl CallRecord {
         if (denial.is_none() && !self.is_administrative) || self.is_finished.set(()).is_err() {
             return;
         }
-        let caller = self.caller.get_or_init(|| Caller::new(Authentication::Anonymous));
+        let caller = &self.caller;
         // `/trunkline.v1.TopicService/DeleteTopic` becomes `TopicService/DeleteTopic`.
         let package_end = self.path.rsplit_once('/').and_then(|(service, _)| service.rfind('.'));
         let action = &self.path[package_end.map_or(0, |dot| dot + 1)..];
@@ -215,7 +207,7 @@ impl CallRecord {
 
     /// Returns whether the call has failed without effect, in a way that a caller without grants can also cause.
     fn may_be_unchecked(&self, error: &Status) -> bool {
-        // Administrative methods are unary, so no handler has run unless `set_request` was called.
+        // Administrative methods are unary, so no handler has run unless `set_resource` was called.
         self.resource.get().is_none()
             || matches!(error.code(), Code::InvalidArgument | Code::Unimplemented)
             || (status::is_not_stored(error)
@@ -233,7 +225,49 @@ impl Drop for CallRecord {
 
 #[cfg(test)]
 mod tests {
+    use std::fmt::Debug;
+    use std::sync::Mutex;
+
+    use tracing::field::Field;
+    use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+
     use super::*;
+
+    /// Collects the fields `action`, `outcome` and `error` of all events.
+    #[derive(Clone, Default)]
+    struct Fields(Arc<Mutex<Vec<String>>>);
+
+    impl<S: tracing::Subscriber> Layer<S> for Fields {
+        fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+            event.record(&mut |field: &Field, value: &dyn Debug| {
+                if matches!(field.name(), "action" | "outcome" | "error") {
+                    self.0.lock().unwrap().push(format!("{value:?}").replace('"', ""));
+                }
+            });
+        }
+    }
+
+    #[test]
+    fn administrative_calls_have_one_record_even_if_cancelled() {
+        let fields = Fields::default();
+        let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(fields.clone()));
+        let call = |is_administrative, outcome: Option<Result<(), &Status>>| {
+            let record = CallRecord::new(
+                AuditLog::default(),
+                "/a.Service/Method",
+                is_administrative,
+                Caller::UNRESTRICTED,
+            );
+            outcome.into_iter().for_each(|outcome| record.finish(outcome));
+            drop(record);
+            std::mem::take(&mut *fields.0.lock().unwrap())
+        };
+        let (action, invalid) = ("Service/Method", Status::invalid_argument("a label"));
+        assert_eq!(call(true, Some(Ok(()))), [action, "Ok"]);
+        assert_eq!(call(true, Some(Err(&invalid))), [action, "InvalidArgument", ""]);
+        assert_eq!(call(true, None)[..2], [action, "Cancelled"]);
+        assert!(call(false, Some(Ok(()))).is_empty());
+    }
 
     #[test]
     fn one_source_cannot_suppress_the_denials_of_another() {
@@ -273,10 +307,9 @@ mod tests {
         ] {
             let (log, caller) = (AuditLog::default(), Caller::new(authentication));
             for _ in 0..1_000 {
-                let record = CallRecord::new(log.clone(), "/a.Service/Method", true);
-                record.set_caller(&caller);
+                let record = CallRecord::new(log.clone(), "/a.Service/Method", true, caller.clone());
                 if has_request {
-                    record.set_request(&[]);
+                    record.set_resource(String::new);
                 }
                 record.finish(Err(&error));
             }

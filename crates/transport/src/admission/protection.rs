@@ -33,7 +33,7 @@ pub struct Security {
     pub allows_plaintext: bool,
     /// Whether the page `/metrics` needs no credential.
     pub anonymous_metrics: bool,
-    /// Counts the open plaintext connections that have made a gRPC call other than a health check.
+    /// Counts the open plaintext connections that have made a call other than a health check.
     pub plaintext_connections: Gauge,
 }
 

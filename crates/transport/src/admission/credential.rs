@@ -21,40 +21,63 @@ const VERIFY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// The time between two verifications of a chain that is valid although it contains an expired, unused certificate.
 const VERIFY_INTERVAL_AFTER_EXPIRY: Duration = Duration::from_secs(5);
 
-/// The proof of identity with which a call was accepted.
+/// The proof of identity with which a caller makes its calls.
 #[derive(Clone, Debug)]
-pub(super) enum Credential {
+pub struct Credential(pub(super) Proof);
+
+#[derive(Clone, Debug)]
+pub(super) enum Proof {
+    /// The caller's connection may make every call.
+    NotRequired,
+    /// The caller makes a health check on a connection whose other calls need a credential.
+    Anonymous,
     Token(VerifiedToken),
     Certificate(Arc<Certificate>),
 }
 
 impl Credential {
-    pub(super) fn authentication(&self) -> Authentication {
-        match self {
-            Self::Token(token) => Authentication::Principal(token.principal.clone()),
-            Self::Certificate(certificate) => certificate.authentication.clone(),
+    /// Returns the identity that the credential proves.
+    pub fn authentication(&self) -> Authentication {
+        match &self.0 {
+            Proof::NotRequired => Authentication::Disabled,
+            Proof::Anonymous => Authentication::Anonymous,
+            Proof::Token(token) => Authentication::Principal(token.principal.clone()),
+            Proof::Certificate(certificate) => certificate.authentication.clone(),
         }
+    }
+
+    pub(super) fn is_anonymous(&self) -> bool {
+        matches!(self.0, Proof::Anonymous)
+    }
+
+    pub(crate) fn is_certificate(&self) -> bool {
+        matches!(self.0, Proof::Certificate(_))
+    }
+
+    pub(crate) fn can_expire(&self) -> bool {
+        matches!(self.0, Proof::Token(_) | Proof::Certificate(_))
     }
 
     /// Returns the roles of a node. A principal has none.
     pub(super) fn roles(&self) -> &[NodeRole] {
-        match self {
-            Self::Token(_) => &[],
-            Self::Certificate(certificate) => &certificate.roles,
+        match &self.0 {
+            Proof::Certificate(certificate) => &certificate.roles,
+            _ => &[],
         }
     }
 
     /// Fails with `UNAUTHENTICATED` if the credential has expired, or its key or CA has been withdrawn.
     pub(super) fn check(&self) -> Result<(), Status> {
-        let problem = match self {
-            Self::Token(token) => token.check().err().map(|error| error.to_string()),
-            Self::Certificate(certificate) => certificate.problem.get().cloned(),
+        let problem = match &self.0 {
+            Proof::NotRequired | Proof::Anonymous => None,
+            Proof::Token(token) => token.check().err().map(|error| error.to_string()),
+            Proof::Certificate(certificate) => certificate.problem.get().cloned(),
         };
         problem.map_or(Ok(()), |problem| Err(status::unauthenticated(problem)))
     }
 
     /// Waits until the credential is invalid, and returns the error for a call in flight, which may have had an effect.
-    pub(super) async fn invalidated(&self) -> Status {
+    pub(crate) async fn invalidated(&self) -> Status {
         loop {
             sleep_until(align_timer(Instant::now() + CALL_CHECK_INTERVAL)).await;
             if let Err(error) = self.check() {
@@ -62,19 +85,21 @@ impl Credential {
             }
         }
     }
-}
 
-/// Runs `call`, and cancels it when `credential` becomes invalid.
-pub(super) async fn while_valid<T>(
-    credential: Option<&Credential>,
-    call: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Status> {
-    let Some(credential) = credential else { return call.await };
-    // The credential comes first, so that a busy stream cannot use up the task's turn before it is checked.
-    futures::future::select(pin!(async { Err(credential.invalidated().await) }), pin!(call))
-        .await
-        .factor_first()
-        .0
+    /// Runs `work`, such as a stream or a whole session, and cancels it when the credential becomes invalid.
+    ///
+    /// # Errors
+    /// The error of `work`, or `UNAUTHENTICATED`.
+    pub async fn while_valid<T>(&self, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        if !self.can_expire() {
+            return work.await;
+        }
+        // The credential comes first, so that a busy stream cannot use up the task's turn before it is checked.
+        futures::future::select(pin!(async { Err(self.invalidated().await) }), pin!(work))
+            .await
+            .factor_first()
+            .0
+    }
 }
 
 /// The certificate that the caller has presented in the handshake of a connection.

@@ -6,10 +6,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use trunkline_api::pubsub::{publisher, subscriber};
-use trunkline_api::v1::{pop_service, push_service};
 use trunkline_api::{Status, status};
-use trunkline_rpc::{Budget, Reservation};
+use trunkline_rpc::{Budget, CallClass, Reservation};
 use trunkline_types::limits::{
     CLIENT_CALLS_MAX, CLIENT_POLLS_MAX, CLIENT_REQUEST_BYTES_MAX, CLIENT_RESPONSE_BYTES_MAX, OVERLOAD_RETRY,
 };
@@ -45,59 +43,24 @@ impl Default for ClientOptions {
     }
 }
 
-/// A group of methods with limits of its own, so that a backlog in one group cannot block the others.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CallClass {
-    Push,
-    PushStream,
-    Poll,
-    HealthCheck,
-    Reflection,
-    Other,
-}
-
-impl CallClass {
-    pub(crate) const COUNT: usize = Self::Other as usize + 1;
-
-    pub(crate) fn of(path: &str) -> Self {
-        const POLLS: [&str; 7] = [
-            pop_service::POP.path(),
-            pop_service::READ.path(),
-            pop_service::CONSUME.path(),
-            pop_service::FETCH.path(),
-            subscriber::PULL.path(),
-            subscriber::STREAMING_PULL.path(),
-            super::health::WATCH,
-        ];
-        match path {
-            _ if path == push_service::PUSH.path() || path == publisher::PUBLISH.path() => Self::Push,
-            _ if path == push_service::PUSH_STREAM.path() => Self::PushStream,
-            _ if POLLS.contains(&path) => Self::Poll,
-            _ if path.starts_with("/grpc.health.") => Self::HealthCheck,
-            _ if path.starts_with("/grpc.reflection.") => Self::Reflection,
-            _ => Self::Other,
-        }
-    }
-}
-
 /// The budgets of one [`CallClass`]. Their owners are connections.
 #[derive(Clone, Debug)]
-pub(crate) struct ClassBudgets {
+pub(super) struct ClassBudgets {
     calls: Budget,
     /// Bytes of request messages that are being received or processed.
-    pub(crate) requests: Budget,
+    pub(super) requests: Budget,
     /// Bytes that clients have sent on streams, and that the handlers have not read yet.
-    pub(crate) unread: Budget,
+    pub(super) unread: Budget,
 }
 
 /// Enforces a client listener's limits on concurrent calls and memory, and tracks the current usage. Clones share
 /// the state.
 #[derive(Clone, Debug)]
 pub struct ClientLimits {
-    classes: [ClassBudgets; CallClass::COUNT],
-    pub(crate) responses: Budget,
+    classes: [ClassBudgets; CallClass::Other as usize + 1],
+    pub(super) responses: Budget,
     rejections: Family<[(&'static str, &'static str); 1], Counter>,
-    pub(crate) evictions: Counter,
+    pub(super) evictions: Counter,
 }
 
 impl ClientLimits {
@@ -146,23 +109,23 @@ impl ClientLimits {
         registry.register_collector(Box::new(self.clone()));
     }
 
-    pub(crate) fn budgets(&self, class: CallClass) -> &ClassBudgets {
+    pub(super) fn budgets(&self, class: CallClass) -> &ClassBudgets {
         &self.classes[class as usize]
     }
 
-    /// Takes one of the slots of `class` for the duration of a call on `connection`.
-    pub(crate) fn slot(&self, class: CallClass, connection: u64) -> Result<Reservation, Status> {
-        self.budgets(class).calls.try_reserve(connection, 1).ok_or_else(|| match class {
+    /// Takes one of the slots of `class` for the duration of a call of `owner`.
+    pub(super) fn slot(&self, class: CallClass, owner: u64) -> Result<Reservation, Status> {
+        self.budgets(class).calls.try_reserve(owner, 1).ok_or_else(|| match class {
             CallClass::Poll => self.reject("polls-max", "too many calls are waiting for messages"),
             _ => self.reject("calls-max", "too many calls of this kind are in flight"),
         })
     }
 
-    pub(crate) fn requests_full(&self) -> Status {
+    pub(super) fn requests_full(&self) -> Status {
         self.reject("request-bytes-max", "too many request bytes are in flight")
     }
 
-    pub(crate) fn responses_full(&self) -> Status {
+    pub(super) fn responses_full(&self) -> Status {
         self.reject("response-bytes-max", "too many responses on this connection are unread")
     }
 

@@ -1,0 +1,32 @@
+//! Registers the gateways, which serve other APIs on top of the public methods of push and pop nodes.
+
+use prometheus_client::registry::Registry;
+use trunkline_ports::{NodeContext, Router};
+use trunkline_runtime::Service;
+use trunkline_transport::Routes;
+use trunkline_types::Role;
+
+use crate::options::Options;
+
+/// Returns the routes of a client listener whose nodes have not started yet.
+pub(crate) fn starting_routes() -> Routes {
+    Routes::starting(Router::new())
+        .with_reflection(trunkline_pubsub::DESCRIPTORS)
+        .with_rest(trunkline_pubsub::Rest)
+}
+
+/// Adds the methods of the gateways to the `service` of a node.
+pub(crate) fn add_methods(
+    service: Service,
+    ctx: &NodeContext,
+    options: &Options,
+    registry: &mut Registry,
+) -> Service {
+    let (public, process) = (service.public.clone(), ctx.process.clone());
+    let methods = match ctx.identity.role {
+        Role::Push => trunkline_pubsub::push_methods(&options.pubsub, public, process, registry),
+        Role::Pop => trunkline_pubsub::pop_methods(&options.pubsub, public, process, registry),
+        _ => return service,
+    };
+    Service { public: service.public.merge(methods), ..service }
+}

@@ -1,0 +1,190 @@
+//! The properties that a method declares where it is registered: its limits, its permission and its audit record.
+//!
+//! A listener applies the [`Limits`] and the [`Audit`] rule. The [`Router`](crate::Router) checks [`Needs`], so that
+//! the check also applies to the calls of gateways.
+
+use std::fmt::Debug;
+
+use prost::Message;
+use trunkline_api::{Status, entries};
+use trunkline_types::TopicName;
+use trunkline_types::access::Permission;
+use trunkline_types::limits::{FRAME_BYTES_MAX, NAME_BYTES_MAX};
+
+use crate::caller::Caller;
+
+/// The largest request that [`all_fields`] describes.
+const ALL_FIELDS_BYTES_MAX: usize = 16 << 10;
+
+/// The limits, the permission and the audit record of a method whose request is `Q`.
+#[derive(Debug)]
+pub struct Declaration<Q> {
+    pub(crate) limits: Limits,
+    pub(crate) needs: Needs<Q>,
+    pub(crate) audit: Audit<Q>,
+}
+
+impl<Q> Declaration<Q> {
+    /// The declaration of a method that only nodes call. The role table of the internal listeners lists its callers.
+    pub const BETWEEN_NODES: Self = Self::new(Limits::SHORT, Needs::Listener, Audit::Denials);
+
+    /// Creates a declaration.
+    pub const fn new(limits: Limits, needs: Needs<Q>, audit: Audit<Q>) -> Self {
+        Self { limits, needs, audit }
+    }
+}
+
+/// The limits that a listener applies to the calls of one method.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Selects the budgets for concurrent calls and for request bytes.
+    pub class: CallClass,
+    /// The effect of responses that the client has not read.
+    pub backpressure: Backpressure,
+    /// The maximum size of one request or response message.
+    pub message_bytes_max: usize,
+    /// Checks a client's encoded request of the method at `path`, and returns the bytes that decoding will allocate.
+    /// See [`entries::check`].
+    pub check_entries: fn(path: &str, request: &[u8]) -> Result<usize, Status>,
+    /// Converts the `UNAUTHENTICATED` that ends a stream whose credential has become invalid.
+    pub on_expiry: fn(Status) -> Status,
+}
+
+impl Limits {
+    /// A call that does not wait for messages and has a small response.
+    pub const SHORT: Self = Self::new(CallClass::Other, Backpressure::None);
+    /// A call that does not wait for messages, has no effect, and can have a large response.
+    pub const BULK_READ: Self = Self::new(CallClass::Other, Backpressure::Discard);
+    /// A call or stream that waits for messages.
+    pub const POLL: Self = Self::new(CallClass::Poll, Backpressure::Reject);
+
+    /// Returns the limits of a method of Trunkline's own API.
+    pub const fn new(class: CallClass, backpressure: Backpressure) -> Self {
+        Self {
+            class,
+            backpressure,
+            message_bytes_max: FRAME_BYTES_MAX,
+            check_entries: entries::check,
+            on_expiry: std::convert::identity,
+        }
+    }
+}
+
+/// A group of methods with budgets of its own, so that a backlog in one group cannot block the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallClass {
+    /// Unary pushes.
+    Push,
+    /// Streams of pushes.
+    PushStream,
+    /// Calls and streams that wait for messages.
+    Poll,
+    /// Health checks.
+    HealthCheck,
+    /// gRPC reflection.
+    Reflection,
+    /// All other calls. It must stay the last variant.
+    Other,
+}
+
+/// The treatment of a call whose connection has used up its share of the memory for unread responses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backpressure {
+    /// The call is served, so that pushes and acks always pass.
+    None,
+    /// The call is rejected with `OVERLOADED` before it starts.
+    Reject,
+    /// Like `Reject`, and the error also replaces a finished response, because many calls can start before any of them
+    /// has a response to count. Only for unary methods without an effect.
+    Discard,
+}
+
+/// The permission that the caller of a method needs.
+#[derive(Debug)]
+pub enum Needs<Q> {
+    /// Nothing beyond the listener's own check. The client listener accepts every principal, the admin listener only
+    /// administrators, and an internal listener the roles in the role table.
+    Listener,
+    /// The admin permission.
+    Admin,
+    /// The permission on the topic that the function returns. The function can also reject an invalid request. Only for
+    /// unary methods.
+    Topic(Permission, fn(&Q) -> Result<TopicName, Status>),
+    /// The handler checks permissions itself, for example on several topics or for as long as it runs. The handler of a
+    /// gateway does so by calling other methods.
+    Handler,
+}
+
+/// Decides whether a server accepts the calls of clients, and checks their permissions.
+pub trait Guard: Debug + Send + Sync {
+    /// Runs first in every call.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if clients must use another server.
+    fn check_available(&self) -> Result<(), Status>;
+
+    /// Checks that `caller` has the admin permission.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`.
+    fn check_admin(&self, caller: &Caller) -> Result<(), Status>;
+
+    /// Checks that `caller` has `permission` on `topic`.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`.
+    fn check_topic(&self, caller: &Caller, permission: Permission, topic: &TopicName) -> Result<(), Status>;
+}
+
+/// The calls of a method that the audit log records.
+#[derive(Debug)]
+pub enum Audit<Q> {
+    /// Only the calls that are denied.
+    Denials,
+    /// Every call. The function returns its target, such as `topic=orders`, which must contain no secret or payload.
+    /// Only for unary methods.
+    Target(fn(&Q) -> String),
+}
+
+/// Returns all fields of a request that holds no secret, as the target of an audit record. A request above 16 KiB has no
+/// target.
+pub fn all_fields(request: &(impl Message + Debug)) -> String {
+    if request.encoded_len() > ALL_FIELDS_BYTES_MAX {
+        return String::new();
+    }
+    let text = format!("{request:?}");
+    text.split_once(" { ").and_then(|(_, fields)| fields.strip_suffix(" }")).unwrap_or_default().to_owned()
+}
+
+/// Returns `name=value`, for the target of an audit record. A long value is truncated, and one that could be mistaken
+/// for several fields is quoted.
+pub fn target(name: &str, value: &str) -> String {
+    let value = &value[..value.floor_char_boundary(NAME_BYTES_MAX)];
+    let is_plain = value.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"=".contains(&byte));
+    if is_plain { format!("{name}={value}") } else { format!("{name}={value:?}") }
+}
+
+/// Returns the target of an audit record about a subscription, such as `topic=orders consumer=billing`.
+pub fn subscription_target(topic: &str, consumer: &str) -> String {
+    format!("{} {}", target("topic", topic), target("consumer", consumer))
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_api::v1::DeleteTopicRequest;
+
+    use super::*;
+
+    #[test]
+    fn targets_are_quoted_and_bounded() {
+        assert_eq!(subscription_target("orders", "billing"), "topic=orders consumer=billing");
+        assert_eq!(target("topic", "a consumer=b\n"), r#"topic="a consumer=b\n""#);
+        assert!(target("topic", &"é".repeat(10_000)).len() < 2 * NAME_BYTES_MAX);
+    }
+
+    #[test]
+    fn all_fields_of_a_small_request_are_its_target() {
+        assert_eq!(all_fields(&DeleteTopicRequest { topic: "sea".into() }), r#"topic: "sea""#);
+        assert_eq!(all_fields(&DeleteTopicRequest { topic: "x".repeat(ALL_FIELDS_BYTES_MAX) }), "");
+    }
+}

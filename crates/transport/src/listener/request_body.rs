@@ -1,0 +1,79 @@
+//! The body of a request, which can outlive its call.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::body::{Body as _, Frame, Incoming};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::sleep;
+use trunkline_rpc::Process;
+
+/// How long the request side of a finished call stays open.
+const LINGER: Duration = Duration::from_secs(5);
+/// Calls of one listener that linger at once. Further calls are reset immediately.
+const LINGERING_MAX: usize = 16_384;
+
+/// Dropping it reports that a call's response has ended.
+pub(super) type Responding = oneshot::Sender<()>;
+
+/// Discards the rest of the requests that the handlers of a listener for clients no longer read.
+///
+/// Dropping an unfinished body makes h2 send `RST_STREAM(NO_ERROR)` right after the trailers. HAProxy 2.6 then
+/// discards the response that it has not forwarded yet, and the client sees `CANCELLED` instead of the status. So
+/// the body is kept until the client ends it, or for [`LINGER`] after the call has finished.
+pub(super) struct Lingering {
+    permits: Arc<Semaphore>,
+    process: Process,
+}
+
+impl Lingering {
+    pub(super) fn new(process: Process) -> Arc<Self> {
+        Arc::new(Self { permits: Arc::new(Semaphore::new(LINGERING_MAX)), process })
+    }
+}
+
+/// The frames of one request. If it is dropped before their end, they go to [`Lingering`].
+pub(super) struct RequestBody {
+    /// The frames, and the signal that the response has ended. `None` after the last frame.
+    open: Option<(Incoming, oneshot::Receiver<()>)>,
+    lingering: Option<Arc<Lingering>>,
+}
+
+impl RequestBody {
+    pub(super) fn new(body: Incoming, lingering: Option<Arc<Lingering>>) -> (Self, Responding) {
+        let (responding, finished) = oneshot::channel();
+        (Self { open: Some((body, finished)), lingering }, responding)
+    }
+
+    /// Returns the next frame. Cancel safe.
+    pub(super) async fn frame(&mut self) -> Option<hyper::Result<Frame<Bytes>>> {
+        let frame = self.open.as_mut()?.0.frame().await;
+        if !matches!(frame, Some(Ok(_))) {
+            self.open = None;
+        }
+        frame
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        let unfinished = self.open.take().filter(|(body, _)| !body.is_end_stream());
+        let (Some((mut body, finished)), Some(lingering)) = (unfinished, &self.lingering) else { return };
+        let Ok(permit) = lingering.permits.clone().try_acquire_owned() else { return };
+        lingering.process.spawn("linger", async move {
+            let _permit = permit;
+            let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+            let expired = async {
+                let _ = finished.await;
+                sleep(LINGER).await;
+            };
+            tokio::select! {
+                biased;
+                () = expired => {}
+                () = discard => {}
+            }
+        });
+    }
+}
