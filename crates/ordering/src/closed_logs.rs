@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use trunkline_types::{Bucket, IntervalSet, Lane, LogId, NodeId};
 
-/// An exact set of logs, stored as intervals of `incarnation counter << 32 | ordinal`.
+/// A set of [origin logs](crate#logs) whose final length is committed. It stores ranges of log IDs, so it stays small
+/// although every restart of a store adds logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClosedLogs {
     ranges: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>,
@@ -35,7 +36,8 @@ impl ClosedLogs {
         closed.is_some_and(|closed| closed.missing(later.clone()) != [later])
     }
 
-    /// Returns the intervals of each bucket, node and lane, for a snapshot or an index copy.
+    /// Returns the set in the form in which it is saved or sent to another store. For each bucket, writing store and
+    /// [lane](crate#logs), it has the logs as ranges of `incarnation counter << 32 | ordinal`.
     pub fn intervals(&self) -> impl Iterator<Item = ((Bucket, NodeId, Lane), &IntervalSet)> + '_ {
         self.ranges.iter().map(|(&key, intervals)| (key, intervals))
     }

@@ -1,19 +1,19 @@
-//! The Raft state machine of an ordering group, and the leader's logic that turns reports from stores into
-//! proposals.
+//! The part of ordering that runs in a message-id node: the Raft state machine of an [ordering group](crate#ordering),
+//! and the logic of its leader.
 //!
-//! Stores report which records are durable. The leader proposes an assignment for the records that are
-//! durable in two datacenters. Applying it gives them message IDs and produces order events, which voters
-//! stream to the stores.
+//! ```text
+//! stores --Report--> Leader --Entry--> Raft --> GroupState --OrderEvent--> stores
+//! ```
 //!
-//! - [`GroupState`] is the replicated state machine. It applies an [`Entry`], of which [`Assignment`] is the
-//!   most frequent. Its tables are [`TopicTable`], [`LogTable`], [`ProducerTable`] and [`EventHistory`].
-//! - [`Leader`] decides what to propose. Its inputs are the state, the group's [`Replicas`], and each store's
+//! - [`GroupState`] is the replicated state machine. It applies an [`Entry`], most often an [`Assignment`], which gives
+//!   stored messages their IDs. Its tables are [`TopicTable`], [`LogTable`], [`ProducerTable`] and [`EventHistory`].
+//! - [`Leader`] decides which entries to propose. Its inputs are the state, the group's [`Replicas`], and each store's
 //!   [`Report`]s and [`StoreProgress`].
-//! - [`OrderEvent`] is the output that stores receive.
-//! - [`CommitClock`] keeps the commit time, which dates messages, and the retention time, which expires them.
+//! - [`OrderEvent`] is a result of an applied entry. Stores build their index from these events.
+//! - [`CommitClock`] computes the timestamps in the entries.
 //!
-//! **Invariant** (I3): entries carry no IDs, and each is validated against the state when it is applied.
-//! Late, repeated and reordered proposals from any leader are therefore harmless.
+//! **Invariant** (I3): entries carry no IDs, and each is validated against the state when it is applied. Late, repeated
+//! and reordered proposals from any leader are therefore harmless.
 //!
 //! **Invariant** (I10): a store counts as having a record only if it has reported so in a live session.
 

@@ -1,22 +1,22 @@
-//! A store's in-memory state: its origin logs, its index of the committed order, and its watermarks.
+//! The part of ordering that runs in a store: which messages it has, their IDs, and which it may serve or delete.
 //!
-//! The message-store service is the *driver* of these types. It does all I/O, and passes times as durations
-//! since its start.
+//! The message-store service is the *driver* of these types. It does all I/O, and passes times as durations since its
+//! start. It keeps its state in a database of *rows*, and methods that change the state return the rows to write.
 //!
-//! - [`Catalog`] holds all logs ([`LogState`]), topics ([`TopicIndex`]) and producers ([`ProducerTracker`])
-//!   of the store. It applies [`OrderEvent`]s and index copies ([`CopiedIndex`]), and plans purges
-//!   ([`PurgePlan`]).
-//! - [`Reporter`] and [`TopicProgressReporter`] build the reports that the store sends to ordering groups.
+//! - [`Catalog`] holds all [origin logs](crate#logs) ([`LogState`]), topics ([`TopicIndex`]) and producers
+//!   ([`ProducerTracker`]) of the store. It applies [`OrderEvent`]s and copies of another store's index
+//!   ([`CopiedIndex`]), and plans deletions from disk ([`PurgePlan`]).
+//! - [`Reporter`] and [`TopicProgressReporter`] build the reports that the store sends to
+//!   [ordering groups](crate#ordering).
 //! - [`PendingAppends`] decides when a push is acknowledged.
 //! - [`LogRollover`] starts a new origin log after an outage.
-//! - [`PendingPayloads`] holds records whose large payload has not arrived yet.
-//! - [`Backlog`] decides whether the store has every record that was ordered before a fence.
-//! - [`RoundBuilder`] and [`Standby`] decide which delayed messages the store releases, and when.
+//! - [`PendingPayloads`] holds replicated records whose large payload has not arrived yet.
+//! - [`Backlog`] decides whether the store has caught up during a resize.
+//! - [`RoundBuilder`] and [`ReleaseFailover`] decide which delayed messages the store releases, and when.
 //! - [`SizeTracker`] measures the size of a topic.
 //! - [`UnknownTopics`] detects records whose topic is never created.
 //!
-//! **Invariant** (I3): IDs are accepted only if they continue their topic, and records only if they continue
-//! their log.
+//! **Invariant** (I3): IDs are accepted only if they continue their topic, and records only if they continue their log.
 //!
 //! **Invariant** (I2): a record is reported only after the driver has confirmed that it is durable.
 

@@ -21,51 +21,55 @@ use super::commit_time::EntryTime;
 use super::encoding::log_id;
 use super::predecessor::Predecessor;
 
-/// Lists records that are durable in two datacenters, in the order in which they get message IDs.
+/// The Raft entry that gives stored messages their IDs.
+///
+/// It lists records (stored messages) that are on disk in two datacenters. Each voter that applies the entry gives them
+/// the next IDs of their topics, in the listed order. The entry itself contains neither IDs nor payloads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Assignment {
-    /// The version of the cluster map under which the leader counted the reports. The whole assignment is rejected
-    /// if an [`Entry::Fence`](super::Entry::Fence) requires a newer version.
+    /// The version of the cluster map that the leader used to decide which stores' copies count. The whole assignment
+    /// is rejected if the group has applied a [`Fence`](super::Fence) for a newer version.
     pub map_version: u64,
-    /// The group's new time, or `None` to keep the time of the previous entry.
+    /// The timestamps of the new messages, or `None` to keep those of the previous entry.
     pub time: Option<EntryTime>,
-    /// Events up to and including this Raft index are durable in two datacenters and are dropped from the
-    /// group's event history. 0 drops nothing.
+    /// The group drops its retained [order events](crate#events) up to and including this Raft index, because stores in
+    /// two datacenters have saved them. 0 drops nothing.
     pub events_trim: u64,
     /// The records to order, grouped by origin log.
     pub logs: Vec<LogPart>,
 }
 
-/// The part of an assignment that covers consecutive records of one origin log.
+/// The part of an [`Assignment`] that gives IDs to consecutive messages of one [origin log](crate#logs), a log to which
+/// one store appends the messages that it accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogPart {
-    /// The origin log.
+    /// The log that holds the messages.
     pub log: LogReference,
-    /// The sequence at which `runs` starts. Records that are already ordered are skipped. A part that would
-    /// leave a gap is rejected.
+    /// The log position of the first record in `runs`. Records that an earlier entry has [ordered](crate#ordering) are
+    /// skipped. A part that would leave a gap in the log is rejected.
     pub from: Sequence,
-    /// The records. Empty if the part only opens the log.
+    /// The topics and producers of the records. Empty if the part only makes the log known to the group.
     pub runs: Vec<PartRun>,
 }
 
-/// Identifies an origin log in an assignment: by the short number that the group gave it, or by its full ID if it
-/// has no number yet.
+/// The way in which a Raft entry refers to a store's log of accepted messages (an [origin log](crate#logs)). The first
+/// entry has the full ID. The group then numbers the log, and later entries use that number to save space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogReference {
-    /// The number that the group assigned when it opened the log, starting at 1.
+    /// The number that the group gave the log, starting at 1.
     Number(u32),
-    /// The full ID, for a log that has no number yet. Applying it opens the log.
+    /// The full ID, for a log that has no number yet. Applying the entry gives it one.
     Id {
         /// The log's ID.
         log_id: LogId,
-        /// The log that the writer used before this one. It is `None` exactly if this is the first log that the
-        /// store has written for the bucket and lane since it started.
+        /// The log that the writer used before this one. It is `None` exactly if this is the first log that the store
+        /// has written for the bucket and [lane](crate#logs) since it started.
         predecessor: Option<Predecessor>,
     },
 }
 
-/// Consecutive records of one origin log that have the same topic and producer, in the compact form that an
-/// assignment uses.
+/// Consecutive messages in a store's log that have the same topic and producer, in the compact form in which the Raft
+/// entry [`Assignment`] lists them. [`Run`](super::Run) is the expanded form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartRun {
     /// The topic and producer of the records.
@@ -74,16 +78,16 @@ pub struct PartRun {
     pub count: u64,
 }
 
-/// The topic and producer of the records in a [`PartRun`].
+/// The topic and producer of the consecutive messages in a [`PartRun`], encoded in as few bytes as possible.
 ///
-/// A topic ID consists of a bucket and a counter. Only the counter is stored here, because the origin log
-/// determines the bucket.
+/// A topic ID consists of a [bucket](crate#logs) (the topic's shard) and a counter. Only the counter is stored here,
+/// because all messages of a log have the same bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunKind {
-    /// The run continues the log's previous record: it has the same topic and producer, and the next sequence
-    /// numbers. Records are immutable, so the meaning does not depend on when the entry is applied.
+    /// The same topic and producer as the log's previous record, and the next producer sequence numbers. Records are
+    /// immutable, so the meaning does not depend on when the entry is applied.
     Continuation,
-    /// Records without a producer, for the topic with this counter.
+    /// Records without a [deduplication key](crate#producers), for the topic whose ID has this counter.
     Topic(u64),
     /// Records of one producer, with consecutive producer sequence numbers.
     WithProducer {
@@ -96,8 +100,8 @@ pub enum RunKind {
     },
 }
 
-/// Identifies a producer in an assignment: by the short number that the group gave it, or by its full ID if it has
-/// no number yet.
+/// The way in which a Raft entry refers to a producer. The first entry has the full 16-byte ID. The group then numbers
+/// the producer, and later entries use that number to save space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProducerReference {
     /// The number that the group assigned to the producer within the topic, starting at 1.

@@ -34,8 +34,8 @@ pub struct EntryTime {
     pub commit_ms: u64,
     /// Retention time, in milliseconds since an arbitrary start. It never goes back.
     pub retention_ms: u64,
-    /// How many milliseconds of `commit_ms` are due to a forward jump of the voters' wall clocks that the leader
-    /// has not yet accepted as correct.
+    /// The milliseconds by which `commit_ms` is ahead because the voters' wall clocks have jumped forward. It returns
+    /// to 0 when the leader accepts the jump as correct, or when the clocks are corrected.
     pub ahead_ms: u64,
 }
 
@@ -77,8 +77,8 @@ impl Reading {
     }
 }
 
-/// The latest wall-clock readings that this voter has received from the other voters. They let the leader choose
-/// message timestamps without trusting a single clock.
+/// The latest wall-clock readings that one member of a Raft group (a voter) has received from the other members. They
+/// let the leader choose message timestamps without trusting a single clock.
 ///
 /// Every `at` parameter is the caller's monotonic time, measured from any fixed instant.
 #[derive(Clone, Debug, Default)]
@@ -153,10 +153,11 @@ impl CommitClock {
         self.leading = LeaderClock::default();
     }
 
-    /// Returns the timestamps for a Raft entry that is proposed now. Only the leader calls it.
+    /// Returns the timestamps for a Raft entry that is proposed now, and checks whether the wall clocks have jumped.
+    /// Only the leader calls it.
     ///
-    /// `clock_ms` is the wall-clock time on which the voters agree (see [`agreed_clock`]). `at` is the caller's
-    /// monotonic time.
+    /// `clock_ms` is the wall-clock time on which the voters agree (see [`agreed_clock`]), in milliseconds since the
+    /// Unix epoch. `at` is the caller's monotonic time.
     pub fn now(&mut self, clock_ms: u64, at: Duration) -> EntryTime {
         let mut reference_ms = self.reference.map_or(clock_ms, |reference| reference.extrapolate(at));
         let jump_ms = clock_ms.abs_diff(reference_ms);
@@ -176,10 +177,11 @@ impl CommitClock {
         EntryTime { commit_ms, retention_ms, ahead_ms: commit_ms - reference_ms }
     }
 
-    /// Returns the timestamps for an assignment that is proposed now. The arguments are as for [`Self::now`].
+    /// Like [`Self::now`], but returns `None` if the timestamps differ by less than [`COMMIT_TIME_STEP`] from the last
+    /// ones that this method returned.
     ///
-    /// Returns `None` if the timestamps differ by less than [`COMMIT_TIME_STEP`] from the last ones that this method
-    /// returned. The assignment then carries no timestamps, which saves space in the Raft log.
+    /// The leader uses it for the frequent entries that assign message IDs. These omit unchanged timestamps, which
+    /// saves space in the Raft log.
     pub fn propose(&mut self, clock_ms: u64, at: Duration) -> Option<EntryTime> {
         let (now, step_ms) = (self.now(clock_ms, at), ms(COMMIT_TIME_STEP));
         let is_same_step = |last: EntryTime| {
@@ -221,8 +223,11 @@ pub fn agreed_clock(mut clocks: Vec<u64>) -> u64 {
     clocks.into_iter().rfind(|clock| clock.abs_diff(median) <= ms(CLOCK_SKEW_MAX)).unwrap_or(median)
 }
 
-/// Like [`agreed_clock`], but returns `None` unless more than half of a group's `voters` have a clock within
-/// [`CLOCK_SKEW_MAX`] of the result. A voter that is cut off therefore does not trust its own clock.
+/// Returns the wall-clock time on which a majority of a Raft group agrees, in milliseconds since the Unix epoch.
+/// `clocks` has the known clocks of its members, and `voters` is the number of members.
+///
+/// The time is that of [`agreed_clock`]. The result is `None` unless more than half of the members have a clock within
+/// [`CLOCK_SKEW_MAX`] of it, so a member that is cut off does not trust its own clock.
 pub fn majority_clock(clocks: &[u64], voters: usize) -> Option<u64> {
     let agreed = agreed_clock(clocks.to_vec());
     let agreeing = clocks.iter().filter(|clock| clock.abs_diff(agreed) <= ms(CLOCK_SKEW_MAX)).count();

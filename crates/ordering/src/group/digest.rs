@@ -2,11 +2,12 @@
 
 use trunkline_types::{LogId, Sequence, hash64};
 
-/// Returns a checksum (XXH3-64) of the origin logs that a store has reported. The store and the leader each compute it,
-/// and a difference shows that a report was lost.
+/// Returns a checksum (XXH3-64) of how much of each [origin log](crate#logs) a store has on disk.
 ///
-/// `logs` pairs each log's ID with the first sequence that is not durable in the store. It must be sorted by log ID.
+/// A store reports only changes to the Raft leader. Both sides compute this checksum over the resulting state, and a
+/// difference shows that a report was lost.
 ///
+/// `logs` pairs each log's ID with the position of its first record that is not on disk. It must be sorted by log ID.
 /// The checksum covers these fields of each pair, in big-endian order: bucket (2 bytes), node (8), incarnation counter
 /// (4), incarnation random (8), lane (1), ordinal (4) and sequence (8).
 pub fn digest(logs: impl IntoIterator<Item = (LogId, Sequence)>) -> u64 {

@@ -16,8 +16,10 @@ use super::retention::Retention;
 /// The format version, which is the first byte of every encoded entry.
 const FORMAT: u8 = 5;
 
-/// A Raft log entry of an ordering group. Add new variants at the end, because a variant's index is its tag
-/// on disk.
+/// A command in the Raft log of an [ordering group](crate#ordering), the Raft group that holds topics and assigns their
+/// message IDs. [`GroupState::apply`](super::GroupState::apply) executes it.
+///
+/// Add new variants at the end, because a variant's index is its tag on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
     /// Creates a topic unless one with that name exists.
@@ -34,26 +36,28 @@ pub enum Entry {
         /// The topic's ID. With a name, a late retry could delete a newer topic of the same name.
         topic: TopicId,
     },
-    /// Assigns message IDs to records.
+    /// Gives stored messages their IDs.
     Assign(#[serde(with = "assignment")] Assignment),
-    /// Records that a store has restarted, so that the origin logs that it wrote before can be closed.
+    /// Records that a store has restarted, so that the [origin logs](crate#logs) that it wrote before get no more
+    /// records and can be closed.
     EndIncarnations {
         /// The node that has restarted.
         #[serde(with = "node_id")]
         node: NodeId,
-        /// All incarnations with a lower counter have ended.
+        /// The number of times that the node has started. Its earlier starts have lower counters.
         counter: u32,
     },
-    /// Closes logs that have ended and whose records are all ordered and durable on every replica.
+    /// Makes the length of [origin logs](crate#logs) final. Their writer has stopped appending, and all their records
+    /// are ordered and on every replica's disk.
     CloseLogs {
-        /// The version of the proposer's cluster map. The entry has no effect below the group's [`Fence`].
+        /// The version of the proposer's cluster map. The entry has no effect after a [`Fence`] for a newer version.
         map_version: u64,
-        /// The number and exclusive end of each log.
+        /// The group's number for each log, and the position after the log's last record.
         logs: Vec<(u32, Sequence)>,
     },
     /// Drops the deduplication state of expired producers.
     ForgetProducers {
-        /// The version of the proposer's cluster map. The entry has no effect below the group's [`Fence`].
+        /// The version of the proposer's cluster map. The entry has no effect after a [`Fence`] for a newer version.
         map_version: u64,
         /// The topic of the producers.
         topic: TopicId,
@@ -77,8 +81,8 @@ pub enum Entry {
     Trim(Trim),
     /// Rejects the entries of leaders that have an older cluster map from now on.
     Fence(Fence),
-    /// Creates a topic for a restore, unless one with that name exists. The topic keeps its messages forever until
-    /// [`Entry::ConfigureTopic`] sets its retention.
+    /// Creates a topic into which a backup is restored, unless one with that name exists. The topic keeps its messages
+    /// forever until [`Entry::ConfigureTopic`] sets its retention.
     RestoreTopic {
         /// The topic's name.
         name: String,
@@ -89,16 +93,17 @@ pub enum Entry {
         /// The lowest counter that the topic's ID may have. The counters that this skips count as deleted topics.
         counter_min: u64,
     },
-    /// Adds producer sequence numbers to a topic's deduplication state.
+    /// Adds the producer sequence numbers of a backup to a topic's deduplication state.
     RestoreProducers {
         /// The topic of the producers.
         topic: TopicId,
         /// Each producer with its ranges of sequence numbers, as pairs of a start and an exclusive end.
         producers: Vec<(ProducerId, Vec<(u64, u64)>)>,
     },
-    /// Releases due messages of a delay log, so that their copies can get IDs. Also advances the group's time.
+    /// Releases delayed messages that are due, so that a store may copy them from their [delay log](crate#delays) to
+    /// their topic. Also advances the group's time.
     Release {
-        /// The delay log.
+        /// The ID of the hidden topic in which the messages wait.
         log: TopicId,
         /// The leader's time when it proposed the round.
         time: EntryTime,
@@ -107,24 +112,30 @@ pub enum Entry {
     },
 }
 
-/// A Raft entry that makes a version of the cluster map binding for an ordering group.
+/// A Raft entry that stops an [ordering group](crate#ordering) from acting on an outdated list of stores while the
+/// cluster is resized.
 ///
-/// After it, assignments, trims and the entries that close logs or forget producers have no effect if they were
-/// proposed under an older map, because they may count stores that are no longer replicas. A fence that is not newer
-/// than the group's has no effect either.
+/// A leader decides from its cluster map which stores must have a message before it gets an ID or is deleted. After a
+/// fence, such decisions have no effect if they were proposed under an older map, because they may count stores that
+/// are no longer replicas. This applies to assignments, trims, and the entries that close logs or forget producers. A
+/// fence that is not newer than the group's latest one has no effect either.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
     /// The lowest map version under which entries are still accepted.
     pub map_version: u64,
-    /// The stores that were removed from the cluster. All their incarnations end.
+    /// The stores that were removed from the cluster. Their [origin logs](crate#logs) get no more records.
     #[serde(with = "node_ids")]
     pub retired: Vec<NodeId>,
-    /// The origin logs to close at their ordered end.
+    /// The stores that have handed over buckets. The group closes the logs that they wrote there, at the last ordered
+    /// record.
     pub drained: Vec<DrainedStore>,
 }
 
-/// A store that has left some buckets, and all of whose records in them are ordered. It has every record that it has
-/// acknowledged, so the origin logs that it wrote there can be closed without asking the replicas.
+/// A store that has handed over some [buckets](crate#logs) (shards of topics) in a resize, and has no message left in
+/// them that waits for an ID.
+///
+/// The store has every message that it has acknowledged. The group can therefore make the length of its logs in those
+/// buckets final, without asking the other replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainedStore {
     /// The store's node ID.
@@ -138,31 +149,30 @@ pub struct DrainedStore {
 /// message ID, such as duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
-    /// The version of the proposer's cluster map. The entry has no effect below the group's [`Fence`].
+    /// The version of the proposer's cluster map. The entry has no effect after a [`Fence`] for a newer version.
     pub map_version: u64,
     /// The time at which the leader evaluated the ages of the messages.
     pub time: EntryTime,
-    /// Events up to and including this Raft index are durable in every datacenter. Stores may delete the
-    /// records that those events discarded and the remains of the topics that they deleted. 0 means no
-    /// change.
+    /// Every datacenter has saved the [order events](crate#events) up to and including this Raft index. Stores may
+    /// therefore delete the duplicates and the deleted topics that those events name. 0 means no change.
     pub durable_everywhere: u64,
-    /// The topics to trim.
+    /// The topics whose oldest messages expire.
     pub topics: Vec<TrimPart>,
 }
 
-/// The part of a [`Trim`] that applies to one topic.
+/// The expiry of one topic's oldest messages, as a part of the Raft entry [`Trim`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrimPart {
     /// The topic to trim.
     pub topic: TopicId,
-    /// The topic's `config_index` when the trim was proposed. The trim is rejected if the options have
-    /// changed since.
+    /// The topic's [`config_index`](super::Topic::config_index) when the trim was proposed. The trim is rejected if the
+    /// topic's options have changed since.
     pub config_index: u64,
     /// Messages with lower IDs are removed.
     pub below: MessageId,
 }
 
-/// The reason why bytes cannot be decoded as an [`Entry`].
+/// The reason why bytes from the Raft log cannot be decoded as an [`Entry`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidEntry {
     /// The entry has this unsupported format version.
@@ -194,7 +204,7 @@ impl Entry {
     }
 }
 
-/// The result of applying an entry, which is returned to its proposer.
+/// The result of applying a Raft [`Entry`], which is returned to the node that proposed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyResult {
     /// The result of `CreateTopic` and `RestoreTopic`: the topic that now has the requested name.
@@ -214,7 +224,7 @@ pub enum ApplyResult {
     Deleted(bool),
     /// The result of `Assign`.
     Assigned {
-        /// The number of records that were sequenced, whether they got an ID or were discarded.
+        /// The number of records that got a message ID or were discarded, for example as duplicates.
         records: u64,
     },
     /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim`, `Fence`, `RestoreProducers` and
@@ -233,7 +243,7 @@ pub enum ApplyResult {
     TopicNotFound,
 }
 
-/// The bytes cannot be decoded as an [`ApplyResult`].
+/// The error for bytes that cannot be decoded as an [`ApplyResult`], the response to a Raft proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the apply result is malformed or from another version")]
 pub struct InvalidApplyResult;

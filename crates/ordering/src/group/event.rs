@@ -14,8 +14,10 @@ const EVENT_BYTES: usize = 96;
 const RUN_BYTES: usize = 72;
 const PRODUCER_BYTES: usize = 20;
 
-/// One effect of an applied Raft entry that stores need to know. Add new variants at the end, because a
-/// variant's index is its tag in snapshots.
+/// A result of an applied Raft entry, such as new message IDs or a deleted topic. The message-id nodes stream these
+/// events to the stores, which build their index from them.
+///
+/// Add new variants at the end, because a variant's index is its tag in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OrderEvent {
     /// A topic was created.
@@ -34,7 +36,7 @@ pub enum OrderEvent {
         /// The deleted topic.
         topic: TopicId,
     },
-    /// The group has opened an origin log and assigned it a number.
+    /// The group has learned of an [origin log](crate#logs), and has given it a short number.
     LogOpened {
         /// The number by which later events refer to the log. It is never reused.
         number: u32,
@@ -44,33 +46,33 @@ pub enum OrderEvent {
         /// The preceding log, if there is one and the group knows it.
         predecessor: Option<Predecessor>,
     },
-    /// Consecutive records of a log were sequenced: each got a message ID or was discarded.
+    /// Consecutive records of a log each got a message ID or were [discarded](crate#ordering).
     Ordered {
         /// The log's number.
         number: u32,
         /// The log's bucket.
         bucket: Bucket,
-        /// The sequence of the first record.
+        /// The log position of the first record.
         from: Sequence,
         /// The records and their IDs, in log order.
         runs: Vec<OrderedRun>,
     },
-    /// A node's older incarnations have ended and append no more records.
+    /// A store has restarted, so the logs that it wrote before get no more records.
     IncarnationsEnded {
-        /// The node.
+        /// The store.
         #[serde(with = "node_id")]
         node: NodeId,
-        /// All incarnations with a lower counter have ended.
+        /// The number of times that the store has started. Its earlier starts have lower counters.
         counter: u32,
     },
-    /// A log was closed: it has ended, and all its records are ordered.
+    /// A log's length is final: its writer has stopped appending, and all its records are ordered.
     LogClosed {
         /// The log's number.
         number: u32,
         /// The log's ID.
         #[serde(with = "log_id")]
         log: LogId,
-        /// The log's final, exclusive end.
+        /// The position after the log's last record.
         end: Sequence,
     },
     /// The group has dropped the deduplication state of some producers.
@@ -96,8 +98,8 @@ pub enum OrderEvent {
         /// The first message ID that remains.
         below: MessageId,
     },
-    /// Earlier events are durable in every datacenter. Stores may delete the records that those events
-    /// discarded and the remains of the topics that they deleted.
+    /// Every datacenter has saved the earlier events. Stores may delete the records that those events discarded, and
+    /// the data of the topics that they deleted.
     DurableEverywhere {
         /// The last Raft index whose events are durable everywhere.
         index: u64,
@@ -109,20 +111,20 @@ pub enum OrderEvent {
     },
 }
 
-/// The result of ordering consecutive records of one origin log and one topic. Either they got consecutive message
-/// IDs, or all were discarded (as duplicates, because the topic is deleted, or as restored or released records
-/// out of turn).
+/// The message IDs of consecutive stored messages (records) of one topic in one [origin log](crate#logs).
+///
+/// Either the records got consecutive IDs, or all were discarded and got none. A record is discarded if it is a
+/// duplicate, if its topic is deleted, or if it is a restored or delayed message that arrived out of turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedRun {
     /// The topic of the records.
     pub topic: TopicId,
-    /// The first record's message ID, or [`Self::DISCARDED`]. Discarded records with a producer
-    /// are duplicates. Those without one belong to a deleted topic, or are restored or released records that did not
-    /// have the next number.
+    /// The first record's message ID, or [`Self::DISCARDED`]. Discarded records are duplicates exactly if they have a
+    /// `producer_seq`.
     pub first_id: MessageId,
     /// The number of records.
     pub count: u64,
-    /// The first record's deduplication key, if the records have a producer.
+    /// The first record's producer ID and producer sequence number, if the records have them.
     pub producer_seq: Option<ProducerSeq>,
 }
 
@@ -143,7 +145,8 @@ impl OrderedRun {
 }
 
 impl OrderEvent {
-    /// Returns the bucket whose replicas need this event, or `None` if every store does.
+    /// Returns the [bucket](crate#logs) (shard of topics) that the event concerns, so that only the stores of that
+    /// bucket receive it. Returns `None` if every store needs the event.
     pub fn bucket(&self) -> Option<Bucket> {
         match self {
             Self::TopicCreated { topic, .. }
@@ -185,12 +188,12 @@ impl OrderEvent {
     }
 }
 
-/// The order events that one applied Raft entry produced.
+/// The results of one applied Raft entry, such as new message IDs, that the stores must receive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryEvents {
     /// The entry's Raft log index.
     pub index: u64,
-    /// The commit time of the messages that these events order, in milliseconds since the Unix epoch.
+    /// The timestamp of the messages that got their IDs from the entry, in milliseconds since the Unix epoch.
     pub commit_time_ms: u64,
     /// The events, in the order in which they occurred.
     pub events: Arc<[OrderEvent]>,

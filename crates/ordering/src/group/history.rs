@@ -6,8 +6,8 @@ use trunkline_types::limits::{EVENTS_MESSAGE_BYTES_MAX, EVENTS_MESSAGE_RUNS_MAX}
 
 use super::event::{EntryEvents, OrderEvent};
 
-/// The recent order events of an ordering group, in Raft index order. The group retains them so that stores that
-/// are behind can catch up.
+/// The recent results of a Raft group's entries ([order events](crate#events), such as new message IDs), in Raft index
+/// order. The group retains them so that a store that is behind can still receive them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventHistory {
     entries: VecDeque<EntryEvents>,
@@ -17,7 +17,8 @@ pub struct EventHistory {
     runs: usize,
 }
 
-/// The result of reading an ordering group's retained order events from a given Raft index on.
+/// The response to a store that asks for the results of Raft entries ([order events](crate#events)) from a given Raft
+/// index on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HistoryRead {
     /// The next batch of events.
@@ -27,7 +28,7 @@ pub enum HistoryRead {
         /// The last index that the batch covers. The next read starts one above it.
         last_index: u64,
     },
-    /// Some of the requested events are no longer retained.
+    /// Some of the requested events are no longer retained. The store must copy the index of another store.
     Trimmed {
         /// The lowest index that can still be read.
         from: u64,
@@ -53,14 +54,14 @@ impl EventHistory {
         }
     }
 
-    /// Returns the Raft index at which the retained history starts. The order events of this entry and of all later
-    /// ones are still available.
+    /// Returns the lowest Raft index from which a store can still receive all [order events](crate#events), the results
+    /// of Raft entries. The group has dropped older events.
     pub fn first_index(&self) -> u64 {
         self.first_index
     }
 
-    /// Returns the size of the retained order events, as a number of *runs*. A run is a range of consecutive records of
-    /// one origin log and topic.
+    /// Returns the size of the retained [order events](crate#events), which the leader compares with its memory limit.
+    /// The unit is the *run*, a range of consecutive messages of one topic in one store's log.
     ///
     /// An `Ordered` event counts as the number of runs that it lists. A `ProducersForgotten` event counts as one run
     /// per producer, and every other event as one run.
@@ -73,7 +74,8 @@ impl EventHistory {
         self.entries.front().map(|oldest| oldest.index)
     }
 
-    /// Returns the retained order events, grouped by the Raft entry that produced them, oldest first.
+    /// Returns the retained [order events](crate#events) (new message IDs, new topics and so on), grouped by the Raft
+    /// entry that produced them, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &EntryEvents> + '_ {
         self.entries.iter()
     }

@@ -3,8 +3,10 @@
 use serde::{Deserialize, Serialize};
 use trunkline_types::Bucket;
 
-/// Determines which buckets an ordering group orders: bucket `b` belongs to group `b % groups`. It is fixed
-/// when the cluster is initialized.
+/// The share of the topics for which one Raft group assigns message IDs.
+///
+/// Topics are hashed into [buckets](crate#logs), and bucket `b` belongs to group `b % groups`. The layout is fixed when
+/// the cluster is initialized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupLayout {
     /// This group's number.
@@ -16,12 +18,13 @@ pub struct GroupLayout {
 }
 
 impl GroupLayout {
-    /// Returns `true` if this group orders `bucket`.
+    /// Returns `true` if this Raft group assigns the message IDs of the topics in `bucket`.
     pub fn owns(&self, bucket: Bucket) -> bool {
         bucket.0 % self.groups == self.group && u32::from(bucket.0) < self.buckets
     }
 
-    /// Returns this group's buckets in ascending order.
+    /// Returns the [buckets](crate#logs) (shards of topics) for which this Raft group assigns message IDs, in ascending
+    /// order.
     pub fn own_buckets(&self) -> impl Iterator<Item = Bucket> + '_ {
         let last = u16::try_from(self.buckets - 1).unwrap_or(u16::MAX);
         (self.group..=last).step_by(usize::from(self.groups)).map(Bucket)

@@ -48,19 +48,23 @@ const LOGS_CLOSED_MAX: usize = 1_024;
 /// What the leader did with a report from a store, and whether the store must send its state again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReportOutcome {
-    /// The leader has recorded the message.
+    /// The leader has recorded the report.
     Accepted,
-    /// The message is stale, comes from a store that has none of the group's buckets, or belongs to a session whose restart
-    /// was already requested.
+    /// The report is outdated, or the store has none of the group's buckets, or the store was already asked to report
+    /// its state again.
     Ignored,
     /// The caller must request that the store report its full state under a higher session number.
     Restart,
 }
 
-/// The state that a voter keeps while it is the Raft leader of an ordering group. It collects reports from
-/// stores and produces proposals. Create a new one for each term.
+/// The logic that runs on the Raft leader of an [ordering group](crate#ordering), the Raft group that assigns message
+/// IDs.
 ///
-/// Methods that take a [`GroupState`] expect this voter's applied state.
+/// Stores report which messages they have on disk. From these reports, the leader decides which messages get IDs and
+/// which expire, and returns the Raft entries to propose. Its state is not replicated, so create a new one for each
+/// term.
+///
+/// Methods that take a [`GroupState`] expect this node's applied state.
 #[derive(Clone, Debug)]
 pub struct Leader {
     replicas: Replicas,
@@ -73,7 +77,8 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Creates the state for a new term, in which no store has reported yet.
+    /// Creates the leader's state for a new Raft term, in which no store has reported yet. `replicas` lists the stores
+    /// whose reports count.
     pub fn new(replicas: Replicas) -> Self {
         Self {
             replicas,
@@ -86,38 +91,40 @@ impl Leader {
         }
     }
 
-    /// Sets how much history of order events the group keeps for stores that are behind. The unit is
-    /// [runs](super::EventHistory::runs), that is, ranges of consecutive records.
+    /// Sets how many recent [order events](crate#events) (results of Raft entries) the group keeps for stores that are
+    /// behind. The unit is that of [`EventHistory::size_in_runs`](super::EventHistory::size_in_runs).
     ///
     /// The group drops an event in either of these cases:
-    /// - Every replica, learner and leaver has it on disk.
+    /// - Every store that holds one of its buckets has the event on disk.
     /// - Two datacenters have it on disk, and the newer events add up to at least `event_runs_kept`.
     #[must_use]
     pub fn with_event_runs_kept(self, event_runs_kept: usize) -> Self {
         Self { history_trim: HistoryTrimmer::new(event_runs_kept), ..self }
     }
 
-    /// Sets the replicas of each bucket. Call it after the cluster map has changed.
+    /// Sets the stores whose reports count for each [bucket](crate#logs) (shard of topics). Call it after the cluster
+    /// map has changed.
     ///
-    /// The leader then retries the records whose assignments the group rejected, because those assignments may have
-    /// been rejected only for using an outdated map.
+    /// The leader then proposes again the messages whose entries the group has rejected, because the cause may have
+    /// been an outdated map.
     pub fn set_replicas(&mut self, replicas: Replicas) {
         self.replicas = replicas;
         self.assigner.retry_all();
     }
 
-    /// Returns `true` if some origin logs may have records that are ready for message IDs, so that the caller
-    /// should call [`Leader::assign`].
+    /// Returns `true` if some stored messages may be ready for their IDs, so that the caller should call
+    /// [`Leader::assign`].
     pub fn has_queued_logs(&self) -> bool {
         self.assigner.has_queued_logs()
     }
 
-    /// Returns the number of proposals that have not completed.
+    /// Returns the number of Raft proposals whose outcome the caller has not yet passed to [`Leader::completed`].
     pub fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
 
-    /// Records a store's report of its durable records, and queues the reported origin logs for [`Leader::assign`].
+    /// Records a store's report of the messages that it has on disk and that need IDs. [`Leader::assign`] proposes them
+    /// once stores in two datacenters have reported them.
     pub fn report(&mut self, state: &GroupState, source: ReportSource, report: Report) -> ReportOutcome {
         if !self.replicas.is_holder(source.store) {
             return ReportOutcome::Ignored;
@@ -134,8 +141,8 @@ impl Leader {
         ReportOutcome::Accepted
     }
 
-    /// Records a store's once-per-second progress report, which the leader uses to decide when messages can be
-    /// removed and origin logs closed.
+    /// Records the summary that a store sends once per second. The leader uses it to decide when messages may expire,
+    /// and when the length of an [origin log](crate#logs) is final.
     pub fn progress(&mut self, source: ReportSource, progress: StoreProgress) -> ReportOutcome {
         let is_holder = self.replicas.is_holder(source.store);
         if is_holder && self.sessions.record_progress(source, progress) {
@@ -145,22 +152,23 @@ impl Leader {
         }
     }
 
-    /// Returns how many copies of closed origin logs still lack records, according to the stores' reports. A log is
-    /// closed once its final length is committed. For example, if two stores each lack records of the same closed log,
-    /// the result is 2.
+    /// Returns how many copies of finished logs still lack messages, according to the stores' reports. A finished
+    /// ([closed](crate#logs)) log is one whose final length is committed. For example, if two stores each lack messages
+    /// of the same log, the result is 2.
     pub fn incomplete_logs(&self) -> usize {
         self.sessions.incomplete_logs()
     }
 
     /// Checks that the leader has received all of a store's reports. The store requests this check once per second.
-    /// `digest` is its checksum of all that it has reported in the stream of reports numbered `session`.
+    /// `digest` is its [checksum](fn@super::digest) of all that it has reported in the stream of reports numbered
+    /// `session`.
     ///
-    /// The check also queues the store's origin logs for [`Leader::assign`] again, if they have records without IDs.
+    /// The check also queues the store's messages that have no IDs for [`Leader::assign`] again.
     ///
     /// Returns [`ReportOutcome::Restart`], which makes the store report everything again, in two cases:
     /// - The leader's own checksum differs.
-    /// - For two checks in a row, the leader has been unable to order the same record, because no report describes that
-    ///   record's topic and producer.
+    /// - For two checks in a row, the leader has been unable to order the same message, because no report describes
+    ///   that message's topic and producer.
     pub fn digest(
         &mut self,
         state: &GroupState,
@@ -198,17 +206,19 @@ impl Leader {
         }
     }
 
-    /// Queues the blocked origin logs for [`Leader::assign`] again. Call it after Raft entries have been applied,
-    /// because a log may have been waiting for a topic to be created or for an earlier log to be ordered.
+    /// Makes [`Leader::assign`] reconsider the messages that were blocked. Call it after Raft entries have been
+    /// applied, because a message may have been waiting for its topic to be created or for an earlier
+    /// [origin log](crate#logs) to be ordered.
     pub fn state_advanced(&mut self) {
         self.assigner.unblock();
     }
 
-    /// Returns the next assignment to propose, or `None` if no record is ready for an ID. Also returns `None` while the
-    /// group's history of order events is full, which pauses ordering until the stores have saved those events.
+    /// Returns the next Raft entry that gives messages their IDs, or `None` if no message without an ID is on disk in
+    /// two datacenters. Also returns `None` while the group's [`EventHistory`](super::EventHistory) is full, which
+    /// pauses ordering until the stores have saved its events.
     ///
     /// `map_version` is the version of the cluster map from which the leader's [`Replicas`] were computed. `time`
-    /// supplies the entry's timestamps, and is called only if there is an assignment.
+    /// supplies the entry's timestamps, and is called only if there is an entry.
     pub fn assign(
         &mut self,
         state: &GroupState,
@@ -230,10 +240,10 @@ impl Leader {
         Some(self.in_flight.start(Entry::Assign(assignment), ProposalKind::Assignment(ends)))
     }
 
-    /// Handles the outcome of a proposal. `applied` is `false` if it failed or its outcome is unknown.
+    /// Handles the outcome of the Raft proposal `id`. `applied` is `false` if it failed or its outcome is unknown.
     ///
-    /// Records that `state` does not show as ordered are proposed again. That is harmless even if the first
-    /// proposal commits later.
+    /// Its messages that still have no ID in `state` are proposed again. That is harmless even if the first proposal
+    /// commits later.
     pub fn completed(&mut self, state: &GroupState, id: ProposalId, applied: bool) {
         if !applied {
             // The proposal may have carried an event trim, which must be proposed again too.
@@ -246,14 +256,14 @@ impl Leader {
         }
     }
 
-    /// Drops the reports of stores that have gone silent, and returns the maintenance proposals that are due. Call
-    /// it once per second.
+    /// Drops the reports of stores that have gone silent, and returns the Raft entries for maintenance that are due.
+    /// Call it once per second.
     ///
-    /// The proposals do the following:
+    /// The entries do the following:
     /// - Record that stores have restarted.
-    /// - Close origin logs that are finished and fully replicated.
+    /// - Make the length of finished and fully replicated [origin logs](crate#logs) final.
     /// - Drop the deduplication state of expired producers.
-    /// - Drop old order events.
+    /// - Drop old [order events](crate#events) that the stores have saved.
     ///
     /// `map_version` and `time` are as for [`Leader::assign`].
     pub fn periodic_tasks(
@@ -276,8 +286,11 @@ impl Leader {
         proposals
     }
 
-    /// Returns the fence that the cluster map requires, unless the group has applied it or it is in flight. Call it
-    /// after [`Leader::set_replicas`], and once per second.
+    /// Returns a [`Fence`](super::Fence) to propose after a resize has changed the cluster map. That entry makes the
+    /// group reject what leaders have proposed under older maps. Returns `None` if the group has applied it or it is in
+    /// flight.
+    ///
+    /// Call it after [`Leader::set_replicas`], and once per second.
     pub fn propose_fence(&mut self, state: &GroupState) -> Option<Proposal> {
         let kind = ProposalKind::Fence(self.replicas.fence().map_version);
         if self.replicas.fence().map_version <= state.fence() || self.in_flight.contains(&kind) {
@@ -332,8 +345,10 @@ impl Leader {
         Some(self.in_flight.start(entry, ProposalKind::ForgetProducers))
     }
 
-    /// Returns a proposal that removes the messages that have expired at `time`, if there are any. Call it once
-    /// per second, after [`Leader::periodic_tasks`]. `map_version` is as for [`Leader::assign`].
+    /// Returns a Raft entry that expires the messages that exceed their topic's retention at `time`, or `None` if there
+    /// are none. A message expires only after it has reached every datacenter.
+    ///
+    /// Call it once per second, after [`Leader::periodic_tasks`]. `map_version` is as for [`Leader::assign`].
     pub fn propose_trim(
         &mut self,
         state: &GroupState,
@@ -391,7 +406,7 @@ impl Leader {
     /// [`Leader::topics_awaiting_acks`].
     ///
     /// The leader may remove expired messages below these IDs. The caller must therefore have just queried the values,
-    /// and must include the subscriptions of every position group.
+    /// and must have included all subscriptions of each topic.
     pub fn record_acknowledged(&mut self, below: BTreeMap<TopicId, MessageId>) {
         self.trims.record_acknowledged(below);
     }

@@ -10,40 +10,43 @@ use super::predecessor::Predecessor;
 use super::run::Run;
 use crate::closed_logs::ClosedLogs;
 
-/// Whether an origin log must wait for an earlier log of the same writer. If so, its records normally get message IDs
-/// only after those of the earlier log (see [`Predecessor`]).
+/// Whether the messages in a store's log ([origin log](crate#logs)) must wait for their IDs until those in the store's
+/// previous log have theirs. The wait keeps a producer's messages in order when the store starts a new log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogDependency {
-    /// The log was opened only because its successor waits for it. Nothing is ordered until an assignment
-    /// supplies the log's own predecessor.
+    /// The group knows the log only because a later log waits for it. Its messages get no IDs until an entry names its
+    /// own predecessor.
     Unknown,
-    /// The log is its incarnation's first for the bucket and lane, so it waits for nothing.
+    /// The log waits for nothing, because it is the first that the store has written for its bucket and
+    /// [lane](crate#logs) since it started.
     First,
     /// The log follows this predecessor.
     After(Predecessor),
 }
 
-/// An ordering group's state for an open origin log, that is, one that may still have records that need message
-/// IDs.
+/// How far a Raft group has assigned message IDs in one [origin log](crate#logs), a log to which one store appends the
+/// messages that it accepts. The log is *open*: its final length is not committed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenLog {
     /// The log's ID.
     pub log_id: LogId,
-    /// The first sequence that is not ordered yet. It starts at 1.
+    /// The position of the first record that has neither got an ID nor been discarded. It starts at 1.
     pub ordered: Sequence,
-    /// The predecessor that must be ordered first.
+    /// The earlier log whose records must get their IDs first.
     pub dependency: LogDependency,
-    /// The exclusive end that the writer's next log names in its [`Predecessor`], and the Raft index at which
-    /// that was recorded. `None` until that next log has been opened.
+    /// The position after the log's last record, as the writer's next log states it in its [`Predecessor`], and the
+    /// Raft index at which the group recorded that. `None` until the group knows that next log.
     pub declared_end: Option<(Sequence, u64)>,
-    /// The last ordered record, as a run of length 1. A later `Continuation` run refers to it.
+    /// The topic and producer of the record before `first_unordered`. An entry can refer to them with
+    /// [`RunKind::Continuation`](super::RunKind::Continuation).
     pub last: Option<Run>,
 }
 
-/// The origin logs that an ordering group knows.
+/// A Raft group's table of [origin logs](crate#logs), the logs to which stores append the messages that they accept. It
+/// records how far each log has got message IDs.
 ///
-/// An *open* log may still have records that need message IDs, and can be looked up by its ID or by a short number
-/// that the group assigns. A *closed* log is finished and fully ordered, and only its ID is remembered.
+/// An *open* log may still have messages that need IDs, and can be looked up by its ID or by a short number that the
+/// group assigns. Of a *closed* log, whose length is final and whose messages are all ordered, only the ID is kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogTable {
     /// The last log number assigned. Numbers are never reused.
@@ -70,43 +73,46 @@ pub(super) enum PartRejection {
 }
 
 impl LogTable {
-    /// Returns the origin log to which the group gave this number, or `None` if there is none or the log is closed
-    /// (finished and fully ordered).
+    /// Returns how far message IDs are assigned in the [origin log](crate#logs) to which the group gave this number.
+    /// Returns `None` if there is no such log, or if it is closed (finished and fully ordered).
     pub fn get(&self, number: u32) -> Option<&OpenLog> {
         self.open.get(&number)
     }
 
-    /// Returns the short number by which Raft entries refer to an origin log. Returns `None` if the group does not
-    /// know the log yet, or has closed it as finished.
+    /// Returns the short number by which Raft entries refer to a store's log ([origin log](crate#logs)), to save space.
+    /// Returns `None` if no entry has named the log yet, or if it is closed (finished and fully ordered).
     pub fn number(&self, log: &LogId) -> Option<u32> {
         self.numbers.get(log).copied()
     }
 
-    /// Returns the state of the origin log with this ID. Returns `None` if the group does not know the log yet, or
-    /// has closed it as finished.
+    /// Returns how far message IDs are assigned in the [origin log](crate#logs) with this ID. Returns `None` if no Raft
+    /// entry has named the log yet, or if it is closed (finished and fully ordered).
     pub fn find(&self, log: &LogId) -> Option<&OpenLog> {
         self.open.get(self.numbers.get(log)?)
     }
 
-    /// Returns the origin logs that may still have records to order, each with the number that the group gave it,
-    /// in ascending order of that number.
+    /// Returns the stores' logs ([origin logs](crate#logs)) that may still have messages that need IDs. Each comes with
+    /// the short number by which Raft entries refer to it, in ascending order of that number.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &OpenLog)> + '_ {
         self.open.iter().map(|(&number, log)| (number, log))
     }
 
-    /// Returns the number of origin logs that may still have records to order.
+    /// Returns the number of the stores' logs ([origin logs](crate#logs)) that may still have messages that need IDs.
     pub fn open_count(&self) -> usize {
         self.open.len()
     }
 
-    /// Returns `true` if the group has closed the origin log: its writer has stopped appending, and all its records
-    /// are ordered.
+    /// Returns `true` if the group has committed the final length of a store's log ([origin log](crate#logs)). Its
+    /// writer has stopped appending, and none of its messages waits for an ID.
     pub fn is_closed(&self, log: &LogId) -> bool {
         self.closed.contains(log)
     }
 
-    /// Returns the sequence of the origin log's first record that is not ordered yet. That is 1 for a log that the
-    /// group does not know. Returns `None` if the log is closed (finished and fully ordered).
+    /// Returns the position of the first message in a store's log ([origin log](crate#logs)) that still waits for its
+    /// ID. Every earlier one has got an ID or was discarded.
+    ///
+    /// The result is 1 for a log that no Raft entry has named yet, and `None` for a log that is closed (finished and
+    /// fully ordered).
     pub fn ordered(&self, log: &LogId) -> Option<Sequence> {
         match self.find(log) {
             Some(open) => Some(open.ordered),

@@ -13,7 +13,8 @@ use trunkline_types::{IntervalSet, ProducerId, ProducerSeq, TopicId};
 
 use super::assignment::ProducerReference;
 
-/// The deduplication state of one producer in one topic.
+/// The deduplication state of one producer in one topic: the sequence numbers that it has used, and when it last
+/// pushed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Producer {
     /// The producer's ID.
@@ -24,13 +25,13 @@ pub struct Producer {
     pub last: LastPush,
 }
 
-/// The time at which the ordering group last processed a record of a producer, even a duplicate. The producer's
-/// deduplication state expires relative to this time.
+/// The time at which the Raft group that assigns message IDs last processed a push of a producer, even a duplicate. The
+/// producer's deduplication state expires relative to this time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastPush {
     /// The entry's Raft index.
     pub index: u64,
-    /// The entry's retention time, in milliseconds.
+    /// The entry's [retention time](crate#time), a clock of elapsed time, in milliseconds.
     pub retention_ms: u64,
 }
 
@@ -60,7 +61,8 @@ pub(super) struct TopicProducers {
     numbers: BTreeMap<ProducerId, u32>,
 }
 
-/// The deduplication state of all producers in a group's live topics. A delay log shares the producers of its topic.
+/// The producer sequence numbers that each producer has used in each topic of a Raft group. The group uses them to
+/// recognize duplicate pushes. Delayed messages count for the topic to which they will be released.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProducerTable {
     topics: BTreeMap<TopicId, TopicProducers>,

@@ -7,7 +7,7 @@ use trunkline_types::{Bucket, NodeId};
 
 use super::entry::Fence;
 
-/// A store that replicates a bucket.
+/// A store that keeps a copy of a [bucket](crate#logs) (a shard of the topics), and the store's datacenter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replica {
     /// The store's node ID.
@@ -16,7 +16,8 @@ pub struct Replica {
     pub datacenter: usize,
 }
 
-/// The replicas of each bucket of a group, under one cluster map.
+/// The stores that keep each [bucket](crate#logs) (shard of topics) of one Raft group, according to one version of the
+/// cluster map. The leader uses it to decide when a message is in two datacenters, or in all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replicas {
     /// The number of datacenters that count toward durability.
@@ -40,7 +41,8 @@ pub(super) trait Progress: Copy + Default + Ord {}
 impl<T: Copy + Default + Ord> Progress for T {}
 
 impl Replicas {
-    /// Creates the replica set from the number of datacenters and the replicas of each bucket.
+    /// Creates the table from the cluster's number of datacenters, and the stores that keep each [bucket](crate#logs)
+    /// (shard of topics).
     pub fn new(datacenters: usize, buckets: BTreeMap<Bucket, Vec<Replica>>) -> Self {
         let holders = buckets.values().flatten().map(|replica| replica.store).collect();
         Self { datacenters, buckets, holders, ..Self::default() }
@@ -53,25 +55,29 @@ impl Replicas {
         Self { lost, ..self }
     }
 
-    /// Adds the stores that hold a bucket without being its replicas: learners, which are copying it, and leavers,
-    /// which are handing it over.
+    /// Adds the stores that have a [bucket](crate#logs) (shard of topics) during a resize without being its replicas:
+    /// *learners*, which are copying it, and *leavers*, which are handing it over.
     ///
-    /// Their copies never count toward durability. The leader nevertheless records their reports, so that ordering
-    /// does not pause when a learner becomes a replica. It also keeps the order events that they still need.
+    /// Their copies never count toward durability. The leader nevertheless records their reports, so that ordering does
+    /// not pause when a learner becomes a replica. It also keeps the [order events](crate#events) that they still need.
     #[must_use]
     pub fn with_other_holders(mut self, other_holders: BTreeMap<Bucket, Vec<NodeId>>) -> Self {
         self.holders.extend(other_holders.values().flatten());
         Self { other_holders, ..self }
     }
 
-    /// Marks the buckets whose replicas are being switched. The leader neither closes logs nor forgets producers in
-    /// them, because a store with another map may have unordered records that no replica of this map reports.
+    /// Marks the [buckets](crate#logs) (shards of topics) in which a resize is replacing old replicas with new ones.
+    ///
+    /// A store with an older or newer cluster map may then have messages without IDs that the leader does not know of.
+    /// In these buckets, the leader therefore neither makes a log's length final nor drops a producer's deduplication
+    /// state.
     #[must_use]
     pub fn with_switching_buckets(self, switching: BTreeSet<Bucket>) -> Self {
         Self { switching, ..self }
     }
 
-    /// Sets the fence that the leader proposes unless the group has applied it.
+    /// Sets the [`Fence`] that the cluster map requires: the Raft entry after which the group rejects proposals that
+    /// were made under older maps. The leader proposes it unless the group has applied it.
     #[must_use]
     pub fn with_fence(self, fence: Fence) -> Self {
         Self { fence, ..self }

@@ -21,10 +21,12 @@ pub struct ReportSource {
     pub incarnation: Incarnation,
 }
 
-/// A store's report of the records that are durable there and not yet ordered.
+/// A store's notice to the Raft leader that messages are on its disk and need IDs.
+///
+/// Reports form a *session*. Its first report lists all such messages, and later ones list only changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The report session. A higher number replaces the store's earlier session.
+    /// The number of the session. A higher number replaces the store's earlier session.
     pub session: u64,
     /// Whether this report starts the session and thus replaces everything that the store reported before.
     pub first: bool,
@@ -32,32 +34,35 @@ pub struct Report {
     pub logs: Vec<LogReport>,
 }
 
-/// The part of a [`Report`] that covers one origin log.
+/// The part of a store's [`Report`] that states how much of one [origin log](crate#logs) is on its disk, and the topics
+/// and producers of the messages there that need IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogReport {
     /// The log's ID.
     pub log: LogId,
-    /// The preceding log, unless this is the incarnation's first for the bucket and lane.
+    /// The log that the writer used before this one, unless this is its first for the bucket and [lane](crate#logs)
+    /// since it started.
     pub predecessor: Option<Predecessor>,
-    /// The sequence at which `runs` starts.
+    /// The log position of the first record in `runs`.
     pub from: Sequence,
-    /// The exclusive end of the store's durable records. It replaces the previous value. 0 removes the log
-    /// from the session.
+    /// The position of the first record that is not on the store's disk. It replaces the previous value. 0 removes the
+    /// log from the session.
     pub durable_end: Sequence,
     /// The topics and producers of consecutive records. They may end before `durable_end`.
     pub runs: Vec<Run>,
 }
 
-/// The summary that a store sends to an ordering group once per second. The leader uses it to decide when messages
-/// can be removed and origin logs closed.
+/// The summary that a store sends once per second to the leader of a Raft group that assigns message IDs. The leader
+/// uses it to decide when messages may expire, and when the length of an [origin log](crate#logs) is final.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreProgress {
-    /// The events up to and including this Raft index are durable in the store. The other fields are as of
-    /// this index.
+    /// The store has saved the [order events](crate#events) up to and including this Raft index. The other fields are
+    /// as of this index.
     pub event_index: u64,
-    /// The exact, exclusive durable end of each log that has ended but is not closed.
+    /// The logs whose writer has stopped appending and whose final length is not committed yet. Each has the position
+    /// of its first record that is not on the store's disk.
     pub ended: BTreeMap<LogId, Sequence>,
-    /// Closed logs of which the store is missing records.
+    /// The logs whose final length is committed, and of which the store lacks records.
     pub incomplete: BTreeSet<LogId>,
     /// Updates for some topics. Earlier values stay valid for the topics that are not listed.
     pub topics: Vec<(TopicId, TopicProgress)>,
@@ -67,7 +72,7 @@ pub struct StoreProgress {
 /// The leader uses it to decide which messages to remove.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopicProgress {
-    /// The store can read all IDs below this one, except trimmed ones.
+    /// The store can serve all messages below this ID, except expired ones.
     pub readable_end: MessageId,
     /// The IDs below this one exceed the topic's retention size.
     pub excess_below: MessageId,

@@ -26,9 +26,9 @@ const SAMPLES_MAX: usize = 1_024;
 /// topic is larger than `bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
-    /// The maximum age of a message, in milliseconds of retention time.
+    /// The maximum age of a message in milliseconds, measured in [retention time](crate#time).
     pub age_ms: u64,
-    /// The total size of the newest records that are kept. 0 means no limit.
+    /// The total size in bytes of the newest messages that are kept. 0 means no limit.
     pub bytes: u64,
     /// Unacknowledged messages are kept up to this age in milliseconds, even if they exceed the other two
     /// limits. 0 disables this.

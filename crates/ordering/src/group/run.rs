@@ -2,18 +2,18 @@
 
 use trunkline_types::{ProducerSeq, TopicId};
 
-/// A run-length encoded description of consecutive records in an origin log. It has all that ordering needs
-/// to know about them.
+/// A description of consecutive messages (records) in a store's [origin log](crate#logs), without their payloads. It
+/// has all that is needed to give them IDs.
 ///
-/// The records belong to one topic. They have either no producer, or one producer and consecutive producer
-/// sequence numbers.
+/// The records belong to one topic. They have either no producer, or one producer and consecutive producer sequence
+/// numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     /// The topic of the records.
     pub topic: TopicId,
     /// The number of records.
     pub count: u64,
-    /// The first record's deduplication key, if the records have a producer.
+    /// The first record's producer ID and producer sequence number, if the records have them.
     pub producer_seq: Option<ProducerSeq>,
 }
 
@@ -30,12 +30,14 @@ impl Run {
         self.producer_seq.map(|first| first.plus(self.count))
     }
 
-    /// Returns `true` if `other`, which directly follows this run in the log, can be merged into it.
+    /// Returns `true` if the messages of `other`, which directly follow those of `self` in the log, can be merged into
+    /// one run with them: they have the same topic and producer, and the next producer sequence numbers.
     pub fn continues_with(&self, other: &Self) -> bool {
         self.topic == other.topic && self.next_producer_seq() == other.producer_seq
     }
 
-    /// Returns the run without its first `count` records. `count` must be less than the run's count.
+    /// Returns the description of the same consecutive messages without the first `count`. `count` must be less than
+    /// `self.count`.
     #[must_use]
     pub fn skip(self, count: u64) -> Self {
         let producer_seq = self.producer_seq.map(|producer_seq| producer_seq.plus(count));

@@ -28,7 +28,7 @@ const FORMAT: u8 = 5;
 /// The format version of a group that has delay logs. Their [`Releases`] follow the data of [`FORMAT`].
 const FORMAT_WITH_DELAY_LOGS: u8 = 6;
 
-/// The reason why a snapshot cannot be restored.
+/// The reason why a Raft snapshot cannot be restored as a [`GroupState`](super::GroupState).
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidSnapshot {
     /// The snapshot has this unsupported format version.
@@ -39,7 +39,8 @@ pub enum InvalidSnapshot {
     /// The bytes are corrupt. The field holds the decoder's error.
     #[error("malformed snapshot: {0}")]
     Malformed(String),
-    /// The snapshot's layout (first field) differs from this group's (second field).
+    /// The snapshot belongs to another Raft group. The first field is the snapshot's layout, and the second is this
+    /// group's.
     #[error("the snapshot is for {0:?}, but this group is {1:?}")]
     OtherGroup(GroupLayout, GroupLayout),
 }

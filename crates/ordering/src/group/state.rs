@@ -21,14 +21,16 @@ use super::run::Run;
 use super::snapshot::{InvalidSnapshot, Snapshot};
 use super::topics::{Topic, TopicStart, TopicStatus, TopicTable};
 
-/// The state of an ordering group that Raft replicates: its topics, origin logs, deduplication state and recent order
-/// events.
+/// The Raft state machine that assigns message IDs, for the topics of one [ordering group](crate#ordering).
 ///
-/// **Invariant** (I3): only this type assigns message IDs. Within a topic they have no gaps and are assigned once.
-/// Each log's records are processed once, in log order.
+/// It holds the topics, how far each store's log has got IDs, the deduplication state of producers, and the recent
+/// results that stores may still need. It holds no payloads.
 ///
-/// **Invariant** (I6): of all records with the same topic, producer ID and producer sequence number, only the first
-/// to be processed gets an ID.
+/// **Invariant** (I3): only this type assigns message IDs. Within a topic they have no gaps and are assigned once. Each
+/// log's records are processed once, in log order.
+///
+/// **Invariant** (I6): of all records with the same topic, producer ID and producer sequence number, only the first to
+/// be processed gets an ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupState {
     layout: GroupLayout,
@@ -51,7 +53,7 @@ struct AppliedFence {
 }
 
 impl GroupState {
-    /// Creates the state of a group that has applied no entries.
+    /// Creates the state of a Raft group that has applied no entries. `layout` determines the topics that belong to it.
     pub fn new(layout: GroupLayout) -> Self {
         Self {
             layout,
@@ -110,12 +112,12 @@ impl GroupState {
         hash64(&self.snapshot())
     }
 
-    /// Returns the layout that determines this group's buckets.
+    /// Returns the layout that determines which [buckets](crate#logs) (shards of topics) belong to this Raft group.
     pub fn layout(&self) -> GroupLayout {
         self.layout
     }
 
-    /// Returns the index of the last applied entry.
+    /// Returns the Raft index of the last applied entry, or 0 if there is none.
     pub fn applied(&self) -> u64 {
         self.applied
     }
@@ -131,7 +133,7 @@ impl GroupState {
         &self.topics
     }
 
-    /// Returns the group's origin logs.
+    /// Returns how far message IDs are assigned in each of the stores' logs ([origin logs](crate#logs)).
     pub fn logs(&self) -> &LogTable {
         &self.logs
     }
@@ -141,18 +143,21 @@ impl GroupState {
         &self.producers
     }
 
-    /// Returns the retained order events.
+    /// Returns the results of recent Raft entries ([order events](crate#events)), which the group retains for stores
+    /// that are behind.
     pub fn history(&self) -> &EventHistory {
         &self.history
     }
 
-    /// Returns the map version of the latest [`Fence`] that the group has applied, or 0 if there is none.
+    /// Returns the lowest version of the cluster map under which this group still accepts a leader's proposals. A
+    /// [`Fence`] raises it during a resize. It is 0 until the first one.
     pub fn fence(&self) -> u64 {
         self.fence.map_version
     }
 
-    /// Returns the event of the latest [`Fence`] if its Raft index is below `from`. A store that reads the events from
-    /// that index on would otherwise not receive it.
+    /// Returns the event that announces the latest [`Fence`] (the lowest cluster map version that the group accepts),
+    /// if its Raft index is below `from`. A store that reads the [order events](crate#events) from that index on would
+    /// otherwise not receive it.
     pub fn fence_event_before(&self, from: u64) -> Option<OrderEvent> {
         let AppliedFence { map_version, index } = self.fence;
         (map_version > 0 && index < from).then_some(OrderEvent::Fenced { map_version })
@@ -163,14 +168,15 @@ impl GroupState {
         &self.discards
     }
 
-    /// Returns the order events from Raft index `from` on: as many as fit in one message to a store, but at least
-    /// those of one Raft entry.
+    /// Returns the results of the Raft entries from index `from` on ([order events](crate#events), such as new message
+    /// IDs), to send to a store. It returns as many as fit in one gRPC message, but at least those of one entry.
     pub fn events_since(&self, from: u64) -> HistoryRead {
         self.history.since(from, self.applied)
     }
 
-    /// Returns the `LogOpened` events that a store needs before it can read the order events from Raft index `from` on.
-    /// Most order events refer to an origin log only by a number, and `LogOpened` maps that number to the log's ID.
+    /// Returns the `LogOpened` events that a store needs before it can read the [order events](crate#events) (results
+    /// of Raft entries) from Raft index `from` on. Most events refer to a store's log only by a number, and `LogOpened`
+    /// maps that number to the log's ID.
     ///
     /// The result covers the logs that are still open and those that were closed at or after `from`. It is sorted by
     /// number.
@@ -192,8 +198,8 @@ impl GroupState {
         all.into_iter().map(|(_, event)| event).collect()
     }
 
-    /// Applies the entry committed at Raft index `index`, and retains the resulting order events for the stores.
-    /// Returns the result for the entry's proposer.
+    /// Applies the entry committed at Raft index `index`, and returns the result for its proposer. The results that
+    /// stores need, such as new message IDs, are added to [`GroupState::history`].
     pub fn apply(&mut self, index: u64, entry: &Entry) -> ApplyResult {
         self.applied = self.applied.max(index);
         let mut events = Vec::new();

@@ -11,29 +11,30 @@ use trunkline_types::{Bucket, MessageId, TopicId};
 use super::entry::TrimPart;
 use super::retention::{AgeIndex, Retention};
 
-/// An ordering group's state for one existing topic: its name, its options and its range of message IDs.
+/// The replicated state of one existing topic: its name, its options and its range of message IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topic {
     /// The topic's ID.
     pub id: TopicId,
-    /// The topic's name. It is empty for a delay log.
+    /// The topic's name. It is empty for a [delay log](crate#delays), the hidden topic in which another topic's delayed
+    /// messages wait.
     pub name: Arc<str>,
     /// The encoded topic options. This crate only compares them bytewise.
     pub options: Arc<[u8]>,
-    /// The message ID that the next record gets.
+    /// The ID that the topic's next message gets.
     pub next_id: MessageId,
     /// The retention settings from the options.
     pub retention: Retention,
-    /// The Raft index at which the options were last set. Updates and trims proposed under an earlier value
-    /// are rejected.
+    /// The Raft index at which the options were last set. It serves as their version: updates and expiries that were
+    /// proposed under an earlier value are rejected.
     pub config_index: u64,
-    /// The first message ID that has not been trimmed.
+    /// The ID of the first message that has not expired.
     pub earliest_id: MessageId,
     /// The retention time at which IDs were last assigned, in milliseconds.
     pub(super) last_assigned_ms: u64,
     /// The approximate ages of the retained messages.
     pub(super) ages: AgeIndex,
-    /// Set if this is a [delay log](TopicId::delay_log).
+    /// The delayed messages that have been released so far. It is set exactly if this is a [delay log](crate#delays).
     pub releases: Option<Box<Releases>>,
 }
 
@@ -101,7 +102,7 @@ impl Topic {
     }
 }
 
-/// An ordering group's existing topics, indexed by ID and name.
+/// The existing topics of one Raft group, indexed by ID and name.
 ///
 /// Deleted topics need no tombstone, because each topic ID contains a counter that increases with each new topic. For
 /// example, if the last topic created has counter 7 and the table lacks topic 5, then topic 5 was deleted. Topic 8 has
@@ -149,7 +150,7 @@ impl TopicTable {
         self.counter
     }
 
-    /// Returns the number of existing topics, without delay logs.
+    /// Returns the number of existing topics, without the hidden ones in which delayed messages wait.
     pub fn len(&self) -> usize {
         self.by_name.len()
     }
@@ -169,13 +170,13 @@ impl TopicTable {
         self.by_name.get(name).and_then(|id| self.by_id.get(id))
     }
 
-    /// Returns all topics and delay logs in ID order.
+    /// Returns all topics in ID order, including the hidden ones in which delayed messages wait.
     pub fn iter(&self) -> impl Iterator<Item = &Topic> + '_ {
         self.by_id.values()
     }
 
-    /// Returns whether the topic exists, was deleted or has not been created yet. A delay log has the status of its
-    /// topic.
+    /// Returns whether the topic exists, was deleted or has not been created yet. The hidden topic for a topic's
+    /// delayed messages (its [delay log](crate#delays)) has the status of that topic.
     pub fn status(&self, id: TopicId) -> TopicStatus {
         let id = id.base();
         if id.counter() > self.counter {

@@ -8,14 +8,14 @@ use trunkline_types::{MessageId, Sequence};
 
 use crate::group::OrderedRun;
 
-/// The acknowledgement level of a push: the last stage for which it wants a response.
+/// The ack level of a push: the last stage of its message for which the store must send a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AppendStage {
-    /// Ack level `LOCAL`: the record is durable on two stores.
+    /// Ack level `LOCAL`: the message is fsynced on two stores.
     Stored,
-    /// Ack level `ORDERED`: the ordering group has *sequenced* the record, that is, given it an ID or discarded it.
+    /// Ack level `ORDERED`: the message has got its ID, or was discarded.
     Ordered,
-    /// Ack level `EVERYWHERE`: the record got an ID or was discarded, and is durable in every datacenter.
+    /// Ack level `EVERYWHERE`: the message has got its ID or was discarded, and is fsynced in every datacenter.
     Everywhere,
 }
 
@@ -27,13 +27,13 @@ pub enum AppendUpdate<T> {
     Stored {
         /// The push to respond to.
         push: T,
-        /// The record's sequence in the origin log.
+        /// The record's position in the store's [origin log](crate#logs).
         seq: Sequence,
         /// Whether the record is already known to be a duplicate. If `false`, it may still turn out to be
         /// one.
         duplicate: bool,
     },
-    /// The record has been sequenced: it got a message ID or was discarded.
+    /// The record has got a message ID or was discarded.
     Ordered {
         /// The push to respond to.
         push: T,
@@ -65,7 +65,8 @@ struct PendingAppend<T> {
     done: bool,
 }
 
-/// The pushes to one origin log that are waiting for a response, in sequence order.
+/// The pushes that a store has appended to one of its logs (an [origin log](crate#logs)), and that wait for their ack
+/// level. It decides when each push gets a response. `T` is the caller's handle for a push.
 #[derive(Clone, Debug)]
 pub struct PendingAppends<T> {
     waiting: VecDeque<PendingAppend<T>>,
@@ -87,22 +88,21 @@ impl<T: Copy> PendingAppends<T> {
         self.waiting.len()
     }
 
-    /// Returns `true` if no push is tracked.
+    /// Returns `true` if no push is waiting for a response.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    /// Returns `true` if a push whose record lies before sequence `end` in the origin log is still waiting for a
-    /// response.
+    /// Returns `true` if a push whose message lies before position `end` of the log is still waiting for a response.
     pub fn has_pending_below(&self, end: Sequence) -> bool {
         self.waiting.front().is_some_and(|first| first.seq < end)
     }
 
-    /// Starts to track a push whose record was appended at sequence `seq`, which must be higher than all earlier
-    /// ones.
+    /// Starts to track a push whose message the store has appended to the log at position `seq`, which must be higher
+    /// than all earlier ones.
     ///
     /// `push` is the caller's handle, and `level` is the requested ack level. [`Self::expire`] drops the push after
-    /// `deadline`. `duplicate` is `true` if the record is already known to be a duplicate.
+    /// `deadline`. `duplicate` is `true` if the message is already known to be a duplicate.
     pub fn push(&mut self, seq: Sequence, push: T, level: AppendStage, deadline: Duration, duplicate: bool) {
         self.waiting.push_back(PendingAppend {
             seq,
@@ -116,8 +116,8 @@ impl<T: Copy> PendingAppends<T> {
         });
     }
 
-    /// Notes that the records before sequence `end` are durable on two stores. Appends the push responses that are
-    /// now due to `responses`.
+    /// Notes that the messages before position `end` of the log are fsynced on two stores. Appends the push responses
+    /// that are now due to `responses`.
     pub fn stored(&mut self, end: Sequence, responses: &mut Vec<AppendUpdate<T>>) {
         if end <= self.stored {
             return;
@@ -130,8 +130,8 @@ impl<T: Copy> PendingAppends<T> {
         self.drop_done();
     }
 
-    /// Notes that the ordering group has given message IDs to some records, or discarded them. `runs` holds the
-    /// results for the records from sequence `from` on. Appends the push responses that are now due to `responses`.
+    /// Notes that some messages have got their IDs, or were discarded. `runs` holds the results for the messages from
+    /// position `from` of the log on. Appends the push responses that are now due to `responses`.
     pub fn ordered(&mut self, from: Sequence, runs: &[OrderedRun], responses: &mut Vec<AppendUpdate<T>>) {
         let mut seq = from;
         for run in runs {
@@ -154,8 +154,8 @@ impl<T: Copy> PendingAppends<T> {
         self.drop_done();
     }
 
-    /// Notes that the records before sequence `end` are durable in every datacenter. Appends the push responses
-    /// that are now due to `responses`.
+    /// Notes that the messages before position `end` of the log are fsynced in every datacenter. Appends the push
+    /// responses that are now due to `responses`.
     pub fn everywhere(&mut self, end: Sequence, responses: &mut Vec<AppendUpdate<T>>) {
         if end <= self.everywhere {
             return;
@@ -171,7 +171,8 @@ impl<T: Copy> PendingAppends<T> {
         self.drop_done();
     }
 
-    /// Forgets which records are durable in every datacenter, because the list of datacenters has changed.
+    /// Forgets which messages are fsynced in every datacenter. Call it when the list of datacenters has changed, so
+    /// that pushes at ack level `EVERYWHERE` wait for the new list.
     pub fn reset_everywhere(&mut self) {
         self.everywhere = Sequence::FIRST;
     }

@@ -7,9 +7,11 @@ use trunkline_types::{Bucket, Sequence};
 use super::catalog::Catalog;
 use super::log::LogNo;
 
-/// The ordered records that a store lacked at one point in time.
+/// The messages that had IDs but were not on this store's disk at one point in time. A resize uses it to decide whether
+/// the store has caught up.
 ///
-/// A busy store always lacks the newest records, so it never has all that are ordered. It does reach a fixed point.
+/// A busy store always lacks the newest messages, so the target must be fixed: the store has caught up once it has
+/// these.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
     /// The exclusive end that each log must reach.
@@ -17,10 +19,12 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Lists the records that are ordered now and not durable here, in the buckets for which `is_needed` returns `true`.
+    /// Lists the messages that have IDs now and are not on this store's disk, in the [buckets](crate#logs) (shards of
+    /// topics) for which `is_needed` returns `true`.
     ///
-    /// Returns `None` unless the index of each of those buckets includes all events before the fence for the map version
-    /// `fence`. With `fence` 0, any index is enough.
+    /// `fence` is a version of the cluster map. The result is `None` until the store has received the
+    /// [fence](crate#resizing) for that version in each of those buckets. That event shows that the store knows all IDs
+    /// that were assigned under older maps. With `fence` 0, the store needs only an index of each bucket.
     pub fn at_fence(catalog: &Catalog, fence: u64, is_needed: impl Fn(Bucket) -> bool) -> Option<Self> {
         let groups = catalog.groups();
         let has_fence = |bucket| catalog.is_indexed(bucket) && groups.fence(groups.group_of(bucket)) >= fence;
@@ -34,7 +38,8 @@ impl Backlog {
         })
     }
 
-    /// Returns `true` if each of the records is durable now, or was skipped because it has expired.
+    /// Returns `true` if the store has caught up: each message that it lacked is now on its disk, or was skipped
+    /// because it has expired.
     pub fn is_durable(&self, catalog: &Catalog) -> bool {
         self.ends.iter().all(|(&log, &end)| catalog.logs().durable_end(log) >= end)
     }

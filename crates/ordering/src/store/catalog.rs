@@ -34,11 +34,13 @@ struct EntryInfo {
     commit_time_ms: u64,
 }
 
-/// A store's in-memory state of all its origin logs, topics and ordering groups.
+/// A store's in-memory state: which messages it has in each [origin log](crate#logs), and which IDs they have in their
+/// topics.
 ///
-/// The catalog does no I/O. The message-store service passes in records, order events and completed disk writes. The
-/// catalog appends the database rows to write ([`RowWrite`]) and the actions to take ([`CatalogEffect`]) to vectors
-/// that the caller supplies.
+/// The catalog does no I/O. The message-store service passes in new messages, completed disk writes, and
+/// [order events](crate#events), the notices in which a Raft group announces new IDs and topics. The catalog appends
+/// the database rows to write ([`RowWrite`]) and the actions to take ([`CatalogEffect`]) to vectors that the caller
+/// supplies.
 ///
 /// Order events are applied in two steps:
 /// - [`Catalog::stage`] validates the events when they arrive, and produces the rows to write.
@@ -47,8 +49,8 @@ struct EntryInfo {
 /// New message IDs may be published before their rows are durable, because after a crash the store would receive the
 /// same events again.
 ///
-/// The store also reports its *event index*, the Raft index up to which it has the order events on disk. The group
-/// may drop those events in response, so a new event index is published only after the rows are durable.
+/// The store also reports its *event index*, the Raft index up to which it has the order events on disk. The group may
+/// drop those events in response, so a new event index is published only after the rows are durable.
 #[derive(Clone, Debug)]
 pub struct Catalog {
     logs: LogCatalog,
@@ -59,8 +61,10 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Creates an empty catalog. `indexed` has one flag per bucket of the cluster, and marks the buckets
-    /// that start as [`BucketState::Indexed`]. `group_count` is the number of ordering groups.
+    /// Creates the state of a store without data.
+    ///
+    /// `indexed` has one flag for each [bucket](crate#logs) (shard of topics) of the cluster, which is `true` if the
+    /// store keeps that bucket. `group_count` is the number of Raft groups that assign message IDs.
     pub fn new(indexed: Vec<bool>, group_count: u16) -> Self {
         let count = GroupCount(group_count);
         Self {
@@ -86,23 +90,24 @@ impl Catalog {
         self.logs.recovered(effects);
     }
 
-    /// Returns the store's origin logs.
+    /// Returns the logs of messages ([origin logs](crate#logs)) that this store writes or replicates.
     pub fn logs(&self) -> &LogCatalog {
         &self.logs
     }
 
-    /// Returns the store's origin logs, for modification.
+    /// Returns the logs of messages ([origin logs](crate#logs)) that this store writes or replicates, for modification.
     pub fn logs_mut(&mut self) -> &mut LogCatalog {
         &mut self.logs
     }
 
-    /// Returns the state of the origin log with the store-local number `no`. Shorthand for [`LogCatalog::log`].
+    /// Returns how much of one [origin log](crate#logs) this store has, and how much of it has message IDs. `no` is the
+    /// store's own number for the log. Shorthand for [`LogCatalog::log`].
     pub fn log(&self, no: LogNo) -> &LogState {
         self.logs.log(no)
     }
 
-    /// Returns the state of the origin log with the store-local number `no`, for modification. Shorthand for
-    /// [`LogCatalog::log_mut`].
+    /// Like [`Catalog::log`], but for modification: returns this store's progress on the [origin log](crate#logs) that
+    /// it numbers `no`.
     pub fn log_mut(&mut self, no: LogNo) -> &mut LogState {
         self.logs.log_mut(no)
     }
@@ -122,61 +127,68 @@ impl Catalog {
         self.topics.get(id)
     }
 
-    /// Returns how far the store has processed the order events of each ordering group.
+    /// Returns, for each Raft group that assigns message IDs, how much of its output ([order events](crate#events)) the
+    /// store has processed.
     pub fn groups(&self) -> &GroupCatalog {
         &self.groups
     }
 
-    /// Returns how far the store has processed the order events of each ordering group, for modification.
+    /// Returns, for modification, how much of each Raft group's output ([order events](crate#events)) the store has
+    /// processed.
     pub fn groups_mut(&mut self) -> &mut GroupCatalog {
         &mut self.groups
     }
 
-    /// Returns the producers that this store tracks.
+    /// Returns the store's view of the sequence numbers that producers have used, with which it recognizes duplicates.
     pub fn producers(&self) -> &ProducerTracker {
         &self.producers
     }
 
-    /// Returns the producers that this store tracks, for modification.
+    /// Returns the store's view of the sequence numbers that producers have used, for modification.
     pub fn producers_mut(&mut self) -> &mut ProducerTracker {
         &mut self.producers
     }
 
-    /// Returns the state of each bucket.
+    /// Returns, for each [bucket](crate#logs) (shard of topics), whether this store keeps it, is gaining it or is
+    /// deleting it.
     pub fn buckets(&self) -> &BucketCatalog {
         &self.buckets
     }
 
-    /// Returns the state of each bucket, for modification.
+    /// Returns, for modification, whether this store keeps, gains or deletes each [bucket](crate#logs) (shard of
+    /// topics).
     pub fn buckets_mut(&mut self) -> &mut BucketCatalog {
         &mut self.buckets
     }
 
-    /// Returns `true` if this store may open logs of `bucket` and accept their records.
+    /// Returns `true` if this store accepts the messages of `bucket` (a shard of topics), because it keeps the bucket
+    /// or is gaining it in a resize.
     pub fn holds(&self, bucket: Bucket) -> bool {
         matches!(self.buckets.state(bucket), BucketState::Gaining | BucketState::Indexed)
     }
 
-    /// Returns `true` if this store applies the order events of `bucket`.
+    /// Returns `true` if this store keeps the index of `bucket` (a shard of topics) up to date. The index maps message
+    /// IDs to stored messages. A store that is still copying it from another store returns `false`.
     pub fn is_indexed(&self, bucket: Bucket) -> bool {
         self.buckets.state(bucket) == BucketState::Indexed
     }
 
-    /// Returns the buckets of the ordering group `group` that this store [holds](Self::holds), in ascending order.
+    /// Returns the [buckets](crate#logs) (shards of topics) that belong to the Raft group with the number `group`, and
+    /// whose messages this store [accepts](Self::holds). They are in ascending order.
     pub fn held_in(&self, group: u16) -> impl Iterator<Item = Bucket> + '_ {
         let buckets = self.buckets.iter().map(|(bucket, _)| bucket);
         let of_group = buckets.skip(group.into()).step_by(self.groups.count().into());
         of_group.filter(|bucket| self.holds(*bucket))
     }
 
-    /// Builds the progress report that this store sends to the ordering group `group` once per second.
+    /// Builds the summary that this store sends once per second to the Raft group with the number `group`. The group's
+    /// leader uses it to decide when it may drop old [order events](crate#events) and make the length of a log final.
     pub fn progress(&self, group: u16) -> StoreProgress {
         self.logs.progress(group, self.groups.event_index(group))
     }
 
-    /// Notes that a disk write has made the records of origin log `no` durable up to, but excluding, sequence
-    /// `end`. Messages that were waiting for those records become readable. Appends the actions that the caller
-    /// must take to `effects`.
+    /// Notes that a disk write has made the messages of the [origin log](crate#logs) `no` durable up to, but excluding,
+    /// position `end`. Those that have IDs become readable. Appends the actions that the caller must take to `effects`.
     pub fn written(&mut self, no: LogNo, end: Sequence, effects: &mut Vec<CatalogEffect>) {
         let Some(waiting) = self.logs.written(no, end) else { return };
         for topic in waiting {
@@ -186,9 +198,12 @@ impl Catalog {
         effects.push(CatalogEffect::Reportable(no));
     }
 
-    /// Passes in the part of a topic's index that the caller has read from disk for a [`CatalogEffect::LoadIndex`].
-    /// `runs` must be consecutive and start with the one that contains the requested message ID. Appends the
-    /// actions that the caller must take next to `effects`.
+    /// Passes in the part of a topic's index that the caller has read from disk for a [`CatalogEffect::LoadIndex`]. The
+    /// index maps message IDs to log positions, and the catalog needs it to find out which messages have become
+    /// readable.
+    ///
+    /// `runs` must be consecutive and start with the one that contains the requested message ID. Appends the actions
+    /// that the caller must take next to `effects`.
     pub fn index_loaded(&mut self, id: TopicId, runs: Vec<IndexRun>, effects: &mut Vec<CatalogEffect>) {
         self.topics.index_loaded(id, runs, &mut self.logs, effects);
     }
@@ -196,14 +211,14 @@ impl Catalog {
 
 /// Order events.
 impl Catalog {
-    /// Validates and records the order events of one Raft entry, without making them visible to readers yet. An
-    /// entry that was passed in before is ignored.
+    /// Validates and records the results of one entry of the Raft group `group` ([order events](crate#events), such as
+    /// new message IDs), without making them visible to readers yet. An entry that was passed in before is ignored.
     ///
     /// Appends the database rows to write to `rows`, and the changes to pass to [`Catalog::publish`] to `changes`.
     ///
     /// # Errors
-    /// Returns [`InconsistentEvent`] if an event does not follow from the earlier ones, for example because of a
-    /// gap in the IDs. The caller must still write `rows`, and must request the events again from
+    /// Returns [`InconsistentEvent`] if an event does not follow from the earlier ones, for example because of a gap in
+    /// the IDs. The caller must still write `rows`, and must request the events again from
     /// [`GroupCatalog::events_from`].
     pub fn stage(
         &mut self,
@@ -380,8 +395,8 @@ impl Catalog {
         }
     }
 
-    /// Makes the changes that [`Catalog::stage`] has prepared visible to readers and to reports. Appends the
-    /// actions that the caller must take to `effects`.
+    /// Makes the changes that [`Catalog::stage`] has prepared, such as new message IDs, visible to readers and to the
+    /// store's reports. Appends the actions that the caller must take to `effects`.
     pub fn publish(&mut self, changes: &[StagedChange], effects: &mut Vec<CatalogEffect>) {
         for change in changes {
             match change {
@@ -422,11 +437,15 @@ impl Catalog {
 
 /// Index copies, which replace the order events that a group no longer retains.
 impl Catalog {
-    /// Adds ordering state that was copied from another store, for some of the buckets of `group`. A store needs such a
-    /// copy if it has missed order events that the group no longer retains.
+    /// Adds topics and message IDs that were copied from another store, for some [buckets](crate#logs) of the Raft
+    /// group `group`.
     ///
-    /// Appends the database rows to write to `rows`, and the changes to pass to [`Catalog::publish`] to `changes`. If
-    /// an order event arrives later that the copy already includes, the catalog skips that event.
+    /// A store normally learns of topics and IDs from [order events](crate#events), the stream of results that the Raft
+    /// group sends. The group retains only recent events, so a store that is new or was down for long copies the
+    /// outcome of the older ones from another store. If an event arrives later that the copy already includes, the
+    /// catalog skips it.
+    ///
+    /// Appends the database rows to write to `rows`, and the changes to pass to [`Catalog::publish`] to `changes`.
     pub fn stage_copy(
         &mut self,
         group: u16,
@@ -466,11 +485,11 @@ impl Catalog {
         changes.push(StagedChange::Copied { logs, topics, event_index: copied.event_index });
     }
 
-    /// Finishes copying the ordering state of `group` from other stores. Call it after [`Catalog::stage_copy`] has been
-    /// called for all of the group's buckets.
+    /// Finishes copying the topics and message IDs of the Raft group `group` from other stores. Call it after
+    /// [`Catalog::stage_copy`] has been called for all of the group's buckets.
     ///
-    /// The store then continues with the order events after Raft index `index`. Each bucket's copy must therefore
-    /// include the effects of all events up to `index`.
+    /// The store then continues with the group's own results ([order events](crate#events)) after Raft index `index`.
+    /// Each bucket's copy must therefore include the effects of all entries up to `index`.
     pub fn end_copy(
         &mut self,
         group: u16,
@@ -504,11 +523,15 @@ impl Catalog {
 
 /// Gaining and losing buckets. Each method appends the database rows to write to `rows`.
 impl Catalog {
-    /// Starts to hold a bucket that is absent or stranded. Its index must be copied, unless the store has not applied any
-    /// event of its group yet.
+    /// Starts to accept the messages of a [bucket](crate#logs) (shard of topics) that a resize has assigned to this
+    /// store. Appends the database row to write to `rows`.
+    ///
+    /// The bucket becomes [`BucketState::Gaining`], and the caller must copy its index from another store. If the store
+    /// has not applied any event of the bucket's Raft group yet, it needs no copy, and the bucket becomes
+    /// [`BucketState::Indexed`].
     ///
     /// # Panics
-    /// Panics if the bucket is in another state.
+    /// Panics unless the bucket is [`BucketState::Absent`] or [`BucketState::Stranded`].
     pub fn gain_bucket(&mut self, bucket: Bucket, rows: &mut Vec<RowWrite>) {
         let (group, before) = (self.groups.group_of(bucket), self.buckets.state(bucket));
         assert!(matches!(before, BucketState::Absent | BucketState::Stranded), "{bucket:?} is {before:?}");
@@ -519,9 +542,12 @@ impl Catalog {
         self.groups.skip(group, event_index);
     }
 
-    /// Starts to apply the order events of the group's gained buckets. Each must have been copied up to
-    /// [`GroupCatalog::skipped_index`] or further. The caller must then open a new session, which supplies the numbers of
-    /// their logs.
+    /// Finishes gaining the [buckets](crate#logs) (shards of topics) of the Raft group `group` whose index this store
+    /// has copied from other stores. From now on, the store updates their index from the group's
+    /// [order events](crate#events).
+    ///
+    /// Each copy must include the events up to [`GroupCatalog::skipped_index`]. The caller must then reconnect to the
+    /// group, because a new stream starts with the numbers by which events refer to those buckets' logs.
     pub fn end_gain(&mut self, group: u16, rows: &mut Vec<RowWrite>, changes: &mut Vec<StagedChange>) {
         let gained: Vec<Bucket> = self.held_in(group).filter(|bucket| !self.is_indexed(*bucket)).collect();
         for &bucket in &gained {
@@ -533,7 +559,9 @@ impl Catalog {
         }
     }
 
-    /// Stops holding a bucket, but keeps its data.
+    /// Stops accepting the messages of a [bucket](crate#logs) (shard of topics), but keeps its data. Use it if the
+    /// cluster map no longer assigns the bucket to this store, and nothing proves that other stores have its messages.
+    /// Appends the database row to write to `rows`.
     pub fn strand_bucket(&mut self, bucket: Bucket, rows: &mut Vec<RowWrite>) {
         let event_index = self.groups.events_from(self.groups.group_of(bucket)) - 1;
         self.buckets.set(
@@ -544,9 +572,11 @@ impl Catalog {
         );
     }
 
-    /// Removes the logs, topics and producers of `buckets` from memory, and returns the topics. The caller must have
-    /// dropped its own references to the logs. It must delete the buckets' rows, and then call
-    /// [`BucketCatalog::stage_deleted`].
+    /// Starts to delete `buckets` (shards of topics) that a resize has moved to other stores. Removes their logs,
+    /// topics and producers from memory, appends the database rows to write to `rows`, and returns the topics.
+    ///
+    /// The caller must have dropped its own references to the logs. It must delete the buckets' data from disk, and
+    /// then call [`BucketCatalog::stage_deleted`].
     pub fn drop_buckets(&mut self, buckets: &BTreeSet<Bucket>, rows: &mut Vec<RowWrite>) -> Vec<TopicId> {
         for &bucket in buckets {
             self.buckets.set(bucket, BucketState::Deleting, 0, rows);
@@ -556,8 +586,9 @@ impl Catalog {
         self.topics.drop_buckets(buckets)
     }
 
-    /// Forgets the event index of a group in which the store holds no bucket any more, so that it starts afresh if it
-    /// gains one.
+    /// Forgets how far this store has processed the output of the Raft group `group`. Call it when the store keeps none
+    /// of the group's topics any more, so that it starts afresh if it gains some again. Appends the database change to
+    /// `rows`.
     pub fn leave_group(&mut self, group: u16, rows: &mut Vec<RowWrite>) {
         self.groups.remove(group);
         rows.push(RowWrite::ForgetGroup(group));
@@ -571,11 +602,11 @@ impl Catalog {
         self.topics.get(id).is_some_and(|topic| topic.may_purge(self.groups.durable_everywhere_of(id)))
     }
 
-    /// Starts to delete the expired records of a topic from disk, or all its records if the topic is deleted. Pass
-    /// the result to [`Catalog::purge`].
+    /// Starts to delete the expired messages of a topic from disk, or all its messages if the topic is deleted. Pass
+    /// the result to [`Catalog::next_purge_batch`].
     ///
-    /// Returns `None` if there is nothing to delete, or if the order events that allow the deletion are not durable
-    /// yet. In the second case, the catalog emits [`CatalogEffect::Purge`] once they are.
+    /// Returns `None` if there is nothing to delete, or if the store has not yet saved the Raft group's decision that
+    /// allows the deletion. In the second case, the catalog emits [`CatalogEffect::Purge`] once it has.
     pub fn begin_purge(&self, id: TopicId) -> Option<PurgePlan> {
         let topic = self.topics.get(id).filter(|_| self.groups.may_begin_purge(id))?;
         PurgePlan::new(id, topic, self.groups.durable_everywhere_of(id), || self.logs.snapshot_durable_ends())
@@ -606,13 +637,14 @@ impl Catalog {
         until.saturating_since(topic.purged_below)
     }
 
-    /// Decides which rows of a log's ordered runs are merged, because their records are trimmed.
+    /// Plans the compaction of a log's reverse index, whose rows map log positions to message IDs. Adjacent rows whose
+    /// messages have all expired can be replaced with one row, so that the index does not grow forever.
     ///
-    /// `orders` and `markers` are as for [`Catalog::trimmed_until`], but `orders` may have gaps. `kept_until` holds the
-    /// IDs that earlier plans have returned in [`MergePlan::kept`], by first sequence.
+    /// `orders` and `markers` are as for [`Catalog::first_to_keep`], but `orders` may have gaps. `kept_until` holds the
+    /// IDs that earlier plans have returned in [`MergePlan::kept`], keyed by the row's first position.
     ///
-    /// A run of duplicates answers their receipts. It is kept until a later message of its topic is trimmed, so a
-    /// merged duplicate always has a trimmed original.
+    /// The row of a duplicate push is needed to look up the push's receipt. It is therefore kept until a later message
+    /// of its topic has expired, by which time the original has expired too.
     pub fn plan_merge(
         &self,
         orders: &[(Sequence, OrderedRun)],
@@ -643,14 +675,14 @@ impl Catalog {
         plan
     }
 
-    /// Returns the sequence of the first record of an origin log, at or after `from`, that must still be kept. A
-    /// record must be kept until order events allow its deletion, for example because its message has expired.
+    /// Returns the position of the first message (record) of an [origin log](crate#logs), at or after `from`, that must
+    /// still be kept. A record must be kept until its Raft group allows the deletion, for example because the message
+    /// has expired.
     ///
     /// A store uses this, for example, to verify a peer's claim that some records are deleted and can be skipped.
     ///
-    /// The caller reads `orders` and `markers` from disk. Both are keyed by the first sequence of a range of records:
-    /// - `orders` holds the topics and message IDs of the log's records, starting with the range that contains
-    ///   `from`.
+    /// The caller reads `orders` and `markers` from disk. Both are keyed by the first position of a range of records:
+    /// - `orders` holds the topics and message IDs of the log's records, starting with the range that contains `from`.
     /// - `markers` holds the ranges of records that got no ID and have not been deleted from disk yet.
     pub fn trimmed_until(
         &self,

@@ -7,14 +7,15 @@ use trunkline_types::{IntervalSet, MessageId, NodeId, ProducerId, Sequence, Topi
 
 use super::log::LogNo;
 
-/// How far one origin log is ordered, according to the store from which a [`CopiedIndex`] was copied.
+/// How far message IDs are assigned in one [origin log](crate#logs), according to the store from which a
+/// [`CopiedIndex`] was copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopiedLog {
     /// The log's local number in this store.
     pub log: LogNo,
-    /// The group's number for the log, or `None` if the log is closed.
+    /// The number by which the Raft group refers to the log, or `None` if the log's length is final.
     pub number: Option<u32>,
-    /// The log's first unordered sequence.
+    /// The position of the first record that has neither got an ID nor been discarded.
     pub ordered: Sequence,
 }
 
@@ -29,25 +30,26 @@ pub struct CopiedTopic {
     pub options: Vec<u8>,
     /// The ID of the topic's first message. It is 1 unless the topic is restored.
     pub first_id: MessageId,
-    /// The event index at which the topic was deleted, or 0 if it exists.
+    /// The Raft index of the entry that deleted the topic, or 0 if the topic exists.
     pub deleted_at: u64,
     /// The topic's next message ID.
     pub next: MessageId,
-    /// The first message ID that has not been trimmed.
+    /// The ID of the first message that has not expired.
     pub trimmed: MessageId,
 }
 
-/// The ordering state of some buckets, copied from another store. A store needs such a copy if it has missed order
-/// events that the ordering group no longer retains.
+/// The topics, logs and producers of some [buckets](crate#logs) (shards of topics), copied from another store.
 ///
-/// The rows that map message IDs to records are not included, because the caller writes those directly to disk.
+/// A store normally learns this state from [order events](crate#events), the stream of results that a Raft group sends.
+/// It needs a copy if the group no longer retains the events that it has missed. The rows that map message IDs to
+/// stored messages are not included, because the caller writes those directly to disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CopiedIndex {
-    /// The origin logs of those buckets that are not yet closed in this store.
+    /// The [origin logs](crate#logs) of those buckets whose length is not yet final in this store.
     pub logs: Vec<CopiedLog>,
     /// The topics of those buckets.
     pub topics: Vec<CopiedTopic>,
-    /// For each node, the counter below which its incarnations have ended.
+    /// Each store that has restarted, with its number of starts. The logs of its earlier starts get no more records.
     pub incarnations_ended: Vec<(NodeId, u32)>,
     /// The events up to this Raft index are durable in every datacenter.
     pub durable_everywhere: u64,

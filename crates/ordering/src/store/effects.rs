@@ -11,9 +11,10 @@ use crate::group::OrderedRun;
 /// [`Catalog`](super::Catalog).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CatalogEffect {
-    /// The topic's watermark has advanced, so waiting reads may proceed.
+    /// More of the topic's messages are readable, so waiting reads may proceed.
     Readable(TopicId),
-    /// Read the topic's index runs from disk and pass them to [`Catalog::index_loaded`](super::Catalog::index_loaded).
+    /// Read a part of the topic's index from disk and pass it to
+    /// [`Catalog::index_loaded`](super::Catalog::index_loaded).
     LoadIndex {
         /// The topic whose index is needed.
         topic: TopicId,
@@ -25,21 +26,22 @@ pub enum CatalogEffect {
     LoadRuns {
         /// The log to read.
         log: LogNo,
-        /// The first sequence that is needed.
+        /// The position of the first record that is needed.
         from: Sequence,
     },
-    /// The log may have changed in a way that must be reported to its ordering group.
+    /// The log has changed, so the store may have something new to report to the Raft group that assigns its IDs.
     Reportable(LogNo),
-    /// The closed log is now complete in this store. Rewrite its row.
+    /// The log's length is final, and this store now has all its records on disk. Rewrite its row.
     Complete(LogNo),
-    /// Delete the topic's trimmed records from disk, page by page, with [`Catalog::purge`](super::Catalog::purge).
+    /// Delete the topic's expired messages from disk, starting with
+    /// [`Catalog::begin_purge`](super::Catalog::begin_purge).
     Purge(TopicId),
-    /// Delete the discarded records of the ordering group with this number from disk.
+    /// Delete from disk the records that the Raft group with this number has given no ID, such as duplicates.
     PurgeDiscarded(u16),
 }
 
-/// A change to the store's database that the message-store service must write. All changes that result from the
-/// same order events must be written in one batch.
+/// A row that the message-store service must write to its database or delete from it, to save a change of the
+/// [`Catalog`](super::Catalog). All rows that result from the same Raft entry must be written in one batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RowWrite {
     /// Write the state of a bucket.
@@ -134,7 +136,7 @@ pub enum RowWrite {
         /// All incarnations with a lower counter have ended.
         counter: u32,
     },
-    /// Write a group's event index.
+    /// Write how far the store has saved a group's [order events](crate#events).
     EventIndex {
         /// The ordering group's number.
         group: u16,
@@ -158,7 +160,7 @@ pub enum RowWrite {
         /// The commit time, in milliseconds since the Unix epoch.
         ms: u64,
     },
-    /// Write the topic's current first untrimmed ID and purge position from the catalog.
+    /// Write, from the catalog, the IDs below which the topic's messages have expired and have been deleted from disk.
     Trim(TopicId),
     /// Write a marker for discarded records, so that they can be purged later.
     Discarded {
@@ -178,15 +180,15 @@ pub enum RowWrite {
     },
 }
 
-/// A change to the store's in-memory index of logs and topics (the catalog) that readers cannot see yet. Pass these
+/// A change to a store's [`Catalog`](super::Catalog), such as new message IDs, that readers cannot see yet. Pass these
 /// changes, in order, to [`Catalog::publish`](super::Catalog::publish) to make them visible.
 ///
-/// `Ordered` and `Trimmed` may be published at once, because the ordering group would send them again after a crash.
+/// `Ordered` and `Trimmed` may be published at once, because the Raft group would send them again after a crash.
 /// `EventIndex` and `Copied` must first be durable on disk (see [`StagedChange::needs_disk`]), because the group may
-/// drop its order events once the store reports that it has them.
+/// drop its [order events](crate#events) once the store reports that it has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StagedChange {
-    /// Records were sequenced: each got a message ID or was discarded.
+    /// Consecutive records of a log each got a message ID or were discarded.
     Ordered {
         /// The log of the records.
         log: LogNo,
@@ -195,21 +197,21 @@ pub enum StagedChange {
         /// The records and their IDs, in log order.
         runs: Vec<OrderedRun>,
     },
-    /// A group's event index has advanced.
+    /// The store has received a group's events up to a higher Raft index.
     EventIndex {
         /// The ordering group's number.
         group: u16,
         /// The new event index.
         index: u64,
     },
-    /// A topic was trimmed.
+    /// A topic's oldest messages have expired.
     Trimmed {
         /// The trimmed topic.
         topic: TopicId,
     },
     /// An index was copied from another store.
     Copied {
-        /// The first unordered sequence of each copied log.
+        /// The position of the first record that is not ordered, in each copied log.
         logs: Vec<(LogNo, Sequence)>,
         /// The next message ID of each copied topic.
         topics: Vec<(TopicId, MessageId)>,
@@ -229,14 +231,15 @@ impl StagedChange {
     }
 }
 
-/// Consecutive records that got no message ID, because they are duplicates or their topic is deleted.
+/// Consecutive stored messages (records) that got no ID, because they are duplicates or their topic is deleted. The
+/// store saves this marker until it may delete them from disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Discarded {
     /// The number of records.
     pub count: u64,
     /// The number of the ordering group that discarded them.
     pub group: u16,
-    /// The event index at which they were discarded, or a later one. They may be purged once it is durable in
-    /// every datacenter.
+    /// The Raft index of the entry that discarded them, or a later one. They may be deleted once every datacenter has
+    /// saved the [order events](crate#events) up to this index.
     pub index: u64,
 }

@@ -5,8 +5,8 @@ use trunkline_types::{LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use crate::group::{OrderedRun, Predecessor};
 
-/// An order event as a store receives it: a notice from an ordering group, for example that records got message IDs
-/// or that a topic was created. The group itself uses the type [`crate::group::OrderEvent`].
+/// A notice from the Raft group that assigns message IDs, as a store receives it: for example, that stored messages got
+/// IDs or that a topic was created. The group itself uses the type [`crate::group::OrderEvent`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OrderEvent {
     /// A topic was created.
@@ -25,7 +25,7 @@ pub enum OrderEvent {
         /// The deleted topic.
         topic: TopicId,
     },
-    /// The group has opened an origin log and assigned it a number.
+    /// The group has learned of an [origin log](crate#logs), and has given it a short number.
     LogOpened {
         /// The number by which later events refer to the log.
         number: u32,
@@ -34,27 +34,27 @@ pub enum OrderEvent {
         /// The preceding log, if there is one and the group knows it.
         predecessor: Option<Predecessor>,
     },
-    /// Consecutive records of a log were sequenced: each got a message ID or was discarded.
+    /// Consecutive records of a log each got a message ID or were [discarded](crate#ordering).
     Ordered {
         /// The group's number for the log.
         number: u32,
-        /// The sequence of the first record.
+        /// The log position of the first record.
         from: Sequence,
         /// The records and their IDs, in log order.
         runs: Vec<OrderedRun>,
     },
-    /// A node's older incarnations have ended and append no more records.
+    /// A store has restarted, so the logs that it wrote before get no more records.
     IncarnationsEnded {
-        /// The node.
+        /// The store.
         node: NodeId,
-        /// All incarnations with a lower counter have ended.
+        /// The number of times that the store has started. Its earlier starts have lower counters.
         counter: u32,
     },
-    /// A log was closed. Records beyond its end were never acknowledged and are dropped.
+    /// A log's length is final. Records beyond its end were never acknowledged and are dropped.
     LogClosed {
         /// The group's number for the log.
         number: u32,
-        /// The log's final, exclusive end.
+        /// The position after the log's last record.
         end: Sequence,
     },
     /// The group has dropped the deduplication state of some producers.
@@ -83,27 +83,29 @@ pub enum OrderEvent {
         /// The last Raft index whose events are durable everywhere.
         index: u64,
     },
-    /// The group has committed a fence, so no later event was decided under an older cluster map.
+    /// The group has committed a [fence](crate#resizing) during a resize, so no later event was decided under an older
+    /// cluster map.
     Fenced {
         /// The version of the cluster map.
         map_version: u64,
     },
 }
 
-/// The order events that one applied Raft entry produced, as a store receives them.
+/// The results of one applied Raft entry, such as new message IDs, as a store receives them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryEvents {
-    /// The entry's Raft index, or 0 for the `LogOpened` and `Fenced` events that start a session.
+    /// The entry's Raft index, or 0 for the `LogOpened` and `Fenced` events with which a new stream starts.
     pub index: u64,
-    /// The commit time of the messages that these events order, in milliseconds since the Unix epoch. 0 if
+    /// The timestamp of the messages that got their IDs from the entry, in milliseconds since the Unix epoch. 0 if
     /// unknown.
     pub commit_time_ms: u64,
     /// The events, in the order in which they occurred.
     pub events: Vec<OrderEvent>,
 }
 
-/// The error for an order event that does not follow from those that the store has applied, for example because it
-/// leaves a gap in a topic's IDs. The event was not applied, but the events before it were.
+/// The error for a result of a Raft entry (an [order event](crate#events)) that does not follow from those that the
+/// store has applied, for example because it leaves a gap in a topic's IDs. The event was not applied, but the events
+/// before it were.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InconsistentEvent {
     /// The event refers to a log number that no `LogOpened` event has defined.

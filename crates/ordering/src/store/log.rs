@@ -11,22 +11,23 @@ use trunkline_types::{LogId, NodeId, Sequence, TopicId};
 use super::runs::RunWindow;
 use crate::group::{Predecessor, Run};
 
-/// A short number that identifies an origin log within one store. It is never reused. The ordering group also
-/// numbers logs, but its numbers are unrelated.
+/// A store's own short number for an [origin log](crate#logs), a log to which one store appends the messages that it
+/// accepts. It appears in the keys on disk, and is never reused. Raft entries also number logs, but their numbers are
+/// unrelated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogNo(pub u32);
 
-/// The result of adding received records to a store's copy of an origin log: either they were accepted, or they
-/// would leave a gap.
+/// The result of adding received messages (records) to a store's copy of an [origin log](crate#logs): either they were
+/// accepted, or they would leave a gap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AcceptResult {
     /// The records start beyond the log's end and were rejected.
     Gap {
-        /// The sequence that the log accepts next.
+        /// The position of the record that the log accepts next.
         next: Sequence,
     },
-    /// The sequences that were appended. The range is empty if all records were already present or are beyond
-    /// a closed log's end.
+    /// The positions of the records that were appended. The range is empty if all records were already present or are
+    /// beyond the log's final length.
     New(Range<Sequence>),
 }
 
@@ -47,10 +48,11 @@ impl PeerAcks {
     }
 }
 
-/// A store's progress on one origin log, and how much of the log other stores have acknowledged.
+/// A store's progress on one [origin log](crate#logs), a log to which one store appends the messages (records) that it
+/// accepts and that the other replicas copy. It also tracks how much of the log other stores have acknowledged.
 ///
-/// The store receives a record and its order event (which gives it an ID or discards it) separately, in either
-/// order. It tracks how many records have reached each of these stages:
+/// The store receives a record and its [order event](crate#events) (the Raft group's notice that gives it an ID or
+/// discards it) separately, in either order. It tracks how many records have reached each of these stages:
 /// - *Accepted*: the store has received the record.
 /// - *Durable*: the store has fsynced the record.
 /// - *Staged*: the store has received the order event, but readers cannot see its result yet.
@@ -61,12 +63,11 @@ pub struct LogState {
     pub log_id: LogId,
     /// The preceding log, if there is one and it is known.
     pub predecessor: Option<Predecessor>,
-    /// Whether the origin appends no more records, because order events show that its incarnation has ended
-    /// or the log has a successor.
+    /// Whether the log's writer appends no more records, because it has restarted or has started a later log.
     pub ended: bool,
     /// The group's number for the log, from the event that opens it until the one that closes it.
     number: Option<u32>,
-    /// The log's final, exclusive end, once an order event has closed it.
+    /// The position after the log's last record, once the Raft group has made the log's length final.
     pub closed: Option<Sequence>,
     accepted_end: Sequence,
     durable_end: Sequence,
@@ -106,41 +107,42 @@ impl LogState {
         self.runs.drop_below(ordered_end);
     }
 
-    /// Returns `true` if an order event has shown that the ordering group knows this origin log.
+    /// Returns `true` if this store has received an event about this log from the Raft group that assigns its message
+    /// IDs. That first happens when the log has reached two datacenters, or when a later log waits for it.
     pub fn is_registered(&self) -> bool {
         self.number.is_some() || self.closed.is_some()
     }
 
-    /// Returns the number by which order events refer to this origin log. Returns `None` before the ordering group
-    /// has assigned one, and after it has closed the log as finished.
+    /// Returns the short number by which the Raft group that assigns message IDs refers to this log. Returns `None`
+    /// before the group has given it one, and after the group has made the log's length final.
     pub fn number(&self) -> Option<u32> {
         self.number
     }
 
-    /// Returns the sequence after the last record that this store has received, whether or not that record is
-    /// durable.
+    /// Returns the log position after the last message that this store has received, whether or not it is on disk yet.
     pub fn accepted_end(&self) -> Sequence {
         self.accepted_end
     }
 
-    /// Returns the sequence after the last record that is durable in this store.
+    /// Returns the log position after the last message that this store has fsynced, or 1 if there is none.
     pub fn durable_end(&self) -> Sequence {
         self.durable_end
     }
 
-    /// Returns the first sequence for which no order event has arrived. Unlike [`Self::ordered_end`], this counts
-    /// events that are not visible to readers yet.
+    /// Returns the log position of the first message whose ID this store has not received yet. Every earlier one has
+    /// got an ID or was discarded. Unlike [`Self::ordered_end`], this counts IDs that readers cannot see yet.
     pub fn staged_end(&self) -> Sequence {
         self.staged_end
     }
 
-    /// Returns the first sequence that is not ordered yet, counting only the order events that are already visible
-    /// to readers.
+    /// Returns the log position of the first message that still waits for its ID, as readers see it. Every earlier one
+    /// has got an ID or was discarded.
     pub fn ordered_end(&self) -> Sequence {
         self.ordered_end
     }
 
-    /// Returns the number of records that the ordering group is known to have ordered, and that are not durable here.
+    /// Returns the number of the log's messages that are known to have got an ID or been discarded, but are not on this
+    /// store's disk. The store must still replicate them.
     pub fn missing_records(&self) -> u64 {
         self.closed.unwrap_or(self.staged_end).saturating_since(self.durable_end)
     }
@@ -209,24 +211,27 @@ impl LogState {
         beyond
     }
 
-    /// Returns `true` if the ordering group has committed the log's final length, and all its records are durable
-    /// in this store.
+    /// Returns `true` if the log's final length is committed in Raft, and all its messages are on this store's disk.
     pub fn is_complete(&self) -> bool {
         self.closed.is_some_and(|end| self.durable_end >= end)
     }
 
-    /// Drops the accepted records from sequence `end` on, which must not have been passed to a write.
+    /// Drops the received messages from log position `end` on, so that they can be received again. They must not have
+    /// been passed to a disk write.
+    ///
+    /// # Panics
+    /// Panics if a message at or after `end` is already on disk.
     pub fn drop_unwritten(&mut self, end: Sequence) {
         assert!(end >= self.durable_end, "a durable record is never dropped from an open log");
         self.accepted_end = self.accepted_end.min(end);
         self.runs.drop_from(end);
     }
 
-    /// Records the acknowledgement of another store that it has fsynced the records before sequence `end`. `counter`
-    /// identifies the start (incarnation) of that store that sent it. `datacenter` is the datacenter for which its copy
-    /// counts, or `None` if it is not a replica.
+    /// Records the acknowledgement of another store that it has fsynced the log's messages before position `end`.
+    /// `counter` identifies the start ([incarnation](crate#logs)) of that store that sent it. `datacenter` is the
+    /// datacenter for which its copy counts, or `None` if it is not a replica.
     ///
-    /// Returns `true` if more of the log is now known to be durable in that datacenter.
+    /// Returns `true` if more of the log is now known to be on disk in that datacenter.
     pub fn record_store_ack(
         &mut self,
         store: NodeId,
@@ -261,13 +266,14 @@ impl LogState {
         acks.min(self.closed.unwrap_or(Sequence::MAX))
     }
 
-    /// Drops the acknowledgements of the stores that no longer hold the log's bucket.
+    /// Forgets how much of this log other stores have acknowledged, except for the stores for which `is_holder` returns
+    /// `true`. Call it when a resize has moved the log's topics away from some stores.
     pub fn retain_stores(&mut self, is_holder: impl Fn(NodeId) -> bool) {
         self.stores.retain(|store, _| is_holder(*store));
     }
 
-    /// Recomputes how much of the log is durable in each datacenter, after its bucket's replicas have changed.
-    /// `replicas` lists each of them with the index of its datacenter.
+    /// Recomputes how much of the log is on disk in each datacenter, after a resize has changed the stores that
+    /// replicate it. `replicas` lists each of those stores with the index of its datacenter.
     pub fn recount_datacenters(&mut self, replicas: impl Iterator<Item = (NodeId, u16)>) {
         self.datacenters.clear();
         for (store, datacenter) in replicas {
@@ -275,8 +281,8 @@ impl LogState {
         }
     }
 
-    /// Notes that the records before sequence `end` are durable in `datacenter`. Returns `true` if that is more
-    /// than was known before.
+    /// Notes that the log's messages before position `end` are on disk in the datacenter with the index `datacenter`.
+    /// Returns `true` if that is more than was known before.
     pub fn record_datacenter_ack(&mut self, datacenter: u16, end: Sequence) -> bool {
         let current = self.datacenters.entry(datacenter).or_insert(Sequence::FIRST);
         let moved = end > *current;
@@ -284,20 +290,21 @@ impl LogState {
         moved
     }
 
-    /// Returns the sequence after the last record that `store` has acknowledged as durable, or 1 if it has
+    /// Returns the log position after the last message that `store` has acknowledged as fsynced, or 1 if it has
     /// acknowledged none.
     pub fn acknowledged_by(&self, store: NodeId) -> Sequence {
         self.stores.get(&store).map_or(Sequence::FIRST, PeerAcks::highest)
     }
 
-    /// Returns pairs of a datacenter's index and the sequence after the last record that is known to be durable
+    /// Returns pairs of a datacenter's index and the log position after the last message that is known to be on disk
     /// there. That knowledge comes from acknowledgements, received directly or passed on by another store.
     pub fn datacenter_ends(&self) -> impl Iterator<Item = (u16, Sequence)> + '_ {
         self.datacenters.iter().map(|(&datacenter, &end)| (datacenter, end))
     }
 
-    /// Returns the sequence below which all records are durable in this store and in another replica, as a `LOCAL`
-    /// push requires. If `alone` is `true`, the bucket has no other replica, and this store is enough.
+    /// Returns the log position below which all messages are fsynced in this store and in another replica, as a `LOCAL`
+    /// push requires. `is_replica` returns whether a store's copy counts. If `alone` is `true`, there is no other
+    /// replica, and this store is enough.
     pub fn stored_end(&self, alone: bool, is_replica: impl Fn(NodeId) -> bool) -> Sequence {
         let other = if alone {
             Sequence::MAX
@@ -308,8 +315,8 @@ impl LogState {
         self.durable_end.min(other)
     }
 
-    /// Returns the sequence below which all records are durable in every datacenter. `here` is the index of this
-    /// store's datacenter, and `datacenters` is the number of datacenters.
+    /// Returns the log position below which all messages are fsynced in every datacenter, as an `EVERYWHERE` push
+    /// requires. `here` is the index of this store's datacenter, and `datacenters` is the number of datacenters.
     pub fn everywhere_end(&self, here: u16, datacenters: u16) -> Sequence {
         let end = |datacenter| {
             let acks = self.datacenters.get(&datacenter).copied().unwrap_or(Sequence::FIRST);
@@ -318,7 +325,7 @@ impl LogState {
         (0..datacenters).map(end).min().unwrap_or(Sequence::FIRST)
     }
 
-    /// Returns the sequence below which all records are durable in at least one other datacenter. `here` is the
+    /// Returns the log position below which all messages are fsynced in at least one other datacenter. `here` is the
     /// index of this store's datacenter.
     pub fn remote_end(&self, here: u16) -> Sequence {
         let ends = self.datacenters.iter().filter(|&(&datacenter, _)| datacenter != here);

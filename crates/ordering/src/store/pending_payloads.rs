@@ -38,8 +38,11 @@ struct PendingRecord<T> {
     complete: bool,
 }
 
-/// The replicated records in one store that are waiting for their large payloads, which travel separately.
-/// Decides which payload to fetch next, and which records may then be written. `T` is the record type.
+/// The replicated messages (records) that a store cannot write yet, because their large payloads have not arrived.
+///
+/// A store appends the messages that it accepts to a log (an [origin log](crate#logs)), which the other stores copy in
+/// order. A payload above 1 MiB travels separately from its record. This type decides which payload to fetch next, and
+/// which records may then be written. `T` is the record type.
 #[derive(Clone, Debug)]
 pub struct PendingPayloads<T> {
     /// The waiting records of each log, in sequence order. No queue is empty.
@@ -74,8 +77,9 @@ impl<T> PendingPayloads<T> {
         total_free.min((self.count_max / QUOTA_DIVISOR).saturating_sub(taken))
     }
 
-    /// Adds the next record of `log`, which waits until its large payload has been fetched, and queues that fetch.
-    /// The record counts against `quota` while it waits.
+    /// Adds a replicated message that must wait for its large payload, and queues the fetch of that payload. The
+    /// message is the next one of the [origin log](crate#logs) `log`, at position `seq`. It counts against `quota`
+    /// while it waits.
     pub fn push(&mut self, log: LogNo, seq: Sequence, record: T, quota: QuotaKey) {
         self.logs.entry(log).or_default().push_back(PendingRecord { seq, record, quota, complete: false });
         self.queues[if quota.is_none() { COPIED } else { NEW }].push_back((log, seq));
@@ -88,19 +92,23 @@ impl<T> PendingPayloads<T> {
         }
     }
 
-    /// Returns `true` if any record of `log` is waiting for a large payload.
+    /// Returns `true` if any replicated message of the [origin log](crate#logs) `log` is waiting for its large payload.
     pub fn has_pending(&self, log: LogNo) -> bool {
         self.logs.contains_key(&log)
     }
 
-    /// Returns the record at sequence `seq` of `log`, if it is waiting for a large payload.
+    /// Returns a replicated message that this store holds in memory until its large payload arrives, or `None` if there
+    /// is no such message.
+    ///
+    /// The message is identified by its place in an [origin log](crate#logs), the log to which the store that accepted
+    /// the push appended it: `log` is this store's number for that log, and `seq` is the position in it.
     pub fn get(&self, log: LogNo, seq: Sequence) -> Option<&T> {
         let waiting = self.logs.get(&log)?;
         waiting.get(position(waiting, seq)?).map(|waiting| &waiting.record)
     }
 
-    /// Returns the log and sequence of the record whose large payload the caller must fetch next, and counts that
-    /// fetch as started. Returns `None` if none is queued or the concurrency limit is reached.
+    /// Returns the [origin log](crate#logs) and the position of the message whose large payload the caller must fetch
+    /// next, and counts that fetch as started. Returns `None` if none is queued or the concurrency limit is reached.
     pub fn next_fetch(&mut self) -> Option<(LogNo, Sequence)> {
         if self.fetching.len() >= self.fetching_max {
             return None;
@@ -119,9 +127,9 @@ impl<T> PendingPayloads<T> {
         None
     }
 
-    /// Notes that the large payload of the record at `seq` has been fetched and is durable. Returns the records of
-    /// `log` that may now be written, with their sequences. A log is written in order, so the result is empty while
-    /// an earlier record is still waiting.
+    /// Notes that the large payload of the message at position `seq` of the [origin log](crate#logs) `log` has been
+    /// fetched and is on disk. Returns the log's messages that may now be written, with their positions. A log is
+    /// written in order, so the result is empty while an earlier message is still waiting.
     pub fn completed(&mut self, log: LogNo, seq: Sequence) -> Vec<(Sequence, T)> {
         self.fetching.remove(&(log, seq));
         let Some(waiting) = self.logs.get_mut(&log) else { return Vec::new() };
@@ -139,15 +147,16 @@ impl<T> PendingPayloads<T> {
         ready.into_iter().map(|first| (first.seq, first.record)).collect()
     }
 
-    /// Notes that the large payload of the record at `seq` could not be fetched, and queues a retry. Retries have
-    /// lower priority than the payloads of new records.
+    /// Notes that the large payload of the message at position `seq` of the [origin log](crate#logs) `log` could not be
+    /// fetched, and queues a retry. Retries have lower priority than the payloads of new messages.
     pub fn failed(&mut self, log: LogNo, seq: Sequence) {
         if self.fetching.remove(&(log, seq)).is_some() && self.get(log, seq).is_some() {
             self.queues[RETRY].push_back((log, seq));
         }
     }
 
-    /// Drops the waiting records of `log` from sequence `end` on, and stops tracking the fetches of their payloads.
+    /// Drops the messages of the [origin log](crate#logs) `log` that wait for large payloads, from position `end` on,
+    /// and stops tracking the fetches of those payloads.
     pub fn drop_from(&mut self, log: LogNo, end: Sequence) {
         let Some(waiting) = self.logs.get_mut(&log) else { return };
         let keep = waiting.partition_point(|waiting| waiting.seq < end);

@@ -20,10 +20,11 @@ struct ProducerSequences {
 }
 
 /// A store's view of the producer sequence numbers that each producer has used in each topic. The store uses it to
-/// enforce the limits on producers and to recognize duplicates early. The ordering group makes the final decision on
-/// duplicates.
+/// enforce the limits on producers and to recognize duplicates early. The Raft group that assigns message IDs makes the
+/// final decision on duplicates.
 ///
-/// The records of a delay log count for its topic, so a delay log has no producers to list or forget.
+/// Delayed messages count for the topic to which they will be released, so a [delay log](crate#delays) has no producers
+/// of its own.
 #[derive(Clone, Debug, Default)]
 pub struct ProducerTracker {
     topics: BTreeMap<TopicId, BTreeMap<ProducerId, ProducerSequences>>,
@@ -61,7 +62,7 @@ impl ProducerTracker {
         producers.get_mut(&producer).expect("the entry was just inserted")
     }
 
-    /// Returns the number of tracked (topic, producer) pairs.
+    /// Returns the number of producers whose sequence numbers the store tracks. A producer counts once for each topic.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -92,8 +93,8 @@ impl ProducerTracker {
         if ranges < PRODUCER_RANGES_MAX || touches_a_range { Ok(()) } else { Err(ProducerLimitError::Ranges) }
     }
 
-    /// Notes that this store has appended a record with the producer ID and producer sequence number in `key`.
-    /// Returns `true` if order events already show that the record is a duplicate.
+    /// Notes that this store has accepted a push with the producer ID and producer sequence number in `key`. Returns
+    /// `true` if the push is known to be a duplicate, because a message with that key already has an ID.
     pub fn record_appended(&mut self, topic: TopicId, key: &ProducerSeq) -> bool {
         let state = self.get_or_insert(topic, key.producer);
         let is_sequenced = state.sequenced.contains(key.sequence);
@@ -103,8 +104,8 @@ impl ProducerTracker {
         is_sequenced
     }
 
-    /// Returns `true` if this store has appended records from `producer` that are not *sequenced* yet: the ordering
-    /// group has neither given them message IDs nor discarded them.
+    /// Returns `true` if this store has accepted pushes from `producer` that have neither got a message ID nor been
+    /// discarded as duplicates yet.
     pub fn has_unsequenced(&self, topic: TopicId, producer: &ProducerId) -> bool {
         self.get(topic, producer).is_some_and(|state| !state.appended.is_empty())
     }

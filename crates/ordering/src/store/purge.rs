@@ -13,8 +13,8 @@ use super::log::LogNo;
 use super::topic::{IndexRun, TopicIndex};
 use crate::group::OrderedRun;
 
-/// The topic ID that a store's database rows use for records that have been deleted from disk. The rows still cover
-/// those records' sequences, but no longer name their real topic.
+/// The topic ID that a store's database rows use for messages that have been deleted from disk. The rows still cover
+/// those messages' positions in their log, but no longer name their real topic.
 pub const TRIMMED_TOPIC: TopicId = TopicId(0);
 
 /// A snapshot of how many records of each origin log are on disk. It covers only the logs that hold large payloads.
@@ -41,9 +41,9 @@ impl DurableEnds {
 pub struct PurgePlan {
     /// The topic to purge.
     pub topic: TopicId,
-    /// The message ID from which the driver must read the topic's index.
+    /// The message ID from which the caller must read the topic's index.
     pub from: MessageId,
-    /// The first message ID that must stay. The driver need not read index runs from there on.
+    /// The first message ID that must stay. The caller need not read the index from there on.
     pub until: MessageId,
     whole_topic: bool,
     snapshot: DurableEnds,
@@ -53,27 +53,28 @@ pub struct PurgePlan {
 /// messages have expired or the topic is deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PurgeBatch {
-    /// The records to delete, as non-overlapping sequence ranges of each log.
+    /// The messages to delete, as non-overlapping ranges of positions in [origin logs](crate#logs).
     pub records: Vec<(LogNo, Range<Sequence>)>,
     /// The topic's index rows that start below this ID must be deleted.
     pub index_below: MessageId,
-    /// Whether another page follows.
+    /// Whether another batch follows.
     pub more: bool,
     /// Whether the purge stopped at records that have not arrived yet. It must be retried later, or they
     /// would never be deleted.
     pub must_retry: bool,
-    /// Whether the topic is deleted and this page removes the last of it.
+    /// Whether the topic is deleted and this batch removes the last of it.
     pub whole_topic: bool,
 }
 
-/// The changes to some rows of a log's ordered runs, from [`Catalog::plan_merge`](super::Catalog::plan_merge).
+/// A planned compaction of a log's reverse index, whose rows map log positions to message IDs. It replaces adjacent
+/// rows of expired messages with one row. [`Catalog::plan_merge`](super::Catalog::plan_merge) creates it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MergePlan {
     /// Ranges of at least two adjacent rows, as indexes into the given rows. Each range must be replaced with one row
     /// of [`TRIMMED_TOPIC`].
     pub merged: Vec<Range<usize>>,
-    /// Runs of duplicates with their first sequence, and the message ID until whose trim they are kept. The driver
-    /// must save that ID, and plan again after the trim.
+    /// The rows of duplicates that must stay for now. Each has its first log position, and a message ID that must
+    /// expire before the row may go. The caller must save that ID, and plan again once it has expired.
     pub kept: Vec<(Sequence, OrderedRun, MessageId)>,
 }
 

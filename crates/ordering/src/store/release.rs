@@ -18,7 +18,11 @@ const BUSY_ROUND_WAIT: Duration = Duration::from_secs(5);
 /// How long an owner that is releasing other topics may take to copy a pending message.
 const BUSY_COPY_WAIT: Duration = Duration::from_secs(60);
 
-/// Selects the messages of a delay log's next round from a store's index.
+/// Selects the delayed messages of one topic that are due, for the next [round](crate#delays): the Raft entry that
+/// releases them to the topic.
+///
+/// The caller passes the waiting messages to [`Self::offer`] in order of their due times, and then calls
+/// [`Self::finish`].
 #[derive(Debug)]
 pub struct RoundBuilder<'a> {
     releases: &'a Releases,
@@ -29,10 +33,14 @@ pub struct RoundBuilder<'a> {
 }
 
 impl<'a> RoundBuilder<'a> {
-    /// Starts the round that follows `releases`. The store's index must have all unreleased messages below
-    /// `indexed_end`. `now_ms` is an estimate of the commit time, in milliseconds since the Unix epoch.
+    /// Starts to select the due messages of a topic's [delay log](crate#delays), the hidden topic in which delayed
+    /// messages wait.
     ///
-    /// Returns `None` if the index is behind that of an earlier round's proposer.
+    /// `releases` describes the messages that earlier Raft entries have released. The caller must be able to offer
+    /// every unreleased message whose ID in the delay log is below `indexed_end`. `now_ms` is an estimate of the Raft
+    /// group's wall-clock time, in milliseconds since the Unix epoch.
+    ///
+    /// Returns `None` if an earlier entry was computed from more of the delay log than the caller has indexed.
     pub fn new(releases: &'a Releases, indexed_end: MessageId, now_ms: u64) -> Option<Self> {
         let ids_max =
             RELEASES_PENDING_MAX.saturating_sub(releases.pending.len()).min(RELEASE_ROUND_MESSAGES_MAX);
@@ -42,8 +50,11 @@ impl<'a> RoundBuilder<'a> {
         (indexed_end >= releases.end()).then_some(Self { releases, cutoff, ids: Vec::new(), ids_max })
     }
 
-    /// Considers the next message of the index, in key order. Returns `false` if the round is complete. The caller must
-    /// continue until then, or until it has offered all due messages.
+    /// Considers the next waiting delayed message, and selects it if it is due and there is room. Messages must be
+    /// offered in order of `key`, their due time and ID.
+    ///
+    /// Returns `false` once the selection is complete. The caller must continue until then, or until it has offered all
+    /// due messages.
     pub fn offer(&mut self, key: DueKey) -> bool {
         let Some(cutoff) = self.cutoff.as_mut().filter(|cutoff| key <= cutoff.last) else { return false };
         if cutoff.covers(key) && !self.releases.is_released(key) {
@@ -55,36 +66,44 @@ impl<'a> RoundBuilder<'a> {
         true
     }
 
-    /// Returns `true` if the message with this key is still waiting after the round.
+    /// Returns `true` if the delayed message with this due time and ID must keep waiting, because neither this
+    /// selection nor an earlier one releases it.
     pub fn leaves(&self, key: DueKey) -> bool {
         !self.releases.is_released(key) && !self.cutoff.is_some_and(|cutoff| cutoff.covers(key))
     }
 
-    /// Returns the round. `waiting_from` is the lowest ID that it [leaves](Self::leaves), or the end of the index.
+    /// Returns the content of the Raft entry that releases the selected delayed messages. `proposer` is this store.
+    /// `waiting_from` is the lowest ID of a message that [keeps waiting](Self::leaves), or `indexed_end` if there is
+    /// none.
     pub fn finish(self, proposer: NodeId, waiting_from: MessageId) -> Round {
         Round { number: self.releases.round + 1, proposer, cutoff: self.cutoff, ids: self.ids, waiting_from }
     }
 }
 
-/// The view of a replica that leaves the release of a delay log's messages to another one.
+/// Decides when a store takes over the release of a topic's delayed messages from another replica.
+///
+/// One replica, the *owner*, releases the messages when they are due. The others only watch, and take over one at a
+/// time if due messages get no IDs.
 #[derive(Clone, Copy, Debug)]
 pub struct Standby {
-    /// The replica's place among the bucket's replicas, by distance from the group's leader. The nearest has 0.
+    /// This store's place among the topic's replicas, by distance from the Raft leader. The nearest has 0.
     pub rank: u32,
     /// The longest round-trip time between two datacenters.
     pub round_trip: Duration,
 }
 
 impl Standby {
-    /// Returns how long the replica waits for progress before it considers a takeover.
+    /// Returns how long this store waits for another replica to release due delayed messages, before it considers
+    /// taking over. Stores farther from the Raft leader wait longer, so that one takes over at a time.
     pub fn patience(&self) -> Duration {
         self.round_trip * RELEASE_ROUND_TRIPS + RANK_WAIT * self.rank.max(1)
     }
 
-    /// Returns `true` if the replica takes over, after messages have been due and none has got an ID for `stalled`.
+    /// Returns `true` if this store must take over the release of delayed messages from their current owner, after
+    /// messages have been due and none has got an ID for the time `stalled`.
     ///
-    /// - `pending_bytes` is the size of the first pending message's large payload, 0 if that message has none, or `None`
-    ///   if no message is pending.
+    /// - `pending_bytes` is about the first message that is released but has no ID yet. It is the size of that
+    ///   message's large payload, 0 if it has none, or `None` if there is no such message.
     /// - `owner_idle` is the time since the owner was last seen to release a message of any topic.
     pub fn takes_over(&self, stalled: Duration, pending_bytes: Option<u64>, owner_idle: Duration) -> bool {
         // The copies of a second store would only add to the load of an owner that works through a backlog.

@@ -22,11 +22,10 @@ struct ReportedEnds {
     runs_end: Sequence,
 }
 
-/// Builds the reports in which a store lists its durable records for one ordering group, so that they get message
+/// Builds the reports in which a store lists the messages on its disk for one Raft group, so that the group gives them
 /// IDs.
 ///
-/// Reports form a *session*. A session first lists all durable records that are not ordered yet, and then only
-/// changes.
+/// Reports form a *session*. A session first lists all messages on disk that have no ID yet, and then only changes.
 #[derive(Clone, Debug)]
 pub struct Reporter {
     group: u16,
@@ -39,15 +38,16 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// Creates a reporter for the ordering group with this number. It produces no reports until
+    /// Creates the builder of a store's reports to the Raft group with the number `group`. It produces no reports until
     /// [`Reporter::restart`] is called.
     pub fn new(group: u16) -> Self {
         let (reported, touched, closed) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
         Self { group, session: 0, first_due: false, reported, touched, closed }
     }
 
-    /// Starts reporting from scratch, under a new session number. The next reports list all durable records that
-    /// are not ordered yet, including those that were reported before.
+    /// Starts reporting from scratch, under a new session number. The next reports list all messages on disk that have
+    /// no ID yet, including those that were reported before. Call it when the Raft leader has changed or has lost a
+    /// report.
     pub fn restart(&mut self, catalog: &Catalog) {
         self.session += 1;
         self.first_due = true;
@@ -56,8 +56,8 @@ impl Reporter {
         self.touched = catalog.logs().open_in(self.group).collect();
     }
 
-    /// Notes that the state of `log` has changed, for example because more of its records are durable. The next call of
-    /// [`Self::next`] checks whether the log has anything new to report.
+    /// Notes that the [origin log](crate#logs) `log` has changed, for example because more of its messages are on disk.
+    /// The next call of [`Self::next`] checks whether the log has anything new to report to the Raft leader.
     pub fn touch(&mut self, log: LogNo) {
         if self.session > 0 {
             self.touched.insert(log);
@@ -75,7 +75,8 @@ impl Reporter {
         }
     }
 
-    /// Returns the next report, or `None` if all changes have been reported.
+    /// Returns the next report for the Raft leader, which lists messages that are on this store's disk and need IDs.
+    /// Returns `None` if all changes have been reported.
     pub fn next(&mut self, catalog: &Catalog) -> Option<Report> {
         let mut report = Report { session: self.session, first: self.first_due, logs: Vec::new() };
         let mut runs = 0;

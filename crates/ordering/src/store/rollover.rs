@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use trunkline_types::limits::{OVERTAKE_AFTER, OVERTAKE_INTERVAL};
 
-/// Decides when a coordinator starts a new origin log for a bucket after a network outage.
+/// Decides when a store starts a new log for the messages that it accepts (an [origin log](crate#logs)) after a network
+/// outage.
 ///
-/// While the coordinator is cut off from the other datacenters, its log builds up a backlog of unreplicated records. A
-/// log is ordered from front to back, so new pushes to that log would have to wait for the whole backlog. In a new log,
-/// they get their IDs without that wait.
+/// While the store is cut off from the other datacenters, its log builds up a backlog of unreplicated messages. A log
+/// gets IDs from front to back, so new pushes to that log would have to wait for the whole backlog. In a new log, they
+/// get their IDs without that wait.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogRollover {
     /// The time since which unreplicated records have made no progress toward another datacenter.
@@ -23,14 +24,14 @@ pub struct LogRollover {
 }
 
 impl LogRollover {
-    /// Notes that a record was appended to the coordinator's current origin log. If all earlier records had reached
+    /// Notes that the store has appended a pushed message to its current log. If all earlier messages had reached
     /// another datacenter, starts the timer that detects an outage.
     pub fn appended(&mut self, now: Duration) {
         self.stuck_since.get_or_insert(now);
     }
 
-    /// Notes that another datacenter has acknowledged more of the coordinator's current origin log. `all` is `true`
-    /// if it now has the whole log.
+    /// Notes that another datacenter has acknowledged more of the store's current log, which restarts the timer that
+    /// detects an outage. `all` is `true` if it now has the whole log.
     pub fn progressed(&mut self, now: Duration, all: bool) {
         self.stuck_since = if all { None } else { Some(now) };
     }
@@ -47,10 +48,11 @@ impl LogRollover {
         self.due |= stuck && !recent;
     }
 
-    /// Returns `true` if the coordinator must start a new origin log for the next record. Call it before each append.
+    /// Returns `true` if the store must start a new log (an [origin log](crate#logs)) for the next pushed message. Call
+    /// it before each append.
     ///
-    /// This happens at most once after each network outage. In the old log, the record would get its ID only after
-    /// all the records that piled up during the outage had been replicated.
+    /// This happens at most once after each network outage. In the old log, the message would get its ID only after all
+    /// the messages that piled up during the outage had been replicated.
     pub fn take_due(&mut self, now: Duration) -> bool {
         if !std::mem::take(&mut self.due) {
             return false;

@@ -31,7 +31,8 @@ pub struct SizeChunk {
     pub is_approximate: bool,
 }
 
-/// The sizes of a topic's retained messages, used to find those that exceed its retention size.
+/// Adds up the sizes in bytes of a topic's retained messages. A store uses the total for statistics, and to find the
+/// oldest messages that exceed the topic's *retention size*, its limit on stored bytes.
 #[derive(Clone, Debug)]
 pub struct SizeTracker {
     limit: u64,
@@ -45,8 +46,10 @@ pub struct SizeTracker {
 }
 
 impl SizeTracker {
-    /// Starts counting at message ID `first`, for a topic with a retention size of `limit` bytes. A limit of 0 means
-    /// that the topic has none.
+    /// Creates a tracker that adds up the sizes in bytes of one topic's messages, starting with the message whose ID is
+    /// `first`. The caller passes the sizes to [`Self::add`].
+    ///
+    /// `limit` is the topic's retention size: the total bytes above which its oldest messages expire. 0 means no limit.
     pub fn new(limit: u64, first: MessageId) -> Self {
         Self { limit, chunks: VecDeque::new(), bytes: 0, next: first, unsaved_from: first }
     }
@@ -69,18 +72,20 @@ impl SizeTracker {
         sizes
     }
 
-    /// Returns the retention size in bytes, or 0 if there is none.
+    /// Returns the topic's retention size, the total bytes above which its oldest messages expire, or 0 if there is
+    /// none.
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// Sets the retention size in bytes. Check [`Self::needs_recount`] afterward.
+    /// Sets the topic's retention size, the total bytes above which its oldest messages expire. 0 means no limit. Check
+    /// [`Self::needs_recount`] afterward.
     pub fn set_limit(&mut self, limit: u64) {
         self.limit = limit;
     }
 
-    /// Returns whether the topic has a retention size and approximate chunks. The caller must then delete the saved
-    /// chunks, and count the topic again with a new tracker.
+    /// Returns `true` if the topic has a size limit, but some messages were only estimated because it had none then.
+    /// The caller must delete the saved [`SizeChunk`]s, and measure the topic again with a new tracker.
     pub fn needs_recount(&self) -> bool {
         // Approximate chunks come last, because a recount precedes every exact chunk that could follow them.
         self.limit > 0 && self.chunks.back().is_some_and(|last| last.is_approximate)
@@ -117,8 +122,8 @@ impl SizeTracker {
         }
     }
 
-    /// Returns the chunks that have changed since the last call. The caller must save them to disk, where each
-    /// replaces the chunk with the same first ID.
+    /// Returns the totals for ranges of messages ([`SizeChunk`]s) that have changed since the last call. The caller
+    /// must save them to disk, where each replaces the chunk with the same first ID.
     pub fn take_unsaved(&mut self) -> Vec<SizeChunk> {
         let from = std::mem::replace(&mut self.unsaved_from, self.next);
         self.chunks.range(self.chunks.partition_point(|chunk| chunk.end <= from)..).copied().collect()

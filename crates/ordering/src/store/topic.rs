@@ -19,26 +19,28 @@ const RECENT_RUNS_MIN: usize = 8;
 /// evict a busy topic's index. A watermark that is further behind uses the index on disk.
 pub(super) const UNREADABLE_RUNS_MAX: usize = 256;
 
-/// Maps consecutive message IDs to consecutive records of one origin log.
+/// An entry of a topic's index in a store. It states where messages with consecutive IDs are stored: at consecutive
+/// positions of one [origin log](crate#logs).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexRun {
     /// The first message ID.
     pub first: MessageId,
     /// The log that holds the records.
     pub log: LogNo,
-    /// The sequence of the first record.
+    /// The log position of the first message.
     pub seq: Sequence,
     /// The number of messages.
     pub count: u64,
 }
 
 impl IndexRun {
-    /// Returns the exclusive end of the run's message IDs.
+    /// Returns the ID after the last message that this index entry covers.
     pub fn end(&self) -> MessageId {
         self.first + self.count
     }
 
-    /// Returns the log sequence of the message `id`, which must be in the run.
+    /// Returns the position in the [origin log](crate#logs) at which message `id` is stored. This index entry must
+    /// cover `id`.
     pub fn seq_of(&self, id: MessageId) -> Sequence {
         self.seq + (id - self.first)
     }
@@ -67,15 +69,15 @@ pub struct TopicIndex {
     pub name: String,
     /// The encoded topic options, which this crate does not interpret.
     pub options: Vec<u8>,
-    /// Whether an order event has deleted the topic.
+    /// Whether the topic has been deleted.
     pub deleted: bool,
-    /// The event index of the deletion, or 0 if the topic exists.
+    /// The Raft index of the entry that deleted the topic, or 0 if the topic exists.
     pub deleted_at: u64,
     /// The first ID that staged events have not trimmed.
     earliest_id: MessageId,
     /// The records of all IDs below this one have been deleted from disk.
     pub purged_below: MessageId,
-    /// The next message ID according to staged events, which may not be published yet.
+    /// The ID that the topic's next message will get, counting also the IDs that readers cannot see yet.
     pub staged_next: MessageId,
     /// The latest commit time staged since startup, as (first ID with that time, time).
     last_commit_time: Option<(MessageId, u64)>,
@@ -159,8 +161,8 @@ impl TopicIndex {
         self.last_commit_time = None;
     }
 
-    /// Returns the ID that the topic's next message will get, counting only the order events that are already
-    /// visible to readers.
+    /// Returns the ID that the topic's next message will get, counting only the IDs that are already visible to
+    /// readers. The store may still lack the content of messages below it; see [`Self::watermark`].
     pub fn next_id(&self) -> MessageId {
         self.next_id
     }
@@ -225,8 +227,8 @@ impl TopicIndex {
         self.ahead = runs.into_iter().collect();
     }
 
-    /// Returns the index entry that gives the origin log and sequence of message `id`, or `None` if that entry is
-    /// not in memory.
+    /// Returns the index entry that states where message `id` is stored: in which [origin log](crate#logs), and at
+    /// which position. Returns `None` if that entry is not in memory, so that the caller must read it from disk.
     pub fn find(&self, id: MessageId) -> Option<IndexRun> {
         let in_runs = |runs: &VecDeque<IndexRun>| {
             let at = runs.partition_point(|run| run.end() <= id);
@@ -235,8 +237,8 @@ impl TopicIndex {
         in_runs(&self.recent).or_else(|| in_runs(&self.ahead))
     }
 
-    /// Returns at most `max` consecutive index entries, starting with the one that contains message `id`. The
-    /// result is empty if that entry is not among the recent ones in memory.
+    /// Returns at most `max` consecutive index entries, which state where messages are stored, starting with the one
+    /// that contains message `id`. The result is empty if that entry is not among the recent ones in memory.
     pub fn runs_from(&self, id: MessageId, max: usize) -> Vec<IndexRun> {
         let at = self.recent.partition_point(|run| run.end() <= id);
         let is_cached = self.recent.get(at).is_some_and(|run| run.first <= id);

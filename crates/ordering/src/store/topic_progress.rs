@@ -10,10 +10,11 @@ use super::catalog::Catalog;
 use super::topic::TopicIndex;
 use crate::group::TopicProgress;
 
-/// Selects the topics for the progress report that a store sends to an ordering group once per second.
+/// Selects the topics for the summary that a store sends to a Raft leader once per second. For each, the summary states
+/// how far the store can read it, which the leader needs in order to expire messages.
 ///
-/// A report lists topics that have changed. It also repeats a few other topics, which take turns, so that the leader
-/// eventually learns the state of every topic even if a report is lost.
+/// A summary lists topics that have changed. It also repeats a few other topics, which take turns, so that the leader
+/// eventually learns the state of every topic even if a summary is lost.
 #[derive(Clone, Debug)]
 pub struct TopicProgressReporter {
     group: u16,
@@ -22,7 +23,8 @@ pub struct TopicProgressReporter {
 }
 
 impl TopicProgressReporter {
-    /// Creates a reporter for the ordering group with this number.
+    /// Creates the selector of the topics that a store reports once per second to the Raft group with the number
+    /// `group`.
     pub fn new(group: u16) -> Self {
         Self { group, changed: BTreeSet::new(), next: TopicId(0) }
     }
@@ -39,7 +41,8 @@ impl TopicProgressReporter {
         self.changed = own.collect();
     }
 
-    /// Marks a topic as changed, so that an upcoming progress report includes it.
+    /// Marks a topic as changed, so that one of the store's next once-per-second reports to the Raft leader includes
+    /// it.
     pub fn touch(&mut self, topic: TopicId) {
         self.changed.insert(topic);
     }

@@ -17,8 +17,8 @@ struct BlockedLog {
     reported: bool,
 }
 
-/// Detects origin logs that cannot be ordered further, because their next record belongs to a topic whose creation
-/// this store has not seen. A short wait is normal, but a long one needs an operator.
+/// Detects logs of stored messages ([origin logs](crate#logs)) that get no more IDs, because their next message belongs
+/// to a topic whose creation this store has not seen. A short wait is normal, but a long one needs an operator.
 #[derive(Clone, Debug, Default)]
 pub struct UnknownTopics {
     blocked: BTreeMap<LogNo, BlockedLog>,

@@ -6,11 +6,12 @@ use trunkline_types::{LogId, NodeId, Sequence};
 
 use crate::group::entry::Entry;
 
-/// Identifies a proposal among those that one leader makes during its term.
+/// Identifies a Raft proposal among those that one leader makes during its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProposalId(u64);
 
-/// An entry for the caller to propose to Raft. The caller must pass the outcome to `Leader::completed`.
+/// An entry for the caller to propose to Raft. The caller must pass the outcome to
+/// [`Leader::completed`](crate::group::Leader::completed).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
     /// The ID under which the caller reports the outcome.

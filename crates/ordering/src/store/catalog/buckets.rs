@@ -4,15 +4,17 @@ use trunkline_types::Bucket;
 
 use crate::store::effects::RowWrite;
 
-/// The state of one bucket's records and index in a store.
+/// Whether a store has the data of one [bucket](crate#logs), a shard of the topics. It changes when a resize moves the
+/// bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BucketState {
     /// The store has no data of the bucket.
     #[default]
     Absent,
-    /// The store accepts the bucket's records, but is still copying its index and ignores its order events.
+    /// The store accepts the bucket's messages, but is still copying their IDs from another store, and ignores new IDs.
     Gaining,
-    /// The store accepts the bucket's records and applies its order events.
+    /// The normal state of a replica: the store accepts the bucket's messages, and keeps its index of their IDs
+    /// current.
     Indexed,
     /// The cluster map no longer assigns the bucket to the store, but nothing proves that other stores have its records.
     /// The store keeps the data unchanged.
@@ -21,7 +23,8 @@ pub enum BucketState {
     Deleting,
 }
 
-/// The state of every bucket in a store.
+/// The [`BucketState`] of every [bucket](crate#logs) (shard of topics) in one store: whether the store keeps it, gains
+/// it or deletes it.
 #[derive(Clone, Debug)]
 pub struct BucketCatalog {
     /// The state and the copied index, by bucket number.
@@ -34,45 +37,50 @@ impl BucketCatalog {
         Self { buckets: indexed.into_iter().map(|is_indexed| (state(is_indexed), 0)).collect() }
     }
 
-    /// Returns the state of `bucket`. A bucket that the cluster does not have is absent.
+    /// Returns whether this store keeps, gains or deletes `bucket`, a shard of the topics. A bucket that the cluster
+    /// does not have is absent.
     pub fn state(&self, bucket: Bucket) -> BucketState {
         self.buckets.get(usize::from(bucket.0)).map_or(BucketState::Absent, |(state, _)| *state)
     }
 
-    /// Returns the highest Raft index whose events an index copy has brought into the rows of `bucket`, or 0. It can be
-    /// ahead of the group's own event index.
+    /// Returns the Raft index as of which this store has copied the message IDs of `bucket` (a shard of topics) from
+    /// another store, or 0 if it has not. The copy can be ahead of the [order events](crate#events) that this store has
+    /// received itself.
     pub fn copied_index(&self, bucket: Bucket) -> u64 {
         self.buckets.get(usize::from(bucket.0)).map_or(0, |(_, index)| *index)
     }
 
-    /// Returns all buckets of the cluster with their states, in ascending order.
+    /// Returns all [buckets](crate#logs) (shards of topics) of the cluster in ascending order, each with its state in
+    /// this store.
     pub fn iter(&self) -> impl Iterator<Item = (Bucket, BucketState)> + '_ {
         (0..=u16::MAX).map(Bucket).zip(self.buckets.iter().map(|(state, _)| *state))
     }
 
-    /// Returns the buckets that are in `state`, in ascending order.
+    /// Returns the [buckets](crate#logs) (shards of topics) that have `state` in this store, in ascending order.
     pub fn in_state(&self, state: BucketState) -> impl Iterator<Item = Bucket> + '_ {
         self.iter().filter(move |(_, found)| *found == state).map(|(bucket, _)| bucket)
     }
 
-    /// Notes that rows of an index copy that reflects the events up to `index` are about to be written for `bucket`.
-    /// Appends the database row to write, if any, to `rows`.
+    /// Notes that the store is about to save message IDs of `bucket` (a shard of topics) that it has copied from
+    /// another store. The copy is as of Raft index `index`. Appends the database row to write, if any, to `rows`.
     pub fn stage_copied_index(&mut self, bucket: Bucket, index: u64, rows: &mut Vec<RowWrite>) {
         if index > self.copied_index(bucket) {
             self.set(bucket, self.state(bucket), index, rows);
         }
     }
 
-    /// Notes that all rows of a dropped bucket have been deleted. Appends the database row to write to `rows`.
+    /// Notes that the store has deleted all data of a [bucket](crate#logs) (shard of topics) that a resize has moved
+    /// away. Appends the database row to write to `rows`.
     ///
     /// # Panics
-    /// Panics if the bucket is not being deleted.
+    /// Panics unless the bucket is [`BucketState::Deleting`].
     pub fn stage_deleted(&mut self, bucket: Bucket, rows: &mut Vec<RowWrite>) {
         assert_eq!(self.state(bucket), BucketState::Deleting, "only a dropped bucket is deleted");
         self.set(bucket, BucketState::Absent, 0, rows);
     }
 
-    /// Restores a bucket's state and its [`Self::copied_index`] from disk at startup.
+    /// Restores, at startup, the saved state of a [bucket](crate#logs) (shard of topics) and its
+    /// [`Self::copied_index`].
     pub fn recover(&mut self, bucket: Bucket, state: BucketState, copied_index: u64) {
         if let Some(entry) = self.buckets.get_mut(usize::from(bucket.0)) {
             *entry = (state, copied_index);

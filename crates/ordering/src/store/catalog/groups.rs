@@ -36,8 +36,9 @@ struct GroupProgress {
     pending_discard_purge: Option<u64>,
 }
 
-/// Tracks how far a store has processed the order events of each ordering group. Methods identify a group by its
-/// number.
+/// Tracks how far a store has processed the output of each [ordering group](crate#ordering), a Raft group that assigns
+/// message IDs. The output is a stream of [order events](crate#events), such as new IDs and new topics. Methods
+/// identify a group by its number.
 #[derive(Clone, Debug)]
 pub struct GroupCatalog {
     count: GroupCount,
@@ -49,43 +50,49 @@ impl GroupCatalog {
         Self { count, groups: BTreeMap::new() }
     }
 
-    /// Returns the number of the ordering group that orders `bucket`.
+    /// Returns the number of the Raft group that assigns the message IDs of `bucket`, a shard of the topics.
     pub fn group_of(&self, bucket: Bucket) -> u16 {
         self.count.group_of(bucket)
     }
 
-    /// Returns the Raft index from which this store needs the group's order events. It has received all earlier
-    /// ones.
+    /// Returns the Raft index from which this store must request the results of the group's entries
+    /// ([order events](crate#events), such as new message IDs). It has received all earlier ones.
     pub fn events_from(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.staged_index) + 1
     }
 
-    /// Returns the Raft index up to which the group's order events are durable in this store, or 0 if none are.
+    /// Returns the Raft index up to which this store has saved the results of the group's entries
+    /// ([order events](crate#events), such as new message IDs) to disk, or 0 if it has saved none.
     pub fn event_index(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.durable_index)
     }
 
-    /// Returns the Raft index up to which the group's order events are known to be durable in every datacenter.
+    /// Returns the Raft index up to which every datacenter is known to have saved the results of the group's entries
+    /// ([order events](crate#events)). The duplicates and deleted topics of those entries may be removed from disk.
     pub fn durable_everywhere(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.durable_everywhere)
     }
 
-    /// Returns the Raft index that an index copy must include for the store to finish gaining buckets of the group. The
-    /// store has ignored no later event.
+    /// Returns the Raft index of the last [order event](crate#events) that this store may have ignored, because it had
+    /// no index yet of a bucket that it gains in a resize. The index that the store copies from another store must be
+    /// at least this recent.
     pub fn skipped_index(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.skipped_index)
     }
 
-    /// Returns the map version of the group's latest fence that this store has seen since it started, or 0.
+    /// Returns the version of the cluster map in the latest [fence](crate#resizing) that this store has received from
+    /// the Raft group since it started, or 0. The store then knows all message IDs that the group assigned under older
+    /// maps.
     pub fn fence(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.fence)
     }
 
-    /// Notes that this store has received all of the group's order events up to Raft index `index`. Does nothing if
-    /// it had already noted this index or a higher one.
+    /// Notes that this store has received the results of all of the group's entries ([order events](crate#events)) up
+    /// to Raft index `index`. Does nothing if it had already noted this index or a higher one.
     ///
     /// Otherwise appends a database row that saves the index to `rows`, and the matching change to `changes`. The
-    /// caller must write the row, and pass the change to `Catalog::publish` once the row is durable.
+    /// caller must write the row, and pass the change to [`Catalog::publish`](crate::store::Catalog::publish) once the
+    /// row is durable.
     pub fn stage_index(
         &mut self,
         group: u16,
@@ -101,14 +108,16 @@ impl GroupCatalog {
         }
     }
 
-    /// Restores, at startup, the Raft index up to which a group's order events are durable in this store.
+    /// Restores, at startup, the Raft index up to which this store has saved the results of a group's entries
+    /// ([order events](crate#events)).
     pub fn recover_event_index(&mut self, group: u16, event_index: u64) {
         let group = self.group_mut(group);
         (group.staged_index, group.durable_index) = (event_index, event_index);
         group.skipped_index = event_index;
     }
 
-    /// Restores, at startup, the Raft index up to which a group's order events are durable in every datacenter.
+    /// Restores, at startup, the Raft index up to which every datacenter has saved the results of a group's entries
+    /// ([order events](crate#events)).
     pub fn recover_durable_everywhere(&mut self, group: u16, index: u64) {
         self.group_mut(group).durable_everywhere = index;
     }

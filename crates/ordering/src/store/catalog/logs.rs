@@ -30,11 +30,12 @@ struct GroupLogs {
     open: BTreeSet<LogNo>,
 }
 
-/// The origin logs that a store writes or replicates.
+/// The [origin logs](crate#logs) that a store writes or replicates. Each is a log to which one store appends the
+/// messages (records) that it accepts.
 ///
-/// A log is *closed* once its ordering group has committed its final length. It is *complete* once it is closed and
-/// all its records are durable in this store. The caller then drops its [`LogState`] with [`LogCatalog::forget`],
-/// and only its ID is remembered.
+/// A log is *closed* once a Raft group has committed its final length. It is *complete* once it is closed and all its
+/// records are durable in this store. The caller then drops its [`LogState`] with [`LogCatalog::forget`], and only its
+/// ID is remembered.
 #[derive(Clone, Debug)]
 pub struct LogCatalog {
     group_count: GroupCount,
@@ -54,7 +55,8 @@ pub struct LogCatalog {
 
 /// Queries.
 impl LogCatalog {
-    /// Returns the state of the origin log with the store-local number `no`.
+    /// Returns how much of one [origin log](crate#logs) this store has, and how much of it has message IDs. `no` is the
+    /// store's own number for the log.
     ///
     /// # Panics
     /// Panics if this catalog did not assign `no`, or if [`LogCatalog::forget`] has dropped the log.
@@ -74,8 +76,8 @@ impl LogCatalog {
         self.log_numbers.get(log_id).copied()
     }
 
-    /// Returns `true` if the ordering group has closed the origin log, that is, committed its final length. This
-    /// store may still be missing some of its records.
+    /// Returns `true` if a Raft group has committed the final length of the [origin log](crate#logs), so that it gets
+    /// no more messages. This store may still lack some of them.
     pub fn is_closed(&self, log_id: &LogId) -> bool {
         let closed = |no| self.log(no).closed.is_some();
         self.find(log_id).map_or_else(|| self.closed.contains(log_id), closed)
@@ -87,35 +89,39 @@ impl LogCatalog {
         self.closed.contains(log_id)
     }
 
-    /// Returns the origin logs that [`LogCatalog::forget`] has not dropped.
+    /// Returns the [origin logs](crate#logs) whose state this store keeps in memory: all except those that are finished
+    /// and that [`LogCatalog::forget`] has dropped.
     pub fn in_memory(&self) -> impl Iterator<Item = LogNo> + '_ {
         self.logs.keys().copied()
     }
 
-    /// Returns the origin logs for which [`LogCatalog::is_closed_and_complete`] is `true`.
+    /// Returns the IDs of the [origin logs](crate#logs) that this store is finished with: their length is final, all
+    /// their messages are on its disk, and [`LogCatalog::forget`] has dropped their state.
     pub fn closed_and_complete(&self) -> &ClosedLogs {
         &self.closed
     }
 
-    /// Returns the first sequence of an origin log that is not durable in this store. Returns `Sequence::MAX` if
-    /// [`LogCatalog::forget`] has dropped the log, because all its records are then durable.
+    /// Returns the position of the first message of an [origin log](crate#logs) that is not on this store's disk.
+    /// Returns `Sequence::MAX` if [`LogCatalog::forget`] has dropped the log, because all its messages are then on
+    /// disk.
     pub fn durable_end(&self, no: LogNo) -> Sequence {
         self.get(no).map_or(Sequence::MAX, LogState::durable_end)
     }
 
-    /// Returns the store-local number that the next new origin log will get. All assigned numbers are below it.
+    /// Returns the number that this store will give the next [origin log](crate#logs) that it starts to write or
+    /// replicate. All numbers in use are below it.
     pub fn next_log(&self) -> LogNo {
         self.next_log
     }
 
-    /// Returns the origin logs of the ordering group `group` that this store is not finished with. Either the log's
-    /// final length is not committed yet, or some of its records are not durable in this store.
+    /// Returns the [origin logs](crate#logs) of the Raft group `group` that this store is not finished with. Either the
+    /// log's final length is not committed yet, or some of its messages are not on this store's disk.
     pub fn open_in(&self, group: u16) -> impl Iterator<Item = LogNo> + '_ {
         self.groups.get(&group).into_iter().flat_map(|group| group.open.iter().copied())
     }
 
-    /// Returns the origin logs, of all ordering groups, that this store is not finished with. Either the log's
-    /// final length is not committed yet, or some of its records are not durable in this store.
+    /// Returns all [origin logs](crate#logs) that this store is not finished with. Either the log's final length is not
+    /// committed yet, or some of its messages are not on this store's disk.
     pub fn all_open(&self) -> impl Iterator<Item = LogNo> + '_ {
         self.groups.values().flat_map(|group| group.open.iter().copied())
     }
@@ -145,8 +151,8 @@ impl LogCatalog {
             .unwrap_or(0)
     }
 
-    /// Returns the origin logs whose final length is committed, but of which this store has not received all
-    /// records.
+    /// Returns the [origin logs](crate#logs) whose final length is committed, but of which this store has not received
+    /// all messages. The store must copy the rest from another replica.
     pub fn missing_records(&self) -> impl Iterator<Item = LogNo> + '_ {
         let is_short = |log: &LogState| log.closed.is_some_and(|end| log.accepted_end() < end);
         self.all_open().filter(move |no| is_short(self.log(*no)))
@@ -159,8 +165,8 @@ impl LogCatalog {
         self.logs.values().filter(is_incomplete).filter(|log| is_counted(log.log_id.bucket)).count()
     }
 
-    /// Returns the number of records that are known to be ordered, but are not durable here. It counts only the buckets
-    /// for which `is_counted` returns `true`.
+    /// Returns the number of messages that are known to have got an ID or been discarded, but are not on this store's
+    /// disk. It counts only the [buckets](crate#logs) (shards of topics) for which `is_counted` returns `true`.
     pub fn missing_record_count(&self, is_counted: impl Fn(Bucket) -> bool) -> u64 {
         self.logs.values().filter(|log| is_counted(log.log_id.bucket)).map(LogState::missing_records).sum()
     }
@@ -228,7 +234,7 @@ impl LogCatalog {
         }
     }
 
-    /// Returns the state of the origin log with the store-local number `no`, for modification.
+    /// Returns, for modification, this store's progress on the [origin log](crate#logs) that it numbers `no`.
     ///
     /// # Panics
     /// Panics in the same cases as [`LogCatalog::log`].
@@ -257,11 +263,11 @@ impl LogCatalog {
         no
     }
 
-    /// Notes that this store has received consecutive records of origin log `no`, starting at sequence `from`.
-    /// `records` gives the topic and producer of each, as one [`Run`] per record.
+    /// Notes that this store has received consecutive messages (records) of the [origin log](crate#logs) `no`, starting
+    /// at position `from`. `records` gives the topic and producer of each, as one [`Run`] per record.
     ///
-    /// Records that the store already has are ignored. If the store lacks a record before `from`, all of `records`
-    /// are rejected, because the log must not have gaps.
+    /// Records that the store already has are ignored. If the store lacks a record before `from`, all of `records` are
+    /// rejected, because the log must not have gaps.
     pub fn accept(&mut self, no: LogNo, from: Sequence, records: &[Run]) -> AcceptResult {
         let log = self.log_mut(no);
         let accepted = log.accept(from, records.len() as u64);
@@ -274,12 +280,12 @@ impl LogCatalog {
         accepted
     }
 
-    /// Skips the records of origin log `no` that this store has not received, up to sequence `end` (exclusive). Use it
-    /// for records that were deleted before this store could replicate them. The skip stops early at the first record
-    /// that is not ordered yet.
+    /// Skips the messages (records) of the [origin log](crate#logs) `no` that this store has not received, up to
+    /// position `end` (exclusive). Use it for records that expired before this store could replicate them. The skip
+    /// stops early at the first record that still waits for its ID.
     ///
-    /// Returns the skipped sequences, which the caller must note on disk, or `None` if there are none. The caller must
-    /// first confirm the deletion with [`Catalog::trimmed_until`](crate::store::Catalog::trimmed_until).
+    /// Returns the skipped positions, which the caller must note on disk, or `None` if there are none. The caller must
+    /// first confirm the deletion with [`Catalog::first_to_keep`](crate::store::Catalog::first_to_keep).
     pub fn skip(&mut self, no: LogNo, end: Sequence) -> Option<Range<Sequence>> {
         let log = self.logs.get_mut(&no)?;
         let (from, end) = (log.accepted_end(), end.min(log.ordered_end()));
@@ -289,9 +295,11 @@ impl LogCatalog {
         })
     }
 
-    /// Passes in the topics and producers of an origin log's records, which the caller has read from disk for a
-    /// [`CatalogEffect::LoadRuns`]. `runs` must be consecutive, and each comes with the sequence of its first
-    /// record. Appends the actions that the caller must take next to `effects`.
+    /// Passes in the topics and producers of an [origin log](crate#logs)'s messages, which the caller has read from
+    /// disk for a [`CatalogEffect::LoadRuns`]. The store needs them to report those messages, so that they get IDs.
+    ///
+    /// `runs` must be consecutive, and each comes with the log position of its first message. Appends the actions that
+    /// the caller must take next to `effects`.
     pub fn runs_loaded(&mut self, no: LogNo, runs: &[(Sequence, Run)], effects: &mut Vec<CatalogEffect>) {
         self.runs_loading.remove(&no);
         let Some(log) = self.logs.get_mut(&no) else { return };
@@ -570,13 +578,15 @@ impl LogCatalog {
         self.take_number();
     }
 
-    /// Uses up the next store-local log number at startup, because it belonged to a log of a dropped bucket.
+    /// Skips the next store-local log number at startup, because it belonged to a log that a resize has moved to other
+    /// stores. The logs that are restored afterward thus get the same numbers as before.
     pub fn recover_dropped(&mut self) {
         self.take_number();
     }
 
-    /// Restores, at startup, the mapping from `number`, by which the group's order events refer to an origin log,
-    /// to the store-local number `log`. `log` is `None` if this store does not track that log.
+    /// Restores, at startup, the mapping between the two short numbers of an [origin log](crate#logs): `number` is the
+    /// one that the Raft group `group` uses, and `log` is this store's own. `log` is `None` if this store does not
+    /// track that log.
     pub fn recover_number(&mut self, group: u16, number: u32, log: Option<LogNo>) {
         self.set_number(group, number, log);
     }

@@ -12,10 +12,10 @@ use crate::store::events::InconsistentEvent;
 use crate::store::log::LogNo;
 use crate::store::topic::{IndexRun, TopicIndex, WatermarkStop};
 
-/// A store's state for the topics in the buckets that it replicates.
+/// A store's state for the topics that it replicates: their names, their options, and where their messages are stored.
 ///
-/// A deleted topic keeps its [`TopicIndex`] until its records have been removed from disk. After that, only its ID
-/// is remembered.
+/// A deleted topic keeps its [`TopicIndex`] until its messages have been removed from disk. After that, only its ID is
+/// remembered.
 #[derive(Clone, Debug, Default)]
 pub struct TopicCatalog {
     topics: BTreeMap<TopicId, TopicIndex>,
@@ -54,7 +54,7 @@ impl TopicCatalog {
         self.topics.range(id..).map(|(&id, topic)| (id, topic))
     }
 
-    /// Returns `true` if an order event has deleted the topic.
+    /// Returns `true` if this store has learned that the topic is deleted. Its messages may still be on disk.
     pub fn is_deleted(&self, id: TopicId) -> bool {
         self.purged_topics.contains(&id) || self.topics.get(&id).is_some_and(|topic| topic.deleted)
     }
@@ -90,8 +90,8 @@ impl TopicCatalog {
 
 /// Changes that come from order events.
 impl TopicCatalog {
-    /// Stages the creation of a topic, unless it is already known. The IDs below `first_id` count as expired. Appends
-    /// the database rows to write to `rows`.
+    /// Adds a newly created topic, unless it is already known. The IDs below `first_id`, which is 1 unless the topic is
+    /// restored from a backup, count as expired. Appends the database rows to write to `rows`.
     pub fn stage_created(
         &mut self,
         id: TopicId,
