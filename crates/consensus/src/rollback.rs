@@ -189,8 +189,11 @@ impl RollbackGuard {
                 let map = maps.borrow_and_update().clone();
                 let confirmed = confirmed_by.borrow_and_update().clone();
                 let is_missing = |id: NodeId| id != identity.node && !confirmed.contains(&id);
-                let missing: Vec<_> =
-                    map.voting().nodes_of(identity.role).filter(|node| is_missing(node.id)).collect();
+                let missing: Vec<_> = map
+                    .voter_placement()
+                    .nodes_of(identity.role)
+                    .filter(|node| is_missing(node.id))
+                    .collect();
                 if missing.is_empty() {
                     break;
                 }

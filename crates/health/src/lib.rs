@@ -20,10 +20,12 @@ pub use crate::problems::{DISK_TIME_LEFT_MIN, LAG_MS, disk_severity};
 pub use crate::resize::{copied_percent, stores_to_poll};
 pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};
 
-/// Sets the derived fields of `response`: `problems`, `groups`, `replication`, and each node's `state` and `disk`.
+/// Diagnoses a cluster from the reports of its nodes, and adds the result to `response`: the problems and summaries
+/// that `trunkline status` and the console show.
 ///
-/// The inputs are `map`, which has version 0 if the cluster is not initialized, and the fields `nodes`, `datacenter`,
-/// `cut_off` and `change`. `polls` has the bucket sizes of the [`stores_to_poll`] that have responded.
+/// It reads the fields `nodes`, `datacenter`, `cut_off` and `change`, and sets `problems`, `groups`, `replication`, and
+/// each node's `state` and `disk`. `map` has version 0 if the cluster is not initialized. `polls` has the bucket sizes
+/// of the [`stores_to_poll`] that have responded.
 pub fn assess(response: &mut StatusResponse, map: &ClusterMap, polls: &[PollStoreResponse]) {
     for node in &mut response.nodes {
         node.state = summary::node_state(node, map).into();

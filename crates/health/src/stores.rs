@@ -2,7 +2,7 @@
 
 use trunkline_wire::internal::{GetStatusResponse, ScrubStatus};
 
-/// The space in a store's segment files, in bytes.
+/// The disk space that a store uses for its segment files, which hold the payloads of messages. All sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentSpace {
     /// The size of the files.
@@ -13,7 +13,8 @@ pub struct SegmentSpace {
     pub reclaimable: u64,
 }
 
-/// Returns the space in the segment files of a store, or `None` for other roles and unreachable stores.
+/// Returns the disk space that a store uses for message payloads: in total, for retained messages, and for deleted ones
+/// that it is still reclaiming. Returns `None` if `status` is not that of a reachable store.
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the gauges count bytes")]
 pub fn segment_space(status: &GetStatusResponse) -> Option<SegmentSpace> {
     status.store.as_ref()?;

@@ -54,7 +54,7 @@ pub use pending_payloads::{PendingPayloads, QuotaKey};
 pub use producers::{ProducerLimitError, ProducerTracker};
 pub use progress::{LogProgress, StoreProgress};
 pub use purge::{DurableEnds, MergePlan, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
-pub use release::{RoundBuilder, Standby};
+pub use release::{ReleaseFailover, RoundBuilder};
 pub use reports::Reporter;
 pub use rollover::LogRollover;
 pub use sizes::{SizeChunk, SizeTracker};

@@ -21,7 +21,7 @@ pub fn voters(map: &ClusterMap, group: GroupId) -> Vec<&Node> {
 /// Returns the voters to which the leader of `group` must move it: the target's in [`Phase::Vote`], and otherwise
 /// [`voters`]. The first is the preferred leader.
 pub fn required_voters(map: &ClusterMap, group: GroupId) -> Vec<&Node> {
-    voters_of(map.voting(), group)
+    voters_of(map.voter_placement(), group)
 }
 
 /// Returns [`voters`], followed by the voters of `group` that only the other placement has.

@@ -46,7 +46,10 @@ impl ColumnFamily {
         Self { name, has_payloads: false, prefix: 0, has_filter: false, access: AccessPattern::Any }
     }
 
-    /// Returns a column family for payloads. Its keys have at most 255 bytes.
+    /// Returns a column family for large, immutable values, such as the payloads of messages.
+    ///
+    /// Unlike other values, these are written to append-only segment files outside the database, are not cached, and
+    /// are deleted in the background. A key has at most 255 bytes, and must always have the same value.
     pub const fn for_payloads(name: &'static str) -> Self {
         Self { has_payloads: true, ..Self::new(name) }
     }

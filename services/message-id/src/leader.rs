@@ -388,7 +388,7 @@ fn apply_message(
         }
         Kind::Progress(progress) => leader.progress(source, convert::store_progress(progress)?),
         Kind::Digest(digest) => {
-            member.read(|state| leader.digest(state, source, digest.session, digest.digest))
+            member.read(|state| leader.check_digest(state, source, digest.session, digest.digest))
         }
         Kind::Disconnected(ended) => {
             leader.disconnected(source, ended.session);

@@ -42,7 +42,7 @@ pub(crate) fn register_gauges(registry: &mut Registry, members: &Arc<Members>, r
         "event_history_runs",
         "Size of the order event history from which disconnected stores catch up, in runs of consecutive \
          records",
-        |members| sum(members, |state| state.history().runs()),
+        |members| sum(members, |state| state.history().size_in_runs()),
     );
     let members = members.clone();
     registry.register_collector(collector(move |writer| {

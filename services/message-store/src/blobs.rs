@@ -280,7 +280,7 @@ impl Blobs {
         seq: Sequence,
         orders: &OrderedRuns,
     ) {
-        if store.catalog.trimmed_until(seq, &orders.runs, &orders.discarded_runs) > seq {
+        if store.catalog.first_to_keep(seq, &orders.runs, &orders.discarded_runs) > seq {
             return self.payload_completed(store, log, seq);
         }
         self.awaiting.failed(log, seq);

@@ -143,7 +143,7 @@ impl CatchUp {
                 self.on_copied_records(store, blobs, copied, permit)
             }
             CatchUpInput::TrimmedUntil { from, orders, reply } => {
-                let _ = reply.send(store.catalog.trimmed_until(from, &orders.runs, &orders.discarded_runs));
+                let _ = reply.send(store.catalog.first_to_keep(from, &orders.runs, &orders.discarded_runs));
             }
         }
     }
@@ -395,7 +395,7 @@ impl CatchUp {
         let incomplete: Vec<IncompleteLog> = store
             .catalog
             .logs()
-            .missing_records()
+            .closed_logs_to_copy()
             .filter(|log| store.fetches(store.catalog.log(*log).log_id.bucket))
             .take(LOGS_COPIED_LISTED)
             .map(|log| IncompleteLog::new(store, log))
@@ -570,8 +570,8 @@ impl IndexCopy {
             if !store.catalog.logs().is_closed(&copied_log.name) {
                 let log = store.catalog.logs_mut().open(copied_log.name, copied_log.predecessor, rows);
                 stream.numbers.insert(copied_log.stream_number, log);
-                let (number, ordered) = (copied_log.number, copied_log.ordered);
-                stream.copied.logs.push(CopiedLog { log, number, ordered });
+                let (number, first_unordered) = (copied_log.number, copied_log.ordered);
+                stream.copied.logs.push(CopiedLog { log, number, first_unordered });
             }
         }
         for ordered in part.ordered {

@@ -25,7 +25,7 @@ pub(crate) fn publish(
     let (missing_on_connect, replication) =
         (replication.take_missing_on_connect(), replication.status(store));
     let is_copying = |group| catch_up.is_copying(group);
-    let open = store.catalog.logs().all_open().count();
+    let open = store.catalog.logs().all_unfinished().count();
     metrics.logs_open.set(i64::try_from(open).unwrap_or(i64::MAX));
     metrics.recent_bytes.set(i64::try_from(store.recent.bytes()).unwrap_or(i64::MAX));
     let recent =

@@ -436,7 +436,7 @@ pub(crate) fn on_input(store: &mut StoreState, input: RepairInput) {
 fn is_kept(store: &StoreState, log: &LogId, seq: Sequence, order: Option<&RunOnDisk>) -> bool {
     let is_trimmed = order.is_some_and(|order| {
         let markers = order.discarded.map(|marker| (order.first, marker)).into_iter().collect();
-        store.catalog.trimmed_until(seq, &[(order.first, order.run)], &markers) > seq
+        store.catalog.first_to_keep(seq, &[(order.first, order.run)], &markers) > seq
     });
     !is_trimmed
         && store.catalog.holds(log.bucket)

@@ -406,7 +406,7 @@ impl Replication {
     /// Handles a missing record that a follower needs: sends a skip if it is trimmed, and repairs it otherwise.
     pub(crate) fn on_record_missing(&mut self, store: &StoreState, read: FollowerRead, orders: &OrderedRuns) {
         let FollowerRead { node, stream, log, from } = read;
-        let to = store.catalog.trimmed_until(from, &orders.runs, &orders.discarded_runs);
+        let to = store.catalog.first_to_keep(from, &orders.runs, &orders.discarded_runs);
         if to == from {
             self.repairer.in_background(log, from);
         } else if let Some(state) = store.catalog.logs().get(log)
@@ -665,7 +665,7 @@ impl Replication {
             return;
         }
         let trimmed_end =
-            store.catalog.trimmed_until(state.accepted_end(), &orders.runs, &orders.discarded_runs);
+            store.catalog.first_to_keep(state.accepted_end(), &orders.runs, &orders.discarded_runs);
         if let Some(skipped) = store.catalog.logs_mut().skip(log, trimmed_end.min(until)) {
             tracing::debug!(log = %store.catalog.log(log).log_id, ?skipped, "skipping records that were trimmed before they were replicated");
             self.metrics.skipped.inc_by(skipped.end - skipped.start);
@@ -861,7 +861,7 @@ impl Replication {
 
 /// Forgets the progress of stores that no longer hold a bucket, and derives the ack levels from the new replicas.
 fn recount_copies(store: &mut StoreState, before: &Topology) {
-    for log in store.catalog.logs().all_open().collect::<Vec<_>>() {
+    for log in store.catalog.logs().all_unfinished().collect::<Vec<_>>() {
         let (topology, state) = (&store.layout.topology, store.catalog.log_mut(log));
         let bucket = state.log_id.bucket;
         state.retain_stores(|node| topology.is_holder(node, bucket));

@@ -200,7 +200,7 @@ impl Sequencer {
     pub(crate) fn on_log_closed(&mut self, store: &StoreState, log: LogNo) {
         let log = store.catalog.log(log).log_id;
         if let Some(state) = self.groups.get_mut(&store.catalog.groups().group_of(log.bucket)) {
-            state.reports.closed(log);
+            state.reports.log_completed(log);
             state.dirty = true;
         }
     }

@@ -247,7 +247,7 @@ impl StoreView<LogNo> for StoreState {
     }
 
     fn open_logs(&self) -> impl Iterator<Item = LogNo> {
-        self.catalog.logs().all_open()
+        self.catalog.logs().all_unfinished()
     }
 
     fn log(&self, log: LogNo) -> LogInfo {

@@ -87,7 +87,7 @@ impl Wait {
 /// Returns whether the node may have no leader or no store because of the running change.
 fn is_changing(identity: &Identity, map: &ClusterMap) -> bool {
     if identity.role.is_stateful() {
-        map.node(identity.node).is_none() || map.voting().node(identity.node).is_none()
+        map.node(identity.node).is_none() || map.voter_placement().node(identity.node).is_none()
     } else {
         map.datacenter(&identity.datacenter).is_none()
     }

@@ -34,7 +34,7 @@ pub struct Assignment {
     pub time: Option<EntryTime>,
     /// The group drops its retained [order events](crate#events) up to and including this Raft index, because stores in
     /// two datacenters have saved them. 0 drops nothing.
-    pub events_trim: u64,
+    pub drop_events_through: u64,
     /// The records to order, grouped by origin log.
     pub logs: Vec<LogPart>,
 }
@@ -124,12 +124,12 @@ struct UnnumberedLog {
 }
 
 pub(super) fn serialize<S: Serializer>(assignment: &Assignment, serializer: S) -> Result<S::Ok, S::Error> {
-    let Assignment { map_version, time, events_trim, logs } = assignment;
+    let Assignment { map_version, time, drop_events_through, logs } = assignment;
     let flag_if = |is_present: bool, flag: u64| if is_present { flag } else { 0 };
-    let flags = flag_if(time.is_some(), WITH_TIME) | flag_if(*events_trim > 0, WITH_TRIM);
+    let flags = flag_if(time.is_some(), WITH_TIME) | flag_if(*drop_events_through > 0, WITH_TRIM);
     let mut bytes = time.iter().fold(put(Vec::new(), &(map_version << 2 | flags)), put);
-    if *events_trim > 0 {
-        bytes = put(bytes, events_trim);
+    if *drop_events_through > 0 {
+        bytes = put(bytes, drop_events_through);
     }
     serializer.serialize_bytes(&logs.iter().fold(bytes, put_part))
 }
@@ -184,12 +184,12 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
 fn read(mut bytes: &[u8]) -> postcard::Result<Assignment> {
     let head: u64 = take(&mut bytes)?;
     let time = if head & WITH_TIME > 0 { Some(take(&mut bytes)?) } else { None };
-    let events_trim = if head & WITH_TRIM > 0 { take(&mut bytes)? } else { 0 };
+    let drop_events_through = if head & WITH_TRIM > 0 { take(&mut bytes)? } else { 0 };
     let mut logs = Vec::new();
     while !bytes.is_empty() {
         logs.push(take_part(&mut bytes)?);
     }
-    Ok(Assignment { map_version: head >> 2, time, events_trim, logs })
+    Ok(Assignment { map_version: head >> 2, time, drop_events_through, logs })
 }
 
 fn take_part(bytes: &mut &[u8]) -> postcard::Result<LogPart> {

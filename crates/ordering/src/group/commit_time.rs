@@ -206,7 +206,7 @@ impl CommitClock {
     /// Returns `true` if the voters' wall clocks have jumped by more than [`CLOCK_JUMP_MAX`], and the leader has not
     /// accepted the new time yet. The leader accepts it after [`CLOCK_JUMP_ACCEPTED_AFTER`], or earlier if
     /// [`Self::confirm`] is called.
-    pub fn is_stalled(&self) -> bool {
+    pub fn has_unaccepted_jump(&self) -> bool {
         self.leading.jump.is_some_and(|(_, jump_ms)| jump_ms > ms(CLOCK_JUMP_MAX))
     }
 }
@@ -290,9 +290,9 @@ mod tests {
     fn forward_jump_leaves_retention_time_alone() {
         let mut time = voter();
         assert_eq!(time.now(NOW + DAY + 10, after(10)), times(NOW + DAY + 10, 10, DAY));
-        assert!(time.is_stalled());
+        assert!(time.has_unaccepted_jump());
         assert_eq!(time.now(NOW + 20, after(20)), times(NOW + 20, 20, 0));
-        assert!(!time.is_stalled());
+        assert!(!time.has_unaccepted_jump());
     }
 
     #[test]
@@ -307,7 +307,7 @@ mod tests {
         for jump_ms in [30_000, DAY] {
             let mut time = voter();
             assert_eq!(time.now(NOW - jump_ms, after(10)), times(NOW + 10, 10, 0));
-            assert_eq!(time.is_stalled(), jump_ms == DAY);
+            assert_eq!(time.has_unaccepted_jump(), jump_ms == DAY);
         }
     }
 
@@ -316,7 +316,7 @@ mod tests {
         let mut time = CommitClock::default();
         time.applied(times(NOW + DAY, 500, DAY), START);
         assert_eq!(time.now(NOW + 10, after(10)), times(NOW + 10, 510, 0));
-        assert!(!time.is_stalled());
+        assert!(!time.has_unaccepted_jump());
     }
 
     #[test]
@@ -330,13 +330,13 @@ mod tests {
             assert!(confirmed.confirm());
             assert_eq!(confirmed.now(clock_ms + 1, after(1)), times(clock_ms + 1, 1, 0));
             confirmed.now(clock_ms + DAY, after(2));
-            assert!(confirmed.is_stalled(), "a confirmation covers one jump");
+            assert!(confirmed.has_unaccepted_jump(), "a confirmation covers one jump");
 
             time.now(clock_ms + hour - 1, after(hour - 1));
-            assert!(time.is_stalled());
+            assert!(time.has_unaccepted_jump());
             let accepted = time.now(clock_ms + hour, after(hour));
             assert_eq!((accepted.commit_ms, accepted.ahead_ms), (clock_ms + hour, 0));
-            assert!(!time.is_stalled());
+            assert!(!time.has_unaccepted_jump());
         }
     }
 

@@ -65,7 +65,7 @@ impl EventHistory {
     ///
     /// An `Ordered` event counts as the number of runs that it lists. A `ProducersForgotten` event counts as one run
     /// per producer, and every other event as one run.
-    pub fn runs(&self) -> usize {
+    pub fn size_in_runs(&self) -> usize {
         self.runs
     }
 
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(history.since(3, 9), HistoryRead::Trimmed { from: 4 });
         assert_eq!(indexes(&history.since(4, 9)), [5, 8]);
         history.trim(2);
-        assert_eq!((history.first_index(), history.runs(), history.oldest()), (4, 2, Some(5)));
+        assert_eq!((history.first_index(), history.size_in_runs(), history.oldest()), (4, 2, Some(5)));
     }
 
     #[test]

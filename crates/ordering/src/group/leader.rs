@@ -169,7 +169,7 @@ impl Leader {
     /// - The leader's own checksum differs.
     /// - For two checks in a row, the leader has been unable to order the same message, because no report describes
     ///   that message's topic and producer.
-    pub fn digest(
+    pub fn check_digest(
         &mut self,
         state: &GroupState,
         source: ReportSource,
@@ -225,7 +225,7 @@ impl Leader {
         map_version: u64,
         time: impl FnOnce() -> Option<EntryTime>,
     ) -> Option<Proposal> {
-        if state.history().runs() >= EVENT_RUNS_MAX {
+        if state.history().size_in_runs() >= EVENT_RUNS_MAX {
             return None;
         }
         let orderable_end = |log: &LogId| {
@@ -235,8 +235,8 @@ impl Leader {
         if logs.is_empty() {
             return None;
         }
-        let events_trim = self.history_trim.take_due(state).unwrap_or(0);
-        let assignment = Assignment { map_version, time: time(), events_trim, logs };
+        let drop_events_through = self.history_trim.take_due(state).unwrap_or(0);
+        let assignment = Assignment { map_version, time: time(), drop_events_through, logs };
         Some(self.in_flight.start(Entry::Assign(assignment), ProposalKind::Assignment(ends)))
     }
 
@@ -278,8 +278,8 @@ impl Leader {
         self.propose_ended_incarnations(state, &mut proposals);
         proposals.extend(self.propose_close_logs(state, map_version));
         proposals.extend(self.propose_forget_producers(state, map_version));
-        if let Some(events_trim) = self.history_trim.take_due(state) {
-            let assignment = Assignment { map_version, time: time(), events_trim, logs: Vec::new() };
+        if let Some(drop_events_through) = self.history_trim.take_due(state) {
+            let assignment = Assignment { map_version, time: time(), drop_events_through, logs: Vec::new() };
             proposals
                 .push(self.in_flight.start(Entry::Assign(assignment), ProposalKind::Assignment(Vec::new())));
         }
@@ -293,7 +293,7 @@ impl Leader {
     /// Call it after [`Leader::set_replicas`], and once per second.
     pub fn propose_fence(&mut self, state: &GroupState) -> Option<Proposal> {
         let kind = ProposalKind::Fence(self.replicas.fence().map_version);
-        if self.replicas.fence().map_version <= state.fence() || self.in_flight.contains(&kind) {
+        if self.replicas.fence().map_version <= state.fence_version() || self.in_flight.contains(&kind) {
             return None;
         }
         let mut fence = self.replicas.fence().clone();
@@ -323,10 +323,10 @@ impl Leader {
         let complete = |&(_, log): &(u32, &OpenLog)| {
             let Some(index) = state.logs().closable_from(&log.log_id) else { return false };
             let exact = |store| self.sessions.exact_end(store, &log.log_id, index);
-            self.replicas.all_confirm(log.log_id.bucket, |store| exact(store) == Some(log.ordered))
+            self.replicas.all_confirm(log.log_id.bucket, |store| exact(store) == Some(log.first_unordered))
         };
         let logs = state.logs().iter().filter(complete).take(LOGS_CLOSED_MAX);
-        let logs: Vec<(u32, Sequence)> = logs.map(|(number, log)| (number, log.ordered)).collect();
+        let logs: Vec<(u32, Sequence)> = logs.map(|(number, log)| (number, log.first_unordered)).collect();
         (!logs.is_empty())
             .then(|| self.in_flight.start(Entry::CloseLogs { map_version, logs }, ProposalKind::CloseLogs))
     }

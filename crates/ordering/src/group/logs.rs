@@ -31,7 +31,7 @@ pub struct OpenLog {
     /// The log's ID.
     pub log_id: LogId,
     /// The position of the first record that has neither got an ID nor been discarded. It starts at 1.
-    pub ordered: Sequence,
+    pub first_unordered: Sequence,
     /// The earlier log whose records must get their IDs first.
     pub dependency: LogDependency,
     /// The position after the log's last record, as the writer's next log states it in its [`Predecessor`], and the
@@ -113,9 +113,9 @@ impl LogTable {
     ///
     /// The result is 1 for a log that no Raft entry has named yet, and `None` for a log that is closed (finished and
     /// fully ordered).
-    pub fn ordered(&self, log: &LogId) -> Option<Sequence> {
+    pub fn first_unordered(&self, log: &LogId) -> Option<Sequence> {
         match self.find(log) {
-            Some(open) => Some(open.ordered),
+            Some(open) => Some(open.first_unordered),
             None => (!self.is_closed(log)).then_some(Sequence::FIRST),
         }
     }
@@ -134,7 +134,7 @@ impl LogTable {
     pub(super) fn closable_from(&self, log: &LogId) -> Option<u64> {
         let open = self.find(log)?;
         let by_incarnation = self.ended(log.node).filter(|&(counter, _)| log.incarnation.counter < counter);
-        let by_successor = open.declared_end.filter(|&(end, _)| open.ordered == end);
+        let by_successor = open.declared_end.filter(|&(end, _)| open.first_unordered == end);
         by_incarnation.into_iter().map(|(_, at)| at).chain(by_successor.map(|(_, at)| at)).min()
     }
 
@@ -151,7 +151,7 @@ impl LogTable {
             LogDependency::After(predecessor) => {
                 let log_id = LogId { ordinal: Ordinal(predecessor.ordinal), ..*log };
                 match self.find(&log_id) {
-                    Some(open) => open.ordered >= predecessor.end,
+                    Some(open) => open.first_unordered >= predecessor.end,
                     None => self.is_closed(&log_id),
                 }
             }
@@ -243,7 +243,7 @@ impl LogTable {
         self.numbers.insert(log_id, self.last_number);
         self.open.insert(
             self.last_number,
-            OpenLog { log_id, ordered: Sequence::FIRST, dependency, declared_end: None, last: None },
+            OpenLog { log_id, first_unordered: Sequence::FIRST, dependency, declared_end: None, last: None },
         );
         Ok(self.last_number)
     }
@@ -265,7 +265,7 @@ impl LogTable {
     /// Closes a log and returns its ID, if it has ended and is ordered exactly up to `end`.
     pub(super) fn close(&mut self, number: u32, end: Sequence) -> Option<LogId> {
         let open = self.open.get(&number)?;
-        if open.ordered != end || self.closable_from(&open.log_id).is_none() {
+        if open.first_unordered != end || self.closable_from(&open.log_id).is_none() {
             return None;
         }
         self.close_at_ordered_end(number).map(|closed| closed.log_id)

@@ -322,7 +322,7 @@ fn store_log(number: u32, log: &OpenLog) -> StoredLog {
     StoredLog {
         number,
         log_id: log.log_id,
-        ordered: log.ordered,
+        ordered: log.first_unordered,
         dependency: match log.dependency {
             LogDependency::Unknown => StoredDependency::Unknown,
             LogDependency::First => StoredDependency::First,
@@ -345,7 +345,7 @@ fn restore_log(stored: StoredLog) -> (u32, OpenLog) {
     };
     let last = stored.last.map(|(topic, producer_seq)| Run::single(topic, producer_seq));
     let StoredLog { number, log_id, ordered, declared_end, .. } = stored;
-    (number, OpenLog { log_id, ordered, dependency, declared_end, last })
+    (number, OpenLog { log_id, first_unordered: ordered, dependency, declared_end, last })
 }
 
 fn store_closed((bucket, node, lane): (Bucket, NodeId, Lane), closed: &IntervalSet) -> StoredClosed {

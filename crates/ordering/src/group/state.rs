@@ -151,7 +151,7 @@ impl GroupState {
 
     /// Returns the lowest version of the cluster map under which this group still accepts a leader's proposals. A
     /// [`Fence`] raises it during a resize. It is 0 until the first one.
-    pub fn fence(&self) -> u64 {
+    pub fn fence_version(&self) -> u64 {
         self.fence.map_version
     }
 
@@ -206,13 +206,13 @@ impl GroupState {
         let result = match entry {
             // **Invariant** (I2, I4, I10): these decisions count the replicas of the proposer's map. The proposer may
             // have had an old map, or the proposal may have been in flight when the fence was committed.
-            Entry::Assign(Assignment { map_version, .. }) if *map_version < self.fence() => {
+            Entry::Assign(Assignment { map_version, .. }) if *map_version < self.fence_version() => {
                 ApplyResult::Assigned { records: 0 }
             }
             Entry::CloseLogs { map_version, .. }
             | Entry::ForgetProducers { map_version, .. }
             | Entry::Trim(Trim { map_version, .. })
-                if *map_version < self.fence() =>
+                if *map_version < self.fence_version() =>
             {
                 ApplyResult::Changed(0)
             }
@@ -301,7 +301,7 @@ impl GroupState {
     /// yet, so the leader proposes it again.
     fn apply_fence(&mut self, index: u64, fence: &Fence, events: &mut Vec<OrderEvent>) -> ApplyResult {
         // A late fence must not close the logs of a store that has regained the bucket since.
-        if fence.map_version <= self.fence() {
+        if fence.map_version <= self.fence_version() {
             return ApplyResult::Changed(0);
         }
         let drained: BTreeSet<(NodeId, Bucket)> = fence
@@ -314,7 +314,7 @@ impl GroupState {
         let to_close: Vec<u32> = to_close.map(|(number, _)| number).collect();
         for &number in to_close.iter().take(ENTRY_EVENT_RUNS_MAX) {
             let closed = self.logs.close_at_ordered_end(number).expect("the log was found above");
-            events.push(OrderEvent::LogClosed { number, log: closed.log_id, end: closed.ordered });
+            events.push(OrderEvent::LogClosed { number, log: closed.log_id, end: closed.first_unordered });
         }
         if to_close.len() <= ENTRY_EVENT_RUNS_MAX {
             for &node in &fence.retired {
@@ -329,7 +329,7 @@ impl GroupState {
 
     fn assign(&mut self, index: u64, assignment: &Assignment, events: &mut Vec<OrderEvent>) -> ApplyResult {
         self.time = assignment.time.map_or(self.time, |time| self.time.advanced_to(time));
-        self.history.trim(assignment.events_trim);
+        self.history.trim(assignment.drop_events_through);
         let records = assignment.logs.iter().map(|part| self.assign_part(index, part, events)).sum();
         ApplyResult::Assigned { records }
     }
@@ -345,7 +345,7 @@ impl GroupState {
             self.logs.resolve(index, &part.log, &mut |number, log| events.push(log_opened(number, log)));
         let Ok(number) = resolved else { return 0 };
         let Some(&log) = self.logs.get(number) else { return 0 };
-        if part.from > log.ordered || !self.logs.may_order(&log.log_id, log.dependency) {
+        if part.from > log.first_unordered || !self.logs.may_order(&log.log_id, log.dependency) {
             return 0;
         }
         let runs_max = ENTRY_EVENT_RUNS_MAX.saturating_sub(events.iter().map(OrderEvent::run_count).sum());
@@ -353,9 +353,14 @@ impl GroupState {
         self.discards.record_discard(index, runs.iter().any(OrderedRun::is_discarded));
         let records = runs.iter().map(|run| run.count).sum();
         if records > 0 {
-            events.push(OrderEvent::Ordered { number, bucket: log.log_id.bucket, from: log.ordered, runs });
+            events.push(OrderEvent::Ordered {
+                number,
+                bucket: log.log_id.bucket,
+                from: log.first_unordered,
+                runs,
+            });
             let open = self.logs.get_mut(number).expect("the log was resolved above");
-            (open.ordered, open.last) = (log.ordered + records, last);
+            (open.first_unordered, open.last) = (log.first_unordered + records, last);
         }
         records
     }
@@ -373,9 +378,9 @@ impl GroupState {
     ) -> (Vec<OrderedRun>, Option<Run>) {
         let now = LastPush { index, retention_ms: self.time.retention_ms };
         let mut sequenced = SequencedRuns { runs: Vec::new(), max: runs_max };
-        let mut skip = log.ordered - part.from;
+        let mut skip = log.first_unordered - part.from;
         // The record just before the next one to sequence, which may be in the middle of the part.
-        let (mut previous, mut ordered) = (log.last, log.ordered);
+        let (mut previous, mut ordered) = (log.last, log.first_unordered);
         for run in &part.runs {
             let skipped = skip.min(run.count);
             skip -= skipped;

@@ -27,11 +27,12 @@ impl Backlog {
     /// that were assigned under older maps. With `fence` 0, the store needs only an index of each bucket.
     pub fn at_fence(catalog: &Catalog, fence: u64, is_needed: impl Fn(Bucket) -> bool) -> Option<Self> {
         let groups = catalog.groups();
-        let has_fence = |bucket| catalog.is_indexed(bucket) && groups.fence(groups.group_of(bucket)) >= fence;
+        let has_fence =
+            |bucket| catalog.is_indexed(bucket) && groups.fence_version(groups.group_of(bucket)) >= fence;
         if !catalog.buckets().iter().all(|(bucket, _)| !is_needed(bucket) || has_fence(bucket)) {
             return None;
         }
-        let logs = catalog.logs().all_open().map(|no| (no, catalog.log(no)));
+        let logs = catalog.logs().all_unfinished().map(|no| (no, catalog.log(no)));
         let lacking = logs.filter(|(_, log)| is_needed(log.log_id.bucket) && log.missing_records() > 0);
         Some(Self {
             ends: lacking.map(|(no, log)| (no, log.durable_end() + log.missing_records())).collect(),

@@ -476,7 +476,7 @@ impl Catalog {
         let mut logs = Vec::new();
         for source in copied.logs {
             if self.logs.stage_copy(group, source, rows) {
-                logs.push((source.log, source.ordered));
+                logs.push((source.log, source.first_unordered));
             }
         }
         for (node, counter) in copied.incarnations_ended {
@@ -621,7 +621,7 @@ impl Catalog {
     /// 4. Delete the returned batch from disk.
     ///
     /// Returns `None` if `plan` is outdated, because another batch was deleted since step 1.
-    pub fn purge(&mut self, plan: &PurgePlan, runs: &[IndexRun], all: bool) -> Option<PurgeBatch> {
+    pub fn next_purge_batch(&mut self, plan: &PurgePlan, runs: &[IndexRun], all: bool) -> Option<PurgeBatch> {
         self.topics.get(plan.topic).filter(|topic| topic.purged_below == plan.from)?;
         let (page, purged_below) =
             plan.next_page(runs, all, |snapshot, log, end| self.logs.was_durable(snapshot, log, end));
@@ -684,7 +684,7 @@ impl Catalog {
     /// The caller reads `orders` and `markers` from disk. Both are keyed by the first position of a range of records:
     /// - `orders` holds the topics and message IDs of the log's records, starting with the range that contains `from`.
     /// - `markers` holds the ranges of records that got no ID and have not been deleted from disk yet.
-    pub fn trimmed_until(
+    pub fn first_to_keep(
         &self,
         from: Sequence,
         orders: &[(Sequence, OrderedRun)],

@@ -16,7 +16,7 @@ pub struct CopiedLog {
     /// The number by which the Raft group refers to the log, or `None` if the log's length is final.
     pub number: Option<u32>,
     /// The position of the first record that has neither got an ID nor been discarded.
-    pub ordered: Sequence,
+    pub first_unordered: Sequence,
 }
 
 /// One topic's metadata and range of message IDs, according to the store from which a [`CopiedIndex`] was copied.

@@ -85,14 +85,14 @@ impl<'a> RoundBuilder<'a> {
 /// One replica, the *owner*, releases the messages when they are due. The others only watch, and take over one at a
 /// time if due messages get no IDs.
 #[derive(Clone, Copy, Debug)]
-pub struct Standby {
+pub struct ReleaseFailover {
     /// This store's place among the topic's replicas, by distance from the Raft leader. The nearest has 0.
     pub rank: u32,
     /// The longest round-trip time between two datacenters.
     pub round_trip: Duration,
 }
 
-impl Standby {
+impl ReleaseFailover {
     /// Returns how long this store waits for another replica to release due delayed messages, before it considers
     /// taking over. Stores farther from the Raft leader wait longer, so that one takes over at a time.
     pub fn patience(&self) -> Duration {
@@ -236,8 +236,8 @@ mod tests {
 
     #[test]
     fn takeover_waits_for_a_working_owner() {
-        let (standby, ms) =
-            (Standby { rank: 1, round_trip: Duration::from_millis(100) }, Duration::from_millis);
+        let (failover, ms) =
+            (ReleaseFailover { rank: 1, round_trip: Duration::from_millis(100) }, Duration::from_millis);
         for (pending_bytes, owner_idle, wait) in [
             (None, Duration::MAX, ms(900)),
             (Some(0), Duration::MAX, ms(900)),
@@ -245,7 +245,7 @@ mod tests {
             (None, ms(100), ms(5_900)),
             (Some(0), ms(100), ms(60_900)),
         ] {
-            let takes_over = |stalled| standby.takes_over(stalled, pending_bytes, owner_idle);
+            let takes_over = |stalled| failover.takes_over(stalled, pending_bytes, owner_idle);
             assert_eq!([wait - ms(1), wait].map(takes_over), [false, true], "{wait:?}");
         }
     }

@@ -53,7 +53,7 @@ impl Reporter {
         self.first_due = true;
         self.reported.clear();
         self.closed.clear();
-        self.touched = catalog.logs().open_in(self.group).collect();
+        self.touched = catalog.logs().unfinished_in(self.group).collect();
     }
 
     /// Notes that the [origin log](crate#logs) `log` has changed, for example because more of its messages are on disk.
@@ -69,7 +69,7 @@ impl Reporter {
     ///
     /// If earlier reports listed the log, the next report asks the leader to forget what this store has reported
     /// about it.
-    pub fn closed(&mut self, log: LogId) {
+    pub fn log_completed(&mut self, log: LogId) {
         if self.reported.contains_key(&log) {
             self.closed.insert(log);
         }

@@ -36,7 +36,7 @@ impl UnknownTopics {
     pub fn check(&mut self, catalog: &Catalog, now: Duration) -> (u64, Vec<(LogId, TopicId)>) {
         let before = std::mem::take(&mut self.blocked);
         let (mut records, mut due) = (0, Vec::new());
-        for no in catalog.logs().all_open() {
+        for no in catalog.logs().all_unfinished() {
             let log = catalog.log(no);
             if !catalog.is_indexed(log.log_id.bucket) {
                 continue;

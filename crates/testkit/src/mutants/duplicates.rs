@@ -41,7 +41,7 @@ impl Dedupe {
             },
             LogReference::Id { log_id: name, .. } => (state.logs().find(&name), name),
         };
-        let ordered = open.map_or(Sequence::FIRST, |open| open.ordered);
+        let ordered = open.map_or(Sequence::FIRST, |open| open.first_unordered);
         if part.from > ordered {
             return;
         }

@@ -155,7 +155,7 @@ impl BrokenMachine {
                     LogReference::Number(number) => self.state.logs().get(*number),
                     LogReference::Id { log_id: name, .. } => self.state.logs().find(name),
                 };
-                part.from = open.map_or(part.from, |log| log.ordered.max(part.from));
+                part.from = open.map_or(part.from, |log| log.first_unordered.max(part.from));
             }
         }
         entry
@@ -248,7 +248,7 @@ impl Group for BrokenGroup {
     ) -> BoxFuture<'static, Result<Committed, ProposeError>> {
         let entry = match (self.bug, Entry::decode(&entry)) {
             (OrderingBug::DropsEvents, Ok(Entry::Assign(mut assignment))) => {
-                assignment.events_trim = self.history.applied.load(Ordering::Relaxed);
+                assignment.drop_events_through = self.history.applied.load(Ordering::Relaxed);
                 Entry::Assign(assignment).encode().into()
             }
             (_, Ok(Entry::Assign(mut assignment))) => {

@@ -246,8 +246,11 @@ impl ClusterMap {
         }
     }
 
-    /// Returns the placement whose voters the Raft groups must have.
-    pub fn voting(&self) -> PlacementRef<'_> {
+    /// Returns the placement (the set of nodes) from which the Raft groups must take their voting members.
+    ///
+    /// That is the map's own placement, except in [`Phase::Vote`] of a resize. In that phase, the groups move to the
+    /// target's nodes while the old stores still serve clients.
+    pub fn voter_placement(&self) -> PlacementRef<'_> {
         match &self.change {
             Some(Change { phase: Phase::Vote, other, .. }) => other.view(),
             _ => self.placement(),
@@ -389,8 +392,11 @@ impl ClusterMap {
         Some(next)
     }
 
-    /// Returns the map of a switch that was committed as `version`, or `None` unless this map directly precedes it.
-    pub fn switched(&self, version: u64) -> Option<Self> {
+    /// Computes the map in which a resize *switches* clients from the old stores to the new ones. A store uses it when
+    /// a peer reports that the switch was committed as map version `version`, before that map has arrived.
+    ///
+    /// Returns `None` unless this map is the last one before that switch.
+    pub fn after_switch(&self, version: u64) -> Option<Self> {
         if self.phase() == Some(Phase::Vote) && self.version + 1 == version { self.advance() } else { None }
     }
 

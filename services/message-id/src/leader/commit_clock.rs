@@ -60,7 +60,7 @@ impl GroupClock {
     }
 
     fn report(&mut self) {
-        let is_stalled = self.clock.is_stalled();
+        let is_stalled = self.clock.has_unaccepted_jump();
         self.stalled.set(is_stalled.into());
         if is_stalled && !self.was_stalled {
             tracing::warn!(

@@ -134,7 +134,7 @@ impl Poller {
 
     /// Queries the other voters only if this node has not applied the fence of `map` itself.
     async fn fence(&self, map: &ClusterMap, group: GroupId) -> u64 {
-        let own = self.members.healthy(group).map_or(0, |member| member.read(GroupState::fence));
+        let own = self.members.healthy(group).map_or(0, |member| member.read(GroupState::fence_version));
         if own >= map.fence {
             return own;
         }

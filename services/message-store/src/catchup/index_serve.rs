@@ -39,8 +39,8 @@ pub(super) fn snapshot(
     guard: watch::Receiver<()>,
 ) -> IndexSnapshot {
     let event_index = store.catalog.groups().events_from(group) - 1;
-    let open = store.catalog.logs().open_in(group).map(|log_no| (log_no, store.catalog.log(log_no)));
-    let selected = open.filter(|(_, log)| buckets.contains(&log.log_id.bucket) && log.is_registered());
+    let open = store.catalog.logs().unfinished_in(group).map(|log_no| (log_no, store.catalog.log(log_no)));
+    let selected = open.filter(|(_, log)| buckets.contains(&log.log_id.bucket) && log.is_known_to_group());
     let logs = selected.map(|(log_no, log)| CopiedLog {
         number: log_no.0,
         log: Some(log.log_id.into()),
@@ -83,7 +83,7 @@ pub(super) fn snapshot(
     IndexSnapshot {
         event_index,
         logs: logs.collect(),
-        in_memory: store.catalog.logs().open_in(group).collect(),
+        in_memory: store.catalog.logs().unfinished_in(group).collect(),
         topics: topics.chain(purged).collect(),
         producers,
         incarnations_ended: ended.collect(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use trunkline_ordering::store::Standby;
+use trunkline_ordering::store::ReleaseFailover;
 use trunkline_types::limits::RELEASES_PENDING_MAX;
 use trunkline_types::releases::{DueKey, Releases};
 use trunkline_types::{MessageId, NodeId};
@@ -149,16 +149,19 @@ impl Planner<'_> {
     /// Gives the other replicas time, and then decides whether this store takes over.
     async fn stand_by(&mut self, rank: usize, stall: Stall) -> Result<(), DelayError> {
         let (log, ctx) = (self.log, &self.log.context.rpc.ctx);
-        let standby =
-            Standby { rank: u32::try_from(rank).unwrap_or(1), round_trip: ctx.map().round_trip_worst() };
-        sleep(standby.patience()).await;
+        let failover = ReleaseFailover {
+            rank: u32::try_from(rank).unwrap_or(1),
+            round_trip: ctx.map().round_trip_worst(),
+        };
+        sleep(failover.patience()).await;
         log.refresh().await?;
         let releases = log.releases();
         if !stall.continues(&releases) {
             return Ok(());
         }
         let owner_idle = log.context.voters.idle_time(releases.owner);
-        let takes_over = |pending_bytes| standby.takes_over(stall.since.elapsed(), pending_bytes, owner_idle);
+        let takes_over =
+            |pending_bytes| failover.takes_over(stall.since.elapsed(), pending_bytes, owner_idle);
         self.takes_over = match releases.pending.front() {
             None => takes_over(None),
             // The first check avoids the read while the owner works through a backlog.

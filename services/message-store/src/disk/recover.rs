@@ -88,7 +88,7 @@ pub(crate) async fn recover(
     recover_topics(storage, &mut catalog).await?;
     let mut effects = Vec::new();
     catalog.recovered(&mut effects);
-    for log in catalog.logs().all_open().map(|log| catalog.log(log).log_id) {
+    for log in catalog.logs().all_unfinished().map(|log| catalog.log(log).log_id) {
         incarnations.observe(log.node, log.incarnation);
     }
     // A payload without a record was never acknowledged, and its transfer will not resume.
@@ -163,7 +163,7 @@ async fn recover_unsequenced(
     catalog: &Catalog,
 ) -> Result<UnsequencedPayloads, StartError> {
     let mut unsequenced = UnsequencedPayloads::new();
-    let logs = catalog.logs().all_open().map(|log| (log, catalog.log(log)));
+    let logs = catalog.logs().all_unfinished().map(|log| (log, catalog.log(log)));
     for (log, state) in logs.filter(|(_, state)| state.log_id.lane == Lane::LARGE) {
         let mut from = state.ordered_end();
         loop {

@@ -154,7 +154,9 @@ impl Purger {
     pub(crate) fn purge_page(&mut self, store: &mut StoreState, loaded: &PurgePage) {
         self.is_busy = false;
         let topic = loaded.purge.topic;
-        let Some(page) = store.catalog.purge(&loaded.purge, &loaded.runs, loaded.is_last) else { return };
+        let Some(page) = store.catalog.next_purge_batch(&loaded.purge, &loaded.runs, loaded.is_last) else {
+            return;
+        };
         self.metrics.purged.inc_by(page.records.iter().map(|(_, range)| range.end - range.start).sum());
         let purged = store.catalog.topic(topic).map(|topic| (topic.earliest(), topic.purged_below));
         let purged_below = purged.map_or(MessageId::MAX, |(_, purged_below)| purged_below);

@@ -27,7 +27,7 @@ impl Worker {
 
     /// Applies the switch that a peer has reported, if this store has the map that precedes it.
     pub(super) fn on_switch_reported(&mut self, version: u64) {
-        if let Some(map) = self.store.layout.map.switched(version) {
+        if let Some(map) = self.store.layout.map.after_switch(version) {
             tracing::debug!(version, "a peer has reported the switch");
             self.adopt(Arc::new(map));
         }

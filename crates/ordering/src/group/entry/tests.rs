@@ -37,7 +37,7 @@ fn golden_bytes() {
     let assign = Assignment {
         map_version: 1,
         time: Some(EntryTime::at(2)),
-        events_trim: 3,
+        drop_events_through: 3,
         logs: vec![named, numbered],
     };
     let opening = LogPart { log: LogReference::Number(5), from: Sequence(9), runs: Vec::new() };
@@ -175,7 +175,7 @@ fn bytes_per_message_stay_small() {
             let part = LogPart { log: LogReference::Number(number), from: Sequence(from), runs: vec![run] };
             let entry = |time| {
                 let logs = vec![part.clone(); logs];
-                let assignment = Assignment { map_version: 3, time, events_trim: 0, logs };
+                let assignment = Assignment { map_version: 3, time, drop_events_through: 0, logs };
                 1 + Entry::Assign(assignment).encode().len()
             };
             // Ten entries per second carry a commit time.
@@ -209,7 +209,7 @@ proptest! {
             logs.push(LogPart { log: LogReference::Number(number), from: Sequence(from), runs: runs.clone() });
         }
         let entry = Entry::Assign(Assignment {
-            map_version: times.0, time: times.1.map(EntryTime::at), events_trim: times.2, logs,
+            map_version: times.0, time: times.1.map(EntryTime::at), drop_events_through: times.2, logs,
         });
         prop_assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
     }

@@ -206,7 +206,7 @@ impl Assigner {
 
     /// Returns the log's first unordered sequence. If the log is closed, drops its state and returns `None`.
     fn ordered_end(&mut self, state: &GroupState, log_id: &LogId) -> Option<Sequence> {
-        let ordered = state.logs().ordered(log_id);
+        let ordered = state.logs().first_unordered(log_id);
         if ordered.is_none() {
             self.logs.remove(log_id);
         }
@@ -232,7 +232,7 @@ impl PendingLog {
     /// Returns the record just before `from`, if it is the last one proposed or the last one ordered.
     fn previous_record(&self, state: &GroupState, log_id: &LogId, from: Sequence) -> Option<Run> {
         let proposed = self.last.filter(|(end, _)| *end == from).map(|(_, run)| run);
-        let ordered = || state.logs().find(log_id).filter(|open| open.ordered == from)?.last;
+        let ordered = || state.logs().find(log_id).filter(|open| open.first_unordered == from)?.last;
         proposed.or_else(ordered)
     }
 }

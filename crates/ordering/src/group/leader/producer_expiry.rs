@@ -78,7 +78,7 @@ fn has_no_unsequenced_records(
     };
     let logs = sessions.logs(store).filter(|(log, _)| log.bucket == topic.bucket());
     let mut waiting = logs.filter_map(|(log_id, durable_end)| {
-        let ordered = state.logs().ordered(&log_id).filter(|ordered| *ordered < durable_end)?;
+        let ordered = state.logs().first_unordered(&log_id).filter(|ordered| *ordered < durable_end)?;
         Some((log_id, ordered, durable_end))
     });
     waiting.all(|(log_id, ordered, durable_end)| {

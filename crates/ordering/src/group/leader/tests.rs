@@ -109,7 +109,7 @@ impl Group {
     }
 
     fn ordered(&self, log: LogId) -> u64 {
-        self.state.logs().ordered(&log).unwrap_or_default().0
+        self.state.logs().first_unordered(&log).unwrap_or_default().0
     }
 
     fn progress(&mut self, store: u64, event_index: u64, ended: &[(LogId, u64)]) {

@@ -41,7 +41,7 @@ fn part(log: LogReference, from: u64, runs: &[(u64, u64)]) -> LogPart {
 }
 
 fn assign(logs: Vec<LogPart>) -> Entry {
-    Entry::Assign(Assignment { map_version: 1, time: None, events_trim: 0, logs })
+    Entry::Assign(Assignment { map_version: 1, time: None, drop_events_through: 0, logs })
 }
 
 fn create(name: &str) -> Entry {
@@ -353,11 +353,11 @@ fn opened_events_include_recently_closed_logs() {
 fn late_entry_reverts_neither_trim_nor_time() {
     let mut group = Group::new();
     group.assign(part_by_id(log(1, 1, 1), 1, &[(1, 1)]));
-    let timed = |ms, events_trim| {
+    let timed = |ms, drop_events_through| {
         Entry::Assign(Assignment {
             map_version: 1,
             time: Some(EntryTime::at(ms)),
-            events_trim,
+            drop_events_through,
             logs: Vec::new(),
         })
     };
@@ -424,7 +424,7 @@ proptest! {
             if step == delete_at { entries.push(Entry::DeleteTopic { topic: TopicId::new(2, Bucket(0)) }); }
             if step == end_at {
                 entries.push(Entry::EndIncarnations { node: NodeId(1), counter: 2 });
-                entries.push(Entry::CloseLogs { map_version: 1, logs: group.state.logs().iter().map(|(n, l)| (n, l.ordered)).collect() });
+                entries.push(Entry::CloseLogs { map_version: 1, logs: group.state.logs().iter().map(|(n, l)| (n, l.first_unordered)).collect() });
             }
             for entry in entries {
                 group.apply(&entry);

@@ -83,7 +83,7 @@ impl GroupCatalog {
     /// Returns the version of the cluster map in the latest [fence](crate#resizing) that this store has received from
     /// the Raft group since it started, or 0. The store then knows all message IDs that the group assigned under older
     /// maps.
-    pub fn fence(&self, group: u16) -> u64 {
+    pub fn fence_version(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.fence)
     }
 

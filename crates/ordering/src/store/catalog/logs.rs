@@ -116,13 +116,13 @@ impl LogCatalog {
 
     /// Returns the [origin logs](crate#logs) of the Raft group `group` that this store is not finished with. Either the
     /// log's final length is not committed yet, or some of its messages are not on this store's disk.
-    pub fn open_in(&self, group: u16) -> impl Iterator<Item = LogNo> + '_ {
+    pub fn unfinished_in(&self, group: u16) -> impl Iterator<Item = LogNo> + '_ {
         self.groups.get(&group).into_iter().flat_map(|group| group.open.iter().copied())
     }
 
     /// Returns all [origin logs](crate#logs) that this store is not finished with. Either the log's final length is not
     /// committed yet, or some of its messages are not on this store's disk.
-    pub fn all_open(&self) -> impl Iterator<Item = LogNo> + '_ {
+    pub fn all_unfinished(&self) -> impl Iterator<Item = LogNo> + '_ {
         self.groups.values().flat_map(|group| group.open.iter().copied())
     }
 
@@ -153,9 +153,9 @@ impl LogCatalog {
 
     /// Returns the [origin logs](crate#logs) whose final length is committed, but of which this store has not received
     /// all messages. The store must copy the rest from another replica.
-    pub fn missing_records(&self) -> impl Iterator<Item = LogNo> + '_ {
+    pub fn closed_logs_to_copy(&self) -> impl Iterator<Item = LogNo> + '_ {
         let is_short = |log: &LogState| log.closed.is_some_and(|end| log.accepted_end() < end);
-        self.all_open().filter(move |no| is_short(self.log(*no)))
+        self.all_unfinished().filter(move |no| is_short(self.log(*no)))
     }
 
     /// Returns the number of origin logs whose final length is committed, but whose records are not all durable in
@@ -176,7 +176,7 @@ impl LogCatalog {
     /// A deletion from disk uses the snapshot to leave alone the records that are written while it runs. Call this
     /// method before reading which records to delete, and pass the result to [`Self::was_durable`].
     pub fn snapshot_durable_ends(&self) -> DurableEnds {
-        let large = self.all_open().filter(|log| self.log(*log).log_id.lane == Lane::LARGE);
+        let large = self.all_unfinished().filter(|log| self.log(*log).log_id.lane == Lane::LARGE);
         DurableEnds::new(large.map(|log| (log, self.durable_end(log))).collect())
     }
 
@@ -195,7 +195,7 @@ impl LogCatalog {
     /// Returns the progress report for a group whose events are durable up to `event_index`.
     pub(super) fn progress(&self, group: u16, event_index: u64) -> StoreProgress {
         let mut progress = StoreProgress { event_index, ..StoreProgress::default() };
-        for no in self.open_in(group) {
+        for no in self.unfinished_in(group) {
             let log = self.log(no);
             let entry = LogProgress { log: log.log_id, durable_end: log.durable_end() };
             match log.closed {
@@ -466,7 +466,7 @@ impl LogCatalog {
     /// Stages another store's state of a log. Returns `false` if this store has forgotten the log.
     pub(super) fn stage_copy(&mut self, group: u16, source: CopiedLog, rows: &mut Vec<RowWrite>) -> bool {
         let Some(log) = self.logs.get_mut(&source.log) else { return false };
-        log.stage_ordered(source.ordered);
+        log.stage_ordered(source.first_unordered);
         let before = log.replace_number(source.number);
         if let Some(number) = source.number {
             self.group_mut(group).numbers.insert(number, Some(source.log));
@@ -478,7 +478,7 @@ impl LogCatalog {
             if let Some(number) = before {
                 self.remove_number(group, number, rows);
             }
-            self.close_log(source.log, source.ordered, rows);
+            self.close_log(source.log, source.first_unordered, rows);
         }
         self.log_registered(source.log);
         true
@@ -534,11 +534,11 @@ impl LogCatalog {
     fn has_successor(&self, log_id: &LogId) -> bool {
         let last = LogId { ordinal: Ordinal(u32::MAX), ..*log_id };
         let mut later = self.log_numbers.range((Bound::Excluded(*log_id), Bound::Included(last)));
-        later.any(|(_, &later)| self.log(later).is_registered()) || self.closed.contains_later(log_id)
+        later.any(|(_, &later)| self.log(later).is_known_to_group()) || self.closed.contains_later(log_id)
     }
 
     fn end_incarnations(&mut self, group: u16, node: NodeId, counter: u32) {
-        let open: Vec<LogNo> = self.open_in(group).collect();
+        let open: Vec<LogNo> = self.unfinished_in(group).collect();
         for no in open {
             let log = self.log_mut(no);
             log.ended |= log.log_id.node == node && log.log_id.incarnation.counter < counter;
@@ -601,7 +601,7 @@ impl LogCatalog {
 
     /// Finishes recovery, and appends the actions that the driver must start.
     pub(super) fn recovered(&mut self, effects: &mut Vec<CatalogEffect>) {
-        let open: Vec<LogNo> = self.all_open().collect();
+        let open: Vec<LogNo> = self.all_unfinished().collect();
         for no in open {
             let ended = self.has_successor(&self.log(no).log_id);
             self.log_mut(no).ended |= ended;

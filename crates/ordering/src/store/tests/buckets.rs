@@ -35,7 +35,7 @@ fn stage_gain(store: &mut Store, event_index: u64, trimmed: MessageId) -> LogNo 
         trimmed,
     };
     let copied = CopiedIndex {
-        logs: vec![CopiedLog { log, number: Some(5), ordered: Sequence(4) }],
+        logs: vec![CopiedLog { log, number: Some(5), first_unordered: Sequence(4) }],
         topics: vec![copied_topic],
         producers: [((topic(1), PRODUCER), std::iter::once(1..4).collect::<IntervalSet>())].into(),
         event_index,

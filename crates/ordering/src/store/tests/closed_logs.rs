@@ -39,7 +39,7 @@ fn closed_log_completes_when_durable() {
         .stage_events(vec![opened(5, log_id(1, 1)), OrderEvent::LogClosed { number: 5, end: Sequence(3) }])
         .unwrap();
     assert_eq!(
-        (store.catalog.logs().missing_records().count(), store.catalog.logs().incomplete_count(|_| true)),
+        (store.catalog.logs().closed_logs_to_copy().count(), store.catalog.logs().incomplete_count(|_| true)),
         (0, 1),
         "all records have been received"
     );
@@ -114,8 +114,8 @@ fn copy_closes_logs_and_tolerates_replay() {
         trimmed: MessageId(1),
     };
     let logs = vec![
-        CopiedLog { log, number: None, ordered: Sequence(3) },
-        CopiedLog { log: later, number: Some(7), ordered: Sequence(2) },
+        CopiedLog { log, number: None, first_unordered: Sequence(3) },
+        CopiedLog { log: later, number: Some(7), first_unordered: Sequence(2) },
     ];
     store
         .index
@@ -161,8 +161,8 @@ fn copy_closes_logs_and_tolerates_replay() {
 fn closed_log_leaves_the_session() {
     let (store, _, mut reports) = closed();
     assert!(reports.is_up_to_date());
-    reports.closed(log_id(1, 1));
-    reports.closed(log_id(2, 1));
+    reports.log_completed(log_id(1, 1));
+    reports.log_completed(log_id(2, 1));
     assert!(!reports.is_up_to_date());
     let report = reports.next(&store.catalog).unwrap();
     let removal = LogReport {

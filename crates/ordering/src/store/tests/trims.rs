@@ -45,7 +45,7 @@ fn rows(of: u64) -> Vec<IndexRun> {
 /// Starts a purge and returns its first page.
 fn purge(store: &mut Store, topic: TopicId, runs: &[IndexRun], all: bool) -> Option<PurgeBatch> {
     let plan = store.catalog.begin_purge(topic)?;
-    store.catalog.purge(&plan, runs, all)
+    store.catalog.next_purge_batch(&plan, runs, all)
 }
 
 #[test]
@@ -138,13 +138,13 @@ fn deleted_topic_is_purged_entirely() {
         apply_events(&mut store, vec![OrderEvent::DurableEverywhere { index: deleted - 1 }]),
         [CatalogEffect::PurgeDiscarded(GROUP)]
     );
-    assert_eq!(store.catalog.trimmed_until(Sequence(1), &orders(), &BTreeMap::new()), Sequence(1));
+    assert_eq!(store.catalog.first_to_keep(Sequence(1), &orders(), &BTreeMap::new()), Sequence(1));
     let effects = apply_events(&mut store, vec![OrderEvent::DurableEverywhere { index: deleted }]);
     assert_eq!(effects, [CatalogEffect::Purge(topic(1)), CatalogEffect::PurgeDiscarded(GROUP)]);
     let page = purge(&mut store, topic(1), &rows(1), true).unwrap();
     assert!(page.whole_topic && page.records.len() == 10, "{page:?}");
     assert!(store.catalog.topic(topic(1)).is_none() && store.catalog.topics().is_deleted(topic(1)));
-    assert_eq!(store.catalog.trimmed_until(Sequence(1), &orders(), &BTreeMap::new()), Sequence(2));
+    assert_eq!(store.catalog.first_to_keep(Sequence(1), &orders(), &BTreeMap::new()), Sequence(2));
     let again = OrderEvent::TopicCreated {
         topic: topic(1),
         first_id: MessageId::FIRST,
@@ -164,7 +164,7 @@ fn deleted_topic_is_purged_entirely() {
 fn only_committed_events_remove_records() {
     let (mut store, _) = two_topics();
     let none = BTreeMap::new();
-    let trimmed_until = |store: &Store, from, markers| store.catalog.trimmed_until(from, &orders(), markers);
+    let trimmed_until = |store: &Store, from, markers| store.catalog.first_to_keep(from, &orders(), markers);
     assert_eq!(trimmed_until(&store, Sequence(1), &none), Sequence(1));
     apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: MessageId(4) }]);
     assert_eq!(
@@ -185,21 +185,21 @@ fn only_committed_events_remove_records() {
         ),
         (Sequence(5), run(1, 3, 7)),
     ];
-    assert_eq!(store.catalog.trimmed_until(Sequence(1), &merged, &none), Sequence(6));
-    assert_eq!(store.catalog.trimmed_until(Sequence(3), &merged, &none), Sequence(6));
+    assert_eq!(store.catalog.first_to_keep(Sequence(1), &merged, &none), Sequence(6));
+    assert_eq!(store.catalog.first_to_keep(Sequence(3), &merged, &none), Sequence(6));
     assert_eq!(
-        store.catalog.trimmed_until(Sequence(3), &merged[1..], &none),
+        store.catalog.first_to_keep(Sequence(3), &merged[1..], &none),
         Sequence(3),
         "a missing run does not count as trimmed"
     );
     // Discarded records may be deleted once their event is durable in every datacenter.
     let orders = [(Sequence(1), run(9, 0, 3)), (Sequence(4), run(1, 1, 1))];
     let markers = BTreeMap::from([(Sequence(1), Discarded { count: 3, group: GROUP, index: 2 })]);
-    assert_eq!(store.catalog.trimmed_until(Sequence(1), &orders, &markers), Sequence(1));
+    assert_eq!(store.catalog.first_to_keep(Sequence(1), &orders, &markers), Sequence(1));
     apply_events(&mut store, vec![OrderEvent::DurableEverywhere { index: 2 }]);
-    assert_eq!(store.catalog.trimmed_until(Sequence(1), &orders, &markers), Sequence(5));
+    assert_eq!(store.catalog.first_to_keep(Sequence(1), &orders, &markers), Sequence(5));
     assert_eq!(
-        store.catalog.trimmed_until(Sequence(1), &orders, &none),
+        store.catalog.first_to_keep(Sequence(1), &orders, &none),
         Sequence(5),
         "records without a marker are already purged"
     );

@@ -50,7 +50,7 @@ fn change_passes_through_four_phases() {
             (Some(phase), version, version, Ok(()))
         );
         assert_eq!((map.node_status(old), map.node_status(new)), (old_status, new_status), "{phase}");
-        assert_eq!(map.voting().node(new).is_some(), new_votes, "{phase}");
+        assert_eq!(map.voter_placement().node(new).is_some(), new_votes, "{phase}");
         assert_eq!(map.change.as_ref().unwrap().switched_in, phase.is_switched().then_some(4));
         assert_eq!(map.target(), moving().target());
         assert!(map.should_run(old, Role::MessageId) && map.should_run(new, Role::MessageId));
@@ -80,8 +80,8 @@ fn round_trips_cover_both_placements() {
 #[test]
 fn switch_follows_only_from_the_preceding_map() {
     let vote = advanced(&moving(), 1);
-    assert_eq!(vote.switched(4), vote.advance());
-    assert_eq!((vote.switched(5), moving().switched(3)), (None, None));
+    assert_eq!(vote.after_switch(4), vote.advance());
+    assert_eq!((vote.after_switch(5), moving().after_switch(3)), (None, None));
 }
 
 #[test]
@@ -89,7 +89,10 @@ fn cancellation_retires_the_added_nodes() {
     for steps in [0, 1] {
         let cancelled = advanced(&moving(), steps).cancel().unwrap().unwrap();
         assert_eq!((cancelled.phase(), cancelled.fence), (Some(Phase::Cancel), cancelled.version));
-        assert_eq!((cancelled.target(), cancelled.voting()), (cancelled.placement(), cancelled.placement()));
+        assert_eq!(
+            (cancelled.target(), cancelled.voter_placement()),
+            (cancelled.placement(), cancelled.placement())
+        );
         assert_eq!(cancelled.cancel(), Ok(None));
         let ended = cancelled.advance().unwrap();
         assert_eq!(ended.placement(), three_datacenters().placement());

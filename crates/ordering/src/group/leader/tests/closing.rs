@@ -107,7 +107,7 @@ fn leader_drops_closed_log_state() {
         assert_eq!(group.next_report(store, 1, vec![removal]), ReportOutcome::Accepted);
         let store_digest = digest([(other_log, Sequence(2))]);
         assert_eq!(
-            group.leader.digest(&group.state, source(store), 1, store_digest),
+            group.leader.check_digest(&group.state, source(store), 1, store_digest),
             ReportOutcome::Accepted
         );
         assert_eq!(group.leader.sessions.logs(NodeId(store)).collect::<Vec<_>>(), [(other_log, Sequence(2))]);

@@ -9,7 +9,7 @@ fn event_trim_requires_two_datacenters() {
     group.leader = group.leader.with_event_runs_kept(RUNS_KEPT);
     let trims = |entries: Vec<Entry>| -> Vec<u64> {
         let trim = |entry| match entry {
-            Entry::Assign(assignment) => assignment.events_trim,
+            Entry::Assign(assignment) => assignment.drop_events_through,
             other => panic!("{other:?}"),
         };
         entries.into_iter().map(trim).collect()
@@ -29,7 +29,7 @@ fn event_trim_requires_two_datacenters() {
     group.progress(3, last, &[]);
     group.progress(4, last - 1, &[]);
     assert_eq!(trims(group.periodic_tasks()), [last - 1], "every replica");
-    assert_eq!(group.state.history().runs(), 1);
+    assert_eq!(group.state.history().size_in_runs(), 1);
 }
 
 #[test]

@@ -41,7 +41,7 @@ fn replaced_store_reports_are_ignored() {
     assert_eq!(group.assign(), None);
     let again = Report { session: 2, first: true, logs: vec![log_report(log(1, 1, 1), 1, 4, &[(1, 3)])] };
     assert_eq!(group.leader.report(&group.state, source(3), again), ReportOutcome::Ignored);
-    assert_eq!(group.leader.digest(&group.state, source(3), 2, 0), ReportOutcome::Ignored);
+    assert_eq!(group.leader.check_digest(&group.state, source(3), 2, 0), ReportOutcome::Ignored);
     assert_eq!(group.leader.progress(source(3), StoreProgress::default()), ReportOutcome::Ignored);
     group.first_report(4, 1, vec![log_report(log(1, 1, 1), 1, 3, &[(1, 2)])]);
     assert_eq!(parts(&group.assign()), [(1, 2)], "only the sibling's records count");

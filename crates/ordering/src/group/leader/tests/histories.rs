@@ -80,8 +80,12 @@ impl History {
                 let store_digest =
                     digest(Self::logs().into_iter().zip(self.durable_ends[store].map(Sequence)));
                 let source = source(STORES[store]);
-                let outcome =
-                    self.group.leader.digest(&self.group.state, source, self.sessions[store], store_digest);
+                let outcome = self.group.leader.check_digest(
+                    &self.group.state,
+                    source,
+                    self.sessions[store],
+                    store_digest,
+                );
                 if outcome == ReportOutcome::Restart {
                     self.restart_session(store);
                 }

@@ -122,7 +122,10 @@ impl Group {
     fn sync_store(&mut self, store: u64, durable_end: u64) {
         self.progress(store, self.index, &[]);
         let store_digest = digest([(log(1, 1, 1), Sequence(durable_end))]);
-        assert_eq!(self.leader.digest(&self.state, source(store), 1, store_digest), ReportOutcome::Accepted);
+        assert_eq!(
+            self.leader.check_digest(&self.state, source(store), 1, store_digest),
+            ReportOutcome::Accepted
+        );
     }
 
     fn forgets(&mut self) -> bool {

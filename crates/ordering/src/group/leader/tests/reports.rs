@@ -29,7 +29,7 @@ fn only_latest_live_report_counts() {
             }
         }),
         ("its digest differs", |group| {
-            let digest = group.leader.digest(&group.state, source(3), 1, 5);
+            let digest = group.leader.check_digest(&group.state, source(3), 1, 5);
             assert_eq!(digest, ReportOutcome::Restart);
         }),
     ];
@@ -79,11 +79,11 @@ fn missing_runs_restart_the_session() {
     assert_eq!(group.assign(), None, "records 1 and 2 are durable but have no runs");
     let digest = digest([(log_id, Sequence(5))]);
     assert_eq!(
-        group.leader.digest(&group.state, source(1), 1, digest),
+        group.leader.check_digest(&group.state, source(1), 1, digest),
         ReportOutcome::Accepted,
         "the report may be in flight"
     );
-    assert_eq!(group.leader.digest(&group.state, source(1), 1, digest), ReportOutcome::Restart);
+    assert_eq!(group.leader.check_digest(&group.state, source(1), 1, digest), ReportOutcome::Restart);
     group.first_report(1, 2, vec![log_report(log_id, 1, 5, &[(1, 4)])]);
     group.assign_all();
     assert_eq!(group.ordered(log_id), 5);

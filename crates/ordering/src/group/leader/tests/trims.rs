@@ -22,7 +22,7 @@ fn assign_ten(group: &mut Group, now_ms: u64) {
 }
 
 fn assign_ten_to(group: &mut Group, topic_counter: u64, now_ms: u64) {
-    let from = group.state.logs().ordered(&log(1, 1, 1)).unwrap_or(Sequence(1));
+    let from = group.state.logs().first_unordered(&log(1, 1, 1)).unwrap_or(Sequence(1));
     let part = LogPart {
         log: LogReference::Id { log_id: log(1, 1, 1), predecessor: None },
         from,
@@ -31,7 +31,7 @@ fn assign_ten_to(group: &mut Group, topic_counter: u64, now_ms: u64) {
     group.apply(&Entry::Assign(Assignment {
         map_version: 1,
         time: Some(EntryTime::at(now_ms)),
-        events_trim: 0,
+        drop_events_through: 0,
         logs: vec![part],
     }));
 }

@@ -23,7 +23,7 @@ fn append(
     let log_id = log(node, 1, 1);
     let (producer, sequence) = (ProducerReference::Id(key.0), key.1);
     let kind = RunKind::WithProducer { topic_counter: topic.counter(), producer, sequence };
-    let from = group.state.logs().ordered(&log_id).unwrap();
+    let from = group.state.logs().first_unordered(&log_id).unwrap();
     let log = LogReference::Id { log_id, predecessor: None };
     assert_eq!(group.assign(LogPart { log, from, runs: vec![PartRun { kind, count }] }), count);
     group.ordered().into_iter().map(|(_, first_id, count)| (first_id, count)).collect()

@@ -6,7 +6,7 @@ use super::*;
 use crate::group::{DrainedStore, ProducerReference, TrimPart};
 
 fn assign_under_map(map_version: u64, logs: Vec<LogPart>) -> Entry {
-    Entry::Assign(Assignment { map_version, time: Some(EntryTime::at(70)), events_trim: 0, logs })
+    Entry::Assign(Assignment { map_version, time: Some(EntryTime::at(70)), drop_events_through: 0, logs })
 }
 
 fn fence(map_version: u64) -> Entry {
@@ -27,7 +27,10 @@ fn fence_rejects_older_assignments() {
     let mut group = Group::new();
     group.assign(part_by_id(log(1, 1, 1), 1, &[(1, 2)]));
     group.apply(&fence(5));
-    assert_eq!((group.state.fence(), group.last_events()), (5, vec![OrderEvent::Fenced { map_version: 5 }]));
+    assert_eq!(
+        (group.state.fence_version(), group.last_events()),
+        (5, vec![OrderEvent::Fenced { map_version: 5 }])
+    );
     let before = group.state.clone();
     for (name, part) in [
         ("more of a log", part_by_number(1, 3, &[(1, 1)])),
@@ -42,7 +45,7 @@ fn fence_rejects_older_assignments() {
         let applied = group.state.applied();
         assert_eq!(GroupState { applied, ..before.clone() }, group.state, "{name}: the state is unchanged");
     }
-    let trim = Assignment { map_version: 4, time: None, events_trim: group.index, logs: Vec::new() };
+    let trim = Assignment { map_version: 4, time: None, drop_events_through: group.index, logs: Vec::new() };
     group.apply(&Entry::Assign(trim));
     assert_eq!(group.state.history(), before.history(), "the event trim may rely on former replicas");
     let current = assign_under_map(5, vec![part_by_number(1, 3, &[(1, 1)])]);
@@ -90,7 +93,7 @@ fn fence_ends_all_incarnations_once() {
     for map_version in [5, 4] {
         assert_eq!(group.apply(&retiring(1, map_version)), ApplyResult::Changed(0));
     }
-    assert_eq!(group.state.fence(), 5, "it never goes back");
+    assert_eq!(group.state.fence_version(), 5, "it never goes back");
     assert_eq!(GroupState::restore(LAYOUT, &group.state.snapshot()), Ok(group.state));
 }
 
@@ -119,7 +122,7 @@ fn fence_takes_effect_after_closing_all_logs() {
     group.apply(&assign(counters.map(|counter| part_by_id(log(1, counter, 1), 1, &[])).collect()));
     for (open, fence) in [(1, 0), (0, 5)] {
         group.apply(&draining(1, 0, 5));
-        assert_eq!((group.state.logs().open_count(), group.state.fence()), (open, fence));
+        assert_eq!((group.state.logs().open_count(), group.state.fence_version()), (open, fence));
     }
 }
 
