@@ -24,6 +24,7 @@ mod fetch;
 mod files;
 mod input;
 mod lag;
+mod listing;
 mod losses;
 mod messages;
 mod nodes;

@@ -18,7 +18,7 @@ use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::{Failure, describe};
 use crate::output::{self, count};
-use crate::{admin, subscriptions};
+use crate::{admin, listing};
 
 /// Maximum number of subscriptions that are listed by name.
 const SUBSCRIPTIONS_LISTED_MAX: usize = 10;
@@ -76,7 +76,7 @@ pub(crate) async fn of_topic(client: &Client, topic: &str) -> Result<String, Fai
         Err(error) => lines
             .push(format!("It also deletes its subscriptions, which cannot be listed: {}", describe(&error))),
     }
-    match subscriptions::list_all(client, "", "").await {
+    match listing::all_subscriptions(client, "", "").await {
         Ok(all) => lines.extend(dead_letter_sources(&all, topic)),
         Err(error) => lines.push(format!("It is unknown whether it is a dead-letter topic: {error}")),
     }

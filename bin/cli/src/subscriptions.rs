@@ -4,9 +4,7 @@ mod detail;
 
 use serde::Serialize;
 use trunkline_client::Client;
-use trunkline_client::api::{
-    ListSubscriptionsRequest, Subscription, SubscriptionOptions, UpdateSubscriptionRequest,
-};
+use trunkline_client::api::{Subscription, SubscriptionOptions, UpdateSubscriptionRequest};
 
 use crate::args::Connection;
 use crate::confirm::Confirm;
@@ -14,7 +12,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::probe_topics::ProbeTopics;
 use crate::subscription_options::UpdateFlags;
-use crate::{losses, output, subscribe};
+use crate::{listing, losses, output, subscribe};
 pub(crate) use detail::Detail;
 
 /// The subcommands of `trunkline subscriptions`.
@@ -86,7 +84,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
     match command {
         Command::List { topic, consumer, probes, connection } => {
             let client = context.client(&connection)?;
-            let subscriptions = list_all(&client, &topic, &consumer).await?;
+            let subscriptions = listing::all_subscriptions(&client, &topic, &consumer).await?;
             let mut table = output::table(&["topic", "consumer", "position"], &[2]);
             for subscription in subscriptions.iter().filter(|listed| probes.shows(&listed.topic, &topic)) {
                 if connection.json {
@@ -168,23 +166,4 @@ fn format_options(mut options: SubscriptionOptions) -> String {
         text += &format!(", label {name}={value}");
     }
     text
-}
-
-/// Returns the matching subscriptions from all pages.
-pub(crate) async fn list_all(
-    client: &Client,
-    topic: &str,
-    consumer: &str,
-) -> Result<Vec<Subscription>, Failure> {
-    let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
-    let mut request = ListSubscriptionsRequest { topic, consumer, ..ListSubscriptionsRequest::default() };
-    let mut subscriptions = Vec::new();
-    loop {
-        let page = client.list_subscriptions(&request).await?;
-        subscriptions.extend(page.subscriptions);
-        request.page_token = page.next_page_token;
-        if request.page_token.is_empty() {
-            return Ok(subscriptions);
-        }
-    }
 }

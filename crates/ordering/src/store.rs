@@ -22,6 +22,7 @@
 
 mod appends;
 mod backlog;
+mod bucket_state;
 mod catalog;
 mod copy;
 mod effects;
@@ -45,7 +46,8 @@ mod tests;
 
 pub use appends::{AppendStage, AppendUpdate, PendingAppends};
 pub use backlog::Backlog;
-pub use catalog::{BucketCatalog, BucketState, Catalog, GroupCatalog, LogCatalog, TopicCatalog};
+pub use bucket_state::BucketState;
+pub use catalog::{BucketCatalog, Catalog, GroupCatalog, LogCatalog, TopicCatalog};
 pub use copy::{CopiedIndex, CopiedLog, CopiedTopic};
 pub use effects::{CatalogEffect, Discarded, RowWrite, StagedChange};
 pub use events::{EntryEvents, InconsistentEvent, OrderEvent};

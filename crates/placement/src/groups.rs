@@ -4,11 +4,6 @@ use trunkline_types::{ClusterMap, DatacenterName, GroupId, GroupKind, Node, Phas
 
 use crate::rendezvous::Subject;
 
-/// Returns the voters of `group` in `datacenter` according to the map's own placement, in order of preference.
-pub fn voters_in<'a>(map: &'a ClusterMap, group: GroupId, datacenter: &DatacenterName) -> Vec<&'a Node> {
-    local_voters(map.placement(), group, datacenter)
-}
-
 /// Returns the voters of `group` in all datacenters of the map's own placement.
 ///
 /// The first voter in the result initializes the group and is its preferred leader. It is in a datacenter with the

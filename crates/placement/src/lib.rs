@@ -12,7 +12,7 @@ mod planner;
 mod rendezvous;
 
 pub use buckets::{holders, holders_in, is_moving, is_replica, replicas, replicas_in, role};
-pub use groups::{all_voters, required_voters, voters, voters_by_distance, voters_in, voters_of};
+pub use groups::{all_voters, required_voters, voters, voters_by_distance, voters_of};
 pub use planner::{
     Disk, Imbalance, ImbalanceCause, Plan, StorePlan, Usage, Warning, compare, imbalances, plan,
 };

@@ -55,7 +55,7 @@ impl fmt::Debug for SimulatedNetwork {
 impl SimulatedNetwork {
     /// Creates a network with zero latency. Must be called on the simulation's runtime.
     pub fn new(random: &Random) -> Self {
-        Self { fabric: Fabric::start(random.fork("network")) }
+        Self { fabric: Fabric::start(random.fork("network"), incoming::arrive) }
     }
 
     /// Takes node addresses and latencies from `map`. The latency of each direction is half the round-trip

@@ -13,6 +13,7 @@
 
 mod context;
 mod copier;
+mod error;
 mod index;
 pub(crate) mod input;
 mod metrics;

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use trunkline_types::ByteSize;
 use trunkline_wire::internal::{ChangePlan, GetChangeResponse, StorePlan};
 
-use super::watch::Watched;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{self, escape};
@@ -39,6 +38,16 @@ impl Outcome {
             Self::Planned | Self::Started | Self::Finished | Self::Unchanged => Ok(()),
         }
     }
+}
+
+/// The result of waiting for a change.
+pub(crate) struct Watched {
+    /// [`Outcome::Running`] after a timeout.
+    pub(crate) outcome: Outcome,
+    /// The last status that the cluster has returned.
+    pub(crate) last: Option<GetChangeResponse>,
+    /// The most copied bytes that the cluster has reported.
+    pub(crate) copied_bytes: u64,
 }
 
 /// The result of a command that starts or cancels a change.

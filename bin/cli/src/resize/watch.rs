@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_wire::internal::{GetChangeRequest, GetChangeResponse, admin_service};
 
-use super::report::{Outcome, describe_progress, describe_waits};
+use super::report::{Outcome, Watched, describe_progress, describe_waits};
 use super::{ChangeClient, is_transient};
 use crate::admin::ADMIN_SETTING;
 use crate::args::duration;
@@ -55,16 +55,6 @@ impl Goal {
         };
         Ok(is_finished.then_some(Outcome::Finished))
     }
-}
-
-/// The result of [`watch`].
-pub(crate) struct Watched {
-    /// [`Outcome::Running`] after a timeout.
-    pub(crate) outcome: Outcome,
-    /// The last status that the cluster has returned.
-    pub(crate) last: Option<GetChangeResponse>,
-    /// The most copied bytes that the cluster has reported.
-    pub(crate) copied_bytes: u64,
 }
 
 /// Waits for `goal`. Ignores responses that describe a map before `map_version`, and continues while the cluster is

@@ -12,11 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 
-pub use self::buckets::{BucketCatalog, BucketState};
+pub use self::buckets::BucketCatalog;
 pub use self::groups::GroupCatalog;
 use self::groups::GroupCount;
 pub use self::logs::LogCatalog;
 pub use self::topics::TopicCatalog;
+use super::bucket_state::BucketState;
 use super::copy::CopiedIndex;
 use super::effects::{CatalogEffect, Discarded, RowWrite, StagedChange};
 use super::events::{EntryEvents, InconsistentEvent, OrderEvent};

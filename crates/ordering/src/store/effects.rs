@@ -2,7 +2,7 @@
 
 use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
-use super::catalog::BucketState;
+use super::bucket_state::BucketState;
 use super::log::LogNo;
 use super::topic::IndexRun;
 use crate::group::OrderedRun;

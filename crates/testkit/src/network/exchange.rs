@@ -5,12 +5,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
+use trunkline_ports::process::TaskGuard;
 use trunkline_ports::{Authentication, TrafficClass};
 use trunkline_types::hash64;
 use trunkline_wire::Status;
 
 use super::cuts::Endpoint;
-use super::incoming::Served;
 
 /// A stream frame with its flow-control permit, which is released when the frame is read.
 pub(super) type Frame = (Bytes, OwnedSemaphorePermit);
@@ -47,6 +47,12 @@ pub(super) enum Message {
 pub(super) enum CallerChannels {
     Call(oneshot::Sender<Result<Bytes, Status>>),
     Stream { opened: Option<oneshot::Sender<()>>, frames: Frames, _ended: oneshot::Sender<()> },
+}
+
+/// The callee's state for one exchange. Dropping it aborts the handler.
+pub(super) struct Served {
+    pub(super) _handler: TaskGuard,
+    pub(super) requests: Option<Frames>,
 }
 
 /// One call or stream, from its start until either side ends it.

@@ -17,7 +17,6 @@ use trunkline_wire::status::{reason, unavailable};
 use super::cuts::{Cuts, Endpoint, Endpoints, Side};
 use super::degradation::Degradation;
 use super::exchange::{CallerChannels, Exchange, Message};
-use super::incoming;
 use super::{RESET_AFTER, RESET_WITHOUT_PINGS_AFTER};
 use crate::process::{SimulatedProcess, millis};
 use crate::random::Random;
@@ -63,7 +62,11 @@ pub(super) struct State {
     pub(super) delivery_counts: BTreeMap<(&'static str, bool), u64>,
 }
 
+/// Passes a message of the exchange with the given ID to its callee.
+type ArriveAtCallee = fn(&Arc<Fabric>, &mut State, u64, Message);
+
 pub(super) struct Fabric {
+    arrive_at_callee: ArriveAtCallee,
     state: Mutex<State>,
     changed: Arc<Notify>,
     origin: Instant,
@@ -72,7 +75,7 @@ pub(super) struct Fabric {
 
 impl Fabric {
     #[allow(clippy::disallowed_methods, reason = "the network belongs to no process")]
-    pub(super) fn start(random: Random) -> Arc<Self> {
+    pub(super) fn start(random: Random, arrive_at_callee: ArriveAtCallee) -> Arc<Self> {
         let state = State {
             random,
             endpoints: Endpoints::default(),
@@ -95,6 +98,7 @@ impl Fabric {
             delivery_counts: BTreeMap::new(),
         };
         let fabric = Arc::new(Self {
+            arrive_at_callee,
             state: Mutex::new(state),
             changed: Arc::new(Notify::new()),
             origin: Instant::now(),
@@ -288,7 +292,7 @@ impl Fabric {
         let parts = [state.fingerprint, millis(elapsed), from.hash, to.hash, kind, body];
         state.fingerprint = hash64(parts.map(u64::to_le_bytes).as_flattened());
         if to_callee {
-            incoming::arrive(self, state, id, message);
+            (self.arrive_at_callee)(self, state, id, message);
         } else {
             state.arrive_at_caller(id, message);
         }

@@ -1,27 +1,19 @@
 //! The callee's side of the simulated network. Handlers run as tasks of the listening process.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_ports::process::TaskGuard;
 use trunkline_ports::{CallContext, Caller, Handler};
 use trunkline_types::limits::STREAM_QUEUE_MAX;
 use trunkline_wire::Status;
 use trunkline_wire::status::not_stored;
 
 use super::STREAM_FRAMES_MAX;
-use super::exchange::{Frames, Message};
+use super::exchange::{Message, Served};
 use super::fabric::{Fabric, State, unreachable_error};
 use super::outgoing::{forward, frames_of, window};
-
-/// The callee's state for one exchange. Dropping it aborts the handler.
-pub(super) struct Served {
-    _handler: TaskGuard,
-    requests: Option<Frames>,
-}
 
 /// Handles a message that has arrived at the callee.
 pub(super) fn arrive(fabric: &Arc<Fabric>, state: &mut State, id: u64, message: Message) {
@@ -143,9 +135,4 @@ where
 
 fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("the deadline has passed")
-}
-
-/// Returns the deadline for a stream that has none: one year from now.
-pub(super) fn far_future() -> Instant {
-    Instant::now() + Duration::from_secs(365 * 24 * 3_600)
 }

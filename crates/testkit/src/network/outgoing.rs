@@ -1,6 +1,7 @@
 //! The caller's side of the simulated network: the transport of one process.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -16,11 +17,12 @@ use trunkline_wire::Status;
 use super::STREAM_FRAMES_MAX;
 use super::exchange::{CallerChannels, Frame, Message};
 use super::fabric::{Fabric, unreachable_error};
-use super::incoming::far_future;
 use crate::process::SimulatedProcess;
 
 /// Maximum number of bytes in flight in one direction of a stream.
 const WINDOW: usize = STREAM_WINDOW_BYTES as usize;
+/// The timeout of a stream that has no deadline: one year.
+const STREAM_DEADLINE_DEFAULT: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 pub(super) fn window() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(WINDOW))
@@ -74,7 +76,7 @@ impl Transport for Outgoing {
         let (fabric, process, to) = (self.fabric.clone(), self.process.clone(), to.clone());
         let caller = self.caller.clone();
         async move {
-            let deadline = options.deadline.unwrap_or_else(far_future);
+            let deadline = options.deadline.unwrap_or_else(|| Instant::now() + STREAM_DEADLINE_DEFAULT);
             let (frames, mut frame_rx) = mpsc::channel(STREAM_FRAMES_MAX + 1);
             let (open, opened) = oneshot::channel();
             let (ended, stop) = oneshot::channel();

@@ -3,19 +3,18 @@
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
-use thiserror::Error;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
-use trunkline_ports::StorageError;
 use trunkline_types::releases::{Releases, Round};
 use trunkline_types::{MessageId, TopicId};
+use trunkline_wire::Message as _;
 use trunkline_wire::internal::{ReadRequest, ReadResponse, Record, RecordBody};
-use trunkline_wire::{Message as _, Status};
 
+use crate::delay::error::DelayError;
 use crate::delay::metrics::DelayMetrics;
 use crate::delay::pacer::Pacer;
 use crate::delay::voters::Voters;
-use crate::error::{StoreError, WorkerStopped};
+use crate::error::StoreError;
 use crate::read::input::ReadInput;
 use crate::rpc_context::RpcContext;
 
@@ -23,24 +22,6 @@ use crate::rpc_context::RpcContext;
 const READERS_MAX: usize = 4;
 /// The number of large payloads that are copied at a time.
 const LARGE_COPIES_MAX: usize = 2;
-
-/// The reason why a step of a scheduler has failed. The scheduler tries again.
-#[derive(Debug, Error)]
-pub(super) enum DelayError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-    #[error(transparent)]
-    Stopped(#[from] WorkerStopped),
-    /// A call to a voter has failed, or the coordinator has rejected a copy.
-    #[error(transparent)]
-    Rejected(#[from] Status),
-    #[error("the leader of the ordering group is not known")]
-    NoLeader,
-    #[error("the copy with release number {0} got no ID")]
-    NotOrdered(u64),
-}
 
 /// The resources and limits that all schedulers share. The semaphores are fair, so topics take turns.
 pub(super) struct DelayContext {

@@ -20,7 +20,8 @@ use trunkline_wire::{Message as _, status};
 
 use crate::append::input::AppendInput;
 use crate::blobs::upload::copy_local;
-use crate::delay::context::{DelayError, DelayLog, Progress, body_of};
+use crate::delay::context::{DelayLog, Progress, body_of};
+use crate::delay::error::DelayError;
 use crate::error::{RepairError, StoreError};
 use crate::stream_queue::StreamRx;
 

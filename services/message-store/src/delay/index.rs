@@ -17,7 +17,8 @@ use trunkline_types::releases::{DueKey, Releases, Round};
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::Record;
 
-use crate::delay::context::{DelayError, DelayLog, body_of};
+use crate::delay::context::{DelayLog, body_of};
+use crate::delay::error::DelayError;
 use crate::delay::input::IndexWrite;
 use crate::disk::{keys, rows};
 use crate::error::{StoreError, WorkerStopped};

@@ -12,7 +12,8 @@ use trunkline_types::limits::RELEASES_PENDING_MAX;
 use trunkline_types::releases::{DueKey, Releases};
 use trunkline_types::{MessageId, NodeId};
 
-use crate::delay::context::{DelayError, DelayLog, body_of};
+use crate::delay::context::{DelayLog, body_of};
+use crate::delay::error::DelayError;
 use crate::delay::index::DelayIndex;
 use crate::delay::voters::SYNC_INTERVAL;
 

@@ -16,7 +16,7 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::order_service::{GET_RELEASES, RELEASE};
 use trunkline_wire::internal::{GetReleasesRequest, GetReleasesResponse, ReleaseRequest};
 
-use crate::delay::context::DelayError;
+use crate::delay::error::DelayError;
 use crate::delay::pacer::Pacer;
 
 /// How often a group's commit time and leader are read while messages are waiting.
