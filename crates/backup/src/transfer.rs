@@ -1,11 +1,11 @@
 //! The limits and the progress reports that the topics of one operation share.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
-use trunkline_types::ByteSize;
+use trunkline_types::{ByteSize, RateLimiter};
 
 use crate::error::Error;
 
@@ -59,10 +59,8 @@ pub type OnProgress<'a> = &'a dyn Fn(Progress);
 /// The rate limit, the memory limit and the progress callback of one stage.
 pub(crate) struct Transfer<'a> {
     progress: OnProgress<'a>,
-    /// In bytes per second.
-    rate: Option<u64>,
-    /// The time at which the rate limit allows the bytes that have been transferred so far.
-    allowed_at: Cell<Instant>,
+    /// Limits the bytes, unless the stage has no limit.
+    rate: Option<RefCell<RateLimiter<Instant>>>,
     payload_buffer: Semaphore,
 }
 
@@ -75,10 +73,11 @@ impl<'a> Transfer<'a> {
         progress: OnProgress<'a>,
     ) -> Self {
         progress(Progress::Stage { stage, messages });
+        // Up to one second of unused time counts, because the transfer itself takes time.
+        let limiter = |rate| RefCell::new(RateLimiter::new(rate, Duration::from_secs(1), Instant::now()));
         Self {
             progress,
-            rate: rate.map(|rate| rate.as_u64()).filter(|rate| *rate > 0),
-            allowed_at: Cell::new(Instant::now()),
+            rate: rate.map(|rate| rate.as_u64()).filter(|rate| *rate > 0).map(limiter),
             payload_buffer: Semaphore::new(PAYLOAD_BUFFER_BYTES as usize),
         }
     }
@@ -90,12 +89,10 @@ impl<'a> Transfer<'a> {
     /// Reports progress, and waits until the rate limit allows more.
     pub(crate) async fn done(&self, messages: u64, bytes: u64) {
         (self.progress)(Progress::Done { messages, bytes });
-        let Some(rate) = self.rate else { return };
-        // Up to one second of unused time counts, because the transfer itself took time.
-        let now = Instant::now();
-        let start = self.allowed_at.get().max(now.checked_sub(Duration::from_secs(1)).unwrap_or(now));
-        self.allowed_at.set(start + Duration::from_secs_f64(bytes as f64 / rate as f64));
-        tokio::time::sleep_until(self.allowed_at.get()).await;
+        let (Some(rate), now) = (&self.rate, Instant::now()) else { return };
+        rate.borrow_mut().charge(bytes, now);
+        let wait = rate.borrow().wait(now);
+        tokio::time::sleep(wait).await;
     }
 
     /// Waits until a payload of `bytes` fits in memory. Dropping the result releases the room.

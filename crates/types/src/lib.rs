@@ -6,6 +6,7 @@
 //! - [`interval_set`]: exact sets of integers, stored as ranges.
 //! - [`receipt`]: the opaque token that a push returns.
 //! - [`releases`]: which delayed messages of a topic have been released.
+//! - [`RateLimiter`]: a limit on an amount per second.
 //! - [`map`]: the cluster map.
 //! - [`access`]: principals, grants and quotas.
 //! - [`invariants`]: the guarantees that must hold under any failure.
@@ -19,6 +20,7 @@ pub mod invariants;
 pub mod limits;
 pub mod map;
 pub mod names;
+mod rate_limiter;
 pub mod receipt;
 pub mod releases;
 
@@ -34,6 +36,7 @@ pub use map::{
     Placement, PlacementRef, Replaced, Role,
 };
 pub use names::{ConsumerName, InvalidName, TopicName};
+pub use rate_limiter::RateLimiter;
 pub use receipt::Receipt;
 
 /// The topic in whose labels `trunkline backup create` records the last backup. The labels are `number`, `started-ms`

@@ -82,7 +82,7 @@ pub const PRODUCER_SEQUENCE_MAX: u64 = (1 << 63) - 1;
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
 /// Maximum timeout of a call.
 pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
-/// A long poll responds this long before the caller's deadline, so that the response arrives in time.
+/// A server stops waiting and responds this long before the caller's deadline, so that the response arrives in time.
 pub const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 /// Default time that a client has to acknowledge a delivery before it is redelivered.
 pub const ACK_DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
@@ -315,9 +315,9 @@ pub const RELEASES_PENDING_MAX: usize = 4_096;
 /// Maximum number of cutoffs with which an ordering group describes the released messages of one topic.
 pub const RELEASE_CUTOFFS_MAX: usize = 16;
 /// Maximum number of delayed messages that one store copies to their topics per second.
-pub const RELEASE_MESSAGES_PER_SECOND_MAX: u32 = 20_000;
+pub const RELEASE_MESSAGES_PER_SECOND_MAX: u64 = 20_000;
 /// Maximum bytes of delayed messages that one store copies to their topics per second, without large payloads.
-pub const RELEASE_BYTES_PER_SECOND_MAX: u32 = 32 << 20;
+pub const RELEASE_BYTES_PER_SECOND_MAX: u64 = 32 << 20;
 
 // Retention.
 

@@ -3,38 +3,31 @@
 //! Replication streams, copies of closed logs and payload transfers share one token bucket. A sender may overdraw it
 //! once, so that a record or chunk of any size can be sent.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use trunkline_placement as placement;
-use trunkline_types::limits::HEARTBEAT_INTERVAL;
-use trunkline_types::{Bucket, BucketRole, ClusterMap, NodeId};
+use trunkline_types::limits::{CHANGE_RATE_LIMIT_DEFAULT, HEARTBEAT_INTERVAL};
+use trunkline_types::{Bucket, BucketRole, ClusterMap, NodeId, RateLimiter};
 
 /// The bucket holds the tokens of one second divided by this number. Senders must poll more often than that.
 const BURSTS_PER_SECOND: u64 = 10;
+const BURST: Duration = Duration::from_millis(1_000 / BURSTS_PER_SECOND);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Tokens are counted in billionths of a byte, so that no elapsed nanosecond is lost to rounding.
-const TOKENS_PER_BYTE: i128 = 1_000_000_000;
-
-#[derive(Debug)]
-struct Tokens {
-    /// Negative after an overdraft.
-    count: i128,
-    refilled_at: Instant,
-}
 
 /// Limits the bytes per second that this store sends to all learners together. Clones share the limit.
 #[derive(Clone, Debug)]
 pub(crate) struct CopyLimit {
     map: watch::Receiver<Arc<ClusterMap>>,
-    tokens: Arc<Mutex<Tokens>>,
+    limiter: Arc<Mutex<RateLimiter<Instant>>>,
 }
 
 impl CopyLimit {
     pub(crate) fn new(map: watch::Receiver<Arc<ClusterMap>>) -> Self {
-        Self { map, tokens: Arc::new(Mutex::new(Tokens { count: 0, refilled_at: Instant::now() })) }
+        let limiter = RateLimiter::new(CHANGE_RATE_LIMIT_DEFAULT, BURST, Instant::now());
+        Self { map, limiter: Arc::new(Mutex::new(limiter)) }
     }
 
     /// Returns whether the limit applies to the data of `bucket` that is sent to `node`.
@@ -45,24 +38,23 @@ impl CopyLimit {
 
     /// Returns the number of bytes that a sender should send at a time. It is unlimited if no change is running.
     pub(crate) fn burst_bytes(&self) -> usize {
-        self.rate().map_or(usize::MAX, |rate| usize::try_from(burst(rate)).unwrap_or(usize::MAX))
+        self.rate().map_or(usize::MAX, |rate| {
+            usize::try_from(rate.div_ceil(BURSTS_PER_SECOND)).unwrap_or(usize::MAX)
+        })
     }
 
     /// Returns the number of bytes that may be sent now: 0 or [`Self::burst_bytes`].
     pub(crate) fn budget(&self) -> usize {
         let Some(rate) = self.rate() else { return usize::MAX };
-        let (mut tokens, now) = (self.tokens.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
-        let elapsed = i128::try_from(now.duration_since(tokens.refilled_at).as_nanos()).unwrap_or(i128::MAX);
-        let refilled = tokens.count.saturating_add(elapsed.saturating_mul(rate.into()));
-        *tokens = Tokens { count: refilled.min(i128::from(burst(rate)) * TOKENS_PER_BYTE), refilled_at: now };
-        if tokens.count > 0 { self.burst_bytes() } else { 0 }
+        let (mut limiter, now) = (self.limiter(), Instant::now());
+        limiter.set_rate(rate, now);
+        if limiter.wait(now).is_zero() { self.burst_bytes() } else { 0 }
     }
 
     /// Counts `bytes` that have been sent.
     pub(crate) fn charge(&self, bytes: usize) {
         if bytes > 0 {
-            self.tokens.lock().unwrap_or_else(PoisonError::into_inner).count -=
-                bytes as i128 * TOKENS_PER_BYTE;
+            self.limiter().charge(bytes as u64, Instant::now());
         }
     }
 
@@ -87,8 +79,8 @@ impl CopyLimit {
     fn rate(&self) -> Option<u64> {
         self.map.borrow().change.as_ref().map(|change| change.rate_limit)
     }
-}
 
-fn burst(rate: u64) -> u64 {
-    rate.div_ceil(BURSTS_PER_SECOND)
+    fn limiter(&self) -> MutexGuard<'_, RateLimiter<Instant>> {
+        self.limiter.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }

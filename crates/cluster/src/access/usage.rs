@@ -1,32 +1,23 @@
 //! Counts each principal's bytes, messages and open streams on one server.
 
 use std::collections::BTreeMap;
-use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use governor::clock::{Clock, FakeRelativeClock as ManualClock};
-use governor::middleware::NoOpMiddleware;
-use governor::nanos::Nanos;
-use governor::state::{InMemoryState, NotKeyed};
-use governor::{Quota, RateLimiter};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::Caller;
-use trunkline_types::ClusterMap;
 use trunkline_types::access::{PrincipalName, PrincipalQuota};
+use trunkline_types::{ClusterMap, RateLimiter};
 use trunkline_wire::{Status, status};
 
 /// The least that one message counts toward a byte rate, because an empty message also takes disk space and work.
 const MESSAGE_BYTES_MIN: u64 = 100;
 /// The suggested delay before another attempt to open a stream.
 const STREAM_RETRY: Duration = Duration::from_secs(1);
-/// Higher rates are counted in larger units, because governor rounds the time per unit down to whole nanoseconds.
-const UNITS_PER_SECOND_MAX: u64 = 1_000_000;
-/// A limiter is replaced when its clock passes this value. Rejected pushes are charged and refunded, which advances the
-/// clock much faster than time passes, and the clock overflows after 584 years.
-const CLOCK_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// A principal may use this much time's worth of its rate at once.
+const BURST: Duration = Duration::from_secs(1);
 /// How often principals without recent usage are forgotten.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -71,8 +62,8 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Usage {
-    bytes: Option<Rate>,
-    messages: Option<Rate>,
+    bytes: Option<RateLimiter<Instant>>,
+    messages: Option<RateLimiter<Instant>>,
     /// Each open stream holds a clone.
     streams: Arc<()>,
 }
@@ -121,8 +112,8 @@ impl QuotaTracker {
     pub fn refund(&self, caller: &Caller, sizes: impl IntoIterator<Item = u64>) {
         self.with_rates(caller, |_, usage| {
             let (messages, bytes) = cost(sizes);
-            usage.messages.iter_mut().for_each(|rate| rate.refund(messages));
-            usage.bytes.iter_mut().for_each(|rate| rate.refund(bytes));
+            usage.messages.iter_mut().for_each(|rate| rate.refund(messages, Instant::now()));
+            usage.bytes.iter_mut().for_each(|rate| rate.refund(bytes, Instant::now()));
         });
     }
 
@@ -163,8 +154,8 @@ impl QuotaTracker {
         for (rate, limit) in
             [(&mut usage.bytes, quota.bytes_per_second), (&mut usage.messages, quota.messages_per_second)]
         {
-            if rate.as_ref().map(|rate| rate.per_second) != limit {
-                *rate = limit.map(Rate::new);
+            if rate.as_ref().map(RateLimiter::per_second) != limit.map(u64::from) {
+                *rate = limit.map(|limit| RateLimiter::new(limit.get(), BURST, Instant::now()).filled());
             }
         }
         Some(step(name, usage))
@@ -198,14 +189,15 @@ impl Usage {
     }
 
     fn is_in_use(&self) -> bool {
-        self.open_streams() > 0 || self.bytes.iter().chain(&self.messages).any(|rate| !rate.is_full())
+        self.open_streams() > 0
+            || self.bytes.iter().chain(&self.messages).any(|rate| !rate.is_full(Instant::now()))
     }
 
     fn check(&self, name: &PrincipalName) -> Result<(), QuotaExceeded> {
         let rates = [(&self.bytes, "bytes per second"), (&self.messages, "messages per second")];
         let debts = rates.into_iter().filter_map(|(rate, unit)| {
             let rate = rate.as_ref()?;
-            Some((rate.debt(), rate.per_second.get(), unit))
+            Some((rate.wait(Instant::now()), rate.per_second(), unit))
         });
         match debts.max() {
             Some((retry_after, limit, unit)) if !retry_after.is_zero() => {
@@ -216,93 +208,15 @@ impl Usage {
     }
 
     fn charge(&mut self, (messages, bytes): (u64, u64)) {
-        self.messages.iter_mut().for_each(|rate| rate.charge(messages));
-        self.bytes.iter_mut().for_each(|rate| rate.charge(bytes));
+        self.messages.iter_mut().for_each(|rate| rate.charge(messages, Instant::now()));
+        self.bytes.iter_mut().for_each(|rate| rate.charge(bytes, Instant::now()));
     }
-}
-
-/// A rate limit that can be overdrawn.
-///
-/// governor never lends, so a charge that does not fit moves the limiter's clock into the future until it does. The
-/// lead of that clock is the debt.
-#[derive(Debug)]
-struct Rate {
-    per_second: NonZeroU64,
-    /// The amount that the limiter counts as one unit.
-    unit: u64,
-    /// The amount below one unit that has not been counted yet.
-    remainder: u64,
-    units_per_second: NonZeroU32,
-    limiter: RateLimiter<NotKeyed, InMemoryState, ManualClock, NoOpMiddleware<Nanos>>,
-    /// The time at which the limiter's clock was zero.
-    started: Instant,
-}
-
-impl Rate {
-    fn new(per_second: NonZeroU64) -> Self {
-        let unit = per_second.get().div_ceil(UNITS_PER_SECOND_MAX);
-        let units_per_second = units(per_second.get() / unit).expect("a unit is at most the rate");
-        let limiter =
-            RateLimiter::direct_with_clock(Quota::per_second(units_per_second), ManualClock::default());
-        Self { per_second, unit, remainder: 0, units_per_second, limiter, started: Instant::now() }
-    }
-
-    fn clock(&self) -> Duration {
-        self.limiter.clock().now().into()
-    }
-
-    fn debt(&self) -> Duration {
-        self.clock().saturating_sub(self.started.elapsed())
-    }
-
-    /// Returns whether the limiter allows a whole burst again.
-    fn is_full(&self) -> bool {
-        self.started.elapsed() >= self.clock() + Duration::from_secs(1)
-    }
-
-    /// Credits the time in which `amount` is paid off, as if it had passed.
-    fn refund(&mut self, amount: u64) {
-        let Some(count) = units(amount / self.unit) else { return };
-        let time = Quota::per_second(self.units_per_second).replenish_interval().saturating_mul(count.get());
-        self.started = self.started.checked_sub(time).unwrap_or(self.started);
-    }
-
-    fn charge(&mut self, amount: u64) {
-        if self.clock() > CLOCK_MAX && self.debt().is_zero() {
-            *self = Self::new(self.per_second);
-        }
-        let amount = amount.saturating_add(self.remainder);
-        self.remainder = amount % self.unit;
-        let clock = self.limiter.clock();
-        clock.advance(self.started.elapsed().saturating_sub(self.clock()));
-        let mut unpaid = amount / self.unit;
-        // Take the minimum of plain integers. At opt-level 1, Rust 1.95 turns `None` into `Some(0)` when an
-        // `Option<NonZeroU32>` is mapped with `min` (findings/rustc-nonzero-min-loses-none.sh).
-        while unpaid > 0 {
-            let part = units(unpaid.min(self.units_per_second.get().into())).expect("both are positive");
-            match self.limiter.check_n(part).expect("a part is at most the burst size") {
-                Ok(()) => unpaid -= u64::from(part.get()),
-                Err(not_until) => {
-                    // Skip all but the last full burst, so that the number of iterations does not depend on the charge.
-                    let burst = u64::from(self.units_per_second.get());
-                    let skipped = (unpaid / burst).saturating_sub(1);
-                    let burst_time = Quota::per_second(self.units_per_second).burst_size_replenished_in();
-                    let skipped_time = burst_time.saturating_mul(u32::try_from(skipped).unwrap_or(u32::MAX));
-                    clock.advance(not_until.wait_time_from(clock.now()) + skipped_time);
-                    unpaid -= skipped * burst;
-                }
-            }
-        }
-    }
-}
-
-/// Converts a count to governor's type, saturating. Returns `None` for 0.
-fn units(count: u64) -> Option<NonZeroU32> {
-    NonZeroU32::new(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZeroU64;
+
     use tokio::time::advance;
     use trunkline_ports::Authentication;
     use trunkline_types::access::Principal;
@@ -355,18 +269,6 @@ mod tests {
         assert_eq!(tracker.check(&alice).unwrap_err().retry_after, Duration::from_secs(4));
         tracker.refund(&alice, [0; 30]);
         assert_eq!(tracker.check(&alice).unwrap_err().retry_after, Duration::from_secs(1));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn refunded_charges_do_not_overflow_the_clock() {
-        let mut rate = Rate::new(NonZeroU64::MIN);
-        for _ in 0..600 {
-            // Has the effect of charging a year's worth.
-            rate.limiter.clock().advance(CLOCK_MAX);
-            rate.refund(CLOCK_MAX.as_secs() + 1);
-            rate.charge(1);
-            assert!(rate.clock() < 3 * CLOCK_MAX && rate.debt().is_zero(), "{rate:?}");
-        }
     }
 
     #[tokio::test(start_paused = true)]

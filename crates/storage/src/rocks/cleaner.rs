@@ -23,6 +23,7 @@ use bytes::Bytes;
 use rocksdb::{FlushOptions, WriteBatch};
 use tokio::time::Instant;
 use trunkline_ports::{ScanLimit, StorageError};
+use trunkline_types::RateLimiter;
 
 use self::policy::Policy;
 use super::integrity::Integrity;
@@ -39,6 +40,8 @@ const INDEX_METRICS_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay after an error, and the first delay before a segment with corrupt payloads is tried again.
 const RETRY_FIRST: Duration = Duration::from_secs(10);
 const RETRY_MAX: Duration = Duration::from_secs(3_600);
+/// The cleaner may be this far ahead of its rate limit or behind it, so that it does not sleep for very short times.
+const PACE_SLACK: Duration = Duration::from_millis(20);
 /// The size of the frames of a sorted segment. Each is fsynced, so that commits do not queue behind a burst.
 const FRAME_BYTES: u64 = 1 << 20;
 /// The maximum number of locations per write to RocksDB. A commit may have to wait for one such write.
@@ -55,12 +58,12 @@ pub(super) fn start(shared: Arc<Shared>, options: Options) -> io::Result<JoinHan
         let now = Instant::now();
         let mut cleaner = Cleaner {
             shared: &shared,
+            rate: RateLimiter::new(options.reclaim_rate_limit.as_u64(), PACE_SLACK, now),
             options,
             next_segment,
             next_deletions: Bytes::new(),
             sweep: BTreeSet::new(),
             checkpointed_bytes: 0,
-            paced_until: now,
             last_sample: (now, 0),
             index_measured_at: None,
         };
@@ -82,8 +85,8 @@ struct Cleaner<'a> {
     sweep: BTreeSet<u32>,
     /// The bytes that had been committed at the last checkpoint.
     checkpointed_bytes: u64,
-    /// The time at which the rate limit has paid for the work so far.
-    paced_until: Instant,
+    /// Limits the bytes that are read and written.
+    rate: RateLimiter<Instant>,
     /// The bytes that had been committed at an earlier time.
     last_sample: (Instant, u64),
     index_measured_at: Option<Instant>,
@@ -165,7 +168,7 @@ impl Cleaner<'_> {
     fn is_quiet(&mut self) -> bool {
         let (now, bytes) = (Instant::now(), self.shared.metrics.bytes.get());
         let (then, earlier_bytes) = std::mem::replace(&mut self.last_sample, (now, bytes));
-        self.time_for(bytes - earlier_bytes) * 8 <= now - then
+        (bytes - earlier_bytes) as f64 * 8.0 <= (now - then).as_secs_f64() * self.rate.per_second() as f64
     }
 
     /// Applies queued deletions for about [`INTERVAL`], and returns whether more are queued.
@@ -372,17 +375,10 @@ impl Cleaner<'_> {
 
     /// Waits until the rate limit allows `bytes` that were just read or written.
     fn pace(&mut self, bytes: u64) -> Result<(), ScanError> {
-        const SLACK: Duration = Duration::from_millis(20);
         self.checkpoint_if_due()?;
         let now = Instant::now();
-        self.paced_until = self.paced_until.max(now - SLACK) + self.time_for(bytes);
-        let wait = self.paced_until - now;
-        Ok(self.shared.sleep(if wait > SLACK { wait } else { Duration::ZERO })?)
-    }
-
-    /// Returns the time that `bytes` take at the rate limit.
-    fn time_for(&self, bytes: u64) -> Duration {
-        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.options.reclaim_rate_limit.as_u64());
-        Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX / 8))
+        self.rate.charge(bytes, now);
+        let wait = self.rate.wait(now);
+        Ok(self.shared.sleep(if wait > PACE_SLACK { wait } else { Duration::ZERO })?)
     }
 }

@@ -6,8 +6,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
-use trunkline_types::ByteSize;
+use tokio::time::{Instant, sleep};
+use trunkline_types::{ByteSize, RateLimiter};
 
 /// The limit applies for this long after each write.
 const ACTIVE_AFTER_WRITE: Duration = Duration::from_secs(1);
@@ -20,14 +20,12 @@ const THROTTLED_READ_BYTES: usize = 256 << 10;
 
 #[derive(Debug)]
 pub(super) struct ReplayLimiter {
-    bytes_per_second: u64,
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// When the next replay may begin.
-    free_at: Instant,
+    bytes: RateLimiter<Instant>,
     written_at: Option<Instant>,
 }
 
@@ -39,8 +37,8 @@ impl State {
 
 impl ReplayLimiter {
     pub(super) fn new(per_second: ByteSize) -> Self {
-        let state = State { free_at: Instant::now(), written_at: None };
-        Self { bytes_per_second: per_second.as_u64(), state: Mutex::new(state) }
+        let bytes = RateLimiter::new(per_second.as_u64(), BURST, Instant::now());
+        Self { state: Mutex::new(State { bytes, written_at: None }) }
     }
 
     pub(super) fn record_write(&self) {
@@ -49,8 +47,10 @@ impl ReplayLimiter {
 
     /// Waits until the next replay may start, and returns the number of bytes that it may read.
     pub(super) async fn acquire(&self) -> usize {
-        let free_at = self.lock().free_at;
-        sleep_until(free_at).await;
+        let wait = self.lock().bytes.wait(Instant::now());
+        if !wait.is_zero() {
+            sleep(wait).await;
+        }
         if self.lock().has_recent_write(Instant::now()) { THROTTLED_READ_BYTES } else { usize::MAX }
     }
 
@@ -59,8 +59,7 @@ impl ReplayLimiter {
         let mut state = self.lock();
         let now = Instant::now();
         if state.has_recent_write(now) {
-            let nanos = (bytes as u64).saturating_mul(1_000_000_000) / self.bytes_per_second;
-            state.free_at = state.free_at.max(now - BURST) + Duration::from_nanos(nanos);
+            state.bytes.charge(bytes as u64, now);
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
+use trunkline_types::limits::RELEASE_BYTES_PER_SECOND_MAX;
 use trunkline_types::releases::{Releases, Round};
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::Message as _;
@@ -43,7 +44,7 @@ impl DelayContext {
             index_turns: Semaphore::new(READERS_MAX),
             copy_turns: Semaphore::new(READERS_MAX),
             large_turns: Semaphore::new(LARGE_COPIES_MAX),
-            copy_rate: Pacer::new(),
+            copy_rate: Pacer::new(RELEASE_BYTES_PER_SECOND_MAX),
         }
     }
 }

@@ -4,7 +4,6 @@
 //! order, and starts again at the first pending message after any failure.
 
 use std::convert::Infallible;
-use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
@@ -158,11 +157,11 @@ async fn read_batch(log: &DelayLog, ids: &[MessageId]) -> Result<Vec<MessageCopy
     Ok(copies)
 }
 
-/// Returns the time that appending `copies` takes at the store's rate limits.
-fn cost(copies: &[MessageCopy]) -> Duration {
-    let at_rate = |amount: usize, per_second| Duration::from_secs(amount as u64) / per_second;
-    let bytes = copies.iter().map(|copy| copy.record.body.len()).sum();
-    at_rate(copies.len(), RELEASE_MESSAGES_PER_SECOND_MAX).max(at_rate(bytes, RELEASE_BYTES_PER_SECOND_MAX))
+/// Returns the bytes that `copies` count toward the store's rate limit. Small ones count more than their size, which
+/// limits the rate of messages too.
+fn cost(copies: &[MessageCopy]) -> u64 {
+    let bytes: u64 = copies.iter().map(|copy| copy.record.body.len() as u64).sum();
+    bytes.max(copies.len() as u64 * RELEASE_BYTES_PER_SECOND_MAX / RELEASE_MESSAGES_PER_SECOND_MAX)
 }
 
 /// Copies the payload of message `id`, appends its record with the release number `number`, and waits for its ID.

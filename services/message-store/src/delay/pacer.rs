@@ -3,47 +3,30 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep};
+use trunkline_types::RateLimiter;
 
 /// Work may start this much ahead of the rate, so that the timer's resolution does not lower the rate.
 const BURST: Duration = Duration::from_millis(10);
 
-/// Spaces work out in time. Holds the time at which the work that it has admitted ends.
-pub(super) struct Pacer(Mutex<Instant>);
+/// Spaces the work of concurrent tasks out in time.
+pub(super) struct Pacer(Mutex<RateLimiter<Instant>>);
 
 impl Pacer {
-    pub(super) fn new() -> Self {
-        Self(Mutex::new(Instant::now()))
+    pub(super) fn new(per_second: u64) -> Self {
+        Self(Mutex::new(RateLimiter::new(per_second, BURST, Instant::now())))
     }
 
-    /// Waits for the turn of work that takes `cost` at the permitted rate.
-    pub(super) async fn admit(&self, cost: Duration) {
-        let start = self.reserve(cost);
-        if start > Instant::now() + BURST {
-            sleep_until(start).await;
+    /// Waits until the rate has paid for the work of all earlier callers, and counts `amount` for later ones.
+    pub(super) async fn admit(&self, amount: u64) {
+        let wait = {
+            let (mut limiter, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+            let wait = limiter.wait(now);
+            limiter.charge(amount, now);
+            wait
+        };
+        if !wait.is_zero() {
+            sleep(wait).await;
         }
-    }
-
-    fn reserve(&self, cost: Duration) -> Instant {
-        let mut free_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let start = Instant::now().max(*free_at);
-        *free_at = start + cost;
-        start
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn idle_time_is_not_saved_up() {
-        let pacer = Pacer::new();
-        tokio::time::advance(Duration::from_secs(60)).await;
-        let started = Instant::now();
-        for _ in 0..5 {
-            pacer.admit(Duration::from_millis(100)).await;
-        }
-        assert_eq!(started.elapsed(), Duration::from_millis(400));
     }
 }

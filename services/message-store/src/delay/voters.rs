@@ -21,8 +21,8 @@ use crate::delay::pacer::Pacer;
 
 /// How often a group's commit time and leader are read while messages are waiting.
 pub(super) const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum average time between two reads of a store.
-const READ_INTERVAL: Duration = Duration::from_micros(500);
+/// The maximum rate of a store's reads.
+const READS_PER_SECOND_MAX: u64 = 2_000;
 /// The maximum number of a store's rounds in flight.
 const PROPOSALS_MAX: usize = 128;
 
@@ -55,12 +55,12 @@ pub(super) struct Voters {
 impl Voters {
     pub(super) fn new(ctx: NodeContext) -> Self {
         let (peers, proposals) = (PeerSelector::new(ctx), Semaphore::new(PROPOSALS_MAX));
-        Self { peers, observed: Mutex::default(), reads: Pacer::new(), proposals }
+        Self { peers, observed: Mutex::default(), reads: Pacer::new(READS_PER_SECOND_MAX), proposals }
     }
 
     /// Returns the log's state according to the nearest voter. The read is linearizable if `confirmed` is set.
     pub(super) async fn releases(&self, log: TopicId, confirmed: bool) -> Result<Releases, Status> {
-        self.reads.admit(READ_INTERVAL).await;
+        self.reads.admit(1).await;
         let request =
             GetReleasesRequest { envelope: Some(self.peers.ctx().envelope()), topic_id: log.0, confirmed };
         let deadline = Instant::now() + DEADLINE_DEFAULT;
