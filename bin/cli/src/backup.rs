@@ -56,7 +56,7 @@ pub enum Command {
   # one topic, next to the existing one
   trunkline backup restore --from /mnt/backups --topic orders --as orders-old
 
-Messages keep their IDs and timestamps, but each topic gets a new topic ID. Upgrade all nodes first.")]
+Messages keep their IDs and timestamps, but each topic gets a new topic ID.")]
     Restore(RestoreArgs),
     /// Delete old backups, and the data that only they need
     #[command(after_help = "Examples:
@@ -263,7 +263,6 @@ async fn verify(
     }
     // The exit code must report damage even if standard output is closed.
     if is_damaged {
-        let _ = context.stdout.flush();
         let next_step = "take a new one with `trunkline backup create --full`";
         return Err(Failure::Failed(format!("a backup is damaged; {next_step}")));
     }

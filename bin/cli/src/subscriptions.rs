@@ -3,7 +3,6 @@
 mod detail;
 
 use serde::Serialize;
-use trunkline_client::Client;
 use trunkline_client::api::{Subscription, SubscriptionOptions, UpdateSubscriptionRequest};
 
 use crate::args::Connection;

@@ -15,7 +15,7 @@
 //! in run-length encoding.
 //!
 //! A store starts new logs each time its process starts. One such start is an *incarnation*. Small and large payloads
-//! go to separate logs, in two *lanes*. A log has *ended* when its writer appends no more, and is *closed* once its
+//! go to separate logs, in two *lanes*. A log has *ended* when its writer stops appending, and is *closed* once its
 //! final length is committed in Raft. Until then it is *open*.
 //!
 //! Sequences and message IDs start at 1. The *end* of a range is exclusive, so an empty log has end 1. *Durable* means

@@ -20,7 +20,7 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// The database was written by a version with another format.
-    #[error("the store {} has format {found}, but this version reads only format {known}; start the version that wrote it. To upgrade, replace one node at a time: start it with an empty data directory and run `trunkline nodes replace`", path.display())]
+    #[error("the store {} has format {found}, but this version reads only format {known}; start the version that wrote it", path.display())]
     UnsupportedFormat {
         /// The database's directory.
         path: PathBuf,

@@ -559,9 +559,6 @@ impl IndexCopy {
         }
         for SourceSequences { topic, first, first_id, count } in part.sequences {
             rows.push(RowWrite::Sequences { topic, first, first_id, count });
-            // An older source does not list its producers.
-            let sequences = stream.copied.producers.entry((topic, first.producer)).or_default();
-            sequences.insert(first.sequence..first.sequence + count);
         }
         stream.copied.producers.extend(part.producers);
         rows.extend(part.times.into_iter().map(|(topic, id, ms)| RowWrite::CommitTime { topic, id, ms }));

@@ -220,44 +220,6 @@ def test_damaged_segment_is_repaired_by_reads(processes, damage, is_large):
     assert processes.exit_code(store) is None
 
 
-def test_store_of_previous_format_is_refused_and_replaced(processes):
-    """The steps of docs/operations/upgrade.md."""
-    client = processes.launch(["nyc"]).client()
-    store, data = "nyc-store1", processes.data("nyc-store1")
-    client.push(b"before")
-    # A voter's database still has the format that a store's had before segment files.
-    processes.stop(store)
-    processes.stop("nyc-position")
-    shutil.rmtree(data / "store")
-    shutil.copytree(processes.data("nyc-position") / "store", data / "store")
-    shutil.copy(processes.data("nyc-position") / "sequence.json", data)
-    processes.restart("nyc-position")
-
-    def database():
-        return {path: path.is_file() and path.read_bytes() for path in [*data.glob("store/**/*"), data / "sequence.json"]}
-
-    before = database()
-    processes.start(store)
-    assert wait_until(lambda: processes.exit_code(store)) == REFUSED
-    assert "has format 3" in processes.log(store) and "trunkline nodes replace" in processes.log(store)
-    assert database() == before and not (data / "corrupt.json").exists()
-
-    shutil.rmtree(data)
-    processes.start(store)
-    wait_until(lambda: processes.node_call(store, "Identify"))
-    processes.cli("nodes", "replace", "--yes", store, store)
-    processes.wait_healthy(store)
-    assert client.push(b"after") == [2]
-
-    def has_copied():
-        status = processes.node_call(store, "GetStatus").store
-        return not status.indexes_missing and not status.records_missing
-
-    wait_until(has_copied)
-    processes.kill("nyc-store2")
-    assert payloads(client.read(2)) == [b"before", b"after"]
-
-
 def test_corrupt_map_does_not_spread(processes):
     processes.launch()
     others = [name for name in processes.listen if name != "nyc-id" and "front" not in name]

@@ -16,7 +16,7 @@ use trunkline_wire::{Status, status};
 const MESSAGE_BYTES_MIN: u64 = 100;
 /// The suggested delay before another attempt to open a stream.
 const STREAM_RETRY: Duration = Duration::from_secs(1);
-/// A principal may use this much time's worth of its rate at once.
+/// The time for which a principal's unused rate accumulates.
 const BURST: Duration = Duration::from_secs(1);
 /// How often principals without recent usage are forgotten.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);

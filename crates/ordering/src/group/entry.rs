@@ -38,7 +38,7 @@ pub enum Entry {
     },
     /// Gives stored messages their IDs.
     Assign(#[serde(with = "assignment")] Assignment),
-    /// Records that a store has restarted, so that the [origin logs](crate#logs) that it wrote before get no more
+    /// Records that a store has restarted, so that the [origin logs](crate#logs) that it wrote before get no new
     /// records and can be closed.
     EndIncarnations {
         /// The node that has restarted.
@@ -123,7 +123,7 @@ pub enum Entry {
 pub struct Fence {
     /// The lowest map version under which entries are still accepted.
     pub map_version: u64,
-    /// The stores that were removed from the cluster. Their [origin logs](crate#logs) get no more records.
+    /// The stores that were removed from the cluster. Their [origin logs](crate#logs) get no new records.
     #[serde(with = "node_ids")]
     pub retired: Vec<NodeId>,
     /// The stores that have handed over buckets. The group closes the logs that they wrote there, at the last ordered

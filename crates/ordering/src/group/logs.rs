@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use trunkline_types::limits::OPEN_LOGS_PER_GROUP_MAX;
 use trunkline_types::{LogId, NodeId, Ordinal, Sequence};
 
@@ -12,7 +13,7 @@ use crate::closed_logs::ClosedLogs;
 
 /// Whether the messages in a store's log ([origin log](crate#logs)) must wait for their IDs until those in the store's
 /// previous log have theirs. The wait keeps a producer's messages in order when the store starts a new log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogDependency {
     /// The group knows the log only because a later log waits for it. Its messages get no IDs until an entry names its
     /// own predecessor.

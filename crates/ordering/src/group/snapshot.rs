@@ -16,7 +16,6 @@ use super::event::OrderEvent;
 use super::history::EventHistory;
 use super::layout::GroupLayout;
 use super::logs::{LogDependency, LogTable, OpenLog};
-use super::predecessor::Predecessor;
 use super::producers::{LastPush, Producer, ProducerTable};
 use super::retention::{AgeIndex, Retention};
 use super::run::Run;
@@ -24,17 +23,13 @@ use super::topics::{Topic, TopicTable};
 use crate::closed_logs::ClosedLogs;
 
 /// The format version, which is the first byte of every snapshot.
-const FORMAT: u8 = 5;
-/// The format version of a group that has delay logs. Their [`Releases`] follow the data of [`FORMAT`].
-const FORMAT_WITH_DELAY_LOGS: u8 = 6;
+const FORMAT: u8 = 7;
 
 /// The reason why a Raft snapshot cannot be restored as a [`GroupState`](super::GroupState).
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidSnapshot {
     /// The snapshot has this unsupported format version.
-    #[error(
-        "the snapshot has format {0}, but this version supports only formats {FORMAT} and {FORMAT_WITH_DELAY_LOGS}"
-    )]
+    #[error("the snapshot has format {0}, but this version supports only format {FORMAT}")]
     Format(u8),
     /// The bytes are corrupt. The field holds the decoder's error.
     #[error("malformed snapshot: {0}")]
@@ -62,13 +57,7 @@ pub(super) struct Snapshot {
 
 impl Snapshot {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let releases = &self.topics.releases;
-        let encoded = if releases.is_empty() {
-            postcard::to_extend(self, vec![FORMAT])
-        } else {
-            postcard::to_extend(&(self, releases), vec![FORMAT_WITH_DELAY_LOGS])
-        };
-        encoded.expect("writing to memory cannot fail")
+        postcard::to_extend(self, vec![FORMAT]).expect("writing to memory cannot fail")
     }
 
     /// Decodes and validates a snapshot of the group with this layout.
@@ -76,11 +65,6 @@ impl Snapshot {
         let malformed = |error: postcard::Error| InvalidSnapshot::Malformed(error.to_string());
         let snapshot: Self = match bytes.split_first() {
             Some((&FORMAT, stored)) => postcard::from_bytes(stored).map_err(malformed)?,
-            Some((&FORMAT_WITH_DELAY_LOGS, stored)) => {
-                let (mut snapshot, releases): (Self, _) = postcard::from_bytes(stored).map_err(malformed)?;
-                snapshot.topics.releases = releases;
-                snapshot
-            }
             Some((&format, _)) => return Err(InvalidSnapshot::Format(format)),
             None => return Err(InvalidSnapshot::Malformed("empty".to_owned())),
         };
@@ -97,10 +81,9 @@ impl Snapshot {
     fn field_out_of_range(&self) -> Option<&'static str> {
         let StoredLogs { last_number, open, .. } = &self.logs;
         let mut producer_seq = open.iter().filter_map(|log| log.last?.1);
-        let is_in_range =
-            |(_, releases): &(TopicId, Releases)| releases.round.max(releases.copied) <= PEER_NUMBER_MAX;
+        let mut releases = self.topics.topics.iter().filter_map(|topic| topic.releases.as_deref());
         let checks = [
-            ("releases", self.topics.releases.iter().all(is_in_range)),
+            ("releases", releases.all(|releases| releases.round.max(releases.copied) <= PEER_NUMBER_MAX)),
             ("history.index", self.history.entries.iter().all(|(index, ..)| *index <= PEER_NUMBER_MAX)),
             ("logs.number", open.iter().all(|log| log.number <= *last_number)),
             ("logs.last", producer_seq.all(|last| last.sequence <= PRODUCER_SEQUENCE_MAX)),
@@ -113,9 +96,6 @@ impl Snapshot {
 pub(super) struct StoredTopics {
     counter: u64,
     topics: Vec<StoredTopic>,
-    /// Encoded at the end of the snapshot.
-    #[serde(skip)]
-    releases: Vec<(TopicId, Releases)>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -149,6 +129,7 @@ struct StoredTopic {
     earliest_id: MessageId,
     last_assigned_ms: u64,
     ages: AgeIndex,
+    releases: Option<Box<Releases>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -167,16 +148,9 @@ struct StoredLog {
     #[serde(with = "log_id")]
     log_id: LogId,
     ordered: Sequence,
-    dependency: StoredDependency,
+    dependency: LogDependency,
     declared_end: Option<(Sequence, u64)>,
     last: Option<(TopicId, Option<ProducerSeq>)>,
-}
-
-#[derive(Serialize, Deserialize)]
-enum StoredDependency {
-    Unknown,
-    First,
-    After(Predecessor),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -189,24 +163,13 @@ struct StoredClosed {
 
 impl From<&TopicTable> for StoredTopics {
     fn from(table: &TopicTable) -> Self {
-        let releases = table.iter().filter_map(|log| Some((log.id, log.releases.as_deref()?.clone())));
-        Self {
-            counter: table.counter(),
-            topics: table.iter().map(store_topic).collect(),
-            releases: releases.collect(),
-        }
+        Self { counter: table.counter(), topics: table.iter().map(StoredTopic::from).collect() }
     }
 }
 
 impl From<StoredTopics> for TopicTable {
     fn from(stored: StoredTopics) -> Self {
-        let mut table = Self::from_parts(stored.counter, stored.topics.into_iter().map(restore_topic));
-        for (id, releases) in stored.releases {
-            if let Some(log) = table.get_mut(id) {
-                log.releases = Some(Box::new(releases));
-            }
-        }
-        table
+        Self::from_parts(stored.counter, stored.topics.into_iter().map(Topic::from))
     }
 }
 
@@ -274,47 +237,37 @@ impl From<StoredProducers> for ProducerTable {
     }
 }
 
-fn store_topic(topic: &Topic) -> StoredTopic {
-    let Topic {
-        id,
-        name,
-        options,
-        next_id,
-        retention,
-        config_index,
-        earliest_id,
-        last_assigned_ms,
-        ages,
-        ..
-    } = topic.clone();
-    let (name, options) = (name.to_string(), options.to_vec());
-    StoredTopic { id, name, options, next_id, retention, config_index, earliest_id, last_assigned_ms, ages }
+impl From<&Topic> for StoredTopic {
+    fn from(topic: &Topic) -> Self {
+        Self {
+            id: topic.id,
+            name: topic.name.to_string(),
+            options: topic.options.to_vec(),
+            next_id: topic.next_id,
+            retention: topic.retention,
+            config_index: topic.config_index,
+            earliest_id: topic.earliest_id,
+            last_assigned_ms: topic.last_assigned_ms,
+            ages: topic.ages.clone(),
+            releases: topic.releases.clone(),
+        }
+    }
 }
 
-fn restore_topic(stored: StoredTopic) -> Topic {
-    let StoredTopic {
-        id,
-        name,
-        options,
-        next_id,
-        retention,
-        config_index,
-        earliest_id,
-        last_assigned_ms,
-        ages,
-    } = stored;
-    let (name, options) = (name.into(), options.into());
-    Topic {
-        id,
-        name,
-        options,
-        next_id,
-        retention,
-        config_index,
-        earliest_id,
-        last_assigned_ms,
-        ages,
-        releases: None,
+impl From<StoredTopic> for Topic {
+    fn from(stored: StoredTopic) -> Self {
+        Self {
+            id: stored.id,
+            name: stored.name.into(),
+            options: stored.options.into(),
+            next_id: stored.next_id,
+            retention: stored.retention,
+            config_index: stored.config_index,
+            earliest_id: stored.earliest_id,
+            last_assigned_ms: stored.last_assigned_ms,
+            ages: stored.ages,
+            releases: stored.releases,
+        }
     }
 }
 
@@ -323,11 +276,7 @@ fn store_log(number: u32, log: &OpenLog) -> StoredLog {
         number,
         log_id: log.log_id,
         ordered: log.first_unordered,
-        dependency: match log.dependency {
-            LogDependency::Unknown => StoredDependency::Unknown,
-            LogDependency::First => StoredDependency::First,
-            LogDependency::After(predecessor) => StoredDependency::After(predecessor),
-        },
+        dependency: log.dependency,
         declared_end: log.declared_end,
         last: log.last.map(|last| (last.topic, last.producer_seq)),
     }
@@ -338,13 +287,8 @@ fn ranges(set: &IntervalSet) -> Vec<(u64, u64)> {
 }
 
 fn restore_log(stored: StoredLog) -> (u32, OpenLog) {
-    let dependency = match stored.dependency {
-        StoredDependency::Unknown => LogDependency::Unknown,
-        StoredDependency::First => LogDependency::First,
-        StoredDependency::After(predecessor) => LogDependency::After(predecessor),
-    };
     let last = stored.last.map(|(topic, producer_seq)| Run::single(topic, producer_seq));
-    let StoredLog { number, log_id, ordered, declared_end, .. } = stored;
+    let StoredLog { number, log_id, ordered, dependency, declared_end, .. } = stored;
     (number, OpenLog { log_id, first_unordered: ordered, dependency, declared_end, last })
 }
 

@@ -49,7 +49,7 @@ pub struct CopiedIndex {
     pub logs: Vec<CopiedLog>,
     /// The topics of those buckets.
     pub topics: Vec<CopiedTopic>,
-    /// Each store that has restarted, with its number of starts. The logs of its earlier starts get no more records.
+    /// Each store that has restarted, with its number of starts. The logs of its earlier starts get no new records.
     pub incarnations_ended: Vec<(NodeId, u32)>,
     /// The events up to this Raft index are durable in every datacenter.
     pub durable_everywhere: u64,

@@ -43,7 +43,7 @@ pub enum OrderEvent {
         /// The records and their IDs, in log order.
         runs: Vec<OrderedRun>,
     },
-    /// A store has restarted, so the logs that it wrote before get no more records.
+    /// A store has restarted, so the logs that it wrote before get no new records.
     IncarnationsEnded {
         /// The store.
         node: NodeId,

@@ -63,7 +63,7 @@ pub struct LogState {
     pub log_id: LogId,
     /// The preceding log, if there is one and it is known.
     pub predecessor: Option<Predecessor>,
-    /// Whether the log's writer appends no more records, because it has restarted or has started a later log.
+    /// Whether the log's writer has stopped appending, because it has restarted or has started a later log.
     pub ended: bool,
     /// The group's number for the log, from the event that opens it until the one that closes it.
     number: Option<u32>,

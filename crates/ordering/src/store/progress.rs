@@ -12,7 +12,7 @@ pub struct LogProgress {
 }
 
 /// The summary that a store sends once per second to a Raft group that assigns message IDs. It states how much of the
-/// group's output ([order events](crate#events)) the store has saved. For [origin logs](crate#logs) that get no more
+/// group's output ([order events](crate#events)) the store has saved. For [origin logs](crate#logs) that get no new
 /// messages, it also states how many messages the store has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreProgress {

@@ -17,7 +17,7 @@ struct BlockedLog {
     reported: bool,
 }
 
-/// Detects logs of stored messages ([origin logs](crate#logs)) that get no more IDs, because their next message belongs
+/// Detects logs of stored messages ([origin logs](crate#logs)) that get no new IDs, because their next message belongs
 /// to a topic whose creation this store has not seen. A short wait is normal, but a long one needs an operator.
 #[derive(Clone, Debug, Default)]
 pub struct UnknownTopics {

@@ -17,10 +17,8 @@ use crate::segment::SegmentFolder;
 /// The column family for this crate's own keys. RocksDB always creates it, so callers cannot use the name.
 pub(crate) const DEFAULT_FAMILY: &str = "default";
 const FORMAT_KEY: &[u8] = b"format";
-/// The format version of a database without payloads. Raise it when the previous version can no longer read the data.
-const FORMAT: u32 = 3;
-/// The same for a database with payloads.
-const FORMAT_WITH_PAYLOADS: u32 = 4;
+/// The format version of the database. Raise it when the previous version can no longer read the data.
+const FORMAT: u32 = 4;
 
 pub(super) fn has_payloads(families: &[ColumnFamily]) -> bool {
     families.iter().any(|family| family.has_payloads)
@@ -96,9 +94,14 @@ pub(super) fn open(
         Vec::new()
     };
     if has_payloads {
-        check_segment_folder(path, &present)?;
-        // Created first, so that an interrupted first start is not mistaken for the previous format.
-        SegmentFolder::new(path).create_folder().map_err(disk_error)?;
+        // The folder is checked before RocksDB changes any file. It is created before the database, so that an
+        // interrupted first start is not mistaken for damage.
+        let folder = SegmentFolder::new(path);
+        if !present.is_empty() && !folder.exists() {
+            let why = "its folder `segments` is missing".into();
+            return Err(OpenError::Corrupt { path: path.to_owned(), why });
+        }
+        folder.create_folder().map_err(disk_error)?;
     }
     let unknown = present.into_iter().filter(|name| families.iter().all(|family| family.name != name));
     let names = families
@@ -112,42 +115,30 @@ pub(super) fn open(
     });
     let database = DB::open_cf_descriptors(&db_options, path, descriptors)
         .map_err(|error| OpenError::from_rocksdb(path, &error))?;
-    check_format(&database, path, if has_payloads { FORMAT_WITH_PAYLOADS } else { FORMAT })?;
+    check_format(&database, path)?;
     Ok((database, db_options))
 }
 
-/// Checks, before RocksDB changes any file, that a database with the column families `present` has a segment folder.
-fn check_segment_folder(path: &Path, present: &[String]) -> Result<(), OpenError> {
-    let path = path.to_owned();
-    if present.is_empty() || SegmentFolder::new(&path).exists() {
-        Ok(())
-    } else if present.iter().any(|name| name == SEGMENTS.name) {
-        Err(OpenError::Corrupt { path, why: "its folder `segments` is missing".into() })
-    } else {
-        Err(OpenError::UnsupportedFormat { path, found: FORMAT, known: FORMAT_WITH_PAYLOADS })
-    }
-}
-
-fn put_format(database: &DB, format: u32) -> Result<(), rocksdb::Error> {
+fn put_format(database: &DB) -> Result<(), rocksdb::Error> {
     let mut durable = WriteOptions::default();
     durable.set_sync(true);
-    database.put_opt(FORMAT_KEY, format.to_string(), &durable)
+    database.put_opt(FORMAT_KEY, FORMAT.to_string(), &durable)
 }
 
-fn check_format(database: &DB, path: &Path, known: u32) -> Result<(), OpenError> {
+fn check_format(database: &DB, path: &Path) -> Result<(), OpenError> {
     let convert = |error: rocksdb::Error| OpenError::from_rocksdb(path, &error);
     let corrupt = |problem: &str| OpenError::Corrupt { path: path.to_owned(), why: problem.to_owned() };
     let Some(stored) = database.get(FORMAT_KEY).map_err(convert)? else {
         if database.latest_sequence_number() > 0 {
             return Err(corrupt("it has no format version"));
         }
-        return put_format(database, known).map_err(convert);
+        return put_format(database).map_err(convert);
     };
     let found = std::str::from_utf8(&stored).ok().and_then(|text| text.parse::<u32>().ok());
     match found {
         None => Err(corrupt("its format version is not a number")),
-        Some(found) if found != known => {
-            Err(OpenError::UnsupportedFormat { path: path.to_owned(), found, known })
+        Some(found) if found != FORMAT => {
+            Err(OpenError::UnsupportedFormat { path: path.to_owned(), found, known: FORMAT })
         }
         Some(_) => Ok(()),
     }
@@ -178,7 +169,7 @@ mod tests {
         assert!(matches!(error, OpenError::UnsupportedFormat { found: 7, known: FORMAT, .. }), "{error}");
         assert!(
             error.to_string().contains(
-                "has format 7, but this version reads only format 3; start the version that wrote it"
+                "has format 7, but this version reads only format 4; start the version that wrote it"
             )
         );
     }

@@ -100,14 +100,14 @@ mod tests {
         let limiter = limiter();
         assert_eq!(replay(&limiter, false).await, Duration::ZERO);
         assert_eq!(replay(&limiter, true).await, Duration::from_secs(20));
-        tokio::time::sleep(ACTIVE_AFTER_WRITE).await;
+        sleep(ACTIVE_AFTER_WRITE).await;
         assert_eq!(replay(&limiter, false).await, Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
     async fn burst_is_one_second() {
         let limiter = limiter();
-        tokio::time::sleep(BURST * 10).await;
+        sleep(BURST * 10).await;
         limiter.record_write();
         let started = Instant::now();
         limiter.charge(BYTES_PER_SECOND);

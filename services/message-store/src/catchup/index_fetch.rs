@@ -555,7 +555,7 @@ mod tests {
         type Change = fn(&mut CopyIndexResponse);
         let cases: [(&str, Option<&str>, Change); 6] = [
             ("the rest", None, |_| {}),
-            ("an older source sends everything", None, |frame| {
+            ("a copy from the start", None, |frame| {
                 frame.incremental = false;
                 frame.ordered[0] = ordered(1, 1, &[(1, 1, 3)]);
             }),

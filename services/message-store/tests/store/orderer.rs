@@ -123,6 +123,13 @@ impl Orderer {
         })
     }
 
+    /// Creates the delay log of `topic`, and returns its ID.
+    pub(crate) fn create_delay_log(&self, topic: TopicId) -> TopicId {
+        let log = Topic { topic_id: topic.delay_log().0, ..Topic::default() };
+        self.emit_for_topic(topic, order_event::Kind::TopicCreated(TopicCreated { topic: Some(log) }));
+        topic.delay_log()
+    }
+
     /// Creates a topic in the bucket of `other`, so that the two share origin logs. Its name starts with `prefix`.
     pub(crate) fn create_topic_beside(&self, prefix: &str, other: TopicId) -> TopicId {
         let buckets = self.with(|state| state.map.buckets);

@@ -128,6 +128,24 @@ async fn index_copy_replaces_producer_state() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn index_copy_keeps_the_keys_of_a_producer_with_delayed_messages() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
+    let topic = cluster.orderer.create_topic("t");
+    cluster.crash(SEA);
+    let mut nyc = cluster.pusher(NYC).await;
+    nyc.push_ordered(topic, key(1, 1), "one").await;
+    nyc.push_ordered(cluster.orderer.create_delay_log(topic), key(1, 2), "delayed").await;
+    tokio::time::sleep(Duration::from_secs(3)).await; // Their rows are on disk.
+    cluster.orderer.drop_events();
+    cluster.start(SEA).await;
+    cluster.read_all(SEA, topic, 1).await;
+    let mut sea = cluster.pusher(SEA).await;
+    sea.send_with_key(topic, key(1, 1), "one again", AckLevel::Local).await;
+    let result = sea.results(1).await.pop().unwrap().1;
+    assert!(matches!(&result, Kind::Stored(stored) if stored.duplicate), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn index_copy_replaces_a_producer_that_has_returned() {
     let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");

@@ -12,7 +12,7 @@ use trunkline_storage::{OpenError, Options, RocksStorage};
 use trunkline_types::ByteSize;
 
 use crate::cleaner::{delete_logs, filled, wait_for_space};
-use crate::contract::{INDEX, PAYLOADS, STORE, VOTER, all_rows, get, noise, put, verify_from, wait_until};
+use crate::contract::{INDEX, PAYLOADS, STORE, all_rows, noise, put, verify_from, wait_until};
 use crate::files::{
     crash_copy, damage_payload, files_with, flip_bit, length, newest_with, overwrite, set_length, sizes,
 };
@@ -284,11 +284,11 @@ async fn checkpoints_bound_the_replay() {
     wait_until("a checkpoint", opens_with_damaged_first_frame).await;
 }
 
-/// Before format 4, a store's database had the same layout as that of a voter.
 #[tokio::test]
-async fn previous_format_is_refused_untouched() {
+async fn missing_segment_folder_is_refused_untouched() {
     let directory = tempfile::tempdir().unwrap();
-    open(directory.path(), VOTER).unwrap().write(put(INDEX, "kept", "")).await.unwrap();
+    open(directory.path(), STORE).unwrap().write(put(INDEX, "kept", "")).await.unwrap();
+    fs::remove_dir_all(directory.path().join("segments")).unwrap();
     let data_files = || {
         let mut files = sizes(directory.path());
         files.retain(|file, _| !file.file_name().unwrap().to_string_lossy().starts_with("LOG"));
@@ -296,8 +296,7 @@ async fn previous_format_is_refused_untouched() {
     };
     let before = data_files();
     let error = open(directory.path(), STORE).unwrap_err();
-    assert!(matches!(error, OpenError::UnsupportedFormat { found: 3, known: 4, .. }), "{error}");
-    assert!(error.to_string().contains("trunkline nodes replace"), "{error}");
+    assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
+    assert!(error.to_string().contains("`segments` is missing"), "{error}");
     assert_eq!(data_files(), before);
-    assert!(get(&*open(directory.path(), VOTER).unwrap(), INDEX, "kept").await.is_some());
 }

@@ -77,7 +77,7 @@ impl LogCatalog {
     }
 
     /// Returns `true` if a Raft group has committed the final length of the [origin log](crate#logs), so that it gets
-    /// no more messages. This store may still lack some of them.
+    /// no new messages. This store may still lack some of them.
     pub fn is_closed(&self, log_id: &LogId) -> bool {
         let closed = |no| self.log(no).closed.is_some();
         self.find(log_id).map_or_else(|| self.closed.contains(log_id), closed)
@@ -129,7 +129,7 @@ impl LogCatalog {
     /// Returns the store restarts that the ordering group `group` has recorded, as (store, counter) pairs.
     ///
     /// A store's counter increases each time the store starts. For example, (A, 5) means that A has started with
-    /// counter 5, so the origin logs that A wrote under lower counters get no more records.
+    /// counter 5, so the origin logs that A wrote under lower counters get no new records.
     pub fn incarnations_ended(&self, group: u16) -> impl Iterator<Item = (NodeId, u32)> + '_ {
         self.groups
             .get(&group)
@@ -141,7 +141,7 @@ impl LogCatalog {
     /// none.
     ///
     /// A store's counter increases each time the store starts. The origin logs that `node` wrote under a counter below
-    /// the result therefore get no more records.
+    /// the result therefore get no new records.
     pub fn incarnations_ended_below(&self, node: NodeId) -> u32 {
         self.groups
             .values()
@@ -592,7 +592,7 @@ impl LogCatalog {
     }
 
     /// Restores, at startup, the ordering group's record that the store `node` has restarted. `counter` is that store's
-    /// start counter after the restart. The origin logs that `node` wrote under lower start counters get no more
+    /// start counter after the restart. The origin logs that `node` wrote under lower start counters get no new
     /// records.
     pub fn recover_ended_incarnations(&mut self, group: u16, node: NodeId, counter: u32) {
         self.group_mut(group).incarnations_ended.insert(node, counter);

@@ -164,16 +164,16 @@ fn deleted_topic_is_purged_entirely() {
 fn only_committed_events_remove_records() {
     let (mut store, _) = two_topics();
     let none = BTreeMap::new();
-    let trimmed_until = |store: &Store, from, markers| store.catalog.first_to_keep(from, &orders(), markers);
-    assert_eq!(trimmed_until(&store, Sequence(1), &none), Sequence(1));
+    let first_to_keep = |store: &Store, from, markers| store.catalog.first_to_keep(from, &orders(), markers);
+    assert_eq!(first_to_keep(&store, Sequence(1), &none), Sequence(1));
     apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(1), below: MessageId(4) }]);
     assert_eq!(
-        (trimmed_until(&store, Sequence(1), &none), trimmed_until(&store, Sequence(2), &none)),
+        (first_to_keep(&store, Sequence(1), &none), first_to_keep(&store, Sequence(2), &none)),
         (Sequence(2), Sequence(2))
     );
     apply_events(&mut store, vec![OrderEvent::Trimmed { topic: topic(2), below: MessageId(3) }]);
     assert_eq!(
-        trimmed_until(&store, Sequence(1), &none),
+        first_to_keep(&store, Sequence(1), &none),
         Sequence(6),
         "1 to 3 of the one, 1 and 2 of the other"
     );

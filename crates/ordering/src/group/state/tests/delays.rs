@@ -117,6 +117,5 @@ fn snapshot_keeps_the_releases() {
     assert!(release(&mut group, 1, DUE_MS));
     copy(&mut group, 1, 1, 1);
     let snapshot = group.state.snapshot();
-    assert_eq!(snapshot[0], 6, "an older version must reject it");
     assert_eq!(GroupState::restore(LAYOUT, &snapshot), Ok(group.state));
 }
