@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use trunkline_ports::services::RaftService;
 use trunkline_ports::{CallContext, NodeContext, Receiver, Responder, Router};
-use trunkline_types::limits::DEADLINE_MARGIN;
+use trunkline_runtime::respond_by;
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
@@ -74,7 +74,7 @@ async fn group_status(
     check_sender(ctx, request.envelope.as_ref())?;
     let member = GroupId::from_u32(request.group).and_then(|group| members.get(group));
     let member = member.ok_or_else(|| Status::unavailable("the group is not running on this node"))?;
-    let (map, deadline) = (ctx.map(), deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline));
+    let (map, deadline) = (ctx.map(), respond_by(deadline));
     let settled = request.check_settled && has_settled(&member, &map, deadline).await;
     let voter_sets = member.voter_sets().into_iter();
     Ok(RaftGetMembershipResponse {

@@ -12,10 +12,11 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_placement::voters_by_distance;
 use trunkline_ports::process::align_timer;
 use trunkline_ports::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
-use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, DatacenterName, GroupId, Phase};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{GetMapRequest, GetMapResponse, StatelessNode, node_service};
+
+use crate::deadline::respond_by;
 
 /// How long a poll waits for a newer map.
 const WAIT: Duration = Duration::from_secs(20);
@@ -128,7 +129,7 @@ pub async fn serve_poll(
     deadline: Instant,
 ) -> GetMapResponse {
     let wait = Duration::from_millis(request.wait_ms.into());
-    let until = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline).min(Instant::now() + wait);
+    let until = respond_by(deadline).min(Instant::now() + wait);
     let is_newer = |map: &Arc<ClusterMap>| match request.known_policy_version {
         Some(policy_version) => map.is_newer_than((request.known_version, policy_version)),
         None => map.version > request.known_version,
@@ -189,5 +190,13 @@ mod tests {
             let found = (start.elapsed() >= Duration::from_secs(5), !response.map.is_empty());
             assert_eq!(found, (waits, has_map), "{known_policy_version:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn poll_with_a_short_deadline_waits_for_half_of_it() {
+        let (_sender, receiver) = watch::channel(Arc::new(ClusterMap::default()));
+        let (request, start) = (GetMapRequest { wait_ms: 5_000, ..GetMapRequest::default() }, Instant::now());
+        serve_poll(receiver, || true, request, start + Duration::from_millis(80)).await;
+        assert_eq!(start.elapsed(), Duration::from_millis(40));
     }
 }

@@ -77,3 +77,19 @@ async fn confirm_fails_on_unreachable_voter() {
     let (exit, _, err) = Fixture::new().run("commit-time confirm").await;
     assert!(exit == Exit::Failed && err.contains("no response from sea-id"), "{exit:?} {err}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn output_is_flushed_before_the_error_is_printed() {
+    let (mut context, terminal) = crate::context::testing::buffered();
+    (context.stdout, context.stderr) =
+        (Box::new(std::io::BufWriter::new(terminal.clone())), Box::new(terminal.clone()));
+    writeln!(context.stdout, "partial").unwrap();
+    assert_eq!(context.finish(Err(crate::Failure::Failed("broken".to_owned()))), Exit::Failed);
+    assert_eq!(text(&terminal), "partial\ntrunkline: broken\n");
+}
+
+#[tokio::test]
+async fn backup_list_fails_without_a_backup() {
+    let (exit, out, err) = Fixture::new().run("backup list --from /nowhere/at/all").await;
+    assert_eq!((exit, out.as_str()), (Exit::Failed, ""), "{err}");
+}

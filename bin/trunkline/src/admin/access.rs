@@ -12,10 +12,10 @@ use tokio::time::Instant;
 use trunkline_ports::declaration::{all_fields, target};
 use trunkline_ports::services::AccessService;
 use trunkline_ports::{Audit, Authentication, CallContext, CallOptions, Declaration, Peer, TrafficClass};
+use trunkline_runtime::respond_by;
 use trunkline_types::access::{
     self, AccessPolicy, Grant, LimitChange, PolicyChange, PrincipalName, TopicPrefix,
 };
-use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::map_service::{CHANGE_POLICY, GET_POLICY};
@@ -142,7 +142,7 @@ async fn submit(
     context: &CallContext,
     change: PolicyChange,
 ) -> Result<AccessChangeResponse, Status> {
-    let deadline = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
+    let deadline = respond_by(context.deadline);
     let map = state.map.borrow().clone();
     let change = serde_json::to_vec(&change).expect("a change always serializes").into();
     let request = ChangePolicyRequest { cluster: map.cluster.0, change };
@@ -186,7 +186,7 @@ async fn unconfirmed_datacenters(
 
 /// Returns the committed policy and `false`, or without a quorum the last known policy and `true`.
 async fn read(state: &AdminState, context: &CallContext) -> (AccessPolicy, bool) {
-    let deadline = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
+    let deadline = respond_by(context.deadline);
     let map = state.map.borrow().clone();
     let request = GetPolicyRequest { cluster: map.cluster.0 };
     let options = || CallOptions::until(deadline.min(Instant::now() + READ_TIMEOUT));

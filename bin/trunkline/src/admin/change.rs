@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 use trunkline_placement::voters_by_distance;
 use trunkline_ports::{CallOptions, Peer, TrafficClass};
-use trunkline_types::limits::DEADLINE_MARGIN;
+use trunkline_runtime::respond_by;
 use trunkline_types::{ClusterId, ClusterMap, GroupId, Node, NodeId};
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
@@ -116,7 +116,7 @@ async fn forward<Q: Message, A: Message + Default>(
     request: &Q,
     deadline: Instant,
 ) -> Result<A, Status> {
-    let deadline = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline);
+    let deadline = respond_by(deadline);
     let map = state.map.borrow().clone();
     // Each voter gets half of the remaining time, so that one without a quorum leaves time for the others.
     let options = || CallOptions::until(deadline - deadline.saturating_duration_since(Instant::now()) / 2);

@@ -7,8 +7,8 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_runtime::map_sync::encode;
+use trunkline_runtime::respond_by;
 use trunkline_transport::WanBytes;
-use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::internal::{
     GetChangeResponse, GetSlosResponse, NodeStatus, PollStoreRequest, PollStoreResponse, ProbeStatus,
@@ -59,8 +59,7 @@ async fn query_resizing(
     if !is_dev && state.nodes.iter().all(|node| node.role != Role::MessageId) {
         return (None, Vec::new());
     }
-    let deadline =
-        deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline).min(Instant::now() + NODE_TIMEOUT);
+    let deadline = respond_by(deadline).min(Instant::now() + NODE_TIMEOUT);
     if map.change.is_some() {
         return (change::get(state, deadline).await.ok().filter(|change| change.change_id != 0), Vec::new());
     }
@@ -105,7 +104,7 @@ async fn query_nodes(
             known.push(node.clone());
         }
     }
-    let latest = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline);
+    let latest = respond_by(deadline);
     let deadline = latest.min(Instant::now() + NODE_TIMEOUT);
     let voters = known.iter().filter(|node| node.role == Role::MessageId);
     let indirect = join_all(voters.map(|voter| query_stateless(state, voter, deadline)));

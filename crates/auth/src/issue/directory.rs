@@ -4,7 +4,7 @@
 //! ca.pem  jwks.json  admin.token
 //! private/{ca.key,token.key}             and {ca,token}.next.key between `start` and `switch`
 //! HOLDER/{ca.pem,jwks.json,tls.crt,tls.key}
-//! probe/token  all/token  edge/tls.pem
+//! probe/token  all/token
 //! ```
 //!
 //! There is no separate record of a rotation: its [`Phase`] follows from the files. Each step orders its writes so
@@ -350,9 +350,6 @@ impl Directory {
             let issued = authority.issue(&leaf, Validity::starting_now(ttl))?;
             self.write(&format!("{holder}/tls.key"), &issued.key, SECRET)?;
             self.write(&format!("{holder}/tls.crt"), &issued.certificate, PUBLIC)?;
-            if holder == EDGE {
-                self.write(&format!("{holder}/tls.pem"), &(issued.certificate + &issued.key), SECRET)?;
-            }
         }
         Ok(())
     }

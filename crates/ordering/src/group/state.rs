@@ -417,7 +417,14 @@ impl GroupState {
                     sequenced.push(run.topic, first_id, run.count, None)
                 }
                 (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::RESTORE, sequence })) => {
-                    self.sequence_restored_run(run, sequence, MessageId(next_id), &mut sequenced)
+                    // **Invariant**: a restored record is numbered with its original ID, and gets that ID or none.
+                    let (count, first_id) =
+                        self.sequence_numbered_run(run, sequence, Some(next_id), &mut sequenced);
+                    assert!(
+                        first_id.is_none_or(|id| id.0 == next_id),
+                        "a restored record must get its original ID"
+                    );
+                    count
                 }
                 (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::RELEASE, sequence })) => {
                     self.sequence_released_run(run, sequence, &mut sequenced)
@@ -481,57 +488,47 @@ impl GroupState {
         done
     }
 
-    /// Sequences restored records, whose original IDs start at `original`. Returns the number of records processed.
-    ///
-    /// **Invariant**: a restored record gets its original ID or none. It is discarded unless that ID is the topic's
-    /// next one.
-    fn sequence_restored_run(
-        &mut self,
-        run: Run,
-        original: u64,
-        next_id: MessageId,
-        sequenced: &mut SequencedRuns,
-    ) -> u64 {
-        let discarded = next_id.0.checked_sub(original).map_or(run.count, |repeated| repeated.min(run.count));
-        if discarded > 0 {
-            sequenced.push(run.topic, OrderedRun::DISCARDED, discarded, None);
-        }
-        if discarded == run.count || sequenced.remaining() == 0 {
-            return discarded;
-        }
-        let count = run.count - discarded;
-        let first_id =
-            self.topics.assign_ids(run.topic, count, self.time.retention_ms).expect("the topic is live");
-        assert_eq!(first_id.0, original + discarded, "a restored record must get its original ID");
-        discarded + sequenced.push(run.topic, first_id, count, None)
-    }
-
     /// Sequences copies of delayed messages, whose release numbers start at `number`. Returns the number of records
     /// processed.
     ///
     /// **Invariant** (I4): a copy is discarded unless it has the number of the first pending message, so each released
     /// message gets one ID.
     fn sequence_released_run(&mut self, run: Run, number: u64, sequenced: &mut SequencedRuns) -> u64 {
-        let releases = self.topics.releases_mut(run.topic.delay_log()).filter(|_| !run.topic.is_delay_log());
-        let last = number + (run.count - 1);
+        let (log, last) = (run.topic.delay_log(), number + (run.count - 1));
+        let releases = self.topics.releases_mut(log).filter(|_| !run.topic.is_delay_log());
         // A store copies only released messages, so a higher number is never valid.
-        let Some(releases) = releases.filter(|releases| {
-            (number..=last).contains(&(releases.copied + 1)) && last <= releases.released()
-        }) else {
-            return sequenced.push(run.topic, OrderedRun::DISCARDED, run.count, None);
-        };
-        let repeated = releases.copied + 1 - number;
-        if repeated > 0 {
-            sequenced.push(run.topic, OrderedRun::DISCARDED, repeated, None);
+        let next =
+            releases.filter(|releases| last <= releases.released()).map(|releases| releases.copied + 1);
+        let (count, first_id) = self.sequence_numbered_run(run, number, next, sequenced);
+        if first_id.is_some() {
+            self.topics.releases_mut(log).expect("the delay log was found above").mark_copied(last);
         }
-        if sequenced.remaining() == 0 {
-            return repeated;
+        count
+    }
+
+    /// Sequences records that must get their IDs in the order of their numbers, which start at `first`.
+    ///
+    /// The record with the number `next` and all later ones get IDs, and the earlier ones are discarded as repeats. If
+    /// no record has that number, all are discarded. Returns the number of records processed, and the first new ID.
+    fn sequence_numbered_run(
+        &mut self,
+        run: Run,
+        first: u64,
+        next: Option<u64>,
+        sequenced: &mut SequencedRuns,
+    ) -> (u64, Option<MessageId>) {
+        let repeats = next.and_then(|next| next.checked_sub(first));
+        let discarded = repeats.map_or(run.count, |repeats| repeats.min(run.count));
+        if discarded > 0 {
+            sequenced.push(run.topic, OrderedRun::DISCARDED, discarded, None);
         }
-        releases.mark_copied(last);
-        let count = run.count - repeated;
+        if discarded == run.count || sequenced.remaining() == 0 {
+            return (discarded, None);
+        }
+        let count = run.count - discarded;
         let first_id =
             self.topics.assign_ids(run.topic, count, self.time.retention_ms).expect("the topic is live");
-        repeated + sequenced.push(run.topic, first_id, count, None)
+        (discarded + sequenced.push(run.topic, first_id, count, None), Some(first_id))
     }
 
     fn release(&mut self, log: TopicId, time: EntryTime, round: &Round) -> ApplyResult {

@@ -205,3 +205,20 @@ async fn large_bytes(log: &DelayLog, id: MessageId) -> u64 {
     let response = log.read(id, 1, 1).await.unwrap_or_default();
     response.records.first().and_then(|record| body_of(record).large).map_or(0, |large| large.bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use trunkline_types::releases::Cutoff;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn stall_continues_while_the_owner_overlooks_a_due_message() {
+        let stall = Stall { copied: 3, first_due: Some(MessageId(10)), since: Instant::now(), since_ms: 0 };
+        // The number of copied messages, and the end of the owner's index.
+        for (copied, end, continues) in [(3, 11, true), (4, 11, false), (4, 10, true)] {
+            let cutoffs = vec![Cutoff { end: MessageId(end), last: DueKey::default() }];
+            assert_eq!(stall.continues(&Releases { copied, cutoffs, ..Releases::default() }), continues);
+        }
+    }
+}

@@ -10,8 +10,9 @@ use tokio::sync::watch;
 use trunkline_ports::Router;
 use trunkline_types::{Bucket, ClusterMap, LogId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName};
 use trunkline_wire::internal::{
-    DurableEverywhere, EntryEvents, LogClosed, Predecessor, ProducersForgotten, StoreProgress,
-    TopicConfigured, TopicCreated, TopicDeleted, TopicProgress, Trimmed, order_event, order_service,
+    DurableEverywhere, EntryEvents, GetReleasesResponse, LogClosed, Predecessor, ProducersForgotten,
+    StoreProgress, TopicConfigured, TopicCreated, TopicDeleted, TopicProgress, Trimmed, order_event,
+    order_service,
 };
 use trunkline_wire::v1::{Topic, TopicOptions, TopicRestore};
 
@@ -287,7 +288,10 @@ impl Orderer {
 
     pub(crate) fn router(&self) -> Router {
         let orderer = self.clone();
-        Router::new().streaming(order_service::SESSION, move |_, requests, responses| {
+        // No delayed message is ever released.
+        let releases = Router::new()
+            .unary(order_service::GET_RELEASES, |_, _| async { Ok(GetReleasesResponse::default()) });
+        releases.streaming(order_service::SESSION, move |_, requests, responses| {
             orderer.clone().session(requests, responses)
         })
     }

@@ -12,6 +12,7 @@ use trunkline_wire::internal::ReadResponse;
 use trunkline_wire::v1::TopicOptions;
 
 use crate::cluster::{Cluster, LONG, bodies};
+use crate::retention::wait_for_rows;
 
 const ONE: &str = "nyc-message-store-1";
 const TWO: &str = "nyc-message-store-2";
@@ -112,6 +113,23 @@ async fn repair_precedes_declared_loss() {
     let repaired = read(4).await.unwrap();
     assert_eq!((bodies_of(&repaired), repaired.lost), (vec!["a-3"], false));
     assert_eq!(read(6).await.unwrap_err().code(), Code::DataLoss, "message 6 is not declared lost");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_delayed_message_does_not_block_the_index_of_later_ones() {
+    let (mut cluster, topic) =
+        cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+    let log = cluster.orderer.create_delay_log(topic);
+    cluster.orderer.set_paused(true);
+    cluster.pusher(ONE).await.push(log, &bodies("delayed", 0..3)).await;
+    for store in [ONE, TWO] {
+        damage_records(&mut cluster, store, &["delayed-1"], Damage::Flipped).await;
+    }
+    cluster.orderer.set_paused(false);
+    // The index has a row for its end, and two for each message.
+    wait_for_rows(&cluster, ONE, "delays", 3).await;
+    cluster.orderer.configure(topic, TopicOptions { declared_lost_below: 12, ..TopicOptions::default() });
+    wait_for_rows(&cluster, ONE, "delays", 7).await;
 }
 
 #[tokio::test(start_paused = true)]
