@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use tokio::time::Instant;
 use trunkline_cli::{Context, Failure};
 use trunkline_ports::{Network, Process};
@@ -18,6 +18,7 @@ use crate::certs::Certs;
 use crate::cluster_init::Bootstrapper;
 use crate::dev::Dev;
 use crate::health::Health;
+use crate::help::group_commands;
 use crate::manual::{Completions, ManPages};
 use crate::map_file::MapFile;
 use crate::node_credentials::NodeCredentials;
@@ -100,6 +101,12 @@ struct Init {
 }
 
 impl Trunkline {
+    /// Parses the arguments of the process. Exits the process if they are invalid or ask for help.
+    pub fn from_args() -> Self {
+        let matches = group_commands(Self::command()).get_matches();
+        Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+    }
+
     /// Builds the Tokio runtime for the command, with one worker thread per core.
     ///
     /// A benchmark gets one thread per two cores, because it shares the machine with the cluster under test. More
@@ -211,6 +218,20 @@ fn context() -> Context {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn help_lists_every_command_in_exactly_one_group() {
+        let root = Trunkline::command();
+        let help = group_commands(root.clone()).render_help().to_string();
+        // A wrapped description is indented further than a command.
+        let rows = help.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        let mut listed: Vec<_> = rows.filter(|name| name.starts_with(char::is_alphabetic)).collect();
+        let mut defined: Vec<_> = root.get_subcommands().map(clap::Command::get_name).collect();
+        listed.sort_unstable();
+        defined.sort_unstable();
+        assert_eq!(listed, defined, "add the command to `GROUPS` in help.rs");
+        assert!(help.contains("\n\nMessages:\n  push "), "{help}");
+    }
 
     /// Clap wraps help at the width of the terminal, which would break a command or a comment in two.
     #[test]

@@ -18,7 +18,7 @@
 //! - [`command`]: the command line. [`health`] and [`probe`] check a cluster from outside.
 //! - `certs` and `token`: the commands that issue certificates and tokens.
 //! - `pipe`: standard output for the commands that acknowledge what they print.
-//! - `manual`: shell completions and man pages.
+//! - `help` and `manual`: the groups of commands in the help, shell completions and man pages.
 //! - [`simulated`]: this crate's gRPC services without sockets or disks, for the fuzzer.
 
 mod admin;
@@ -32,6 +32,7 @@ mod environment;
 mod events;
 mod gateways;
 pub mod health;
+mod help;
 mod manual;
 mod map_cache;
 pub mod map_file;

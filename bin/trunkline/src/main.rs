@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
 use mimalloc::MiMalloc;
 use trunkline_node::Trunkline;
 
@@ -14,7 +13,7 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 fn main() -> ExitCode {
     #[cfg(target_os = "linux")]
     configure_huge_pages();
-    let trunkline = Trunkline::parse();
+    let trunkline = Trunkline::from_args();
     trunkline.runtime().block_on(trunkline.run())
 }
 
