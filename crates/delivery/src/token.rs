@@ -153,7 +153,7 @@ impl fmt::Debug for TokenKey {
 }
 
 /// Issues and verifies the tokens of one dispatcher.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct TokenSigner {
     pub(crate) key: TokenKey,
     pub(crate) check: u32,

@@ -4,16 +4,26 @@
 //! state of that message shows a cause. A subscription that advances is therefore never stalled, however large its
 //! lag. A fault that affects a later message is reported when that message becomes the oldest.
 
+mod activity;
+mod clients;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::MessageId;
 
-use super::Dispatcher;
+pub(super) use activity::Activity;
+pub use clients::{ClientOrigin, ClientReport, Pause, StreamCredit};
+
 use super::client::{Client, KeyShard};
-use super::clients::{ClientActivity, ClientReport, ClientTable, Pause};
-use super::history::DeliveryHistory;
-use super::prefetch::Payload;
+use super::ledger::{DeliveryHistory, Ledger, Outstanding};
+use super::messages::MessageState;
+use super::payload::Payload;
+use super::skips::Skips;
+use super::waiting::WaitingPops;
+#[cfg(test)]
+pub(super) use clients::CLIENTS_MAX;
+use clients::{ClientActivity, ClientTable};
 
 /// The time for which the same message must be the oldest unacknowledged one before a stall is reported.
 pub const STALL_AFTER_MS: u64 = 10_000;
@@ -119,82 +129,94 @@ pub enum Stall {
     CommitsFailing,
 }
 
-impl<M: Payload> Dispatcher<M> {
-    /// Returns the connected clients and the reason for a stall, at time `now_ms`.
-    ///
-    /// `watermark` is the highest ID that the caller knows of, or 0. The dispatcher itself learns of new messages only
-    /// while clients pop. The time that this takes is linear in the number of clients and unacknowledged messages.
-    pub fn diagnose(&self, now_ms: u64, watermark: MessageId) -> Diagnosis {
-        let (id, watermark) = (self.oldest_unfinished(), watermark.max(self.activity.watermark()));
-        let history = self.outstanding.history(id).or_else(|| self.outstanding.dead_lettering(id));
-        let inherited = self.initial_history(id, None);
-        let history = history.unwrap_or(&inherited);
-        let clients = self.connected_clients(now_ms, history.last.as_ref());
-        let is_held = self.outstanding.holder(id).is_some();
-        let oldest =
-            OldestMessage { dispatcher: self, now_ms, watermark, id, history, is_held, clients: &clients };
-        let is_old = now_ms >= self.activity.oldest().since_ms + STALL_AFTER_MS;
-        let stall = if id <= watermark && is_old { oldest.stall() } else { None };
-        let (deliveries, nacks) = (history.reported_attempts(), history.counts().nacks);
-        let attempts = (deliveries > 0).then(|| MessageAttempts {
-            deliveries,
-            nacks,
-            client: history.last.clone(),
-            is_held,
-        });
-        Diagnosis { clients, oldest: id, attempts, stall }
-    }
+/// See [`Dispatcher::diagnose`](super::Dispatcher::diagnose).
+pub(super) fn diagnose<M: Payload>(
+    MessageState { ledger, prefetcher, skips, .. }: &MessageState<M>,
+    waiting: &WaitingPops,
+    activity: &Activity,
+    now_ms: u64,
+    watermark: MessageId,
+) -> Diagnosis {
+    let (id, watermark) = (ledger.oldest_unfinished(), watermark.max(activity.watermark()));
+    let outstanding = ledger.outstanding();
+    let inherited = outstanding.initial_history(id, None);
+    let history = outstanding.history(id).or_else(|| outstanding.dead_lettering(id)).unwrap_or(&inherited);
+    let mut clients = connected_clients(outstanding, waiting, activity, now_ms);
+    let first = history.last.as_ref().map(ClientTable::key);
+    clients.sort_by_key(|status| (Some(&status.client) != first, Reverse(status.outstanding)));
+    let (is_held, next) = (outstanding.holder(id).is_some(), prefetcher.buffer().next());
+    let oldest = OldestMessage {
+        ledger,
+        skips,
+        activity,
+        now_ms,
+        watermark,
+        next,
+        id,
+        history,
+        is_held,
+        clients: &clients,
+    };
+    let is_old = now_ms >= activity.oldest().since_ms + STALL_AFTER_MS;
+    let stall = if id <= watermark && is_old { oldest.stall() } else { None };
+    let (deliveries, nacks) = (history.reported_attempts(), history.counts().nacks);
+    let attempts = (deliveries > 0).then(|| MessageAttempts {
+        deliveries,
+        nacks,
+        client: history.last.clone(),
+        is_held,
+    });
+    Diagnosis { clients, oldest: id, attempts, stall }
+}
 
-    /// Returns the oldest message that still needs a client. In ack mode IMMEDIATE, that can be a reserved message,
-    /// which already counts as acknowledged.
-    pub(super) fn oldest_unfinished(&self) -> MessageId {
-        let reserved = if self.is_immediate() { self.outstanding.pending().next() } else { None };
-        reserved.unwrap_or_else(|| self.lowest())
+fn connected_clients(
+    outstanding: &Outstanding,
+    waiting: &WaitingPops,
+    activity: &Activity,
+    now_ms: u64,
+) -> Vec<ClientStatus> {
+    let waiting: BTreeSet<&Client> = waiting.clients().map(ClientTable::key).collect();
+    let mut held: BTreeMap<&Client, u64> = BTreeMap::new();
+    for (client, count) in outstanding.holders() {
+        *held.entry(ClientTable::key(client)).or_default() += count;
     }
-
-    fn connected_clients(&self, now_ms: u64, first: Option<&Client>) -> Vec<ClientStatus> {
-        let waiting: BTreeSet<&Client> = self.waiting.clients().map(ClientTable::key).collect();
-        let mut held: BTreeMap<&Client, u64> = BTreeMap::new();
-        for (client, count) in self.outstanding.holders() {
-            *held.entry(ClientTable::key(client)).or_default() += count;
+    let mut clients = Vec::new();
+    for (client, activity) in activity.clients().iter() {
+        let (is_waiting, outstanding) = (waiting.contains(client), held.get(client).copied().unwrap_or(0));
+        if is_waiting || outstanding > 0 || now_ms < activity.timeout_ms(client) {
+            clients.push(ClientStatus {
+                client: client.clone(),
+                report: activity.report.clone(),
+                is_waiting,
+                outstanding,
+                since_activity_ms: now_ms.saturating_sub(activity.active_ms),
+                since_ack_ms: activity.settled_ms.map(|at_ms| now_ms.saturating_sub(at_ms)),
+            });
         }
-        let mut clients = Vec::new();
-        for (client, activity) in self.activity.clients().iter() {
-            let (is_waiting, outstanding) =
-                (waiting.contains(client), held.get(client).copied().unwrap_or(0));
-            if is_waiting || outstanding > 0 || now_ms < activity.timeout_ms(client) {
-                clients.push(ClientStatus {
-                    client: client.clone(),
-                    report: activity.report.clone(),
-                    is_waiting,
-                    outstanding,
-                    since_activity_ms: now_ms.saturating_sub(activity.active_ms),
-                    since_ack_ms: activity.settled_ms.map(|at_ms| now_ms.saturating_sub(at_ms)),
-                });
-            }
-        }
-        let first = first.map(ClientTable::key);
-        clients.sort_by_key(|status| (Some(&status.client) != first, Reverse(status.outstanding)));
-        clients
     }
+    clients
 }
 
 /// The oldest unacknowledged message, with the state that determines why it is still unacknowledged.
-struct OldestMessage<'a, M> {
-    dispatcher: &'a Dispatcher<M>,
+struct OldestMessage<'a> {
+    ledger: &'a Ledger,
+    skips: &'a Skips,
+    activity: &'a Activity,
     now_ms: u64,
     watermark: MessageId,
+    /// The first ID that has been neither delivered nor skipped.
+    next: MessageId,
     id: MessageId,
     history: &'a DeliveryHistory,
     is_held: bool,
     clients: &'a [ClientStatus],
 }
 
-impl<M: Payload> OldestMessage<'_, M> {
+impl OldestMessage<'_> {
     /// Returns the first cause that applies. Causes come before their effects: a poison message, for example, also
     /// blocks its key, whose messages can fill the window.
     fn stall(&self) -> Option<Stall> {
-        let failures = self.dispatcher.activity.failures();
+        let failures = self.activity.failures();
         if !self.is_held && self.eligible_clients().next().is_none() {
             let is_crash_loop = self.history.attempt > 0 && self.since_attempt_ms() < CRASH_LOOP_MS;
             return self.poison().filter(|_| is_crash_loop).or_else(|| Some(self.missing_client()));
@@ -204,8 +226,8 @@ impl<M: Payload> OldestMessage<'_, M> {
         }
         if failures.dead_letter
             && !self.is_held
-            && (self.dispatcher.policy.is_out_of_attempts(self.history.counts())
-                || self.dispatcher.is_dead_lettered_for_ttl(self.id))
+            && (self.ledger.policy().is_out_of_attempts(self.history.counts())
+                || self.skips.is_dead_lettered_for_ttl(self.id, self.ledger))
         {
             return Some(Stall::DeadLetterFailing);
         }
@@ -227,20 +249,20 @@ impl<M: Payload> OldestMessage<'_, M> {
     }
 
     fn since_attempt_ms(&self) -> u64 {
-        self.now_ms.saturating_sub(self.dispatcher.activity.oldest().attempted_ms)
+        self.now_ms.saturating_sub(self.activity.oldest().attempted_ms)
     }
 
     /// Returns the connected client that holds the message or has let it time out, and how long it has been silent.
     fn silent_client(&self) -> Option<(&Client, &ClientActivity, u64)> {
         let client = ClientTable::key(self.history.unanswered_by()?);
         self.clients.iter().find(|status| status.client == *client)?;
-        let activity = self.dispatcher.activity.clients().get(client)?;
+        let activity = self.activity.clients().get(client)?;
         Some((client, activity, self.now_ms.saturating_sub(activity.silent_since_ms?)))
     }
 
     /// Returns the number of messages that `client` holds, or that have timed out with it.
     fn unanswered(&self, client: &Client) -> u64 {
-        let histories = self.dispatcher.outstanding.histories();
+        let histories = self.ledger.outstanding().histories();
         let own =
             histories.filter(|(history, _)| history.unanswered_by().map(ClientTable::key) == Some(client));
         own.map(|(_, count)| count).sum()
@@ -249,10 +271,13 @@ impl<M: Payload> OldestMessage<'_, M> {
     /// Returns the time that a client may take for a message. That is the ack deadline, but less if other messages
     /// wait, because many subscriptions have a generous deadline. A client that has finished long jobs gets more.
     fn processing_time_ms(&self, activity: &ClientActivity) -> u64 {
-        let Dispatcher { policy, outstanding, buffer, .. } = self.dispatcher;
-        let others_wait = buffer.next() <= self.watermark || outstanding.pending_len() > 0;
+        let others_wait = self.next <= self.watermark || self.ledger.outstanding().pending_len() > 0;
         let limit_ms = if others_wait { PROCESSING_WITH_BACKLOG_MS } else { u64::MAX };
-        policy.ack_deadline_ms.clamp(STALL_AFTER_MS, limit_ms).max(2 * activity.longest_silence_ms)
+        self.ledger
+            .policy()
+            .ack_deadline_ms
+            .clamp(STALL_AFTER_MS, limit_ms)
+            .max(2 * activity.longest_silence_ms)
     }
 
     fn missing_client(&self) -> Stall {
@@ -270,16 +295,16 @@ impl<M: Payload> OldestMessage<'_, M> {
             return None;
         }
         // The attempts of a message that follows another one of its key are not counted.
-        let histories = self.dispatcher.outstanding.histories();
+        let histories = self.ledger.outstanding().histories();
         let failing = histories.filter(|(history, _)| history.counts().deliveries >= POISON_ATTEMPTS);
         Some(Stall::PoisonMessage { others: failing.map(|(_, count)| count).sum::<u64>().saturating_sub(1) })
     }
 
     /// Returns whether the redeliveries are the client's fault, because it lets every message time out.
     fn is_client_hung(&self) -> bool {
-        let Dispatcher { policy, acks, buffer, .. } = self.dispatcher;
+        let (policy, acks) = (self.ledger.policy(), self.ledger.acks());
         self.silent_client().is_some_and(|(client, _, silent_ms)| {
-            let has_acked_later = acks.missing(self.id..buffer.next()).next() != Some(self.id..buffer.next());
+            let has_acked_later = acks.missing(self.id..self.next).next() != Some(self.id..self.next);
             let is_stream = matches!(client, Client::Stream(_));
             silent_ms >= policy.ack_deadline_ms
                 && ((policy.batches_by_client(client) && self.unanswered(client) > 1)
@@ -288,8 +313,8 @@ impl<M: Payload> OldestMessage<'_, M> {
     }
 
     fn blocked_key(&self) -> Option<Stall> {
-        let (waiting, holder) = self.dispatcher.outstanding.blocked_by_key(self.id)?;
-        let is_overdue = match holder.and_then(|holder| self.dispatcher.activity.clients().get(holder)) {
+        let (waiting, holder) = self.ledger.outstanding().blocked_by_key(self.id)?;
+        let is_overdue = match holder.and_then(|holder| self.activity.clients().get(holder)) {
             Some(activity) => self.since_attempt_ms() >= self.processing_time_ms(activity),
             // A retry delay after a timeout is the effect of a stuck consumer.
             None => self.silent_client().is_none(),
@@ -315,13 +340,12 @@ impl<M: Payload> OldestMessage<'_, M> {
     }
 
     fn window_full(&self) -> Option<Stall> {
-        let next = self.dispatcher.buffer.next();
-        if next > self.watermark {
+        if self.next > self.watermark {
             None
-        } else if next >= self.dispatcher.window_end() {
+        } else if self.next >= self.ledger.window_end() {
             Some(Stall::WindowFull)
         } else {
-            (self.dispatcher.room_to_hold() == 0).then_some(Stall::TooManyHeld)
+            (self.ledger.room_to_hold() == 0).then_some(Stall::TooManyHeld)
         }
     }
 }

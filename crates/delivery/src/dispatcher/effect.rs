@@ -1,13 +1,40 @@
 //! The inputs and outputs of a dispatcher.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use trunkline_types::{IntervalSet, MessageId};
+use trunkline_types::{FencingToken, Generation, IntervalSet, MessageId};
 
 use super::client::{Client, KeyShard};
+use super::policy::Policy;
 use crate::position::AttemptCounts;
-use crate::token::{DeliveryToken, ExpiredRangeToken, Token};
+use crate::token::{DeliveryToken, ExpiredRangeToken, Token, TokenKey};
+
+/// The committed state of a subscription, as a pop server receives it when it becomes that subscription's
+/// dispatcher. It is the input of [`Dispatcher::new`](super::Dispatcher::new).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ownership {
+    /// The [`subscription_check`](crate::token::subscription_check) of the subscription.
+    pub check: u32,
+    /// The secret that signs the subscription's tokens.
+    pub token_key: TokenKey,
+    /// Distinguishes subscriptions that were created under the same name.
+    pub instance: u64,
+    /// The number of seeks so far. Ack tokens that were issued before the latest seek are invalid.
+    pub generation: Generation,
+    /// The fencing token that this dispatcher acquired.
+    pub fencing_token: FencingToken,
+    /// The first message ID to deliver, as set by the subscription's creation or latest seek.
+    pub start_id: MessageId,
+    /// The IDs whose acknowledgement is committed.
+    pub acknowledged: IntervalSet,
+    /// The committed counts of failed attempts, by message ID. Their delays are on the clock of the new dispatcher.
+    pub counts: BTreeMap<MessageId, AttemptCounts>,
+    /// The IDs that have a committed deduplication key, and may therefore be in the dead-letter topic.
+    pub dead_lettering: BTreeSet<MessageId>,
+    /// The subscription's delivery options.
+    pub policy: Policy,
+}
 
 /// A request to the dispatcher for messages. The pop server creates one for each Pop call, and one each time a
 /// streaming consumer (the Consume RPC) can receive more messages.
@@ -301,6 +328,13 @@ pub enum Effect<M> {
     Ended,
 }
 
+impl<M> Effect<M> {
+    /// Returns the response to the request with the number `ack`.
+    pub(super) fn ack_response(ack: u64, rejection: Option<AckRejection>) -> Self {
+        rejection.map_or(Self::Acked { ack }, |reason| Self::AckRejected { ack, reason })
+    }
+}
+
 /// A read of consecutive messages that the dispatcher needs from a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreRead {
@@ -348,7 +382,7 @@ pub struct ExpiredTokens {
 pub enum AckRejection {
     /// Some tokens are no longer valid. The request has taken effect for all other tokens.
     Expired(ExpiredTokens),
-    /// Some ack deadlines were extended only up to [`Policy::processing_time_max_ms`](super::Policy). The request has
+    /// Some ack deadlines were extended only up to [`Policy::processing_time_max_ms`]. The request has
     /// taken effect for the tokens in neither list.
     ProcessingTimeExceeded {
         /// The indexes of their tokens in the request, in ascending order. Never empty.

@@ -7,7 +7,7 @@ use trunkline_api::v1;
 use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, PROCESSING_TIME_DEFAULT};
 
 use super::client::{Client, Key};
-use super::prefetch::Payload;
+use super::payload::Payload;
 use crate::position::AttemptCounts;
 
 /// The maximum number of times that the retry delay doubles.

@@ -1,313 +1,194 @@
-//! The messages that a dispatcher keeps in memory: prefetched ones, and delivered ones that may need
-//! redelivery.
+//! Reads messages from the stores, and keeps them in memory until they are acknowledged or evicted.
+//!
+//! `buffer` holds the messages, and `reads` tracks the reads in flight.
 
-use std::collections::VecDeque;
+mod buffer;
+mod reads;
 
-use trunkline_types::MessageId;
-use trunkline_types::limits::{CACHED_BYTES_MAX, READ_AHEAD_BYTES_MAX, READ_AHEAD_MESSAGES_MAX};
+use trunkline_types::{IntervalSet, MessageId};
 
-use super::client::Key;
+pub(super) use reads::{ReadNeed, ReadScheduler};
 
-/// The estimated fixed memory overhead of one cached message.
-const MESSAGE_BYTES: u64 = 256;
+use super::effect::{Effect, StoreRead};
+use super::ledger::Ledger;
+use super::payload::Payload;
+use super::skips::Skips;
+use buffer::PrefetchBuffer;
+use reads::{InFlightRead, plan_ranges};
 
-/// A message as the dispatcher sees it. The dispatcher needs only these properties, and passes the rest on
-/// unchanged. Cloning must be cheap.
-pub trait Payload: Clone {
-    /// Returns the size that counts against a Pop's `bytes_max` and against the dispatcher's memory.
-    fn bytes(&self) -> u64;
-
-    /// Returns the size of a payload that is stored separately, and is therefore not part of [`Payload::bytes`].
-    fn large_bytes(&self) -> u64 {
-        0
-    }
-
-    /// Returns the bytes of memory that the message needs in addition to [`Payload::bytes`], for example for its
-    /// attributes.
-    fn overhead(&self) -> u64 {
-        0
-    }
-
-    /// Returns the additional bytes of memory that a push to the dead-letter topic needs to copy a payload that is
-    /// stored separately.
-    fn copy_bytes(&self) -> u64 {
-        0
-    }
-
-    /// Returns the hash of the message's key, or `None` if it has no key. Messages with the same key are
-    /// delivered in order, to one client at a time.
-    fn key(&self) -> Option<Key>;
-
-    /// Returns the only subscription that may receive the message, or `None` if it is meant for all subscriptions of
-    /// its topic.
-    fn recipient(&self) -> Option<Recipient> {
-        None
-    }
-
-    /// Returns whether the subscription's filter excludes the message. The dispatcher then never delivers it, so the
-    /// caller need not decode it.
-    fn is_filtered(&self) -> bool {
-        false
-    }
-
-    /// Returns the commit time at which the message's TTL ends, in Unix milliseconds, or `None` if it has no TTL.
-    fn expire_time_ms(&self) -> Option<u64> {
-        None
-    }
-
-    /// Copies the parts of the message that share a buffer with other messages, so that it does not keep their memory
-    /// in use.
-    fn detach(&mut self) {}
-}
-
-/// Identifies one subscription, in the same way as its ack tokens do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Recipient {
-    /// The [`subscription_check`](crate::token::subscription_check) of the subscription.
-    pub check: u32,
-    /// Distinguishes subscriptions that were created under the same name.
-    pub instance: u64,
-}
-
-/// A cache of messages by ID, bounded in bytes. Only messages below `next` are evicted to make space.
+/// Decides which messages to read, and caches them.
 #[derive(Debug)]
-pub(super) struct PrefetchBuffer<M> {
-    /// In ID order. Messages are normally added at the back and removed near the front.
-    messages: VecDeque<(MessageId, M)>,
-    bytes: u64,
-    /// The bytes of the messages from `next` on.
-    ahead_bytes: u64,
-    /// The first ID that has been neither delivered nor skipped.
-    next: MessageId,
-    /// The end of the prefetched IDs, exclusive. Every unacknowledged message in `next..ahead` is cached.
-    ahead: MessageId,
-    /// All messages below this ID are [detached](Payload::detach).
-    detached_below: MessageId,
+pub(super) struct Prefetcher<M> {
+    buffer: PrefetchBuffer<M>,
+    reads: ReadScheduler,
 }
 
-impl<M: Payload> PrefetchBuffer<M> {
-    pub(super) fn new(next: MessageId) -> Self {
-        Self { messages: VecDeque::new(), bytes: 0, ahead_bytes: 0, next, ahead: next, detached_below: next }
+impl<M: Payload> Prefetcher<M> {
+    /// Creates a prefetcher whose first read starts at `from`.
+    pub(super) fn new(from: MessageId) -> Self {
+        Self { buffer: PrefetchBuffer::new(from), reads: ReadScheduler::default() }
     }
 
-    pub(super) fn next(&self) -> MessageId {
-        self.next
+    pub(super) fn buffer(&self) -> &PrefetchBuffer<M> {
+        &self.buffer
     }
 
-    pub(super) fn ahead(&self) -> MessageId {
-        self.ahead
+    pub(super) fn reads(&self) -> &ReadScheduler {
+        &self.reads
     }
 
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
+    /// Returns the first unacknowledged ID that has been neither delivered nor set aside.
+    pub(super) fn first_new(&self, ledger: &Ledger) -> MessageId {
+        ledger.acks().first_missing(self.buffer.next())
     }
 
-    pub(super) fn get(&self, id: MessageId) -> Option<&M> {
-        self.find(id).map(|index| &self.messages[index].1)
+    /// See [`PrefetchBuffer::advance`].
+    pub(super) fn advance(&mut self, next: MessageId) {
+        self.buffer.advance(next);
     }
 
-    /// Returns the number of prefetched messages. Their IDs can be far apart.
-    pub(super) fn ahead_count(&self) -> u64 {
-        (self.messages.len() - self.index_of(self.next)) as u64
+    /// Drops a message that will not be delivered again.
+    pub(super) fn remove(&mut self, id: MessageId) {
+        self.buffer.remove(id);
     }
 
-    /// Returns whether at least half of the prefetch capacity is free. A smaller read is not worth its cost.
-    pub(super) fn should_prefetch(&self) -> bool {
-        self.ahead_count() <= READ_AHEAD_MESSAGES_MAX / 2 && self.ahead_bytes <= READ_AHEAD_BYTES_MAX / 2
+    /// Drops the messages that were already delivered.
+    pub(super) fn evict_delivered(&mut self) {
+        self.buffer.evict_delivered();
     }
 
-    /// Returns the free prefetch capacity, as (messages, bytes).
-    pub(super) fn prefetch_capacity(&self) -> (u64, u64) {
-        let messages = READ_AHEAD_MESSAGES_MAX.saturating_sub(self.ahead_count());
-        (messages, READ_AHEAD_BYTES_MAX.saturating_sub(self.ahead_bytes))
+    /// Drops all messages, and stops reading until the next Pop.
+    pub(super) fn evict_all(&mut self) {
+        self.buffer.clear();
+        self.reads.stop();
     }
 
-    /// Adds an evicted message that a read starting at `from` has fetched again. This may evict others, but
-    /// not those of the same read, because a Pop is waiting for them.
-    pub(super) fn add_refetched(&mut self, from: MessageId, id: MessageId, mut message: M) {
-        if id >= self.next {
+    /// Returns the new messages that are worth reading now. `check_at_ms` is when a waiting Pop needs the confirmation
+    /// that there are none.
+    pub(super) fn need(&self, ledger: &Ledger, is_pop_waiting: bool, check_at_ms: Option<u64>) -> ReadNeed {
+        let from = ledger.acks().first_missing(self.buffer.ahead());
+        // At the end of the topic, prefetch only while a Pop is waiting. The next Pop starts its own read.
+        let is_useful = self.reads.has_more() || is_pop_waiting;
+        if !is_useful || from >= ledger.window_end() || !self.buffer.should_prefetch() {
+            return ReadNeed::Nothing;
+        }
+        ReadNeed::Prefetch { from, capacity: self.buffer.prefetch_capacity(), check_at_ms }
+    }
+
+    /// Returns the read to start now, if any. It covers only the messages that are needed, which may be far apart.
+    pub(super) fn next_read(&mut self, now_ms: u64, need: ReadNeed, ledger: &Ledger) -> Option<Effect<M>> {
+        let is_refetch = matches!(need, ReadNeed::Refetch(_));
+        let read = self.reads.next_read(now_ms, need)?;
+        let mut ranges = if is_refetch {
+            plan_ranges(ledger.outstanding().needed_from(read.from).map(|id| id..id + 1), read.messages_max)
+        } else {
+            plan_ranges(ledger.acks().missing(read.from..ledger.window_end()), read.messages_max)
+        };
+        let first = ranges.remove(0);
+        let read = StoreRead { messages_max: first.end - first.start, ..read };
+        Some(if ranges.is_empty() { Effect::Read(read) } else { Effect::ReadRanges(read, ranges) })
+    }
+
+    /// Caches the messages that read `number` has returned, and acknowledges those that the subscription skips.
+    pub(super) fn on_read(
+        &mut self,
+        now_ms: u64,
+        number: u64,
+        messages: impl Iterator<Item = (MessageId, M)>,
+        has_more: bool,
+        ledger: &mut Ledger,
+        skips: &mut Skips,
+    ) {
+        let Some(InFlightRead { request, is_refetch }) = self.reads.succeeded(number) else { return };
+        if is_refetch {
+            return self.on_refetch(now_ms, request.from, messages, ledger);
+        }
+        let (mut count, mut skipped) = (0, IntervalSet::new());
+        for (id, message) in messages {
+            count += 1;
+            let expected = ledger.acks().first_missing(self.buffer.ahead());
+            if id > expected {
+                break;
+            } else if id == expected && skips.check_new(id, &message, ledger) {
+                self.buffer.skip_ahead(id + 1);
+                skipped.insert(id.0..id.0 + 1);
+            } else if id == expected {
+                self.buffer.add_prefetched(id, message);
+            }
+        }
+        self.buffer.detach_sparse();
+        if skipped.is_empty() {
+            return self.reads.prefetched(number, count == 0, has_more);
+        }
+        self.reads.prefetched(number, skipped.len() == count && !has_more, has_more);
+        self.reads.skipped(number);
+        skipped.iter().for_each(|range| ledger.acknowledge_range(MessageId::range(range), now_ms));
+    }
+
+    fn on_refetch(
+        &mut self,
+        now_ms: u64,
+        from: MessageId,
+        messages: impl Iterator<Item = (MessageId, M)>,
+        ledger: &Ledger,
+    ) {
+        for (id, message) in messages.filter(|(id, _)| ledger.outstanding().contains(*id)) {
+            self.buffer.add_refetched(from, id, message);
+        }
+        let is_needed = ledger.outstanding().contains(from) && from >= ledger.earliest();
+        if is_needed && self.buffer.get(from).is_none() {
+            self.reads.retry_later(now_ms);
+        }
+    }
+
+    /// See [`ReadScheduler::failed`].
+    pub(super) fn on_failed(
+        &mut self,
+        now_ms: u64,
+        number: u64,
+        retry_ms: u64,
+        corrupt_id: Option<MessageId>,
+    ) {
+        self.reads.failed(now_ms, number, retry_ms, corrupt_id);
+    }
+
+    /// See [`ReadScheduler::skipped`].
+    pub(super) fn record_skip(&mut self, number: u64) {
+        self.reads.skipped(number);
+    }
+
+    /// Handles a message that was declared lost. It is reported as expired once all earlier messages have
+    /// been delivered.
+    pub(super) fn on_lost(&mut self, now_ms: u64, number: u64, id: MessageId, ledger: &mut Ledger) {
+        if !self.reads.found_lost(number) {
             return;
         }
-        self.remove(id);
-        message.detach();
-        self.bytes += cost(&message);
-        self.messages.insert(self.index_of(id), (id, message));
-        while self.bytes > CACHED_BYTES_MAX {
-            let (mut below, mut above) =
-                (0..self.index_of(from), self.index_of(id + 1)..self.index_of(self.next));
-            let Some(delivered) = below.next().or_else(|| above.next_back()) else { return };
-            self.remove_at(delivered);
+        if ledger.outstanding().contains(id) {
+            self.expire(id, ledger);
+        } else if id == self.buffer.next() {
+            self.expire(id, ledger);
+            self.buffer.advance(id + 1);
+        } else {
+            // Deliver the prefetched messages before it first, and then read it again.
+            self.reads.pause_prefetch(now_ms);
         }
     }
 
-    /// Adds the next prefetched message.
-    pub(super) fn add_prefetched(&mut self, id: MessageId, message: M) {
-        assert!(id >= self.ahead, "messages are prefetched in order");
-        self.skip_ahead(id + 1);
-        self.bytes += cost(&message);
-        self.ahead_bytes += cost(&message);
-        self.messages.push_back((id, message));
-        while self.bytes > CACHED_BYTES_MAX {
-            let Some(delivered) = self.index_of(self.next).checked_sub(1) else { return };
-            self.remove_at(delivered);
+    /// Handles the removal of all IDs below `earliest`. Those that no client holds are reported as expired.
+    pub(super) fn on_trimmed(&mut self, earliest: MessageId, ledger: &mut Ledger) {
+        ledger.trim(earliest, self.buffer.next());
+        // These may never be offered to a client again, for example if their key shard has no client.
+        for id in ledger.outstanding().pending_below(ledger.earliest()) {
+            self.expire(id, ledger);
+        }
+        if self.buffer.next() < ledger.earliest() {
+            self.buffer.expire(ledger.earliest());
         }
     }
 
-    /// Detaches each message after which less than half of the IDs are cached. The messages of a read share its
-    /// response, whose other bytes [`cost`] does not count.
-    pub(super) fn detach_sparse(&mut self) {
-        let (first, count) = (self.index_of(self.detached_below), self.messages.len());
-        for (index, (id, message)) in (first..).zip(self.messages.range_mut(first..)) {
-            if self.ahead - *id <= 2 * (count - index) as u64 {
-                break;
-            }
-            message.detach();
-            self.detached_below = *id + 1;
-        }
-    }
-
-    /// Excludes the IDs below `ahead` from prefetching.
-    pub(super) fn skip_ahead(&mut self, ahead: MessageId) {
-        self.ahead = self.ahead.max(ahead);
-    }
-
-    /// Records that all IDs below `next` have been delivered, skipped, acknowledged or expired.
-    pub(super) fn advance(&mut self, next: MessageId) {
-        let passed = self.messages.range(self.index_of(self.next)..).take_while(|(id, _)| *id < next);
-        self.ahead_bytes -= passed.map(|(_, message)| cost(message)).sum::<u64>();
-        self.next = self.next.max(next);
-        self.skip_ahead(self.next);
-    }
-
-    /// Drops the prefetched messages below `earliest`, which have expired.
-    pub(super) fn expire(&mut self, earliest: MessageId) {
-        let expired = self.index_of(self.next)..self.index_of(earliest.max(self.next));
-        let bytes: u64 = self.messages.drain(expired).map(|(_, message)| cost(&message)).sum();
-        self.bytes -= bytes;
-        self.ahead_bytes -= bytes;
-        self.advance(earliest);
-    }
-
-    pub(super) fn remove(&mut self, id: MessageId) {
-        if let Some(index) = self.find(id) {
-            self.remove_at(index);
-        }
-    }
-
-    fn remove_at(&mut self, index: usize) {
-        let (id, message) = self.messages.remove(index).expect("the index of a cached message");
-        self.bytes -= cost(&message);
-        if id >= self.next {
-            self.ahead_bytes -= cost(&message);
-        }
-        // Unused slots must stay within the overhead that `cost` counts.
-        if self.messages.capacity() > 8 * (self.messages.len() + 1) {
-            self.messages.shrink_to(2 * self.messages.len());
-        }
-    }
-
-    /// Returns the index of message `id`, if it is cached.
-    fn find(&self, id: MessageId) -> Option<usize> {
-        let index = self.index_of(id);
-        self.messages.get(index).is_some_and(|(found, _)| *found == id).then_some(index)
-    }
-
-    /// Returns the number of cached messages below `id`. Takes constant time if they have no gaps.
-    fn index_of(&self, id: MessageId) -> usize {
-        let Some(&(first, _)) = self.messages.front() else { return 0 };
-        let guess = usize::try_from(id.saturating_since(first)).unwrap_or(usize::MAX);
-        if self.messages.get(guess).is_some_and(|(found, _)| *found == id) {
-            return guess;
-        }
-        self.messages.partition_point(|(other, _)| *other < id)
-    }
-
-    /// Evicts the messages below `next`.
-    pub(super) fn evict_delivered(&mut self) {
-        self.messages = self.messages.split_off(self.index_of(self.next));
-        self.bytes = self.ahead_bytes;
-    }
-
-    /// Evicts all messages.
-    pub(super) fn clear(&mut self) {
-        *self = Self::new(self.next);
-    }
-}
-
-/// Returns the memory in bytes that `message` uses.
-pub(super) fn cost(message: &impl Payload) -> u64 {
-    message.bytes() + message.overhead() + MESSAGE_BYTES
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A message of 1 MiB if the flag is set, and otherwise an empty one.
-    #[derive(Clone)]
-    struct Message(bool);
-
-    impl Payload for Message {
-        fn bytes(&self) -> u64 {
-            if self.0 { 1 << 20 } else { 0 }
-        }
-
-        fn key(&self) -> Option<Key> {
-            None
-        }
-    }
-
-    #[test]
-    fn refetch_evicts_only_other_messages() {
-        let mut buffer = PrefetchBuffer::new(MessageId::FIRST);
-        for id in (1..=100).map(MessageId) {
-            buffer.add_prefetched(id, Message(true));
-            buffer.advance(id + 1);
-        }
-        buffer.add_prefetched(MessageId(101), Message(true));
-        for from in [1, 50, 97, 30].map(MessageId) {
-            for id in from.up_to(from + 3) {
-                buffer.add_refetched(from, id, Message(true));
-                assert!(buffer.bytes() <= CACHED_BYTES_MAX, "{} bytes with {id}", buffer.bytes());
-            }
-            assert!(from.up_to(from + 3).all(|id| buffer.get(id).is_some()), "all of the last read: {from}");
-            assert!(buffer.get(MessageId(101)).is_some(), "prefetched messages are not evicted");
-        }
-    }
-
-    #[test]
-    fn only_sparse_messages_are_detached() {
-        #[derive(Clone)]
-        struct Detached(bool);
-        impl Payload for Detached {
-            fn bytes(&self) -> u64 {
-                0
-            }
-
-            fn key(&self) -> Option<Key> {
-                None
-            }
-
-            fn detach(&mut self) {
-                self.0 = true;
-            }
-        }
-        let mut buffer = PrefetchBuffer::new(MessageId::FIRST);
-        for id in [1, 1_000].into_iter().chain(2_000..2_100) {
-            buffer.add_prefetched(MessageId(id), Detached(false));
-        }
-        buffer.detach_sparse();
-        let detached = buffer.messages.iter().filter(|(_, message)| message.0).map(|(id, _)| id.0);
-        assert_eq!(Vec::from_iter(detached), [1, 1_000]);
-    }
-
-    #[test]
-    fn empty_messages_count_against_limit() {
-        let mut buffer = PrefetchBuffer::new(MessageId::FIRST);
-        for id in (1..=100_000).map(MessageId) {
-            buffer.add_prefetched(id, Message(false));
-            buffer.advance(id + 1);
-        }
-        assert!(buffer.messages.len() < 50_000 && buffer.bytes() <= CACHED_BYTES_MAX);
+    /// Drops a message that can never be read again, and reports it as expired.
+    pub(super) fn expire(&mut self, id: MessageId, ledger: &mut Ledger) {
+        self.buffer.remove(id);
+        ledger.expire(id);
     }
 }

@@ -7,13 +7,10 @@
 use trunkline_types::limits::RESERVED_MAX;
 use trunkline_types::{IntervalSet, MessageId};
 
-use super::ack_tracker::AckTracker;
-use super::history::DeliveryHistory;
-use super::outstanding::Outstanding;
-use super::policy::Policy;
-use super::prefetch::{Payload, PrefetchBuffer};
+use super::ledger::{Ledger, Outstanding};
+use super::payload::Payload;
+use super::prefetch::Prefetcher;
 use super::waiting::Blocked;
-use crate::position::AttemptCounts;
 
 /// The batch size doubles if the previous batch was reserved less than this long ago.
 const GROWTH_WINDOW_MS: u64 = 1_000;
@@ -47,13 +44,11 @@ impl Reservations {
         &mut self,
         now_ms: u64,
         demand: u64,
-        policy: &Policy,
-        buffer: &mut PrefetchBuffer<M>,
-        outstanding: &mut Outstanding,
-        acks: &mut AckTracker,
+        prefetcher: &mut Prefetcher<M>,
+        ledger: &mut Ledger,
     ) {
         let wanted = demand.min(RESERVED_MAX);
-        let reserved = outstanding.pending_len() as u64;
+        let reserved = ledger.outstanding().pending_len() as u64;
         if self.is_in_flight || (wanted == 0 && reserved * 2 >= self.batch) {
             return;
         }
@@ -62,17 +57,15 @@ impl Reservations {
         let batch = grown.max(wanted);
         let mut count = 0;
         while count < batch.min(RESERVED_MAX.saturating_sub(reserved)) {
-            let id = acks.first_missing(buffer.next());
+            let (id, buffer) = (prefetcher.first_new(ledger), prefetcher.buffer());
             let Some(message) = buffer.get(id).filter(|_| id < buffer.ahead()) else { break };
-            let history = DeliveryHistory::new(policy.key_of(message), AttemptCounts::default());
-            outstanding.defer(id, history, true);
-            acks.acknowledge(id..id + 1, now_ms);
-            buffer.advance(id + 1);
+            ledger.reserve(id, ledger.policy().key_of(message), now_ms);
+            prefetcher.advance(id + 1);
             count += 1;
         }
         if count > 0 {
             *self = Self { batch, since_ms: now_ms, is_in_flight: true };
-            acks.request_commit();
+            ledger.acks_mut().request_commit();
         }
     }
 
@@ -83,17 +76,5 @@ impl Reservations {
             self.is_in_flight = ids.is_empty();
             ids.into_iter().for_each(|id| outstanding.resume(id));
         }
-    }
-
-    /// Withdraws the unused reservations, as soon as no commit is in flight.
-    pub(super) fn withdraw(outstanding: &mut Outstanding, acks: &mut AckTracker) {
-        if acks.is_committing() {
-            return;
-        }
-        let ids: Vec<MessageId> = outstanding.pending().collect();
-        for &id in &ids {
-            outstanding.remove(id);
-        }
-        acks.release_reserved(ids);
     }
 }

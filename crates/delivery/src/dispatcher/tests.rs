@@ -18,7 +18,14 @@ mod ttl;
 mod waiting;
 mod window;
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use trunkline_types::limits::{HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX};
+use trunkline_types::{FencingToken, Generation, IntervalSet};
+
 use super::*;
+use crate::position::{AttemptCounts, RetryDelay};
+use crate::token::{DeliveryToken, ExpiredRangeToken, Token, TokenKey, TokenSigner};
 
 /// A message that contains its own ID, its key, its recipient, whether it is filtered out, and the end of its TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,6 +148,27 @@ impl Harness {
             effects: Vec::new(),
             ended: false,
         }
+    }
+
+    fn policy(&self) -> Policy {
+        *self.dispatcher.messages.ledger.policy()
+    }
+
+    fn set_policy(&mut self, policy: Policy) {
+        self.dispatcher.messages.ledger.set_policy(policy);
+    }
+
+    fn signer(&self) -> TokenSigner {
+        *self.dispatcher.messages.ledger.signer()
+    }
+
+    fn reads_started(&self) -> u64 {
+        self.dispatcher.messages.prefetcher.reads().started()
+    }
+
+    /// Returns the number of messages that wait for delivery.
+    fn pending(&self) -> u64 {
+        self.dispatcher.messages.ledger.outstanding().pending_len() as u64
     }
 
     /// Passes an event to the dispatcher and carries out its reads and commits. Other effects are collected

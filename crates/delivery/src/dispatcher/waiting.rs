@@ -6,7 +6,7 @@ use trunkline_types::MessageId;
 
 use super::client::Client;
 use super::effect::{Effect, Pop, PopRejection};
-use super::reading::ReadScheduler;
+use super::prefetch::ReadScheduler;
 
 /// How long before the end of a Pop's wait a store is asked to confirm that there is no message, so that the
 /// empty response is on time.
@@ -21,7 +21,7 @@ pub(super) enum Blocked {
     WindowFull,
     /// The client holds a message that must be delivered alone, or must finish its messages before it receives one.
     Isolation,
-    /// The client holds as many messages or bytes as its [`DeliveryOptions`](super::DeliveryOptions) allow.
+    /// The response is full, or the client holds as much as its [`DeliveryOptions`](super::DeliveryOptions) allow.
     ClientFull,
     /// The message with this ID was evicted and must be read again.
     Evicted(MessageId),

@@ -103,7 +103,7 @@ fn forged_tokens_acknowledge_nothing() {
     let mut harness = Harness::new(2, &[], 4);
     let genuine = tokens(&harness.pop(named("a"), &[], 2))[0];
     let undelivered = DeliveryToken { fencing_token: FencingToken(1), id: MessageId(3), ..genuine };
-    let range_token = harness.dispatcher.signer.expired_range(MessageId::range(1..2));
+    let range_token = harness.signer().expired_range(MessageId::range(1..2));
     let forged: [Token; 6] = [
         DeliveryToken { id: MessageId(2), ..genuine }.into(),
         undelivered.into(),

@@ -3,7 +3,7 @@
 use trunkline_types::limits::DEAD_LETTERS_AT_ONCE;
 
 use super::*;
-use crate::dispatcher::dead_letter_window::AT_ONCE_AFTER_FAILURE;
+use crate::dispatcher::dead_letters::{AT_ONCE_AFTER_FAILURE, POSTPONE_MS};
 
 fn harness(counts: &[(u64, u32)], last: u64) -> Harness {
     let policy = Policy { ack_mode: AckMode::Explicit, attempts_max: Some(3), ..ownership(1, &[]).policy };
@@ -101,7 +101,7 @@ fn only_first_of_key_uses_attempts() {
         harness.keys = [(1, 7), (2, 7)].into();
         let client = if case == 3 { named("a") } else { stream.clone() };
         if case == 3 {
-            harness.dispatcher.policy.ack_mode = AckMode::OnNextPop;
+            harness.set_policy(Policy { ack_mode: AckMode::OnNextPop, ..harness.policy() });
         }
         // After a batch fails without a nack, message 1 is delivered alone.
         let (sizes, next_attempt) = if case == 0 { ([2, 2, 2], 4) } else { ([2, 1, 1], 2) };
@@ -145,10 +145,10 @@ fn limits_bytes_of_dead_letters() {
     harness.start_pop(named("a"), &[], 9, 9_000);
     assert_eq!(harness.dead_letters(), []);
     harness.dispatcher.limit_dead_letter_bytes(1);
-    harness.advance(DEAD_LETTER_DELAY_MS);
+    harness.advance(POSTPONE_MS);
     assert_eq!(harness.dead_letter_ids(), [1]);
     harness.dispatcher.limit_dead_letter_bytes(3 * harness.dispatcher.dead_letter_bytes());
-    harness.advance(DEAD_LETTER_DELAY_MS);
+    harness.advance(POSTPONE_MS);
     assert_eq!(harness.dead_letter_ids(), [2, 3]);
     harness.dispatcher.limit_dead_letter_bytes(0);
     harness.pushed(&[1, 3], &[2]);
@@ -165,7 +165,7 @@ fn few_dead_letters_are_retried_until_one_succeeds() {
     let retried = harness.dead_letter_ids();
     assert_eq!(retried, all[..AT_ONCE_AFTER_FAILURE]);
     harness.pushed(&retried[1..], &retried[..1]);
-    harness.advance(DEAD_LETTER_DELAY_MS);
+    harness.advance(POSTPONE_MS);
     assert_eq!(harness.dead_letters().len(), 100 - AT_ONCE_AFTER_FAILURE + 1);
 }
 
@@ -267,7 +267,7 @@ fn single_timeout_is_not_isolated() {
 #[test]
 fn released_deliveries_are_not_attempts() {
     let mut harness = harness(&[], 2);
-    harness.dispatcher.policy.retry = Retry { min_ms: 1_000, max_ms: 1_000 };
+    harness.set_policy(Policy { retry: Retry { min_ms: 1_000, max_ms: 1_000 }, ..harness.policy() });
     let client = Client::Stream("s".into());
     for round in 0..10 {
         let delivered = harness.pop(client.clone(), &[], 9);
@@ -292,7 +292,7 @@ fn released_deliveries_are_not_attempts() {
 /// Returns the dead letters after 20 minutes.
 fn run_stream(attempts: u32, interval_ms: u64, acked: &[u64]) -> Vec<u64> {
     let mut harness = harness(&[], 0);
-    harness.dispatcher.policy.attempts_max = Some(attempts);
+    harness.set_policy(Policy { attempts_max: Some(attempts), ..harness.policy() });
     let (start_ms, mut dead) = (harness.now_ms, Vec::new());
     for _ in 0..1_200 {
         harness.last = (1 + (harness.now_ms - start_ms) / interval_ms).min(5);
@@ -343,7 +343,7 @@ fn suspect_does_not_block_a_stalled_stream() {
 fn poison_message_spares_multi_pop_batch() {
     for (attempts, is_stream) in (1..=6).flat_map(|attempts| [(attempts, false), (attempts, true)]) {
         let mut harness = harness(&[], 5);
-        harness.dispatcher.policy.attempts_max = Some(attempts);
+        harness.set_policy(Policy { attempts_max: Some(attempts), ..harness.policy() });
         let mut done = Vec::new();
         for start in 0..20 {
             let name = format!("worker-{start}");

@@ -1,7 +1,7 @@
 //! Tests of the reason for each kind of stall, of healthy subscriptions, and of the list of clients.
 
 use super::*;
-use crate::dispatcher::clients::CLIENTS_MAX;
+use crate::dispatcher::diagnosis::CLIENTS_MAX;
 
 type Deliveries = Vec<DeliveredMessage<Message>>;
 

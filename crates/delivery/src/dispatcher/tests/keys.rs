@@ -146,7 +146,7 @@ fn slow_key_blocks_only_itself() {
         harness.commit_all();
     }
     assert_eq!(got, UNACKNOWLEDGED_MAX - 1, "every other key, until the window is full");
-    let held = harness.dispatcher.outstanding.pending_len() as u64;
+    let held = harness.pending();
     assert_eq!(held, UNACKNOWLEDGED_MAX - 1);
     assert!(harness.dispatcher.cached_bytes() <= trunkline_types::limits::CACHED_BYTES_MAX);
 }

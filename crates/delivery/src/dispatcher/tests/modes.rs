@@ -99,7 +99,7 @@ fn extends_ack_deadline() {
 #[test]
 fn extensions_end_at_the_processing_time_limit() {
     let mut harness = harness(AckMode::Explicit, 3);
-    harness.dispatcher.configure(Policy { processing_time_max_ms: 50_000, ..harness.dispatcher.policy });
+    harness.dispatcher.configure(Policy { processing_time_max_ms: 50_000, ..harness.policy() });
     let mut held = tokens(&harness.pop(named("a"), &[], 2));
     harness.advance(20_000);
     assert_eq!(harness.extend(&held, 30_000), Ok(()), "exactly up to the limit");
@@ -156,7 +156,7 @@ fn old_token_fails_after_newer_ack() {
     let mut new = Harness::with(
         Ownership {
             fencing_token: FencingToken(2),
-            ..Ownership { policy: old.dispatcher.policy, ..ownership(1, &[]) }
+            ..Ownership { policy: old.policy(), ..ownership(1, &[]) }
         },
         2,
     );
@@ -309,7 +309,7 @@ fn reservations_are_bounded() {
     let mut harness = harness(AckMode::Immediate, 9_000);
     for _ in 0..60 {
         let pop = harness.start_pop(named("a"), &[], 100, 0);
-        let reserved = harness.dispatcher.outstanding.pending_len() as u64;
+        let reserved = harness.pending();
         assert!(reserved <= RESERVED_MAX, "{reserved}");
         harness.commit_all();
         assert!(!harness.outcome(pop).unwrap().unwrap().is_empty());

@@ -112,15 +112,15 @@ fn prefetches_in_large_batches() {
         let delivered = harness.pop(named("a"), &previous, 1);
         assert_eq!(delivered.len(), 1);
         previous = tokens(&delivered);
-        reads.insert(harness.dispatcher.reads.started());
+        reads.insert(harness.reads_started());
         harness.advance(210);
         harness.commit_all();
     }
     assert!(reads.len() <= 12, "{} reads for 5,000 pops", reads.len());
-    let started = harness.dispatcher.reads.started();
+    let started = harness.reads_started();
     harness.advance(60_000);
     assert_eq!(
-        (harness.dispatcher.reads.started(), harness.reads.len()),
+        (harness.reads_started(), harness.reads.len()),
         (started, 0),
         "nothing is read while no pop waits"
     );

@@ -105,7 +105,7 @@ fn delayed_message_frees_its_key_when_it_expires() {
     let held = harness.pop(named("a"), &[], 1);
     nack(&mut harness, held[0].token, 3_600_000);
     assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
-    harness.dispatcher.buffer.evict_delivered();
+    harness.dispatcher.messages.prefetcher.evict_delivered();
     harness.dispatcher.set_commit_time(Some(END));
     harness.advance(1_000);
     assert_eq!((ids(&harness.pop(named("a"), &[], 9)), expired(&harness)), (vec![(3, 1)], 2));

@@ -84,16 +84,16 @@ fn window_counts_only_unacknowledged_messages() {
     harness.recipients =
         (1..=harness.last / 3).map(|n| (3 * n, Recipient { check: 0, instance: 0 })).collect();
     harness.drain(|id| id % 3 == 2);
-    assert_eq!(harness.dispatcher.outstanding.pending_len() as u64, UNACKNOWLEDGED_MAX);
-    assert_eq!(harness.dispatcher.window_end(), MessageId(3 * UNACKNOWLEDGED_MAX));
+    assert_eq!(harness.pending(), UNACKNOWLEDGED_MAX);
+    assert_eq!(harness.dispatcher.messages.ledger.window_end(), MessageId(3 * UNACKNOWLEDGED_MAX));
     assert!(harness.dispatcher.cached_bytes() <= CACHED_BYTES_MAX);
-    let any = harness.dispatcher.signer.delivery(MessageId(3_002), 1);
+    let any = harness.signer().delivery(MessageId(3_002), 1);
     assert_eq!(ids(&harness.pop(named("a"), &[any], 9)), [(3 * UNACKNOWLEDGED_MAX + 1, 1)]);
 }
 
 #[test]
 fn old_tokens_cannot_add_too_many_ranges() {
-    let old = explicit(1, &[], 0).dispatcher.signer;
+    let old = explicit(1, &[], 0).signer();
     let mut harness = explicit(2, &[], 0);
     let every_other =
         Vec::from_iter((0..2 * UNACKNOWLEDGED_MAX).map(|n| old.delivery(MessageId(1 + 2 * n), 1)));
@@ -106,7 +106,7 @@ fn old_tokens_cannot_add_too_many_ranges() {
 
 #[test]
 fn commit_has_at_most_the_ranges_of_all_acknowledgements() {
-    let old = explicit(1, &[], 0).dispatcher.signer;
+    let old = explicit(1, &[], 0).signer();
     let mut harness = explicit(2, &sparse(UNACKNOWLEDGED_MAX - 1, 2), 0);
     let odd = Vec::from_iter((0..UNACKNOWLEDGED_MAX + 9).map(|n| old.delivery(MessageId(1 + 2 * n), 1)));
     assert!(odd.len() > ACKNOWLEDGED_RANGES_MAX);
@@ -120,7 +120,7 @@ fn successor_reads_only_unacknowledged_messages() {
     let mut harness = explicit(2, &sparse(count, 1_000), count * 1_000);
     assert_eq!(harness.drain(|_| false), count);
     assert_eq!(harness.read_count, count);
-    assert!(harness.dispatcher.reads.started() < count / 200, "{} reads", harness.dispatcher.reads.started());
+    assert!(harness.reads_started() < count / 200, "{} reads", harness.reads_started());
 }
 
 #[test]
@@ -130,30 +130,26 @@ fn refetch_reads_only_messages_that_are_due() {
     harness.dispatcher.evict();
     harness.advance(DELAY_MS);
     harness.commit_all();
-    let (started, read_count) = (harness.dispatcher.reads.started(), harness.read_count);
+    let (started, read_count) = (harness.reads_started(), harness.read_count);
     assert_eq!(harness.drain(|_| false), 1_000);
     assert_eq!(harness.read_count - read_count, 1_000);
-    assert!(harness.dispatcher.reads.started() - started <= 12);
-}
-
-#[test]
-fn close_ranges_are_read_as_one() {
-    let plan = |wanted: &[std::ops::Range<u64>], messages_max| {
-        let ranges = plan_ranges(wanted.iter().cloned().map(MessageId::range), messages_max);
-        Vec::from_iter(ranges.iter().map(MessageId::raw_range))
-    };
-    assert_eq!(plan(&[1..2, 5..6, 10..11, 20..999], 10), [1..6, 10..11, 20..24]);
-    assert_eq!(plan(&[1..2, 5..9], 3), [1..2, 5..7]);
+    assert!(harness.reads_started() - started <= 12);
 }
 
 #[test]
 fn each_expired_range_counts_as_one_message() {
     let mut harness = explicit(2, &[1_001..1_002], 0);
     harness.step(Event::Trimmed { earliest: MessageId(1_000_000) });
-    assert_eq!(harness.dispatcher.window_end(), MessageId(1_000_000 + UNACKNOWLEDGED_MAX - 2));
-    let part = harness.dispatcher.signer.expired_range(MessageId::range(1..5_000));
+    assert_eq!(
+        harness.dispatcher.messages.ledger.window_end(),
+        MessageId(1_000_000 + UNACKNOWLEDGED_MAX - 2)
+    );
+    let part = harness.signer().expired_range(MessageId::range(1..5_000));
     harness.step(Event::Ack { ack: 1, tokens: vec![part.into()], deadline_ms: u64::MAX });
-    assert_eq!(harness.dispatcher.window_end(), MessageId(1_000_000 + UNACKNOWLEDGED_MAX - 1));
+    assert_eq!(
+        harness.dispatcher.messages.ledger.window_end(),
+        MessageId(1_000_000 + UNACKNOWLEDGED_MAX - 1)
+    );
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use trunkline_types::MessageId;
 
-use super::client::{Client, Key};
-use super::effect::Pop;
+use crate::dispatcher::client::{Client, Key};
+use crate::dispatcher::effect::Pop;
 
 /// The recipient that may get further messages of a key while earlier ones are unacknowledged.
 ///
@@ -14,7 +14,7 @@ use super::effect::Pop;
 /// responses. Other clients may have lost a response, and later messages must not overtake the lost ones.
 /// Such a client therefore holds a key only within one response.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum KeyOwner {
+pub(crate) enum KeyOwner {
     /// The Consume stream with this ID.
     Stream(Arc<str>),
     /// The response to the Pop with this number.

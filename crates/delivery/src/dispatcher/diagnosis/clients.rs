@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::client::{Client, KeyShard};
-use super::effect::Pop;
+use crate::dispatcher::client::{Client, KeyShard};
+use crate::dispatcher::effect::Pop;
 
 /// How long a stream counts as connected after its pop server last contacted the dispatcher. A pop server does that at
 /// least every 20 s, and reports the end of the stream unless the server stops.
@@ -18,7 +18,7 @@ const NEXT_POLL_MS: u64 = 5_000;
 const REMEMBER_MS: u64 = 120_000;
 const REMEMBER_SILENT_MS: u64 = 600_000;
 /// The maximum number of entries. At the limit, the half with the oldest calls is dropped.
-pub(super) const CLIENTS_MAX: usize = 2_048;
+pub(crate) const CLIENTS_MAX: usize = 2_048;
 
 /// The entry of all clients without an ID. Such a client changes its variant when it starts to present tokens.
 static WITHOUT_ID: Client = Client::TokensOnly;

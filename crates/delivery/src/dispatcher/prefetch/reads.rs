@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use trunkline_types::MessageId;
 
-use super::effect::StoreRead;
+use crate::dispatcher::effect::StoreRead;
 
 /// The maximum number of evicted messages that one read fetches again.
 const REFETCH_MESSAGES_MAX: u64 = 100;
@@ -48,7 +48,7 @@ pub(super) fn plan_ranges(
 
 /// The messages that the dispatcher needs from a store.
 #[derive(Debug)]
-pub(super) enum ReadNeed {
+pub(crate) enum ReadNeed {
     Nothing,
     /// A Pop is waiting for this evicted message.
     Refetch(MessageId),
@@ -72,7 +72,7 @@ pub(super) struct InFlightRead {
 
 /// Tracks the reads in flight and their results, and decides when the next one starts.
 #[derive(Debug, Default)]
-pub(super) struct ReadScheduler {
+pub(crate) struct ReadScheduler {
     /// The number of reads started so far, which is also the number of the last one.
     started: u64,
     /// The long poll for new messages.
@@ -96,7 +96,7 @@ pub(super) struct ReadScheduler {
 
 impl ReadScheduler {
     /// Returns the number of reads started so far.
-    pub(super) fn started(&self) -> u64 {
+    pub(crate) fn started(&self) -> u64 {
         self.started
     }
 
@@ -104,17 +104,17 @@ impl ReadScheduler {
     ///
     /// Only a read that started after a Pop arrived can justify an empty response, because the store may have
     /// received a message since an earlier read.
-    pub(super) fn found_nothing_since(&self, started: u64) -> bool {
+    pub(crate) fn found_nothing_since(&self, started: u64) -> bool {
         self.last_empty > started
     }
 
     /// Returns whether a read with a number above `started` returned a message that the subscription skips.
-    pub(super) fn skipped_since(&self, started: u64) -> bool {
+    pub(crate) fn skipped_since(&self, started: u64) -> bool {
         self.last_skipping > started
     }
 
     /// Returns the ID of a message that a read with a number above `started` found corrupt on every replica.
-    pub(super) fn found_corrupt_since(&self, started: u64) -> Option<MessageId> {
+    pub(crate) fn found_corrupt_since(&self, started: u64) -> Option<MessageId> {
         self.corrupt.filter(|&(number, _)| number > started).map(|(_, id)| id)
     }
 
@@ -125,13 +125,13 @@ impl ReadScheduler {
     }
 
     /// Returns when the next read may be due.
-    pub(super) fn wake_at(&self) -> Option<u64> {
+    pub(crate) fn wake_at(&self) -> Option<u64> {
         let retry_at = self.delayed.then_some(self.not_before_ms);
         [retry_at, self.check_at_ms].into_iter().flatten().min()
     }
 
     /// Returns whether the last prefetch left further messages at the store.
-    pub(super) fn has_more(&self) -> bool {
+    pub(crate) fn has_more(&self) -> bool {
         self.has_more
     }
 
@@ -223,5 +223,20 @@ impl ReadScheduler {
     fn may_start(&mut self, now_ms: u64) -> bool {
         self.delayed = self.not_before_ms > now_ms;
         !self.delayed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn close_ranges_are_read_as_one() {
+        let plan = |wanted: &[Range<u64>], messages_max| {
+            let ranges = plan_ranges(wanted.iter().cloned().map(MessageId::range), messages_max);
+            Vec::from_iter(ranges.iter().map(MessageId::raw_range))
+        };
+        assert_eq!(plan(&[1..2, 5..6, 10..11, 20..999], 10), [1..6, 10..11, 20..24]);
+        assert_eq!(plan(&[1..2, 5..9], 3), [1..2, 5..7]);
     }
 }

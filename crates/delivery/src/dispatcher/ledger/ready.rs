@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use trunkline_types::MessageId;
 use trunkline_types::limits::UNACKNOWLEDGED_MAX;
 
-use super::client::{Key, KeyShard};
 use super::keys::{Head, KeyOwner};
+use crate::dispatcher::client::{Key, KeyShard};
 
 /// Maximum size of all indexes together, in IDs. Clients choose their key shards, so the size needs a limit.
 /// A subscription normally uses one shard count, or two while it is resized, and each count indexes at most

@@ -9,14 +9,14 @@ use std::ops::Range;
 
 use trunkline_types::MessageId;
 
-use super::client::{Client, Key, KeyShard};
-use super::effect::Pop;
 use super::held::{Assignment, Delivered, HeldMessages};
 use super::history::{Attempt, DeliveryHistory};
 use super::keys::{Head, KeyOwner, KeyQueues};
-use super::policy::KeyDelivery;
 use super::ready::Ready;
-use crate::position::AttemptCounts;
+use crate::dispatcher::client::{Client, Key, KeyShard};
+use crate::dispatcher::effect::Pop;
+use crate::dispatcher::policy::KeyDelivery;
+use crate::position::{AttemptCounts, RetryDelay};
 
 /// A message that waits for delivery.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ const NEEDED_SCAN_MAX: usize = 1_000;
 
 /// Whether a token of this dispatcher can still settle its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TokenValidity {
+pub(crate) enum TokenValidity {
     /// It can. `is_with_client` is set if the client still holds the message under this exact token.
     Valid { is_with_client: bool },
     /// The message has since been delivered to another client, or dead-lettered.
@@ -46,7 +46,7 @@ pub(super) enum TokenValidity {
 
 /// The state of each unacknowledged message, indexed by client, by key and by due time.
 #[derive(Debug, Default)]
-pub(super) struct Outstanding {
+pub(crate) struct Outstanding {
     delivered: HeldMessages,
     pending: BTreeMap<MessageId, Pending>,
     /// The delivery times of the delayed messages in `pending`, as (time, ID).
@@ -57,66 +57,68 @@ pub(super) struct Outstanding {
     dead_lettering: BTreeMap<MessageId, DeliveryHistory>,
     keys: KeyQueues,
     ready: Ready,
+    /// The failed attempts of unacknowledged messages under earlier dispatchers.
+    inherited: BTreeMap<MessageId, AttemptCounts>,
     /// Whether a client may hold only one message of a key.
     is_one_per_key: bool,
 }
 
 impl Outstanding {
-    pub(super) fn new(key_delivery: KeyDelivery) -> Self {
-        Self { is_one_per_key: key_delivery == KeyDelivery::OneAtATime, ..Self::default() }
+    pub(super) fn new(key_delivery: KeyDelivery, inherited: BTreeMap<MessageId, AttemptCounts>) -> Self {
+        Self { inherited, is_one_per_key: key_delivery == KeyDelivery::OneAtATime, ..Self::default() }
     }
 
     /// Returns the number of messages that clients hold.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.delivered.len()
     }
 
     /// Returns whether no client holds a message and none is being dead-lettered. Pending messages do not
     /// count.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.delivered.is_empty() && self.dead_lettering.is_empty()
     }
 
     /// Returns whether a message is delayed.
-    pub(super) fn has_delayed(&self) -> bool {
+    pub(crate) fn has_delayed(&self) -> bool {
         !self.delayed.is_empty()
     }
 
     /// Returns whether this dispatcher has ever delivered the message.
-    pub(super) fn was_delivered(&self, id: MessageId) -> bool {
+    pub(crate) fn was_delivered(&self, id: MessageId) -> bool {
         let pending = self.pending.get(&id).is_some_and(|pending| pending.history.attempt > 0);
         pending || self.delivered.get(id).is_some() || self.dead_lettering.contains_key(&id)
     }
 
     /// Returns whether the message is delivered or pending, so that its body may be needed.
-    pub(super) fn contains(&self, id: MessageId) -> bool {
+    pub(crate) fn contains(&self, id: MessageId) -> bool {
         self.delivered.get(id).is_some() || self.pending.contains_key(&id)
     }
 
     /// Returns the IDs that `client` holds, in ascending order.
-    pub(super) fn held_by<'a>(&'a self, client: &Client) -> impl Iterator<Item = MessageId> + 'a {
+    pub(crate) fn held_by<'a>(&'a self, client: &Client) -> impl Iterator<Item = MessageId> + 'a {
         self.delivered.of_client(client, MessageId(0))
     }
 
     /// Returns the number of messages that `client` holds.
-    pub(super) fn held_count(&self, client: &Client) -> usize {
+    pub(crate) fn held_count(&self, client: &Client) -> usize {
         self.delivered.count_of(client)
     }
 
     /// Returns the estimated size of the messages that `client` holds.
-    pub(super) fn held_bytes(&self, client: &Client) -> u64 {
+    pub(crate) fn held_bytes(&self, client: &Client) -> u64 {
         self.delivered.bytes_of(client)
     }
 
     /// Records the size of a response whose deliveries `client` now holds.
-    pub(super) fn add_held_bytes(&mut self, client: &Client, bytes: u64) {
+    pub(crate) fn add_held_bytes(&mut self, client: &Client, bytes: u64) {
         if let Some(held) = self.delivered.client_mut(client) {
             held.bytes += bytes;
         }
     }
 
     /// Returns the client that holds a message, and the recipient that holds its key.
-    pub(super) fn holder(&self, id: MessageId) -> Option<(&Client, &KeyOwner)> {
+    pub(crate) fn holder(&self, id: MessageId) -> Option<(&Client, &KeyOwner)> {
         self.delivered.get(id).map(|delivered| (&delivered.assignment.client, &delivered.assignment.owner))
     }
 
@@ -129,43 +131,43 @@ impl Outstanding {
     }
 
     /// Returns the lowest ID above `after` that `client` holds.
-    pub(super) fn next_held_by(&self, client: &Client, after: MessageId) -> Option<MessageId> {
+    pub(crate) fn next_held_by(&self, client: &Client, after: MessageId) -> Option<MessageId> {
         self.delivered.of_client(client, after + 1).next()
     }
 
     /// Returns whether a pending message can be delivered only to `owner`.
-    pub(super) fn has_own(&self, owner: &KeyOwner) -> bool {
+    pub(crate) fn has_own(&self, owner: &KeyOwner) -> bool {
         self.ready.has_own(owner)
     }
 
     /// Returns the lowest pending ID that can be delivered to `owner` now.
-    pub(super) fn next_for(&mut self, owner: &KeyOwner, shard: Option<KeyShard>) -> Option<MessageId> {
+    pub(crate) fn next_for(&mut self, owner: &KeyOwner, shard: Option<KeyShard>) -> Option<MessageId> {
         self.ready.next(owner, shard)
     }
 
     /// Returns whether a new message with this key can be delivered to `owner` now.
-    pub(super) fn is_free(&self, key: Option<Key>, owner: &KeyOwner) -> bool {
+    pub(crate) fn is_free(&self, key: Option<Key>, owner: &KeyOwner) -> bool {
         self.keys.is_free(key, owner)
     }
 
     /// Returns the pending IDs in ascending order.
-    pub(super) fn pending(&self) -> impl Iterator<Item = MessageId> + '_ {
+    pub(crate) fn pending(&self) -> impl Iterator<Item = MessageId> + '_ {
         self.pending.keys().copied()
     }
 
     /// Returns the pending IDs below `end`, except reservations whose commit is in flight.
-    pub(super) fn pending_below(&self, end: MessageId) -> Vec<MessageId> {
+    pub(crate) fn pending_below(&self, end: MessageId) -> Vec<MessageId> {
         let committed =
             self.pending.range(..end).filter(|(_, pending)| pending.not_before_ms != UNTIL_RESUMED);
         committed.map(|(&id, _)| id).collect()
     }
 
-    pub(super) fn pending_len(&self) -> usize {
+    pub(crate) fn pending_len(&self) -> usize {
         self.pending.len()
     }
 
     /// Returns `id`, which a Pop needs, and the higher IDs that are likely to be needed next.
-    pub(super) fn needed_from(&self, id: MessageId) -> Box<dyn Iterator<Item = MessageId> + '_> {
+    pub(crate) fn needed_from(&self, id: MessageId) -> Box<dyn Iterator<Item = MessageId> + '_> {
         if self.delivered.get(id).is_some() {
             return Box::new(self.delivered.within(id..MessageId::MAX));
         }
@@ -173,36 +175,49 @@ impl Outstanding {
         Box::new([id].into_iter().chain(later.filter(|(_, pending)| !pending.is_delayed).map(|(&id, _)| id)))
     }
 
-    /// Returns the delivered and pending IDs in `range`.
-    pub(super) fn within(&self, range: Range<MessageId>) -> Vec<MessageId> {
-        let delivered = self.delivered.within(range.clone());
-        delivered.chain(self.pending.range(range).map(|(&id, _)| id)).collect()
-    }
-
-    pub(super) fn history(&self, id: MessageId) -> Option<&DeliveryHistory> {
+    pub(crate) fn history(&self, id: MessageId) -> Option<&DeliveryHistory> {
         let pending = self.pending.get(&id).map(|pending| &pending.history);
         pending.or_else(|| self.delivered.get(id).map(|delivered| &delivered.history))
     }
 
+    /// Returns the history of a message that this dispatcher has not delivered yet.
+    pub(crate) fn initial_history(&self, id: MessageId, key: Option<Key>) -> DeliveryHistory {
+        DeliveryHistory::new(key, self.inherited(id).unwrap_or_default())
+    }
+
+    /// Returns the failed attempts of a message under earlier dispatchers, if there were any.
+    pub(crate) fn inherited(&self, id: MessageId) -> Option<AttemptCounts> {
+        self.inherited.get(&id).copied()
+    }
+
+    /// Returns the delay that follows an earlier dispatcher's delivery of message `id`, unless it is over.
+    pub(crate) fn inherited_delay(&self, id: MessageId, now_ms: u64) -> Option<RetryDelay> {
+        self.inherited(id)?.delay.filter(|delay| delay.ends_at_ms > now_ms)
+    }
+
+    pub(super) fn set_inherited(&mut self, id: MessageId, counts: AttemptCounts) {
+        self.inherited.insert(id, counts);
+    }
+
     /// Returns the clients that hold messages, each with a number of messages. A client can occur several times.
-    pub(super) fn holders(&self) -> impl Iterator<Item = (&Client, u64)> {
+    pub(crate) fn holders(&self) -> impl Iterator<Item = (&Client, u64)> {
         self.delivered.runs().map(|(delivered, count)| (&delivered.assignment.client, count))
     }
 
     /// Returns the histories of the delivered and pending messages, each with the number of messages that share it.
-    pub(super) fn histories(&self) -> impl Iterator<Item = (&DeliveryHistory, u64)> {
+    pub(crate) fn histories(&self) -> impl Iterator<Item = (&DeliveryHistory, u64)> {
         let delivered = self.delivered.runs().map(|(delivered, count)| (&delivered.history, count));
         delivered.chain(self.pending.values().map(|pending| (&pending.history, 1)))
     }
 
     /// Returns the history of a message that is being pushed to the dead-letter topic.
-    pub(super) fn dead_lettering(&self, id: MessageId) -> Option<&DeliveryHistory> {
+    pub(crate) fn dead_lettering(&self, id: MessageId) -> Option<&DeliveryHistory> {
         self.dead_lettering.get(&id)
     }
 
     /// Returns the number of messages with the key of message `id` that wait because of that key, and the client that
     /// holds the key. Without such a client, they wait for the retry delay of `id`. Returns `None` if none waits.
-    pub(super) fn blocked_by_key(&self, id: MessageId) -> Option<(usize, Option<&Client>)> {
+    pub(crate) fn blocked_by_key(&self, id: MessageId) -> Option<(usize, Option<&Client>)> {
         let queue = self.keys.get(self.history(id)?.key?)?;
         let holder = queue.delivered.first().and_then(|&held| self.holder(held)).map(|(client, _)| client);
         let is_delayed = self.pending.get(&id).is_some_and(|pending| pending.is_delayed);
@@ -210,45 +225,49 @@ impl Outstanding {
         (waiting > 0 && (is_delayed || holder.is_some())).then_some((waiting, holder))
     }
 
-    /// Makes a new message pending instead of delivering it. With `is_paused`, it waits for
-    /// [`Outstanding::resume`].
-    pub(super) fn defer(&mut self, id: MessageId, history: DeliveryHistory, is_paused: bool) {
-        self.insert_pending(id, history, if is_paused { UNTIL_RESUMED } else { 0 }, is_paused);
+    /// Makes a new message pending instead of delivering it.
+    pub(crate) fn defer(&mut self, id: MessageId, key: Option<Key>) {
+        self.insert_pending(id, self.initial_history(id, key), 0, false);
+    }
+
+    /// Makes a reserved message pending. Until its reservation `is_committed`, it waits for [`Outstanding::resume`].
+    pub(super) fn reserve(&mut self, id: MessageId, key: Option<Key>, is_committed: bool) {
+        let history = DeliveryHistory::new(key, AttemptCounts::default());
+        self.insert_pending(id, history, if is_committed { 0 } else { UNTIL_RESUMED }, !is_committed);
     }
 
     /// Makes a message that no client holds wait until `not_before_ms`, and replaces its history. Its last client can
     /// no longer extend the ack deadline.
-    pub(super) fn delay(&mut self, id: MessageId, mut history: DeliveryHistory, not_before_ms: u64) {
+    pub(crate) fn delay(&mut self, id: MessageId, mut history: DeliveryHistory, not_before_ms: u64) {
         self.take_pending(id);
         history.clear_owner();
         self.insert_pending(id, history, not_before_ms, true);
     }
 
     /// Ends the delay of a pending message.
-    pub(super) fn resume(&mut self, id: MessageId) {
+    pub(crate) fn resume(&mut self, id: MessageId) {
         if let Some(history) = self.take_pending(id) {
             self.insert_pending(id, history, 0, false);
         }
     }
 
-    /// Records the delivery of `id` to the client of `pop`. `new` is the history to use if the message has
-    /// none yet. `held_ms` is the time from now to the ack deadline.
+    /// Records the delivery of `id` to the client of `pop`. `held_ms` is the time from now to the ack deadline.
     pub(super) fn deliver(
         &mut self,
         id: MessageId,
-        new: DeliveryHistory,
+        key: Option<Key>,
         pop: &Pop,
         held_ms: Range<u64>,
     ) -> Attempt {
         let earlier = match self.take_delivered(id) {
             Some(Delivered { history, assignment, .. }) => (history, Some(assignment)),
-            None => (self.take_pending(id).unwrap_or(new), None),
+            None => (self.take_history(id, key), None),
         };
         self.assign(id..id + 1, earlier, pop, held_ms)
     }
 
     /// Records the first delivery of `ids`, which have no keys and no earlier attempts, to the client of `pop`.
-    pub(super) fn deliver_run(&mut self, ids: Range<MessageId>, pop: &Pop, held_ms: Range<u64>) {
+    pub(crate) fn deliver_run(&mut self, ids: Range<MessageId>, pop: &Pop, held_ms: Range<u64>) {
         if !ids.is_empty() {
             self.assign(ids, (DeliveryHistory::new(None, AttemptCounts::default()), None), pop, held_ms);
         }
@@ -291,6 +310,7 @@ impl Outstanding {
     /// Removes a message that was acknowledged, has expired or was dead-lettered. Returns the first of the
     /// consecutive attempts that went to its last client.
     pub(super) fn remove(&mut self, id: MessageId) -> u32 {
+        self.inherited.remove(&id);
         if let Some(history) = self.delivered.shorten_run(id) {
             return history.since;
         }
@@ -298,6 +318,15 @@ impl Outstanding {
         let pending = self.take_pending(id);
         let dead_lettered = self.take_dead_lettering(id);
         delivered.or(pending).or(dead_lettered).map_or(1, |history| history.since)
+    }
+
+    /// Removes the messages in `range`, except those that are being dead-lettered.
+    pub(super) fn remove_range(&mut self, range: Range<MessageId>) {
+        let pending = self.pending.range(range.clone()).map(|(&id, _)| id);
+        for id in Vec::from_iter(self.delivered.within(range.clone()).chain(pending)) {
+            self.remove(id);
+        }
+        self.inherited.extract_if(range, |_, _| true).for_each(drop);
     }
 
     /// Undoes a delivery attempt whose response could not be sent.
@@ -309,7 +338,7 @@ impl Outstanding {
 
     /// Undoes the deliveries of a stream's last response if the stream repeats that round, which means that
     /// the response was lost.
-    pub(super) fn undo_round(&mut self, stream: &Client, round: u64) {
+    pub(crate) fn undo_round(&mut self, stream: &Client, round: u64) {
         let deliveries = self.delivered.client_mut(stream).filter(|deliveries| deliveries.round == round);
         let last = deliveries.map(|deliveries| std::mem::take(&mut deliveries.last)).unwrap_or_default();
         for id in last {
@@ -332,7 +361,7 @@ impl Outstanding {
 
     /// Makes a delivered message pending if a lower ID of its key has yet to be delivered, and returns
     /// whether it did. The attempt does not count as a failure.
-    pub(super) fn requeue_behind_key(&mut self, id: MessageId) -> bool {
+    pub(crate) fn requeue_behind_key(&mut self, id: MessageId) -> bool {
         let key = self.delivered.get(id).and_then(|delivered| delivered.history.key);
         let requeue_behind_key = self.keys.waits_below(key, id);
         if requeue_behind_key && let Some(Delivered { mut history, .. }) = self.take_delivered(id) {
@@ -371,7 +400,7 @@ impl Outstanding {
     }
 
     /// Sets the ack deadlines of held messages.
-    pub(super) fn set_deadlines(&mut self, deadlines: &[(MessageId, u64)]) {
+    pub(crate) fn set_deadlines(&mut self, deadlines: &[(MessageId, u64)]) {
         for same in deadlines.chunk_by(|&(id, due_ms), &next| next == (id + 1, due_ms)) {
             let (first, due_ms) = same[0];
             self.delivered.set_due(first..first + same.len() as u64, due_ms);
@@ -382,7 +411,7 @@ impl Outstanding {
     ///
     /// If its deadline has passed, the last client gets the message back until `due_ms`. That fails if it has
     /// nacked the message, or if another client has received the message or another one of its key.
-    pub(super) fn reclaim(&mut self, id: MessageId, attempt: u32, due_ms: u64) -> bool {
+    pub(crate) fn reclaim(&mut self, id: MessageId, attempt: u32, due_ms: u64) -> bool {
         let Some(history) = self.history(id) else { return false };
         let key = history.key;
         let Some((client, owner)) = history.last_recipient(attempt) else { return false };
@@ -402,10 +431,8 @@ impl Outstanding {
     }
 
     /// Records that the message is being pushed to the dead-letter topic, and returns its counts.
-    pub(super) fn start_dead_lettering(&mut self, id: MessageId, new: DeliveryHistory) -> AttemptCounts {
-        let delivered = self.take_delivered(id).map(|delivered| delivered.history);
-        let existing = delivered.or_else(|| self.take_pending(id));
-        let mut history = existing.unwrap_or(new);
+    pub(super) fn start_dead_lettering(&mut self, id: MessageId, key: Option<Key>) -> AttemptCounts {
+        let mut history = self.take_history(id, key);
         history.is_dead_lettered = true;
         let (key, counts) = (history.key, history.counts());
         self.dead_lettering.insert(id, history);
@@ -417,10 +444,9 @@ impl Outstanding {
     }
 
     /// Delays dead-lettering a message, because too many others are in flight.
-    pub(super) fn postpone(&mut self, id: MessageId, new: DeliveryHistory, not_before_ms: u64) {
-        let delivered = self.take_delivered(id).map(|delivered| delivered.history);
-        let existing = delivered.or_else(|| self.take_pending(id));
-        self.insert_pending(id, existing.unwrap_or(new), not_before_ms, true);
+    pub(crate) fn postpone(&mut self, id: MessageId, key: Option<Key>, not_before_ms: u64) {
+        let history = self.take_history(id, key);
+        self.insert_pending(id, history, not_before_ms, true);
         self.postponed.insert(id);
     }
 
@@ -433,7 +459,7 @@ impl Outstanding {
 
     /// Makes a message pending after its push to the dead-letter topic has failed, so that the push is
     /// retried.
-    pub(super) fn dead_lettering_failed(&mut self, id: MessageId, not_before_ms: u64) {
+    pub(crate) fn dead_lettering_failed(&mut self, id: MessageId, not_before_ms: u64) {
         if let Some(history) = self.take_dead_lettering(id) {
             self.insert_pending(id, history, not_before_ms, true);
         }
@@ -446,7 +472,7 @@ impl Outstanding {
     }
 
     /// Returns the validity of this dispatcher's token for an unacknowledged message.
-    pub(super) fn validity(&self, id: MessageId, attempt: u32) -> TokenValidity {
+    pub(crate) fn validity(&self, id: MessageId, attempt: u32) -> TokenValidity {
         if let Some(Delivered { history, .. }) = self.delivered.get(id) {
             return match attempt {
                 0 => TokenValidity::Unknown,
@@ -495,6 +521,12 @@ impl Outstanding {
             head => head,
         };
         self.ready.set_head(key, head);
+    }
+
+    /// Removes a delivered or pending message and returns its history. A new message gets its initial history.
+    fn take_history(&mut self, id: MessageId, key: Option<Key>) -> DeliveryHistory {
+        let delivered = self.take_delivered(id).map(|delivered| delivered.history);
+        delivered.or_else(|| self.take_pending(id)).unwrap_or_else(|| self.initial_history(id, key))
     }
 
     fn take_delivered(&mut self, id: MessageId) -> Option<Delivered> {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use trunkline_types::limits::EXPIRED_RANGES_MAX;
 use trunkline_types::{IntervalSet, MessageId};
 
-use super::client::Client;
+use crate::dispatcher::client::Client;
 
 /// The maximum number of ranges that clients have received and not acknowledged. Every step examines them.
 const REPORTED_MAX: usize = 4 * EXPIRED_RANGES_MAX;
@@ -20,7 +20,7 @@ struct ReportedRange {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ExpiredRanges {
+pub(crate) struct ExpiredRanges {
     /// The expired IDs that no client has acknowledged, whether they are reported or not.
     all: IntervalSet,
     /// The number of IDs in `all`.
@@ -41,7 +41,7 @@ impl ExpiredRanges {
         self.count - self.all.range_count() as u64
     }
 
-    pub(super) fn contains(&self, id: MessageId) -> bool {
+    pub(crate) fn contains(&self, id: MessageId) -> bool {
         self.all.contains(id.0)
     }
 
@@ -59,7 +59,7 @@ impl ExpiredRanges {
     }
 
     /// Returns the ranges that `client` has received and not acknowledged.
-    pub(super) fn held_by(&self, client: &Client) -> Vec<Range<MessageId>> {
+    pub(crate) fn held_by(&self, client: &Client) -> Vec<Range<MessageId>> {
         let of_client = self.reported.iter().filter(|(_, reported)| reported.client == *client);
         of_client.map(|(&from, reported)| from..reported.to).collect()
     }

@@ -23,7 +23,7 @@ use trunkline_types::limits::{
 use trunkline_types::{FencingToken, IntervalSet, MessageId};
 
 use super::commit_window::CommitWindow;
-use super::effect::{AckRejection, Effect, ExpiredTokens};
+use crate::dispatcher::effect::{AckRejection, Effect, ExpiredTokens};
 use crate::position::{AckSummary, AttemptCounts};
 use crate::token::DeliveryToken;
 
@@ -37,12 +37,12 @@ const COMMITS_IN_FLIGHT_MAX: usize = 8;
 
 /// An Ack or Nack request that waits until its acknowledgements or delays are committed.
 #[derive(Debug)]
-pub(super) struct WaitingAck {
-    pub(super) number: u64,
-    pub(super) deadline_ms: u64,
+pub(crate) struct WaitingAck {
+    pub(crate) number: u64,
+    pub(crate) deadline_ms: u64,
     /// The tokens that were invalid. If there are any, the response is an error, but the valid tokens still
     /// take effect.
-    pub(super) expired: Option<ExpiredTokens>,
+    pub(crate) expired: Option<ExpiredTokens>,
 }
 
 /// The maximum number of entries in `AckTracker::acked_by`, and of ranges in `AckTracker::acked_here`.
@@ -80,7 +80,7 @@ struct InFlightCommit {
 
 /// The acknowledged IDs of a subscription, and the changes that are not committed yet.
 #[derive(Debug)]
-pub(super) struct AckTracker {
+pub(crate) struct AckTracker {
     /// All attempts of this dispatcher. This is the default for IDs that are not in `acked_by`.
     all_attempts: ClientAttempts,
     start_id: MessageId,
@@ -143,15 +143,15 @@ impl AckTracker {
     }
 
     /// Returns the lowest ID that is not acknowledged.
-    pub(super) fn lowest(&self) -> MessageId {
+    pub(crate) fn lowest(&self) -> MessageId {
         self.first_missing(self.start_id)
     }
 
-    pub(super) fn first_missing(&self, from: MessageId) -> MessageId {
+    pub(crate) fn first_missing(&self, from: MessageId) -> MessageId {
         MessageId(self.acknowledged.first_missing(from.0))
     }
 
-    pub(super) fn missing(&self, range: Range<MessageId>) -> impl Iterator<Item = Range<MessageId>> + '_ {
+    pub(crate) fn missing(&self, range: Range<MessageId>) -> impl Iterator<Item = Range<MessageId>> + '_ {
         self.acknowledged.gaps(MessageId::raw_range(&range)).map(MessageId::range)
     }
 
@@ -160,11 +160,11 @@ impl AckTracker {
         self.start_id + self.acknowledged_count
     }
 
-    pub(super) fn summary(&self) -> AckSummary {
+    pub(crate) fn summary(&self) -> AckSummary {
         AckSummary::new(self.start_id, &self.acknowledged)
     }
 
-    pub(super) fn is_acknowledged(&self, id: MessageId) -> bool {
+    pub(crate) fn is_acknowledged(&self, id: MessageId) -> bool {
         id < self.start_id || self.acknowledged.contains(id.0)
     }
 
@@ -204,7 +204,7 @@ impl AckTracker {
 
     /// Returns whether the message was acknowledged by the client that received `token`. For acknowledgements
     /// of earlier dispatchers this is unknown, and the result is `true` (see ADR 15).
-    pub(super) fn was_acknowledged_by(&self, token: &DeliveryToken) -> bool {
+    pub(crate) fn was_acknowledged_by(&self, token: &DeliveryToken) -> bool {
         if !self.acked_here.contains(token.id.0) {
             return true;
         }
@@ -250,11 +250,11 @@ impl AckTracker {
     }
 
     /// Returns whether a commit must succeed before the next delivery.
-    pub(super) fn is_window_full(&self) -> bool {
+    pub(crate) fn is_window_full(&self) -> bool {
         self.window.is_full()
     }
 
-    pub(super) fn record_delivery(&mut self) {
+    pub(crate) fn record_delivery(&mut self) {
         self.window.record_delivery();
     }
 
@@ -264,7 +264,7 @@ impl AckTracker {
     }
 
     /// Requests a commit without waiting for the commit interval.
-    pub(super) fn request_commit(&mut self) {
+    pub(crate) fn request_commit(&mut self) {
         self.is_urgent = true;
     }
 
@@ -276,7 +276,7 @@ impl AckTracker {
 
     /// Responds to a request as soon as the acknowledgements and attempt counts of `ids` are committed, which may be at
     /// once.
-    pub(super) fn respond_when_committed<M>(
+    pub(crate) fn respond_when_committed<M>(
         &mut self,
         ack: WaitingAck,
         ids: &[MessageId],
@@ -297,7 +297,7 @@ impl AckTracker {
     }
 
     /// Starts the next commit if it is due. With `at_once`, it does not wait for the commit interval.
-    pub(super) fn commit_if_due<M>(&mut self, now_ms: u64, at_once: bool, effects: &mut Vec<Effect<M>>) {
+    pub(crate) fn commit_if_due<M>(&mut self, now_ms: u64, at_once: bool, effects: &mut Vec<Effect<M>>) {
         if self.wake_at(at_once).is_none_or(|at_ms| at_ms > now_ms) {
             return;
         }
@@ -357,7 +357,7 @@ impl AckTracker {
     }
 
     /// Handles a successful commit, and returns the IDs whose acknowledgement is now confirmed.
-    pub(super) fn committed<M>(
+    pub(crate) fn committed<M>(
         &mut self,
         number: u64,
         now_ms: u64,
@@ -379,7 +379,7 @@ impl AckTracker {
     }
 
     /// Handles a failed commit. Its changes become part of the next commit.
-    pub(super) fn failed(&mut self, number: u64, now_ms: u64, retry_ms: u64) {
+    pub(crate) fn failed(&mut self, number: u64, now_ms: u64, retry_ms: u64) {
         if self.is_in_flight(number) {
             self.set_state(number, CommitState::Failed);
             (self.barrier, self.not_before_ms) = (self.commits, now_ms + retry_ms);
@@ -415,7 +415,7 @@ impl AckTracker {
     }
 
     /// Returns the number of the last confirmed commit. All changes up to that commit are committed.
-    pub(super) fn last_confirmed_commit(&self) -> u64 {
+    pub(crate) fn last_confirmed_commit(&self) -> u64 {
         self.last_confirmed_commit
     }
 
@@ -423,16 +423,16 @@ impl AckTracker {
         !self.in_flight.is_empty()
     }
 
-    pub(super) fn is_in_flight(&self, number: u64) -> bool {
+    pub(crate) fn is_in_flight(&self, number: u64) -> bool {
         self.in_flight.iter().any(|commit| commit.number == number)
     }
 
     /// Returns whether all changes are committed and all Ack requests are answered.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.in_flight.is_empty() && !self.has_changed() && self.acks.is_empty()
     }
 
-    pub(super) fn time_out_acks<M>(&mut self, now_ms: u64, effects: &mut Vec<Effect<M>>) {
+    pub(crate) fn time_out_acks<M>(&mut self, now_ms: u64, effects: &mut Vec<Effect<M>>) {
         let in_flight = self.in_flight.iter_mut().map(|commit| &mut commit.acks);
         for acks in std::iter::once(&mut self.acks).chain(in_flight) {
             acks.retain(|ack| {
@@ -450,11 +450,11 @@ impl AckTracker {
         self.acks.iter().chain(in_flight).map(|ack| ack.deadline_ms).min()
     }
 
-    /// Removes and returns all waiting Ack requests, oldest first.
-    pub(super) fn take_acks(&mut self) -> Vec<WaitingAck> {
-        let mut acks: Vec<_> = self.in_flight.drain(..).flat_map(|commit| commit.acks).collect();
-        acks.append(&mut self.acks);
-        acks
+    /// Redirects all waiting Ack requests to the next dispatcher, oldest first.
+    pub(crate) fn redirect_acks<M>(&mut self, effects: &mut Vec<Effect<M>>) {
+        for ack in self.in_flight.drain(..).flat_map(|commit| commit.acks).chain(self.acks.drain(..)) {
+            effects.push(Effect::AckRejected { ack: ack.number, reason: AckRejection::NotDispatcher });
+        }
     }
 }
 
@@ -464,10 +464,7 @@ fn overlaps(set: &IntervalSet, counts: &BTreeMap<MessageId, AttemptCounts>, ids:
 }
 
 fn response<M>(ack: WaitingAck) -> Effect<M> {
-    match ack.expired {
-        None => Effect::Acked { ack: ack.number },
-        Some(expired) => Effect::AckRejected { ack: ack.number, reason: AckRejection::Expired(expired) },
-    }
+    Effect::ack_response(ack.number, ack.expired.map(AckRejection::Expired))
 }
 
 #[cfg(test)]

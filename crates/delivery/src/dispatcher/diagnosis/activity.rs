@@ -3,10 +3,10 @@
 
 use trunkline_types::MessageId;
 
-use super::client::Client;
 use super::clients::{ClientReport, ClientTable};
-use super::effect::Event;
-use super::outstanding::Outstanding;
+use crate::dispatcher::client::Client;
+use crate::dispatcher::effect::Event;
+use crate::dispatcher::ledger::Outstanding;
 use crate::token::Token;
 
 /// The oldest message that is neither acknowledged nor expired. It may not exist yet.
@@ -35,7 +35,7 @@ pub(super) struct Failures {
 
 /// The recent history of one dispatcher.
 #[derive(Debug, Default)]
-pub(super) struct Activity {
+pub(crate) struct Activity {
     clients: ClientTable,
     oldest: Oldest,
     failures: Failures,
@@ -60,12 +60,12 @@ impl Activity {
         self.watermark
     }
 
-    pub(super) fn record_report(&mut self, now_ms: u64, client: &Client, report: ClientReport) {
+    pub(crate) fn record_report(&mut self, now_ms: u64, client: &Client, report: ClientReport) {
         self.clients.record_report(now_ms, client, report);
     }
 
     /// Records an event before the dispatcher handles it.
-    pub(super) fn record_event<M>(&mut self, now_ms: u64, event: &Event<M>, outstanding: &Outstanding) {
+    pub(crate) fn record_event<M>(&mut self, now_ms: u64, event: &Event<M>, outstanding: &Outstanding) {
         let mut record_call = |sender: Option<&Client>, settles| {
             if let Some(client) = sender {
                 self.clients.record_call(now_ms, client, settles);
@@ -111,7 +111,7 @@ impl Activity {
     }
 
     /// Records the oldest unacknowledged message after the dispatcher has handled an event.
-    pub(super) fn record_oldest(&mut self, now_ms: u64, id: MessageId, outstanding: &Outstanding) {
+    pub(crate) fn record_oldest(&mut self, now_ms: u64, id: MessageId, outstanding: &Outstanding) {
         let exists = id <= self.watermark;
         let attempt = outstanding.history(id).map_or(0, |history| history.attempt);
         if (id, exists) != (self.oldest.id, self.oldest.exists) {

@@ -10,9 +10,9 @@ use std::ops::Range;
 
 use trunkline_types::MessageId;
 
-use super::client::Client;
 use super::history::DeliveryHistory;
 use super::keys::KeyOwner;
+use crate::dispatcher::client::Client;
 
 /// The client that holds a message, and its ack deadline.
 #[derive(Clone, Debug)]

@@ -1,27 +1,27 @@
 //! The delivery attempts of one message.
 
-use super::client::{Client, Key};
-use super::effect::Pop;
 use super::keys::KeyOwner;
+use crate::dispatcher::client::{Client, Key};
+use crate::dispatcher::effect::Pop;
 use crate::position::AttemptCounts;
 
 /// The delivery attempts of one unacknowledged message. Used to validate its tokens, and to decide when to
 /// dead-letter it.
 #[derive(Clone, Debug)]
-pub(super) struct DeliveryHistory {
-    pub(super) key: Option<Key>,
+pub(crate) struct DeliveryHistory {
+    pub(crate) key: Option<Key>,
     /// The failed attempts under earlier dispatchers.
     inherited: AttemptCounts,
     /// The client that received it last.
-    pub(super) last: Option<Client>,
+    pub(crate) last: Option<Client>,
     /// The key owner of the last delivery. `None` after a nack or a release.
     owner: Option<KeyOwner>,
     /// The first of the consecutive attempts that went to `last`.
-    pub(super) since: u32,
+    pub(crate) since: u32,
     /// The number of deliveries by this dispatcher.
-    pub(super) attempt: u32,
+    pub(crate) attempt: u32,
     /// The time of the last delivery.
-    pub(super) delivered_at_ms: u64,
+    pub(crate) delivered_at_ms: u64,
     /// Attempts that do not count as failures, for example because a lower message of the key was not acknowledged.
     excused: u32,
     /// The last attempt that was excused.
@@ -42,12 +42,17 @@ pub(super) struct DeliveryHistory {
 
 /// The numbers that describe one delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Attempt {
+pub(crate) struct Attempt {
     /// The attempt number within this dispatcher, which the token carries.
-    pub(super) number: u32,
+    pub(crate) number: u32,
     /// The attempt number shown to the client. Includes the committed attempts of earlier dispatchers.
-    pub(super) reported: u32,
-    pub(super) nacks: u32,
+    pub(crate) reported: u32,
+    pub(crate) nacks: u32,
+}
+
+impl Attempt {
+    /// The delivery of a message that has never failed.
+    pub(crate) const FIRST: Self = Self { number: 1, reported: 1, nacks: 0 };
 }
 
 impl DeliveryHistory {
@@ -72,7 +77,7 @@ impl DeliveryHistory {
     }
 
     /// Returns the failed attempts, assuming that the current attempt fails.
-    pub(super) fn counts(&self) -> AttemptCounts {
+    pub(crate) fn counts(&self) -> AttemptCounts {
         AttemptCounts {
             deliveries: self.inherited.deliveries.saturating_add(self.attempt - self.excused),
             nacks: self.inherited.nacks.saturating_add(self.nacks),
@@ -81,12 +86,12 @@ impl DeliveryHistory {
     }
 
     /// Returns the number of deliveries as clients see it, including those of earlier dispatchers.
-    pub(super) fn reported_attempts(&self) -> u32 {
+    pub(crate) fn reported_attempts(&self) -> u32 {
         self.inherited.deliveries.saturating_add(self.attempt - self.released)
     }
 
     /// Returns the client that received the message last, unless it has nacked or released it.
-    pub(super) fn unanswered_by(&self) -> Option<&Client> {
+    pub(crate) fn unanswered_by(&self) -> Option<&Client> {
         self.last.as_ref().filter(|_| self.owner.is_some())
     }
 

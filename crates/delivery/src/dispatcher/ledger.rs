@@ -1,0 +1,372 @@
+//! The state of each message ID of a subscription: acknowledged, outstanding or expired.
+//!
+//! Only the [`Ledger`] can acknowledge an ID, report it as expired, or count a failed attempt, because each of these
+//! changes several of its parts together. The parts have those operations as `pub(super)`. Other modules use the
+//! `pub(crate)` ones, which query a part or change only that part.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `ack_tracker` | Acknowledged IDs and their commits. |
+//! | `commit_window` | The limit on deliveries that no commit has confirmed. |
+//! | `outstanding` | Unacknowledged messages, with `held` for those that clients hold, `history` for their attempts, and `keys` and `ready` for their order. |
+//! | `redelivery` | Decides when a message is redelivered, and which attempts count. |
+//! | `expired_ranges` | IDs that can no longer be delivered. |
+
+mod ack_tracker;
+mod commit_window;
+mod expired_ranges;
+mod held;
+mod history;
+mod keys;
+mod outstanding;
+mod ready;
+mod redelivery;
+
+use std::ops::Range;
+
+use trunkline_types::limits::{HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX};
+use trunkline_types::{FencingToken, MessageId};
+
+pub(super) use ack_tracker::WaitingAck;
+pub(super) use history::{Attempt, DeliveryHistory};
+pub(super) use keys::KeyOwner;
+pub(super) use outstanding::{Outstanding, TokenValidity};
+
+use super::client::{Client, Key};
+use super::effect::{DeliveryOptions, Ownership, Pop};
+use super::policy::{AckMode, Policy};
+use crate::position::{AttemptCounts, RetryDelay};
+use crate::token::{DeliveryToken, ExpiredRangeToken, TokenSigner};
+use ack_tracker::{AckTracker, ClientAttempts};
+use expired_ranges::ExpiredRanges;
+use redelivery::Redelivery;
+
+/// Records which messages are acknowledged, outstanding or expired. It has no message bodies.
+#[derive(Debug)]
+pub(super) struct Ledger {
+    signer: TokenSigner,
+    policy: Policy,
+    acks: AckTracker,
+    outstanding: Outstanding,
+    redelivery: Redelivery,
+    expired_ranges: ExpiredRanges,
+    /// The first ID that retention has not removed, as far as the stores have reported.
+    earliest: MessageId,
+    /// Every lower ID is acknowledged or expired. [`Ledger::lowest`] starts its search here.
+    finished_below: MessageId,
+}
+
+impl Ledger {
+    pub(super) fn new(ownership: Ownership) -> Self {
+        let Ownership { check, token_key: key, instance, generation, fencing_token, policy, .. } = ownership;
+        let start_id = ownership.start_id.max(MessageId::FIRST);
+        Self {
+            signer: TokenSigner { key, check, instance, generation, fencing_token },
+            policy,
+            acks: AckTracker::new(fencing_token, start_id, ownership.acknowledged),
+            outstanding: Outstanding::new(policy.key_delivery, ownership.counts),
+            redelivery: Redelivery::default(),
+            expired_ranges: ExpiredRanges::default(),
+            earliest: MessageId(0),
+            finished_below: start_id,
+        }
+    }
+
+    pub(super) fn signer(&self) -> &TokenSigner {
+        &self.signer
+    }
+
+    pub(super) fn policy(&self) -> &Policy {
+        &self.policy
+    }
+
+    pub(super) fn set_policy(&mut self, policy: Policy) {
+        self.policy = policy;
+    }
+
+    pub(super) fn acks(&self) -> &AckTracker {
+        &self.acks
+    }
+
+    pub(super) fn acks_mut(&mut self) -> &mut AckTracker {
+        &mut self.acks
+    }
+
+    pub(super) fn outstanding(&self) -> &Outstanding {
+        &self.outstanding
+    }
+
+    pub(super) fn outstanding_mut(&mut self) -> &mut Outstanding {
+        &mut self.outstanding
+    }
+
+    pub(super) fn expired_ranges(&self) -> &ExpiredRanges {
+        &self.expired_ranges
+    }
+
+    /// Returns the first ID that retention has not removed, as far as the stores have reported.
+    pub(super) fn earliest(&self) -> MessageId {
+        self.earliest
+    }
+
+    pub(super) fn is_immediate(&self) -> bool {
+        self.policy.ack_mode == AckMode::Immediate
+    }
+
+    /// Returns the time in milliseconds that a client with `options` has to acknowledge a delivery.
+    pub(super) fn ack_deadline_ms(&self, options: &DeliveryOptions) -> u64 {
+        let own = options.ack_deadline_ms.map(|ms| ms.min(self.policy.processing_time_max_ms));
+        own.unwrap_or(self.policy.ack_deadline_ms)
+    }
+
+    /// Returns the lowest ID that is neither acknowledged nor expired.
+    fn lowest(&self) -> MessageId {
+        let mut id = self.finished_below;
+        loop {
+            let next = self.acks.first_missing(self.expired_ranges.first_unexpired(id));
+            if next == id {
+                return id;
+            }
+            id = next;
+        }
+    }
+
+    /// Returns the oldest message that still needs a client. In ack mode IMMEDIATE, that can be a reserved message,
+    /// which already counts as acknowledged.
+    pub(super) fn oldest_unfinished(&self) -> MessageId {
+        let reserved = if self.is_immediate() { self.outstanding.pending().next() } else { None };
+        reserved.unwrap_or_else(|| self.lowest())
+    }
+
+    /// Returns the first ID beyond the delivery window. An expired range counts as one unacknowledged message, because
+    /// it leaves one gap between the acknowledged IDs.
+    pub(super) fn window_end(&self) -> MessageId {
+        self.acks.compacted_end() + self.expired_ranges.surplus() + UNACKNOWLEDGED_MAX
+    }
+
+    /// Returns the number of new messages that clients may receive in addition to those that they hold.
+    pub(super) fn room_to_hold(&self) -> u64 {
+        HELD_MESSAGES_MAX.saturating_sub(self.outstanding.len() as u64)
+    }
+
+    pub(super) fn is_out_of_attempts(&self, id: MessageId) -> bool {
+        self.policy.attempts_max.is_some() && {
+            let known = self.outstanding.history(id).map(DeliveryHistory::counts);
+            self.policy
+                .is_out_of_attempts(known.or_else(|| self.outstanding.inherited(id)).unwrap_or_default())
+        }
+    }
+
+    /// See [`Redelivery::is_suspect`].
+    pub(super) fn is_suspect(&self, id: MessageId, client: &Client) -> bool {
+        self.redelivery.is_suspect(&self.outstanding, id, client)
+    }
+
+    /// Returns whether no client holds anything, no message is delayed, and everything is committed.
+    pub(super) fn is_idle(&self) -> bool {
+        self.outstanding.is_empty()
+            && !self.outstanding.has_delayed()
+            && !self.expired_ranges.are_outstanding()
+            && self.acks.is_settled()
+    }
+
+    /// Returns when the next deadline, delay or commit is due. With `commits_at_once`, a commit does not wait for the
+    /// commit interval.
+    pub(super) fn wake_at(&self, commits_at_once: bool) -> Option<u64> {
+        let Self { outstanding, expired_ranges, acks, .. } = self;
+        [
+            outstanding.next_due(),
+            expired_ranges.next_due(),
+            acks.wake_at(commits_at_once),
+            acks.next_ack_deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// Runs before every event. Applies the ack deadlines and the delays that are over.
+    pub(super) fn begin_step(&mut self, now_ms: u64) {
+        let counts = self.redelivery.expire(&mut self.outstanding, now_ms, &self.policy);
+        self.acks.record_counts(counts, now_ms);
+        self.acks.expire_window(now_ms);
+        self.expired_ranges.expire(now_ms);
+    }
+
+    /// Runs after every event.
+    pub(super) fn end_step(&mut self) {
+        self.finished_below = self.lowest();
+    }
+
+    /// Records the delivery of a message to the client of `pop`.
+    pub(super) fn deliver(&mut self, id: MessageId, key: Option<Key>, pop: &Pop, now_ms: u64) -> Attempt {
+        if self.is_immediate() {
+            self.outstanding.remove(id);
+            return Attempt::FIRST;
+        }
+        let due_ms = now_ms + self.ack_deadline_ms(&pop.options);
+        self.outstanding.deliver(id, key, pop, now_ms..due_ms)
+    }
+
+    /// Undoes a delivery whose response could not be sent.
+    pub(super) fn undo_delivery(&mut self, token: &DeliveryToken, key: Option<Key>) {
+        if self.is_immediate() {
+            self.outstanding.reserve(token.id, key, true);
+        } else {
+            self.outstanding.undo_delivery(token.id, token.attempt);
+        }
+    }
+
+    /// Acknowledges `id` for the client that received `attempt` from `dispatcher`.
+    pub(super) fn acknowledge(&mut self, id: MessageId, dispatcher: FencingToken, attempt: u32, now_ms: u64) {
+        let since = self.outstanding.remove(id);
+        let had_it_last = dispatcher == self.signer.fencing_token && attempt >= since;
+        let attempts = if had_it_last { since..=u32::MAX } else { attempt..=attempt };
+        self.acks.acknowledge_by(id, ClientAttempts { dispatcher, attempts }, now_ms);
+    }
+
+    /// Acknowledges expired or skipped messages. It names no client, so a late ack of any of their deliveries succeeds.
+    pub(super) fn acknowledge_range(&mut self, range: Range<MessageId>, now_ms: u64) {
+        self.outstanding.remove_range(range.clone());
+        self.expired_ranges.acknowledged(&range);
+        self.acks.acknowledge(range, now_ms);
+    }
+
+    /// See [`Redelivery::record_progress`].
+    pub(super) fn record_progress(&mut self, id: MessageId) {
+        self.redelivery.record_progress(&self.outstanding, id);
+    }
+
+    /// Fails the delivery of a message that a client holds. `delay_ms` replaces the delay of the retry policy.
+    pub(super) fn nack(&mut self, id: MessageId, delay_ms: Option<u64>, now_ms: u64) {
+        let counts = Redelivery::nack(&mut self.outstanding, id, now_ms, delay_ms, &self.policy);
+        self.acks.record_counts(counts.map(|counts| (id, counts)), now_ms);
+    }
+
+    /// Applies the delay of a nack whose valid token no longer holds its message, for example because the ack deadline
+    /// has passed or the dispatcher has changed. Repeating the nack has no effect. If the message has been delivered
+    /// again, the error is its ID.
+    pub(super) fn delay_unheld(
+        &mut self,
+        token: &DeliveryToken,
+        delay: RetryDelay,
+        now_ms: u64,
+    ) -> Result<(), MessageId> {
+        let (id, is_own) = (token.id, token.fencing_token == self.signer.fencing_token);
+        let known = self.outstanding.history(id).cloned();
+        let mut history = known.unwrap_or_else(|| self.outstanding.initial_history(id, None));
+        if is_own && token.attempt != history.attempt {
+            return Err(id);
+        }
+        let is_repeated = if is_own {
+            history.nack_delay_ms.replace(delay.length_ms.into()) == Some(delay.length_ms.into())
+        } else {
+            self.outstanding
+                .inherited_delay(id, now_ms)
+                .is_some_and(|running| running.length_ms == delay.length_ms)
+        };
+        if is_repeated || self.is_out_of_attempts(id) {
+            return Ok(());
+        }
+        let counts = AttemptCounts { delay: Some(delay), ..history.counts() };
+        self.acks.record_counts([(id, counts)], now_ms);
+        if !is_own {
+            self.outstanding.set_inherited(id, counts);
+        }
+        if self.outstanding.contains(id) {
+            self.outstanding.delay(id, history, delay.ends_at_ms);
+        }
+        Ok(())
+    }
+
+    /// See [`Redelivery::release`].
+    pub(super) fn release(&mut self, id: MessageId, now_ms: u64) {
+        Redelivery::release(&mut self.outstanding, id, now_ms);
+    }
+
+    /// Fails the deliveries that the latest Pop of `client` did not acknowledge.
+    pub(super) fn fail_unacknowledged(&mut self, client: &Client, now_ms: u64) {
+        let counts = self.redelivery.fail_unacknowledged(&mut self.outstanding, client, &self.policy);
+        self.acks.record_counts(counts, now_ms);
+        self.expired_ranges.requeue_all(client);
+    }
+
+    /// Takes back the deliveries of a Consume stream that has ended. They count as failed, unless its end `is_clean`.
+    pub(super) fn end_stream(&mut self, client: &Client, is_clean: bool, now_ms: u64) {
+        if is_clean {
+            Vec::from_iter(self.outstanding.held_by(client))
+                .into_iter()
+                .for_each(|id| self.release(id, now_ms));
+        }
+        let counts = self.redelivery.disconnect(&mut self.outstanding, client, now_ms, &self.policy);
+        self.acks.record_counts(counts, now_ms);
+        self.expired_ranges.requeue_all(client);
+    }
+
+    /// Starts to dead-letter a message. Returns its failed attempts, and the number of the commit that stores them.
+    /// After that commit, no dispatcher accepts an ack for the message.
+    pub(super) fn start_dead_lettering(
+        &mut self,
+        id: MessageId,
+        key: Option<Key>,
+        now_ms: u64,
+    ) -> (AttemptCounts, u64) {
+        let counts = self.outstanding.start_dead_lettering(id, key);
+        self.acks.record_counts([(id, counts)], now_ms);
+        (counts, self.acks.request_commit_number())
+    }
+
+    /// Acknowledges a message that is now in the dead-letter topic. None of its tokens remain valid.
+    pub(super) fn finish_dead_lettering(&mut self, id: MessageId, now_ms: u64) {
+        self.outstanding.remove(id);
+        self.outstanding.resume_postponed();
+        let no_client = ClientAttempts { dispatcher: self.signer.fencing_token, attempts: 0..=0 };
+        self.acks.acknowledge_by(id, no_client, now_ms);
+    }
+
+    /// Acknowledges a message before its delivery, for ack mode IMMEDIATE.
+    pub(super) fn reserve(&mut self, id: MessageId, key: Option<Key>, now_ms: u64) {
+        self.outstanding.reserve(id, key, false);
+        self.acks.acknowledge(id..id + 1, now_ms);
+    }
+
+    /// Withdraws the unused reservations, as soon as no commit is in flight.
+    pub(super) fn withdraw_reservations(&mut self) {
+        if !self.acks.is_committing() {
+            let ids: Vec<MessageId> = self.outstanding.pending().collect();
+            for &id in &ids {
+                self.outstanding.remove(id);
+            }
+            self.acks.release_reserved(ids);
+        }
+    }
+
+    /// Reports a message that can never be read as expired.
+    pub(super) fn expire(&mut self, id: MessageId) {
+        self.outstanding.remove(id);
+        self.expired_ranges.add(id..id + 1);
+    }
+
+    /// Records that retention has removed all IDs below `earliest`. Reports the unacknowledged ones from `first_new` on
+    /// as expired. The dispatcher has not delivered those.
+    pub(super) fn trim(&mut self, earliest: MessageId, first_new: MessageId) {
+        self.earliest = self.earliest.max(earliest);
+        if first_new < self.earliest {
+            self.acks.missing(first_new..self.earliest).for_each(|range| self.expired_ranges.add(range));
+        }
+    }
+
+    /// Returns the tokens of the expired ranges that no client holds, and assigns them to `client`.
+    pub(super) fn deliver_expired_ranges(&mut self, client: &Client, now_ms: u64) -> Vec<ExpiredRangeToken> {
+        let ranges = self.expired_ranges.take(client, now_ms + self.policy.ack_deadline_ms);
+        if self.is_immediate() {
+            ranges.iter().for_each(|range| self.acknowledge_range(range.clone(), now_ms));
+        }
+        ranges.into_iter().map(|range| self.signer.expired_range(range)).collect()
+    }
+
+    /// Makes an expired range that a client has returned available again.
+    pub(super) fn return_expired_range(&mut self, token: &ExpiredRangeToken) {
+        self.expired_ranges.requeue(token.range());
+    }
+}

@@ -1,0 +1,34 @@
+//! The components of a dispatcher whose state refers to message IDs.
+
+use super::dead_letters::DeadLetters;
+use super::effect::Ownership;
+use super::ledger::Ledger;
+use super::payload::Payload;
+use super::prefetch::Prefetcher;
+use super::reserving::Reservations;
+use super::skips::Skips;
+
+/// Everything that a dispatcher tracks about one sequence of message IDs. Each component owns its state.
+#[derive(Debug)]
+pub(super) struct MessageState<M> {
+    pub(super) ledger: Ledger,
+    pub(super) prefetcher: Prefetcher<M>,
+    pub(super) skips: Skips,
+    pub(super) dead_letters: DeadLetters<M>,
+    pub(super) reservations: Reservations,
+}
+
+impl<M: Payload> MessageState<M> {
+    pub(super) fn new(mut ownership: Ownership) -> Self {
+        let skips = Skips::new(std::mem::take(&mut ownership.dead_lettering));
+        let ledger = Ledger::new(ownership);
+        let prefetcher = Prefetcher::new(ledger.acks().lowest());
+        Self {
+            ledger,
+            prefetcher,
+            skips,
+            dead_letters: DeadLetters::new(),
+            reservations: Reservations::default(),
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! The properties of a message that a dispatcher needs.
+
+use super::client::Key;
+
+/// The estimated fixed memory overhead of one cached message.
+const MESSAGE_BYTES: u64 = 256;
+
+/// A message as the dispatcher sees it. The dispatcher needs only these properties, and passes the rest on
+/// unchanged. Cloning must be cheap.
+pub trait Payload: Clone {
+    /// Returns the size that counts against a Pop's `bytes_max` and against the dispatcher's memory.
+    fn bytes(&self) -> u64;
+
+    /// Returns the size of a payload that is stored separately, and is therefore not part of [`Payload::bytes`].
+    fn large_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Returns the bytes of memory that the message needs in addition to [`Payload::bytes`], for example for its
+    /// attributes.
+    fn overhead(&self) -> u64 {
+        0
+    }
+
+    /// Returns the additional bytes of memory that a push to the dead-letter topic needs to copy a payload that is
+    /// stored separately.
+    fn copy_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Returns the hash of the message's key, or `None` if it has no key. Messages with the same key are
+    /// delivered in order, to one client at a time.
+    fn key(&self) -> Option<Key>;
+
+    /// Returns the only subscription that may receive the message, or `None` if it is meant for all subscriptions of
+    /// its topic.
+    fn recipient(&self) -> Option<Recipient> {
+        None
+    }
+
+    /// Returns whether the subscription's filter excludes the message. The dispatcher then never delivers it, so the
+    /// caller need not decode it.
+    fn is_filtered(&self) -> bool {
+        false
+    }
+
+    /// Returns the commit time at which the message's TTL ends, in Unix milliseconds, or `None` if it has no TTL.
+    fn expire_time_ms(&self) -> Option<u64> {
+        None
+    }
+
+    /// Copies the parts of the message that share a buffer with other messages, so that it does not keep their memory
+    /// in use.
+    fn detach(&mut self) {}
+}
+
+/// Identifies one subscription, in the same way as its ack tokens do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Recipient {
+    /// The [`subscription_check`](crate::token::subscription_check) of the subscription.
+    pub check: u32,
+    /// Distinguishes subscriptions that were created under the same name.
+    pub instance: u64,
+}
+
+/// Returns the memory in bytes that `message` uses.
+pub(super) fn cost(message: &impl Payload) -> u64 {
+    message.bytes() + message.overhead() + MESSAGE_BYTES
+}

@@ -1,0 +1,257 @@
+//! Selects the messages of a Pop response.
+//!
+//! A response first contains the messages that the client holds and has not acknowledged, then pending
+//! messages, and then new ones. A message is left out while another recipient holds its key.
+
+use trunkline_types::MessageId;
+
+use super::dead_letters::POSTPONE_MS;
+use super::effect::{DeliveredMessage, Effect, Pop};
+use super::ledger::{Attempt, KeyOwner};
+use super::messages::MessageState;
+use super::payload::Payload;
+use super::waiting::Blocked;
+
+/// The reason why a message cannot be added to a response.
+enum Obstacle<M> {
+    /// Retention has removed it.
+    Expired,
+    /// It is not in memory.
+    Evicted,
+    OutOfAttempts(M),
+    PastTtl(M),
+    /// The response can take no further message.
+    Blocked(Blocked),
+}
+
+/// A Pop response under construction.
+pub(super) struct Response<'a, M> {
+    pop: &'a Pop,
+    now_ms: u64,
+    owner: KeyOwner,
+    deliveries: Vec<DeliveredMessage<M>>,
+    bytes: u64,
+    /// The limits of the Pop, lowered to the room that its client has left.
+    messages_max: u64,
+    bytes_max: u64,
+}
+
+impl<'a, M: Payload> Response<'a, M> {
+    /// Builds the response to `pop`, or returns why it would be empty. `has_redeliveries` is whether its client holds
+    /// messages that it must receive again.
+    pub(super) fn build(
+        pop: &'a Pop,
+        has_redeliveries: bool,
+        now_ms: u64,
+        state: &mut MessageState<M>,
+    ) -> Result<Effect<M>, Blocked> {
+        let mut response = Self::new(pop, now_ms, state).ok_or(Blocked::ClientFull)?;
+        let stopped = if has_redeliveries { response.add_held(state) } else { Ok(()) }
+            .and_then(|()| response.add_pending(state))
+            .and_then(|()| response.add_new(state));
+        if pop.options.held_bytes_max.is_some() {
+            state.ledger.outstanding_mut().add_held_bytes(&pop.client, response.bytes);
+        }
+        let expired = state.ledger.deliver_expired_ranges(&pop.client, now_ms);
+        match stopped {
+            Err(blocked) if response.deliveries.is_empty() && expired.is_empty() => Err(blocked),
+            _ => Ok(Effect::Deliver { pop: pop.number, deliveries: response.deliveries, expired }),
+        }
+    }
+
+    /// Returns an empty response to `pop`, or `None` if its client may hold no further message.
+    fn new(pop: &'a Pop, now_ms: u64, state: &MessageState<M>) -> Option<Self> {
+        let (Pop { client, options, .. }, outstanding) = (pop, state.ledger.outstanding());
+        let limit = |limit: Option<u64>| limit.filter(|_| state.ledger.policy().batches_by_client(client));
+        let (mut messages_max, mut bytes_max) = (pop.messages_max, pop.bytes_max);
+        if let Some(max) = limit(options.held_messages_max) {
+            messages_max = messages_max.min(max.saturating_sub(outstanding.held_count(client) as u64));
+        }
+        if let Some(max) = limit(options.held_bytes_max) {
+            let room = max.checked_sub(outstanding.held_bytes(client)).filter(|room| *room > 0)?;
+            bytes_max = bytes_max.min(room);
+        }
+        let (owner, deliveries) = (pop.into(), Vec::new());
+        (messages_max > 0).then_some(Self {
+            pop,
+            now_ms,
+            owner,
+            deliveries,
+            bytes: 0,
+            messages_max,
+            bytes_max,
+        })
+    }
+
+    fn add_held(&mut self, state: &mut MessageState<M>) -> Result<(), Blocked> {
+        let mut last = MessageId(0);
+        while let Some(id) = state.ledger.outstanding().next_held_by(&self.pop.client, last) {
+            last = id;
+            if !state.ledger.outstanding_mut().requeue_behind_key(id) {
+                self.offer(id, state)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_pending(&mut self, state: &mut MessageState<M>) -> Result<(), Blocked> {
+        while let Some(id) = state.ledger.outstanding_mut().next_for(&self.owner, self.pop.shard) {
+            self.offer(id, state)?;
+        }
+        Ok(())
+    }
+
+    fn add_new(&mut self, state: &mut MessageState<M>) -> Result<(), Blocked> {
+        loop {
+            let MessageState { ledger, prefetcher, reservations, .. } = &mut *state;
+            let id = prefetcher.first_new(ledger);
+            // Check the window first. Nothing is read beyond it, so the absence of a message there cannot be
+            // confirmed.
+            let room = ledger.window_end().saturating_since(id).min(ledger.room_to_hold());
+            if room == 0 {
+                return Err(Blocked::WindowFull);
+            }
+            let is_read = id < prefetcher.buffer().ahead();
+            if ledger.is_immediate() {
+                return Err(reservations.blocked(ledger.outstanding(), is_read));
+            }
+            if !is_read {
+                return Err(Blocked::NoMessages);
+            }
+            let key = ledger.policy().key_of(prefetcher.buffer().get(id).ok_or(Blocked::Evicted(id))?);
+            let is_other_shard = self.pop.shard.is_some_and(|shard| !shard.contains(key));
+            let outstanding = ledger.outstanding_mut();
+            if let Some(delay) = outstanding.inherited_delay(id, self.now_ms) {
+                outstanding.delay(id, outstanding.initial_history(id, key), delay.ends_at_ms);
+            } else if is_other_shard || !outstanding.is_free(key, &self.owner) {
+                outstanding.defer(id, key);
+            } else {
+                self.offer(id, state)?;
+            }
+            let is_delivered = self.deliveries.last().is_some_and(|last| last.token.id == id);
+            let end = if is_delivered { self.add_run(id + 1, id + room, state) } else { id + 1 };
+            state.prefetcher.advance(end);
+        }
+    }
+
+    /// Adds the new messages from `first` on and below `limit` as one run, as long as they have no key and no failed
+    /// attempts. Returns the first ID after them.
+    ///
+    /// The response must end with the new message before `first`. That shows that its batch has no suspect.
+    fn add_run(&mut self, first: MessageId, limit: MessageId, state: &mut MessageState<M>) -> MessageId {
+        let mut end = first;
+        while end < limit
+            && !state.ledger.acks().is_acknowledged(end)
+            && state.ledger.outstanding().inherited(end).is_none()
+            && let Ok(message) = self.check(end, state)
+            && state.ledger.policy().key_of(message).is_none()
+        {
+            self.push(end, message.clone(), Attempt::FIRST, state);
+            end += 1;
+        }
+        let due_ms = self.now_ms + state.ledger.ack_deadline_ms(&self.pop.options);
+        state.ledger.outstanding_mut().deliver_run(first..end, self.pop, self.now_ms..due_ms);
+        end
+    }
+
+    /// Returns message `id` if it may be delivered and fits in the response. Every delivery passes this check.
+    fn check<'m>(&self, id: MessageId, state: &'m MessageState<M>) -> Result<&'m M, Obstacle<M>> {
+        let MessageState { ledger, prefetcher, skips, .. } = state;
+        if id < ledger.earliest() {
+            return Err(Obstacle::Expired);
+        }
+        if self.deliveries.len() as u64 >= self.messages_max {
+            return Err(Obstacle::Blocked(Blocked::ClientFull));
+        }
+        if ledger.acks().is_window_full() {
+            return Err(Obstacle::Blocked(Blocked::Uncommitted));
+        }
+        let message = prefetcher.buffer().get(id).ok_or(Obstacle::Evicted)?;
+        if ledger.is_out_of_attempts(id) {
+            return Err(Obstacle::OutOfAttempts(message.clone()));
+        }
+        if skips.is_past_ttl(id, message, ledger) {
+            return Err(Obstacle::PastTtl(message.clone()));
+        }
+        if !self.deliveries.is_empty() && self.bytes + self.counted_bytes(message) > self.bytes_max {
+            return Err(Obstacle::Blocked(Blocked::ClientFull));
+        }
+        Ok(message)
+    }
+
+    /// Adds one message to the response, or expires, skips or dead-letters it instead.
+    fn offer(&mut self, id: MessageId, state: &mut MessageState<M>) -> Result<(), Blocked> {
+        let message = match self.check(id, state) {
+            Ok(message) => message.clone(),
+            Err(obstacle) => return set_aside(id, obstacle, self.now_ms, state),
+        };
+        if self.breaks_isolation(id, state) {
+            return Err(Blocked::Isolation);
+        }
+        let key = state.ledger.policy().key_of(&message);
+        let attempt = state.ledger.deliver(id, key, self.pop, self.now_ms);
+        self.push(id, message, attempt, state);
+        Ok(())
+    }
+
+    fn push(&mut self, id: MessageId, message: M, attempt: Attempt, state: &mut MessageState<M>) {
+        self.bytes += self.counted_bytes(&message);
+        let token = state.ledger.signer().delivery(id, attempt.number);
+        self.deliveries.push(DeliveredMessage {
+            token,
+            attempt: attempt.reported,
+            nacks: attempt.nacks,
+            message,
+        });
+        state.ledger.acks_mut().record_delivery();
+    }
+
+    /// Returns the size that `message` counts toward the limits of the Pop.
+    fn counted_bytes(&self, message: &M) -> u64 {
+        message.bytes() + if self.pop.options.counts_large_payloads { message.large_bytes() } else { 0 }
+    }
+
+    /// Whether delivering `id` would put a suspect into one batch with another message. A suspect is alone in its batch,
+    /// so checking the first message is enough.
+    fn breaks_isolation(&self, id: MessageId, MessageState { ledger, .. }: &MessageState<M>) -> bool {
+        let client = &self.pop.client;
+        let first = if ledger.policy().batches_by_client(client) {
+            ledger.outstanding().held_by(client).next()
+        } else {
+            self.deliveries.first().map(|delivery| delivery.token.id)
+        };
+        first.is_some_and(|first| ledger.is_suspect(first, client) || ledger.is_suspect(id, client))
+    }
+}
+
+/// Takes a message that cannot be delivered out of the way of the next ones. Fails if they must wait too.
+fn set_aside<M: Payload>(
+    id: MessageId,
+    obstacle: Obstacle<M>,
+    now_ms: u64,
+    MessageState { ledger, prefetcher, skips, dead_letters, .. }: &mut MessageState<M>,
+) -> Result<(), Blocked> {
+    match obstacle {
+        Obstacle::Blocked(blocked) => return Err(blocked),
+        Obstacle::Expired => prefetcher.expire(id, ledger),
+        Obstacle::OutOfAttempts(message) => dead_letters.add(id, message, now_ms, ledger),
+        Obstacle::PastTtl(message) => {
+            prefetcher.record_skip(prefetcher.reads().started());
+            if ledger.policy().dead_letters_ttl_expired {
+                skips.record_dead_letter(id);
+                dead_letters.add(id, message, now_ms, ledger);
+            } else {
+                skips.skip_for_ttl(id, now_ms, ledger);
+                prefetcher.remove(id);
+            }
+        }
+        // The message is read again, unless it is a dead letter that would only be postponed.
+        Obstacle::Evicted => {
+            let must_wait = !dead_letters.has_room()
+                && (ledger.is_out_of_attempts(id) || skips.is_dead_lettered_for_ttl(id, ledger));
+            let key = ledger.outstanding().history(id).filter(|_| must_wait).ok_or(Blocked::Evicted(id))?.key;
+            ledger.outstanding_mut().postpone(id, key, now_ms + POSTPONE_MS);
+        }
+    }
+    Ok(())
+}

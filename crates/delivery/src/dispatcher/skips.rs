@@ -1,0 +1,142 @@
+//! Decides which messages a subscription skips, which means that it acknowledges them without a delivery.
+//!
+//! A message is skipped if it was redriven to another subscription, does not match the filter, or is past its time to
+//! live (TTL).
+//!
+//! The dispatcher checks the TTL when a read returns a message, and whenever it would deliver it. A message that a
+//! client holds is left alone. Only the caller's estimate of the commit time decides, so nothing expires without one.
+//!
+//! If the dead-letter policy includes such messages, they take the same path as those that are out of attempts. The
+//! committed deduplication key then tells a later dispatcher that the message may be in the dead-letter topic. That
+//! dispatcher completes the move even if its own estimate is earlier.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use trunkline_types::MessageId;
+
+use super::effect::SkipCounts;
+use super::ledger::Ledger;
+use super::payload::{Payload, Recipient};
+
+/// The minimum interval between two checks of the TTLs of all pending messages.
+const SWEEP_INTERVAL_MS: u64 = 1_000;
+
+/// The TTLs of a subscription's messages, and the counts of the skipped ones.
+#[derive(Debug, Default)]
+pub(super) struct Skips {
+    /// The messages that the current step has skipped.
+    counts: SkipCounts,
+    /// The estimated commit time, in Unix milliseconds.
+    commit_time_ms: Option<u64>,
+    /// The unacknowledged messages that this dispatcher has begun to dead-letter because of their TTL, and those that
+    /// an earlier one has begun to dead-letter for any reason.
+    dead_lettering: BTreeSet<MessageId>,
+    /// The end of the TTL of each message that has been read, until a sweep finds it finished. The message itself may
+    /// be evicted earlier.
+    ends_ms: BTreeMap<MessageId, u64>,
+    /// When to check the pending messages next.
+    sweep_at_ms: u64,
+}
+
+impl Skips {
+    pub(super) fn new(dead_lettering: BTreeSet<MessageId>) -> Self {
+        Self { dead_lettering, ..Self::default() }
+    }
+
+    pub(super) fn set_commit_time(&mut self, commit_time_ms: Option<u64>) {
+        self.commit_time_ms = commit_time_ms;
+    }
+
+    /// Returns whether the current step has skipped a message.
+    pub(super) fn has_skipped(&self) -> bool {
+        self.counts != SkipCounts::default()
+    }
+
+    /// Returns and resets the counts of the current step, unless it has skipped nothing.
+    pub(super) fn take_counts(&mut self) -> Option<SkipCounts> {
+        self.has_skipped().then(|| std::mem::take(&mut self.counts))
+    }
+
+    /// Returns whether the subscription skips a message that has just been read. The caller must then acknowledge it.
+    ///
+    /// A skipped message never enters the buffer, from which all deliveries and reservations are made. It therefore
+    /// cannot use credit or hold a key.
+    pub(super) fn check_new(&mut self, id: MessageId, message: &impl Payload, ledger: &Ledger) -> bool {
+        let this = Recipient { check: ledger.signer().check, instance: ledger.signer().instance };
+        let count = match (message.recipient(), message.expire_time_ms()) {
+            (Some(recipient), _) if recipient != this => &mut self.counts.redriven,
+            (None, _) if message.is_filtered() => &mut self.counts.filtered,
+            (_, Some(end_ms))
+                if self.fails_only_by_ttl(id, end_ms, ledger)
+                    && !ledger.policy().dead_letters_ttl_expired =>
+            {
+                &mut self.counts.ttl_expired
+            }
+            (_, end_ms) => {
+                self.ends_ms.extend(end_ms.map(|end_ms| (id, end_ms)));
+                return false;
+            }
+        };
+        *count += 1;
+        true
+    }
+
+    pub(super) fn is_past_ttl(&self, id: MessageId, message: &impl Payload, ledger: &Ledger) -> bool {
+        let is_past = |end_ms| self.has_passed(end_ms) || self.is_dead_lettered_for_ttl(id, ledger);
+        message.expire_time_ms().is_some_and(is_past)
+    }
+
+    /// Returns whether the message may already be in the dead-letter topic because of its TTL.
+    pub(super) fn is_dead_lettered_for_ttl(&self, id: MessageId, ledger: &Ledger) -> bool {
+        ledger.policy().dead_letters_ttl_expired && self.dead_lettering.contains(&id)
+    }
+
+    /// Records that a message is dead-lettered because of its TTL. A postponed or failed push records it again.
+    pub(super) fn record_dead_letter(&mut self, id: MessageId) {
+        self.counts.ttl_expired += u64::from(self.dead_lettering.insert(id));
+    }
+
+    /// Acknowledges a message that is past its TTL.
+    pub(super) fn skip_for_ttl(&mut self, id: MessageId, now_ms: u64, ledger: &mut Ledger) {
+        self.counts.ttl_expired += u64::from(!self.dead_lettering.remove(&id));
+        ledger.acknowledge_range(id..id + 1, now_ms);
+    }
+
+    /// Returns the time of the next sweep, or `None` if no message has a TTL.
+    pub(super) fn next_sweep(&self) -> Option<u64> {
+        (!self.ends_ms.is_empty()).then_some(self.sweep_at_ms)
+    }
+
+    /// Skips the pending messages that are past their TTL, or ends their delay so that they are dead-lettered. A message
+    /// with a long retry delay, or without a client in its key shard, would otherwise hold back its key and the position.
+    ///
+    /// Does nothing before [`Self::next_sweep`]. Calls `on_skip` for each skipped message.
+    pub(super) fn sweep(&mut self, now_ms: u64, ledger: &mut Ledger, mut on_skip: impl FnMut(MessageId)) {
+        if self.next_sweep().is_none_or(|at_ms| now_ms < at_ms) {
+            return;
+        }
+        self.sweep_at_ms = now_ms + SWEEP_INTERVAL_MS;
+        self.ends_ms.retain(|&id, _| id >= ledger.earliest() && !ledger.acks().is_acknowledged(id));
+        self.dead_lettering.retain(|&id| !ledger.acks().is_acknowledged(id));
+        for id in ledger.outstanding().pending_below(MessageId::MAX) {
+            if !self.ends_ms.get(&id).is_some_and(|&end_ms| self.fails_only_by_ttl(id, end_ms, ledger)) {
+                continue;
+            }
+            if !ledger.policy().dead_letters_ttl_expired {
+                self.skip_for_ttl(id, now_ms, ledger);
+                on_skip(id);
+            } else if !self.dead_lettering.contains(&id) {
+                ledger.outstanding_mut().resume(id);
+            }
+        }
+    }
+
+    fn has_passed(&self, end_ms: u64) -> bool {
+        self.commit_time_ms.is_some_and(|now_ms| now_ms >= end_ms)
+    }
+
+    /// Returns whether a TTL that ends at `end_ms` is the only reason not to deliver the message.
+    fn fails_only_by_ttl(&self, id: MessageId, end_ms: u64, ledger: &Ledger) -> bool {
+        self.has_passed(end_ms) && !ledger.is_out_of_attempts(id)
+    }
+}
