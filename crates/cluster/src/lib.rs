@@ -2,6 +2,7 @@
 //!
 //! - [`stream`]: long-lived streams between two nodes, with heartbeats and reconnection.
 //! - [`peers`]: ranks stores and voters by distance, and fails over between them.
+//! - [`append`]: the client side of the stores' append protocol.
 //! - [`metadata`]: the change feed that keeps cached topics and subscriptions up to date.
 //! - [`topics`]: topic lookups and the topic cache.
 //! - [`access`]: permissions and quotas of clients.
@@ -9,6 +10,7 @@
 //! - [`guard`]: the checks that precede every call of a client.
 
 pub mod access;
+pub mod append;
 pub mod datacenter;
 pub mod guard;
 pub mod metadata;

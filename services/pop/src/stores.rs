@@ -8,6 +8,7 @@ pub(crate) mod append;
 mod filtering;
 mod lag;
 pub(crate) mod memory;
+pub(crate) mod payloads;
 mod ranges;
 mod read_link;
 

@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use trunkline_cluster::append::encode_record;
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_ports::Span;
-use trunkline_types::{Incarnation, LogId, MessageId, NodeId, ProducerSeq, Sequence, TopicId, checksum};
-use trunkline_wire::Message as _;
+use trunkline_types::{Incarnation, NodeId, ProducerSeq, TopicId};
 use trunkline_wire::convert::producer_seq;
-use trunkline_wire::internal::{Barrier, ChunkedPayload, RecordBody};
+use trunkline_wire::internal::{Barrier, ChunkedPayload, Record, RecordBody};
 use trunkline_wire::v1::{AckLevel, Message};
 
 use crate::admission::Permit;
@@ -34,8 +33,7 @@ pub(crate) struct PushTime {
 /// the pop server.
 #[derive(Clone, Debug)]
 pub(crate) struct EncodedRecord {
-    pub(crate) checksum: u64,
-    pub(crate) body: Bytes,
+    pub(crate) record: Record,
     pub(crate) producer_seq: Option<ProducerSeq>,
     pub(crate) is_delayed: bool,
 }
@@ -67,11 +65,19 @@ impl EncodedRecord {
             expire_time_ms: ttl_ms.map_or(0, |ttl_ms| now.commit_ms.saturating_add(ttl_ms)),
             due_ms: due_ms.unwrap_or(0),
         };
-        let body = Bytes::from(body.encode_to_vec());
-        Self { checksum: checksum(&body), body, producer_seq, is_delayed: due_ms.is_some() }
+        Self {
+            record: encode_record(topic.id, &body, producer_seq),
+            producer_seq,
+            is_delayed: due_ms.is_some(),
+        }
     }
 
-    /// Returns where the record is appended if it is pushed to `topic`: that topic, or its delay log.
+    pub(crate) fn checksum(&self) -> u64 {
+        self.record.checksum
+    }
+
+    /// Returns where the record is appended if it is pushed to `topic`: that topic, or its delay log. `topic` differs
+    /// from the one in the record if it was re-created in the meantime.
     pub(crate) fn destination(&self, topic: TopicId) -> TopicId {
         if self.is_delayed { topic.delay_log() } else { topic }
     }
@@ -163,21 +169,4 @@ impl AppendUpdate {
 }
 
 /// An event reported for a record after it was queued on a store's link.
-#[derive(Clone, Debug)]
-pub(crate) enum AppendOutcome {
-    /// The record is in the coordinator's memory.
-    Accepted,
-    /// The record is durable on two stores (I1). The flag is set if it is already known to be a duplicate.
-    Stored(LogId, Sequence, bool),
-    /// The record got this ID. `MessageId(0)` means that it was discarded because the topic was deleted.
-    Ordered(MessageId),
-    /// The record is a duplicate of the message with this ID. `None` means that the ID must be requested from replicas.
-    /// The ID is 0 if that message has expired and its ID is no longer known.
-    Duplicate(Option<MessageId>),
-    /// The record is durable in every datacenter. Holds their names.
-    Everywhere(Vec<String>),
-    /// The record was certainly not stored.
-    Rejected(PushError),
-    /// The stream to the coordinator broke, so it reports no further outcome.
-    Lost,
-}
+pub(crate) type AppendOutcome = trunkline_cluster::append::AppendOutcome<PushError>;

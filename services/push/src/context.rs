@@ -5,11 +5,12 @@ use std::sync::Arc;
 use trunkline_cluster::access::{Authorizer, QuotaTracker};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
-use trunkline_types::TopicId;
+use trunkline_types::{NodeId, TopicId, TopicName};
 
 use crate::admission::Admission;
 use crate::append::PushTime;
-use crate::coordinator::Coordinators;
+use crate::coordinator::{Coordinator, Coordinators};
+use crate::error::{PushError, Rejection};
 use crate::lanes::LaneBarriers;
 use crate::metrics::Metrics;
 use crate::options::Options;
@@ -30,7 +31,56 @@ pub(crate) struct PushContext {
     pub(crate) metrics: Metrics,
 }
 
+/// The way to retry after a failed append or upload.
+#[derive(Debug)]
+pub(crate) enum Recovery {
+    /// Look up the topic and its coordinator again.
+    Retry,
+    /// Send the records to this store, which is now the bucket's coordinator.
+    FailOver(Coordinator),
+    /// Search for a store that is a replica of the bucket.
+    FindReplica,
+    /// The failure must not be retried.
+    None,
+}
+
+impl Recovery {
+    /// Returns whether later records go to another store, where they could overtake earlier ones.
+    pub(crate) fn changes_coordinator(&self) -> bool {
+        matches!(self, Self::FailOver(_) | Self::FindReplica)
+    }
+}
+
 impl PushContext {
+    /// Updates the topic cache and the choice of the coordinator after an append or upload to `store` has failed with
+    /// `error`. Returns how to retry.
+    pub(crate) fn recover(
+        &self,
+        error: &PushError,
+        name: &TopicName,
+        topic: TopicId,
+        store: NodeId,
+    ) -> Recovery {
+        match error {
+            // The link's state already reflects these failures, so a retry selects another store.
+            PushError::NotSent
+            | PushError::CoordinatorLost
+            | PushError::Rejected(Rejection::Draining | Rejection::Unreachable, _) => Recovery::Retry,
+            PushError::Rejected(Rejection::TopicDeleted, _) => {
+                self.topics.mark_deleted(name, topic);
+                Recovery::Retry
+            }
+            PushError::Rejected(Rejection::Unwritable, _) => {
+                self.coordinators.fail_over(store, topic.bucket()).map_or(Recovery::None, Recovery::FailOver)
+            }
+            PushError::Rejected(Rejection::NotReplica, _) => {
+                self.coordinators.record_not_replica(store, topic.bucket());
+                Recovery::FindReplica
+            }
+            _ => Recovery::None,
+        }
+    }
+
     /// Returns the time of a push to `topic` that arrives now.
     pub(crate) fn push_time(&self, topic: TopicId) -> PushTime {
         let wall_ms = self.node.process.wall_clock_ms();

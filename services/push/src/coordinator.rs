@@ -225,7 +225,7 @@ impl Coordinators {
 /// Paces the attempts of one push while stores reject it because they are not replicas.
 #[derive(Debug)]
 pub(crate) struct ReplicaSearch<'a> {
-    coordinators: &'a Coordinators,
+    ctx: &'a NodeContext,
     /// The push's deadline, or [`WAIT_MAX`] after the first rejection if that is earlier.
     until: Instant,
     /// The stores that have rejected the push since its last pause.
@@ -234,8 +234,8 @@ pub(crate) struct ReplicaSearch<'a> {
 }
 
 impl<'a> ReplicaSearch<'a> {
-    pub(crate) fn new(coordinators: &'a Coordinators, deadline: Instant) -> Self {
-        Self { coordinators, until: deadline, rejected_by: BTreeSet::new(), backoff: SEARCH_BACKOFF }
+    pub(crate) fn new(ctx: &'a NodeContext, deadline: Instant) -> Self {
+        Self { ctx, until: deadline, rejected_by: BTreeSet::new(), backoff: SEARCH_BACKOFF }
     }
 
     /// Records that `store` has rejected the push with `cause`, and returns when the next attempt is due. It is due at
@@ -249,8 +249,7 @@ impl<'a> ReplicaSearch<'a> {
         bucket: Bucket,
         cause: PushError,
     ) -> Result<(), PushError> {
-        let (ctx, now) = (&self.coordinators.ctx, Instant::now());
-        self.coordinators.record_not_replica(store, bucket);
+        let (ctx, now) = (self.ctx, Instant::now());
         self.until = self.until.min(now + WAIT_MAX);
         let mut pause = Duration::ZERO;
         if !self.rejected_by.insert(store) {

@@ -43,8 +43,8 @@ pub(crate) enum PushError {
     #[error("the payload ended, or paused for too long, before its last chunk")]
     PayloadNotSent,
     /// A store has rejected the record, or a step before the append has failed there.
-    #[error(transparent)]
-    Rejected(Status),
+    #[error("{1}")]
+    Rejected(Rejection, Status),
 
     // The message may have been stored.
     #[error("the connection to the coordinator was lost; the message may have been stored")]
@@ -68,22 +68,34 @@ pub(crate) enum PushError {
     ClientStream(Status),
 }
 
-/// The way to retry after a failed append or upload.
+/// The reason why a store has rejected a record or an upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Recovery {
-    /// The topic was deleted. Look up its name again.
-    LookUpTopic,
-    /// This store is full or cannot serve the bucket now. Its sibling may accept the records.
-    FailOver,
-    /// This store is not a replica of the bucket in its own cluster map. Another store is, or this one soon will be.
-    FindReplica,
-    /// The store is unreachable or draining. The link's state already reflects that, so a retry selects another store.
-    Retry,
-    /// The failure must not be retried.
-    None,
+pub(crate) enum Rejection {
+    TopicDeleted,
+    /// The store is full or cannot serve the bucket now. Its sibling may accept the records.
+    Unwritable,
+    /// The store is not a replica of the bucket in its own cluster map. Another store is, or this one soon will be.
+    NotReplica,
+    /// The store is shutting down.
+    Draining,
+    Unreachable,
+    Other,
 }
 
 impl PushError {
+    /// Classifies the status with which a store has rejected a record or an upload.
+    pub(crate) fn rejected(status: Status) -> Self {
+        let rejection = match (status.code(), status::reason_of(&status).as_deref()) {
+            (Code::NotFound, _) => Rejection::TopicDeleted,
+            (Code::FailedPrecondition, Some(reason::STALE)) => Rejection::NotReplica,
+            (_, Some(reason::DISK_FULL | reason::STALE)) => Rejection::Unwritable,
+            (Code::Unavailable, Some(reason::DRAINING)) => Rejection::Draining,
+            (Code::Unavailable, _) => Rejection::Unreachable,
+            _ => Rejection::Other,
+        };
+        Self::Rejected(rejection, status)
+    }
+
     /// Returns whether it is certain that the message was not stored.
     pub(crate) fn is_not_stored(&self) -> bool {
         match self {
@@ -99,7 +111,7 @@ impl PushError {
             | Self::TimedOutBeforeSend(_)
             | Self::RejectedToKeepOrder
             | Self::PayloadNotSent
-            | Self::Rejected(_) => true,
+            | Self::Rejected(..) => true,
             Self::CoordinatorLost
             | Self::LevelNotReached { .. }
             | Self::TopicDeleted
@@ -118,33 +130,18 @@ impl PushError {
                 | Self::Topic(LookupError::CreationDenied { .. } | LookupError::OverQuota(_))
         )
     }
-
-    pub(crate) fn recovery(&self) -> Recovery {
-        match self {
-            Self::NotSent | Self::CoordinatorLost => Recovery::Retry,
-            Self::Rejected(status) => match (status.code(), status::reason_of(status).as_deref()) {
-                (Code::NotFound, _) => Recovery::LookUpTopic,
-                (Code::FailedPrecondition, Some(reason::STALE)) => Recovery::FindReplica,
-                (_, Some(reason::DISK_FULL | reason::STALE)) => Recovery::FailOver,
-                (Code::Unavailable, _) => Recovery::Retry,
-                _ => Recovery::None,
-            },
-            _ => Recovery::None,
-        }
-    }
 }
 
 impl From<PushError> for Status {
     fn from(error: PushError) -> Self {
         let (message, is_not_stored) = (error.to_string(), error.is_not_stored());
-        let is_not_replica = error.recovery() == Recovery::FindReplica;
         let unavailable = |reason| status::unavailable(reason, &message);
         let ended = |reason, accepted: u64| {
             status::with_metadata(&unavailable(reason), "accepted", accepted.to_string())
         };
         let status = match error {
             // The store's FAILED_PRECONDITION would stop a stock client from retrying.
-            PushError::Rejected(status) if is_not_replica => {
+            PushError::Rejected(Rejection::NotReplica, status) => {
                 status::unavailable(reason::STALE, status.message())
             }
             PushError::Invalid(status)
@@ -158,7 +155,7 @@ impl From<PushError> for Status {
                 "accepted",
                 accepted.to_string(),
             ),
-            PushError::Rejected(status) | PushError::Topic(LookupError::Failed(status)) => {
+            PushError::Rejected(_, status) | PushError::Topic(LookupError::Failed(status)) => {
                 with_markable_code(status)
             }
             PushError::Draining => unavailable(reason::DRAINING),
@@ -224,11 +221,11 @@ mod tests {
     fn rejection_marks_any_code() {
         for error in [Status::deadline_exceeded("late"), Status::internal("bug"), Status::unavailable("gone")]
         {
-            let marked = Status::from(PushError::Rejected(error));
+            let marked = Status::from(PushError::rejected(error));
             assert!(status::is_not_stored(&marked), "{marked:?}");
             assert_eq!(marked.code(), Code::Unavailable);
         }
-        let limit = Status::from(PushError::Rejected(Status::resource_exhausted("too many topics")));
+        let limit = Status::from(PushError::rejected(Status::resource_exhausted("too many topics")));
         assert_eq!(limit.code(), Code::ResourceExhausted);
         assert!(status::is_not_stored(&limit));
     }
@@ -245,17 +242,18 @@ mod tests {
     #[test]
     fn failures_are_classified_for_retry() {
         let table = [
-            (not_found("deleted"), Recovery::LookUpTopic),
-            (disk_full("full"), Recovery::FailOver),
-            (failed_precondition(reason::STALE, "not a replica"), Recovery::FindReplica),
-            (unavailable(reason::STALE, "diverged"), Recovery::FailOver),
-            (unavailable(reason::UNREACHABLE, "gone"), Recovery::Retry),
-            (unavailable(reason::DRAINING, "ending"), Recovery::Retry),
-            (overloaded("queue", Duration::from_millis(1)), Recovery::None),
-            (invalid("topic", "is wrong"), Recovery::None),
+            (not_found("deleted"), Rejection::TopicDeleted),
+            (disk_full("full"), Rejection::Unwritable),
+            (failed_precondition(reason::STALE, "not a replica"), Rejection::NotReplica),
+            (unavailable(reason::STALE, "diverged"), Rejection::Unwritable),
+            (unavailable(reason::UNREACHABLE, "gone"), Rejection::Unreachable),
+            (unavailable(reason::DRAINING, "ending"), Rejection::Draining),
+            (overloaded("queue", Duration::from_millis(1)), Rejection::Other),
+            (invalid("topic", "is wrong"), Rejection::Other),
         ];
         for (cause, expected) in table {
-            assert_eq!(PushError::Rejected(cause.clone()).recovery(), expected, "{cause:?}");
+            let error = PushError::rejected(cause);
+            assert!(matches!(error, PushError::Rejected(found, _) if found == expected), "{error:?}");
         }
     }
 }

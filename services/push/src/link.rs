@@ -178,12 +178,11 @@ impl LinkTask {
 
     /// Puts `first` and further queued batches into one frame. Rejects those that were meant for an earlier stream.
     fn build_frame(&mut self, first: AppendBatch, stream: AppendStreamId) -> Vec<AppendRecord> {
-        let now = Instant::now();
         let (mut frame, mut bytes) = (Vec::new(), 0);
         let mut next = Some(first);
         while let Some(batch) = next {
             if batch.stream == stream {
-                bytes += self.pending.register(batch, now, &mut frame);
+                bytes += self.pending.register(batch, &mut frame);
             } else {
                 batch.reject();
             }

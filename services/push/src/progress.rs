@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn only_rejection_is_not_stored() {
-        let rejection = PushError::Rejected(unavailable(reason::DRAINING, "ending"));
+        let rejection = PushError::rejected(unavailable(reason::DRAINING, "ending"));
         assert!(is_not_stored(&error_of(&done(AckLevel::Local, &[AppendOutcome::Rejected(rejection)]))));
         let lost = done(AckLevel::Local, &[AppendOutcome::Lost]);
         assert!(!is_not_stored(&error_of(&lost)));

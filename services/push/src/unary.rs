@@ -13,9 +13,9 @@ use trunkline_wire::v1::{AckLevel, Message, PushRequest};
 
 use crate::admission::Permit;
 use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent, EncodedRecord, OUTCOMES_MAX};
-use crate::context::PushContext;
+use crate::context::{PushContext, Recovery};
 use crate::coordinator::{Coordinator, ReplicaSearch};
-use crate::error::{PushError, Recovery};
+use crate::error::{PushError, Rejection};
 use crate::producers::ProducerScope;
 use crate::progress::{MessageProgress, MessageResult, Step};
 use crate::validate;
@@ -95,7 +95,7 @@ async fn push_messages(
     // Returns the error that has ended the attempts.
     let attempting = async {
         let (mut fallback, mut attempts_left) = (None, ATTEMPTS_MAX);
-        let mut search = ReplicaSearch::new(&ctx.coordinators, deadline);
+        let mut search = ReplicaSearch::new(&ctx.node, deadline);
         loop {
             if let Some((index, message)) = &largest {
                 validate::payload_of_topic(*index, message, topic.message_bytes_max)
@@ -108,22 +108,16 @@ async fn push_messages(
             let remaining = &records[attempts.done.len()..];
             let results = push.attempt(&coordinator, topic.id, remaining).await?;
             let Some(cause) = attempts.record(results, remaining) else { return Ok(()) };
-            attempts_left -= usize::from(cause.recovery() != Recovery::FindReplica);
-            match cause.recovery() {
-                _ if attempts_left == 0 => return Err(cause),
+            attempts_left -= usize::from(!matches!(cause, PushError::Rejected(Rejection::NotReplica, _)));
+            if attempts_left == 0 {
+                return Err(cause);
+            }
+            let store = coordinator.stream.node;
+            match ctx.recover(&cause, name, topic.id, store) {
                 Recovery::None => return Err(cause),
                 Recovery::Retry => {}
-                Recovery::LookUpTopic => ctx.topics.mark_deleted(name, topic.id),
-                Recovery::FindReplica => {
-                    search.rejected(coordinator.stream.node, topic.id.bucket(), cause).await?
-                }
-                Recovery::FailOver => {
-                    fallback = Some(
-                        ctx.coordinators
-                            .fail_over(coordinator.stream.node, topic.id.bucket())
-                            .ok_or(cause)?,
-                    );
-                }
+                Recovery::FindReplica => search.rejected(store, topic.id.bucket(), cause).await?,
+                Recovery::FailOver(other) => fallback = Some(other),
             }
             topic = ctx.topics.for_push(name, creator, deadline).await?;
         }
@@ -180,7 +174,7 @@ impl UnaryPush<'_> {
         }
         let cluster = ctx.node.map().cluster;
         let start = |record: &EncodedRecord| {
-            (MessageProgress::new(cluster, record.destination(topic), record.checksum, level), None)
+            (MessageProgress::new(cluster, record.destination(topic), record.checksum(), level), None)
         };
         let mut waiting =
             InFlightMessages { remaining: records.len(), entries: records.iter().map(start).collect() };
@@ -282,7 +276,6 @@ impl InFlightMessages {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use trunkline_types::{
         ClusterId, Incarnation, LogId, NodeId, Ordinal, ProducerId, ProducerSeq, Sequence,
     };
@@ -292,8 +285,7 @@ mod tests {
     fn record(has_producer: bool) -> EncodedRecord {
         let producer_seq = ProducerSeq { producer: ProducerId([1; 16]), sequence: 1 };
         EncodedRecord {
-            checksum: 0,
-            body: Bytes::new(),
+            record: Default::default(),
             producer_seq: has_producer.then_some(producer_seq),
             is_delayed: false,
         }

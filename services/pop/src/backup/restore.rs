@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_cluster::append::Upload;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::{CallContext, Receiver};
@@ -27,7 +28,7 @@ use super::{FoundTopic, with_id};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::positions::{NewSubscription, PositionClient};
-use crate::stores::append::{PayloadUpload, Push};
+use crate::stores::append::Push;
 
 /// Handler of the calls that restore a topic.
 pub(super) struct Restorer {
@@ -158,7 +159,7 @@ impl Restorer {
                 return Err(invalid("chunk", format!("number {index} has the wrong size or checksum")));
             }
             whole.update(&chunk);
-            upload.send(chunk.clone()).await?;
+            upload.send(chunk.clone(), payload.chunks[index as usize]).await?;
         }
         if whole.get() != payload.checksum {
             return Err(invalid("message.received.large.checksum", "does not match the chunks"));
@@ -166,7 +167,7 @@ impl Restorer {
         upload.finish().await?;
         // The upload may have taken longer than a call is allowed to.
         let deadline = validate::deadline(context);
-        let (bodies, uploaded) = (BTreeMap::from([(id, body)]), Some(upload.reference()));
+        let (bodies, uploaded) = (BTreeMap::from([(id, body)]), Some((upload.id(), payload)));
         let appended = self.append(&store, to, &bodies, uploaded, deadline).await;
         self.next_id(appended, reference, to, id, deadline).await
     }
@@ -187,12 +188,20 @@ impl Restorer {
         &self,
         topic: TopicId,
         payload: &ChunkedPayload,
-    ) -> Result<(Candidate, PayloadUpload), PopError> {
+    ) -> Result<(Candidate, Upload), PopError> {
         let mut last_error = PopError::NoReplicaReachable;
         for store in self.peers.stores(topic.bucket()).iter() {
-            match PayloadUpload::open(&self.peers, store, topic, payload.clone()).await {
+            match Upload::open(
+                self.peers.ctx(),
+                &store.peer.address,
+                topic,
+                payload.bytes,
+                payload.chunk_bytes,
+            )
+            .await
+            {
                 Ok(upload) => return Ok((store.clone(), upload)),
-                Err(error) => last_error = error,
+                Err(error) => last_error = error.into(),
             }
         }
         Err(last_error)

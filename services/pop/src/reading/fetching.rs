@@ -6,15 +6,10 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::{
-    CallContext, CallOptions, Caller, NodeContext, Peer, Receiver, Responder, Sender, TrafficClass,
-};
-use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, FETCH_CHUNKS_AHEAD, PAYLOAD_IDLE_MAX};
+use trunkline_ports::{CallContext, Caller, Peer, Receiver, Responder, TrafficClass};
+use trunkline_types::limits::{DEADLINE_MAX, FETCH_CHUNKS_AHEAD};
 use trunkline_types::{MessageId, TopicId, TopicName};
-use trunkline_wire::internal::store_service::READ_PAYLOAD;
-use trunkline_wire::internal::{
-    ChunkedPayload, MessageAddress, ReadPayloadRequest, ReadPayloadResponse, read_payload_request,
-};
+use trunkline_wire::internal::{ChunkedPayload, MessageAddress};
 use trunkline_wire::status::{reason, reason_of};
 use trunkline_wire::{Code, Status, v1};
 
@@ -22,6 +17,7 @@ use crate::calls::access::AccessControl;
 use crate::calls::outbox::Outbox;
 use crate::calls::validate;
 use crate::error::PopError;
+use crate::stores::payloads::PayloadReader;
 
 /// Handler of the Fetch call.
 pub(crate) struct FetchHandler {
@@ -54,13 +50,6 @@ struct FetchProgress<'a> {
     /// Whether the response that describes the payload has been queued.
     header_sent: bool,
     outbox: Outbox<v1::FetchResponse>,
-}
-
-/// A stream of payload chunks from one store.
-pub(crate) struct PayloadReader {
-    sender: Sender<ReadPayloadRequest>,
-    receiver: Receiver<ReadPayloadResponse>,
-    pub(crate) payload: ChunkedPayload,
 }
 
 impl FetchHandler {
@@ -201,55 +190,6 @@ impl FetchProgress<'_> {
     }
 }
 
-impl PayloadReader {
-    /// Opens a stream that starts at `first_chunk`, and waits for the payload's description.
-    pub(crate) async fn open(
-        ctx: &NodeContext,
-        peer: &Peer,
-        location: MessageAddress,
-        first_chunk: u32,
-    ) -> Result<Self, Status> {
-        let opening = async {
-            let (sender, receiver) = ctx.network.open(peer, READ_PAYLOAD, CallOptions::default()).await?;
-            let of = Some(read_payload_request::Target::Message(location));
-            let (hello, credit) = (Some(ctx.envelope()), FETCH_CHUNKS_AHEAD);
-            let request = ReadPayloadRequest { hello, target: of, first_chunk, credit };
-            let mut source = Self { sender, receiver, payload: ChunkedPayload::default() };
-            // Ignore a send error, because the store's response has the more specific status.
-            let _ = source.sender.send(&request).await;
-            source.payload = source.receive().await?.payload.unwrap_or_default();
-            source.payload.check()?;
-            Ok(source)
-        };
-        timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err(store_timed_out()))
-    }
-
-    async fn receive(&mut self) -> Result<ReadPayloadResponse, Status> {
-        let response =
-            timeout(PAYLOAD_IDLE_MAX, self.receiver.next()).await.map_err(|_| store_timed_out())??;
-        response.ok_or_else(|| Status::unavailable("the store has ended the stream"))
-    }
-
-    /// Returns the next chunk. Does not verify its checksum.
-    pub(crate) async fn chunk(&mut self) -> Result<bytes::Bytes, Status> {
-        loop {
-            let response = self.receive().await?;
-            if !response.chunk.is_empty() {
-                return Ok(response.chunk);
-            }
-        }
-    }
-
-    /// Requests `credit` more chunks. Ignores errors, because a store closes the stream after the last chunk.
-    pub(crate) async fn request_chunks(&mut self, credit: u32) {
-        let _ = self.sender.send(&ReadPayloadRequest { credit, ..ReadPayloadRequest::default() }).await;
-    }
-}
-
 fn is_not_large(status: &Status) -> bool {
     reason_of(status).as_deref() == Some(reason::NOT_LARGE)
-}
-
-fn store_timed_out() -> Status {
-    Status::unavailable("timed out waiting for the store to send the payload")
 }

@@ -1,28 +1,24 @@
 //! Appends copies of messages to a topic, directly at the stores of its bucket. Dead letters, redrives and restores
 //! use it.
 
-mod large;
-
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
 use tokio::time::{Instant, timeout_at};
+use trunkline_cluster::append::{AppendOutcome, encode_record, timeout_ms};
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::stream::Inbound;
 use trunkline_ports::{CallOptions, Receiver, Sender};
 use trunkline_types::limits::{BATCH_MESSAGES_MAX, DEFAULT_FAILURE_TIMEOUT};
-use trunkline_types::{MessageId, ProducerSeq, TopicId, checksum};
-use trunkline_wire::convert::from_producer_seq;
+use trunkline_types::{MessageId, ProducerSeq, TopicId};
 use trunkline_wire::internal::store_service::APPEND;
 use trunkline_wire::internal::{
-    AppendRecord, AppendRequest, AppendResponse, AppendResult, ChunkedPayload, MessageAddress, Record,
-    RecordBody, append_result,
+    AppendRecord, AppendRequest, AppendResponse, AppendResult, ChunkedPayload, MessageAddress, RecordBody,
 };
-use trunkline_wire::status::{from_message, reason};
+use trunkline_wire::status::reason;
 use trunkline_wire::{Message, Status, v1};
 
-pub(crate) use self::large::PayloadUpload;
-
+use super::payloads;
 use crate::error::PopError;
 
 /// The target size of one append request in bytes. Further records go into the next request.
@@ -117,14 +113,14 @@ impl Push<'_> {
     ) -> Result<(), PopError> {
         let mut upload = None;
         if let Some(from) = self.large {
-            upload = Some(large::copy(self.peers, from, to, self.topic).await?);
+            upload = Some(payloads::copy(self.peers, from, to, self.topic).await?);
         }
-        let uploaded = upload.as_ref().map(PayloadUpload::reference);
+        let uploaded = upload.as_ref().map(|(upload, payload)| (upload.id(), payload.clone()));
         self.append_uploaded(to, ids, uploaded, on_result).await
     }
 
     /// Appends the messages in `ids` to store `to`, and returns when each has a result. `uploaded` is the
-    /// [`PayloadUpload::reference`] of a large payload at that store.
+    /// upload ID and the description of a large payload at that store.
     ///
     /// Calls `on_result` with whether a message was a duplicate, or with the reason that it got no ID. That reason is
     /// [`PopError::TopicDeleted`] for every record that the ordering group has discarded.
@@ -170,8 +166,7 @@ impl Push<'_> {
         std::future::pending().await
     }
 
-    /// Returns the record of message `id`, with that ID as its tag. `uploaded` is the upload ID and the description
-    /// of a large payload.
+    /// Returns the record of message `id`, with that ID as its tag.
     fn record(&self, id: MessageId, uploaded: Option<(u64, ChunkedPayload)>) -> AppendRecord {
         let (dedup_key, body) = (self.copy)(id);
         let (upload, large) = uploaded.unzip();
@@ -181,15 +176,11 @@ impl Push<'_> {
             self.peers.ctx().process.wall_clock_ms()
         };
         let body = RecordBody { push_time_ms, large, ..body };
-        let body: bytes::Bytes = body.encode_to_vec().into();
-        let (producer_id, producer_sequence) = from_producer_seq(self.deduplicate.then_some(dedup_key));
-        let checksum = checksum(&body);
-        let timeout_ms = self.deadline.saturating_duration_since(Instant::now()).as_millis();
         AppendRecord {
             tag: id.0,
-            record: Some(Record { topic_id: self.topic.0, checksum, body, producer_id, producer_sequence }),
+            record: Some(encode_record(self.topic, &body, self.deduplicate.then_some(dedup_key))),
             level: v1::AckLevel::Ordered.into(),
-            timeout_ms: u32::try_from(timeout_ms).unwrap_or(u32::MAX),
+            timeout_ms: timeout_ms(self.deadline),
             upload: upload.unwrap_or(0),
             ..AppendRecord::default()
         }
@@ -208,14 +199,11 @@ async fn receive_results(
     let mut responses = Inbound::new(responses);
     while !waiting.is_empty() {
         for AppendResult { tag, kind } in responses.next().await.map_err(Status::from)?.results {
-            let result = match kind {
-                Some(append_result::Kind::Ordered(ordered)) if ordered.message_id == 0 => {
-                    Err(PopError::TopicDeleted)
-                }
-                Some(append_result::Kind::Ordered(_)) => Ok(false),
-                // An earlier record with the same deduplication key has an ID.
-                Some(append_result::Kind::Duplicate(_)) => Ok(true),
-                Some(append_result::Kind::Rejected(status)) => Err(from_message(&status).into()),
+            let result = match AppendOutcome::decode(kind, PopError::from) {
+                Some(AppendOutcome::Ordered(MessageId(0))) => Err(PopError::TopicDeleted),
+                Some(AppendOutcome::Ordered(_)) => Ok(false),
+                Some(AppendOutcome::Duplicate(_)) => Ok(true),
+                Some(AppendOutcome::Rejected(error)) => Err(error),
                 _ => continue,
             };
             if waiting.remove(&MessageId(tag)) {

@@ -6,15 +6,13 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use trunkline_types::{LogId, MessageId, Sequence};
-use trunkline_wire::convert::from_producer_seq;
-use trunkline_wire::internal::{AppendRecord, AppendResult, Record, append_result};
-use trunkline_wire::status::{self, reason};
+use trunkline_cluster::append::timeout_ms;
+use trunkline_wire::internal::{AppendRecord, AppendResult, Record};
 use trunkline_wire::v1::AckLevel;
 
 use crate::admission::Permit;
-use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent, EncodedRecord};
-use crate::error::PushError;
+use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent};
+use crate::error::{PushError, Rejection};
 
 /// A batch with records that have not received their final response.
 #[derive(Debug)]
@@ -37,8 +35,8 @@ impl Waiter {
     fn update(&mut self, offset: u64, response: AppendResult) -> Option<AppendUpdate> {
         let is_pending =
             self.is_pending.get_mut(usize::try_from(offset).ok()?).filter(|pending| **pending)?;
-        let outcome = decode_outcome(response.kind)?;
-        if is_final(self.level, &outcome) {
+        let outcome = AppendOutcome::decode(response.kind, PushError::rejected)?;
+        if outcome.is_final(self.level) {
             *is_pending = false;
             self.remaining -= 1;
         }
@@ -57,15 +55,8 @@ pub(super) struct PendingAppends {
 
 impl PendingAppends {
     /// Registers a batch's records and appends their wire form to `frame`. Returns the bytes of their bodies.
-    pub(super) fn register(
-        &mut self,
-        batch: AppendBatch,
-        now: Instant,
-        frame: &mut Vec<AppendRecord>,
-    ) -> usize {
-        // At least 1 ms, because 0 means no timeout.
-        let timeout = batch.deadline.saturating_duration_since(now).as_micros().div_ceil(1_000).max(1);
-        let timeout_ms = u32::try_from(timeout).unwrap_or(u32::MAX);
+    pub(super) fn register(&mut self, batch: AppendBatch, frame: &mut Vec<AppendRecord>) -> usize {
+        let timeout_ms = timeout_ms(batch.deadline);
         let traceparent = batch.span.as_ref().map(|span| span.traceparent());
         let (count, mut bytes) = (batch.record_count(), 0);
         let waiter = Waiter {
@@ -97,11 +88,8 @@ impl PendingAppends {
         match batch.content {
             BatchContent::Records { topic, records, upload } => {
                 for record in records {
-                    let topic = record.destination(topic);
-                    let EncodedRecord { checksum, body, producer_seq, .. } = record;
-                    bytes += body.len();
-                    let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
-                    let record = Record { topic_id: topic.0, checksum, body, producer_id, producer_sequence };
+                    let record = Record { topic_id: record.destination(topic).0, ..record.record };
+                    bytes += record.body.len();
                     add(Some(record), upload.unwrap_or(0), None);
                 }
             }
@@ -127,8 +115,10 @@ impl PendingAppends {
             let updates: Vec<_> =
                 responses.filter_map(|response| waiter.update(response.tag - first, response)).collect();
             is_draining |= updates.iter().any(|update| {
-                matches!(&update.outcome, AppendOutcome::Rejected(PushError::Rejected(status))
-                    if status::reason_of(status).as_deref() == Some(reason::DRAINING))
+                matches!(
+                    &update.outcome,
+                    AppendOutcome::Rejected(PushError::Rejected(Rejection::Draining, _))
+                )
             });
             if !updates.is_empty() {
                 let _ = waiter.reply.try_send(updates);
@@ -153,33 +143,4 @@ impl PendingAppends {
     pub(super) fn remove_expired(&mut self, now: Instant) {
         self.waiters.retain(|_, waiter| waiter.deadline > now);
     }
-}
-
-/// Returns whether `outcome` is the last one that a store sends for a record at `level`.
-fn is_final(level: AckLevel, outcome: &AppendOutcome) -> bool {
-    match outcome {
-        AppendOutcome::Accepted => level <= AckLevel::None,
-        AppendOutcome::Stored(..) => level <= AckLevel::Local,
-        AppendOutcome::Ordered(MessageId(id)) => *id == 0 || level <= AckLevel::Ordered,
-        AppendOutcome::Everywhere(_)
-        | AppendOutcome::Duplicate(_)
-        | AppendOutcome::Rejected(_)
-        | AppendOutcome::Lost => true,
-    }
-}
-
-fn decode_outcome(kind: Option<append_result::Kind>) -> Option<AppendOutcome> {
-    Some(match kind? {
-        append_result::Kind::Accepted(_) => AppendOutcome::Accepted,
-        append_result::Kind::Stored(stored) => {
-            let log = LogId::try_from(stored.log?).ok()?;
-            AppendOutcome::Stored(log, Sequence(stored.sequence), stored.duplicate)
-        }
-        append_result::Kind::Ordered(ordered) => AppendOutcome::Ordered(MessageId(ordered.message_id)),
-        append_result::Kind::Duplicate(_) => AppendOutcome::Duplicate(None),
-        append_result::Kind::Everywhere(everywhere) => AppendOutcome::Everywhere(everywhere.datacenters),
-        append_result::Kind::Rejected(status) => {
-            AppendOutcome::Rejected(PushError::Rejected(status::from_message(&status)))
-        }
-    })
 }

@@ -26,7 +26,7 @@ use crate::context::PushContext;
 use crate::coordinator::Coordinator;
 use crate::error::PushError;
 use crate::producers::ProducerScope;
-use crate::upload::Upload;
+use crate::upload::ClientUpload;
 use crate::validate;
 
 /// Time for a large message to reach its ack level, counted from its last chunk. It is long because replicating the
@@ -67,7 +67,7 @@ enum Chunks<'a> {
 struct ActiveUpload<'a> {
     message: Message,
     coordinator: Coordinator,
-    upload: Upload,
+    upload: ClientUpload,
     /// The batch that will carry the record after the last chunk.
     batch: StreamBatch<'a>,
     /// The upload is abandoned if no chunk arrives by this time.

@@ -16,12 +16,12 @@ use super::window::{StreamWindow, WindowPermit};
 use super::writer::{InFlightBatch, StreamEvent};
 use crate::admission::Permit;
 use crate::append::{AppendBatch, AppendOutcome, AppendStreamId, AppendUpdate, BatchContent, EncodedRecord};
-use crate::context::PushContext;
+use crate::context::{PushContext, Recovery};
 use crate::coordinator::{Coordinator, ReplicaSearch};
-use crate::error::{PushError, Recovery};
+use crate::error::PushError;
 use crate::lanes::{await_barrier, lane_barrier};
 use crate::progress::MessageProgress;
-use crate::upload::Upload;
+use crate::upload::ClientUpload;
 
 /// Maximum number of coordinators that are tried for one upload, not counting stores that are not replicas.
 const UPLOAD_ATTEMPTS_MAX: usize = 3;
@@ -119,40 +119,36 @@ impl<'a> Submitter<'a> {
         &self,
         batch: &StreamBatch<'a>,
         bytes: u64,
-    ) -> Result<(Coordinator, Upload), PushError> {
+    ) -> Result<(Coordinator, ClientUpload), PushError> {
         let (ctx, topic, bucket) = (self.ctx, batch.topic.id, batch.topic.id.bucket());
         let mut coordinator = ctx.coordinators.for_bucket(bucket, batch.deadline).await?;
-        let mut search = ReplicaSearch::new(&ctx.coordinators, batch.deadline);
+        let mut search = ReplicaSearch::new(&ctx.node, batch.deadline);
         let mut attempts_left = UPLOAD_ATTEMPTS_MAX;
         while attempts_left > 0 {
-            let opening =
-                Upload::begin(&ctx.node, coordinator.link.address(), topic, bytes, ctx.options.chunk_bytes());
+            let opening = ClientUpload::begin(
+                &ctx.node,
+                coordinator.link.address(),
+                topic,
+                bytes,
+                ctx.options.chunk_bytes(),
+            );
             let error = match opening.await {
                 Ok(upload) => return Ok((coordinator, upload)),
                 Err(error) => error,
             };
-            match error.recovery() {
-                Recovery::FindReplica if self.last_sent.contains_key(&bucket) => {
-                    ctx.coordinators.record_not_replica(coordinator.stream.node, bucket);
+            let store = coordinator.stream.node;
+            match ctx.recover(&error, &batch.name, topic, store) {
+                recovery if recovery.changes_coordinator() && self.last_sent.contains_key(&bucket) => {
                     self.broken.cancel();
+                    return Err(error);
                 }
                 Recovery::FindReplica => {
-                    search.rejected(coordinator.stream.node, bucket, error).await?;
+                    search.rejected(store, bucket, error).await?;
                     coordinator = ctx.coordinators.for_bucket(bucket, batch.deadline).await?;
-                    continue;
                 }
-                Recovery::FailOver => match ctx.coordinators.fail_over(coordinator.stream.node, bucket) {
-                    Some(other) if !self.last_sent.contains_key(&bucket) => {
-                        (coordinator, attempts_left) = (other, attempts_left - 1);
-                        continue;
-                    }
-                    Some(_) => self.broken.cancel(),
-                    None => {}
-                },
-                Recovery::LookUpTopic => ctx.topics.mark_deleted(&batch.name, topic),
-                Recovery::Retry | Recovery::None => {}
+                Recovery::FailOver(other) => (coordinator, attempts_left) = (other, attempts_left - 1),
+                Recovery::Retry | Recovery::None => return Err(error),
             }
-            return Err(error);
         }
         Err(PushError::NoCoordinator(bucket))
     }
@@ -165,7 +161,7 @@ impl<'a> Submitter<'a> {
         &mut self,
         batch: StreamBatch<'a>,
         coordinator: &Coordinator,
-        upload: Option<Box<Upload>>,
+        upload: Option<Box<ClientUpload>>,
     ) -> Result<(), PushError> {
         let (bucket, count) = (batch.topic.id.bucket(), batch.records.len());
         let level = batch.topic.effective_level(batch.requested_level);
@@ -237,7 +233,7 @@ impl<'a> Submitter<'a> {
         coordinator: &Coordinator,
         push_stream: u64,
         permit: Arc<Permit>,
-        upload: Option<Box<Upload>>,
+        upload: Option<Box<ClientUpload>>,
     ) {
         // A message that the writer knows must also reach the link, or it would have no result before its deadline.
         let _deferred = self.access.defer_revocation().await;
@@ -250,7 +246,7 @@ impl<'a> Submitter<'a> {
         let span = coordinator.link.append_span(&self.ctx.node, level, records.len());
         let cluster = self.ctx.node.map().cluster;
         let start = |record: &EncodedRecord| {
-            Some(MessageProgress::new(cluster, record.destination(topic), record.checksum, level))
+            Some(MessageProgress::new(cluster, record.destination(topic), record.checksum(), level))
         };
         let in_flight = InFlightBatch {
             topic: (name, topic),

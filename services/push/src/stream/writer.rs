@@ -16,9 +16,9 @@ use trunkline_wire::v1::{AckLevel, PushStreamResponse, PushStreamResult};
 use super::window::WindowPermit;
 use crate::append::{AppendOutcome, AppendUpdate};
 use crate::context::PushContext;
-use crate::error::{PushError, Recovery};
+use crate::error::{PushError, Rejection};
 use crate::progress::{MessageProgress, MessageResult, Step};
-use crate::upload::Upload;
+use crate::upload::ClientUpload;
 
 /// Maximum number of results in one response.
 const RESULTS_MAX: usize = 1_000;
@@ -49,7 +49,7 @@ pub(super) struct InFlightBatch<'a> {
     pub(super) _permit: Option<WindowPermit<'a>>,
     pub(super) _span: Option<Span>,
     /// The upload of a large payload. The store keeps the chunks while it is open.
-    pub(super) _upload: Option<Box<Upload>>,
+    pub(super) _upload: Option<Box<ClientUpload>>,
 }
 
 /// Tracks the messages in flight on one PushStream and sends their results.
@@ -146,10 +146,7 @@ impl<'a> Writer<'a> {
                 self.in_flight.insert(first, batch);
             }
             StreamEvent::Rejected(index, error) => {
-                if error.recovery() == Recovery::FindReplica {
-                    self.broken.cancel();
-                }
-                self.results.push(stream_result(index, MessageResult::failed(error)));
+                self.results.push(stream_result(index, MessageResult::failed(error), self.broken));
             }
             StreamEvent::Ended(result) => self.ended = Some(result),
         }
@@ -209,22 +206,13 @@ impl<'a> Writer<'a> {
             if result.is_not_stored() {
                 self.ctx.quotas.refund(self.caller, [batch.charged_bytes[offset]]);
             }
-            match result.error.as_ref().map_or(Recovery::None, PushError::recovery) {
-                Recovery::LookUpTopic => self.ctx.topics.mark_deleted(name, *topic),
-                Recovery::FailOver => {
-                    if self.ctx.coordinators.fail_over(batch.coordinator, topic.bucket()).is_some() {
-                        self.broken.cancel();
-                    }
-                }
-                // The store also rejects the rest of this stream, even after it has become a replica.
-                Recovery::FindReplica => {
-                    self.ctx.coordinators.record_not_replica(batch.coordinator, topic.bucket());
-                    self.broken.cancel();
-                }
-                // The submitter detects a lost store from the link's state.
-                Recovery::Retry | Recovery::None => {}
+            // The submitter detects a lost store from the link's state.
+            if let Some(error) = &result.error
+                && self.ctx.recover(error, name, *topic, batch.coordinator).changes_coordinator()
+            {
+                self.broken.cancel();
             }
-            self.results.push(stream_result(first + offset as u64, result));
+            self.results.push(stream_result(first + offset as u64, result, self.broken));
         }
         if batch.remaining == 0 {
             self.deadlines.remove(&(batch.deadline, first));
@@ -233,10 +221,12 @@ impl<'a> Writer<'a> {
     }
 }
 
-fn stream_result(index: u64, mut result: MessageResult) -> PushStreamResult {
-    // The bucket has moved to another store, which ends the stream.
-    if let Some(error) = result.error.as_mut().filter(|error| error.recovery() == Recovery::FindReplica) {
-        *error = PushError::RejectedToKeepOrder;
+/// Returns the result for the client. Cancels `broken` if the bucket has moved to another store, because the old one
+/// rejects the rest of this stream, even after it has become a replica again.
+fn stream_result(index: u64, mut result: MessageResult, broken: &CancellationToken) -> PushStreamResult {
+    if let Some(PushError::Rejected(Rejection::NotReplica, _)) = result.error {
+        result.error = Some(PushError::RejectedToKeepOrder);
+        broken.cancel();
     }
     PushStreamResult { index, result: Some(result.into()) }
 }

@@ -1,0 +1,191 @@
+//! The client side of the stores' append protocol, which push servers use for pushes, and pop servers for dead letters,
+//! redrives and restores.
+//!
+//! A client sends records on an Append stream, each with a tag. The store reports each record's progress under that tag,
+//! until it has reached its ack level. The payload of a large message is first sent in chunks, on an [`Upload`].
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, TrafficClass};
+use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_IDLE_MAX, UPLOAD_CHUNKS_AHEAD};
+use trunkline_types::{LogId, MessageId, ProducerSeq, Sequence, TopicId, checksum};
+use trunkline_wire::convert::{chunked_payload, from_producer_seq};
+use trunkline_wire::internal::append_result::Kind;
+use trunkline_wire::internal::{Record, RecordBody, UploadRequest, UploadResponse, store_service};
+use trunkline_wire::status::{self, reason};
+use trunkline_wire::v1::AckLevel;
+use trunkline_wire::{Message as _, Status};
+
+/// Returns the record of a message for `topic`. `dedup_key` is the producer ID and sequence number, if it has them.
+pub fn encode_record(topic: TopicId, body: &RecordBody, dedup_key: Option<ProducerSeq>) -> Record {
+    let body = Bytes::from(body.encode_to_vec());
+    let (producer_id, producer_sequence) = from_producer_seq(dedup_key);
+    Record { topic_id: topic.0, checksum: checksum(&body), body, producer_id, producer_sequence }
+}
+
+/// Returns the time until `deadline` as the `timeout_ms` of a record. It is at least 1, because 0 means no timeout.
+pub fn timeout_ms(deadline: Instant) -> u32 {
+    let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_micros().div_ceil(1_000);
+    u32::try_from(timeout_ms.max(1)).unwrap_or(u32::MAX)
+}
+
+/// One step in the progress of a record that was sent to a store. `E` is the caller's error type.
+#[derive(Clone, Debug)]
+pub enum AppendOutcome<E> {
+    /// The record is in the store's memory.
+    Accepted,
+    /// The record is durable on two stores (I1). The flag is set if it is already known to be a duplicate.
+    Stored(LogId, Sequence, bool),
+    /// The record got this ID. `MessageId(0)` means that the ordering group discarded it, normally because the topic
+    /// was deleted.
+    Ordered(MessageId),
+    /// The record is a duplicate of the message with this ID. `None` means that the ID must be requested from replicas.
+    /// The ID is 0 if that message has expired and its ID is no longer known.
+    Duplicate(Option<MessageId>),
+    /// The record is durable in every datacenter. Holds their names.
+    Everywhere(Vec<String>),
+    /// The record was certainly not stored.
+    Rejected(E),
+    /// The stream to the store broke, so it reports no further outcome.
+    Lost,
+}
+
+impl<E> AppendOutcome<E> {
+    /// Decodes a store's result. `to_error` converts a rejection. Returns `None` if the result is unknown or malformed.
+    pub fn decode(kind: Option<Kind>, to_error: impl FnOnce(Status) -> E) -> Option<Self> {
+        Some(match kind? {
+            Kind::Accepted(_) => Self::Accepted,
+            Kind::Stored(stored) => {
+                Self::Stored(LogId::try_from(stored.log?).ok()?, Sequence(stored.sequence), stored.duplicate)
+            }
+            Kind::Ordered(ordered) => Self::Ordered(MessageId(ordered.message_id)),
+            Kind::Duplicate(_) => Self::Duplicate(None),
+            Kind::Everywhere(everywhere) => Self::Everywhere(everywhere.datacenters),
+            Kind::Rejected(rejection) => Self::Rejected(to_error(status::from_message(&rejection))),
+        })
+    }
+
+    /// Returns whether this is the last outcome that a store reports for a record at `level`.
+    pub fn is_final(&self, level: AckLevel) -> bool {
+        match self {
+            Self::Accepted => level <= AckLevel::None,
+            Self::Stored(..) => level <= AckLevel::Local,
+            Self::Ordered(MessageId(id)) => *id == 0 || level <= AckLevel::Ordered,
+            Self::Everywhere(_) | Self::Duplicate(_) | Self::Rejected(_) | Self::Lost => true,
+        }
+    }
+}
+
+/// Sends a large payload to a store in chunks, at most a few chunks ahead of the store's disk. Dropping it discards the
+/// chunks, unless a record refers to them.
+///
+/// Every method fails with the store's status, or with `UNAVAILABLE` if the store ends the stream or does not respond.
+#[derive(Debug)]
+pub struct Upload {
+    sender: Sender<UploadRequest>,
+    receiver: Receiver<UploadResponse>,
+    id: u64,
+    chunk_count: u32,
+    /// The number of chunks that have been sent.
+    sent: u32,
+    /// The number of chunks that the store has written to disk.
+    written: u32,
+}
+
+impl Upload {
+    /// Opens the upload of a payload of `bytes` at the store at `address`, and waits until the store accepts it.
+    ///
+    /// # Errors
+    /// See [`Upload`].
+    pub async fn open(
+        ctx: &NodeContext,
+        address: &str,
+        topic: TopicId,
+        bytes: u64,
+        chunk_bytes: u32,
+    ) -> Result<Self, Status> {
+        let peer = Peer::new(address, TrafficClass::Payloads);
+        let handshake = async {
+            let opening = ctx.network.open(&peer, store_service::UPLOAD, CallOptions::default());
+            let (sender, mut receiver) = opening.await?;
+            let (hello, topic_id) = (Some(ctx.envelope()), topic.0);
+            let first = UploadRequest { hello, topic_id, bytes, chunk_bytes, ..UploadRequest::default() };
+            // Ignore a send error, because the store's response has the more precise status.
+            let _ = sender.send(&first).await;
+            let id = receiver.next().await?.ok_or_else(upload_ended)?.upload;
+            let chunk_count = chunked_payload::count(bytes, chunk_bytes);
+            Ok(Self { sender, receiver, id, chunk_count, sent: 0, written: 0 })
+        };
+        timeout(CONNECT_TIMEOUT, handshake).await.map_err(|_| upload_timed_out())?
+    }
+
+    /// Returns the ID by which the record refers to this upload. It is valid only until the store restarts.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Sends the next chunk, once the store has written enough of the earlier ones. The store verifies `checksum`.
+    ///
+    /// # Errors
+    /// See [`Upload`].
+    pub async fn send(&mut self, chunk: Bytes, checksum: u64) -> Result<(), Status> {
+        while self.sent - self.written >= UPLOAD_CHUNKS_AHEAD {
+            self.await_progress().await?;
+        }
+        self.sent += 1;
+        let request = UploadRequest { chunk, checksum, ..UploadRequest::default() };
+        let sent = timeout(PAYLOAD_IDLE_MAX, self.sender.send(&request)).await;
+        if matches!(sent, Ok(Ok(()))) { Ok(()) } else { Err(self.final_status().await) }
+    }
+
+    /// Waits until all chunks are durable at the store.
+    ///
+    /// # Errors
+    /// See [`Upload`].
+    pub async fn finish(&mut self) -> Result<(), Status> {
+        while self.written < self.chunk_count {
+            self.await_progress().await?;
+        }
+        Ok(())
+    }
+
+    async fn await_progress(&mut self) -> Result<(), Status> {
+        let received =
+            timeout(PAYLOAD_IDLE_MAX, self.receiver.next()).await.map_err(|_| upload_timed_out())?;
+        self.written = received?.ok_or_else(upload_ended)?.written.clamp(self.written, self.sent);
+        Ok(())
+    }
+
+    /// Returns the error with which the store ended the stream.
+    async fn final_status(&mut self) -> Status {
+        let until = Instant::now() + CONNECT_TIMEOUT;
+        loop {
+            match timeout_at(until, self.receiver.next()).await {
+                Ok(Ok(Some(_))) => {}
+                Ok(Err(cause)) => return cause,
+                Ok(Ok(None)) | Err(_) => return upload_ended(),
+            }
+        }
+    }
+}
+
+fn upload_ended() -> Status {
+    status::unavailable(reason::UNREACHABLE, "the store has ended the upload")
+}
+
+fn upload_timed_out() -> Status {
+    status::unavailable(reason::UNREACHABLE, "the store does not respond to the upload")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn passed_deadline_is_not_sent_as_no_timeout() {
+        let timeout = |micros| timeout_ms(Instant::now() + Duration::from_micros(micros));
+        assert_eq!([0, 400, 2_000].map(timeout), [1, 1, 2]);
+    }
+}

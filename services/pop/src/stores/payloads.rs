@@ -1,0 +1,101 @@
+//! Reads the large payload of a message from a store in chunks, and copies it to another store.
+
+use tokio::time::timeout;
+use trunkline_cluster::append::Upload;
+use trunkline_cluster::peers::{Candidate, PeerSelector};
+use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, TrafficClass};
+use trunkline_types::TopicId;
+use trunkline_types::limits::{CONNECT_TIMEOUT, FETCH_CHUNKS_AHEAD, PAYLOAD_IDLE_MAX};
+use trunkline_wire::Status;
+use trunkline_wire::internal::store_service::READ_PAYLOAD;
+use trunkline_wire::internal::{
+    ChunkedPayload, MessageAddress, ReadPayloadRequest, ReadPayloadResponse, read_payload_request,
+};
+
+use crate::error::PopError;
+
+/// A stream of payload chunks from one store.
+pub(crate) struct PayloadReader {
+    sender: Sender<ReadPayloadRequest>,
+    receiver: Receiver<ReadPayloadResponse>,
+    pub(crate) payload: ChunkedPayload,
+}
+
+impl PayloadReader {
+    /// Opens a stream that starts at `first_chunk`, and waits for the payload's description.
+    pub(crate) async fn open(
+        ctx: &NodeContext,
+        peer: &Peer,
+        location: MessageAddress,
+        first_chunk: u32,
+    ) -> Result<Self, Status> {
+        let opening = async {
+            let (sender, receiver) = ctx.network.open(peer, READ_PAYLOAD, CallOptions::default()).await?;
+            let of = Some(read_payload_request::Target::Message(location));
+            let (hello, credit) = (Some(ctx.envelope()), FETCH_CHUNKS_AHEAD);
+            let request = ReadPayloadRequest { hello, target: of, first_chunk, credit };
+            let mut source = Self { sender, receiver, payload: ChunkedPayload::default() };
+            // Ignore a send error, because the store's response has the more specific status.
+            let _ = source.sender.send(&request).await;
+            source.payload = source.receive().await?.payload.unwrap_or_default();
+            source.payload.check()?;
+            Ok(source)
+        };
+        timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err(store_timed_out()))
+    }
+
+    async fn receive(&mut self) -> Result<ReadPayloadResponse, Status> {
+        let response =
+            timeout(PAYLOAD_IDLE_MAX, self.receiver.next()).await.map_err(|_| store_timed_out())??;
+        response.ok_or_else(|| Status::unavailable("the store has ended the stream"))
+    }
+
+    /// Returns the next chunk. Does not verify its checksum.
+    pub(crate) async fn chunk(&mut self) -> Result<bytes::Bytes, Status> {
+        loop {
+            let response = self.receive().await?;
+            if !response.chunk.is_empty() {
+                return Ok(response.chunk);
+            }
+        }
+    }
+
+    /// Requests `credit` more chunks. Ignores errors, because a store closes the stream after the last chunk.
+    pub(crate) async fn request_chunks(&mut self, credit: u32) {
+        let _ = self.sender.send(&ReadPayloadRequest { credit, ..ReadPayloadRequest::default() }).await;
+    }
+}
+
+/// Copies the payload of message `from` to store `to`. Reads from the nearest store that can serve it.
+pub(super) async fn copy(
+    peers: &PeerSelector,
+    from: MessageAddress,
+    to: &Candidate,
+    topic: TopicId,
+) -> Result<(Upload, ChunkedPayload), PopError> {
+    let mut last_error = PopError::NoReplicaReachable;
+    for store in peers.stores(TopicId(from.topic_id).bucket()).iter() {
+        let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
+        let copying = async {
+            let mut source = PayloadReader::open(peers.ctx(), &peer, from, 0).await?;
+            let payload = source.payload.clone();
+            let mut upload =
+                Upload::open(peers.ctx(), &to.peer.address, topic, payload.bytes, payload.chunk_bytes)
+                    .await?;
+            for &checksum in &payload.chunks {
+                upload.send(source.chunk().await?, checksum).await?;
+                source.request_chunks(1).await;
+            }
+            upload.finish().await.map(|()| (upload, payload))
+        };
+        match copying.await {
+            Ok(copied) => return Ok(copied),
+            Err(error) => last_error = error.into(),
+        }
+    }
+    Err(last_error)
+}
+
+fn store_timed_out() -> Status {
+    Status::unavailable("timed out waiting for the store to send the payload")
+}
