@@ -10,22 +10,23 @@
 mod record;
 mod restore;
 mod save;
+mod topic;
 
-use tokio::time::Instant;
+use std::sync::Arc;
+
 use trunkline_cluster::peers::PeerSelector;
-use trunkline_cluster::topics::{Reach, TopicClient};
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::declaration::{subscription_target, target};
 use trunkline_ports::services::BackupService;
 use trunkline_ports::{Audit, CallContext, Declaration, Limits, Needs, Receiver, Responder};
-use trunkline_types::{MessageId, TopicId, TopicName};
-use trunkline_wire::internal::OrderFindTopicResponse;
 use trunkline_wire::v1;
 
 use self::restore::Restorer;
 use self::save::Saver;
 use crate::calls::validate;
-use crate::error::{PopError, invalid};
-use crate::worker::context::WorkerContext;
+use crate::error::PopError;
+use crate::positions::PositionClient;
+use crate::stores::StoreClient;
 
 /// Serves the calls of `BackupService`.
 pub(crate) struct BackupServer {
@@ -34,69 +35,19 @@ pub(crate) struct BackupServer {
 }
 
 impl BackupServer {
-    pub(crate) fn new(peers: &PeerSelector, context: &WorkerContext) -> Self {
-        let WorkerContext { ctx, topics, positions, stores, .. } = context.clone();
+    pub(crate) fn new(
+        peers: &PeerSelector,
+        topics: &Arc<TopicResolver>,
+        positions: &Arc<PositionClient>,
+        stores: &Arc<StoreClient>,
+    ) -> Self {
+        let (ctx, topics, positions, stores) =
+            (peers.ctx().clone(), topics.clone(), positions.clone(), stores.clone());
         Self {
             saver: Saver { ctx, topics: topics.clone(), positions: positions.clone(), stores },
             restorer: Restorer { peers: peers.clone(), topics, positions },
         }
     }
-}
-
-/// A topic as a voter has reported it.
-struct FoundTopic {
-    name: TopicName,
-    id: TopicId,
-    topic: v1::Topic,
-    earliest_id: MessageId,
-    next_id: MessageId,
-}
-
-impl FoundTopic {
-    /// Looks up the topic with a linearizable read. An ID of 0 in `reference` matches any topic with the name.
-    async fn confirmed(
-        topics: &TopicClient,
-        reference: &v1::TopicReference,
-        deadline: Instant,
-    ) -> Result<Self, PopError> {
-        let name = topic_name(reference)?;
-        let found = topics.find_confirmed(&name, deadline).await?;
-        Self::new(name, reference.topic_id, found)
-    }
-
-    /// Looks up the topic at the nearest voter, whose state may lag. An error is always confirmed.
-    async fn nearby(
-        topics: &TopicClient,
-        reference: &v1::TopicReference,
-        deadline: Instant,
-    ) -> Result<Self, PopError> {
-        let name = topic_name(reference)?;
-        let found = topics.find(&name, Reach::Cluster, deadline).await?;
-        match Self::new(name, reference.topic_id, found) {
-            Ok(topic) => Ok(topic),
-            Err(_) => Self::confirmed(topics, reference, deadline).await,
-        }
-    }
-
-    fn new(name: TopicName, expected_id: u64, found: OrderFindTopicResponse) -> Result<Self, PopError> {
-        let Some(topic) = found.topic else { return Err(PopError::NoTopic(name)) };
-        if expected_id != 0 && expected_id != topic.topic_id {
-            return Err(PopError::TopicRecreated(name, TopicId(expected_id)));
-        }
-        let (earliest_id, next_id) = (MessageId(found.earliest_id), MessageId(found.next_id));
-        Ok(Self { name, id: TopicId(topic.topic_id), topic, earliest_id, next_id })
-    }
-}
-
-fn topic_name(reference: &v1::TopicReference) -> Result<TopicName, PopError> {
-    TopicName::new(reference.name.as_str()).map_err(|problem| invalid("topic.name", problem.to_string()))
-}
-
-/// Returns the `topic` field of a request that must name the topic's ID.
-fn with_id(reference: Option<&v1::TopicReference>) -> Result<&v1::TopicReference, PopError> {
-    reference
-        .filter(|reference| reference.topic_id != 0)
-        .ok_or_else(|| invalid("topic.topic_id", "must be set to the ID from GetTopicRange or BeginRestore"))
 }
 
 fn name_of(reference: Option<&v1::TopicReference>) -> &str {

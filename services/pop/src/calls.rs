@@ -1,5 +1,6 @@
 //! The parts that the handlers of all client calls share.
 
 pub(crate) mod access;
+pub(crate) mod decoded;
 pub(crate) mod outbox;
 pub(crate) mod validate;

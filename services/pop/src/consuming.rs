@@ -15,12 +15,12 @@ use trunkline_runtime::Shutdown;
 use trunkline_types::{ConsumerName, DatacenterName, TopicName};
 use trunkline_wire::v1;
 
+use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::calls::validate;
 use crate::error::PopError;
 use crate::positions::SubscriptionKey;
 use crate::routing::DispatchRouter;
-use crate::routing::forwarding::{DispatcherCall, RoutedAck, RoutedPop};
-use crate::worker::commands::{AckCall, AckOp, PopCall};
+use crate::routing::forwarding::{DispatcherCall, RoutedPop};
 
 /// The names of a subscription, and the principal that receives and settles its deliveries.
 pub(crate) struct Subscriber {
@@ -80,9 +80,7 @@ impl DeliveryHandler {
         make_op: impl Fn(&SubscriptionKey) -> Result<AckOp, PopError>,
     ) -> Result<v1::AckResponse, PopError> {
         let principal = subscriber.principal;
-        let make_call = |key: &SubscriptionKey| {
-            Ok(RoutedAck { call: AckCall { op: make_op(key)?, principal, deadline } })
-        };
+        let make_call = |key: &SubscriptionKey| Ok(AckCall { op: make_op(key)?, principal, deadline });
         self.call_dispatcher(subscriber, deadline, make_call).await
     }
 

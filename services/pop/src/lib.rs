@@ -81,8 +81,8 @@ use subscriptions::SubscriptionHandler;
 use subscriptions::administration::SubscriptionAdmin;
 use subscriptions::lag_scan::{LagScanner, LagScans};
 use worker::context::WorkerContext;
-use worker::registry::DispatcherTable;
-use worker::subscription_metrics::DeliveryCountTable;
+use worker::registry::WorkerRegistry;
+use worker::subscription_metrics::SubscriptionMetrics;
 
 /// Maximum number of topics whose ID is cached.
 const TOPICS_CACHED_MAX: usize = 131_072;
@@ -104,7 +104,7 @@ pub async fn start(
     let peers = PeerSelector::new(ctx.clone());
     let context = worker_context(&peers, &access, &options, &shutdown, &metrics, registry);
     let WorkerContext { topics, positions, stores, .. } = context.clone();
-    let backup = BackupServer::new(&peers, &context);
+    let backup = BackupServer::new(&peers, &topics, &positions, &stores);
     let dispatch = DispatchRouter::new(context);
     let starts = StartResolver::new(stores.clone());
     let administration = SubscriptionAdmin {
@@ -171,8 +171,8 @@ fn worker_context(
     registry: &mut Registry,
 ) -> WorkerContext {
     let ctx = peers.ctx();
-    let table = DispatcherTable::new(options.subscriptions_max, metrics.dispatched.clone());
-    let (topic_changes, subscription_changes) = worker::invalidation::watch(ctx, &table);
+    let workers = WorkerRegistry::new(options.subscriptions_max, metrics.dispatched.clone());
+    let (topic_changes, subscription_changes) = worker::invalidation::watch(ctx, &workers);
     let topic_client = TopicClient::new(peers.clone(), topic_changes);
     let topics = TopicResolver::new(topic_client, TOPICS_CACHED_MAX, options.auto_create_topics);
     let positions = PositionClient::new(peers.clone(), subscription_changes);
@@ -184,10 +184,10 @@ fn worker_context(
         stores,
         topics,
         dead_letters,
-        table,
+        registry: workers,
         memory: MemoryBudget::new(options.buffer_bytes_max.as_u64()),
         metrics: metrics.clone(),
-        counts: DeliveryCountTable::register(registry, options.metrics_subscriptions_max),
+        counts: SubscriptionMetrics::register(registry, options.metrics_subscriptions_max),
         shutdown: shutdown.clone(),
         clock_origin: Instant::now(),
         idle_timeout: options.idle_timeout,

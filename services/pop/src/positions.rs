@@ -6,6 +6,7 @@
 pub(crate) mod change;
 mod commits;
 pub(crate) mod ownership;
+pub(crate) mod route;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

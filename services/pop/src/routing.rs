@@ -5,7 +5,7 @@
 
 pub(crate) mod forwarding;
 mod liveness;
-pub(crate) mod route_cache;
+mod route_cache;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +24,11 @@ use trunkline_wire::retry;
 
 use crate::error::PopError;
 use crate::positions::change::SubscriptionChange;
+use crate::positions::route::Route;
 use crate::positions::{AcquireResult, SubscriptionKey};
 use crate::routing::forwarding::{DispatcherCall, describe_remote};
 use crate::routing::liveness::{Liveness, LivenessWatch, PeerMonitor};
-use crate::routing::route_cache::{Route, RouteCache};
+use crate::routing::route_cache::RouteCache;
 use crate::worker::Worker;
 use crate::worker::commands::WorkerHandle;
 use crate::worker::context::WorkerContext;
@@ -87,7 +88,7 @@ impl DispatchRouter {
         let mut known_route = None;
         self.context.positions.sync_changes(key).await;
         loop {
-            match self.context.table.find(key) {
+            match self.context.registry.find(key) {
                 Lookup::Dispatched(handle) => match call.run_local(&handle).await {
                     Reply::Response(response) => return Ok(response),
                     Reply::Rejected(error) => return Err(error),
@@ -124,7 +125,7 @@ impl DispatchRouter {
     ) -> Result<WorkerHandle, NotDispatcher> {
         self.context.positions.sync_changes(key).await;
         while target.node == self.context.ctx.identity.node.0 && Instant::now() < until {
-            match self.context.table.find(key) {
+            match self.context.registry.find(key) {
                 Lookup::Dispatched(handle) => return Ok(handle),
                 Lookup::Claimed(mut claim_ended) => {
                     // The channel closes when the acquisition ends, so an error is expected.
@@ -145,7 +146,7 @@ impl DispatchRouter {
         query: DescribeQuery,
         until: Instant,
     ) -> Described {
-        if let Lookup::Dispatched(handle) = self.context.table.find(key) {
+        if let Lookup::Dispatched(handle) = self.context.registry.find(key) {
             let Some(status) = handle.describe(query).await else { return Described::Unknown };
             // An idle dispatcher does not notice that it has been replaced.
             if (status.instance, status.fencing_token) >= (stored.instance, stored.fencing_token) {
@@ -193,8 +194,8 @@ impl DispatchRouter {
 
     /// Releases all subscriptions and waits up to [`RELEASE_MAX`] for their final commits.
     pub(crate) async fn release_all(&self) {
-        let mut count = self.context.table.count();
-        for handle in self.context.table.handles() {
+        let mut count = self.context.registry.count();
+        for handle in self.context.registry.handles() {
             handle.release().await;
         }
         // A subscription that is not released in time is taken over as if this server had crashed.
@@ -273,7 +274,7 @@ impl DispatchRouter {
     /// Makes this server the dispatcher and starts a worker, if the fencing token is still `token_seen`.
     ///
     /// Returns the current route if the token has changed. Returns `None` if the caller should check the
-    /// local table again.
+    /// local registry again.
     async fn acquire(
         &self,
         key: &SubscriptionKey,
@@ -281,7 +282,7 @@ impl DispatchRouter {
         token_seen: u64,
         until: Instant,
     ) -> Result<Option<Route>, PopError> {
-        let claim = match self.context.table.claim(key) {
+        let claim = match self.context.registry.claim(key) {
             Ok(claim) => claim,
             Err(ClaimError::Taken) => return Ok(None),
             Err(ClaimError::Full) => return Err(PopError::TooManySubscriptions),

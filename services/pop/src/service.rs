@@ -27,6 +27,7 @@ use trunkline_wire::internal::{
 use trunkline_wire::v1;
 
 use crate::calls::access::AccessControl;
+use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::calls::validate;
 use crate::consuming::stream::ConsumeHandler;
 use crate::consuming::{DeliveryHandler, Subscriber};
@@ -42,7 +43,6 @@ use crate::routing::forwarding;
 use crate::subscriptions::administration::{SubscriptionAdmin, numeric_seek_id};
 use crate::subscriptions::options_update::OptionsUpdate;
 use crate::subscriptions::{ListQuery, SubscriptionHandler, to_public};
-use crate::worker::commands::{AckCall, AckOp, PopCall};
 use crate::worker::diagnosis::{DescribeQuery, decode_report, origin_of};
 
 /// Serves the calls of clients.

@@ -24,7 +24,7 @@ use trunkline_wire::internal::{ChunkedPayload, RecordBody};
 use trunkline_wire::{Message as _, status, v1};
 
 use super::record::{self, RestoredMessage};
-use super::{FoundTopic, with_id};
+use super::topic::{FoundTopic, with_id};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::positions::{NewSubscription, PositionClient};

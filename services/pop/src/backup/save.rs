@@ -15,7 +15,8 @@ use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::v1;
 
-use super::{FoundTopic, record, with_id};
+use super::record;
+use super::topic::{FoundTopic, with_id};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::positions::{ListFilter, PositionClient, position};

@@ -19,9 +19,9 @@ use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::{duration, timestamp};
 use trunkline_wire::v1;
 
+use crate::calls::decoded::PopCall;
 use crate::error::{PopError, invalid};
 use crate::positions::SubscriptionKey;
-use crate::worker::commands::PopCall;
 
 pub(crate) fn topic(name: &str) -> Result<TopicName, PopError> {
     TopicName::new(name).map_err(|problem| invalid("topic", problem.to_string()))

@@ -56,9 +56,12 @@ impl SubscriptionChange {
     }
 
     pub(crate) fn from_message(request: SubscriptionChangedRequest) -> Self {
-        request
-            .subscription
-            .map_or(Self::Deleted(request.deleted_instance), |current| Self::Updated(Box::new(current)))
+        Self::from_lookup(request.subscription, request.deleted_instance)
+    }
+
+    /// Converts the result of looking up the subscription whose instance number was `instance`.
+    pub(crate) fn from_lookup(current: Option<StoredSubscription>, instance: u64) -> Self {
+        current.map_or(Self::Deleted(instance), |current| Self::Updated(Box::new(current)))
     }
 }
 

@@ -16,8 +16,9 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::{Status, retry, v1};
 
+use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::routing::liveness::LivenessWatch;
-use crate::worker::commands::{AckCall, AckOp, PopCall, WorkerHandle};
+use crate::worker::commands::WorkerHandle;
 use crate::worker::diagnosis::{DescribeQuery, Described, encode_credit, encode_origin};
 use crate::worker::reply::Reply;
 
@@ -97,16 +98,11 @@ impl DispatcherCall for RoutedPop<'_> {
     }
 }
 
-/// An operation on outstanding deliveries. See [`AckOp`].
-pub(crate) struct RoutedAck {
-    pub(crate) call: AckCall,
-}
-
-impl DispatcherCall for RoutedAck {
+impl DispatcherCall for AckCall {
     type Response = v1::AckResponse;
 
     async fn run_local(&self, handle: &WorkerHandle) -> Reply<v1::AckResponse> {
-        handle.ack(self.call.clone()).await
+        handle.ack(self.clone()).await
     }
 
     async fn forward(
@@ -116,7 +112,7 @@ impl DispatcherCall for RoutedAck {
         target: DispatchTarget,
         timeout_ms: u32,
     ) -> Result<Reply<v1::AckResponse>, Status> {
-        let last_acks = match &self.call.op {
+        let last_acks = match &self.op {
             AckOp::EndStream { last_acks, .. } => last_acks.iter().map(encode_token).collect(),
             _ => Vec::new(),
         };
@@ -125,8 +121,8 @@ impl DispatcherCall for RoutedAck {
             envelope: Some(ctx.envelope()),
             target: Some(target),
             timeout_ms,
-            principal_tag: self.call.principal.map_or(0, PrincipalTag::get),
-            kind: Some(encode_ack_op(&self.call.op)),
+            principal_tag: self.principal.map_or(0, PrincipalTag::get),
+            kind: Some(encode_ack_op(&self.op)),
         };
         let response =
             ctx.network.call(peer, FORWARD_ACK, &request, trace::call_options(self.deadline())).await?;
@@ -134,7 +130,7 @@ impl DispatcherCall for RoutedAck {
     }
 
     fn deadline(&self) -> Instant {
-        self.call.deadline
+        self.deadline
     }
 
     fn is_idempotent(&self) -> bool {
@@ -143,7 +139,7 @@ impl DispatcherCall for RoutedAck {
 
     fn may_acquire(&self) -> bool {
         // A new dispatcher would have no state for the stream.
-        !matches!(self.call.op, AckOp::EndStream { .. })
+        !matches!(self.op, AckOp::EndStream { .. })
     }
 }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use trunkline_delivery::dispatcher::{DeliveredMessage, Key, Payload, Recipient};
-use trunkline_delivery::token::{self, DeliveryToken};
+use trunkline_delivery::dispatcher::{Key, Payload, Recipient};
+use trunkline_delivery::token;
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, UPLOAD_CHUNKS_AHEAD};
 use trunkline_types::{ConsumerName, MessageId, TopicId, hash64};
 use trunkline_wire::convert::timestamp;
@@ -118,30 +118,6 @@ pub(crate) fn content_bytes(content: &v1::Message) -> u64 {
 pub(crate) fn response_bytes(received: &v1::ReceivedMessage) -> u64 {
     let provenance = received.provenance.as_ref().map_or(0, |provenance| provenance.encoded_len());
     received.message.as_ref().map_or(0, content_bytes) + provenance as u64
-}
-
-/// Converts a dispatcher's deliveries to protobuf messages. `bind` returns the token that the client receives.
-pub(crate) fn encode_deliveries(
-    deliveries: &[DeliveredMessage<CachedMessage>],
-    bind: impl Fn(DeliveryToken) -> DeliveryToken,
-) -> Vec<v1::Delivery> {
-    // All tokens share one allocation.
-    let mut tokens = Vec::with_capacity(deliveries.len() * token::BYTES_MAX);
-    let mut ranges = Vec::with_capacity(deliveries.len());
-    for delivered in deliveries {
-        let start = tokens.len();
-        bind(delivered.token).encode_into(&mut tokens);
-        ranges.push(start..tokens.len());
-    }
-    let tokens = Bytes::from(tokens);
-    let encode =
-        |(delivered, range): (&DeliveredMessage<CachedMessage>, std::ops::Range<usize>)| v1::Delivery {
-            message: Some((*delivered.message.message).clone()),
-            attempt: delivered.attempt,
-            token: tokens.slice(range),
-            nacks: delivered.nacks,
-        };
-    deliveries.iter().zip(ranges).map(encode).collect()
 }
 
 /// The memory used by the cached messages of all dispatchers. The limit is soft: workers check it and evict

@@ -1,16 +1,26 @@
 //! The calls that are waiting for a reply from one worker.
+//!
+//! The state machine signs its tokens without a principal. This module signs them again for the principal that
+//! receives them, and reverses that step when a principal presents them.
 
+use std::time::Duration;
+
+use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
-use trunkline_delivery::dispatcher::DeliveryOptions;
-use trunkline_delivery::token::PrincipalTag;
+use trunkline_delivery::dispatcher::{DeliveredMessage, DeliveryOptions};
+use trunkline_delivery::token::{self, DeliveryToken, ExpiredRangeToken, PrincipalTag, Token, TokenKey};
 use trunkline_wire::v1;
 
-use crate::worker::reply::Reply;
+use super::reply::Reply;
+use crate::calls::decoded::{AckCall, PopCall};
+use crate::error::PopError;
+use crate::stores::memory::CachedMessage;
 
 /// Reply channels of a worker's pending calls, by call number. A caller may cancel at any time.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct PendingCalls {
+    token_key: TokenKey,
     /// The number of the most recent call.
     last_number: u64,
     pops: FxHashMap<u64, PendingPop>,
@@ -25,20 +35,43 @@ struct PendingPop {
 }
 
 impl PendingCalls {
-    /// Registers a Pop and returns its call number.
-    pub(super) fn register_pop(
-        &mut self,
-        principal: Option<PrincipalTag>,
-        options: DeliveryOptions,
-        reply: oneshot::Sender<Reply<v1::PopResponse>>,
-    ) -> u64 {
-        self.last_number += 1;
-        self.pops.insert(self.last_number, PendingPop { principal, options, reply });
-        self.last_number
+    pub(super) fn new(token_key: TokenKey) -> Self {
+        Self { token_key, last_number: 0, pops: FxHashMap::default(), acks: FxHashMap::default() }
     }
 
-    /// Registers an ack operation and returns its call number.
-    pub(super) fn register_ack(&mut self, reply: oneshot::Sender<Reply<v1::AckResponse>>) -> u64 {
+    /// Registers a Pop for the subscription `instance`, unbinds its tokens, and returns its call number. Rejects it and
+    /// returns `None` if it has a token of another principal.
+    pub(super) fn register_pop(
+        &mut self,
+        call: &mut PopCall,
+        instance: u64,
+        reply: oneshot::Sender<Reply<v1::PopResponse>>,
+    ) -> Option<u64> {
+        if let Some(principal) = call.principal {
+            // The tokens of a deleted subscription were signed with another key. A Pop ignores them.
+            let is_foreign =
+                |token: &mut Token| !self.token_key.unbind(token, principal) && token.instance() == instance;
+            if let Some(index) = call.ack_tokens.iter_mut().position(is_foreign) {
+                drop(reply.send(Reply::Rejected(PopError::OtherPrincipalsToken(index))));
+                return None;
+            }
+        }
+        self.last_number += 1;
+        self.pops
+            .insert(self.last_number, PendingPop { principal: call.principal, options: call.options, reply });
+        Some(self.last_number)
+    }
+
+    /// Registers an ack operation, unbinds its tokens, and returns its call number.
+    pub(super) fn register_ack(
+        &mut self,
+        call: &mut AckCall,
+        reply: oneshot::Sender<Reply<v1::AckResponse>>,
+    ) -> u64 {
+        if let Some(principal) = call.principal {
+            // The state machine reports another principal's tokens as expired.
+            call.op.for_each_token(|token| _ = self.token_key.unbind(token, principal));
+        }
         self.last_number += 1;
         self.acks.insert(self.last_number, reply);
         self.last_number
@@ -49,15 +82,40 @@ impl PendingCalls {
         self.pops.extract_if(|_, caller| caller.reply.is_closed()).map(|(pop, _)| pop).collect()
     }
 
-    /// Sends the reply to a Pop. Returns `false` if the caller has cancelled; `reply` is then usually not
-    /// evaluated. `reply` receives the principal and the options of the Pop.
-    pub(super) fn reply_to_pop(
+    /// Sends the response to a Pop. Returns `false` if the caller has cancelled. `ack_deadline_ms` returns the ack
+    /// deadline for the options of the Pop.
+    pub(super) fn deliver(
         &mut self,
         pop: u64,
-        reply: impl FnOnce(Option<PrincipalTag>, DeliveryOptions) -> Reply<v1::PopResponse>,
+        deliveries: &[DeliveredMessage<CachedMessage>],
+        expired: &[ExpiredRangeToken],
+        ack_deadline_ms: impl FnOnce(&DeliveryOptions) -> u64,
     ) -> bool {
         let caller = self.pops.remove(&pop).filter(|caller| !caller.reply.is_closed());
-        caller.is_some_and(|caller| caller.reply.send(reply(caller.principal, caller.options)).is_ok())
+        let Some(PendingPop { principal, options, reply }) = caller else { return false };
+        let bind = |token| match principal {
+            None => token,
+            Some(_) => self.token_key.sign_delivery_for(token, principal),
+        };
+        let encode_range = |&range: &ExpiredRangeToken| {
+            let token = self.token_key.sign_range_for(range, principal).encode().into();
+            v1::ExpiredRange { from: range.from.0, to: range.to.0, token }
+        };
+        let response = v1::PopResponse {
+            deliveries: encode_deliveries(deliveries, bind),
+            expired: expired.iter().map(encode_range).collect(),
+            ack_deadline: Duration::from_millis(ack_deadline_ms(&options)).try_into().ok(),
+        };
+        reply.send(Reply::Response(response)).is_ok()
+    }
+
+    pub(super) fn reply_to_pop(&mut self, pop: u64, reply: Reply<v1::PopResponse>) {
+        drop(self.pops.remove(&pop).map(|caller| caller.reply.send(reply)));
+    }
+
+    /// Reports the success of an ack operation.
+    pub(super) fn confirm_ack(&mut self, ack: u64) {
+        self.reply_to_ack(ack, Reply::Response(v1::AckResponse {}));
     }
 
     pub(super) fn reply_to_ack(&mut self, ack: u64, reply: Reply<v1::AckResponse>) {
@@ -73,4 +131,28 @@ impl PendingCalls {
         self.pops.into_values().for_each(|caller| drop(caller.reply.send(pop())));
         self.acks.into_values().for_each(|caller| drop(caller.send(ack())));
     }
+}
+
+/// Converts a dispatcher's deliveries to protobuf messages. `bind` returns the token that the client receives.
+fn encode_deliveries(
+    deliveries: &[DeliveredMessage<CachedMessage>],
+    bind: impl Fn(DeliveryToken) -> DeliveryToken,
+) -> Vec<v1::Delivery> {
+    // All tokens share one allocation.
+    let mut tokens = Vec::with_capacity(deliveries.len() * token::BYTES_MAX);
+    let mut ranges = Vec::with_capacity(deliveries.len());
+    for delivered in deliveries {
+        let start = tokens.len();
+        bind(delivered.token).encode_into(&mut tokens);
+        ranges.push(start..tokens.len());
+    }
+    let tokens = Bytes::from(tokens);
+    let encode =
+        |(delivered, range): (&DeliveredMessage<CachedMessage>, std::ops::Range<usize>)| v1::Delivery {
+            message: Some(delivered.message.received().clone()),
+            attempt: delivered.attempt,
+            token: tokens.slice(range),
+            nacks: delivered.nacks,
+        };
+    deliveries.iter().zip(ranges).map(encode).collect()
 }

@@ -1,4 +1,4 @@
-//! The dependencies that all workers of one server share.
+//! The dependencies that all workers of one server share, and the identity of one worker's subscription.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,14 +7,15 @@ use tokio::time::Instant;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
 use trunkline_runtime::Shutdown;
+use trunkline_types::TopicName;
 
 use crate::dead_letters::DeadLetterPublisher;
 use crate::metrics::Metrics;
-use crate::positions::PositionClient;
+use crate::positions::{OwnerEpoch, PositionClient, SubscriptionKey};
 use crate::stores::StoreClient;
 use crate::stores::memory::MemoryBudget;
-use crate::worker::registry::DispatcherTable;
-use crate::worker::subscription_metrics::DeliveryCountTable;
+use crate::worker::registry::WorkerRegistry;
+use crate::worker::subscription_metrics::SubscriptionMetrics;
 
 /// The clients, limits and metrics that every worker uses. Cheap to clone.
 #[derive(Clone)]
@@ -24,14 +25,38 @@ pub(crate) struct WorkerContext {
     pub(crate) stores: Arc<StoreClient>,
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) dead_letters: Arc<DeadLetterPublisher>,
-    pub(crate) table: Arc<DispatcherTable>,
+    pub(crate) registry: Arc<WorkerRegistry>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) metrics: Metrics,
-    pub(crate) counts: DeliveryCountTable,
+    pub(crate) counts: SubscriptionMetrics,
     pub(crate) shutdown: Shutdown,
     /// The origin of the dispatchers' millisecond clock. It is shared so that their periodic commits coincide
     /// and can be batched.
     pub(crate) clock_origin: Instant,
     /// See `Options::idle_timeout`.
     pub(crate) idle_timeout: Duration,
+}
+
+/// The subscription that one worker dispatches. It never changes, and all components of the worker read it.
+pub(super) struct Dispatched {
+    pub(super) context: WorkerContext,
+    pub(super) key: SubscriptionKey,
+    pub(super) topic: TopicName,
+    pub(super) epoch: OwnerEpoch,
+}
+
+impl Dispatched {
+    /// Converts `at` to the state machine's millisecond clock.
+    pub(super) fn at_ms(&self, at: Instant) -> u64 {
+        u64::try_from(at.saturating_duration_since(self.context.clock_origin).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        self.at_ms(Instant::now())
+    }
+
+    /// Returns the estimated commit time of the topic, in Unix milliseconds.
+    pub(super) fn commit_time_ms(&self) -> Option<u64> {
+        self.context.topics.client().estimated_commit_time(self.key.topic)
+    }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 use trunkline_delivery::dispatcher::{Dispatcher, Event, ExhaustedMessage};
@@ -22,13 +23,12 @@ use trunkline_wire::convert::dead_letter_keys;
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::status::reason;
 
+use super::context::Dispatched;
 use super::in_flight::RetryDelay;
 use crate::dead_letters::{DeadLetterBatch, DeadLetterMessage, FailedSubscription};
-use crate::positions::SubscriptionKey;
 use crate::positions::ownership::{dead_letter_owner, dead_letter_topic};
 use crate::stores::append::PushOutcome;
 use crate::stores::memory::{CachedMessage, MemoryReservation};
-use crate::worker::context::WorkerContext;
 
 /// Timeout of one push of dead letters without a large payload. After it, the push is retried.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,8 +41,6 @@ pub(super) struct DeadLetters {
     to: Option<TopicName>,
     /// The caller that set the dead-letter policy.
     owner: Caller,
-    /// The instance of the subscription.
-    instance: u64,
     warned_at: Option<Instant>,
     /// The error of the last failed push.
     last_error: String,
@@ -58,18 +56,17 @@ pub(super) struct DeadLetters {
 }
 
 impl DeadLetters {
-    pub(super) fn new(context: &WorkerContext, acquired: &StoredSubscription) -> Self {
+    pub(super) fn new(of: &Dispatched, acquired: &StoredSubscription) -> Self {
         Self {
             to: dead_letter_topic(acquired),
             owner: dead_letter_owner(acquired),
-            instance: acquired.instance,
             warned_at: None,
             last_error: String::new(),
             // The voter validated the keys before they were committed.
             keys: dead_letter_keys(&acquired.dead_letter_keys).unwrap_or_default(),
             queued: Vec::new(),
             pushes: FuturesUnordered::new(),
-            reservation: context.dead_letters.reservation(),
+            reservation: of.context.dead_letters.reservation(),
             retry: RetryDelay::new(),
         }
     }
@@ -84,7 +81,7 @@ impl DeadLetters {
     /// missing keys.
     pub(super) fn assign_keys(
         &mut self,
-        context: &WorkerContext,
+        of: &Dispatched,
         dispatcher: &Dispatcher<CachedMessage>,
     ) -> DeadLetterDedupKeys {
         let waiting = BTreeSet::from_iter(dispatcher.pending_dead_letters());
@@ -92,7 +89,7 @@ impl DeadLetters {
         self.keys.retain(|id, _| !dispatcher.is_acknowledged(*id) || waiting.contains(id));
         if let Some(to) = &self.to {
             for &id in &waiting {
-                self.keys.entry(id).or_insert_with(|| context.dead_letters.next_dedup_key(to));
+                self.keys.entry(id).or_insert_with(|| of.context.dead_letters.next_dedup_key(to));
             }
         }
         waiting.into_iter().filter_map(|id| Some((id, *self.keys.get(&id)?))).collect()
@@ -113,35 +110,30 @@ impl DeadLetters {
         self.queued.push(dead);
     }
 
-    /// Starts pushing the queued dead letters of subscription `key`, whose topic is named `topic`. Returns a failure
-    /// event for those whose push cannot start.
+    /// Starts pushing the queued dead letters. Returns a failure event for those whose push cannot start.
     pub(super) fn start_pushes(
         &mut self,
-        context: &WorkerContext,
-        key: &SubscriptionKey,
-        topic: &TopicName,
+        Dispatched { context, key, topic, epoch }: &Dispatched,
     ) -> Option<Event<CachedMessage>> {
         let (mut small, mut large, mut failed) = (BTreeMap::new(), Vec::new(), Vec::new());
         for ExhaustedMessage { id, counts, ttl_expired, message } in std::mem::take(&mut self.queued) {
-            match self.keys.get(&id).filter(|_| self.to.is_some()) {
-                Some(&dedup_key) if message.is_large() => {
-                    large.push(BTreeMap::from([(
-                        id,
-                        DeadLetterMessage { dedup_key, counts, ttl_expired, message },
-                    )]));
-                }
-                Some(&dedup_key) => {
-                    _ = small.insert(id, DeadLetterMessage { dedup_key, counts, ttl_expired, message })
-                }
+            let Some(&dedup_key) = self.keys.get(&id).filter(|_| self.to.is_some()) else {
                 // The options have changed since the message ran out of attempts. The state machine decides again
                 // with the current ones.
-                None => failed.push(id),
+                failed.push(id);
+                continue;
+            };
+            let dead = DeadLetterMessage { dedup_key, counts, ttl_expired, message };
+            if dead.message.is_large() {
+                large.push(BTreeMap::from([(id, dead)]));
+            } else {
+                small.insert(id, dead);
             }
         }
         if let Some(to) = &self.to {
             for messages in std::iter::once(small).chain(large).filter(|messages| !messages.is_empty()) {
                 let subscription =
-                    FailedSubscription { topic: topic.clone(), key: key.clone(), instance: self.instance };
+                    FailedSubscription { topic: topic.clone(), key: key.clone(), instance: epoch.instance };
                 let batch =
                     DeadLetterBatch { to: to.clone(), owner: self.owner.clone(), subscription, messages };
                 // A large payload must be copied first, which takes longer.
@@ -153,20 +145,15 @@ impl DeadLetters {
         (!failed.is_empty()).then(|| Event::DeadLettersPushed { moved: Vec::new(), failed, retry_ms: 0 })
     }
 
-    /// Resolves when a push completes, or with `None` if none is in flight. Cancel safe.
-    pub(super) async fn next(&mut self) -> Option<PushOutcome> {
-        self.pushes.next().await
-    }
-
-    /// Records the result of a push from subscription `key`, whose topic is named `topic`,
-    /// and returns the event that reports it.
-    pub(super) fn on_pushed(
+    /// Waits until a push completes, and returns the event that reports it, or `None` if none is in flight. Adds the
+    /// moved messages to `counter`. Cancel safe.
+    pub(super) async fn next(
         &mut self,
-        context: &WorkerContext,
-        key: &SubscriptionKey,
-        topic: &TopicName,
-        PushOutcome { moved, failed, error, .. }: PushOutcome,
-    ) -> Event<CachedMessage> {
+        Dispatched { context, key, topic, .. }: &Dispatched,
+        counter: &Counter,
+    ) -> Option<Event<CachedMessage>> {
+        let PushOutcome { moved, failed, error, .. } = self.pushes.next().await?;
+        counter.inc_by(moved.len() as u64);
         if !moved.is_empty() {
             self.retry.reset();
             context.metrics.record_dead_letters("moved", moved.len());
@@ -188,6 +175,6 @@ impl DeadLetters {
             context.metrics.record_dead_letters("failed", failed.len());
             retry_ms = self.retry.next_ms(&context.ctx.process);
         }
-        Event::DeadLettersPushed { moved, failed: Vec::from_iter(failed), retry_ms }
+        Some(Event::DeadLettersPushed { moved, failed: Vec::from_iter(failed), retry_ms })
     }
 }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use trunkline_cluster::topics::{Reach, TopicResolver};
 use trunkline_types::TopicId;
 
-use super::in_flight::{InFlight, finished};
+use super::in_flight::InFlight;
 
 /// How long cached messages are delivered without evidence that the topic still exists.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -15,14 +15,14 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A rate-limited request that checks whether a topic is deleted.
 pub(super) struct DeletionCheck {
-    request: Option<InFlight<bool>>,
+    request: InFlight<bool>,
     /// When a read last succeeded or a check last completed.
     checked_at: Instant,
 }
 
 impl DeletionCheck {
     pub(super) fn new() -> Self {
-        Self { request: None, checked_at: Instant::now() }
+        Self { request: InFlight::idle(), checked_at: Instant::now() }
     }
 
     /// Postpones the next check, because the topic has just been seen.
@@ -32,17 +32,15 @@ impl DeletionCheck {
 
     /// Starts a check if the last one is [`INTERVAL`] old, and the worker has served a call since.
     pub(super) fn start_if_due(&mut self, topics: &Arc<TopicResolver>, topic: TopicId, last_call: Instant) {
-        if last_call > self.checked_at && self.request.is_none() && self.checked_at.elapsed() >= INTERVAL {
+        if last_call > self.checked_at && self.request.is_idle() && self.checked_at.elapsed() >= INTERVAL {
             let (topics, until) = (topics.clone(), Instant::now() + TIMEOUT);
-            self.request = Some(InFlight::new(0, async move {
-                topics.client().is_deleted(topic, Reach::Cluster, until).await
-            }));
+            self.request.start(async move { topics.client().is_deleted(topic, Reach::Cluster, until).await });
         }
     }
 
     /// Resolves with whether the topic is deleted. Pending while no check is in flight. Cancel safe.
     pub(super) async fn is_deleted(&mut self) -> bool {
-        let (_, is_deleted) = finished(&mut self.request).await;
+        let is_deleted = self.request.finished().await;
         self.postpone();
         is_deleted
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use trunkline_types::limits::EXPIRY_CHECK_INTERVAL;
 use trunkline_types::{MessageId, TopicId};
 
-use super::in_flight::{InFlight, finished};
+use super::in_flight::InFlight;
 use crate::stores::StoreClient;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,17 +20,17 @@ const POP_WAIT_MAX: Duration = Duration::from_millis(100);
 /// A rate-limited request for a topic's earliest ID.
 pub(super) struct ExpiryCheck {
     due: Instant,
-    request: Option<InFlight<Option<MessageId>>>,
+    request: InFlight<Option<MessageId>>,
 }
 
 impl ExpiryCheck {
     pub(super) fn new() -> Self {
-        Self { due: Instant::now() + EXPIRY_CHECK_INTERVAL, request: None }
+        Self { due: Instant::now() + EXPIRY_CHECK_INTERVAL, request: InFlight::idle() }
     }
 
     /// Returns when the next request may start, or `None` while one is in flight.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.request.is_none().then_some(self.due)
+        self.request.is_idle().then_some(self.due)
     }
 
     /// Postpones the next request, because a store has just reported the earliest ID.
@@ -43,23 +43,20 @@ impl ExpiryCheck {
         if self.due().is_some_and(|due| due <= now) {
             let stores = stores.clone();
             let request = async move { Some(stores.bounds(topic, now + TIMEOUT).await.ok()?.earliest) };
-            self.request = Some(InFlight::new(0, request));
+            self.request.start(request);
         }
     }
 
     /// Requests the earliest ID if that is due, and waits briefly for it. A slower request continues in the background.
     pub(super) async fn refresh(&mut self, stores: &Arc<StoreClient>, topic: TopicId) -> Option<MessageId> {
-        if self.request.is_some() {
-            return None;
-        }
+        self.due().filter(|due| *due <= Instant::now())?;
         self.start_if_due(stores, topic);
-        self.request.as_ref()?;
         tokio::time::timeout(POP_WAIT_MAX, self.earliest()).await.ok()
     }
 
     /// Resolves with the earliest ID, or 0 if no store responded. Pending while no request is in flight. Cancel safe.
     pub(super) async fn earliest(&mut self) -> MessageId {
-        let (_, earliest) = finished(&mut self.request).await;
+        let earliest = self.request.finished().await;
         self.postpone();
         earliest.unwrap_or_default()
     }

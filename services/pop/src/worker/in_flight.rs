@@ -8,26 +8,30 @@ use trunkline_ports::{Backoff, Process};
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// An operation in flight.
-pub(super) struct InFlight<T> {
-    /// The number under which the result is reported to the state machine; 0 if unused.
-    pub(super) number: u64,
-    pub(super) future: BoxFuture<'static, T>,
-}
+/// At most one operation in flight.
+pub(super) struct InFlight<T>(Option<BoxFuture<'static, T>>);
 
 impl<T> InFlight<T> {
-    pub(super) fn new(number: u64, future: impl Future<Output = T> + Send + 'static) -> Self {
-        Self { number, future: Box::pin(future) }
+    pub(super) fn idle() -> Self {
+        Self(None)
     }
-}
 
-/// Waits for the operation in `slot`, clears the slot, and returns the operation and its result. Stays
-/// pending while the slot is empty. Cancel safe.
-pub(super) async fn finished<T>(slot: &mut Option<InFlight<T>>) -> (InFlight<T>, T) {
-    let Some(in_flight) = slot else { return std::future::pending().await };
-    let result = std::future::poll_fn(|context| in_flight.future.as_mut().poll(context)).await;
-    let in_flight = slot.take().expect("the slot was occupied above");
-    (in_flight, result)
+    pub(super) fn is_idle(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Starts `operation`, and cancels the previous one.
+    pub(super) fn start(&mut self, operation: impl Future<Output = T> + Send + 'static) {
+        self.0 = Some(Box::pin(operation));
+    }
+
+    /// Waits for the result of the operation. Stays pending while there is none. Cancel safe.
+    pub(super) async fn finished(&mut self) -> T {
+        let Some(operation) = &mut self.0 else { return std::future::pending().await };
+        let result = operation.await;
+        self.0 = None;
+        result
+    }
 }
 
 /// The backoff of one kind of operation, in the milliseconds that the state machine uses.

@@ -7,11 +7,11 @@ use trunkline_ports::NodeContext;
 use trunkline_types::{ConsumerName, GroupId, TopicId};
 
 use crate::positions::SubscriptionKey;
-use crate::worker::registry::{DispatcherTable, Lookup};
+use crate::worker::registry::{Lookup, WorkerRegistry};
 
 /// Starts the watchers of the ordering groups (topics) and of the position groups (subscriptions), in that order.
-pub(crate) fn watch(ctx: &NodeContext, table: &Arc<DispatcherTable>) -> (Watcher, Watcher) {
-    let (map, dispatched) = (ctx.map(), table.clone());
+pub(crate) fn watch(ctx: &NodeContext, workers: &Arc<WorkerRegistry>) -> (Watcher, Watcher) {
+    let (map, dispatched) = (ctx.map(), workers.clone());
     let topics = Watcher::start(ctx, (0..map.ordering_groups).map(GroupId::ordering), move |stale| {
         // A missed deletion needs no notification: new calls look the name up again, and workers poll for deletions.
         if let Invalidated::One(change) = stale
@@ -20,7 +20,7 @@ pub(crate) fn watch(ctx: &NodeContext, table: &Arc<DispatcherTable>) -> (Watcher
             dispatched.invalidate(|key| key.topic.0 == change.topic_id);
         }
     });
-    let (groups, dispatched) = ((0..map.position_groups).map(GroupId::position), table.clone());
+    let (groups, dispatched) = ((0..map.position_groups).map(GroupId::position), workers.clone());
     let subscriptions = Watcher::start(ctx, groups, move |stale| match stale {
         Invalidated::One(change) => {
             if let Ok(consumer) = ConsumerName::new(change.consumer.clone())

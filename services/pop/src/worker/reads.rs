@@ -1,17 +1,25 @@
 //! Executes a dispatcher's reads at the stores.
+//!
+//! A read also shows which messages have expired, and that the topic still exists. While there are no reads, `expiry`
+//! and `deletion_check` request these facts.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_delivery::dispatcher::StoreRead;
+use tokio::time::Instant;
+use tracing::debug;
+use trunkline_delivery::dispatcher::{Event, StoreRead};
 use trunkline_delivery::filter::Filter;
-use trunkline_ports::{Process, trace};
-use trunkline_types::{MessageId, TopicId};
+use trunkline_ports::trace;
+use trunkline_types::MessageId;
 
-use super::in_flight::{InFlight, RetryDelay, finished};
+use super::context::Dispatched;
+use super::deletion_check::DeletionCheck;
+use super::expiry::ExpiryCheck;
+use super::in_flight::{InFlight, RetryDelay};
+use crate::stores::memory::CachedMessage;
 use crate::stores::{ReadBatch, ReadError, ReadRange};
-use crate::worker::context::WorkerContext;
 
 /// How long one long poll waits at a store.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(10);
@@ -19,68 +27,123 @@ const LONG_POLL_WAIT: Duration = Duration::from_secs(10);
 /// message.
 const READ_BYTES_WHEN_FULL: u64 = 64 << 10;
 
-pub(super) type ReadResult = Result<ReadBatch, ReadError>;
+/// The number of a read, and its result.
+type ReadResult = (u64, Result<ReadBatch, ReadError>);
 
-/// The reads that one dispatcher has in flight.
+/// The error of a worker whose topic is deleted.
+pub(super) struct TopicDeleted;
+
+/// The requests that one dispatcher has in flight about its topic.
 pub(super) struct Reads {
     /// The read of existing messages.
-    immediate: Option<InFlight<ReadResult>>,
+    immediate: InFlight<ReadResult>,
     /// The long poll for new messages.
-    long_poll: Option<InFlight<ReadResult>>,
+    long_poll: InFlight<ReadResult>,
     retry: RetryDelay,
     /// The subscription's filter, which never changes.
     filter: Option<Arc<Filter>>,
+    expiry: ExpiryCheck,
+    deletion: DeletionCheck,
 }
 
 impl Reads {
     pub(super) fn new(filter: Option<Filter>) -> Self {
-        Self { immediate: None, long_poll: None, retry: RetryDelay::new(), filter: filter.map(Arc::new) }
-    }
-
-    pub(super) fn is_idle(&self) -> bool {
-        self.immediate.is_none() && self.long_poll.is_none()
+        Self {
+            immediate: InFlight::idle(),
+            long_poll: InFlight::idle(),
+            retry: RetryDelay::new(),
+            filter: filter.map(Arc::new),
+            expiry: ExpiryCheck::new(),
+            deletion: DeletionCheck::new(),
+        }
     }
 
     /// Starts a read, and cancels the previous one of the same kind. `further` has the ranges to read after `request`.
-    pub(super) fn start(
-        &mut self,
-        context: &WorkerContext,
-        topic: TopicId,
-        request: StoreRead,
-        further: Vec<Range<MessageId>>,
-    ) {
-        let (stores, filter) = (context.stores.clone(), self.filter.clone());
-        let bytes_max = if context.memory.is_full() { READ_BYTES_WHEN_FULL } else { u64::MAX };
+    pub(super) fn start(&mut self, of: &Dispatched, request: StoreRead, further: Vec<Range<MessageId>>) {
+        let (stores, filter) = (of.context.stores.clone(), self.filter.clone());
+        let bytes_max = if of.context.memory.is_full() { READ_BYTES_WHEN_FULL } else { u64::MAX };
         let range = ReadRange {
-            topic,
+            topic: of.key.topic,
             from: request.from,
             messages_max: request.messages_max,
             bytes_max: request.bytes_max.min(bytes_max),
             wait: if request.wait { LONG_POLL_WAIT } else { Duration::ZERO },
             filter: None,
         };
-        let reading = trace::scope(trace::current(), async move {
-            stores.read_ranges(ReadRange { filter: filter.as_deref(), ..range }, &further).await
-        });
-        let read = InFlight::new(request.number, reading);
-        *(if request.wait { &mut self.long_poll } else { &mut self.immediate }) = Some(read);
+        let slot = if request.wait { &mut self.long_poll } else { &mut self.immediate };
+        slot.start(trace::scope(trace::current(), async move {
+            (
+                request.number,
+                stores.read_ranges(ReadRange { filter: filter.as_deref(), ..range }, &further).await,
+            )
+        }));
     }
 
-    /// Resolves with the number and the result of a read. Pending while none is in flight. Cancel safe.
-    pub(super) async fn next(&mut self) -> (u64, ReadResult) {
-        let (read, result) = tokio::select! {
-            biased;
-            done = finished(&mut self.immediate) => done,
-            done = finished(&mut self.long_poll) => done,
-        };
-        if result.is_ok() {
-            self.retry.reset();
+    /// Returns when the next request for the topic's earliest ID may start, or `None` while one is in flight.
+    pub(super) fn expiry_due(&self) -> Option<Instant> {
+        self.expiry.due()
+    }
+
+    /// Requests the topic's earliest ID if that is due.
+    pub(super) fn check_expiry(&mut self, of: &Dispatched) {
+        self.expiry.start_if_due(&of.context.stores, of.key.topic);
+    }
+
+    /// See [`ExpiryCheck::refresh`].
+    pub(super) async fn refresh_expiry(&mut self, of: &Dispatched) -> Option<MessageId> {
+        self.expiry.refresh(&of.context.stores, of.key.topic).await
+    }
+
+    /// Checks whether the topic is deleted, if that is due and no read is in flight.
+    pub(super) fn check_deletion(&mut self, of: &Dispatched, last_call: Instant) {
+        if self.immediate.is_idle() && self.long_poll.is_idle() {
+            self.deletion.start_if_due(&of.context.topics, of.key.topic, last_call);
         }
-        (read.number, result)
     }
 
-    /// Returns the delay after a failed read. It grows until a read succeeds.
-    pub(super) fn retry_ms(&mut self, process: &Process) -> u64 {
-        self.retry.next_ms(process)
+    /// Waits until a request completes, and returns the event that reports its result, if it needs one. Cancel safe.
+    pub(super) async fn next(
+        &mut self,
+        of: &Dispatched,
+    ) -> Result<Option<Event<CachedMessage>>, TopicDeleted> {
+        let (number, result) = tokio::select! {
+            biased;
+            done = self.immediate.finished() => done,
+            done = self.long_poll.finished() => done,
+            earliest = self.expiry.earliest() => return Ok(Some(Event::Trimmed { earliest })),
+            is_deleted = self.deletion.is_deleted() => return if is_deleted { Err(TopicDeleted) } else { Ok(None) },
+        };
+        match result {
+            Ok(batch) => {
+                self.retry.reset();
+                self.expiry.postpone();
+                self.deletion.postpone();
+                Ok(Some(to_event(number, batch)))
+            }
+            Err(ReadError::Deleted) => Err(TopicDeleted),
+            Err(error) => {
+                debug!(topic = %of.key.topic, %error, "read failed, retrying");
+                let corrupt_id = if let ReadError::Corrupt(id) = error { Some(id) } else { None };
+                let retry_ms = self.retry.next_ms(&of.context.ctx.process);
+                Ok(Some(Event::ReadFailed { number, retry_ms, corrupt_id }))
+            }
+        }
     }
+}
+
+fn to_event(number: u64, mut batch: ReadBatch) -> Event<CachedMessage> {
+    let (further, first_id, earliest) = (std::mem::take(&mut batch.further), batch.first_id, batch.earliest);
+    if !further.is_empty() {
+        let with_ids = |ReadBatch { first_id, messages, filtered, .. }| {
+            first_id.up_to(MessageId::MAX).zip(CachedMessage::of_read(first_id, messages, filtered))
+        };
+        let messages = std::iter::once(batch).chain(further).flat_map(with_ids).collect();
+        return Event::ReadRanges { number, messages, earliest };
+    }
+    if batch.lost {
+        return Event::Lost { number, id: first_id };
+    }
+    let messages = CachedMessage::of_read(first_id, batch.messages, batch.filtered);
+    let has_more = first_id + (messages.len() as u64) <= batch.watermark;
+    Event::Read { number, first_id, messages, has_more, earliest }
 }

@@ -16,7 +16,7 @@ enum Slot {
     Dispatched(WorkerHandle),
 }
 
-/// The result of looking up a subscription in the [`DispatcherTable`].
+/// The result of looking up a subscription in the [`WorkerRegistry`].
 #[derive(Debug)]
 pub(crate) enum Lookup {
     Dispatched(WorkerHandle),
@@ -27,7 +27,7 @@ pub(crate) enum Lookup {
 
 /// The local dispatchers and the acquisitions in progress, by subscription.
 #[derive(Debug)]
-pub(crate) struct DispatcherTable {
+pub(crate) struct WorkerRegistry {
     slots: Mutex<FxHashMap<SubscriptionKey, Slot>>,
     slots_max: usize,
     count: watch::Sender<usize>,
@@ -37,16 +37,16 @@ pub(crate) struct DispatcherTable {
 /// The exclusive right, within this server, to acquire one subscription. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Claim {
-    table: Arc<DispatcherTable>,
+    registry: Arc<WorkerRegistry>,
     key: SubscriptionKey,
     /// Dropping it wakes the calls that wait for the acquisition.
     _ended: watch::Sender<()>,
 }
 
-/// A worker's entry in the table. Dropping it removes the entry, even if the worker panics.
+/// A worker's entry in the registry. Dropping it removes the entry, even if the worker panics.
 #[derive(Debug)]
 pub(crate) struct Registration {
-    table: Arc<DispatcherTable>,
+    registry: Arc<WorkerRegistry>,
     key: SubscriptionKey,
 }
 
@@ -55,11 +55,11 @@ pub(crate) struct Registration {
 pub(crate) enum ClaimError {
     /// It is already claimed or dispatched.
     Taken,
-    /// The table has reached `pop.subscriptions-max`.
+    /// The registry has reached `pop.subscriptions-max`.
     Full,
 }
 
-impl DispatcherTable {
+impl WorkerRegistry {
     pub(crate) fn new(slots_max: usize, dispatched: Gauge) -> Arc<Self> {
         Arc::new(Self { slots: Mutex::default(), slots_max, count: watch::Sender::new(0), dispatched })
     }
@@ -82,7 +82,7 @@ impl DispatcherTable {
         }
         let (ended, watched) = watch::channel(());
         slots.insert(key.clone(), Slot::Claimed(watched));
-        Ok(Claim { table: self.clone(), key: key.clone(), _ended: ended })
+        Ok(Claim { registry: self.clone(), key: key.clone(), _ended: ended })
     }
 
     pub(crate) fn handles(&self) -> Vec<WorkerHandle> {
@@ -114,17 +114,17 @@ impl DispatcherTable {
 impl Claim {
     /// Registers the worker after a successful acquisition.
     pub(crate) fn register(self, handle: WorkerHandle) -> Registration {
-        let mut slots = self.table.slots.lock().expect("the lock is not poisoned");
+        let mut slots = self.registry.slots.lock().expect("the lock is not poisoned");
         slots.insert(self.key.clone(), Slot::Dispatched(handle));
-        self.table.count.send_modify(|count| *count += 1);
-        self.table.dispatched.inc();
-        Registration { table: self.table.clone(), key: self.key.clone() }
+        self.registry.count.send_modify(|count| *count += 1);
+        self.registry.dispatched.inc();
+        Registration { registry: self.registry.clone(), key: self.key.clone() }
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let mut slots = self.table.slots.lock().expect("the lock is not poisoned");
+        let mut slots = self.registry.slots.lock().expect("the lock is not poisoned");
         if matches!(slots.get(&self.key), Some(Slot::Claimed(_))) {
             slots.remove(&self.key);
         }
@@ -134,9 +134,9 @@ impl Drop for Claim {
 impl Drop for Registration {
     fn drop(&mut self) {
         // The slot is still this worker's, because an occupied slot cannot be claimed.
-        self.table.slots.lock().expect("the lock is not poisoned").remove(&self.key);
-        self.table.count.send_modify(|count| *count -= 1);
-        self.table.dispatched.dec();
+        self.registry.slots.lock().expect("the lock is not poisoned").remove(&self.key);
+        self.registry.count.send_modify(|count| *count -= 1);
+        self.registry.dispatched.dec();
     }
 }
 
@@ -154,32 +154,32 @@ mod tests {
 
     #[test]
     fn panicking_worker_frees_its_slot() {
-        let table = DispatcherTable::new(1, Gauge::default());
-        let claim = table.claim(&key()).unwrap();
+        let registry = WorkerRegistry::new(1, Gauge::default());
+        let claim = registry.claim(&key()).unwrap();
         let (handle, _inbox) = WorkerHandle::new();
         let registration = claim.register(handle);
-        assert!(matches!(table.find(&key()), Lookup::Dispatched(_)));
-        assert_eq!((table.claim(&key()).err(), *table.count().borrow()), (Some(ClaimError::Taken), 1));
+        assert!(matches!(registry.find(&key()), Lookup::Dispatched(_)));
+        assert_eq!((registry.claim(&key()).err(), *registry.count().borrow()), (Some(ClaimError::Taken), 1));
         let panicked = catch_unwind(AssertUnwindSafe(move || {
             let _registration = registration;
             panic!("a broken invariant");
         }));
         assert!(panicked.is_err());
-        assert!(matches!(table.find(&key()), Lookup::Absent));
+        assert!(matches!(registry.find(&key()), Lookup::Absent));
         assert_eq!(
-            (table.claim(&key()).err(), *table.count().borrow(), table.dispatched.get()),
+            (registry.claim(&key()).err(), *registry.count().borrow(), registry.dispatched.get()),
             (None, 0, 0)
         );
     }
 
     #[test]
     fn dropped_claim_frees_its_slot() {
-        let table = DispatcherTable::new(1, Gauge::default());
-        let claim = table.claim(&key()).unwrap();
-        assert!(matches!(table.find(&key()), Lookup::Claimed(_)));
+        let registry = WorkerRegistry::new(1, Gauge::default());
+        let claim = registry.claim(&key()).unwrap();
+        assert!(matches!(registry.find(&key()), Lookup::Claimed(_)));
         let other = SubscriptionKey { topic: TopicId(2), ..key() };
-        assert_eq!(table.claim(&other).err(), Some(ClaimError::Full));
+        assert_eq!(registry.claim(&other).err(), Some(ClaimError::Full));
         drop(claim);
-        assert!(table.claim(&other).is_ok());
+        assert!(registry.claim(&other).is_ok());
     }
 }

@@ -5,7 +5,7 @@ use trunkline_wire::status::{from_message, to_message};
 use trunkline_wire::v1;
 
 use crate::error::PopError;
-use crate::routing::route_cache::Route;
+use crate::positions::route::Route;
 
 /// A dispatcher's reply to a call.
 #[derive(Debug)]

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
+use tokio::time::Instant;
 use trunkline_runtime::metrics::{MetricWriter, collector};
 use trunkline_types::{ConsumerName, TopicName};
 
@@ -14,7 +15,7 @@ type Names = Arc<(TopicName, ConsumerName)>;
 
 /// The counters of all workers, which the metrics read without involving a worker. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct DeliveryCountTable(Arc<Mutex<Entries>>);
+pub(crate) struct SubscriptionMetrics(Arc<Mutex<Entries>>);
 
 #[derive(Debug, Default)]
 struct Entries {
@@ -34,22 +35,23 @@ const SERIES: [(&str, &str); 4] = [
 
 /// The counters of one worker, since it started. Dropping them removes their series.
 #[derive(Debug)]
-pub(crate) struct DeliveryCounts {
+pub(crate) struct WorkerCounters {
     pub(crate) redeliveries: Counter,
     pub(crate) dead_letters: Counter,
     pub(crate) filtered: Counter,
     pub(crate) ttl_expired: Counter,
-    table: DeliveryCountTable,
+    pub(crate) started_at: Instant,
+    table: SubscriptionMetrics,
     key: u64,
 }
 
-impl Drop for DeliveryCounts {
+impl Drop for WorkerCounters {
     fn drop(&mut self) {
         self.table.lock().by_key.remove(&self.key);
     }
 }
 
-impl DeliveryCountTable {
+impl SubscriptionMetrics {
     /// Creates an empty table, and exports up to `subscriptions_max` of its subscriptions through `registry`.
     pub(crate) fn register(registry: &mut Registry, subscriptions_max: usize) -> Self {
         let table = Self::default();
@@ -59,7 +61,7 @@ impl DeliveryCountTable {
     }
 
     /// Returns new counters for the worker of a subscription.
-    pub(crate) fn add(&self, topic: &TopicName, consumer: &ConsumerName) -> DeliveryCounts {
+    pub(crate) fn add(&self, topic: &TopicName, consumer: &ConsumerName) -> WorkerCounters {
         let counters: [Counter; SERIES.len()] = Default::default();
         let names = Arc::new((topic.clone(), consumer.clone()));
         let mut entries = self.lock();
@@ -67,7 +69,15 @@ impl DeliveryCountTable {
         let key = entries.last_key;
         entries.by_key.insert(key, (names, counters.clone()));
         let [dead_letters, ttl_expired, redeliveries, filtered] = counters;
-        DeliveryCounts { redeliveries, dead_letters, filtered, ttl_expired, table: self.clone(), key }
+        WorkerCounters {
+            redeliveries,
+            dead_letters,
+            filtered,
+            ttl_expired,
+            started_at: Instant::now(),
+            table: self.clone(),
+            key,
+        }
     }
 
     /// Writes the counters of the subscriptions with the highest counts, compared in the order of [`SERIES`].
@@ -114,9 +124,9 @@ mod tests {
     #[test]
     fn only_subscriptions_with_most_failures_have_series() {
         let mut registry = Registry::default();
-        let table = DeliveryCountTable::register(&mut registry, 2);
+        let table = SubscriptionMetrics::register(&mut registry, 2);
         let topic = TopicName::new("t").unwrap();
-        let mut workers: Vec<DeliveryCounts> =
+        let mut workers: Vec<WorkerCounters> =
             (0..50_000).map(|n| table.add(&topic, &ConsumerName::new(format!("c{n}")).unwrap())).collect();
         workers[7].redeliveries.inc_by(5);
         workers[40_000].redeliveries.inc_by(9);

@@ -22,10 +22,10 @@ use trunkline_types::limits::TOKENS_MAX;
 use trunkline_wire::status::to_message;
 use trunkline_wire::{Status, v1};
 
+use crate::calls::decoded::AckOp;
 use crate::calls::validate;
 use crate::consuming::{DeliveryHandler, Subscriber};
 use crate::error::{PopError, invalid};
-use crate::worker::commands::AckOp;
 
 /// Timeout of one ack batch. After it, the batch's tokens are reported as failed.
 const ACK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,11 +13,11 @@ use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::PausedStream;
 use trunkline_wire::v1;
 
+use crate::calls::decoded::AckOp;
 use crate::calls::validate;
 use crate::consuming::{DeliveryHandler, Subscriber, is_full};
 use crate::error::{PopError, invalid};
 use crate::reading::ReadHandler;
-use crate::worker::commands::AckOp;
 use crate::worker::diagnosis::{encode_credit, encode_origin, origin_of};
 
 /// How long one pop or read waits for a message.

@@ -1,0 +1,52 @@
+//! Decides when a worker drops its cached messages, and when it is idle.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use trunkline_delivery::dispatcher::Dispatcher;
+
+use super::context::WorkerContext;
+use crate::stores::memory::{CachedMessage, MemoryReservation};
+
+/// Cached messages are evicted after this long without a call.
+const EVICT_AFTER: Duration = Duration::from_secs(15);
+
+/// Tracks how recently a subscription was used, and the memory that its cached messages take.
+pub(super) struct Eviction {
+    last_call: Instant,
+    /// Whether the last call came [`EVICT_AFTER`] or more after the one before. The next probably will too,
+    /// so caching is pointless.
+    is_rarely_called: bool,
+    reservation: MemoryReservation,
+}
+
+impl Eviction {
+    pub(super) fn new(context: &WorkerContext) -> Self {
+        Self { last_call: Instant::now(), is_rarely_called: false, reservation: context.memory.reservation() }
+    }
+
+    pub(super) fn last_call(&self) -> Instant {
+        self.last_call
+    }
+
+    pub(super) fn record_call(&mut self) {
+        self.is_rarely_called = self.last_call.elapsed() >= EVICT_AFTER;
+        self.last_call = Instant::now();
+    }
+
+    /// Returns when the cached messages are evicted or, if there are none, when the worker counts as idle.
+    pub(super) fn due(&self, context: &WorkerContext) -> Instant {
+        self.last_call + if self.reservation.bytes() > 0 { EVICT_AFTER } else { context.idle_timeout }
+    }
+
+    /// Evicts the cached messages if they are of no use or the server's budget is exceeded, and records the size of the
+    /// rest.
+    pub(super) fn run(&mut self, context: &WorkerContext, dispatcher: &mut Dispatcher<CachedMessage>) {
+        let is_cache_useless =
+            self.last_call.elapsed() >= EVICT_AFTER || (self.is_rarely_called && !dispatcher.has_waiting());
+        if dispatcher.cached_bytes() > 0 && (is_cache_useless || context.memory.is_full()) {
+            dispatcher.evict();
+        }
+        self.reservation.set(dispatcher.cached_bytes());
+    }
+}
