@@ -1,17 +1,20 @@
 //! The errors of the pop service, and their gRPC statuses.
 
+mod access;
+mod delivery;
+
 use std::time::Duration;
 
 use thiserror::Error;
-use trunkline_cluster::access::{PermissionDenied, QuotaExceeded, topic_denial};
-use trunkline_delivery::dispatcher::{AckRejection, ExpiredTokens, PopRejection};
+use trunkline_delivery::dispatcher::{AckRejection, PopRejection};
 use trunkline_delivery::filter::FilterError;
-use trunkline_ports::Authentication;
-use trunkline_types::access::TopicPrefix;
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::{Code, Status};
+
+pub(crate) use access::AccessError;
+pub(crate) use delivery::{DeliveryError, by_token};
 
 /// An error that prevents the pop service from starting.
 #[derive(Debug, Error)]
@@ -21,13 +24,7 @@ pub enum StartError {
     Options(&'static str),
 }
 
-/// The `ErrorInfo` metadata key of `DELIVERY_EXPIRED` that lists the indexes of the expired tokens.
-const EXPIRED: &str = "expired";
-/// Like [`EXPIRED`], for the tokens whose extension has failed with `PROCESSING_TIME_EXCEEDED`.
-const EXCEEDED: &str = "exceeded";
 const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
-/// The suggested delay after [`PopError::SubscriptionQuota`].
-const SUBSCRIPTION_QUOTA_DELAY: Duration = Duration::from_secs(60);
 
 /// The reason why a call failed. Its `Display` text is the message that the client receives.
 #[derive(Debug, Error)]
@@ -42,24 +39,9 @@ pub(crate) enum PopError {
     OutOfRange { field: &'static str, id: MessageId, highest: MessageId },
 
     #[error(transparent)]
-    Denied(Box<PermissionDenied>),
-    /// The message does not name the topic, because the caller did not.
-    #[error(
-        "{0} does not have the consume or manage permission on the topic of {1}; see `trunkline acl grant`"
-    )]
-    GlobalNameDenied(Authentication, ConsumerName),
-    /// The permission was revoked during the call, which may have had an effect.
+    Access(#[from] AccessError),
     #[error(transparent)]
-    Revoked(Box<PermissionDenied>),
-    #[error("{0} does not have a permission on any topic; see `trunkline acl grant`")]
-    NoGrants(Authentication),
-    #[error(transparent)]
-    QuotaExceeded(Box<QuotaExceeded>),
-    #[error(
-        "the topics with the prefix \"{prefix}\" have reached their quota of {limit} subscriptions; delete a \
-         subscription, or see `trunkline quota set`"
-    )]
-    SubscriptionQuota { prefix: TopicPrefix, limit: u64 },
+    Delivery(#[from] DeliveryError),
 
     #[error("there is no topic {0}")]
     NoTopic(TopicName),
@@ -91,49 +73,6 @@ pub(crate) enum PopError {
     /// A change lost too many races with concurrent changes. The call had no effect.
     #[error("the subscription is being changed concurrently; retry")]
     Contended,
-
-    #[error("a newer Pop with the same client ID replaced this one; send one Pop at a time per client ID")]
-    Replaced,
-    #[error(
-        "{count} ack tokens have expired (first: tokens[{first}], message {id}): the message was redelivered or already \
-         acknowledged, the subscription was moved by a seek or re-created, or another principal received the token. \
-         The other tokens were accepted",
-        count = .0.indexes.len(),
-        first = .0.indexes[0],
-        id = .0.id
-    )]
-    TokensExpired(ExpiredTokens),
-    /// Like [`Self::TokensExpired`], for one token of a Consume stream.
-    #[error(
-        "the token is no longer valid: its message was delivered again or acknowledged, the subscription was moved \
-         by a seek or re-created, or another principal received the token; do not retry"
-    )]
-    TokenExpired,
-    /// Holds indexes of tokens. Both lists are empty in the error for one token of a Consume stream.
-    #[error(
-        "the ack deadline was extended only up to the subscription's processing_time_max; acknowledge the message \
-         before then, or raise that option"
-    )]
-    ProcessingTimeExceeded { exceeded: Vec<usize>, expired: Vec<usize> },
-    /// Holds the name of the field with the token. The call had no effect.
-    #[error(
-        "{0} belongs to another subscription, or to a topic that was deleted and re-created: its message can no \
-         longer be acknowledged; discard this token"
-    )]
-    ForeignToken(String),
-    /// Holds the index of the token. The Pop had no effect.
-    #[error("ack_tokens[{0}] was received by another principal, or has been altered; discard this token")]
-    OtherPrincipalsToken(usize),
-    #[error(
-        "a commit must succeed before more messages are delivered, and no quorum of the subscription's position \
-         group could be reached within the deadline"
-    )]
-    PopUncommitted,
-    #[error(
-        "the acknowledgement or delay was not committed within the deadline; it may still be committed, and a \
-         retry is safe"
-    )]
-    AckUncommitted,
 
     #[error("this pop server is shutting down, or its datacenter has been removed: try another")]
     Draining,
@@ -194,8 +133,8 @@ impl PopError {
     /// Converts a dispatcher's rejection of a Pop. Returns `None` if another server is now the dispatcher.
     pub(crate) fn from_pop_rejection(rejection: PopRejection) -> Option<Self> {
         Some(match rejection {
-            PopRejection::Replaced => Self::Replaced,
-            PopRejection::Uncommitted => Self::PopUncommitted,
+            PopRejection::Replaced => DeliveryError::Replaced.into(),
+            PopRejection::Uncommitted => DeliveryError::PopUncommitted.into(),
             PopRejection::Unreadable => Self::StoresUnreadable,
             PopRejection::Corrupt(id) => Self::Corrupt(id),
             PopRejection::TooManyWaiting => {
@@ -208,11 +147,11 @@ impl PopError {
     /// Like [`Self::from_pop_rejection`], for an ack, nack, release or deadline extension.
     pub(crate) fn from_ack_rejection(rejection: AckRejection) -> Option<Self> {
         Some(match rejection {
-            AckRejection::Expired(expired) => Self::TokensExpired(expired),
+            AckRejection::Expired(expired) => DeliveryError::TokensExpired(expired).into(),
             AckRejection::ProcessingTimeExceeded { exceeded, expired } => {
-                Self::ProcessingTimeExceeded { exceeded, expired }
+                DeliveryError::ProcessingTimeExceeded { exceeded, expired }.into()
             }
-            AckRejection::Uncommitted => Self::AckUncommitted,
+            AckRejection::Uncommitted => DeliveryError::AckUncommitted.into(),
             AckRejection::TooManyWaiting => {
                 Self::Overloaded("too many acks are waiting on this subscription")
             }
@@ -220,25 +159,11 @@ impl PopError {
         })
     }
 
-    /// Splits the error of a call with `count` tokens into errors for single tokens, each with the indexes of the tokens
-    /// that it applies to, in ascending order. The original error may list every rejected token, so repeating it for
-    /// each of them would exceed 4 MiB.
-    pub(crate) fn by_token(&self, count: usize) -> Vec<(Status, Vec<usize>)> {
-        let error = self.to_status();
-        let listed = |key, single: Self| {
-            let indexes = status::metadata_of(&error, key)?;
-            Some((single.to_status(), indexes.split(',').filter_map(|index| index.parse().ok()).collect()))
-        };
-        let exceeded = Self::ProcessingTimeExceeded { exceeded: Vec::new(), expired: Vec::new() };
-        let errors =
-            Vec::from_iter(listed(EXPIRED, Self::TokenExpired).into_iter().chain(listed(EXCEEDED, exceeded)));
-        if errors.is_empty() { vec![(error, (0..count).collect())] } else { errors }
-    }
-
     /// Returns whether an outdated topic ID could have caused the error.
     pub(crate) fn suggests_stale_topic_id(&self) -> bool {
         match self {
-            Self::NotSubscribed(..) | Self::TokensExpired(_) | Self::ForeignToken(_) => true,
+            Self::NotSubscribed(..)
+            | Self::Delivery(DeliveryError::TokensExpired(_) | DeliveryError::ForeignToken(_)) => true,
             _ => self.is_rpc_with(reason::NOT_SUBSCRIBED) || self.is_rpc_with(reason::DELIVERY_EXPIRED),
         }
     }
@@ -259,11 +184,8 @@ impl PopError {
         match self {
             Self::Invalid { field, problem } => status::invalid(field, problem),
             Self::OutOfRange { .. } => Status::out_of_range(message),
-            Self::Denied(denied) => topic_denial(&denied.topic, message),
-            Self::NoGrants(_) | Self::GlobalNameDenied(..) => status::permission_denied(message),
-            Self::Revoked(denied) => status::maybe_stored(&topic_denial(&denied.topic, message)),
-            Self::QuotaExceeded(exceeded) => status::quota_exceeded(message, exceeded.retry_after),
-            Self::SubscriptionQuota { .. } => status::quota_exceeded(message, SUBSCRIPTION_QUOTA_DELAY),
+            Self::Access(error) => error.to_status(),
+            Self::Delivery(error) => error.to_status(),
             Self::NoTopic(_)
             | Self::TopicDeleted
             | Self::TopicRecreated(..)
@@ -273,20 +195,6 @@ impl PopError {
             Self::NotSubscribed(..) => status::failed_precondition(reason::NOT_SUBSCRIBED, message),
             Self::NotRestoring(_) => status::failed_precondition(reason::REFUSED, message),
             Self::Contended | Self::Stale(_) => status::unavailable(reason::STALE, message),
-            Self::Replaced => status::failed_precondition(reason::REPLACED, message),
-            Self::TokensExpired(expired) => with_indexes(
-                status::failed_precondition(reason::DELIVERY_EXPIRED, message),
-                EXPIRED,
-                &expired.indexes,
-            ),
-            Self::ProcessingTimeExceeded { exceeded, expired } => {
-                let error = status::failed_precondition(reason::PROCESSING_TIME_EXCEEDED, message);
-                with_indexes(with_indexes(error, EXCEEDED, exceeded), EXPIRED, expired)
-            }
-            Self::TokenExpired | Self::ForeignToken(_) | Self::OtherPrincipalsToken(_) => {
-                status::failed_precondition(reason::DELIVERY_EXPIRED, message)
-            }
-            Self::PopUncommitted | Self::AckUncommitted => status::unavailable(reason::NO_QUORUM, message),
             Self::Draining => status::not_stored(&status::unavailable(reason::DRAINING, message)),
             Self::Overloaded(_) | Self::ConnectionFull => status::overloaded(message, OVERLOAD_DELAY),
             // `UNAVAILABLE` makes clients retry at another server instead of waiting for this one.
@@ -305,12 +213,6 @@ impl PopError {
             Self::Rpc(error) => error.clone(),
         }
     }
-}
-
-/// Lists `indexes` under `key` in the error's metadata, unless there are none.
-fn with_indexes(error: Status, key: &str, indexes: &[usize]) -> Status {
-    let indexes: Vec<String> = indexes.iter().map(ToString::to_string).collect();
-    if indexes.is_empty() { error } else { status::with_metadata(&error, key, indexes.join(",")) }
 }
 
 impl From<PopError> for Status {

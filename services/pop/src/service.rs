@@ -32,7 +32,7 @@ use crate::calls::validate;
 use crate::consuming::stream::ConsumeHandler;
 use crate::consuming::{DeliveryHandler, Subscriber};
 use crate::dead_letters::RedriveHandler;
-use crate::error::PopError;
+use crate::error::{AccessError, PopError};
 use crate::metrics::Metrics;
 use crate::positions::SubscriptionKey;
 use crate::positions::change::SubscriptionChange;
@@ -155,7 +155,7 @@ impl PopService for PopServer {
         let pop = async {
             if let Err(exceeded) = self.access.check_rate(caller) {
                 self.deliveries.ack_rejected_pop(&subscriber, &request.ack_tokens, deadline).await;
-                return Err(exceeded);
+                return Err(exceeded.into());
             }
             self.access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
             if validate::is_anonymous(&request) {
@@ -253,7 +253,7 @@ impl PopService for PopServer {
         let stored = self.subscriptions.find_global(&consumer, deadline).await?;
         let topic = validate::topic(&stored.topic)?;
         check(&topic)
-            .map_err(|_| PopError::GlobalNameDenied(caller.authentication.clone(), consumer.clone()))?;
+            .map_err(|_| AccessError::GlobalNameDenied(caller.authentication.clone(), consumer.clone()))?;
         if request.without_status {
             return Ok(v1::GetSubscriptionResponse { subscription: Some(to_public(&stored)), status: None });
         }

@@ -23,7 +23,7 @@ use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::{status, v1};
 
 use crate::calls::access::AccessControl;
-use crate::error::PopError;
+use crate::error::{AccessError, PopError};
 use crate::metrics::Metrics;
 use crate::positions::ownership::dead_letter_owner_name;
 use crate::positions::{
@@ -240,7 +240,7 @@ impl SubscriptionHandler {
         match reached(&existing) {
             Some((prefix, limit)) if !exists => {
                 self.metrics.quota_rejections.inc();
-                Err(PopError::SubscriptionQuota { prefix: prefix.clone(), limit: *limit })
+                Err(AccessError::SubscriptionQuota { prefix: prefix.clone(), limit: *limit }.into())
             }
             _ => Ok(Some(lock)),
         }

@@ -12,7 +12,7 @@ use trunkline_types::access::{Permission, PrincipalQuota};
 use trunkline_types::limits::POP_BYTES_MAX;
 use trunkline_wire::v1;
 
-use crate::error::PopError;
+use crate::error::{AccessError, PopError};
 use crate::stores::memory::content_bytes;
 
 /// How often a paused stream checks whether its quota has been raised.
@@ -38,8 +38,10 @@ impl AccessControl {
         caller: &Caller,
         permission: Permission,
         topic: &TopicName,
-    ) -> Result<(), PopError> {
-        self.authorizer.check(caller, permission, topic).map_err(|denied| PopError::Denied(Box::new(denied)))
+    ) -> Result<(), AccessError> {
+        self.authorizer
+            .check(caller, permission, topic)
+            .map_err(|denied| AccessError::Denied(Box::new(denied)))
     }
 
     /// Checks that `caller` has the admin permission.
@@ -63,7 +65,7 @@ impl AccessControl {
             // The revocation comes first, so that a message that arrives at the same time is not returned.
             biased;
             denied = self.authorizer.revoked(caller, Permission::Consume, topic) => {
-                Err(PopError::Revoked(Box::new(denied)))
+                Err(AccessError::Revoked(Box::new(denied)).into())
             }
             result = call => result,
         }
@@ -73,25 +75,25 @@ impl AccessControl {
     /// with another.
     ///
     /// # Errors
-    /// [`PopError::NoGrants`] if the caller has no permission on any topic.
-    pub(crate) fn listable_prefixes(&self, caller: &Caller) -> Result<Vec<String>, PopError> {
+    /// [`AccessError::NoGrants`] if the caller has no permission on any topic.
+    pub(crate) fn listable_prefixes(&self, caller: &Caller) -> Result<Vec<String>, AccessError> {
         let policy = &self.ctx.map().policy;
         match &caller.authentication {
             Authentication::Disabled => Ok(vec![String::new()]),
             Authentication::Principal(principal) if policy.has_permissions(principal) => {
                 Ok(policy.subscription_prefixes(principal).into_iter().map(String::from).collect())
             }
-            other => Err(PopError::NoGrants(other.clone())),
+            other => Err(AccessError::NoGrants(other.clone())),
         }
     }
 
     /// Counts a stream of `caller` as open until the permit is dropped.
-    pub(crate) fn open_stream(&self, caller: &Caller) -> Result<StreamPermit, PopError> {
+    pub(crate) fn open_stream(&self, caller: &Caller) -> Result<StreamPermit, AccessError> {
         self.quotas.open_stream(caller).map_err(|exceeded| self.reject(exceeded))
     }
 
     /// Checks that the rate quota of `caller` allows it to receive messages now.
-    pub(crate) fn check_rate(&self, caller: &Caller) -> Result<(), PopError> {
+    pub(crate) fn check_rate(&self, caller: &Caller) -> Result<(), AccessError> {
         self.quotas.check(caller).map_err(|exceeded| self.reject(exceeded))
     }
 
@@ -141,8 +143,8 @@ impl AccessControl {
         self.quotas.charge_bytes(caller, bytes as u64);
     }
 
-    fn reject(&self, exceeded: QuotaExceeded) -> PopError {
+    fn reject(&self, exceeded: QuotaExceeded) -> AccessError {
         self.quota_rejections.inc();
-        PopError::QuotaExceeded(Box::new(exceeded))
+        AccessError::QuotaExceeded(Box::new(exceeded))
     }
 }

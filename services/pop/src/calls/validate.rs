@@ -20,7 +20,7 @@ use trunkline_wire::convert::{duration, timestamp};
 use trunkline_wire::v1;
 
 use crate::calls::decoded::PopCall;
-use crate::error::{PopError, invalid};
+use crate::error::{DeliveryError, PopError, invalid};
 use crate::positions::SubscriptionKey;
 
 pub(crate) fn topic(name: &str) -> Result<TopicName, PopError> {
@@ -167,7 +167,7 @@ pub(crate) fn tokens(field: &str, tokens: &[Bytes], key: &SubscriptionKey) -> Re
 /// Decodes a token and compares its subscription checksum with `check`.
 pub(crate) fn token(field: impl Fn() -> String, bytes: &[u8], check: u32) -> Result<Token, PopError> {
     let token = Token::decode(bytes).map_err(|problem| invalid(field(), problem.to_string()))?;
-    if token.check() == check { Ok(token) } else { Err(PopError::ForeignToken(field())) }
+    if token.check() == check { Ok(token) } else { Err(DeliveryError::ForeignToken(field()).into()) }
 }
 
 /// Validates a Seek. Returns the subscription's names and the target position.

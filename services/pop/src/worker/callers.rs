@@ -14,7 +14,7 @@ use trunkline_wire::v1;
 
 use super::reply::Reply;
 use crate::calls::decoded::{AckCall, PopCall};
-use crate::error::PopError;
+use crate::error::DeliveryError;
 use crate::stores::memory::CachedMessage;
 
 /// Reply channels of a worker's pending calls, by call number. A caller may cancel at any time.
@@ -52,7 +52,7 @@ impl PendingCalls {
             let is_foreign =
                 |token: &mut Token| !self.token_key.unbind(token, principal) && token.instance() == instance;
             if let Some(index) = call.ack_tokens.iter_mut().position(is_foreign) {
-                drop(reply.send(Reply::Rejected(PopError::OtherPrincipalsToken(index))));
+                drop(reply.send(Reply::Rejected(DeliveryError::OtherPrincipalsToken(index).into())));
                 return None;
             }
         }

@@ -25,7 +25,7 @@ use trunkline_wire::{Status, v1};
 use crate::calls::decoded::AckOp;
 use crate::calls::validate;
 use crate::consuming::{DeliveryHandler, Subscriber};
-use crate::error::{PopError, invalid};
+use crate::error::{PopError, by_token, invalid};
 
 /// Timeout of one ack batch. After it, the batch's tokens are reported as failed.
 const ACK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -222,7 +222,8 @@ fn apply_batch(
                 .run_ack_op(&subscriber, Instant::now() + ACK_TIMEOUT, |_| Ok(make_op(tokens.clone())))
                 .await
         };
-        let rejections = outcome.err().map(|error| error.by_token(bytes.len())).unwrap_or_default();
+        let rejections =
+            outcome.err().map(|error| by_token(error.to_status(), bytes.len())).unwrap_or_default();
         let mut acked = Vec::with_capacity(if is_ack { bytes.len() } else { 0 });
         for (index, token) in bytes.into_iter().enumerate() {
             match rejections.iter().find(|(_, indexes)| indexes.binary_search(&index).is_ok()) {

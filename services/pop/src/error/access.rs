@@ -1,0 +1,50 @@
+//! The errors of permission checks and quotas.
+
+use std::time::Duration;
+
+use thiserror::Error;
+use trunkline_cluster::access::{PermissionDenied, QuotaExceeded, topic_denial};
+use trunkline_ports::Authentication;
+use trunkline_types::ConsumerName;
+use trunkline_types::access::TopicPrefix;
+use trunkline_wire::{Status, status};
+
+/// The suggested delay after [`AccessError::SubscriptionQuota`].
+const SUBSCRIPTION_QUOTA_DELAY: Duration = Duration::from_secs(60);
+
+/// The reason why the access policy rejects a call.
+#[derive(Debug, Error)]
+pub(crate) enum AccessError {
+    #[error(transparent)]
+    Denied(Box<PermissionDenied>),
+    /// The message does not name the topic, because the caller did not.
+    #[error(
+        "{0} does not have the consume or manage permission on the topic of {1}; see `trunkline acl grant`"
+    )]
+    GlobalNameDenied(Authentication, ConsumerName),
+    /// The permission was revoked during the call, which may have had an effect.
+    #[error(transparent)]
+    Revoked(Box<PermissionDenied>),
+    #[error("{0} does not have a permission on any topic; see `trunkline acl grant`")]
+    NoGrants(Authentication),
+    #[error(transparent)]
+    QuotaExceeded(Box<QuotaExceeded>),
+    #[error(
+        "the topics with the prefix \"{prefix}\" have reached their quota of {limit} subscriptions; delete a \
+         subscription, or see `trunkline quota set`"
+    )]
+    SubscriptionQuota { prefix: TopicPrefix, limit: u64 },
+}
+
+impl AccessError {
+    pub(super) fn to_status(&self) -> Status {
+        let message = self.to_string();
+        match self {
+            Self::Denied(denied) => topic_denial(&denied.topic, message),
+            Self::NoGrants(_) | Self::GlobalNameDenied(..) => status::permission_denied(message),
+            Self::Revoked(denied) => status::maybe_stored(&topic_denial(&denied.topic, message)),
+            Self::QuotaExceeded(exceeded) => status::quota_exceeded(message, exceeded.retry_after),
+            Self::SubscriptionQuota { .. } => status::quota_exceeded(message, SUBSCRIPTION_QUOTA_DELAY),
+        }
+    }
+}
