@@ -10,19 +10,11 @@ OPTIMIZED := $(CARGO_TARGET_DIR)/$(OPTIMIZED_PROFILE)/trunkline
 TEST := TRUNKLINE_BIN="$(BINARY)" cargo test --locked
 # The optimized simulator takes minutes to compile and runs about three times as fast.
 SIMULATE := cargo run --locked $(if $(filter dev,$(PROFILE)),,--release) -p trunkline-simulation
-BENCH := "$(CARGO_TARGET_DIR)/dist/trunkline-bench" --binary "$(OPTIMIZED)"
-# A run with another duration or rate is a trial, and its results are not saved.
-BENCH_ARGS = $(if $(CASES),--cases $(CASES)) $(if $(RATE),--rate $(RATE)) $(if $(DURATION),--duration $(DURATION)) \
-	$(if $(DURATION)$(RATE),,--save docs/benchmarks)
+BENCH = "$(CARGO_TARGET_DIR)/dist/trunkline-bench" --binary "$(or $(BIN),$(OPTIMIZED))"
 # Runs Cargo in one of the separate workspaces. Usage: $(call OTHER_CARGO,SUBCOMMAND,DIRECTORY).
 OTHER_CARGO = CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)/compare" CARGO_BUILD_BUILD_DIR="$(CARGO_TARGET_DIR)/compare/build" \
 	cargo $(1) --locked --manifest-path $(2)/Cargo.toml
 COMPARE_CARGO = $(call OTHER_CARGO,$(1),tools/compare)
-COMPARE = "$(CARGO_TARGET_DIR)/compare/release/trunkline-compare" --binary "$(or $(BIN),$(OPTIMIZED))"
-# A run with other binaries or another schedule is a trial, and its results are not saved.
-COMPARE_ARGS = $(if $(CASES),--cases $(CASES)) $(if $(RUNS),--runs $(RUNS)) $(if $(DURATION),--duration $(DURATION)) \
-	$(if $(filter-out 3,$(RUNS))$(DURATION)$(BIN)$(BASELINE),,--save docs/benchmarks) $(ARGS)
-BASELINE_COMMIT = $(or $(BASELINE),ef244c7)
 # The protocols of the last release, against which `buf breaking` checks proto/.
 PROTO_BASELINE := tests/lint/proto-baseline.binpb
 
@@ -33,9 +25,8 @@ SEEDS ?= 200
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build build-optimized run install dist clean image up smoke drill three-machines down test test-api test-slow \
-	test-all chaos soak test-kubernetes sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts build-bench \
-	build-compare build-google-rust test-compare compare bench-baseline bench bench-full-load bench-security bench-storage \
-	bench-delays bench-google-pubsub profile plan verify-plan reference proto-baseline faults picture
+	test-all chaos soak test-kubernetes sim mutants fuzz verify format lint clippy doc tidy manifests deny advisories alerts \
+	build-google-rust test-compare bench profile plan reference proto-baseline faults picture
 
 help:
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-19s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -111,7 +102,7 @@ test-all: test test-api test-slow test-compare alerts sim ## Run `test`, `test-a
 chaos: build ## Run real processes under load and random faults, as root, and check what the clients saw (MINUTES=2 SEED=n)
 	TRUNKLINE_BIN="$(BINARY)" tests/chaos/run --minutes $(or $(MINUTES),2) $(if $(SEED),--seed $(SEED))
 
-soak: $(if $(BIN),,build-optimized) ## Compress 100 days of storage into an hour, and update docs/benchmarks (MINUTES=5: a trial; BIN=path)
+soak: $(if $(BIN),,build-optimized) ## Compress 100 days of storage into an hour (MINUTES=5: a trial; BIN=path)
 	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run soak $(if $(MINUTES),--minutes $(MINUTES)) $(ARGS)
 
 test-kubernetes: build ## Run the Helm chart on a local Kubernetes node, as root: delete pods and upgrade under load (FROM=earlier binary)
@@ -176,48 +167,17 @@ alerts: ## Test the alerting rules, if promtool is installed (`deploy/setup prom
 
 ##@ Benchmarks and capacity
 
-build-bench: build-optimized
-	@deploy/build bench
+bench: $(if $(BIN),,build-optimized) ## Measure for an hour, and update the published figures (CASES=light,nats; with BASELINE=commit, BIN=path or ARGS=--help: only print)
+	@deploy/setup venv && deploy/build bench
+	$(BENCH) $(if $(CASES),--cases $(CASES)) $(if $(BASELINE),--baseline $(BASELINE)) $(if $(BASELINE)$(BIN)$(ARGS),$(ARGS),--save)
 
-bench: build-bench ## Run the benchmarks and update docs/benchmarks (CASES=local-real,idle; DURATION=5s: a trial that changes no file)
-	$(BENCH) suite $(BENCH_ARGS)
-	$(if $(CASES)$(RATE),,$(MAKE) bench-baseline)
-
-build-compare: $(if $(BIN),,build-optimized)
-	@$(call COMPARE_CARGO,build) --release
-
-compare: build-compare ## Compare with NATS, and update docs/benchmarks (CASES=light,sweep; RUNS=1 DURATION=2s BIN=path: a trial)
-	@deploy/setup venv
-	$(COMPARE) nats $(COMPARE_ARGS)
-
-bench-baseline: build-compare ## The same against an earlier commit; part of `make bench` (CASES=drain,idle BASELINE=commit BASELINE_BIN=path)
-	baseline="$(or $(BASELINE_BIN),$$(tools/build-baseline $(BASELINE_COMMIT)))" && \
-		$(COMPARE) baseline --baseline-commit $(BASELINE_COMMIT) --baseline-binary "$$baseline" $(COMPARE_ARGS)
-
-bench-full-load: build-bench ## Like `bench`, for the full planned load, 40 minutes (CASES=full-real; DURATION=90s RATE=900: a trial)
-	$(BENCH) full-load $(BENCH_ARGS)
-
-bench-security: build-bench ## Compare the CPU time per message with and without TLS and authentication (DURATION=5s: a trial)
-	$(BENCH) security $(if $(DURATION),--duration $(DURATION))
-
-bench-storage: $(if $(BIN),,build-optimized) ## Measure a store of 20 GB: start, cold reads, refill, reclaiming (GB=1: a trial; BIN=path)
-	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run large_store $(if $(GB),--gb $(GB)) $(ARGS)
-
-bench-delays: $(if $(BIN),,build-optimized) ## Measure delayed delivery: lateness, and a million waiting messages (BIN=path)
-	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run delays $(ARGS)
-
-bench-google-pubsub: $(if $(BIN),,build-optimized) ## Compare the CPU time per message of the Google and the native API (BIN=path)
-	TRUNKLINE_BIN="$(or $(BIN),$(OPTIMIZED))" tests/soak/run google_pubsub $(ARGS)
-
-profile: build-bench ## Profile the full load with perf, as root, and draw target/profile.svg
-	@deploy/setup perf flamegraph pgrep python3
+profile: $(if $(BIN),,build-optimized) ## Profile the full load with perf, as root, and draw target/profile.svg
+	@deploy/setup perf flamegraph pgrep python3 && deploy/build bench
 	tools/profile $(BENCH)
 
 plan: ## Calculate the machines that a load needs (ARGS="--what-if retention=365d --model trunkline")
-	@cargo run --quiet --locked -p trunkline-capacity -- $(ARGS)
-
-verify-plan: build-bench ## Compare the plan with a run of its load, scaled to this machine (DURATION=5s: a trial that changes no file)
-	$(BENCH) verify-plan $(if $(DURATION),--duration $(DURATION),--page docs/capacity.md)
+	@cargo build --quiet --locked -p trunkline-capacity -p trunkline-workspace-hack
+	@"$(CARGO_TARGET_DIR)/debug/plan" $(ARGS)
 
 ##@ Generated files
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use clap::{Subcommand, ValueEnum};
+use clap::ValueEnum;
 
 use crate::emit::{self, Platform};
 use crate::error::PlanError;
@@ -20,16 +20,12 @@ pub const EXAMPLES: &str = "Examples:
   plan --what-if retention=365d,size=20kB    # a key of the inputs, or a unique suffix of one
   plan --inputs my.toml --output plan        # writes plan/plan.md, plan.json and charts
   plan --emit kubernetes                     # values for the Helm chart
-  plan measure                               # updates capacity/measured.toml after `make bench`
 
 capacity/inputs.toml has the default inputs; docs/capacity.md explains how to read the plan.";
 
 /// The planner's command-line arguments.
 #[derive(Clone, Debug, clap::Args)]
-#[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
-    #[command(subcommand)]
-    command: Option<Command>,
     /// Show only this model, with the formula of each line
     #[arg(long, value_enum)]
     model: Option<Model>,
@@ -64,33 +60,11 @@ enum Model {
     Trunkline,
 }
 
-#[derive(Clone, Debug, Subcommand)]
-enum Command {
-    /// Derive the plan's measured constants from the results of `make bench`
-    Measure(Measure),
-}
-
-#[derive(Clone, Debug, clap::Args)]
-struct Measure {
-    /// The results file written by `make bench`
-    #[arg(long, value_name = "FILE", default_value = "docs/benchmarks/results.json")]
-    results: PathBuf,
-    /// Write the constants to this file
-    #[arg(long, value_name = "FILE", default_value = measured::DEFAULT.0)]
-    measured: PathBuf,
-    /// A description of the benchmark machine [default: its number of cores]
-    #[arg(long, value_name = "TEXT")]
-    machine: Option<String>,
-}
-
 /// Runs the command and prints its output to `out`.
 ///
 /// # Errors
 /// See [`PlanError`].
 pub fn run(args: &Args, out: &mut dyn Write) -> Result<(), PlanError> {
-    if let Some(Command::Measure(measure)) = &args.command {
-        return measure.run(out);
-    }
     let (file, text) = read_or_default(args.inputs.as_deref(), inputs::DEFAULT)?;
     let inputs = Inputs::read(&file, &text, &args.what_if)?;
     let (file, text) = read_or_default(args.measured.as_deref(), measured::DEFAULT)?;
@@ -109,15 +83,6 @@ pub fn run(args: &Args, out: &mut dyn Write) -> Result<(), PlanError> {
     };
     out.write_all(text.as_bytes())?;
     Ok(out.flush()?)
-}
-
-impl Measure {
-    fn run(&self, out: &mut dyn Write) -> Result<(), PlanError> {
-        let (file, results) = read_or_default(Some(&self.results), ("", ""))?;
-        let constants = measured::from_results(&file, &results, self.machine.as_deref())?;
-        write(&self.measured, &constants)?;
-        Ok(writeln!(out, "wrote {} from {file}", self.measured.display())?)
-    }
 }
 
 /// Returns the name and contents of `file`, or `default` if no file is given.

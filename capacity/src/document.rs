@@ -87,11 +87,6 @@ impl Document {
         Term::new(name, value.unwrap_or(1.0), unit)
     }
 
-    pub(crate) fn text(&mut self, key: &str) -> String {
-        let text = self.take(key, "a text", |value| value.as_str().map(str::to_owned));
-        text.unwrap_or_default()
-    }
-
     /// Takes a list of two to nine distinct names. Call it first, because other keys depend on the names.
     pub(crate) fn names(&mut self, key: &str) -> Vec<String> {
         let names = self.take(key, "two to nine different names, such as [\"nyc\", \"mci\"]", |value| {

@@ -10,8 +10,8 @@
 //!   `demand`. They compute with `term`, which records formulas, and `wan`, which has the latency budgets.
 //! - [`Plan`] combines both models, a growth curve and a [`FailureSimulation`].
 //! - `report` renders the plan as text, Markdown and charts. `emit` generates deployment files.
-//! - [`SampleLoad`] scales the workload down to one machine and compares the plan with the [`SampleResults`]
-//!   of a real run.
+//! - [`SampleLoad`] scales the workload down to one machine and has the [`Prediction`] that a real run is
+//!   compared with.
 //! - [`run`] implements the command line. It is the only code here that accesses files.
 
 mod command;
@@ -37,6 +37,6 @@ pub use error::PlanError;
 pub use inputs::{DEFAULT as DEFAULT_INPUTS, Inputs};
 pub use measured::Measured;
 pub use plan::{ClusterSize, GrowthPoint, Plan};
-pub use sample::{SampleLoad, SampleResults};
+pub use sample::{Prediction, SampleLoad};
 pub use sheet::{Line, Section, Worksheet};
 pub use year::{Estimate, FailureSimulation, LossEstimate, OutageEstimate};

@@ -1,4 +1,10 @@
-"""Compresses 100 days of three stores into one run. docs/benchmarks/storage.md describes the load and the checks."""
+"""Compresses 100 days of three stores into one run, and checks that their use of resources levels off.
+
+The load is about 3 MB/s to 87 topics that expire or are deleted, of which a little over 1 GB is retained. The test fails if
+a store exceeds its disk bound, a series keeps growing, a scrub finds damage, a retained message is missing or changed, a
+message expires early, or more than a fifth of the pushes are skipped. An hour needs 5 GB of disk and an otherwise idle
+machine, because RocksDB compacts at the lowest CPU priority.
+"""
 
 import collections
 import contextlib
@@ -9,7 +15,6 @@ import os
 import queue
 import random
 import re
-import shutil
 import statistics
 import subprocess
 import sys
@@ -21,12 +26,11 @@ from pathlib import Path
 
 from client import MIB, ApiError, seconds, wait_until
 from cluster import BINARY, DATACENTERS, file_sizes
-from harness import MB, PAGE, PATIENCE, Stores, argument_parser, disk_bound, log, new_cluster, payload, report, table
+from harness import MB, PATIENCE, Stores, argument_parser, disk_bound, log, new_cluster, payload
 from matplotlib.figure import Figure
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 
 DAYS = 100
-FULL_MINUTES = 60
 # The first store never restarts, so that a memory leak can show. The second restarts often, and the third is away once.
 STEADY, RESTARTED, ABSENT = STORES = [f"{datacenter}-store1" for datacenter in DATACENTERS]
 RESTART_DAYS, DELETION_DAYS, ABSENCE = 3, 3, (55, 70)
@@ -332,16 +336,15 @@ class Soak:
         self.notes.append("`trunkline scrub` found no damage on any store.")
 
     def judge(self):
-        """Returns the rows of the result table, and the failed checks."""
-        rows, failures = [], []
+        """Adds the results to the notes, and returns the failed checks."""
+        failures = []
         for (key, series), store in itertools.product(SERIES.items(), STORES):
             if store != {"start": RESTARTED, "live": STEADY}.get(key, store):
                 continue
             windows = [[value for day, value in self.points[key, store] if first <= day <= last] for first, last in (EARLY, LATE)]
             early, late = (statistics.median(values or [math.nan]) for values in windows)
             is_level = late <= GROWTH * early + series.tolerance
-            cells = [f"{value / series.unit:,.{2 if key == 'start' else 0}f}" for value in (early, late)]
-            rows.append([series.title, store, *cells, "yes" if is_level else "**no**"])
+            self.notes.append(f"{series.title} of {store}: {early / series.unit:,.2f} in days {EARLY}, {late / series.unit:,.2f} in days {LATE}.")
             failures += [] if is_level else [f"The series '{series.title}' of {store} did not level off."]
         for store in STORES:
             day, excess = max(self.points["excess", store], key=lambda point: point[1], default=(0, math.nan))
@@ -351,7 +354,7 @@ class Soak:
                 failures.append(f"The disk usage of {store} exceeded its bound by {excess / MB:.0f} MB on day {day:.0f}.")
         if self.counts["skipped"] > self.counts["pushes"] / 4:
             failures.append("More than a fifth of the pushes were skipped, because the cluster did not keep up.")
-        return rows, failures
+        return failures
 
     def plot(self, path):
         figure = Figure(figsize=(10, 11), layout="constrained")
@@ -379,7 +382,7 @@ class Soak:
 
 def main():
     parser = argument_parser(__doc__, "soak")
-    parser.add_argument("--minutes", type=float, default=FULL_MINUTES, help="a shorter run is a trial, and is not saved in docs")
+    parser.add_argument("--minutes", type=float, default=60, help="a shorter run retains less data, so its disk bound is easier to meet")
     arguments = parser.parse_args()
     if arguments.minutes < 1:
         parser.error("--minutes must be at least 1")
@@ -392,24 +395,18 @@ def main():
             # The samples up to a failure are still worth plotting.
             traceback.print_exc()
             failures.append(f"The run ended on day {min(DAYS, soak.today()):.0f}: {error!r}")
-        is_saved = arguments.minutes >= FULL_MINUTES and not failures
-        rows, failed_checks = soak.judge()
-        failures += failed_checks
+        failures += soak.judge()
         soak.plot(cluster.directory / "soak.svg")
         (cluster.directory / "samples.json").write_text(json.dumps({" ".join(key): points for key, points in soak.points.items()}))
-        if is_saved:
-            shutil.copy(cluster.directory / "soak.svg", PAGE.parent)
         counts = soak.counts
         summary = [
-            *(f"**Failed:** {failure}" for failure in failures),
+            *(f"FAILED: {failure}" for failure in failures),
             f"In {arguments.minutes:g} minutes, {counts['bytes'] / MB:,.0f} MB were pushed in {counts['pushes']:,} calls, and "
             f"{counts['skipped']:,} calls were skipped.",
             f"There were {counts['restarts']} restarts and {counts['deletions']} topic deletions.",
             *soak.notes,
         ]
-        header = ["series", "store", *(f"median of days {first} to {last}" for first, last in (EARLY, LATE)), "levels off"]
-        paragraphs = ["\n".join(f"- {line}" for line in summary), table(header, rows), "![The series of the soak test](soak.svg)"]
-        report(cluster, "make soak", paragraphs, is_saved)
+        print(*summary, sep="\n")
     return 1 if failures else 0
 
 

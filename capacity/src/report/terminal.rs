@@ -24,7 +24,7 @@ pub(crate) fn both(plan: &Plan) -> String {
         table(headings, growth, true),
         year(plan),
         "The reference totals are Google's. Derivations that its solution omits are reconstructed.\n\
-         For the formulas, use --model reference or --model trunkline. docs/capacity.md explains each line.\n"
+         For the formulas, use --model reference or --model trunkline. docs/capacity.md explains the plan.\n"
             .to_owned(),
     ]
     .join("\n")
@@ -64,7 +64,7 @@ pub(crate) fn year(plan: &Plan) -> String {
 
 const FORMULA_LEGEND: &str =
     "A name in a formula is another line, or a key of capacity/inputs.toml or capacity/measured.toml.
-docs/capacity.md lists the other names and explains each line.
+docs/capacity.md lists the other names.
 ";
 
 /// Renders one model with the formula and the note of each line.

@@ -73,59 +73,6 @@ fn output_flag_writes_all_files() {
     }
 }
 
-#[test]
-fn measure_derives_constants() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let measured = directory.path().join("measured.toml");
-    let results = root().join("capacity/tests/results.json");
-    let words = |results: &Path| {
-        format!("measure --results {} --measured {} --machine laptop", results.display(), measured.display())
-    };
-    plan(&words(&results)).expect("written");
-    let constants: toml::Table = fs::read_to_string(&measured).expect("read").parse().expect("TOML");
-    for (name, value) in [
-        ("cpu-per-pop", "\"200 µs\""),
-        ("pop-time", "\"30 ms\""),
-        ("pops-per-core", "\"3,000 /s\""),
-        ("positions-per-pop", "\"40 B\""),
-        ("disk-per-payload", "1.05"),
-        ("written-per-payload", "1.1"),
-        ("index-per-message", "\"70 B\""),
-        ("filters-per-message", "\"2 B\""),
-    ] {
-        assert_eq!(constants[name]["value"].to_string(), value, "{name}");
-        assert_eq!(constants[name]["machine"].as_str(), Some("laptop"));
-    }
-    plan(&format!("--years 1 --measured {}", measured.display())).expect("a plan");
-
-    let empty = directory.path().join("results.json");
-    fs::write(&empty, "{}").expect("written");
-    let failure = plan(&words(&empty)).expect_err("nothing was measured");
-    assert_eq!(failure.code(), 2);
-    assert!(
-        failure.to_string().ends_with("expected a run of `make bench CASES=light-unpopped`"),
-        "{failure}"
-    );
-}
-
-/// Checks that docs/capacity.md explains every line of the plan.
-#[test]
-fn every_line_is_explained() {
-    let page = fs::read_to_string(root().join("docs/capacity.md")).expect("the page");
-    for model in ["reference", "trunkline"] {
-        let text = plan(&format!("--years 1 --model {model}")).expect("a plan");
-        let names = text.lines().filter_map(|line| line.strip_prefix("  ")?.split("  ").next());
-        for name in names.filter(|name| !name.is_empty()) {
-            let name =
-                ["measured", "exercise", "hdd", "ssd"].iter().fold(name.to_owned(), |name, variant| {
-                    name.replace(&format!(", {variant} round trips"), "")
-                        .replace(&format!(" on {variant}"), " on …")
-                });
-            assert!(page.contains(&format!("| {name} |")), "docs/capacity.md does not explain {name:?}");
-        }
-    }
-}
-
 /// Checks the sample output in docs/capacity.md.
 #[test]
 fn doc_example_matches_output() {

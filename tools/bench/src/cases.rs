@@ -1,68 +1,73 @@
-//! The fixed list of benchmark cases.
+//! The benchmark cases: their loads, and the values that their tables show.
 
+use std::fmt;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
 use trunkline_cli::bench::{PayloadSizes, Subscribers};
 use trunkline_client::api::AckLevel;
 
-/// One benchmark run on its own cluster.
-#[derive(Clone, Copy, Debug)]
+use crate::metric::*;
+
+/// A benchmark that is selected, run and saved as a whole.
+#[derive(Debug)]
 pub(crate) struct Case {
     pub(crate) name: &'static str,
-    /// The description in the results table.
     pub(crate) description: &'static str,
-    /// The value of `trunkline dev --wan`.
-    pub(crate) wan: &'static str,
-    pub(crate) duration: Duration,
     pub(crate) scenario: Scenario,
+    /// The duration of each load. Zero if the amount of data determines it.
+    pub(crate) duration: Duration,
+    pub(crate) runs: u32,
+    /// The values that its table shows, in order. If this is empty, the table shows all values.
+    pub(crate) metrics: &'static [&'static str],
+    /// Whether the case runs by default and is saved.
+    pub(crate) is_published: bool,
 }
 
-impl Case {
-    /// Returns the case with `rate` pushes per second. Closed-loop cases are unchanged.
-    pub(crate) fn with_rate(self, rate: u64) -> Self {
-        let at = |workload: Workload| Workload { rate: workload.rate.map(|_| rate), ..workload };
-        let scenario = match self.scenario {
-            Scenario::Load(workload) => Scenario::Load(at(workload)),
-            Scenario::Restart(workload, node) => Scenario::Restart(at(workload), node),
-            Scenario::Outage(workload, datacenter) => Scenario::Outage(at(workload), datacenter),
-            Scenario::Replay { bytes, fresh } => Scenario::Replay { bytes, fresh: at(fresh) },
-            Scenario::Large(workload) => Scenario::Large(at(workload)),
-            scenario @ (Scenario::Idle | Scenario::Start { .. } | Scenario::Filter { .. }) => scenario,
-        };
-        Self { scenario, ..self }
-    }
-}
-
-/// The scenario that a case runs.
+/// The procedure of one measurement.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Scenario {
     Load(Workload),
-    /// Stops the named store under load after a third of the duration, and restarts it after two thirds.
-    Restart(Workload, &'static str),
-    /// Stops all nodes of the named datacenter for the second half of the duration.
-    Outage(Workload, &'static str),
-    Idle,
-    /// Fills each store with `bytes` of payload, then measures a restart after a clean stop and after a kill.
-    Start {
-        bytes: u64,
-    },
-    /// Fills each store with `bytes` of payload, using small caches. Then runs the load twice: alone, and
-    /// while readers replay the old messages.
+    /// Stops all nodes of one datacenter for the second half of the load.
+    Outage(Workload),
+    /// Applies the load to a secured cluster and to a plaintext one.
+    Security(Workload),
+    /// Applies the load alone, and during four concurrent pushes of 100 MB.
+    Large(Workload),
+    /// Fills each store with `bytes`, using small caches. Then applies the load alone, and during replays of them.
     Replay {
         bytes: u64,
         fresh: Workload,
     },
-    /// Runs the load twice: alone, and alongside four concurrent pushes of 100 MB.
-    Large(Workload),
-    /// Pushes a backlog of this many messages. Then consumes it without a filter, and with one that matches 1%.
+    /// Consumes a backlog of this many messages without a filter, and with one that matches 1%.
     Filter {
         messages: u64,
     },
+    /// Fills each store with `bytes`, and measures the disk usage and the time to restart.
+    Restart {
+        bytes: u64,
+    },
+    /// Applies the capacity plan's load, scaled to this machine, and compares the usage with the plan.
+    Plan,
+    /// Applies these loads in order to three Trunkline servers, and to three servers of each peer.
+    Comparison(&'static [NeutralLoad], &'static [Peer]),
+    /// Measures the processes that deploy/ ships: idle, and under [`DEPLOYED_LOAD`].
+    Deployed,
+    /// Runs this script of tools/bench/python.
+    Script(&'static str),
 }
 
-/// The traffic pattern of a case.
+/// Another message broker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Peer {
+    Nats,
+}
+
+/// A load of `trunkline bench` on `trunkline dev`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Workload {
+    /// The value of `trunkline dev --wan`.
+    pub(crate) wan: &'static str,
     /// Pushes per second. `None` selects a closed loop.
     pub(crate) rate: Option<u64>,
     pub(crate) sizes: PayloadSizes,
@@ -71,197 +76,247 @@ pub(crate) struct Workload {
     pub(crate) subscribers: Subscribers,
 }
 
-/// The required peak load: 5,000 topics × 10,000 messages per day × 1.25.
+/// A load of the generator in tools/compare, which treats all brokers alike.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NeutralLoad {
+    pub(crate) payload_bytes: u32,
+    pub(crate) pace: Pace,
+    /// The values that are kept.
+    pub(crate) metrics: &'static [&'static str],
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Pace {
+    PerSecond(u32),
+    InFlight(u32),
+}
+
+const fn seconds(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// The required peak rate: 5,000 topics × 10,000 messages per day × 1.25.
 const PEAK: Workload = Workload {
+    wan: "real",
     rate: Some(723),
     sizes: PayloadSizes::Fixed(5_000),
     level: AckLevel::Local,
     topics: 4,
     subscribers: Subscribers::Eager(1),
 };
-/// The highest load that the cluster accepts, with 5 kB messages.
-pub(crate) const SATURATED: Workload = Workload { rate: None, ..PEAK };
-/// A load that does not saturate a small machine, so latencies include no queueing.
+/// A load that does not saturate a small machine.
 const LIGHT: Workload = Workload { rate: Some(200), ..PEAK };
-/// The peak load with the planned topics and subscriptions: 7,230 messages popped per second, about nine per
-/// pop.
-const PLANNED: Workload = Workload {
+const SATURATED: Workload = Workload { rate: None, ..PEAK };
+/// The load that fills the stores.
+pub(crate) const FILL: Workload = Workload { subscribers: Subscribers::Eager(0), ..SATURATED };
+/// The peak rate with the planned topics and subscriptions: 7,230 messages popped per second, about nine per pop.
+const FULL: Workload = Workload {
     sizes: PayloadSizes::Uniform(5_000),
     topics: 5_000,
-    subscribers: Subscribers::Polling { count: 10_000, topics_each: 5, every: MINUTE },
+    subscribers: Subscribers::Polling { count: 10_000, topics_each: 5, every: seconds(60) },
     ..PEAK
 };
 /// The polling interval of the scaled load. A pop returns three messages on average.
-pub(crate) const POLLED_EVERY: Duration = Duration::from_secs(20);
-/// The planned load scaled to a small machine, with the same messages and subscriptions per topic.
-const SCALED: Workload = Workload {
+pub(crate) const POLLED_EVERY: Duration = seconds(20);
+/// The full load scaled to a small machine, with the same messages and subscriptions per topic.
+pub(crate) const SCALED: Workload = Workload {
     rate: Some(100),
     topics: 690,
     subscribers: Subscribers::Polling { count: 1_380, topics_each: 5, every: POLLED_EVERY },
-    ..PLANNED
+    ..FULL
 };
-/// A load without subscribers, so that Raft traffic consists of ordering only.
-const ORDER: Workload = Workload {
-    rate: Some(3_000),
-    sizes: PayloadSizes::Fixed(1_000),
-    topics: 1,
-    subscribers: Subscribers::Eager(0),
-    ..PEAK
-};
-const MIB: usize = 1 << 20;
 
-const MINUTE: Duration = Duration::from_secs(60);
-const HALF_MINUTE: Duration = Duration::from_secs(30);
-const LONG: Duration = Duration::from_secs(600);
-
-const fn load(
-    name: &'static str,
-    description: &'static str,
-    wan: &'static str,
-    duration: Duration,
-    workload: Workload,
-) -> Case {
-    Case { name, description, wan, duration, scenario: Scenario::Load(workload) }
+const fn neutral(payload_bytes: u32, pace: Pace, metrics: &'static [&'static str]) -> NeutralLoad {
+    NeutralLoad { payload_bytes, pace, metrics }
 }
 
-/// The short cases, each of which measures one aspect.
-pub(crate) const SUITE: &[Case] = &[
-    load("local-real", "723 pushes/s × 5 kB, LOCAL, 3 subscribers, real WAN", "real", MINUTE, PEAK),
-    load("local-150ms", "723 pushes/s × 5 kB, LOCAL, 3 subscribers, 150 ms WAN", "150ms", MINUTE, PEAK),
-    load("local-none", "723 pushes/s × 5 kB, LOCAL, 3 subscribers, no WAN delay", "none", MINUTE, PEAK),
-    load("light", "200 pushes/s × 5 kB, LOCAL, 3 subscribers, real WAN", "real", HALF_MINUTE, LIGHT),
-    load(
-        "light-unpopped",
-        "200 pushes/s × 5 kB, LOCAL, no subscriber, real WAN",
-        "real",
-        HALF_MINUTE,
-        Workload { subscribers: Subscribers::Eager(0), ..LIGHT },
-    ),
-    load(
+/// The light loads come first, because the heavy ones leave compactions behind.
+const COMPARED: &[NeutralLoad] = &[
+    neutral(100, Pace::PerSecond(100), &[ACK_P50, ACK_P99, RECEIVE_P50, RECEIVE_P99]),
+    neutral(100, Pace::PerSecond(200), &[ACK_P50, RECEIVE_P50]),
+    neutral(100, Pace::PerSecond(400), &[ACK_P50, RECEIVE_P50]),
+    neutral(5_000, Pace::PerSecond(723), &[ACK_P50, ACK_P99, RECEIVE_P50, RECEIVE_P99, CPU_PER_MESSAGE]),
+    neutral(5_000, Pace::InFlight(1_024), &[RECEIVED_RATE, CPU_PER_MESSAGE]),
+    neutral(100, Pace::InFlight(4_096), &[RECEIVED_RATE, CPU_PER_MESSAGE]),
+];
+/// The messages per second of [`DEPLOYED_LOAD`].
+pub(crate) const DEPLOYED_RATE: u32 = 200;
+pub(crate) const DEPLOYED_LOAD: NeutralLoad = neutral(5_000, Pace::PerSecond(DEPLOYED_RATE), &[SERVER_CORES]);
+
+const LATENCY: &[&str] = &[PUSH_P50, PUSH_P99, POP_P99, VISIBLE_P99, CPU_PER_MESSAGE, WAN_PER_PAYLOAD];
+const FULL_LOAD: &[&str] = &[
+    PUSH_P99,
+    POP_P99,
+    VISIBLE_P99,
+    POPPED_RATE,
+    FAILED,
+    REDELIVERED,
+    CPU_PER_MESSAGE,
+    PEAK_MEMORY,
+    MACHINE_BUSY,
+    MACHINE_STEAL,
+];
+
+impl Case {
+    const fn new(name: &'static str, description: &'static str, scenario: Scenario, duration_s: u64) -> Self {
+        Self {
+            name,
+            description,
+            scenario,
+            duration: seconds(duration_s),
+            runs: 1,
+            metrics: &[],
+            is_published: true,
+        }
+    }
+
+    const fn load(
+        name: &'static str,
+        description: &'static str,
+        workload: Workload,
+        duration_s: u64,
+    ) -> Self {
+        Self::new(name, description, Scenario::Load(workload), duration_s).showing(LATENCY)
+    }
+
+    const fn showing(self, metrics: &'static [&'static str]) -> Self {
+        Self { metrics, ..self }
+    }
+
+    const fn repeated(self) -> Self {
+        Self { runs: 3, ..self }
+    }
+
+    const fn unpublished(self) -> Self {
+        Self { is_published: false, ..self }
+    }
+}
+
+/// All cases, in the order in which they run. `plan` follows the cases from which the plan's constants are derived.
+static CASES: &[Case] = &[
+    Case::load("full-real", "the full load, real WAN", FULL, 600).showing(FULL_LOAD),
+    Case::load("full-150ms", "the full load, 150 ms WAN", Workload { wan: "150ms", ..FULL }, 180)
+        .showing(FULL_LOAD),
+    Case::new(
+        "full-outage",
+        "the full load, real WAN, without one datacenter in the second half",
+        Scenario::Outage(FULL),
+        180,
+    )
+    .showing(&[PUSH_P99, POP_P99, VISIBLE_REMAINING_P99, POPPED_RATE, FAILED, REDELIVERED]),
+    Case::load("local-real", "723 pushes/s of 5 kB, 3 subscribers, real WAN", PEAK, 60),
+    Case::load(
         "ordered-150ms",
-        "723 pushes/s × 5 kB, ORDERED, 3 subscribers, 150 ms WAN",
-        "150ms",
-        MINUTE,
-        Workload { level: AckLevel::Ordered, ..PEAK },
+        "723 `ordered` pushes/s of 5 kB, 3 subscribers, 150 ms WAN",
+        Workload { wan: "150ms", level: AckLevel::Ordered, ..PEAK },
+        60,
     ),
-    load(
-        "unthrottled",
-        "maximum rate, 5 kB, LOCAL, real WAN",
-        "real",
-        HALF_MINUTE,
-        Workload { rate: None, subscribers: Subscribers::Eager(0), ..PEAK },
+    Case::load("light", "200 pushes/s of 5 kB, 3 subscribers, real WAN", LIGHT, 30),
+    Case::load(
+        "light-unpopped",
+        "200 pushes/s of 5 kB, no subscribers, real WAN",
+        Workload { subscribers: Subscribers::Eager(0), ..LIGHT },
+        30,
     ),
-    load(
-        "unthrottled-popped",
-        "maximum rate, 5 kB, LOCAL, 3 subscribers, real WAN",
-        "real",
-        HALF_MINUTE,
-        SATURATED,
-    ),
-    load(
+    Case::load(
         "subscriptions",
-        "100 pushes/s × 5 kB, LOCAL, 690 topics, 6,900 subscriptions, real WAN",
-        "real",
-        MINUTE,
+        "100 pushes/s of 5 kB, 690 topics, 6,900 polling subscriptions, real WAN",
         SCALED,
+        60,
     ),
-    Case {
-        name: "relay",
-        description: "723 pushes/s × 5 kB, LOCAL, 3 subscribers; a store that replicates over the WAN restarts",
-        wan: "real",
-        duration: MINUTE,
-        scenario: Scenario::Restart(PEAK, "mci-store-1"),
-    },
-    load("raft-one-topic", "3,000 pushes/s × 1 kB, one topic", "real", HALF_MINUTE, ORDER),
-    load(
+    Case::load(
         "raft-5000-topics",
-        "3,000 pushes/s × 1 kB, 5,000 topics",
-        "real",
-        HALF_MINUTE,
-        Workload { topics: 5_000, ..ORDER },
+        "3,000 pushes/s of 1 kB, 5,000 topics, no subscribers, real WAN",
+        Workload { rate: Some(3_000), sizes: PayloadSizes::Fixed(1_000), topics: 5_000, ..FILL },
+        30,
+    )
+    .showing(&[RAFT_PER_MESSAGE]),
+    Case::load("unthrottled", "5 kB at the maximum rate, no subscribers, real WAN", FILL, 30)
+        .showing(&[STORED_RATE, CPU_PER_MESSAGE]),
+    Case::load("unthrottled-popped", "5 kB at the maximum rate, 3 subscribers, real WAN", SATURATED, 30)
+        .showing(&[STORED_RATE, CPU_PER_MESSAGE, POPPED_RATE]),
+    Case::new("start", "2 GB of 5 kB messages in each store", Scenario::Restart { bytes: 2_000_000_000 }, 0),
+    Case::new("deployed", "27 processes, nine voters per Raft group, no WAN delay", Scenario::Deployed, 5)
+        .repeated(),
+    Case::new("plan", "the plan's load, scaled to half of the machine, real WAN", Scenario::Plan, 300),
+    Case::new("nats", "one topic, no WAN delay", Scenario::Comparison(COMPARED, &[Peer::Nats]), 5).repeated(),
+    Case::new(
+        "large",
+        "200 pushes/s of 5 kB during four concurrent pushes of 100 MB, real WAN",
+        Scenario::Large(LIGHT),
+        30,
     ),
-    load(
-        "raft-1mib",
-        "20 pushes/s × 1 MiB, one topic",
-        "real",
-        HALF_MINUTE,
-        Workload { rate: Some(20), sizes: PayloadSizes::Fixed(MIB), ..ORDER },
+    Case::new(
+        "replay",
+        "200 pushes/s of 5 kB during six replays of 400 MB, 16 MB of caches, no WAN delay",
+        Scenario::Replay { bytes: 400_000_000, fresh: Workload { wan: "none", ..LIGHT } },
+        30,
     ),
-    load(
-        "raft-1kb",
-        "20 pushes/s × 1 kB, one topic, as the baseline of `raft-1mib`",
-        "real",
-        HALF_MINUTE,
-        Workload { rate: Some(20), ..ORDER },
+    Case::new(
+        "filter",
+        "a backlog of a million messages of 100 B, no WAN delay",
+        Scenario::Filter { messages: 1_000_000 },
+        0,
     ),
-    Case { name: "idle", description: "no load", wan: "real", duration: MINUTE, scenario: Scenario::Idle },
-    Case {
-        name: "start",
-        description: "restart with 2 GB in each store",
-        wan: "real",
-        duration: Duration::from_secs(900),
-        scenario: Scenario::Start { bytes: 2_000_000_000 },
-    },
-    Case {
-        name: "replay",
-        description: "200 pushes/s × 5 kB during replays of 400 MB, with 16 MB of caches",
-        wan: "none",
-        duration: HALF_MINUTE,
-        scenario: Scenario::Replay { bytes: 400_000_000, fresh: LIGHT },
-    },
-    Case {
-        name: "filter",
-        description: "a backlog of 1,000,000 × 100 B, consumed with and without a filter that matches 1%",
-        wan: "none",
-        duration: HALF_MINUTE,
-        scenario: Scenario::Filter { messages: 1_000_000 },
-    },
-    Case {
-        name: "large",
-        description: "200 pushes/s × 5 kB during four concurrent pushes of 100 MB, real WAN",
-        wan: "real",
-        duration: HALF_MINUTE,
-        scenario: Scenario::Large(Workload { rate: Some(200), ..PEAK }),
-    },
-];
-
-/// The cases that run the full planned load.
-pub(crate) const FULL_LOAD: &[Case] = &[
-    load("full-real", "5,000 topics, 50,000 subscriptions, 723 pushes/s, real WAN", "real", LONG, PLANNED),
-    load("full-150ms", "the same load, 150 ms WAN", "150ms", LONG, PLANNED),
-    Case {
-        name: "full-outage",
-        description: "the same load, real WAN; one datacenter is down for the second half",
-        wan: "real",
-        duration: LONG,
-        scenario: Scenario::Outage(PLANNED, "sea"),
-    },
-    load(
+    Case::new(
+        "security",
+        "5 kB at the maximum rate, 3 subscribers, real WAN",
+        Scenario::Security(SATURATED),
+        10,
+    )
+    .showing(&[STORED_RATE, CPU_PER_MESSAGE])
+    .repeated(),
+    Case::new(
+        "google",
+        "`ordered` messages of 1 kB, 15 processes, no WAN delay",
+        Scenario::Script("google_pubsub"),
+        0,
+    ),
+    Case::new(
+        "delays",
+        "a million delayed messages of 100 B, 15 processes, no WAN delay",
+        Scenario::Script("delays"),
+        0,
+    ),
+    Case::new("large-store", "two stores with 20 GB each", Scenario::Script("large_store"), 0).unpublished(),
+    // The cluster is configured as for `full-real`, so that the difference between the two is the cost of pops.
+    Case::load(
         "full-unpopped",
-        "the same pushes without subscriptions, real WAN",
-        "real",
-        MINUTE,
-        // Configure the cluster as if it had subscribers, so that the difference is the cost of pops.
-        Workload { subscribers: Subscribers::Polling { count: 0, topics_each: 5, every: MINUTE }, ..PLANNED },
-    ),
+        "the pushes of the full load, real WAN",
+        Workload {
+            subscribers: Subscribers::Polling { count: 0, topics_each: 5, every: seconds(60) },
+            ..FULL
+        },
+        60,
+    )
+    .unpublished(),
 ];
 
-pub(crate) fn all() -> impl Iterator<Item = &'static Case> {
-    SUITE.iter().chain(FULL_LOAD)
+/// Returns the case with this `name`. Fails with a list of the valid names if there is none.
+pub(crate) fn find(name: &str) -> Result<&'static Case> {
+    CASES.iter().find(|case| case.name == name).with_context(|| {
+        let names: Vec<_> = CASES.iter().map(|case| case.name).collect();
+        format!("{name:?} is not a case; choose from {}", names.join(", "))
+    })
 }
 
-/// The load that fills the stores.
-pub(crate) const FILL: Workload = Workload { rate: None, subscribers: Subscribers::Eager(0), ..PEAK };
+/// Returns the cases with these `names`, or all published cases if there are no names.
+pub(crate) fn select(names: &[String]) -> Result<Vec<&'static Case>> {
+    if names.is_empty() {
+        return Ok(CASES.iter().filter(|case| case.is_published).collect());
+    }
+    names.iter().map(|name| find(name)).collect()
+}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cases_are_unique_and_long_enough() {
-        for (index, case) in all().enumerate() {
-            assert!(all().take(index).all(|other| other.name != case.name), "{}", case.name);
-            assert!(case.duration >= HALF_MINUTE, "{}", case.name);
+impl fmt::Display for NeutralLoad {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.payload_bytes {
+            bytes @ ..1_000 => write!(f, "{bytes} B")?,
+            bytes => write!(f, "{} kB", bytes / 1_000)?,
+        }
+        match self.pace {
+            Pace::PerSecond(rate) => write!(f, " at {rate}/s"),
+            Pace::InFlight(count) => write!(f, ", {count} in flight"),
         }
     }
 }

@@ -1,177 +1,130 @@
-//! Runs one case of the suite and computes its outcome.
+//! Runs a case with each of its systems in turn, so that a drift in the machine's speed affects all alike.
 
-use std::ops::Range;
-use std::time::Duration;
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
 
-use tokio::time::{Instant, sleep};
-use trunkline_cli::bench::{ClusterUsage, Interrupted, LoadSpec, Subscribers, run_load, run_load_with};
-use trunkline_cli::{Context, Failure, call_admin};
-use trunkline_ports::Network;
-use trunkline_wire::internal::{NodeStatus, StartNodeRequest, StatusRequest, StopNodeRequest, admin_service};
+use anyhow::{Context as _, Result, ensure};
+use tokio::time::timeout;
+use trunkline_cli::Context;
+use trunkline_cli::bench::cores;
+use trunkline_launcher::host;
 
-use crate::cases::{Case, FILL, Scenario};
-use crate::cluster::{Caches, Cluster, Site};
-use crate::environment::unless_interrupted;
-use crate::outcome::Outcome;
-use crate::{filter, large, replay, start};
+use crate::cases::{Case, Peer, Scenario};
+use crate::options::Options;
+use crate::results::CaseResult;
+use crate::run::{Run, output};
+use crate::scenario;
 
-/// How long a new cluster settles before its idle usage is measured.
-const IDLE_SETTLE_TIME: Duration = Duration::from_secs(10);
+/// The time that a measurement may take in addition to its duration.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const BASELINE_RUNS: u32 = 3;
 
-/// Runs `case` on a fresh cluster, and deletes its data however the run ends. `trial` overrides the case's
-/// duration.
-pub(crate) async fn run(
-    case: &Case,
-    site: &Site,
-    trial: Option<Duration>,
-    context: &mut Context,
-    interrupted: &mut Interrupted,
-) -> Result<Outcome, Failure> {
-    let _data = site.empty_data()?;
-    let duration = trial.unwrap_or(case.duration);
-    let mut outcome = Outcome::new(duration, context);
-    let cluster =
-        unless_interrupted(interrupted, Cluster::start(site, case.wan, caches(case.scenario))).await??;
-    match case.scenario {
-        Scenario::Load(workload) => {
-            let report = run_load(&site.load_spec(workload, duration), context, interrupted).await?;
-            outcome.record_report(&report, workload.sizes);
-            cluster.stop().await?;
-        }
-        Scenario::Restart(workload, store) => {
-            let load = site.load_spec(workload, duration);
-            let network = context.network.clone();
-            let restart = stop_during(&network, site, vec![store.to_owned()], duration / 3..duration * 2 / 3);
-            let report = run_load_with(&load, context, interrupted, restart).await?;
-            outcome.record_report(&report, workload.sizes);
-            cluster.stop().await?;
-        }
-        Scenario::Outage(workload, datacenter) => {
-            let load = LoadSpec { failover: true, ..site.load_spec(workload, duration) };
-            let network = context.network.clone();
-            let nodes = nodes(&network, site, datacenter).await?;
-            let outage = stop_during(&network, site, nodes, duration / 2..duration);
-            let report = run_load_with(&load, context, interrupted, outage).await?;
-            outcome.record_report(&report, workload.sizes);
-            let others = report.visible_by_pair.iter().filter(|pair| pair.to != datacenter);
-            if let Some(ms) = others.map(|pair| pair.latency.p99_ms).reduce(f64::max) {
-                outcome.put("visible_in_the_others_p99_ms", ms);
-            }
-            cluster.stop().await?;
-        }
-        Scenario::Idle => {
-            idle(&mut outcome, site, duration, context, interrupted).await?;
-            cluster.stop().await?;
-        }
-        Scenario::Start { bytes } => {
-            let fill = LoadSpec {
-                acked_max: Some(bytes / FILL.sizes.mean() as u64),
-                keep_topics: true,
-                ..site.load_spec(FILL, duration)
+/// A server that is measured.
+struct System {
+    name: String,
+    binary: PathBuf,
+    /// `None` for Trunkline.
+    peer: Option<Peer>,
+}
+
+/// The programs that the selected cases need.
+pub(crate) struct Runner<'a> {
+    options: &'a Options,
+    commit: String,
+    /// The measured binary, then the baseline if there is one, then the peers.
+    systems: Vec<System>,
+    /// The binary of tools/compare. It exists only if a selected case needs it.
+    generator: PathBuf,
+}
+
+impl<'a> Runner<'a> {
+    /// Builds and installs everything that `cases` need, so that no compiler runs between measurements.
+    pub(crate) fn prepare(options: &'a Options, cases: &[&Case]) -> Result<Self> {
+        let file_system =
+            output(Command::new("stat").args(["--file-system", "--format=%T"]).arg(&options.data))?;
+        ensure!(
+            file_system != "tmpfs",
+            "{} is in memory, so fsync is free; pass --data",
+            options.data.display()
+        );
+        let commit = commit_of(&options.binary)?;
+        let mut systems =
+            vec![System { name: "Trunkline".to_owned(), binary: options.binary.clone(), peer: None }];
+        if let Some(baseline) = &options.baseline {
+            let is_file = Path::new(baseline).is_file();
+            let binary = if is_file {
+                baseline.clone()
+            } else {
+                output(Command::new("tools/build-commit").arg(baseline))?
             };
-            start::run(&mut outcome, cluster, &fill, (site, case.wan), context, interrupted).await?;
+            let name = format!("baseline {:.8}", commit_of(binary.as_ref())?);
+            systems.push(System { name, binary: binary.into(), peer: None });
         }
-        Scenario::Replay { bytes, fresh } => {
-            let fill = LoadSpec { topics: replay::TOPICS, ..site.load_spec(FILL, replay::FILL_MAX) };
-            let fresh = site.load_spec(fresh, duration);
-            replay::run(&mut outcome, bytes, fill, &fresh, context, interrupted).await?;
-            cluster.stop().await?;
-        }
-        Scenario::Filter { messages } => {
-            let client = context.client(&site.load_spec(FILL, duration).connection)?;
-            unless_interrupted(interrupted, filter::run(&mut outcome, &client, messages)).await??;
-            cluster.stop().await?;
-        }
-        Scenario::Large(small) => {
-            large::run(&mut outcome, &site.load_spec(small, duration), context, interrupted).await?;
-            cluster.stop().await?;
-        }
-    }
-    Ok(outcome)
-}
-
-fn caches(work: Scenario) -> Caches {
-    match work {
-        Scenario::Replay { .. } => Caches::Small,
-        Scenario::Load(workload) | Scenario::Outage(workload, _) => {
-            match (workload.subscribers, workload.rate) {
-                (Subscribers::Polling { every, .. }, Some(rate)) => {
-                    let bytes_per_second = rate * workload.sizes.mean() as u64;
-                    Caches::Planned {
-                        // Production caches ten minutes. Here the cache covers 1.5 times the polling interval.
-                        recent_bytes: bytes_per_second * every.as_secs() * 3 / 2,
-                        // Six stores share one flush thread, and this rate keeps it busy a third of the time.
-                        flush_rate_limit: bytes_per_second.max(1 << 20) * 6 * 3,
-                    }
-                }
-                _ => Caches::Standard,
+        for &peer in cases.iter().flat_map(|case| peers(case)) {
+            if systems.iter().all(|system| system.peer != Some(peer)) {
+                let (name, binary) = scenario::install(peer)?;
+                systems.push(System { name, binary, peer: Some(peer) });
             }
         }
-        _ => Caches::Standard,
+        let target = env::current_dir()?.join("target/compare");
+        let needs_generator =
+            |case: &&Case| matches!(case.scenario, Scenario::Comparison(..) | Scenario::Deployed);
+        if options.generator.is_none() && cases.iter().any(needs_generator) {
+            let mut cargo = Command::new("cargo");
+            cargo.args(["build", "--release", "--locked", "--manifest-path", "tools/compare/Cargo.toml"]);
+            output(
+                cargo.env("CARGO_TARGET_DIR", &target).env("CARGO_BUILD_BUILD_DIR", target.join("build")),
+            )?;
+        }
+        let generator = options.generator.clone().unwrap_or(target.join("release/trunkline-compare"));
+        Ok(Self { options, commit, systems, generator })
+    }
+
+    /// Measures `case`. Fails if any of its measurements fails.
+    pub(crate) async fn run(&self, case: &Case, context: &mut Context) -> Result<CaseResult> {
+        let options = self.options;
+        let duration = options.duration.filter(|_| !case.duration.is_zero()).unwrap_or(case.duration);
+        let now = UNIX_EPOCH + Duration::from_millis(context.process.wall_clock_ms());
+        let mut result = CaseResult {
+            commit: self.commit.clone(),
+            date: format!("{:.10}", humantime::format_rfc3339(now).to_string()),
+            machine: host::cpu_model().unwrap_or("unknown CPU".to_owned()),
+            cores: cores(),
+            seconds: duration.as_secs(),
+            columns: Vec::new(),
+        };
+        let takes_part = |system: &&System| system.peer.is_none_or(|peer| peers(case).contains(&peer));
+        let mut systems: Vec<&System> = self.systems.iter().filter(takes_part).collect();
+        let runs = options.runs.unwrap_or(if options.baseline.is_some() { BASELINE_RUNS } else { case.runs });
+        for number in 0..runs {
+            for System { name, binary, peer } in &systems {
+                let mut run = Run { options, context, binary, duration, is_reversed: number % 2 == 1 };
+                let measuring = scenario::measure(case.scenario, *peer, &self.generator, &mut run);
+                let variants = timeout(duration + MEASUREMENT_TIMEOUT, measuring).await.context("timed out");
+                for (variant, values) in variants.flatten().with_context(|| name.clone())? {
+                    let column = match (variant.is_empty(), systems.len()) {
+                        (true, _) => name.clone(),
+                        (false, 1) => variant,
+                        (false, _) => format!("{name}: {variant}"),
+                    };
+                    result.record(&column, values);
+                }
+            }
+            systems.reverse();
+        }
+        Ok(result)
     }
 }
 
-/// Stops `nodes` at `when.start` and restarts them at `when.end`.
-async fn stop_during(
-    network: &Network,
-    site: &Site,
-    nodes: Vec<String>,
-    when: Range<Duration>,
-) -> Result<(), Failure> {
-    sleep(when.start).await;
-    for node in nodes.iter().cloned() {
-        let request = StopNodeRequest { node };
-        call_admin(network, &site.admin, admin_service::STOP_NODE, &request).await?;
-    }
-    sleep(when.end - when.start).await;
-    for node in nodes {
-        let request = StartNodeRequest { node };
-        call_admin(network, &site.admin, admin_service::START_NODE, &request).await?;
-    }
-    Ok(())
+fn peers(case: &Case) -> &'static [Peer] {
+    if let Scenario::Comparison(_, peers) = case.scenario { peers } else { &[] }
 }
 
-/// Returns the names of all nodes of a datacenter.
-async fn nodes(network: &Network, site: &Site, datacenter: &str) -> Result<Vec<String>, Failure> {
-    let response = call_admin(network, &site.admin, admin_service::STATUS, &StatusRequest {}).await?;
-    let is_in_datacenter =
-        |node: &NodeStatus| node.status.as_ref().is_some_and(|status| status.datacenter == datacenter);
-    Ok(response.nodes.into_iter().filter(is_in_datacenter).map(|node| node.name).collect())
-}
-
-async fn idle(
-    outcome: &mut Outcome,
-    site: &Site,
-    duration: Duration,
-    context: &Context,
-    interrupted: &mut Interrupted,
-) -> Result<(), Failure> {
-    unless_interrupted(interrupted, sleep(IDLE_SETTLE_TIME)).await?;
-    let (started, before) = (Instant::now(), ClusterUsage::read(&context.network, &site.admin).await);
-    unless_interrupted(interrupted, sleep(duration)).await?;
-    let used = ClusterUsage::between(before, ClusterUsage::read(&context.network, &site.admin).await);
-    let seconds = started.elapsed().as_secs_f64();
-    if let Some(cpu) = used.cpu_seconds {
-        outcome.put("cpu_percent", cpu / seconds * 100.0);
-    }
-    if let Some(bytes) = used.resident_bytes {
-        outcome.put("resident_mb", bytes / 1e6);
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{cases, environment};
-
-    #[tokio::test]
-    async fn failed_case_removes_its_data() {
-        let directory = tempfile::tempdir().unwrap();
-        let site = Site::new("false".into(), 17_100, directory.path()).unwrap();
-        let mut never: Interrupted = Box::pin(std::future::pending());
-        let result = run(&cases::SUITE[0], &site, None, &mut environment::context(), &mut never).await;
-        assert!(result.unwrap_err().to_string().contains("exited early"));
-        assert_eq!(directory.path().read_dir().unwrap().count(), 0);
-    }
+/// Returns the commit of a `trunkline` binary, which its `--version` prints in parentheses.
+fn commit_of(binary: &Path) -> Result<String> {
+    let version = output(Command::new(binary).arg("--version"))?;
+    let commit = version.split(['(', ')']).nth(1);
+    Ok(commit.with_context(|| format!("{} --version names no commit", binary.display()))?.to_owned())
 }

@@ -1,5 +1,6 @@
 //! The load generator. It checks that every subscriber receives every acknowledged message.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -12,10 +13,12 @@ use hdrhistogram::Histogram;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+use trunkline_launcher::host::{CpuTimes, CpuUsage};
 
 use crate::broker::{Broker, Payloads};
-use crate::host::{Counters, Usage};
-use crate::results::{Measurement, Metric};
+
+/// The measured values, by names that include their units.
+type Measurement = BTreeMap<&'static str, f64>;
 
 const SUBSCRIBERS: usize = 3;
 /// A message that a subscriber has not received this long after the end of the load counts as lost.
@@ -23,7 +26,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(100);
 
 /// The way in which messages are sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy)]
 pub enum Load {
     /// Open loop: `rate` messages per second, on a fixed schedule. Latency counts from the scheduled time.
     Open { rate: u64 },
@@ -35,7 +38,7 @@ pub enum Load {
 /// processes whose CPU time counts.
 ///
 /// # Errors
-/// Fails if an acknowledged message is lost.
+/// Fails if a message is not acknowledged, or if an acknowledged one is lost.
 pub async fn measure<B: Broker>(
     broker: B,
     load: Load,
@@ -51,18 +54,17 @@ pub async fn measure<B: Broker>(
     }
     generator.warm_up().await?;
 
-    let (before, start) = (Counters::now(servers), Instant::now());
+    let before = CpuTimes::now(servers)?;
     match load {
         Load::Open { rate } => generator.open_loop(rate, duration).await,
         Load::Closed { in_flight } => generator.closed_loop(in_flight, duration).await,
     }
-    let sending = start.elapsed();
     generator.wait_for_subscribers().await;
-    let usage = Counters::now(servers).since(&before);
+    let usage = CpuTimes::now(servers)?.since(&before);
 
     subscribers.shutdown().await;
     generator.broker.delete().await?;
-    generator.measurement(sending, &usage)
+    generator.measurement(&usage)
 }
 
 struct Generator<B> {
@@ -190,19 +192,18 @@ impl<B: Broker> Generator<B> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let is_behind = |received: &Mutex<Received>| {
             let (sent, received) = (self.sent.lock().unwrap(), received.lock().unwrap());
-            // A failed publish may still be delivered, so the count alone is enough only if there was no error.
-            received.distinct < sent.acked.len() || (sent.errors > 0 && received.missing(&sent.acked) > 0)
+            received.distinct < sent.acked.len()
         };
         while Instant::now() < deadline && self.received.iter().any(is_behind) {
             sleep(Duration::from_millis(5)).await;
         }
     }
 
-    /// `sending` ends with the last ack. `usage` also covers the time until the subscribers had all messages.
-    fn measurement(&self, sending: Duration, usage: &Usage) -> Result<Measurement> {
+    /// `usage` covers the time until the subscribers had all messages.
+    fn measurement(&self, usage: &CpuUsage) -> Result<Measurement> {
         let sent = self.sent.lock().unwrap();
         if let Some(error) = &sent.first_error {
-            eprintln!("the first of {} publish errors: {error}", sent.errors);
+            bail!("{} messages were not acknowledged; the first error: {error}", sent.errors);
         }
         ensure!(!sent.latency.is_empty(), "no message was acknowledged");
         let (mut receive, mut duplicates, mut resubscriptions) = (histogram(), 0, 0);
@@ -216,22 +217,17 @@ impl<B: Broker> Generator<B> {
         }
         let messages = sent.latency.len() as f64;
         let millis = |latency: &Histogram<u64>, quantile| latency.value_at_quantile(quantile) as f64 / 1e3;
+        if duplicates > 0 || resubscriptions > 0 {
+            eprintln!("{duplicates} duplicate deliveries, {resubscriptions} resubscriptions");
+        }
         Ok(Measurement::from([
-            (Metric::AckP50, millis(&sent.latency, 0.5)),
-            (Metric::AckP99, millis(&sent.latency, 0.99)),
-            (Metric::ReceiveP50, millis(&receive, 0.5)),
-            (Metric::ReceiveP99, millis(&receive, 0.99)),
-            (Metric::AckRate, messages / sending.as_secs_f64()),
-            (Metric::ReceiveRate, messages / usage.seconds),
-            (Metric::CpuPerMessage, usage.server_cores * usage.seconds * 1e6 / messages),
-            (Metric::Cores, usage.server_cores),
-            (Metric::ClientCores, usage.client_cores),
-            (Metric::OtherCores, usage.other_cores),
-            (Metric::DiskFlushesPerMessage, usage.disk_flushes / messages),
-            (Metric::Messages, messages),
-            (Metric::PublishErrors, sent.errors as f64),
-            (Metric::Duplicates, duplicates as f64),
-            (Metric::Resubscriptions, resubscriptions as f64),
+            ("ack p50, ms", millis(&sent.latency, 0.5)),
+            ("ack p99, ms", millis(&sent.latency, 0.99)),
+            ("receive p50, ms", millis(&receive, 0.5)),
+            ("receive p99, ms", millis(&receive, 0.99)),
+            ("received per second", messages / usage.seconds),
+            ("CPU per message, µs", usage.server_cores * usage.seconds * 1e6 / messages),
+            ("server cores", usage.server_cores),
         ]))
     }
 }
@@ -262,13 +258,13 @@ impl Received {
 }
 
 /// Makes payloads: a sequence number, the scheduled send time, and random bytes that do not compress.
-pub struct PayloadSource {
+struct PayloadSource {
     random: Vec<u8>,
     size: usize,
 }
 
 impl PayloadSource {
-    pub fn new(size: usize) -> Self {
+    fn new(size: usize) -> Self {
         let mut state = 0x9E37_79B9_7F4A_7C15_u64;
         let xorshift = || {
             state ^= state << 13;
@@ -279,7 +275,7 @@ impl PayloadSource {
         Self { random: iter::repeat_with(xorshift).take(1 << 19).flatten().collect(), size }
     }
 
-    pub fn make(&self, sequence: u64, due: Duration) -> Bytes {
+    fn make(&self, sequence: u64, due: Duration) -> Bytes {
         let mut payload = BytesMut::with_capacity(self.size);
         payload.put_u64(sequence);
         payload.put_u64(due.as_nanos() as u64);

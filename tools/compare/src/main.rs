@@ -1,99 +1,77 @@
-//! Measures Trunkline next to NATS JetStream, and next to an earlier commit, and prints the ratios.
+//! A load generator that treats all message brokers alike. It applies one load to a running cluster, and prints the
+//! measured values as a JSON object. tools/bench starts the clusters and runs it.
 //!
-//! docs/benchmarks/comparison.md describes the method.
-//!
-//! - [`cases`] defines what is compared, and the targets.
-//! - [`runner`] starts each [`cluster`] and applies the workloads of [`load`], [`backlog`] and [`fill`] through a
-//!   [`broker`].
-//! - [`results`] holds the measurements, and [`report`] and [`plot`] present them.
+//! [`load`] publishes and subscribes through a [`broker`], which wraps the stock client of one system.
 
-mod backlog;
 mod broker;
-mod cases;
-mod cluster;
-mod fill;
-mod host;
 mod load;
-mod plot;
-mod report;
-mod results;
-mod runner;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use clap::Parser;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
 
-use crate::cases::Reference;
-use crate::cluster::Launcher;
-use crate::runner::Schedule;
+use crate::broker::nats::Nats;
+use crate::broker::trunkline::Trunkline;
+use crate::load::Load;
 
-const EXAMPLES: &str = "\
-Examples, from the root of the repository:
-  trunkline-compare nats --save docs/benchmarks                   # make compare
-  trunkline-compare nats --cases light --runs 1 --duration 2s     # a trial
-  trunkline-compare baseline --baseline-binary OLD --cases drain  # a trial against an earlier binary";
+/// The time that a measurement may take in addition to its duration.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// Measures Trunkline next to NATS JetStream, or next to an earlier commit.
+/// Applies one load to a running cluster, and prints the measured values as JSON.
 #[derive(Parser)]
-#[command(after_help = EXAMPLES)]
 struct Arguments {
-    /// The system to compare with
-    reference: Reference,
-    /// The cases to run, separated by commas [default: all]
-    #[arg(long, value_delimiter = ',')]
-    cases: Vec<String>,
-    /// The number of interleaved runs
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
-    runs: u32,
-    /// The length of one measurement; a point of the sweep takes 60% of it
-    #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
-    duration: Duration,
-    /// Update the results, the plots and comparison.md in this directory
-    #[arg(long, value_name = "DIRECTORY")]
-    save: Option<PathBuf>,
-    /// Print the saved results, and with --save write the page and the plots again; measure nothing
-    #[arg(long, value_name = "DIRECTORY", conflicts_with = "cases")]
-    show: Option<PathBuf>,
-    #[command(flatten)]
-    launcher: Launcher,
+    system: System,
+    /// A client address; repeat it for each server
+    #[arg(long = "server", required = true)]
+    servers: Vec<String>,
+    /// A process whose CPU time counts; repeat it for each server
+    #[arg(long = "pid")]
+    pids: Vec<u32>,
+    /// The topic or stream, which is created and deleted
+    #[arg(long)]
+    topic: String,
+    /// The payload size in bytes
+    #[arg(long)]
+    size: usize,
+    /// How long to publish
+    #[arg(long)]
+    seconds: f64,
+    /// Publish this many messages per second
+    #[arg(long)]
+    rate: Option<u64>,
+    /// Publish whenever fewer messages than this are unacknowledged
+    #[arg(long)]
+    in_flight: Option<usize>,
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+enum System {
+    Trunkline,
+    Nats,
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    // A signal drops the future, and with it the running cluster, which stops its processes.
-    tokio::select! {
-        result = compare(&arguments) => result,
-        _ = interrupt.recv() => bail!("interrupted"),
-        _ = terminate.recv() => bail!("terminated"),
-        _ = hangup.recv() => bail!("the terminal was closed"),
-    }
-}
-
-async fn compare(arguments: &Arguments) -> Result<()> {
-    let cases = cases::select(arguments.reference, &arguments.cases)?;
-    let results = match &arguments.show {
-        Some(directory) => results::load(directory)?,
-        None => {
-            let schedule = Schedule { runs: arguments.runs, duration: arguments.duration };
-            runner::run(&cases, &arguments.launcher, schedule).await?
+    let Arguments { system, servers, pids, topic, size, seconds, rate, in_flight } = Arguments::parse();
+    let load = match (rate, in_flight) {
+        (Some(rate), None) => Load::Open { rate },
+        (None, Some(in_flight)) => Load::Closed { in_flight },
+        _ => bail!("pass either --rate or --in-flight"),
+    };
+    let duration = Duration::try_from_secs_f64(seconds)?;
+    let measuring = async {
+        match system {
+            System::Trunkline => {
+                load::measure(Trunkline::connect(&servers, &topic).await?, load, size, duration, &pids).await
+            }
+            System::Nats => {
+                load::measure(Nats::connect(&servers, &topic).await?, load, size, duration, &pids).await
+            }
         }
     };
-    println!("\n{}", report::tables(&cases, &results));
-    let failed: Vec<_> =
-        cases.iter().map(|case| case.name).filter(|&name| !results.contains_key(name)).collect();
-    if let Some(directory) = &arguments.save {
-        let mut saved = results::load(directory)?;
-        saved.extend(results);
-        results::save(directory, &saved)?;
-        report::update_page(directory, &saved)?;
-    }
-    ensure!(failed.is_empty(), "these cases have no result: {}", failed.join(", "));
+    let values = timeout(duration + MEASUREMENT_TIMEOUT, measuring).await.context("timed out")??;
+    println!("{}", serde_json::to_string(&values)?);
     Ok(())
 }

@@ -17,7 +17,7 @@ use super::{ACK_EVERY, Broker, PUBLISHERS, Payloads};
 const SUBJECTS: usize = 100;
 /// Limits for the requests that create streams and consumers. These requests are not measured.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
-const SETUP_ATTEMPTS: usize = 10;
+const SETUP_ATTEMPTS: usize = 50;
 
 pub struct Nats {
     servers: Vec<String>,
@@ -83,7 +83,8 @@ impl Broker for Nats {
     }
 }
 
-/// Repeats an idempotent setup request, because JetStream may not answer while it elects a leader.
+/// Repeats an idempotent setup request, because JetStream may not answer while it elects a leader, and rejects a
+/// stream with three replicas until the leader is connected to both other servers.
 async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
     for _ in 1..SETUP_ATTEMPTS {
         match timeout(SETUP_TIMEOUT, request()).await {

@@ -15,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 use self::api::pop_service_client::PopServiceClient;
 use self::api::push_service_client::PushServiceClient;
 use self::api::topic_service_client::TopicServiceClient;
-pub use self::generated::trunkline::v1 as api;
+use self::generated::trunkline::v1 as api;
 use super::{ACK_EVERY, Broker, PUBLISHERS, Payloads};
 
 #[allow(dead_code, clippy::all, reason = "generated code")]
@@ -52,10 +52,6 @@ impl Trunkline {
         }
         Ok(Self { servers: servers.to_vec(), topic, publishers })
     }
-
-    pub fn topic(&self) -> &str {
-        &self.topic
-    }
 }
 
 impl Broker for Trunkline {
@@ -73,9 +69,7 @@ impl Broker for Trunkline {
 
     async fn subscribe(&self, subscriber: usize) -> Result<Payloads> {
         let server = &self.servers[subscriber % self.servers.len()];
-        let options = subscription_options(api::AckMode::Explicit);
-        let mut subscription = Subscription::create(server, &self.topic, subscriber, options).await?;
-        let (requests, responses) = subscription.consume().await?;
+        let (requests, responses) = consume(server, &self.topic, format!("sub{subscriber}")).await?;
         let (mut acks, mut bytes) = (Vec::new(), 0);
         let payloads = responses.flat_map(move |response| {
             let deliveries = match response {
@@ -83,7 +77,7 @@ impl Broker for Trunkline {
                 Err(status) => return stream::iter(vec![Err(status.into())]),
             };
             let payloads = deliveries.into_iter().map(|delivery| {
-                let payload = payload(delivery.message.unwrap_or_default());
+                let payload = delivery.message.unwrap_or_default().message.unwrap_or_default().payload;
                 bytes += payload.len() as u64;
                 acks.push(delivery.token);
                 if acks.len() == ACK_EVERY {
@@ -109,113 +103,39 @@ impl Broker for Trunkline {
     }
 }
 
-/// A client of one subscription, on a connection of its own.
-pub struct Subscription {
-    client: PopServiceClient<Channel>,
-    topic: String,
+/// Creates a subscription at the oldest message unless it exists, and opens a `Consume` stream on a new connection.
+async fn consume(
+    server: &str,
+    topic: &str,
     consumer: String,
-}
-
-impl Subscription {
-    /// Creates the subscription with this `number`, unless it exists.
-    pub async fn create(
-        server: &str,
-        topic: &str,
-        number: usize,
-        options: api::SubscriptionOptions,
-    ) -> Result<Self> {
-        let (topic, consumer) = (topic.to_owned(), format!("sub{number}"));
-        let mut client = pop_client(server).await?;
-        let request = api::SubscribeRequest {
-            topic: topic.clone(),
-            consumer: consumer.clone(),
-            options: Some(options),
-            ..Default::default()
-        };
-        client.subscribe(request).await?;
-        Ok(Self { client, topic, consumer })
-    }
-
-    /// Opens a `Consume` stream with the initial credit.
-    pub async fn consume(
-        &mut self,
-    ) -> Result<(mpsc::UnboundedSender<api::ConsumeRequest>, Streaming<api::ConsumeResponse>)> {
-        let (requests, receiver) = mpsc::unbounded_channel();
-        let (topic, consumer) = (self.topic.clone(), self.consumer.clone());
-        requests.send(api::ConsumeRequest {
-            start: Some(api::ConsumeStart {
-                topic,
-                consumer,
-                client_id: "compare".into(),
-                ..Default::default()
-            }),
-            credit_messages: CREDIT_MESSAGES,
-            credit_bytes: CREDIT_BYTES,
-            ..Default::default()
-        })?;
-        let responses = self.client.consume(UnboundedReceiverStream::new(receiver)).await?;
-        Ok((requests, responses.into_inner()))
-    }
-
-    /// Acknowledges `ack_tokens`, and waits up to a second for at most 1,000 further messages.
-    pub async fn pop(&mut self, ack_tokens: Vec<Bytes>) -> Result<Vec<api::Delivery>> {
-        let request = api::PopRequest {
-            topic: self.topic.clone(),
-            consumer: self.consumer.clone(),
-            client_id: "compare".into(),
-            ack_tokens,
-            max_messages: 1_000,
-            wait: Some(seconds(1)),
-            ..Default::default()
-        };
-        Ok(self.client.pop(request).await?.into_inner().deliveries)
-    }
-
-    /// Returns the ID up to which every message is acknowledged.
-    pub async fn position(&mut self) -> Result<u64> {
-        let request = api::GetSubscriptionRequest {
-            topic: self.topic.clone(),
-            consumer: self.consumer.clone(),
-            ..Default::default()
-        };
-        let response = self.client.get_subscription(request).await?.into_inner();
-        Ok(response.subscription.unwrap_or_default().position)
-    }
-}
-
-/// Reads a topic from its start, without a subscription.
-pub struct Reader {
-    client: PopServiceClient<Channel>,
-    request: api::ReadRequest,
-}
-
-impl Reader {
-    pub async fn open(server: &str, topic: &str) -> Result<Self> {
-        let request =
-            api::ReadRequest { topic: topic.to_owned(), wait: Some(seconds(1)), ..Default::default() };
-        Ok(Self { client: pop_client(server).await?, request })
-    }
-
-    /// Waits up to a second for the next messages.
-    pub async fn read(&mut self) -> Result<Vec<api::ReceivedMessage>> {
-        let response = self.client.read(self.request.clone()).await?.into_inner();
-        self.request.from = response.next;
-        Ok(response.messages)
-    }
-}
-
-/// Returns the options of a subscription that starts at the oldest message.
-pub fn subscription_options(ack_mode: api::AckMode) -> api::SubscriptionOptions {
-    api::SubscriptionOptions {
+) -> Result<(mpsc::UnboundedSender<api::ConsumeRequest>, Streaming<api::ConsumeResponse>)> {
+    let mut client = PopServiceClient::new(open(server).await?).max_decoding_message_size(64 << 20);
+    let options = api::SubscriptionOptions {
         start: Some(api::StartPosition { at: Some(api::start_position::At::Earliest(api::Earliest {})) }),
-        ack_deadline: Some(seconds(120)),
-        ack_mode: ack_mode.into(),
+        ack_deadline: Some(prost_types::Duration { seconds: 120, nanos: 0 }),
+        ack_mode: api::AckMode::Explicit.into(),
         ..Default::default()
-    }
-}
-
-pub fn payload(received: api::ReceivedMessage) -> Bytes {
-    received.message.unwrap_or_default().payload
+    };
+    let request = api::SubscribeRequest {
+        topic: topic.into(),
+        consumer: consumer.clone(),
+        options: Some(options),
+        ..Default::default()
+    };
+    client.subscribe(request).await?;
+    let (requests, receiver) = mpsc::unbounded_channel();
+    requests.send(api::ConsumeRequest {
+        start: Some(api::ConsumeStart {
+            topic: topic.into(),
+            consumer,
+            client_id: "compare".into(),
+            ..Default::default()
+        }),
+        credit_messages: CREDIT_MESSAGES,
+        credit_bytes: CREDIT_BYTES,
+        ..Default::default()
+    })?;
+    Ok((requests, client.consume(UnboundedReceiverStream::new(receiver)).await?.into_inner()))
 }
 
 /// Opens a `PushStream` at the ack level LOCAL. The stream ends when the returned sender is dropped.
@@ -257,10 +177,6 @@ fn start_publisher(channel: Channel, topic: String) -> Publisher {
     publisher
 }
 
-async fn pop_client(server: &str) -> Result<PopServiceClient<Channel>> {
-    Ok(PopServiceClient::new(open(server).await?).max_decoding_message_size(64 << 20))
-}
-
 async fn open(server: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{server}"))?
         .tcp_nodelay(true)
@@ -268,8 +184,4 @@ async fn open(server: &str) -> Result<Channel> {
         .initial_connection_window_size(64 << 20)
         .max_frame_size(1 << 20);
     Ok(endpoint.connect().await?)
-}
-
-fn seconds(seconds: i64) -> prost_types::Duration {
-    prost_types::Duration { seconds, nanos: 0 }
 }

@@ -1,4 +1,4 @@
-"""Compares the server's CPU time per message in the Google Cloud Pub/Sub API and in the native API. See docs/benchmarks/README.md."""
+"""Compares the server's CPU time per message in the Google Cloud Pub/Sub API and in the native API."""
 
 import itertools
 import queue
@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 from client import TIMEOUT
 from google.pubsub_v1 import types
-from harness import Stores, argument_parser, log, new_cluster, payload, report, table
+from harness import Stores, log, payload, run_benchmark
 from trunkline.v1 import pop_pb2
-from trunkline.v1.message_pb2 import AckLevel
+from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 
-SIZE = 1000
+ROUNDS, MESSAGES, SIZE = 3, 200_000, 1000
 CALLS_IN_FLIGHT = 32
 # The defaults of Google's Python client.
 OUTSTANDING, ACKS_PER_CALL = 1000, 100
@@ -26,14 +26,14 @@ def payloads(count):
 class Native:
     """A new topic and a subscription, used through the native API."""
 
-    def __init__(self, client, level):
-        self.client, self.level = client.using(topic=f"topic-{next(NUMBERS)}"), AckLevel.Value(f"ACK_LEVEL_{level.upper()}")
+    def __init__(self, client):
+        self.client = client.using(topic=f"topic-{next(NUMBERS)}")
         self.client.subscribe()
 
     def publisher(self, batch):
         """Returns a function that publishes one batch."""
         push = self.client.method("Push")[0]
-        request = self.client.request("Push", messages=[{"payload": one} for one in payloads(batch)], ack_level=self.level)
+        request = self.client.request("Push", messages=[{"payload": one} for one in payloads(batch)], ack_level=ACK_LEVEL_ORDERED)
 
         def publish():
             assert not any(result.HasField("error") for result in push(request, timeout=TIMEOUT).results)
@@ -57,10 +57,10 @@ class Native:
 class Google:
     """The same through the Google API, with the calls that Google's Python client makes."""
 
-    def __init__(self, client, level):
+    def __init__(self, client):
         self.channel, name = client.channel, f"topic-{next(NUMBERS)}"
         self.topic, self.subscription = (f"projects/trunkline/{kind}/{name}" for kind in ("topics", "subscriptions"))
-        self.call("Publisher/CreateTopic", types.Topic.pb()(name=self.topic, labels={"trunkline-ack-level": level}))
+        self.call("Publisher/CreateTopic", types.Topic.pb()(name=self.topic, labels={"trunkline-ack-level": "ordered"}))
         self.call("Subscriber/CreateSubscription", types.Subscription.pb()(name=self.subscription, topic=self.topic))
 
     def call(self, method, request):
@@ -97,61 +97,41 @@ def publish(api, count, batch):
 
 
 class Meter:
-    """Measures the CPU time of the whole cluster and of the called push and pop server, beyond that of an idle cluster."""
+    """Measures the CPU seconds of the whole cluster, beyond those of an idle cluster."""
 
     def __init__(self, cluster):
-        self.cluster, self.idle = cluster, [0, 0]
-        self.idle = [seconds / 6 for seconds in self.measure(time.sleep, 5)]
+        self.cluster, self.idle_cores = cluster, 0
+        self.idle_cores = self.measure(time.sleep, 5) / 6
 
     def measure(self, work, *arguments):
         def read():
-            return sum(map(self.cluster.cpu_seconds, self.cluster.processes)), self.cluster.cpu_seconds("nyc-front")
+            return sum(map(self.cluster.cpu_seconds, self.cluster.processes))
 
         began, before = time.monotonic(), read()
         work(*arguments)
         # Replication and commits continue after the last response.
         time.sleep(1)
-        took = time.monotonic() - began
-        return [after - start - idle * took for after, start, idle in zip(read(), before, self.idle)]
+        return read() - before - self.idle_cores * (time.monotonic() - began)
 
 
-def run(cluster, rounds, messages):
-    """Returns the seconds per message, by case, API and round."""
-    client, results = cluster.launch().client("nyc"), {}
-    meter = Meter(cluster)
+def run(cluster, scale):
+    client, messages = cluster.launch().client("nyc"), int(MESSAGES * scale)
+    meter, costs = Meter(cluster), {Google: {}, Native: {}}
 
-    def measure(count, work, *arguments):
-        return [seconds / count for seconds in meter.measure(work, *arguments)]
+    def measure(kind, operation, count, work, *arguments):
+        costs[kind].setdefault(f"{operation}: CPU per message, µs", []).append(1e6 * meter.measure(work, *arguments) / count)
 
-    def record(case, kind, costs):
-        results.setdefault(case, {}).setdefault(kind, []).append(costs)
-
-    for number in range(rounds):
-        log(f"round {number + 1} of {rounds}")
-        for level, batch, count in [("ordered", 100, messages), ("local", 100, messages), ("ordered", 1, messages // 100), ("local", 1, messages // 40)]:
+    for number in range(max(1, round(ROUNDS * scale))):
+        log(f"round {number + 1}")
+        for batch, count in [(100, messages), (1, messages // 100)]:
             for kind in [Native, Google][:: -1 if number % 2 else 1]:
-                api = kind(client, level)
-                published = measure(count, publish, api, count, batch)
-                record(f"publish at `{level}`, {batch} per call", kind, published)
+                api = kind(client)
+                measure(kind, f"publish {batch} per call", count, publish, api, count, batch)
                 if batch > 1:
-                    streamed = measure(count, api.receive, count)
-                    record("stream and acknowledge", kind, streamed)
-                    record(f"publish at `{level}`, 100 per call, then stream", kind, list(map(sum, zip(published, streamed))))
-    return results
-
-
-def main():
-    parser = argument_parser(__doc__, "bench-google-pubsub")
-    parser.add_argument("--rounds", type=int, default=5, help="the number of times that each case runs with each API")
-    parser.add_argument("--messages", type=int, default=200_000, help="the number of messages in a case with batches")
-    arguments, rows = parser.parse_args(), []
-    with new_cluster(Stores, arguments.output) as cluster:
-        for case, by_api in run(cluster, arguments.rounds, arguments.messages).items():
-            (native, native_front), (google, google_front) = (map(statistics.median, zip(*by_api[kind])) for kind in (Native, Google))
-            rows.append([case, f"{native * 1e6:.1f} µs", f"{google * 1e6:.1f} µs", f"{google / native:.2f}", f"{google_front / native_front:.2f}"])
-        header = ["case", "native API", "Google API", "ratio", "ratio in the push and pop server alone"]
-        report(cluster, "make bench-google-pubsub", [table(header, sorted(rows))], save=False)
+                    measure(kind, "stream and acknowledge", count, api.receive, count)
+    names = {Google: "Google API", Native: "native API"}
+    return {names[kind]: {name: statistics.median(rounds) for name, rounds in values.items()} for kind, values in costs.items()}
 
 
 if __name__ == "__main__":
-    main()
+    run_benchmark(__doc__, Stores, run)

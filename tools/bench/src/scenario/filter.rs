@@ -1,16 +1,19 @@
-//! The `filter` case: compares the rate at which a selective subscription scans a backlog with the rate at which an
-//! unfiltered one delivers it.
+//! Compares the rate at which a selective subscription scans a backlog with the rate at which an unfiltered one
+//! delivers it.
 
 use std::time::Duration;
 
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use tokio::time::Instant;
-use trunkline_cli::Failure;
 use trunkline_client::Client;
 use trunkline_client::api::start_position::At;
 use trunkline_client::api::{AckLevel, Earliest, Message, StartPosition, SubscriptionOptions};
+use trunkline_launcher::{DATACENTERS, DEV};
 
-use crate::outcome::Outcome;
+use crate::cases::{FILL, Workload};
+use crate::metric::{Values, values};
+use crate::run::Run;
 
 const TOPIC: &str = "bench-filter";
 /// The number of messages in one push, and the maximum in one pop.
@@ -25,8 +28,10 @@ const POP_WAIT: Duration = Duration::from_secs(5);
 
 /// Pushes `messages` messages of 100 bytes to the first datacenter, and consumes them there. `messages` must be a
 /// multiple of 1,000.
-pub(crate) async fn run(outcome: &mut Outcome, all: &Client, messages: u64) -> Result<(), Failure> {
-    let client = all.only(&all.datacenters().into_iter().next().unwrap_or_default())?;
+pub(super) async fn measure(run: &Run<'_>, messages: u64) -> Result<Values> {
+    let (mut cluster, messages) =
+        (run.start_dev(Workload { wan: "none", ..FILL }, &[]).await?, run.scaled(messages));
+    let client = run.context.client(&run.spec(&cluster, FILL)?.connection)?.only(DATACENTERS[0])?;
     let message = |number: u64| Message {
         payload: Bytes::from_static(&[7; 100]),
         attributes: [("part".to_owned(), (number % PARTS).to_string())].into(),
@@ -44,29 +49,24 @@ pub(crate) async fn run(outcome: &mut Outcome, all: &Client, messages: u64) -> R
         unfiltered += consume(&client, &format!("all-{round}"), "", messages).await?;
         filtered += consume(&client, &format!("some-{round}"), FILTER, messages / PARTS).await?;
     }
-    #[allow(clippy::cast_precision_loss, reason = "informational value")]
+    cluster.terminate(DEV).await?;
     let rate = |time: Duration| (ROUNDS * messages) as f64 / time.as_secs_f64();
-    outcome.put("unfiltered_rate", rate(unfiltered));
-    outcome.put("scanned_rate", rate(filtered));
-    outcome.put("scan_speedup", rate(filtered) / rate(unfiltered));
-    Ok(())
+    Ok(values([
+        ("messages delivered per second without a filter", rate(unfiltered)),
+        ("messages scanned per second with a filter that matches 1%", rate(filtered)),
+    ]))
 }
 
 /// Creates a subscription, and returns the time that it takes to pop `count` messages from it.
-async fn consume(client: &Client, consumer: &str, filter: &str, count: u64) -> Result<Duration, Failure> {
+async fn consume(client: &Client, consumer: &str, filter: &str, count: u64) -> Result<Duration> {
     let start = Some(StartPosition { at: Some(At::Earliest(Earliest {})) });
     let options = SubscriptionOptions { start, filter: filter.to_owned(), ..SubscriptionOptions::default() };
     client.subscribe(TOPIC, consumer, options).await?;
     let (mut subscriber, started, mut received) = (client.subscriber(TOPIC, consumer), Instant::now(), 0);
     while received < count {
-        match subscriber.pop(BATCH, POP_WAIT).await?.deliveries.len() {
-            0 => {
-                return Err(Failure::Failed(format!(
-                    "{consumer} received only {received} of {count} messages"
-                )));
-            }
-            popped => received += popped as u64,
-        }
+        let popped = subscriber.pop(BATCH, POP_WAIT).await?.deliveries.len();
+        ensure!(popped > 0, "{consumer} received only {received} of {count} messages");
+        received += popped as u64;
     }
     Ok(started.elapsed())
 }

@@ -1,4 +1,8 @@
-"""Fills a store, and measures its start, cold reads, replay, refill and reclaiming. See docs/benchmarks/storage.md."""
+"""Fills a store, and measures its start, cold reads, replay, refill and reclaiming.
+
+Before each measurement, the store's files are dropped from the page cache. For a refill, the second store is replaced. It
+copies a fifth of the data, stops while the first store sorts its segments, and then copies the rest.
+"""
 
 import contextlib
 import os
@@ -10,7 +14,7 @@ import time
 
 from client import MIB, wait_until
 from cluster import file_sizes
-from harness import MB, PATIENCE, Stores, argument_parser, disk_bound, log, new_cluster, payload, report, table
+from harness import MB, PATIENCE, Stores, disk_bound, log, payload, run_benchmark
 from trunkline.v1.message_pb2 import ACK_LEVEL_LOCAL
 
 FULL_GB = 20
@@ -45,11 +49,11 @@ class Benchmark:
         self.rounds = -(-int(gigabytes * 1e9) // (len(TOPICS) * BATCH * SIZE))
         self.messages_per_topic = self.rounds * BATCH
         self.bytes = len(TOPICS) * self.messages_per_topic * SIZE
-        self.rows = []
+        self.values = {}
 
     def record(self, measure, value):
-        log(f"{measure}: {value}")
-        self.rows.append([measure, value])
+        log(f"{measure}: {value:.2f}")
+        self.values[measure] = value
 
     def run(self):
         cluster = self.cluster
@@ -57,11 +61,11 @@ class Benchmark:
         for how, stop in (("kill -9", cluster.kill), ("a clean stop", cluster.stop)):
             stop(SOURCE)
             self.drop_page_cache()
-            self.record(f"start after {how}", f"{cluster.timed_start(SOURCE):.2f} s")
+            self.record(f"start after {how}, s", cluster.timed_start(SOURCE))
             cluster.wait_complete(SOURCE)
         files = file_sizes(cluster.data(SOURCE))
-        self.record("disk usage", f"{sum(files.values()) / MB:,.0f} MB in {len(files)} files")
-        self.record("index size", f"{sum(size for path, size in files.items() if path.suffix == '.sst') / MB:,.0f} MB")
+        self.record("disk usage, MB", sum(files.values()) / MB)
+        self.record("index size, MB", sum(size for path, size in files.items() if path.suffix == ".sst") / MB)
 
         cluster.kill(COPY)
         shutil.rmtree(cluster.data(COPY))
@@ -102,8 +106,8 @@ class Benchmark:
                     log(f"{acknowledged * SIZE / 1e9:.0f} GB pushed")
         for topic in TOPICS:
             wait_until(lambda: self.client.GetTopic(topic=topic).watermark == self.messages_per_topic, PATIENCE)
-        self.record("payloads", f"{self.bytes / MB:,.0f} MB in {acknowledged:,} messages and {len(TOPICS)} topics")
-        self.record("filling two stores", f"{self.bytes / MB / (time.monotonic() - began):.0f} MB/s")
+        self.record("payloads, MB", self.bytes / MB)
+        self.record("filling two stores, MB/s", self.bytes / MB / (time.monotonic() - began))
 
     def drop_page_cache(self):
         os.sync()
@@ -128,7 +132,8 @@ class Benchmark:
             latencies.append(1000 * (time.monotonic() - began))
             self.check(seed, message)
         percentiles = statistics.quantiles(latencies, n=100)
-        self.record("cold read of one message, p50 / p99", f"{percentiles[49]:.1f} / {percentiles[98]:.1f} ms")
+        self.record("cold read of one message, p50, ms", percentiles[49])
+        self.record("cold read of one message, p99, ms", percentiles[98])
 
     def read_topic(self, seed):
         for message in self.client.using(topic=TOPICS[seed]).read(self.messages_per_topic):
@@ -140,7 +145,8 @@ class Benchmark:
     def record_reading(self, measure, size, began, counters):
         rate = size / MB / (time.monotonic() - began)
         seeks, read = (after - before for after, before in zip(self.read_counters(), counters))
-        self.record(measure, f"{size / MB:,.0f} MB at {rate:.0f} MB/s, {seeks / (read / MB):.1f} seeks per MB")
+        self.record(f"{measure}, MB/s", rate)
+        self.record(f"{measure}, seeks per MB", seeks / (read / MB))
 
     def replay(self, layout):
         self.drop_page_cache()
@@ -177,7 +183,7 @@ class Benchmark:
             time.sleep(0.5)
             if (now := self.cluster.metric(SOURCE, "storage_rewritten_bytes_total")) > rewritten:
                 rewritten, changed = now, time.monotonic()
-        self.record("sorting the segments", f"{rewritten / MB:,.0f} MB rewritten in {changed - began:.0f} s")
+        self.record("sorting the segments, s", changed - began)
 
     def reclaim(self):
         def metric(name):
@@ -190,30 +196,26 @@ class Benchmark:
         for topic in deleted:
             wait_until(lambda: self.client.DeleteTopic(topic=topic))
         wait_until(lambda: self.cluster.disk_usage(SOURCE) < before - MIB, PATIENCE)
-        self.record("deleting a third of the topics: first space freed after", f"{time.monotonic() - began:.1f} s")
+        self.record("reclaiming: time until the first space is freed, s", time.monotonic() - began)
         # The gauge of live bytes includes the encoding of the records.
         wait_until(lambda: metric("live_bytes") < 1.05 * live and metric("reclaimable_bytes") == 0 or time.sleep(0.5), PATIENCE)
         elapsed, after = time.monotonic() - began, self.cluster.disk_usage(SOURCE)
         rewritten = metric("rewritten_bytes_total") - rewritten
         freed = (before - after) / MB
-        self.record("reclaiming", f"{freed:,.0f} MB in {elapsed:.0f} s ({freed / elapsed:.0f} MB/s), {rewritten / MB:,.0f} MB rewritten")
-        self.record("disk usage afterwards, per live byte", f"{after / live:.3f}")
+        self.record("reclaiming: MB/s", freed / elapsed)
+        self.record("reclaiming: MB rewritten", rewritten / MB)
+        self.record("reclaiming: disk usage afterwards, per live byte", after / live)
         assert after <= disk_bound(live), "the disk usage exceeds 1.15 × live bytes + 256 MiB"
         self.read_topic(1)
 
 
-def main():
-    parser = argument_parser(__doc__, "bench-storage")
-    parser.add_argument("--gb", type=float, default=FULL_GB, help="the payloads per store; less is a trial, and is not saved in docs")
-    arguments = parser.parse_args()
-    with new_cluster(TwoStores, arguments.output) as cluster:
-        needed = 2.1 * arguments.gb + 5
-        if shutil.disk_usage(cluster.directory).free < needed * 1e9:
-            parser.error(f"{cluster.directory} needs {needed:.0f} GB of free space; pass --output or a lower --gb")
-        benchmark = Benchmark(cluster, arguments.gb)
-        benchmark.run()
-        report(cluster, "make bench-storage", [table(["measure", "result"], benchmark.rows)], arguments.gb >= FULL_GB)
+def run(cluster, scale):
+    needed = 2.1 * FULL_GB * scale + 5
+    assert shutil.disk_usage(cluster.directory).free > needed * 1e9, f"{cluster.directory} needs {needed:.0f} GB of free space"
+    benchmark = Benchmark(cluster, FULL_GB * scale)
+    benchmark.run()
+    return {"": benchmark.values}
 
 
 if __name__ == "__main__":
-    main()
+    run_benchmark(__doc__, TwoStores, run)

@@ -1,4 +1,4 @@
-"""Measures the lateness of delayed messages, and the cost of a million waiting ones. See docs/benchmarks/storage.md."""
+"""Measures the lateness of delayed messages, and the cost of a million waiting ones."""
 
 import contextlib
 import random
@@ -6,21 +6,20 @@ import statistics
 import threading
 import time
 
-from client import MIB, seconds, wait_until
-from harness import PATIENCE, Stores, argument_parser, log, new_cluster, payload, report, table
+from client import seconds, wait_until
+from harness import MB, PATIENCE, Stores, log, payload, run_benchmark
 from trunkline.v1.message_pb2 import ACK_LEVEL_LOCAL, ACK_LEVEL_ORDERED
 
 STORE, VOTER = "nyc-store1", "nyc-id"
-SIZE, BATCH = 100, 1000
+MESSAGES, SIZE, BATCH = 1_000_000, 100, 1000
 # The seconds for which other traffic is measured in each phase, and the longest delay in it.
 PHASE, DELAY_MAX = 30, 5
-# The backlog is due after the time that pushing it takes at this many messages per second, plus three phases.
-PUSH_RATE_MIN = 5000
+# The backlog is due after the time that pushing it takes at this many messages per second, plus two phases.
+PUSH_RATE_MIN = 10_000
 
 
-def percentiles(samples):
-    cuts = statistics.quantiles(samples, n=100)
-    return f"{cuts[49] * 1000:.0f} / {cuts[98] * 1000:.0f} ms"
+def p99_ms(samples):
+    return 1000 * statistics.quantiles(samples, n=100)[98]
 
 
 class OtherTraffic:
@@ -48,10 +47,10 @@ class OtherTraffic:
 
 
 @contextlib.contextmanager
-def measured(cluster, rows, phase):
-    """Runs other traffic during the block, and adds a row with its results."""
+def measured(cluster, values, phase):
+    """Runs other traffic during the block, and adds its results to `values`."""
     log(phase)
-    traffic = OtherTraffic(cluster, f"other-{len(rows)}")
+    traffic = OtherTraffic(cluster, f"other-{len(values)}")
     pusher = threading.Thread(target=traffic.push, daemon=True)
     reader = threading.Thread(target=traffic.read, args=[pusher], daemon=True)
     pusher.start()
@@ -60,40 +59,34 @@ def measured(cluster, rows, phase):
     traffic.is_stopped = True
     reader.join(PATIENCE)
     assert min(traffic.lateness) >= 0, "a message was early"
-    memory = [f"{cluster.peak_memory(name) / MIB:.0f} MiB" for name in (STORE, VOTER)]
-    rows.append([phase, percentiles(traffic.latencies), percentiles(traffic.lateness), *memory])
+    values[f"{phase}: other pushes, p99, ms"] = p99_ms(traffic.latencies)
+    values[f"{phase}: lateness of other messages, p99, ms"] = p99_ms(traffic.lateness)
+    values[f"{phase}: peak memory of a store, MB"] = cluster.peak_memory(STORE) / MB
+    values[f"{phase}: peak memory of a voter, MB"] = cluster.peak_memory(VOTER) / MB
 
 
-def run(cluster, count):
+def run(cluster, scale):
+    count, phase = int(MESSAGES * scale), max(3, PHASE * scale)
     # A small cache keeps the recent messages out of the memory that is measured.
-    client, rows = cluster.launch(settings='[message-store]\nrecord-cache-bytes = "16MiB"\n').client("nyc", "backlog"), []
-    with measured(cluster, rows, "no backlog"):
-        time.sleep(PHASE)
-    due = time.time() + count / PUSH_RATE_MIN + 3 * PHASE
+    client, values = cluster.launch(settings='[message-store]\nrecord-cache-bytes = "16MiB"\n').client("nyc", "backlog"), {}
+    with measured(cluster, values, "1, no backlog"):
+        time.sleep(phase)
+    due = time.time() + count / PUSH_RATE_MIN + 2 * phase + DELAY_MAX
     for first in range(0, count, BATCH):
         batch = [{"payload": payload(0, n, SIZE), "deliver_at": seconds(due)} for n in range(first, min(first + BATCH, count))]
         client.push(*batch, level=ACK_LEVEL_LOCAL, batch=BATCH)
     wait_until(lambda: client.GetTopic().stats.delayed_messages == count, PATIENCE)
-    with measured(cluster, rows, f"{count:,} messages wait"):
-        time.sleep(PHASE)
+    with measured(cluster, values, "2, waiting"):
+        time.sleep(phase)
     assert time.time() < due, "pushing the backlog took too long"
     time.sleep(due - time.time())
-    with measured(cluster, rows, "all of them are due"):
+    with measured(cluster, values, "3, all due"):
         wait_until(lambda: client.GetTopic().watermark >= count or time.sleep(0.5), PATIENCE)
         took = time.time() - due
         time.sleep(1)
     assert client.GetTopic().watermark == count
-    header = ["phase", "other pushes, p50 / p99", "their lateness, p50 / p99", "peak memory of a store", "of a voter"]
-    return [table(header, rows), f"Releasing the backlog took {took:.1f} s, which is {count / took:,.0f} messages per second."]
-
-
-def main():
-    parser = argument_parser(__doc__, "bench-delays")
-    parser.add_argument("--messages", type=int, default=1_000_000, help="the number of waiting messages")
-    arguments = parser.parse_args()
-    with new_cluster(Stores, arguments.output) as cluster:
-        report(cluster, "make bench-delays", run(cluster, arguments.messages), save=False)
+    return {"": values | {"3, all due: messages released per second": count / took}}
 
 
 if __name__ == "__main__":
-    main()
+    run_benchmark(__doc__, Stores, run)

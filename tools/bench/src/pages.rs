@@ -1,0 +1,104 @@
+//! Generates the published figures from the results.
+//!
+//! A generated section of a page begins with `<!-- begin: make bench CASES=a,b -->`, and has the table of those cases.
+//! Without `CASES`, it has the summary.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail};
+
+use crate::metric::{POP_P99, PUSH_P99, STORED_RATE, VISIBLE_P99, VISIBLE_REMAINING_P99};
+use crate::results::Results;
+use crate::{cases, constants, table};
+
+const PAGES: [&str; 2] = ["README.md", "docs/benchmarks/README.md"];
+const BEGIN: &str = "<!-- begin: make bench";
+const END: &str = "<!-- end -->";
+
+/// The rows of the summary: title, case, metric and unit.
+const SUMMARY: [(&str, &str, &str, &str); 6] = [
+    ("push latency, p99", "full-real", PUSH_P99, "ms"),
+    ("pop latency, p99", "full-real", POP_P99, "ms"),
+    ("time until a message is readable in the farthest datacenter, p99", "full-real", VISIBLE_P99, "ms"),
+    ("the same, with 150 ms round trips between all datacenters", "full-150ms", VISIBLE_P99, "ms"),
+    (
+        "the same, in the remaining two datacenters when one is lost",
+        "full-outage",
+        VISIBLE_REMAINING_P99,
+        "ms",
+    ),
+    ("peak throughput, in a separate run without subscribers", "unthrottled", STORED_RATE, "messages/s"),
+];
+
+/// Updates the pages and the capacity plan's constants.
+pub(crate) fn write(results: &Results) -> Result<()> {
+    for (file, text) in generate(Path::new("."), results) {
+        fs::write(file, text.with_context(|| format!("cannot generate {file}"))?)?;
+    }
+    Ok(())
+}
+
+/// Returns the path and the current text of each generated file of the repository at `root`.
+fn generate(root: &Path, results: &Results) -> Vec<(&'static str, Result<String>)> {
+    let page = |file| replace_sections(&fs::read_to_string(root.join(file))?, results);
+    let pages = PAGES.into_iter().map(|file| (file, page(file)));
+    pages.chain([(constants::FILE, constants::render(results))]).collect()
+}
+
+fn replace_sections(page: &str, results: &Results) -> Result<String> {
+    let Some((before, rest)) = page.split_once(BEGIN) else { bail!("it has no line with {BEGIN}") };
+    let (selection, rest) = rest.split_once(" -->\n").context("a marker is incomplete")?;
+    let (_, after) = rest.split_once(END).with_context(|| format!("{END} is missing"))?;
+    let section = match selection.strip_prefix(" CASES=") {
+        Some(names) => section(names, results)?,
+        None => summary(results)?,
+    };
+    let after = if after.contains(BEGIN) { replace_sections(after, results)? } else { after.to_owned() };
+    Ok(format!("{before}{BEGIN}{selection} -->\n{section}{END}{after}"))
+}
+
+fn section(names: &str, results: &Results) -> Result<String> {
+    let cases = names.split(',').map(cases::find).collect::<Result<Vec<_>>>()?;
+    let measured: Vec<_> =
+        cases.into_iter().filter_map(|case| Some((case, results.get(case.name)?))).collect();
+    Ok(if measured.is_empty() { "Not measured.\n".to_owned() } else { table::of_cases(&measured) })
+}
+
+fn summary(results: &Results) -> Result<String> {
+    let mut lines = vec![vec!["measurement".to_owned(), "result".to_owned()]];
+    for (title, case, metric, unit) in SUMMARY {
+        let value = results.get(case).and_then(|result| result.median(metric));
+        let value = value.with_context(|| format!("{case} has no result for {metric:?}"))?;
+        lines.push(vec![title.to_owned(), format!("{} {unit}", table::number(value))]);
+    }
+    let conditions = table::conditions(SUMMARY.into_iter().map(|(_, case, ..)| (case, &results[case])));
+    Ok(format!("{}\n{conditions}", table::markdown(&lines)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::results;
+
+    #[test]
+    fn published_figures_match_the_results_file() {
+        let root = Path::new("../..");
+        for (file, text) in generate(root, &results::load(root).unwrap()) {
+            let is_current = text.unwrap() == fs::read_to_string(root.join(file)).unwrap();
+            assert!(
+                is_current,
+                "{file} differs from the results; run `cargo run -p trunkline-bench -- --render`"
+            );
+        }
+    }
+
+    #[test]
+    fn every_section_is_replaced_and_other_text_is_kept() {
+        let page = |old: &str| {
+            format!("a\n{BEGIN} CASES=light -->\n{old}{END}\nb\n{BEGIN} CASES=large -->\n{old}{END}\nc")
+        };
+        assert_eq!(replace_sections(&page("18 ms\n"), &Results::new()).unwrap(), page("Not measured.\n"));
+        assert!(replace_sections(&page("").replace("large", "huge"), &Results::new()).is_err());
+    }
+}

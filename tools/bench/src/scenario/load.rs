@@ -1,0 +1,136 @@
+//! Applies one load to `trunkline dev`: as it is, during an outage, or with and without security.
+
+use anyhow::Result;
+use tokio::time::sleep;
+use trunkline_cli::bench::{LoadSpec, Report, Subscribers, ms};
+use trunkline_cli::call_admin;
+use trunkline_launcher::{Cluster, DEV};
+use trunkline_wire::internal::{NodeStatus, StartNodeRequest, StatusRequest, StopNodeRequest, admin_service};
+
+use crate::cases::Workload;
+use crate::metric::*;
+use crate::run::Run;
+
+const LOST_DATACENTER: &str = "sea";
+/// Environment variables that enable huge pages for mimalloc and for glibc, which RocksDB uses.
+const HUGE_PAGES: [(&str, &str); 2] =
+    [("MIMALLOC_ALLOW_THP", "2"), ("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")];
+
+pub(super) async fn steady(run: &mut Run<'_>, workload: Workload) -> Result<Values> {
+    with_flags(run, workload, &[]).await
+}
+
+pub(super) async fn security(run: &mut Run<'_>, workload: Workload) -> Result<Vec<(String, Values)>> {
+    let mut kinds = [("secured", &["--secure"][..]), ("plaintext", &[])];
+    if run.is_reversed {
+        kinds.reverse();
+    }
+    let mut variants = Vec::new();
+    for (name, flags) in kinds {
+        variants.push((name.to_owned(), with_flags(run, workload, flags).await?));
+    }
+    Ok(variants)
+}
+
+async fn with_flags(run: &mut Run<'_>, workload: Workload, flags: &[&str]) -> Result<Values> {
+    let mut cluster = start(run, workload, flags).await?;
+    let report = run.apply(&run.spec(&cluster, workload)?).await?;
+    cluster.terminate(DEV).await?;
+    Ok(report_values(&report, workload.sizes.mean()))
+}
+
+pub(super) async fn outage(run: &mut Run<'_>, workload: Workload) -> Result<Values> {
+    let mut cluster = start(run, workload, &[]).await?;
+    let (spec, network) =
+        (LoadSpec { failover: true, ..run.spec(&cluster, workload)? }, run.context.network.clone());
+    let status = call_admin(&network, &spec.admin, admin_service::STATUS, &StatusRequest {}).await?;
+    let is_lost =
+        |node: &NodeStatus| node.status.as_ref().is_some_and(|status| status.datacenter == LOST_DATACENTER);
+    let nodes: Vec<String> = status.nodes.into_iter().filter(is_lost).map(|node| node.name).collect();
+    let outage = async {
+        sleep(spec.duration / 2).await;
+        for node in nodes.iter().cloned() {
+            call_admin(&network, &spec.admin, admin_service::STOP_NODE, &StopNodeRequest { node }).await?;
+        }
+        sleep(spec.duration / 2).await;
+        for node in nodes.iter().cloned() {
+            call_admin(&network, &spec.admin, admin_service::START_NODE, &StartNodeRequest { node }).await?;
+        }
+        Ok(())
+    };
+    let report = run.apply_with(&spec, outage).await?;
+    cluster.terminate(DEV).await?;
+    let remaining = report.visible_by_pair.iter().filter(|pair| pair.to != LOST_DATACENTER);
+    let mut all =
+        values([(VISIBLE_REMAINING_P99, remaining.map(|pair| pair.latency.p99_ms).reduce(f64::max))]);
+    all.extend(report_values(&report, workload.sizes.mean()));
+    Ok(all)
+}
+
+/// Starts a cluster. With polling subscribers, its caches are sized for the load, as those of a deployment would be.
+async fn start(run: &Run<'_>, workload: Workload, flags: &[&str]) -> Result<Cluster> {
+    let mut cluster = run.dev(workload, flags)?;
+    if let (Subscribers::Polling { every, .. }, Some(rate)) = (workload.subscribers, workload.rate) {
+        let bytes_per_second = run.options.rate.unwrap_or(rate) * workload.sizes.mean() as u64;
+        // Production caches ten minutes. Here the cache covers 1.5 times the polling interval.
+        let cache = format!("--record-cache-bytes={}", bytes_per_second * every.as_secs() * 3 / 2);
+        // Six stores share one flush thread, and this rate keeps it busy a third of the time.
+        let flushes = format!("--flush-rate-limit={}", bytes_per_second.max(1 << 20) * 6 * 3);
+        cluster.command_of(DEV).args([cache, flushes]).envs(HUGE_PAGES);
+    }
+    cluster.start_dev().await?;
+    Ok(cluster)
+}
+
+/// Derives the named values from the report of a load whose mean payload has `payload_bytes`.
+pub(super) fn report_values(report: &Report, payload_bytes: usize) -> Values {
+    let pairs = report.visible_by_pair.iter().filter(|pair| pair.latency.rate > 0.0);
+    let (usage, acked, popped) = (&report.env.usage, report.acked as f64, report.popped as f64);
+    values([
+        (PUSH_P50, Some(report.push.p50_ms)),
+        (PUSH_P99, Some(report.push.p99_ms)),
+        (POP_P99, Some(report.pop.p99_ms).filter(|_| report.pop.rate > 0.0)),
+        (VISIBLE_P99, pairs.map(|pair| pair.latency.p99_ms).reduce(f64::max)),
+        (STORED_RATE, report.replicated_rate),
+        (POPPED_RATE, Some(report.popped_rate)),
+        (POPS_PER_PUSH, Some(popped / acked)),
+        (FAILED, Some(report.failure_ratio * 100.0)),
+        (REDELIVERED, Some(report.redelivered as f64)),
+        (CPU_PER_MESSAGE, usage.cpu_seconds.map(|seconds| seconds * 1e6 / acked)),
+        (PEAK_MEMORY, report.env.memory.by_minute().into_iter().reduce(f64::max).map(|bytes| bytes / 1e6)),
+        (FINAL_MEMORY, usage.resident_bytes.map(|bytes| bytes / 1e6)),
+        (MACHINE_BUSY, report.env.cpu.map(|shares| shares.busy)),
+        (MACHINE_STEAL, report.env.cpu.map(|shares| shares.steal)),
+        (FSYNC, report.env.disk.append_fsync_p50.map(ms)),
+        (WAN_PER_PAYLOAD, usage.wan_bytes.map(|bytes| bytes / (acked * payload_bytes as f64))),
+        (RAFT_PER_MESSAGE, usage.raft_bytes.map(|bytes| bytes / acked)),
+        (POSITIONS_PER_POP, usage.position_bytes.map(|bytes| bytes / popped)),
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_cli::bench::{Latency, PairLatency};
+
+    use super::*;
+
+    #[test]
+    fn values_follow_from_the_report() {
+        let pair = |p99_ms| PairLatency {
+            from: "nyc".into(),
+            to: "sea".into(),
+            latency: Latency { rate: 10.0, p50_ms: 1.0, p99_ms, p999_ms: 9.0 },
+        };
+        let mut report =
+            Report { visible_by_pair: vec![pair(6.0), pair(2.0)], acked: 4, ..Report::default() };
+        report.env.usage.wan_bytes = Some(80_000.0);
+        report.env.usage.raft_bytes = Some(64.0);
+        report.env.usage.position_bytes = Some(40.0);
+        let values = report_values(&report, 10_000);
+        let found = [VISIBLE_P99, WAN_PER_PAYLOAD, RAFT_PER_MESSAGE, CPU_PER_MESSAGE, POSITIONS_PER_POP];
+        assert_eq!(
+            found.map(|name| values.get(name).copied()),
+            [Some(6.0), Some(2.0), Some(16.0), None, None]
+        );
+    }
+}
